@@ -52,6 +52,7 @@ def export_onnx(home: Home, out: Path, source: str | None = None) -> dict[str, A
             f"--format onnx: {home.path} has the model's weights, but its code is in your script",
             remedy=f"add --task FILE.py:NAME, where NAME is a p2pnode.task(model, data, loss, name={task!r}); or "
             f"{onnx_file.BY_HAND}",
+            code="export.onnx-needs-code",
         )
     with disk_errors(out):
         scratch = TemporaryDirectory(prefix=f".{out.name}.", dir=out.parent)  # /tmp may be too small for the weights
@@ -80,8 +81,9 @@ def export_onnx(home: Home, out: Path, source: str | None = None) -> dict[str, A
 def _require_libraries() -> None:
     if lacking := [name for name in ("onnx", "onnxruntime", "onnxscript") if find_spec(name) is None]:
         raise ConfigError(
-            f"--format onnx needs {', '.join(lacking)}. Remedy: install the extra with pip install "
-            '".[onnx]" in the folder of p2pnode'
+            f"--format onnx needs {', '.join(lacking)}",
+            remedy='install the extra with pip install ".[onnx]" in the folder of p2pnode',
+            code="export.onnx-not-installed",
         )
 
 

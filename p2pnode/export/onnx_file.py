@@ -56,7 +56,9 @@ def write_checked(out: Path, converted: Converted, metadata: Mapping[str, str]) 
         results = run(content, [inputs for inputs, _ in converted.examples])
     except Exception as error:  # the errors of onnxruntime have no common class
         raise ConfigError(
-            f"{out}: onnxruntime cannot run the converted model ({str(error)[:300]!r})", remedy=f"{BY_HAND}"
+            f"{out}: onnxruntime cannot run the converted model ({str(error)[:300]!r})",
+            remedy=f"{BY_HAND}",
+            code="export.onnx-does-not-run",
         ) from error
     for found, (_, outputs) in zip(results, converted.examples, strict=True):
         for name, expected in outputs.items():
@@ -64,6 +66,7 @@ def write_checked(out: Path, converted: Converted, metadata: Mapping[str, str]) 
                 raise ConfigError(
                     f"{out}: the converted model's output {name!r} differs from the model's, so nothing was written",
                     remedy=f"check that the model draws no random numbers after eval(); or {BY_HAND}",
+                    code="export.onnx-outputs-differ",
                 )
     replace_file(out, lambda fd: write_all(fd, content))
 

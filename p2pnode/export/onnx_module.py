@@ -74,7 +74,9 @@ def convert_module(module: nn.Module, samples: Samples, scaler: Scaler) -> Conve
         module = module.float()
     if (size := sum(tensor.nbytes for tensor in (*module.parameters(), *module.buffers()))) > _BYTES_MAX:
         raise ConfigError(
-            f"--format onnx: the model has {size / 2**30:.1f} GiB, too much for one file", remedy=f"{BY_HAND}"
+            f"--format onnx: the model has {size / 2**30:.1f} GiB, too much for one file",
+            remedy=f"{BY_HAND}",
+            code="export.onnx-too-large",
         )
     numbers = torch.arange(sum(_BATCH_SIZES)) % len(samples)
     taken = [samples.take(part)[0] for part in torch.split(numbers, list(_BATCH_SIZES))]
@@ -86,7 +88,11 @@ def convert_module(module: nn.Module, samples: Samples, scaler: Scaler) -> Conve
         model = _traced(flat, batches, list(examples[0][1]))
     except Exception as error:  # whatever the user's code or the exporter raises
         cause = describe_error(error.__cause__ or error).splitlines()[0][:300]
-        raise ConfigError(f"--format onnx: torch cannot convert this model ({cause})", remedy=f"{BY_HAND}") from error
+        raise ConfigError(
+            f"--format onnx: torch cannot convert this model ({cause})",
+            remedy=f"{BY_HAND}",
+            code="export.onnx-conversion-failed",
+        ) from error
     return Converted(model, examples, _TOLERANCE, {"usage": _SCALED_USAGE if scaler.centre else _USAGE})
 
 
@@ -111,6 +117,7 @@ def _inputs(features: Batch, scaler: Scaler) -> dict[str, Tensor]:
                 f"--format onnx: the model's {name} is a {type(part).__name__}, but a graph takes only tensors with a "
                 "row for each sample",
                 remedy=f"{BY_HAND}",
+                code="export.onnx-not-a-tensor",
             )
     named = {name: part.float() if _is_half(part) else part for name, part in named.items()}
     return {name: _raw(part, scaler) for name, part in named.items()} if scaler.centre else named

@@ -83,8 +83,8 @@ class TrainedModel:
             ConfigError: if the metric fails, or is missing.
         """
         evaluation: Evaluation = self.trainer.measure()
-        if evaluation.failure:
-            raise ConfigError(evaluation.failure)
+        if evaluation.error is not None:
+            raise evaluation.error
         return {
             "model": str(self.where),
             "task": self.task,
@@ -142,6 +142,7 @@ def _genesis(home: Home, config: NodeConfig) -> Genesis:
         raise ConfigError(
             f"{home.checkpoint}: the genesis of this run was replaced before the home kept a copy",
             remedy=f"copy it from a backup or a peer to {home.genesis}",
+            code="home.genesis-replaced",
         )
     return load_genesis(home, config)
 
@@ -252,6 +253,7 @@ def _required(description: pretrained.Description | None, out: Path) -> pretrain
         raise ConfigError(
             f"{out}: a folder needs one model of transformers, or one peft adapter, that holds all trained weights",
             remedy="name a file, such as model.safetensors",
+            code="export.folder-unsupported",
         )
     return description
 
@@ -262,7 +264,11 @@ def _checkpoint(home: Home, genesis: Genesis) -> Checkpoint:
     if checkpoint is None:
         why = ", ".join(reasons) or "it is not there"
         others = "" if home.result.exists() else Runs(Home(home.path)).or_finished()
-        raise P2PNodeError(f"{home.checkpoint}: {why}", remedy=f"run the node until it has saved one{others}")
+        raise P2PNodeError(
+            f"{home.checkpoint}: {why}",
+            remedy=f"run the node until it has saved one{others}",
+            code="home.no-checkpoint",
+        )
     return checkpoint
 
 
@@ -282,10 +288,12 @@ def load_from_file(file: Path, text: str | None, data_dir: Path | None, device: 
     tensors, metadata = weights.read(file)
     name = text or metadata.get("task")
     if name is None:
-        raise ConfigError(f"{file}: does not say of what task it is", remedy="add --task")
+        raise ConfigError(f"{file}: does not say of what task it is", remedy="add --task", code="model.task-not-named")
     if name == TABLE_TASK:
         raise ConfigError(
-            f"{file}: a model of tables has no test data of its own", remedy=f"p2pnode predict {file} TABLE"
+            f"{file}: a model of tables has no test data of its own",
+            remedy=f"p2pnode predict {file} TABLE",
+            code="model.no-test-data",
         )
     task = _task_of(file, name, data_dir) if text is None else load_task(name, data_dir)
     task = as_exported(task, metadata, file)
@@ -307,8 +315,12 @@ def _task_of(file: Path, name: str, data_dir: Path | None) -> Task:
         raise ConfigError(
             f"{file}: no such task as {name!r} is installed: the model is of your own code",
             remedy="name its task by --task FILE.py:NAME, or load the file in your script with safetensors",
+            code="model.task-not-installed",
         )
     try:
         return build(name, data_dir)
     except ConfigError as error:
-        raise ConfigError(f"{file}: {error}; or name your own code by --task FILE.py:NAME") from error
+        own_code = "or name your own code by --task FILE.py:NAME"
+        if error.remedy:
+            raise error.reworded(f"{file}: {error.text}", f"{error.remedy}; {own_code}") from error
+        raise error.reworded(f"{file}: {error.text}; {own_code}") from error

@@ -42,7 +42,11 @@ def successor(genesis: Genesis, decision: Decision) -> Genesis:
     """
     keys = SignatureVerifier([bytes.fromhex(member.public_key) for member in genesis.members])
     if not verify_decision(decision, genesis.network, genesis.committee, keys):
-        raise ConfigError("a change of the network: its members did not decide it", remedy="ask another member for it")
+        raise ConfigError(
+            "a change of the network: its members did not decide it",
+            remedy="ask another member for it",
+            code="change.not-decided",
+        )
     change = ChangeDocument.decode(decision.change.document, "a change of the network")
     return next_genesis(genesis, change, decision.change.step, decided=True)
 
@@ -58,6 +62,7 @@ def require_not_past(genesis: Genesis, offered: Genesis) -> None:
         raise ConfigError(
             "the inviter has missed a change of the network, so the members cannot approve its offer",
             remedy="ask it to run its node, and then to repeat `p2pnode members invite`",
+            code="invitation.inviter-missed-change",
         )
 
 

@@ -94,7 +94,9 @@ def create_home(
         home.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         _write_home(home, identity, card, config, passphrase)
     except OSError as error:
-        raise ConfigError(f"{error.filename}: {error.strerror}; choose another folder") from error
+        raise ConfigError(
+            f"{error.filename}: {error.strerror}; choose another folder", code="home.not-writable"
+        ) from error
     return card
 
 
@@ -173,7 +175,7 @@ def create_network(
     genesis_file = NetworkFolder(folder).genesis
     taken = [path for path in (genesis_file, *(folder / place.name for place in places)) if path.exists()]
     if taken:
-        raise ConfigError(f"{taken[0]}: exists; choose another folder, a home is never overwritten")
+        raise ConfigError(f"{taken[0]}: exists; choose another folder, a home is never overwritten", code="home.exists")
     for config in configs:
         admit(Home(folder / config.name), config, genesis)
     try:
@@ -191,7 +193,9 @@ def create_network(
                 with home.start.open("wb") as file:
                     file.writelines([start] if isinstance(start, bytes) else start)
     except OSError as error:
-        raise ConfigError(f"{error.filename}: {error.strerror}; choose another folder") from error
+        raise ConfigError(
+            f"{error.filename}: {error.strerror}; choose another folder", code="home.not-writable"
+        ) from error
     return genesis
 
 

@@ -33,17 +33,18 @@ def relay_to_replace(genesis: Genesis, new: RelayUrl, named: str | None) -> Rela
         raise ConfigError(
             "no member of this network listens at a relay",
             remedy="give the next experiment one by `p2pnode next propose HOME --relay URL`",
+            code="relay.none-in-network",
         )
-    remedy = f"Remedy: name the one that moved by --from {' or --from '.join(used)}"
+    remedy = f"name the one that moved by --from {' or --from '.join(used)}"
     if named is None:
         if len(used) > 1:
-            raise ConfigError(f"the network has {len(used)} relays. {remedy}")
+            raise ConfigError(f"the network has {len(used)} relays", remedy=remedy, code="relay.ambiguous")
         return next(iter(used.values()))
     spellings = [relay for relay in (_parsed(f"{named.rstrip('/')}/{HIDDEN}"), _parsed(named)) if relay is not None]
     if found := [relay for relay in spellings if str(relay) in used]:
         return found[0]
     if not spellings or str(new) not in used:
-        raise ConfigError(f"--from: the network has no such relay. {remedy}")
+        raise ConfigError("--from: the network has no such relay", remedy=remedy, code="relay.unknown")
     return spellings[-1]
 
 

@@ -44,7 +44,11 @@ class EarlyStopping:
 
     def __init__(self, model: nn.Module, patience: int = 10) -> None:
         if not patience >= 1:  # nor NaN
-            raise ConfigError(f"patience = {patience}: no evaluation at all", remedy="choose 1 or more")
+            raise ConfigError(
+                f"patience = {patience}: no evaluation at all",
+                remedy="choose 1 or more",
+                code="option.invalid-patience",
+            )
         self.best: TestResults | None = None
         """Those with the highest accuracy, and among these with the lowest test loss."""
         self._model = model

@@ -100,7 +100,9 @@ def _read(home: Home) -> tuple[TrainedRows, dict[bytes, PrivateRun]]:
     try:
         return rows, {bytes.fromhex(network): check(PrivateRun, run, home.privacy) for network, run in values.items()}
     except (TypeError, ValueError) as error:
-        raise ConfigError(f"{home.privacy}: damaged ({error})", remedy="restore it from a backup") from error
+        raise ConfigError(
+            f"{home.privacy}: damaged ({error})", remedy="restore it from a backup", code="privacy.damaged-ledger"
+        ) from error
 
 
 def _write(home: Home, rows: TrainedRows, runs: Mapping[bytes, PrivateRun]) -> None:

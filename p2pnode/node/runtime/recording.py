@@ -169,7 +169,9 @@ def replay(path: Path) -> Replay:
             assert kind in (FORMAT, "p2pnode recording 1")
             replayed = _Replayed(check(Genesis, network, str(path)), from_json(start), Path(folder))
         except (StopIteration, AssertionError, KeyError, TypeError, ValueError) as error:
-            raise ConfigError(f"{path}: no recording of a node", remedy="name a file of a home's recordings") from error
+            raise ConfigError(
+                f"{path}: no recording of a node", remedy="name a file of a home's recordings", code="recording.invalid"
+            ) from error
         for number, (call, arguments, result) in lines:
             name, method = call.split(".")
             if name == "signer":
@@ -190,7 +192,9 @@ def _lines(path: Path) -> Iterator[tuple[int, Any]]:
         try:
             yield number, json.loads(line)
         except (ValueError, RecursionError) as error:
-            raise ConfigError(f"{path}: no recording of a node, at line {number}", remedy="copy it again") from error
+            raise ConfigError(
+                f"{path}: no recording of a node, at line {number}", remedy="copy it again", code="recording.invalid"
+            ) from error
 
 
 def _first_difference(recorded: Any, found: Any) -> tuple[str, str]:  # noqa: ANN401

@@ -120,7 +120,9 @@ class Result:
     def require_success(self) -> None:
         """Raise `RunFailed` if the run is a failure."""
         if self.failure is not None:
-            raise RunFailed(self.failure)
+            # The failure is one string with its remedy last, because `result.json` stores it so.
+            stored = Finding.of(RunFailed.code, "bad", self.failure)
+            raise RunFailed(stored.text, remedy=stored.remedy)
 
 
 class NodeStatus:

@@ -154,6 +154,7 @@ def resolve_task(home: Home, genesis: Genesis, config: NodeConfig, given: Task |
         raise ConfigError(
             f"task = {task.name!r}: {home.genesis} is of {genesis.training.task!r}",
             remedy="use the code of that task, or a genesis of this one",
+            code="task.other-than-genesis",
         )
     if genesis.training.model is None and not home.start.exists():
         return task
@@ -177,14 +178,22 @@ def site_task(
         from p2pnode.sitedata.tables.task import table_task  # Arrow takes memory that other nodes can spare
 
         if given is not None or config.task is not None:
-            raise ConfigError(f"task: {home.genesis} is of tables, without code", remedy=f"p2pnode run {home.path}")
+            raise ConfigError(
+                f"task: {home.genesis} is of tables, without code",
+                remedy=f"p2pnode run {home.path}",
+                code="task.given-for-tables",
+            )
         task = table_task(home, genesis, config)
         if task.continues:
             start = load_start(home, genesis, task.model(genesis.seed))
             task = replace(task, factory=lambda: deepcopy(start))
         return with_balance(task)
     if config.table is not None:
-        raise ConfigError(f"table: {home.genesis} is not of tables", remedy="create it with --table or --schema")
+        raise ConfigError(
+            f"table: {home.genesis} is not of tables",
+            remedy="create it with --table or --schema",
+            code="table.given-for-task",
+        )
     me = member_index(home, genesis, config.name) if me is None else me
     return with_balance(at_site(resolve_task(home, genesis, config, given), home, genesis, config, me))
 
@@ -211,6 +220,7 @@ def load_start(home: Home, genesis: Genesis, module: nn.Module, personal: str | 
         raise ConfigError(
             "model: it begins with other weights than the genesis",
             remedy=f"copy {home.start.name} from the creator of the genesis to {home.start}",
+            code="model.other-initial-weights",
         )
     return module
 
@@ -293,9 +303,10 @@ def _configured_task(home: Home, genesis: Genesis, config: NodeConfig) -> Task:
     name = genesis.training.task
     if needs_code(genesis, config):
         raise ConfigError(
-            f"task = {name!r}: {home.genesis} names a task of somebody's own, and its code is not configured. "
-            f'Remedy: add --task FILE.py:NAME, or task = "FILE.py:NAME" to {home.config}, where NAME is a '
-            "p2pnode.task(model, data, loss); or run the node by p2pnode.fit, or by your script with P2PNODE_HOME"
+            f"task = {name!r}: {home.genesis} names a task of somebody's own, and its code is not configured",
+            remedy=f'add --task FILE.py:NAME, or task = "FILE.py:NAME" to {home.config}, where NAME is a '
+            "p2pnode.task(model, data, loss); or run the node by p2pnode.fit, or by your script with P2PNODE_HOME",
+            code="task.code-not-given",
         )
     return build(name, data_dir)
 
@@ -309,6 +320,7 @@ def _refuse_other_dtype(module: nn.Module, personal: str | None, model: ModelFin
                 f"model: it is another than the genesis': its trained weights are {own} here, and {dtype} there",
                 remedy="load them in the same dtype at all sites. Under mixed precision, the FSDP of Trainer and "
                 "accelerate casts them to float32, so create the network with float32 if any site uses that",
+                code="model.other-dtype",
             )
 
 
@@ -319,5 +331,6 @@ def _require_layout(own_model: weights.Fingerprint, model: ModelFingerprint, hom
         raise ConfigError(
             f"model: it is another than the genesis': {what}",
             remedy="use the code of the genesis' creator, with the same personal=, or create a genesis for this model",
+            code="model.other-layout",
         )
     require_same_meaning(own_model.meaning, model.meaning)

@@ -137,16 +137,21 @@ def _try_task(order: dict[str, Any]) -> dict[str, Any]:
                 if task.optimiser is not None:
                     OwnOptimiser(task.optimiser, FlatModel(task.model(seed=0), torch.device("cpu")), steps=2)
     except P2PNodeError as error:
-        return {"refused": str(error)}
+        return _refusal(error.text, error.code, error.remedy)
     except Exception as error:  # of the user's code
         traceback.print_exc()
         name = order["source"] or order["task"]
-        return {"refused": f"task {name}: it fails: {describe_error(error)}. Remedy: fix it"}
+        return _refusal(f"task {name}: it fails: {describe_error(error)}", "task.code-failed", "fix it")
     folders = sysconfig.get_path("purelib"), sysconfig.get_path("platlib")
     files = {name: getattr(module, "__file__", None) or "" for name, module in sys.modules.items()}
     libraries = [name for name, file in files.items() if file.startswith(folders)]
     shared = not (task.train.draws or task.test.draws)
     return {"loaded": True, "libraries": libraries, "shared": shared}
+
+
+def _refusal(text: str, code: str, remedy: str) -> dict[str, Any]:
+    """Returns the report that the task cannot be loaded. It holds the fields of the error that the testnet raises."""
+    return {"refused": {"text": text, "code": code, "remedy": remedy}}
 
 
 def _build(order: dict[str, Any]) -> "Task":
@@ -174,7 +179,7 @@ def _in_a_fork(work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
         answer = pipe.read()
     os.waitpid(pid, 0)
     if not answer:
-        return {"refused": "task: its code ended the process. Remedy: see its error above"}
+        return _refusal("task: its code ended the process", "task.code-ended-process", "see its error above")
     found: dict[str, Any] = json.loads(answer)
     return found
 

@@ -262,8 +262,8 @@ class Testnet:
         if not loading.result():
             raise TestnetFailed("the fork server ended; its error is above", code="testnet.fork-server-ended")
         report = json.loads(loading.result())
-        if "refused" in report:
-            raise ConfigError(report["refused"], code="testnet.task-refused")
+        if (refusal := report.get("refused")) is not None:
+            raise ConfigError(refusal["text"], code=refusal["code"], remedy=refusal["remedy"])
 
     def _start(self, node: NodeView) -> None:
         folder, share = self.plan.tensorboard, self.plan.poisoned_share

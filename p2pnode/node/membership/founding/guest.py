@@ -42,22 +42,56 @@ _HOLD_MIN_S = 0.05
 _ANSWER_S = 60.0
 _CHUNK_BYTES = 2**18
 
-_REFUSALS: dict[Refusal, str] = {
-    "unknown": "the founder does not know this invitation, or has replaced it. Remedy: ask for the present one",
-    "used": "this invitation has been used. Remedy: if this site used it, repeat the command with that --home. Else "
-    "tell the founder at once, who repeats its command with --renew NAME",
-    "expired": "this invitation has expired. Remedy: ask the founder for a new one",
-    "changed": "the offer has changed since this site read it. Remedy: repeat the command, to see the new one",
-    "card": "the founder cannot use this site's card: another site has its address or key, or the network cannot be "
-    "relayed. Remedy: give another --address",
-    "version": "the other side runs another release of p2pnode. Remedy: install the same one on both",
-    "left-out": "its proposal goes on without this home's key. Remedy: if that is wrong, tell the other members before "
-    "they approve it",
-    "redrawn": "the draw of the circles began anew after this site had revealed its share. Remedy: ask the founder "
-    "why, since it may try for circles that it likes; then repeat the command",
-    "repeated": "with this home's key, the proposal is an experiment that the members have had. Remedy: ask the "
-    "proposer to change an option, such as --seed; or name a new home by --home FOLDER",
+_REFUSALS: dict[Refusal, tuple[str, str, str]] = {
+    "unknown": (
+        "invitation.unknown",
+        "the founder does not know this invitation, or has replaced it",
+        "ask for the present one",
+    ),
+    "used": (
+        "invitation.already-used",
+        "this invitation has been used",
+        "if this site used it, repeat the command with that --home. Else tell the founder at once, who repeats its "
+        "command with --renew NAME",
+    ),
+    "expired": (
+        "invitation.expired",
+        "this invitation has expired",
+        "ask the founder for a new one",
+    ),
+    "changed": (
+        "invitation.offer-changed",
+        "the offer has changed since this site read it",
+        "repeat the command, to see the new one",
+    ),
+    "card": (
+        "card.refused",
+        "the founder cannot use this site's card: another site has its address or key, or the network cannot be "
+        "relayed",
+        "give another --address",
+    ),
+    "version": (
+        "invitation.other-release",
+        "the other side runs another release of p2pnode",
+        "install the same one on both",
+    ),
+    "left-out": (
+        "proposal.leaves-site-out",
+        "its proposal goes on without this home's key",
+        "if that is wrong, tell the other members before they approve it",
+    ),
+    "redrawn": (
+        "invitation.circles-redrawn",
+        "the draw of the circles began anew after this site had revealed its share",
+        "ask the founder why, since it may try for circles that it likes; then repeat the command",
+    ),
+    "repeated": (
+        "proposal.repeats-experiment",
+        "with this home's key, the proposal is an experiment that the members have had",
+        "ask the proposer to change an option, such as --seed; or name a new home by --home FOLDER",
+    ),
 }
+"""The code, the text and the remedy of the error for each reason that a founder gives for a refusal."""
 
 Outcome = TypeVar("Outcome")
 
@@ -74,13 +108,18 @@ class Tickets(Protocol):
 class Refused(ConfigError):
     """The founder answered, and does not grant the request."""
 
+    code = "invitation.refused"
+
     def __init__(self, refusal: Refusal) -> None:
-        super().__init__(_REFUSALS[refusal])
+        code, text, remedy = _REFUSALS[refusal]
+        super().__init__(text, code=code, remedy=remedy)
         self.refusal = refusal
 
 
 class NoAnswer(P2PNodeError):
     """The founder cannot be reached, for these failures. Without any, it was reached but did not answer."""
+
+    code = "invitation.no-answer"
 
     def __init__(self, *failures: Failure) -> None:
         super().__init__("; ".join(map(str, failures)) or "it closes the connection, or is silent")
@@ -134,18 +173,27 @@ class Guest:
         terms = Terms(draft, reply.start_bytes, reply.start_digest, reply.renewed, reply.relays, running)
         # A network that continues another one would start from this home's model of it.
         if not terms.is_coherent:
-            raise ConfigError("the offer is not of a new network", remedy="ask for one that p2pnode made")
+            raise ConfigError(
+                "the offer is not of a new network",
+                remedy="ask for one that p2pnode made",
+                code="invitation.invalid-offer",
+            )
         if draft.deal is not None and reply.version == 1:  # such a founder draws the circles alone
             raise Refused("version")
         if (reply.start_bytes > 0) != (reply.start_digest is not None) or (
             reply.start_bytes and draft.training.model is None
         ):
-            raise ConfigError("the offer's initial weights fit no model", remedy="ask for an offer that p2pnode made")
+            raise ConfigError(
+                "the offer's initial weights fit no model",
+                remedy="ask for an offer that p2pnode made",
+                code="invitation.invalid-offer",
+            )
         if terms.has_large_start and not self._large_start:
             raise ConfigError(
                 f"the offer's initial weights take {terms.start_bytes:,} bytes, far more than its trained parameters "
                 "need",
                 remedy="if the model has a frozen or personal part of that size, add --large-start",
+                code="invitation.large-initial-weights",
             )
         return terms
 
@@ -179,7 +227,11 @@ class Guest:
             return digest.hexdigest()
 
         if await self._patiently(fetch, patience_s) != terms.start_digest:
-            raise ConfigError("the initial weights are not the offered ones", remedy="repeat the command")
+            raise ConfigError(
+                "the initial weights are not the offered ones",
+                remedy="repeat the command",
+                code="invitation.other-initial-weights",
+            )
 
     async def accept(
         self,
@@ -270,7 +322,7 @@ class Guest:
         except OtherVersion as error:
             raise Refused("version") from error
         except Malformed as error:
-            raise ConfigError(f"the reply is invalid: {error}") from error
+            raise ConfigError(f"the reply is invalid: {error}", code="invitation.invalid-reply") from error
         except (OSError, EOFError) as error:
             raise NoAnswer from error
         finally:

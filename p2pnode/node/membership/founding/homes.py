@@ -85,12 +85,16 @@ class Applicant:
             self.stored: dict[str, Any] = NodeConfig.load(home.config).model_dump(exclude_unset=True)
             if self.stored["name"] != name:
                 raise ConfigError(
-                    f"{home.path} is the home of {self.stored['name']}, not of {name}", remedy="choose another folder"
+                    f"{home.path} is the home of {self.stored['name']}, not of {name}",
+                    remedy="choose another folder",
+                    code="home.other-site",
                 )
             self.key = NodeKey.load(home.key, ask)
             self._certificate = read_text(home.certificate, SETTINGS_BYTES_MAX, "copy it from the home's genesis")
         elif home.genesis.exists() or (home.config.exists() and not home.founding.exists()):
-            raise ConfigError(f"{home.path} has the files of a home, but no key", remedy="choose another folder")
+            raise ConfigError(
+                f"{home.path} has the files of a home, but no key", remedy="choose another folder", code="home.no-key"
+            )
         else:
             self.stored, self.key = {"name": name}, NodeKey.generate()
             self._certificate = self.key.certificate(name)
@@ -143,6 +147,7 @@ class Applicant:
                 raise ConfigError(
                     f"home {self.home.path}: another command invites or joins from it",
                     remedy="let that one end, or stop it",
+                    code="home.invitation-in-progress",
                 ) from error
             make_folder(folder)
             yield
@@ -214,6 +219,7 @@ class Applicant:
             raise ConfigError(
                 "the running network has this home's key already",
                 remedy="to get a new key, name a new home by --home FOLDER",
+                code="member.key-exists",
             )
         if (run := Runs(self.home).of(running)) is None:
             own = genesis_in(self.home.genesis)
@@ -223,6 +229,7 @@ class Applicant:
             raise ConfigError(
                 f"{self.home.path} has been in this run, and its files are gone",
                 remedy="name a new home by --home FOLDER",
+                code="home.run-files-gone",
             )
         require_not_past(own, running)
         places = {member.certificate: member for member in running.members}

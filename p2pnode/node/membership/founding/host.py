@@ -12,11 +12,12 @@ from typing import Any
 
 from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.relay_url import RelayUrl
-from p2pnode.errors import ConfigError, Malformed, P2PNodeError
+from p2pnode.errors import ConfigError, Malformed, P2PNodeError, with_remedy
 from p2pnode.network.listener import listen
 from p2pnode.network.relay.client import listen_at
 from p2pnode.network.relay.failures import Failure
 from p2pnode.node.membership.founding.messages import ROOM, OtherVersion, Reply, Request, encode, receive
+from p2pnode.node.membership.founding.problems import in_lines
 from p2pnode.node.membership.founding.roll import Roll, Seat
 
 STRANGERS_MAX = 64
@@ -74,13 +75,14 @@ class Host:
             failures = await asyncio.gather(*(self._register(url, warn) for url in relays))
             failed = [(peers.get(url.address), one) for url, one in zip(relays, failures, strict=True) if one]
             problems = [
-                f"{one}. Remedy: {one.remedy if peer is None else f'none; it opens when {peer} runs `next approve`'}"
+                (str(one), one.remedy if peer is None else f"none; it opens when {peer} runs `next approve`")
                 for peer, one in failed
             ]
             if address is None and len(problems) == len(relays) and not any(peer for peer, _ in failed):
-                raise ConfigError("\n".join(problems))
+                text, remedy = in_lines(problems)
+                raise ConfigError(text, remedy=remedy, code="relay.unreachable")
             for problem in problems:
-                warn(problem)
+                warn(with_remedy(*problem))
             yield
             if answering := [task for tasks in self._seated.values() for task in tasks]:
                 await asyncio.wait(answering, timeout=_GOODBYE_S)
@@ -102,6 +104,7 @@ class Host:
                 raise P2PNodeError(
                     f"the invitation of {', '.join(expired)} has expired",
                     remedy="repeat this command for a new one; sites that have joined keep their place",
+                    code="invitation.expired",
                 )
             await self._next_change(1.0)
 
@@ -216,5 +219,7 @@ def open_port(address: str) -> socket.socket:
         return listen(address)
     except OSError as error:
         raise ConfigError(
-            f"cannot listen at {address}: {error.strerror}", remedy="free the port, or choose another"
+            f"cannot listen at {address}: {error.strerror}",
+            remedy="free the port, or choose another",
+            code="address.cannot-listen",
         ) from error

@@ -69,9 +69,12 @@ class Invitation:
                 "this is not an invitation",
                 remedy="give the word that `p2pnode invite` printed for this site; it begins with "
                 f"p2pnode{INVITATION.version}_",
+                code="invitation.not-an-invitation",
             )
         INVITATION.refuse_newer(form[1], "the invitation")
-        mistyped = ConfigError("the invitation is mistyped or cut off", remedy="copy all of it again")
+        mistyped = ConfigError(
+            "the invitation is mistyped or cut off", remedy="copy all of it again", code="invitation.mistyped"
+        )
         if (parts := _PARTS.fullmatch(form[2])) is None:
             raise mistyped
         site, encoded = parts.groups()

@@ -17,6 +17,7 @@ from p2pnode.network.routes import Routes
 from p2pnode.node.membership.founding.guest import Guest, NoAnswer
 from p2pnode.node.membership.founding.host import open_port
 from p2pnode.node.membership.founding.messages import MEMBERS_SECRET
+from p2pnode.node.membership.founding.problems import in_lines
 from p2pnode.node.membership.founding.terms import Terms
 from p2pnode.protocols.header import PeerId
 
@@ -60,21 +61,28 @@ async def find_proposal(
         found = [(member, guest, one) for member, guest, one in outcomes if isinstance(one, Terms)]
         if len(found) > 1:
             rivals = " and ".join(member.name for member, *_ in found)
-            raise ConfigError(f"{rivals} each propose an experiment", remedy="choose one by --from NAME")
+            raise ConfigError(
+                f"{rivals} each propose an experiment",
+                remedy="choose one by --from NAME",
+                code="proposal.several-proposers",
+            )
         if found:
             return found[0]
-        if invalid := [f"{member.name}: {one}" for member, _, one in outcomes if isinstance(one, ConfigError)]:
-            raise ConfigError("\n".join(invalid))
+        if invalid := [(member.name, one) for member, _, one in outcomes if isinstance(one, ConfigError)]:
+            text, remedy = in_lines([(f"{name}: {error.text}", error.remedy) for name, error in invalid])
+            raise ConfigError(text, remedy=remedy, code=invalid[-1][1].code)
         if time.monotonic() >= deadline:
             obstacles = [
-                f"\n{member.name}: {one}. Remedy: {one.obstacle_remedy}"
+                (f"{member.name}: {one}", one.obstacle_remedy)
                 for member, _, one in outcomes
                 if isinstance(one, NoAnswer) and one.obstacle_remedy is not None
             ]
-            raise P2PNodeError(
-                "no member proposes an experiment. Remedy: let one run `p2pnode next propose`, and repeat this "
-                "command. If it proposes with --relay URL, add that here" + "".join(obstacles)
+            propose = (
+                "let one run `p2pnode next propose`, and repeat this command. If it proposes with --relay URL, add "
+                "that here"
             )
+            text, remedy = in_lines([("no member proposes an experiment", propose), *obstacles])
+            raise P2PNodeError(text, remedy=remedy, code="proposal.none-made")
         if not warned:
             warned = True
             warn(f"no member proposes an experiment yet; waiting for {patience_s:g} s")

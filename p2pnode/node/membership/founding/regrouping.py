@@ -52,14 +52,26 @@ class Regrouping(Settings):
         names, lost = [member.name for member in present], self.lost
         for name in self.remove:
             if name not in names:
-                raise ConfigError(f"--remove {name}: no such member", remedy=f"choose one of {', '.join(names)}")
+                raise ConfigError(
+                    f"--remove {name}: no such member",
+                    remedy=f"choose one of {', '.join(names)}",
+                    code="member.unknown",
+                )
             if name in self.add:
-                raise ConfigError(f"--remove {name}: --add names it, too", remedy="--add alone gives it a new key")
+                raise ConfigError(
+                    f"--remove {name}: --add names it, too",
+                    remedy="--add alone gives it a new key",
+                    code="option.removed-and-added",
+                )
         if me in lost:
             option = "--remove" if me in self.remove else "--add"
-            raise ConfigError(f"{option} {me}: this is your own site", remedy="let another member propose that")
+            raise ConfigError(
+                f"{option} {me}: this is your own site",
+                remedy="let another member propose that",
+                code="proposal.removes-own-site",
+            )
         staying = [member for member in present if member.name not in lost]
-        _require_half(present, staying, "Remedy: keep more of them; or found another network by `p2pnode invite`")
+        _require_half(present, staying, "keep more of them; or found another network by `p2pnode invite`")
         if not self.relays:
             _require_relays(staying, [member for member in present if member.name in lost])
         cards = {member.name: _at(member, self.relays) for member in present if member.name not in self.remove}
@@ -70,7 +82,9 @@ def require_names(option: str, names: Collection[str]) -> None:
     for name in names:
         if not re.fullmatch(NAME, name):
             raise ConfigError(
-                f"{option} {name}: not a name", remedy="use lower-case letters, digits and hyphens, at most 63"
+                f"{option} {name}: not a name",
+                remedy="use lower-case letters, digits and hyphens, at most 63",
+                code="member.invalid-name",
             )
 
 
@@ -120,21 +134,32 @@ def with_known_cards(present: Sequence[Member], terms: Terms, genesis: Genesis, 
             is invalid with these cards.
     """
     if terms.running is not None:
-        raise ConfigError("the proposal is not of a new network", remedy="ask for one that p2pnode made")
+        raise ConfigError(
+            "the proposal is not of a new network",
+            remedy="ask for one that p2pnode made",
+            code="proposal.not-a-new-network",
+        )
     known = {member.name: member for member in present if member.name not in terms.renewed}
     staying = [member for member in genesis.members if member.name in known]
     if missing := set(needed) - {member.name for member in staying}:
-        raise ConfigError(f"the proposal goes on without the key of {min(missing)}", remedy="ask the proposer why")
+        raise ConfigError(
+            f"the proposal goes on without the key of {min(missing)}",
+            remedy="ask the proposer why",
+            code="proposal.drops-needed-member",
+        )
     if forged := [member.name for member in staying if member.certificate != known[member.name].certificate]:
         raise ConfigError(
             f"the proposal has another key for {', '.join(forged)} than this home's network, and does not say so",
             remedy="compare `p2pnode genesis show` with the proposer",
+            code="proposal.undeclared-key-change",
         )
-    _require_half(present, staying, "Remedy: ask the others whether they have left; then ask for an invitation")
+    _require_half(present, staying, "ask the others whether they have left; then ask for an invitation")
     members = tuple(_at(known[one.name], terms.relays) if one.name in known else one for one in genesis.members)
     if genesis.vectors == "plain" and any(member.relays for member in members):
         raise ConfigError(
-            "the proposal has plain vectors, which take no relay", remedy="ask for one with --vectors tls"
+            "the proposal has plain vectors, which take no relay",
+            remedy="ask for one with --vectors tls",
+            code="relay.plain-vectors",
         )
     genesis = genesis.model_copy(update={"members": members})
     check(Genesis, genesis.model_dump(), "the proposal, with the addresses that this home knows")
@@ -150,7 +175,9 @@ def _require_half(present: Sequence[Member], staying: Sequence[Member], remedy: 
     if 2 * len(staying) < len(present):
         raise ConfigError(
             f"only {len(staying)} of the {len(present)} members would stay with their keys, and the next experiment "
-            f"needs half of them. {remedy}"
+            "needs half of them",
+            remedy=remedy,
+            code="proposal.too-few-stay",
         )
 
 
@@ -163,6 +190,7 @@ def _require_relays(staying: Sequence[Member], lost: Sequence[Member]) -> None:
             raise ConfigError(
                 f"the node of {hosts[places[0]]} is the relay of {member.name}",
                 remedy="start `p2pnode relay`, and add --relay URL",
+                code="proposal.removes-relay",
             )
 
 

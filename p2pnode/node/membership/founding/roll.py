@@ -268,7 +268,7 @@ class Roll:
         for card in filter(None, cards.values()):
             is_known = any(one.public_key == card.public_key for one in self.terms.running.members)
             if is_known or (card.address is not None and [one.address for one in members].count(card.address) > 1):
-                raise ConfigError("a member has this key or address")
+                raise ConfigError("a member has this key or address", code="card.key-or-address-taken")
         return Genesis.checked(draft.model_dump() | {"members": [one.model_dump() for one in members]}, "the card")
 
     def _update(self, memory: Memory) -> None:

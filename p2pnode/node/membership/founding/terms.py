@@ -91,12 +91,14 @@ class Terms:
             raise ConfigError(
                 f"the genesis differs from what this site agreed to: {'; '.join(changed)[:500]}. It was not stored",
                 remedy="repeat the command with the options of its first run; else ask the founder why",
+                code="genesis.not-as-agreed",
             )
         if genesis.deal is not None and not (ticket is not None and ticket.proves(genesis, shares)):
             raise ConfigError(
                 "the circles of the genesis were not drawn by all sites, so the founder may have chosen this site's "
                 "neighbours. It was not stored",
                 remedy="ask the founder why",
+                code="genesis.circles-not-drawn",
             )
 
 
@@ -122,6 +124,7 @@ def require_room(terms: Terms, folder: Path) -> None:
             f"{folder}: the initial weights take {terms.start_bytes:,} bytes, a home holds them twice, and {free:,} "
             "are free",
             remedy="free disk space",
+            code="disk.no-room-for-weights",
         )
 
 

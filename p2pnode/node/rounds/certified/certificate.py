@@ -39,6 +39,8 @@ Hex = Annotated[str, Field(pattern=r"^([0-9a-f]{2})+$", description=_AGAIN)]
 class NotCertified(P2PNodeError):
     """A certificate does not prove that this network made this model."""
 
+    code = "certificate.does-not-hold"
+
 
 class Certificate(Settings):
     """A quorum's signatures on a manifest.
@@ -91,11 +93,16 @@ class Certificate(Settings):
                     f"the certificate is of network {self.network[:8]}, and shows no way there from {network[:8]}",
                     remedy="name the genesis with which the model's network finished. A home has that of an earlier "
                     "run in runs/N/genesis.json",
+                    code="certificate.other-network",
                 )
             try:
                 genesis = successor(genesis, decision_of(bytes.fromhex(self.changes[network])))
             except (WireError, ConfigError) as error:
-                raise NotCertified(f"network {network[:8]} did not decide its change", remedy=f"{_AGAIN}") from error
+                raise NotCertified(
+                    f"network {network[:8]} did not decide its change",
+                    remedy=f"{_AGAIN}",
+                    code="certificate.undecided-change",
+                ) from error
             networks.append(genesis)
         return networks
 
@@ -119,6 +126,7 @@ class Certificate(Settings):
             raise NotCertified(
                 f"the certificate has a false signature, or fewer than {genesis.committee.echo_quorum}",
                 remedy=f"{_AGAIN}",
+                code="certificate.invalid-signatures",
             )
         return genesis
 
@@ -176,7 +184,7 @@ def verify_model(model: Path, genesis: Genesis, certificate: Path | None = None)
         trained = 0 if last.training.model is None else last.training.model.parameters
         part, difference, absent = folders.compare(manifest, file, tensors, trained)
     if difference:
-        raise NotCertified(f"{model}: {difference}", remedy=f"{_AGAIN}")
+        raise NotCertified(f"{model}: {difference}", remedy=f"{_AGAIN}", code="certificate.other-model")
     accounted_for = file, beside(model), record_beside(model)
     return Verified(
         model=str(model),

@@ -57,6 +57,7 @@ def weights_file(folder: Path) -> Path:
             f"{folder}: its weights must be in either {_MODEL} or {_ADAPTER}, and it has "
             f"{', '.join(found) or 'neither'}",
             remedy="let `p2pnode export` write a new folder",
+            code="model.no-single-weights-file",
         )
     return folder / found[0]
 

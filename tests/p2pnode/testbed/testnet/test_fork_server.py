@@ -168,7 +168,14 @@ def test_nodes_inherit_tensors_but_no_open_files_or_gpus(tmp_path, monkeypatch, 
         gc.unfreeze()
         torch.set_num_threads(threads)
     assert built_own.cache_info().currsize == shared
-    assert reports == [report] if isinstance(report, dict) else report in reports[0]["refused"]
+    if isinstance(report, dict):
+        assert reports == [report]
+    else:
+        refusal = reports[0]["refused"]
+        assert report in refusal["text"]
+        assert "Remedy" not in refusal["text"]
+        assert refusal["remedy"]
+        assert refusal["code"] not in ("", "command.refused", "command.failed")
     if name == "files":
         (opened,) = (tmp_path / "opened").read_text().split()
         assert not Path(opened).exists(), "temporary files are removed"
