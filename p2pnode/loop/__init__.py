@@ -1,22 +1,35 @@
-"""Runs a node beside the user's own training loop: `p2pnode.attach`.
+"""Runs a node beside the user's own training loop. This package implements `p2pnode.attach`.
 
-One update of `consensus` passes through these modules of `p2pnode`:
+A script calls `attachment.attach` and gets a `Network`. Behind it, `exchange` runs the `with` block, and `steps` and
+`hooks` count the optimizer's steps. The other modules at the top each serve one feature, such as `evaluation` or
+`balancing`. Each folder has one job:
 
-1. `protocols.rounds.sequence` enters the round, and asks for an update. The worker's thread waits in
+- `background/` runs the node in a thread, and passes work between that thread and the script's.
+- `weights/` reads, writes, copies and swaps the weights of the script's model in place.
+- `distributed/` lets the processes that `torchrun` starts act as one member, also if FSDP2 has sharded the model.
+- `probing/` runs a script up to its call of `attach`, so that a command learns which model the script trains.
+- `checks/` warns of mistakes in a script, or refuses them. A check changes nothing.
+- `guesses/` holds everything that `attach` infers about a script without being told. It is closed to new guesses.
+
+An update is the change of the model that a member sends in one round of the recipe `consensus`. It passes through these
+modules of `p2pnode`:
+
+1. `protocols.rounds.sequence` enters the round and asks for an update. The node's worker thread then waits in
    `loop.background.learner`.
-2. A hook of `loop.hooks` reports each `optimizer.step()` to `loop.exchange`. After the last one of the round,
-   `loop.background.node_thread` holds the loop. With overlap, `training.overlap` copies the weights instead, and the
-   loop goes on.
-3. `loop.weights.live_model` subtracts the common model from the weights. `node.rounds.learning` adds the last round's
-   rounding error, and `updates.payload` encodes the sum.
+2. A hook of `loop.hooks` reports each `optimizer.step()` to `loop.exchange`. After the round's last step,
+   `loop.background.node_thread` makes the loop wait. With overlap, `training.overlap` copies the weights instead, and
+   the loop goes on.
+3. `loop.weights.live_model` subtracts the common model, which all members compute alike, from the weights.
+   `node.rounds.learning` adds the last round's rounding error, and `updates.payload` encodes the sum.
 4. `storage.round_log` stores the update, and `storage.signer` signs its header. Once both are on disk, `network.mesh`
    sends the header to all peers.
 5. Each peer requests the bytes in `protocols.rounds.transfers.downloads`, checks and stores them, and returns a signed
    echo.
 6. `protocols.rounds.timing.patience` waits for late members. The members vote in `protocols.ballots` on which updates
    count.
-7. `updates.rule` aggregates these, and `updates.common_model` takes the outer step, with the same bits everywhere.
-8. `loop.weights.live_model` writes the new model into the parameters, and `optimizer.step()` returns.
+7. `updates.rule` aggregates these updates, and `updates.common_model` applies the aggregate to the common model. Every
+   member gets the same bits.
+8. `loop.weights.live_model` writes the new common model into the parameters, and `optimizer.step()` returns.
 
 With `fit` or a built-in task, `training.trainer` takes the place of this package. After the last round,
 `protocols.rounds.sealing` collects a quorum's signatures on the model.

@@ -1,4 +1,6 @@
-"""`p2pnode.attach`: lets a training loop take part in a network."""
+"""Defines `p2pnode.attach`, which lets a user's own training loop take part in a network, and the object that it
+returns.
+"""
 
 import os
 import weakref
@@ -53,52 +55,59 @@ def attach(
     show_common: bool = True,
     console: Console | None = None,
 ) -> "Network":
-    """Run a node beside your own training loop: `with p2pnode.attach(model, optimizer) as network:`.
+    """Runs a node beside your own training loop: `with p2pnode.attach(model, optimizer) as network:`.
 
-    On entering the block, the model takes the network's current weights. After every `local_steps` optimizer steps,
-    `optimizer.step()` waits for the peers, and the model takes the round's outcome in place. Leaving the block waits
-    for the last round, and the model is then the final one. An exception or Ctrl-C stops the node at once instead.
+    When you enter the block, the model takes the network's current weights. After every `local_steps` optimizer steps,
+    a round ends: `optimizer.step()` waits for the peers, and the model takes the round's outcome in place. Leaving the
+    block waits for the last round, and the model is then the final one. An exception or Ctrl-C stops the node at once
+    instead.
 
-    In a network with `--overlap`, the loop trains on meanwhile, and a later step returns with the outcome. The step
-    after that adds what the site has learned in between. Only the last round always makes the loop wait.
+    In a network with `--overlap`, the loop keeps training during the exchange, and a later step returns with the
+    outcome. The step after that adds what the site has learned in between. Only the last round always makes the loop
+    wait.
 
-    Under `torchrun`, all ranks must attach and take equally many steps. They are one member.
+    Under `torchrun`, all ranks must attach and take equally many steps. Together they are one member.
 
     Args:
-        model: any module, also inside DDP or torch.compile, or sharded by FSDP2.
-            The members exchange its trainable parameters.
-        optimizer: its steps are counted. Of several, give the one that steps last. None: call `Network.step` yourself.
-        home: the node's folder, from `p2pnode init` or `keygen`. None: the variable P2PNODE_HOME.
-        steps: the optimizer steps of your whole loop, if known. A new network then gets as many rounds as these need.
-        samples: the number of this site's training samples, for a network with `--average-samples`.
-        data: this site's training data: its raw features, a data set or a loader. The node checks them against the
+        model: The members exchange the trainable parameters of this module. It may be wrapped in DDP or torch.compile,
+            or sharded by FSDP2.
+        optimizer: The node counts the steps of this optimizer. If you have several, give the one that steps last. If
+            you give None, call `Network.step` yourself.
+        home: This is the node's folder, from `p2pnode init` or `keygen`. The default is the variable P2PNODE_HOME.
+        steps: Give the number of optimizer steps of your whole loop, if you know it. A new network then gets as many
+            rounds as these steps need.
+        samples: Give the number of this site's training samples if the network has `--average-samples`.
+        data: Give this site's training data as raw features, a data set or a loader. The node checks them against the
             genesis and the peers. A network with `--standardize` computes `Network.scaler` from them.
-        personal: the name of a layer, such as "head", or a list of names. Each site trains these for itself.
-        evaluate: scores the network's model on this site's held-out data: model → numbers by name, with "loss" among
-            them, and perhaps their number as "samples". All ranks call it, in evaluation mode and without gradients:
-            at the start, every `Network.score_every` rounds, and a few times at the end. The members get these scores.
-        keep_best: a new network gets `--keep-best`. It needs scores.
-        patience: a new network stops after so many optimizer steps without a better score, and keeps its best model.
-        unfreeze: names of frozen layers that the loop will unfreeze, or True for all. A new network exchanges them from
-            the start. None: all, if code in the block unfreezes a part of the model and they have at most 2²⁵ numbers;
-            none with peft.
-        copies: modules or lists of tensors, such as a moving average, that take the network's weights with the model.
-            None: those that were copied from the freshly initialised model.
-        show_common: whether a validation during a round, and the checkpoint after it, get the common model. A note says
-            so once. A sharded model gets it only inside `Network.common_model`.
-        console: format of the node's log on the terminal: "none", "people" or "json". None: warnings, and the
-            progress of long starts and transfers.
+        personal: Each site trains these layers for itself. Give the name of a layer, such as "head", or a list of
+            names.
+        evaluate: This function scores the network's model on this site's held-out data, and the members get its scores.
+            It takes the model, and returns numbers by name. One must be "loss", and "samples" may give the number of
+            samples. All ranks call it, in evaluation mode and without gradients: at the start, every
+            `Network.score_every` rounds, and a few times at the end.
+        keep_best: If this is true, a new network gets `--keep-best`, and ends with its best model. That needs scores.
+        patience: A new network stops after this many optimizer steps without a better score, and keeps its best model.
+        unfreeze: Name the frozen layers that the loop will unfreeze, or give True for all. A new network exchanges them
+            from the start. By default it exchanges all frozen layers if code in the block unfreezes a part of the
+            model, they have at most 2²⁵ numbers, and the model does not use peft.
+        copies: These modules or lists of tensors, such as a moving average, take the network's weights together with
+            the model. By default, all that were copied from the freshly initialised model do so.
+        show_common: If this is true, a validation during a round gets the common model, and so does the checkpoint
+            after it. A note says so once. A sharded model gets the common weights only inside `Network.common_model`.
+        console: This sets the format of the node's log on the terminal: "none", "people" or "json". By default the
+            terminal shows warnings, and the progress of long starts and transfers.
 
     Raises:
-        ConfigError: if the home is invalid, the model differs from the genesis, or the network has `--privacy`.
-            From the first optimizer step, if it trains another model, or a second fold in a finished network.
-        P2PNodeError: from `optimizer.step()` or the end of the block, if the node failed.
-        RunFailed: likewise, if most of this site's updates were discarded, training diverged, or nobody trained the
-            model. The home still has the final model.
+        ConfigError: The home is invalid, the model differs from the genesis, or the network has `--privacy`. The first
+            optimizer step raises it if it trains another model, or a second fold in a finished network.
+        P2PNodeError: The node has failed. `optimizer.step()` or the end of the block raises it.
+        RunFailed: Most of this site's updates were discarded, training diverged, or nobody trained the model. It comes
+            from the same places. The home still has the final model.
     """
     folder = home or os.environ.get(environment.HOME)
     if environment.PROBE in os.environ or environment.TESTNET in os.environ:
-        folder = os.environ[environment.HOME]  # a trial must not touch the real home that a script names
+        # A probe or a testnet must not touch the real home that the script names.
+        folder = os.environ[environment.HOME]
     if not folder:
         raise ConfigError(
             "home is missing",
@@ -120,7 +129,8 @@ def attach(
             code="evaluate.not-a-function",
         )
     place = Home(Path(folder).absolute())
-    live = LiveModel(model, personal, place.path if place.path.is_dir() else Path(gettempdir()))  # on another machine
+    # A rank on another machine has no home folder, so it keeps large copies in the temporary folder.
+    live = LiveModel(model, personal, place.path if place.path.is_dir() else Path(gettempdir()))
     counted = None if optimizer is None else checked(optimizer, live.module)
     shown = None if data is None else LoopData(data)
     samples = samples or (None if shown is None else len(shown))
@@ -136,7 +146,10 @@ def attach(
 
 
 class Network:
-    """A training loop's view of its network. `attach` returns it, for one `with` block."""
+    """Tells a training loop the state of its network, and takes the loop's metrics.
+
+    `attach` returns this context manager. It serves one `with` block, during which the node runs.
+    """
 
     def __init__(self, exchange: Exchange, optimizer: Optimizer | None, stopping: StoppingOptions) -> None:
         self._exchange, self._optimizer, self._stopping = exchange, optimizer, stopping
@@ -146,10 +159,12 @@ class Network:
 
     @property
     def scaler(self) -> Scaler:
-        """The members' common statistics. `network.scaler(features)` scales them, and fills empty cells.
+        """Returns the feature statistics that all members share.
+
+        The call `network.scaler(features)` scales the features by them, and fills empty cells.
 
         Raises:
-            ConfigError: before the block, or if the network has none.
+            ConfigError: The block has not begun, or the network has no common statistics.
         """
         if (scaler := self._exchange.scaler) is None:
             entry = self._exchange.model.entry
@@ -164,10 +179,11 @@ class Network:
 
     @property
     def finished(self) -> bool:
-        """Whether the last round is over. Inside the block, further optimizer steps are then undone.
+        """Returns True if the network's last round is over. Inside the block, further optimizer steps are then undone.
 
         Raises:
-            P2PNodeError: if a loop would wait for it for ever: before the block, or inside it after the node failed.
+            P2PNodeError: The block has not begun, or the node has failed inside it. A loop that waits for True would
+                otherwise never end.
         """
         if not self._entered:
             raise not_entered()
@@ -178,22 +194,25 @@ class Network:
 
     @property
     def round(self) -> int:
-        """The number of completed rounds. A restarted script finds its place in a schedule by it."""
+        """Returns the number of completed rounds. A restarted script can use it to find its place in a schedule."""
         return (self._evaluated or self._position).round
 
     @property
     def rounds(self) -> int:
-        """The rounds of the whole run: `--steps` of the network."""
+        """Returns the number of rounds of the whole run, which is the network's `--steps`."""
         return self._position.rounds
 
     @property
     def local_steps(self) -> int:
-        """The optimizer steps of a round. A slow site takes fewer."""
+        """Returns the number of optimizer steps in a round. A slow site takes fewer."""
         return self._position.local_steps
 
     @property
     def common(self) -> bool:
-        """Whether the model is the network's now: right after a round, or while it is shown for validation."""
+        """Returns True if the model now has the network's weights, and not this site's own.
+
+        That is so right after a round, and while a validation is given these weights.
+        """
         if self._evaluated is not None:
             return bool(self._evaluated.common)
         moved = not self._exchange.swapper.common and self._position.state != State.FINISHED
@@ -201,31 +220,37 @@ class Network:
 
     @property
     def score_every(self) -> int:
-        """The rounds between two scores of the common model; 0 if the recipe has no such model."""
+        """Returns the number of rounds between two scores of the common model, or 0 if the recipe has no such model."""
         return self._position.score_every
 
     @property
     def score_due(self) -> bool:
-        """Whether the network wants a `score` of the present model, and has none from this site."""
+        """Returns True if the network wants a `score` of the present model, and has none from this site yet."""
         return bool(self._position.score_due) and self.common
 
     @property
     def keeps_best(self) -> bool:
-        """Whether the final model is that of the best round: `--keep-best` of the network."""
+        """Returns True if the network has `--keep-best`, so that its final model is that of the best round."""
         return bool(self._position.keeps_best)
 
     @property
     def stops_early(self) -> bool:
-        """Whether the network ends when its scores stop improving: its `--stop-after`."""
+        """Returns True if the network has `--stop-after`, so that it ends when its scores stop improving."""
         return bool(self._position.stops_early)
 
     @property
     def best_round(self) -> int | None:
-        """With `keeps_best`, the round of the best model so far. A model is judged in the round that starts from it."""
+        """Returns the round of the best model so far, or None if there is none or `keeps_best` is false.
+
+        A model is judged in the round that starts from it.
+        """
         return None if self._position.best_round < 0 else self._position.best_round
 
     @property
     def _evaluated(self) -> Position | None:
+        """Returns the position of the model that the script's `evaluate` is scoring now, or None outside such a
+        call.
+        """
         return self._exchange.evaluator.running if self._position.state == State.TRAINS else None
 
     @property
@@ -234,18 +259,24 @@ class Network:
 
     @property
     def result(self) -> Result | None:
-        """An object with the keys of `result.json` as attributes; None before the end, and at other ranks than 0."""
+        """Returns the result of the run, as an object whose attributes are the keys of `result.json`.
+
+        It is None before the network has finished, and at other ranks than 0.
+        """
         return self._exchange.backend.result
 
     def step(self, *optimizers: Optimizer) -> None:
-        """Count an optimizer step, and exchange the model if it ends a round. Only for `attach(model, None)`.
+        """Counts an optimizer step, and exchanges the model if that step ends a round.
+
+        Call it only if you wrote `attach(model, None)`.
 
         Args:
-            optimizers: those of the loop. The node checks that they train only the model, and keep no copy of it.
+            optimizers: Give the loop's optimizers. The node checks that they train only the model, and keep no copy of
+                it.
 
         Raises:
-            ConfigError: if one trains parameters outside the model.
-            P2PNodeError: if the node failed.
+            ConfigError: An optimizer trains parameters outside the model, or `attach` was given an optimizer.
+            P2PNodeError: The node has failed.
         """
         if self._exchange.attached is not None:
             raise ConfigError(
@@ -256,25 +287,28 @@ class Network:
         self._exchange.step(optimizers)
 
     def common_model(self) -> AbstractContextManager[None]:
-        """Inside `with network.common_model():`, the model has the last round's outcome instead of its own weights.
+        """Returns a context in which the model has the last round's outcome instead of this site's own weights.
 
-        Validate and save inside it, and nothing needs to be guessed. It involves neither peers nor other ranks, but
-        each rank of a sharded model must enter it for its own part.
+        Validate and save inside `with network.common_model():`, and nothing needs to be guessed. The call involves
+        neither peers nor other ranks, but each rank of a sharded model must enter it for its own part.
         """
         return self._exchange.common_model() if self._exchange.inside and self._evaluated is None else nullcontext()
 
     def warn(self, text: str) -> None:
-        """Warn once, in the node's log and on the terminal, that the run is not as the script set it up."""
+        """Warns once, in the node's log and on the terminal, that the run is not as the script set it up.
+
+        The warning has the code `run.not-as-set-up`.
+        """
         self._warn(Finding(NOT_AS_SET_UP, "note", text))
 
     def report(self, **metrics: SupportsFloat) -> None:
-        """Show your evaluation, such as `accuracy=` and `loss=`, in the node's status. It stays at this site.
+        """Shows your own metrics, such as `accuracy=` and `loss=`, in the node's status. They stay at this site.
 
-        Once the network has finished, also after the block, the metrics go into the result. They must be those of the
-        final model.
+        Once the network has finished, the metrics go into the result, also after the block. They must then be those of
+        the final model.
 
         Raises:
-            RunFailed: if the final model's `loss` is not finite.
+            RunFailed: The final model's `loss` is not finite.
         """
         if self._position.state == State.FINISHED and self._exchange.changes.changed:
             text = "the model is no longer the network's final one, so its metrics are not in the result"
@@ -285,13 +319,14 @@ class Network:
             self._exchange.backend.report({name: float(value) for name, value in plain.items()})
 
     def score(self, **metrics: SupportsFloat) -> bool:
-        """Hand in your own evaluation, as `evaluate` would return it. Returns whether the model is the `common` one.
+        """Hands in your own evaluation of the model, and returns True if that model is the `common` one.
 
-        If so, the members get it with the running round. Else, and after the last round, it is only a `report`. So the
-        final model gets a shared score from `evaluate` alone.
+        Give the numbers that `evaluate` would return. The members get a score of the common model with the running
+        round. For any other model, and after the last round, the call is only a `report`. So only `evaluate` can give
+        the final model a shared score.
 
         Raises:
-            ConfigError: if it has no `loss`.
+            ConfigError: The metrics have no `loss`.
         """
         score, common = score_of(metrics, "network.score"), self.common
         if common and self._position.state == State.TRAINS and self._evaluated is None:
@@ -302,18 +337,25 @@ class Network:
         return common
 
     def _warn(self, warning: Finding) -> None:
-        """Log one of p2pnode's own warnings once, with its code. The callbacks of trainers use this, too."""
+        """Logs one of p2pnode's own warnings once, with its code. The callbacks of trainers use this too."""
         self._exchange.backend.warn(warning)
 
     def _serve_callback(self, entry: EntryPoint, stopping: StoppingOptions, optimizers: Sequence[object]) -> None:
-        """Before a callback enters: address its user in remedies, and report only these wishes.
+        """Prepares this network for use by a trainer's callback, before the callback enters it.
+
+        Args:
+            entry: Remedies will use these words, which suit the user of that trainer.
+            stopping: Entering warns only if the network does not follow these options. The callback reports the
+                trainer's own.
+            optimizers: These optimizers of the trainer are checked against the model.
 
         Raises:
-            ConfigError: if an optimizer of the trainer has parameters outside the model. So the command that creates
-                a network from the script refuses it, too.
+            ConfigError: An optimizer has parameters outside the model. Since this check comes before entering, the
+                command that creates a network from the script refuses it too.
         """
         self._exchange.model.entry, self._stopping = entry, stopping
-        self._exchange.model.shards.reshard()  # a validation may have left gathered weights in the place of the shards
+        # A validation may have left gathered weights in the place of the shards.
+        self._exchange.model.shards.reshard()
         for optimizer in optimizers:
             self._exchange.checked(optimizer)
 
@@ -328,7 +370,8 @@ class Network:
             allow_steps(self._optimizer)
         self._entered = True
         self._exchange.enter()
-        self._optimizer = None  # a script that lets go of it has replaced it
+        # Only a weak reference stays, so the checks can see when the script drops its optimizer for another.
+        self._optimizer = None
         for warning in self._stopping.unmet(keeps_best=self.keeps_best, stops_early=self.stops_early):
             self._warn(warning)
         return self

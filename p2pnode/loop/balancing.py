@@ -1,4 +1,4 @@
-"""`p2pnode.balance`: the sampler and the loss with which a script corrects for its site's skew of labels."""
+"""Defines `p2pnode.balance`, which gives a script a sampler and a loss that correct for its site's skewed labels."""
 
 import os
 import threading
@@ -25,32 +25,47 @@ from p2pnode.training.evaluation.scoring import BatchLoss
 from p2pnode.training.opening import Opening
 
 _last = threading.local()
-"""`call` refers weakly to the correction of the last `balance`. Inside a block of `attach`, `attached` holds that with
-which the block began, or None."""
+"""This thread-local state remembers the label corrections that `balance` has created.
+
+Its attribute `call` refers weakly to the correction of the last call. Inside a block of `attach`, its attribute
+`attached` holds the correction with which the block began, or None.
+"""
 
 
 class BalancedLoss:
-    """A site's loss for training. Without gradients, as in an evaluation, it is the plain loss."""
+    """Computes a training loss that is corrected for the skew of this site's labels.
+
+    When gradients are off, as in an evaluation, it computes the plain loss.
+    """
 
     def __init__(self, correction: Balance, loss: BatchLoss | None) -> None:
         self._correction, self._loss = correction, loss or _of_logits
 
     def __call__(self, outputs: Any, labels: Tensor, num_items_in_batch: Tensor | int | None = None) -> Tensor:  # noqa: ANN401
-        """The mean loss of a batch. `transformers.Trainer` gives the last argument, the samples of a whole step."""
+        """Returns the mean loss of a batch, which is corrected for skewed labels if gradients are on.
+
+        `transformers.Trainer` gives `num_items_in_batch`, the number of samples in a whole optimizer step. The loss is
+        then scaled by this batch's share of them.
+        """
         loss = (self._correction.adjusted(self._loss) if torch.is_grad_enabled() else self._loss)(outputs, labels)
         return loss if num_items_in_batch is None else loss * len(labels) / num_items_in_batch
 
     def adjust(self, logits: Tensor) -> Tensor:
-        """The logits for a loss that you write yourself, in training only: (batch, classes), or one logit a sample."""
+        """Returns the logits corrected for skewed labels, for a loss that you write yourself. Use it in training only.
+
+        The logits have the shape (batch, classes), or there is one logit for each sample.
+        """
         return self._correction.adjust(logits)
 
 
 class Balanced(NamedTuple):
-    """What `balance` returns.
+    """Holds the sampler and the loss that `balance` returns. A script must train with both.
 
     Args:
-        sampler: for a `DataLoader`. It draws with replacement, and each rank of `torchrun` draws its own samples.
-        loss: (outputs, labels) → the mean loss. It also serves as `compute_loss_func` of `transformers.Trainer`.
+        sampler: Give it to a `DataLoader`. It draws with replacement, and each rank of `torchrun` draws its own
+            samples.
+        loss: It takes outputs and labels, and returns the mean loss. It also serves as `compute_loss_func` of
+            `transformers.Trainer`.
     """
 
     sampler: WeightedRandomSampler
@@ -60,18 +75,20 @@ class Balanced(NamedTuple):
 def balance(
     labels: Sequence[Any] | np.ndarray | Tensor, loss: BatchLoss | None = None, *, draws: int | None = None
 ) -> Balanced:
-    """Correct your own loop for this site's skew of labels: `sampler, loss = p2pnode.balance(labels)`.
+    """Returns a sampler and a loss that correct your own loop for this site's skewed labels.
 
-    Call it before `attach`, and train with both. The model's plain outputs are then calibrated for the shares of the
-    classes in the whole network; see `--class-shares`. Without `attach`, they are for equal shares.
+    Write `sampler, loss = p2pnode.balance(labels)` before `attach`, and train with both. The model's plain outputs are
+    then calibrated for the shares of the classes in the whole network; see `--class-shares`. Without `attach`, they are
+    calibrated for equal shares.
 
     Args:
-        labels: the class of each of this site's training samples, numbered from 0, in the order of its data set.
-        loss: your own, which calls one of torch's losses of classes. None: the cross-entropy of the logits, or of one.
-        draws: samples in one pass over the sampler. None: as many as there are labels.
+        labels: Give the class of each of this site's training samples, numbered from 0, in the order of its data set.
+        loss: You may give your own loss, which must call one of torch's classification losses. The default is the
+            cross-entropy of the logits, or the binary one for a single logit.
+        draws: One pass over the sampler draws this many samples. The default is the number of labels.
 
     Raises:
-        ConfigError: if the labels are not classes, or the first call comes after `attach`.
+        ConfigError: The labels are not classes, or the first call comes after `attach`.
     """
     if draws is not None and (not isinstance(draws, int) or draws < 1):
         raise ConfigError(
@@ -107,6 +124,7 @@ def balance(
 
 
 def _of_logits(outputs: Any, labels: Tensor) -> Tensor:  # noqa: ANN401  as the model returns them
+    """Returns the cross-entropy of a model's outputs, or the binary cross-entropy if each sample has only one logit."""
     logits = outputs["logits"] if isinstance(outputs, Mapping) else outputs
     if logits.dim() > 1 and logits.shape[1] > 1:
         return functional.cross_entropy(logits, labels)
@@ -114,16 +132,19 @@ def _of_logits(outputs: Any, labels: Tensor) -> Tensor:  # noqa: ANN401  as the 
 
 
 def active() -> Balance | None:
-    """The correction of this thread's last call of `balance`, while the script keeps its loss."""
+    """Returns the label correction from this thread's last call of `balance`.
+
+    It returns None if there was no call, or if the script no longer holds the loss from that call.
+    """
     found: Balance | None = getattr(_last, "call", lambda: None)()
     return found
 
 
 def require_active(genesis: Genesis) -> Balance | None:
-    """As `active`.
+    """Returns the label correction from the script's last call of `balance`, or None if the script uses none.
 
     Raises:
-        ConfigError: if the network balances, and the script does not.
+        ConfigError: The network corrects for skewed labels, and the script has not called `balance`.
     """
     if genesis.training.balance and active() is None:
         raise ConfigError(
@@ -135,7 +156,11 @@ def require_active(genesis: Genesis) -> Balance | None:
 
 
 def join(correction: Balance | None, genesis: Genesis, warn: Callable[[Finding], None]) -> Opening | None:
-    """Give the script's loss the shares of this network. Returns its part in the opening round, if they are agreed."""
+    """Sets up the script's label correction with the class shares of this network.
+
+    If the members agree on the shares in an opening round, it returns this site's part in that round. It returns None
+    if the genesis states the shares or has none, or if the script has no correction.
+    """
     if correction is None:
         return None
     shares, correction.floor = genesis.training.class_shares, genesis.training.balance_floor or FLOOR
@@ -153,7 +178,9 @@ def join(correction: Balance | None, genesis: Genesis, warn: Callable[[Finding],
 
 @contextmanager
 def attached() -> Iterator[None]:
-    """For the block of `attach`, once its node has started. Later calls of `balance` get the network's shares, too."""
+    """Marks the time in which the node of `attach` runs, so that later calls of `balance` also get the network's class
+    shares.
+    """
     _last.attached = active()
     try:
         yield
@@ -162,7 +189,11 @@ def attached() -> Iterator[None]:
 
 
 def share(ranks: Ranks) -> None:
-    """Give all ranks the floor and the shares of rank 0's node. A change of members can change these in any round."""
+    """Copies the settings of the label correction, its floor and the network's class shares, from rank 0 to all other
+    ranks.
+
+    It runs after every round, since a change of members can change these settings.
+    """
     if not ranks.several:
         return
     correction = getattr(_last, "attached", None) or active()
@@ -172,7 +203,9 @@ def share(ranks: Ranks) -> None:
 
 
 def unused() -> list[Finding]:
-    """A warning if the script has trained without the loss that it asked for."""
+    """Returns a list with one warning if the script has called `balance` but never used its loss, and else an empty
+    list.
+    """
     if (correction := active()) is None or correction.was_used:
         return []
     text = "balance: the loop does not use its loss, so the model learns wrong shares"

@@ -1,7 +1,8 @@
-"""The ways in which a script joins a network, and the words by which a remedy addresses the user of each.
+"""Describes the ways in which a script joins a network, so that each remedy uses words that its reader can follow.
 
-A callback calls `attach` by itself. Its user has no with block, does not count steps, and cannot choose another module
-than the trainer's. So a remedy of the loop takes every such word from its model's `EntryPoint`.
+A script either calls `attach`, or gives its trainer a callback, which calls `attach` itself. The user of a callback has
+no with block, does not count steps, and cannot choose another module than the trainer's. So every remedy in this
+package takes such words from the `EntryPoint` of its model.
 """
 
 from dataclasses import dataclass, replace
@@ -9,21 +10,24 @@ from dataclasses import dataclass, replace
 
 @dataclass(frozen=True)
 class EntryPoint:
-    """Each attribute is a name or a whole remedy, without a full stop.
+    """Holds the words that messages use for one way of joining a network: `attach`, or the callback of a trainer.
+
+    Each attribute is a name or a whole remedy, without a full stop.
 
     Args:
-        name: what takes the options, such as `evaluate=`.
-        start, end: the node runs from the first until the second is over.
-        network: the script's expression for its `Network`.
-        choose_model: for a script that trains another model than the members exchange.
-        hold_all: for trained parameters outside the model.
-        one_optimizer: for an optimizer that is none of torch.
-        count_steps: for training of which no step was counted.
-        train_on: for training that ends before the network does.
-        stop_in_time: for training that goes on after the network has finished.
-        stay_inside: for training while the node does not run.
-        group_ranks: for several ranks without a process group.
-        score: for a site that has no score of the model.
+        name: This function or class takes the options, such as `evaluate=`.
+        start: The node starts with this call.
+        end: The node runs until this block or call is over.
+        network: The script reaches its `Network` by this expression.
+        choose_model: This remedy is for a script that trains another model than the members exchange.
+        hold_all: This remedy is for trained parameters that lie outside the model.
+        one_optimizer: This remedy is for an optimizer that is not a `torch.optim.Optimizer`.
+        count_steps: This remedy is for training of which no step was counted.
+        train_on: This remedy is for training that ends before the network does.
+        stop_in_time: This remedy is for training that goes on after the network has finished.
+        stay_inside: This remedy is for training while the node does not run.
+        group_ranks: This remedy is for a script that runs as several ranks without a process group.
+        score: This remedy is for a site that has no score of the model.
     """
 
     name: str

@@ -1,37 +1,50 @@
-"""The environment variables by which commands instruct a training script. Standard library only."""
+"""Names the environment variables through which p2pnode's commands instruct a training script.
+
+This module loads nothing but the standard library.
+"""
 
 from p2pnode.config.site.threads import THREADS, script_threads
 
 HOME = "P2PNODE_HOME"
-"""The node's folder."""
+"""This variable holds the path of the node's folder."""
 
 INDEX = "P2PNODE_INDEX"
-"""The position of this member in a testnet, from 0."""
+"""This variable holds the index of the script's member in a testnet, counted from 0."""
 
 NODES = "P2PNODE_NODES"
-"""The number of members of a testnet."""
+"""This variable holds the number of members of a testnet."""
 
 ALPHA = "P2PNODE_ALPHA"
-"""A testnet's `--alpha`; empty without it."""
+"""This variable holds a testnet's `--alpha`, which skews the members' labels. It is empty without that option."""
 
 SEED = "P2PNODE_SEED"
-"""A testnet's `--seed`."""
+"""This variable holds a testnet's `--seed`."""
 
 TESTNET = "P2PNODE_TESTNET"
-"""JSON: a testnet's `attacks` for this member, all its `liars`, and the folder for `tensorboard`."""
+"""This variable holds a JSON object with a testnet's instructions for the script's node.
+
+`attacks` lists the attacks that this member runs, and `liars` names all Byzantine members. `byzantine` names the
+function that applies the attacks to the node, as MODULE:NAME. `tensorboard` is the folder for the node's metrics.
+"""
 
 PROBE = "P2PNODE_PROBE"
-"""A number of optimizer steps. The script takes these alone, describes itself in the folder `HOME`, and ends."""
+"""This variable makes `attach` describe the script instead of starting a node. It holds a number of optimizer steps.
+
+The script takes these steps alone, writes its description into the folder that `HOME` names, and exits.
+"""
 
 PUBLIC = "P2PNODE_PUBLIC_WEIGHTS"
-"""With `PROBE`: not empty for `--public-weights`."""
+"""This variable is not empty if the command that probes the script was given `--public-weights`."""
 
 
 def of_shared_machine(nodes: int) -> dict[str, str]:
-    """The variable that gives each of so many scripts its part of the cores, unless the user has set it."""
+    """Returns the environment variable that limits a script's threads to its share of the machine's cores.
+
+    The machine runs `nodes` scripts. If the user has set the number of threads, that number stays.
+    """
     return {THREADS: str(script_threads(nodes))}
 
 
 def of_shard(index: int, nodes: int, seed: int, alpha: float | None) -> dict[str, str]:
-    """The variables by which a member of a testnet finds its part of the data."""
+    """Returns the environment variables from which `p2pnode.shard` computes a testnet member's part of the data."""
     return {INDEX: str(index), NODES: str(nodes), SEED: str(seed), ALPHA: "" if alpha is None else str(alpha)}

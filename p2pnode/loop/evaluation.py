@@ -1,4 +1,4 @@
-"""Runs a script's `evaluate` function without disturbing its training, and brings the scores to the node."""
+"""Runs a script's `evaluate` function without disturbing its training, and passes the scores to the node."""
 
 import math
 import random
@@ -23,21 +23,27 @@ from p2pnode.training.parameters.normalisation import set_modes
 from p2pnode.training.parameters.tensors import is_dense
 
 Evaluate: TypeAlias = Callable[[Any], Mapping[str, Any] | None]
-"""model → numbers by name, with "loss" among them; or None for no score."""
+"""A function of this type takes the model and returns metrics by name, with "loss" among them, or None for no score."""
 
 _ALONE = "the other ranks may wait for this one's shards until their process group times out, since only here"
 
 _BUFFER_MAX = 2**20
-"""Numbers in a buffer that is copied. Running statistics have fewer, and quantized weights need no copy."""
+"""A buffer with at most this many numbers is copied before an evaluation, and restored after it.
+
+Running statistics have fewer numbers. Larger buffers, such as quantized weights, need no copy.
+"""
 
 _FORM = 'return numbers by name, such as {"loss": 0.31, "accuracy": 0.9}'
 
 
 def measure(evaluate: Evaluate, module: nn.Module) -> Score | None:
-    """Call the function in evaluation mode, without gradients.
+    """Calls the script's `evaluate` on the module, in evaluation mode and without gradients, and returns its score.
+
+    The result is None if the function returns None. The layers' modes, small buffers and random generators are restored
+    afterwards.
 
     Raises:
-        ConfigError: if it raises an exception, or returns no loss.
+        ConfigError: The function raises an exception, or returns no loss.
     """
     try:
         with _undisturbed(module), torch.no_grad():
@@ -52,10 +58,12 @@ def measure(evaluate: Evaluate, module: nn.Module) -> Score | None:
 
 
 def score_of(found: object, source: str) -> Score:
-    """Entries that are not single numbers are left out.
+    """Converts the metrics that a script has returned by name into a `Score`.
+
+    Entries that are not single numbers are left out. The entry "samples" gives the number of evaluated samples.
 
     Raises:
-        ConfigError: naming the source, if there is no loss.
+        ConfigError: `found` is no mapping, or has no single number named "loss". The message begins with `source`.
     """
     if not isinstance(found, Mapping):
         raise ConfigError(f"{source}: it returns a {type(found).__name__}", remedy=_FORM, code="evaluate.no-loss")
@@ -69,6 +77,7 @@ def score_of(found: object, source: str) -> Score:
 
 
 def _number(value: Any) -> float | None:  # noqa: ANN401
+    """Returns the value as a float if it is a single number, also inside a tensor or an array, and otherwise None."""
     if isinstance(value, Tensor | np.ndarray):
         value = value.item() if len(value.reshape(-1)) == 1 else None
     try:
@@ -78,12 +87,17 @@ def _number(value: Any) -> float | None:  # noqa: ANN401
 
 
 def _may_be_state(buffer: Tensor) -> bool:
+    """Returns True if this buffer is small and plain enough to be state that a pass changes, such as running
+    statistics.
+    """
     return is_dense(buffer) and buffer.numel() <= _BUFFER_MAX and buffer.is_contiguous()
 
 
 @contextmanager
 def _undisturbed(module: nn.Module) -> Iterator[None]:
-    """Afterwards the layers' modes, the buffers and the global random generators are as before."""
+    """Restores the layers' training modes, the small buffers and the global random generators when this context
+    ends.
+    """
     modes = {layer: layer.training for layer in module.modules()}
     buffers = [(buffer, buffer.clone()) for buffer in module.buffers() if _may_be_state(buffer)]
     gpus = {parameter.device for parameter in module.parameters() if parameter.is_cuda}
@@ -98,24 +112,29 @@ def _undisturbed(module: nn.Module) -> Iterator[None]:
         for buffer, before in buffers:
             if buffer.shape == before.shape and not torch.equal(buffer, before):
                 buffer.data.copy_(before)
-        torch.clear_autocast_cache()  # it would hold weights without gradients
+        # Autocast's cache would give the next training pass weights without gradients.
+        torch.clear_autocast_cache()
 
 
 def _lost_score(error: ConfigError) -> Finding:
-    """Return the warning that an evaluation has failed with this error, and that the training goes on."""
+    """Returns the warning that an evaluation has failed with this error, and that the training goes on."""
     remedy = f"{error.remedy}. The training goes on without this score"
     return Finding("attach.evaluation-failed", "note", error.text, remedy)
 
 
 class Evaluator:
-    """Calls the function at all ranks, as it may use collectives. The result of rank 0 counts.
+    """Calls the script's `evaluate` function in every process (rank) of the script whenever the node wants a score.
 
-    Before the with block has begun, the function may lack what the block defines. If it fails there, it gets the same
-    model again at the first step. Only then is a failure in round 0 an error; later ones cost a score and a warning.
+    All ranks call it because it may use collective operations. Only the result of rank 0 counts.
+
+    Before the with block has begun, the function may lack variables that the block defines. If it fails then, it gets
+    the same model again at the first optimizer step. A second failure on the initial model is an error. Any later
+    failure only loses that score, and gives a warning.
 
     Attributes:
-        running: during a call, the round of the model and whether it is the common one.
-        latest: the score of the latest call.
+        running: During a call, this holds the model's round and whether it is the common model. Otherwise it is None.
+        latest: This holds the score that the latest call returned.
+        entered: This becomes True when the with block has begun.
     """
 
     def __init__(
@@ -129,10 +148,19 @@ class Evaluator:
         self._postponed: tuple[Position, Snapshot] | None = None
 
     def lead(self, step: int, common: bool) -> Score | None:
-        """At rank 0, while the others wait for a position."""
+        """Makes all ranks score the model after `step` rounds, and returns the score, or None if there is none.
+
+        Rank 0 calls this while the other ranks wait for its next position. `common` says whether the model is the one
+        that all members share.
+        """
         return self.follow(Position(*self._ranks.numbers(*Position(State.SCORES, step, common=common))))
 
     def follow(self, position: Position) -> Score | None:
+        """Gives this rank the weights of rank 0, calls the script's `evaluate`, and returns the score, or None.
+
+        All ranks call it together. A failure inside the with block gives a warning. Before the block, a failure on the
+        common model is kept for `catch_up`.
+        """
         self._ranks.tensors(self._model.changing if self.entered else self._model.everything)
         score, error = self._call(position)
         if error is not None and self.entered:
@@ -142,10 +170,13 @@ class Evaluator:
         return score
 
     def catch_up(self) -> tuple[int, Score] | None:
-        """After an optimizer step: the round and the score of a call that failed before the block.
+        """Repeats an evaluation that failed before the with block, on the weights that the model had then.
+
+        It is called after the first optimizer step. It returns the model's round and its score, or None if there is no
+        new score.
 
         Raises:
-            ConfigError: if it fails again, on the initial model.
+            ConfigError: The evaluation of the initial model fails again.
         """
         if self._postponed is None:
             return None
@@ -163,7 +194,10 @@ class Evaluator:
         return None if score is None else (position.round, score)
 
     def _call(self, position: Position) -> tuple[Score | None, ConfigError | None]:
-        """All ranks have an error if rank 0 has one."""
+        """Calls the script's `evaluate` once, undoes its writes to the weights, and returns its score and its error.
+
+        All ranks return an error if the call has failed at rank 0, and otherwise none does.
+        """
         if self._evaluate is None:
             remedy = f"give it to {self._model.entry.name} at every rank"
             raise ConfigError(
@@ -178,7 +212,8 @@ class Evaluator:
         finally:
             self.running, self.latest = None, score
             self._model.shards.reshard()
-            self._may_write = error is not None or marks != marks_of(exchanged)  # as a constraint in `forward` does
+            # A constraint in `forward` writes weights. The next call copies them only if this one wrote or failed.
+            self._may_write = error is not None or marks != marks_of(exchanged)
             before.restore()
         if score is not None and position.common and not position.round and not math.isfinite(score.loss):
             text = f"evaluate: the loss of the initial model is {score.loss}, and such a final one fails the run"
@@ -193,14 +228,15 @@ class Evaluator:
 
 
 class LoopExaminer:
-    """The `Examiner` of a loop.
+    """Supplies the node with scores of a script's model. It implements the node's `Examiner` for a training loop.
 
     Args:
-        ask: runs a function in the loop's thread.
-        evaluate: there, scores the live model, given its round and whether it is the common one.
+        ask: It runs a function in the loop's thread, and returns the result.
+        evaluate: It scores the live model in that thread, given the model's round and whether it is the common one. It
+            is None if the script has no evaluation.
 
     Attributes:
-        handed: the script's latest score of a common model, with its round.
+        handed: This holds the round and the score that the script has last handed in for a common model.
     """
 
     def __init__(

@@ -1,4 +1,8 @@
-"""The story of a `with` block: take the network's weights, count steps, exchange after each round, take the last."""
+"""Runs the `with` block of `attach` from its beginning to its end.
+
+It gives the model the network's weights, counts the optimizer's steps, exchanges the model after each round, and
+finally gives the model the last round's weights.
+"""
 
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -29,11 +33,18 @@ from p2pnode.loop.weights.swapping import WeightSwapper
 from p2pnode.sitedata.statistics import Scaler
 
 UNDONE_S = 10.0
-"""Time in which a loop may complete its epoch after the last round without a warning. A stream never ends."""
+"""A loop may go on stepping for this many seconds after the last round before it gets a warning.
+
+A loop that checks `network.finished` only between epochs needs time to complete its epoch. The time is limited because
+an epoch over a stream never ends.
+"""
 
 
 class Options(NamedTuple):
-    """The arguments of `attach` that shape the block."""
+    """Holds the arguments of `attach` that control evaluation, and the guesses about the script.
+
+    The field `copied` is the argument `copies`. The others have the names of their arguments.
+    """
 
     evaluate: Evaluate | None
     unfreeze: Unfreeze
@@ -42,10 +53,19 @@ class Options(NamedTuple):
 
 
 class Exchange:
-    """All ranks run it alike. Only rank 0 has the site; the others take its position and its weights.
+    """Connects a script's model and optimizer to the network for the time of one `with` block of `attach`.
+
+    Every process (rank) of the script has one and makes the same calls. Only rank 0 has a real backend, such as a node.
+    The other ranks copy its position and its weights.
 
     Attributes:
-        will_ask: whether the loop was last told to go on. It may then complete its epoch without a warning.
+        backend: This is the node or the probe at rank 0. It does nothing at other ranks, and before `enter`.
+        position: It says how far the network has come, and is the same at all ranks.
+        swapper: It gives the model the common weights for a validation, and takes them back.
+        changes: It detects what the script has done to the weights since the last round.
+        inside: This is True while the block runs.
+        will_ask: This is True if the script has read `network.finished`, and was last told to go on. It will probably
+            ask again, so it may complete its epoch without a warning.
     """
 
     def __init__(
@@ -63,7 +83,9 @@ class Exchange:
         self._refusal: ConfigError | None = None
 
     def enter(self) -> None:
-        """Start the node, give the model the network's weights, and follow the script's steps."""
+        """Starts the node, gives the model the network's weights, and installs the hooks that count the script's
+        steps.
+        """
         model, options, home = self.model, self._options, self._home
         with ExitStack() as cleanup:
             self._ranks = ranks = cleanup.enter_context(closing(Ranks(model.entry)))
@@ -97,7 +119,10 @@ class Exchange:
             self._cleanup, self.inside, self.evaluator.entered = cleanup.pop_all(), True, True
 
     def step(self, optimizers: Sequence[Optimizer]) -> None:
-        """Count an optimizer step, and exchange the model if it ends a round."""
+        """Counts one optimizer step, and exchanges the model with the peers if that step ends a round.
+
+        After the network has finished, it undoes the step instead.
+        """
         if self.position.state != State.TRAINS:
             return self._undo_step()
         self.swapper.hide()
@@ -109,7 +134,8 @@ class Exchange:
         [due] = self._ranks.numbers(self.backend.count_step())
         self._stepped = True
         if due:
-            plain = [self.checked(each) for each in optimizers]  # they may have new groups
+            # The optimizers are checked again, since the script may have added parameter groups.
+            plain = [self.checked(each) for each in optimizers]
             for check in self._checks:
                 check.before_round(plain)
             self._advance(partial(self.backend.exchange, trains=True))
@@ -120,11 +146,18 @@ class Exchange:
         return None
 
     def checked(self, optimizer: object) -> Optimizer:
-        """As `steps.checked`, for this model."""
+        """Returns the torch optimizer inside any wrappers, after checking that it trains only the attached model.
+
+        Raises:
+            ConfigError: The object is no optimizer, or it trains parameters outside the model.
+        """
         return checked(optimizer, self.model.module, self.model.entry)
 
     def leave(self, *, failed: bool) -> None:
-        """Wait for the last round, and give the model the final weights. After an error, only stop the node."""
+        """Ends the block: waits for the last round, and gives the model the final weights.
+
+        If the script has `failed` with an exception, this only stops the node, and waits for no round.
+        """
         self.inside = False
         with self._cleanup:
             self.swapper.hide(trains=False)
@@ -142,12 +175,14 @@ class Exchange:
 
     @contextmanager
     def common_model(self) -> Iterator[None]:
+        """Gives the model the last round's common weights inside this context, and its own weights back afterwards."""
         if self.position.state != State.FINISHED:
             self.swapper.keep()
         with self._validation.following(explicit=True), self.swapper.holding(script_line()):
             yield
 
     def require_running(self) -> None:
+        """Raises `P2PNodeError` unless the node is running, so that training still counts for the network."""
         if self.position.state != State.TRAINS:
             raise P2PNodeError(
                 "the node does not run, so this model is not the network's",
@@ -156,7 +191,19 @@ class Exchange:
             )
 
     def _advance(self, work: Callable[[], Position], *, whole: bool = False) -> None:
-        """Let rank 0 do this work. All ranks take its position and its model, the `whole` or what rounds change."""
+        """Runs a call of the backend at rank 0, and then gives all ranks the position that it returns and its new
+        weights.
+
+        While they wait, the other ranks evaluate the model or serve their shards whenever rank 0 asks.
+
+        Args:
+            work: This function calls the backend. At other ranks than 0, the backend does nothing.
+            whole: If this is True, the ranks copy all weights, and otherwise only those that training changes.
+
+        Raises:
+            P2PNodeError: The node has failed at rank 0.
+            SystemExit: The script was only run to describe itself, and has done so.
+        """
         ranks, position = self._ranks, Position(State.STOPPED)
         with self.swapper.holding(None):
             try:
@@ -164,7 +211,8 @@ class Exchange:
                     position = work()
             except BaseException as error:
                 self._stop_unless_finished()
-                if isinstance(error, Exception):  # a signal ends the other ranks, too
+                # The other ranks must hear of an error. A signal ends them by itself.
+                if isinstance(error, Exception):
                     with suppress(RankEnded):
                         ranks.numbers(*position)
                 raise
@@ -182,6 +230,12 @@ class Exchange:
             ranks.tensors(self.model.everything if whole else self.model.changing)
 
     def _take_outcome(self, *, last: bool = False) -> None:
+        """Records that the model has just received a round's common weights, and runs the checks that follow a round.
+
+        Args:
+            last: This is True if the block is ending, so that no copy of the final weights is needed to undo later
+                steps.
+        """
         self.swapper.note_outcome(final=self.position.state == State.FINISHED)
         self._validation.local_steps = self.position.local_steps
         self._stepped, self._advanced_at = False, time.monotonic()
@@ -192,20 +246,28 @@ class Exchange:
             check.after_round()
 
     def _open_backend(self) -> Position:
+        """Creates the real backend at rank 0, and returns a position that lets all ranks go on."""
         self.backend = self._make_backend() if self._ranks.leads else self.backend
         return Position(State.TRAINS, written=False)
 
     def _other(self, optimizer: Optimizer) -> None:
+        """Runs the checks for an optimizer that is about to step, and is not the one whose steps are counted."""
         shards = self.model.shards
-        if shards and hooks.in_backward():  # a look at the model would free what that pass needs
+        # A check would reshard the model, and so free weights that the backward pass needs.
+        if shards and hooks.in_backward():
             return
-        if shards and any(each in shards for each in held(optimizer)):  # any other may step at one rank alone
+        # All ranks must reshard alike, and an optimizer without sharded weights may step at one rank alone.
+        if shards and any(each in shards for each in held(optimizer)):
             shards.reshard()
         for check in self._checks if self.position.state == State.TRAINS else ():
             self._refusing(partial(check.other_step, optimizer))
 
     def _take_first_step(self, optimizers: Sequence[Optimizer]) -> None:
-        """Refuse now what the end of the round would refuse."""
+        """Runs the checks of the script's first optimizer step, so that a mistake is refused before a whole round has
+        passed.
+
+        It also repeats an evaluation that failed before the block had begun.
+        """
         self._first_step = False
         if self.scaler is not None and not self.scaler_used:
             remedy = f"train on {self.model.entry.network}.scaler(features)"
@@ -218,7 +280,10 @@ class Exchange:
                 self.backend.hand_in(*late)
 
     def _refusing(self, work: Callable[[], None]) -> None:
-        """A refusal stops the node, so that a loop that skips failed batches ends, too."""
+        """Runs a check, and stops the node if the check raises `ConfigError`. The error is passed on.
+
+        The node must stop because some loops catch errors and skip the failed batch. Such a loop would otherwise go on.
+        """
         try:
             work()
         except ConfigError:
@@ -226,6 +291,12 @@ class Exchange:
             raise
 
     def _undo_step(self) -> None:
+        """Returns the model to its final weights after an optimizer step that came when the network had finished.
+
+        Raises:
+            P2PNodeError: The node has stopped without finishing.
+            ConfigError: The script trains another fold of a cross-validation in the finished network.
+        """
         if self.position.state != State.FINISHED:
             self.require_running()
         self.changes.undo()
@@ -237,6 +308,7 @@ class Exchange:
             self.backend.warn(Finding("attach.steps-undone", "note", text, remedy))
 
     def _stop_unless_finished(self) -> None:
+        """Stops the node and marks the position as stopped, unless the network has already finished."""
         if self.position.state != State.FINISHED:
             self.position = self.position._replace(state=State.STOPPED)
             self.backend.stop()

@@ -1,4 +1,4 @@
-"""Every hook and patch of `attach`, and the private names of torch that they need.
+"""Installs every hook and patch that `attach` puts on torch, and holds the private names of torch that they need.
 
 | on | kind | for |
 | --- | --- | --- |
@@ -11,8 +11,9 @@
 | `GradScaler.step` | replaced method | counting the steps that it skips |
 | `AveragedModel.update_parameters` | replaced method | averaging the common model |
 
-With `show_common=False`, the model has its hooks only inside `common_model()`. They do nothing in replicas, or in other
-threads than the one that steps. Each is a context manager, or returns the function that removes it.
+With `show_common=False`, the model has its hooks only inside `common_model()`. The model's hooks do nothing in
+replicas, or in other threads than the one that steps. Each function that installs a hook is a context manager, or
+returns the function that removes the hook.
 """
 
 import threading
@@ -30,16 +31,16 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from torch.optim.swa_utils import AveragedModel
 
 in_transform: Callable[[], bool] = torch._C._are_functorch_transforms_active
-"""Whether this thread is inside `vmap`, `grad` or another transform of `torch.func`."""
+"""Returns True if this thread is inside `vmap`, `grad` or another transform of `torch.func`."""
 
 
 def in_backward() -> bool:
-    """Whether this thread is inside a backward pass."""
+    """Returns True if this thread is inside a backward pass of autograd."""
     return torch._C._current_graph_task_id() != -1
 
 
 outside_transforms = torch._C._DisableFuncTorch
-"""A context in which tensors can be written, which those transforms forbid."""
+"""This context suspends the transforms of `torch.func`, such as `vmap`, which would forbid writing to tensors."""
 
 
 _listeners: list[object] = []
@@ -48,9 +49,14 @@ _installed, _lock = ExitStack(), threading.Lock()
 
 @contextmanager
 def on_optimizers(listener: object) -> Iterator[None]:
-    """Torch's two global hooks of steps, and patches of two methods that have none. The last listener removes them.
+    """Tells a listener about every optimizer step and every update of an `AveragedModel`, inside this context.
 
-    The listener's four methods hear of all optimizers and averages of the process, and must pick their own.
+    It uses torch's two global step hooks, and patches two methods that have no hook. They are removed when the last
+    listener leaves.
+
+    Args:
+        listener: It has the methods `before_step` and `after_step`, and the context managers `around_scaled_step` and
+            `around_averaging`. These hear of all optimizers and averages of the process, and must pick out their own.
     """
     with _lock:
         if not _listeners:
@@ -70,7 +76,12 @@ def on_optimizers(listener: object) -> Iterator[None]:
 
 @contextmanager
 def on_layers(layers: Iterable[nn.Module], before: dict[str, Callable[..., None]]) -> Iterator[None]:
-    """Torch's hooks before a layer's `forward`, `state_dict` and `load_state_dict`, by these names."""
+    """Installs hooks on these layers for the time of this context. Copies and pickles of a layer do not get the hooks.
+
+    Args:
+        layers: Each of these modules gets all the hooks.
+        before: It maps "forward", "state_dict" or "load_state_dict" to the hook that runs before that method.
+    """
     with ExitStack() as hooks:
         for layer in layers:
             for name, hook in before.items():
@@ -80,7 +91,12 @@ def on_layers(layers: Iterable[nn.Module], before: dict[str, Callable[..., None]
 
 
 def after_this_pass(layer: nn.Module, hook: Callable[[Any, Any, object], object]) -> Callable[[], None]:
-    """From a hook before a pass: (arguments, keywords, output) → output. Returns the function that removes it."""
+    """Installs a hook that runs after the layer's forward pass, and returns the function that removes the hook.
+
+    Call it from a hook that runs before that pass. The new hook gets the arguments, the keyword arguments and the
+    output of the pass, and returns the output to use. It also runs if the pass raises an exception, but never for a
+    pass in another thread.
+    """
 
     def in_this_thread(_: nn.Module, arguments: Any, keywords: Any, output: object) -> object:  # noqa: ANN401
         if threading.get_ident() != thread:
@@ -92,13 +108,18 @@ def after_this_pass(layer: nn.Module, hook: Callable[[Any, Any, object], object]
 
 
 def before_next_step(optimizer: Optimizer, hook: Callable[[Optimizer], None]) -> Callable[[], None]:
-    """Torch's hook before the steps of one optimizer. Returns the function that removes it."""
+    """Installs a hook that runs before each step of this one optimizer, and returns the function that removes the
+    hook.
+    """
     return optimizer.register_step_pre_hook(lambda stepping, *_: hook(stepping)).remove
 
 
 @contextmanager
 def on_gradients(parameters: Iterable[Tensor], hook: Callable[[Tensor, int], None]) -> Iterator[None]:
-    """Torch's hook after a parameter's gradient. The function also gets the number of the backward pass."""
+    """Calls the hook whenever one of these parameters has received its gradient, inside this context.
+
+    The hook gets the parameter, and a number that identifies the backward pass.
+    """
 
     def tell(parameter: Tensor) -> None:
         if not torch.compiler.is_compiling():
@@ -111,17 +132,26 @@ def on_gradients(parameters: Iterable[Tensor], hook: Callable[[Tensor, int], Non
 
 
 def _telling(event: str) -> Callable[..., None]:
+    """Returns an optimizer hook that calls the method named `event` of every listener, with the optimizer."""
+
     def tell(optimizer: Optimizer) -> None:
         for listener in tuple(_listeners):
             getattr(listener, event)(optimizer)
 
-    untraced = torch.compiler.disable(tell)  # type: ignore[no-untyped-call]  # a compiled step would trace the node
+    # A compiled optimizer step would otherwise trace into the node.
+    untraced = torch.compiler.disable(tell)  # type: ignore[no-untyped-call]
     return lambda optimizer, *_: untraced(optimizer)
 
 
 @contextmanager
 def _surrounded(owner: type, name: str, first: str, event: str) -> Iterator[None]:
-    """Inside, the method runs in each listener's context for its `first` argument."""
+    """Patches the method `name` of the class `owner` inside this context, so that it runs within a context of each
+    listener.
+
+    Args:
+        first: This is the name of the method's first argument, which the listeners get.
+        event: The listeners' method of this name returns their context.
+    """
     method = getattr(owner, name)
 
     @wraps(method)
@@ -135,16 +165,20 @@ def _surrounded(owner: type, name: str, first: str, event: str) -> Iterator[None
     try:
         yield
     finally:
-        if getattr(owner, name) is patched:  # else another patch calls this one
+        # If other code has patched the method since, its patch calls this one, which must then stay.
+        if getattr(owner, name) is patched:
             setattr(owner, name, method)
 
 
 @contextmanager
 def _left_out_of_copies(hooks: Any, key: int, *, scripted: bool) -> Iterator[None]:  # noqa: ANN401  an OrderedDict
-    """Inside, copies and pickles of a layer lack this hook, which would drag the node along.
+    """Hides one hook from copies and pickles of its layer, inside this context. The hook would drag the node along.
 
     Args:
-        scripted: whether `torch.jit.script` would compile it. That reads `values()`, and a pass reads `items()`.
+        hooks: This is the layer's dictionary of hooks.
+        key: The hook has this key in the dictionary.
+        scripted: If this is True, the hook is also hidden from `torch.jit.script`, which would compile it. That works
+            because the compiler reads `values()`, while a forward pass reads `items()`.
     """
 
     def others() -> list[tuple[int, object]]:

@@ -1,4 +1,4 @@
-"""Which networks a training loop can join."""
+"""Checks that a network is of a kind that a user's own training loop can join."""
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.settings.declaration import Facts
@@ -9,7 +9,12 @@ from p2pnode.errors import ConfigError
 
 
 def require_loop_network(genesis: Genesis, home: Home) -> None:
-    """Raise `ConfigError` unless a loop can train in the network of this home."""
+    """Checks that a script's own training loop can take part in the network that this genesis describes.
+
+    Raises:
+        ConfigError: The network has a setting that a loop cannot honour, such as `--privacy`, or trains a built-in
+            task.
+    """
     training = genesis.training
     with remedies_for(flags=()):
         require_compatible(genesis.choices | {"facts": Facts(loop=True)})

@@ -11,19 +11,20 @@ from p2pnode.loop import environment
 from p2pnode.training.datasets.partition import partition
 
 used_labels = False
-"""Whether this process has split data by their labels, so that `--alpha` has an effect."""
+"""This becomes True once this process has split data by their labels, which shows that `--alpha` has an effect."""
 
 
 def shard(labels: int | Sequence[Any] | np.ndarray | torch.Tensor) -> list[int]:
-    """The positions of this member's samples in a testnet. Outside a testnet, a site keeps all its samples.
+    """Returns the indices of the samples that belong to this member of a testnet.
 
-    No two members share a sample. The split is IID, or by Dirichlet proportions of the classes with `--alpha`.
+    Outside a testnet, a site keeps all its samples. No two members share a sample. The split is IID, or follows
+    Dirichlet proportions of the classes if the testnet has `--alpha`.
 
     Args:
-        labels: the class of each sample, as an integer or a name; or only the number of samples.
+        labels: Give the class of each sample, as an integer or a name, or give only the number of samples.
 
     Raises:
-        ConfigError: if there are fewer samples than members, or `--alpha` finds no classes.
+        ConfigError: There are fewer samples than members, or `--alpha` finds no classes.
     """
     global used_labels
     index, nodes = int(os.environ.get(environment.INDEX, 0)), int(os.environ.get(environment.NODES, 1))

@@ -1,4 +1,4 @@
-"""Lets the signals that would end a script at once leave its `with` block, so that the node saves."""
+"""Turns the signals that would kill a script at once into an exit from its `with` block, so that the node can save."""
 
 import os
 import signal
@@ -10,12 +10,16 @@ from types import FrameType
 from typing import Any
 
 GRACE_S = 5.0
-"""Time for which a loop still waits for its peers after the script's own handler has taken SIGTERM."""
+"""A loop still waits this many seconds for its peers after the script's own handler has received SIGTERM."""
 
 
 @contextmanager
 def exit_on_signals() -> Iterator[None]:
-    """Inside, SIGTERM and SIGHUP raise `SystemExit`. A handler of the script's own stays, and so does `nohup`."""
+    """Makes SIGTERM and SIGHUP raise `SystemExit` inside this context, instead of killing the process at once.
+
+    A handler that the script has installed stays in place, and so does the ignoring of SIGHUP under `nohup`. Outside
+    the main thread, this does nothing.
+    """
     main, process = threading.main_thread(), os.getpid()
 
     def hand_over(old: tuple[object, ...], new: "signal._HANDLER") -> None:
@@ -24,13 +28,14 @@ def exit_on_signals() -> Iterator[None]:
                 signal.signal(number, new)
 
     def leave(number: int, _: object) -> None:
-        if os.getpid() != process:  # a pool ends its workers so
+        # A pool ends its forked workers by this signal, and they must exit at once.
+        if os.getpid() != process:
             os._exit(128 + number)
         hand_over((leave,), ignore)
         sys.exit(128 + number)
 
     def ignore(*_: object) -> None:
-        """Supervisors repeat their signals."""
+        """Ignores further signals during the exit, since supervisors repeat their signals."""
 
     hand_over((signal.SIG_DFL,), leave)
     try:
@@ -40,7 +45,7 @@ def exit_on_signals() -> Iterator[None]:
 
 
 class Termination:
-    """Ends a wait for the peers after SIGTERM.
+    """Interrupts a script's wait for its peers after SIGTERM, if the script has its own handler for that signal.
 
     Many handlers, such as Lightning's, only set a flag that the loop reads. A loop that waits would never read it.
     """
@@ -52,7 +57,11 @@ class Termination:
 
     @contextmanager
     def waiting(self) -> Iterator[None]:
-        """Inside, raise `SystemExit` `GRACE_S` after a SIGTERM, also after one that came between two waits."""
+        """Marks a wait for the peers. If the wait goes on for `GRACE_S` seconds after a SIGTERM, it raises
+        `SystemExit`.
+
+        A SIGTERM that came before the wait counts too, and the time then runs from the start of the wait.
+        """
         if threading.current_thread() is not threading.main_thread():
             yield
             return
@@ -69,13 +78,14 @@ class Termination:
                 timer.cancel()
 
     def close(self) -> None:
-        """Give the script its handler back."""
+        """Reinstalls the script's own SIGTERM handler in place of the wrapper that `waiting` has put around it."""
         for wrapper, handler in reversed(self._wrapped):
             if signal.getsignal(signal.SIGTERM) is wrapper and threading.current_thread() is threading.main_thread():
                 signal.signal(signal.SIGTERM, handler)
         self._wrapped.clear()
 
     def _wrap(self) -> None:
+        """Wraps the script's own SIGTERM handler, if it has one, in a handler that also records the signal."""
         handler = signal.getsignal(signal.SIGTERM)
         ours = getattr(handler, "__module__", None) == __name__
         if ours or not callable(handler):
@@ -94,6 +104,8 @@ class Termination:
         signal.signal(signal.SIGTERM, note)
 
     def _count_down(self) -> None:
+        """Starts a timer that interrupts the main thread after `GRACE_S` seconds, unless one is running."""
+
         def interrupt() -> None:
             self._overdue = True
             signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)

@@ -1,4 +1,7 @@
-"""What a training loop is attached to: its node, or the probe of a command."""
+"""Defines the interface between a training loop and its backend, which is either a real node or a command's probe.
+
+A rank is one of the processes that `torchrun` starts for a script. Only rank 0 has a real backend.
+"""
 
 from collections.abc import Callable, Mapping
 from enum import IntEnum
@@ -13,7 +16,16 @@ from p2pnode.sitedata.statistics import Scaler
 
 
 class State(IntEnum):
-    """What the loop does next."""
+    """Says what a process of the training script must do next.
+
+    Attributes:
+        TRAINS: The loop takes optimizer steps.
+        FINISHED: The network has ended, and the model is its final one.
+        STOPPED: The node does not run, because it has not started, has failed or was stopped.
+        PROBED: The script has described itself to the command that runs it, and must exit.
+        SCORES: Every rank must call the script's `evaluate` function, and then wait for the next state.
+        SHARDS: The other ranks must answer one request of rank 0 for sharded weights, and then wait for the next state.
+    """
 
     TRAINS = 0
     FINISHED = 1
@@ -24,13 +36,25 @@ class State(IntEnum):
 
 
 class Position(NamedTuple):
-    """Where a site is. All are integers, so that its ranks can share them.
+    """Tells a training loop how far its network has come, and what the loop must do next.
+
+    All fields are integers, with 0 and 1 for false and true, so that rank 0 can broadcast them to the script's other
+    processes.
 
     Args:
-        common: in the state `SCORES`, whether the model is the network's.
-        stepped: whether the model has local steps. With overlap, the loop also goes on from such weights.
-        written: whether the node has just changed the model.
-        best_round: −1 if there is none.
+        state: This value of `State` says what the loop does next.
+        round: The network has completed this many rounds.
+        rounds: The whole run has this many rounds.
+        local_steps: The loop takes this many optimizer steps in the present round.
+        common: In the state `SCORES`, this is 1 if the model to be scored is the network's common model.
+        score_every: The common model is scored once in this many rounds, or never if this is 0.
+        score_due: This is 1 if the network wants a score of the present common model, and this site has given none.
+        keeps_best: This is 1 if the network's final model will be that of its best round.
+        best_round: This round had the best model so far. It is −1 if there is no such round.
+        stepped: This is 1 if the weights contain local steps beyond the common model, as they may when training
+            overlaps the exchange.
+        written: This is 1 if the node has just changed the weights, so that the other ranks must copy them.
+        stops_early: This is 1 if the network ends when its scores stop improving.
     """
 
     state: int
@@ -48,44 +72,70 @@ class Position(NamedTuple):
 
 
 class Backend:
-    """The loop's thread makes all calls. This base does nothing: it is the site of other ranks than 0."""
+    """Is the counterpart to which a training loop reports its steps, and from which it gets the network's weights.
+
+    `NodeThread` is the backend of a real member, and `Probe` is that of a script which a command only inspects. This
+    base class does nothing. It serves the processes of a script other than rank 0, which run no node. The loop's thread
+    makes the calls.
+    """
 
     result: Result | None = None
+    """The result of the run. It is None until the network has finished."""
     keeps_common = False
-    """Whether `common` stays at hand and unchanged until the next `exchange`."""
+    """This is True if the vector that `common` returns stays available and unchanged until the next `exchange`."""
 
     def start(self, evaluate: Callable[[int, bool], Score | None] | None) -> Position:
-        """Give the model its first weights. The function scores it, given its round and whether it is common."""
+        """Starts the backend, gives the model the network's weights, and returns the position at which the loop begins.
+
+        Args:
+            evaluate: This function scores the live model. It gets the number of completed rounds, and whether the model
+                is the common one. It is None if the script has no evaluation.
+        """
         return Position(State.STOPPED)
 
     def scaler(self) -> Scaler | None:
-        """The common statistics, after `start`; None if the network has none."""
+        """Returns the feature statistics that all members share, or None if the network has none. Call `start`
+        first.
+        """
 
     def common(self) -> Tensor | None:
-        """The common model as a vector, if the node has it at hand during a round."""
+        """Returns the model that all members agreed on in the last round as a flat vector, or None if it is not at
+        hand.
+        """
 
     def count_step(self) -> bool:
-        """Count an optimizer step. Returns whether `exchange` is due."""
+        """Counts one optimizer step, and returns True if the loop must now call `exchange`."""
         return False
 
     def exchange(self, *, trains: bool) -> Position:
-        """Hand over the round's update, or take its outcome, or both. Unless the loop `trains` on, take the last."""
+        """Gives the node the round's update, or writes the round's outcome into the model, or does both.
+
+        It blocks until the loop may go on, and returns the loop's new position.
+
+        Args:
+            trains: False means that the loop has ended. The call then waits for all remaining rounds, and the model
+                takes the final weights.
+        """
         return Position(State.STOPPED)
 
     def hand_in(self, step: int, score: Score) -> None:
-        """Take the script's score of the common model after so many rounds."""
+        """Takes the score that the script has measured of the common model after `step` rounds, for the other
+        members.
+        """
 
     def report(self, metrics: Mapping[str, float]) -> None:
-        """Take the script's evaluation of the model."""
+        """Takes metrics that the script has measured of its model, for the node's status or result. No peer gets
+        them.
+        """
 
     def warn(self, warning: Finding) -> None:
-        """Tell the owner once that something is not as the script set it up."""
+        """Warns the site's owner that the run is not as the script set it up. Each message is logged only once."""
 
     def note(self, text: str) -> None:
-        """Tell the owner what a guess did."""
+        """Tells the site's owner, as information and not as a warning, what `attach` has guessed about the script."""
 
     def stop(self) -> None:
-        """Release everything, in any state."""
+        """Stops the backend and releases all that it holds. It may be called in any state, and more than once."""
 
 
-Site = Backend  # its name in earlier releases
+Site = Backend  # Earlier releases used this name.

@@ -1,4 +1,4 @@
-"""Finds the optimizer of a training loop, and reports its steps."""
+"""Finds the optimizer that trains a script's model, and reports each of its steps exactly once."""
 
 import threading
 from collections import Counter
@@ -15,17 +15,24 @@ from p2pnode.loop import hooks
 from p2pnode.loop.entry_points import ATTACH, EntryPoint
 
 Attached: TypeAlias = Callable[[], Optimizer | None] | None
-"""Returns the attached optimizer, while the script keeps it. None if the loop counts by itself."""
+"""This type is a weak reference to the optimizer that was given to `attach`, or None if the loop counts its own steps.
+
+Calling the reference returns the optimizer, or None once the script has dropped it.
+"""
 
 ALONE_STEPS = 101
-"""Steps in a row from which the optimizer of another part of the model counts. A GAN's critic takes up to 100."""
+"""The steps of an optimizer for another part of the model count once it has taken this many in a row.
+
+In that time the counted optimizer must not have stepped. The number is above 100, since a GAN's critic takes up to 100
+steps between two of its generator.
+"""
 
 
 _refusals: WeakKeyDictionary[Optimizer, Callable[[], None]] = WeakKeyDictionary()
 
 
 def not_entered() -> ConfigError:
-    """Return the error for a script that trains although it has not entered the with block of `attach`."""
+    """Returns the error for a script that trains although it has not entered the with block of `attach`."""
     return ConfigError(
         "attach: the node runs only inside a with block, so this loop trains alone",
         remedy="write `with p2pnode.attach(model, optimizer) as network:`",
@@ -34,7 +41,10 @@ def not_entered() -> ConfigError:
 
 
 def refuse_next_step(optimizer: Optimizer) -> None:
-    """Let the next step raise `ConfigError`, unless `allow_steps` comes first."""
+    """Makes this optimizer's next step raise `ConfigError`, unless `allow_steps` is called before.
+
+    This catches a script that calls `attach` but forgets the `with`, and would silently train alone.
+    """
 
     def refuse(stepping: Optimizer) -> None:
         allow_steps(stepping)
@@ -45,19 +55,25 @@ def refuse_next_step(optimizer: Optimizer) -> None:
 
 
 def allow_steps(optimizer: Optimizer) -> None:
+    """Cancels an earlier `refuse_next_step` for this optimizer, if there was one."""
     _refusals.pop(optimizer, lambda: None)()
 
 
 class Steps:
-    """Follows the optimizers of one module, as the listener of `hooks.on_optimizers`.
+    """Decides which optimizer steps of the process count as local steps of one module, and reports them.
 
-    A step counts once, however optimizers wrap each other. It also counts if a `GradScaler` skips it, as it does for
-    the script's schedule. If the attached optimizer rests while another trains the module, that one counts.
+    It is the listener of `hooks.on_optimizers`. A step counts once, however optimizers wrap each other. A step also
+    counts if a `GradScaler` skips it, because the script's schedule counts it too. If the attached optimizer rests
+    while another trains the module, the steps of the other one count.
 
     Args:
-        before: called before any optimizer of the module steps.
-        count: called with the optimizer after each step that counts.
-        other: called before a step of another optimizer than that, in this thread.
+        module: The optimizers that hold parameters of this module are followed.
+        attached: It returns the optimizer that was given to `attach`. If it is None, no step is counted here.
+        before: It is called before any optimizer of the module steps.
+        count: It is called with the optimizer after each step that counts.
+        other: It is called before an optimizer steps that is not the counted one, but only in the thread that made this
+            object.
+        averaging: It returns the context in which torch's `AveragedModel` reads a module.
     """
 
     def __init__(
@@ -77,20 +93,25 @@ class Steps:
         self._nested: list[Optimizer] = []
         self._uncounted = Counter[Optimizer]()
         self._partners = WeakSet[Optimizer]()
-        """Those after which the attached one has stepped again. They take turns with it, and do not replace it."""
+        """This set holds the optimizers that take turns with the attached one, and so do not replace it.
+
+        An optimizer joins it when the attached one steps again after it.
+        """
         self._ended = 0
 
     def before_step(self, optimizer: Optimizer) -> None:
+        """Notes that an optimizer of the process is about to step, which may happen inside the step of its wrapper."""
         if optimizer is not self._counting:
             if threading.get_ident() == self._thread:
                 self._other(optimizer)
             if not self._trains(optimizer):
                 return
         self._before()
-        # One that is there already has raised an exception, or calls super().step().
+        # An optimizer that is listed already has raised an exception in its last step, or calls super().step().
         self._nested = [optimizer] if optimizer in self._nested else [*self._nested, optimizer]
 
     def after_step(self, optimizer: Optimizer) -> None:
+        """Notes that an optimizer has stepped. Of nested steps, only the end of the outermost one can count."""
         if self._nested and optimizer is self._nested[0]:
             nested, self._nested = self._nested, []
             if len(nested) > 1:
@@ -100,6 +121,7 @@ class Steps:
 
     @contextmanager
     def around_scaled_step(self, optimizer: Optimizer) -> Iterator[None]:
+        """Surrounds `GradScaler.step`, and counts a step of the module's optimizer even if the scaler skips it."""
         ended = self._ended
         yield
         if ended == self._ended and isinstance(plain := _unwrapped(optimizer), Optimizer) and self._trains(plain):
@@ -110,6 +132,11 @@ class Steps:
         return not self._parameters.isdisjoint(held(optimizer))
 
     def _stepped(self, optimizer: Optimizer) -> None:
+        """Reports a completed step if this optimizer is the counted one, or has now replaced the counted one.
+
+        An optimizer of the same parameters takes over at its second step in a row. Any other takes over after
+        `ALONE_STEPS` steps.
+        """
         self._ended += 1
         if self._attached is None:
             return
@@ -123,7 +150,8 @@ class Steps:
                 replaces = optimizer not in self._partners and not before.isdisjoint(held(optimizer))
                 if self._uncounted[optimizer] < (2 if replaces else ALONE_STEPS):
                     return
-                steps += replaces  # its first step
+                # A replacement's first step was not reported yet, so it counts now.
+                steps += replaces
             self._counting = optimizer
             self._uncounted.clear()
         for _ in range(steps):
@@ -131,12 +159,16 @@ class Steps:
 
 
 def held(optimizer: Optimizer) -> Iterator[Tensor]:
-    """The parameters that it trains."""
+    """Returns an iterator over the parameters in all of the optimizer's parameter groups."""
     return (each for group in optimizer.param_groups for each in group["params"])
 
 
 def _unwrapped(optimizer: object) -> object:
-    """Wrappers, such as SAM and those of Accelerate, Lightning and Opacus, hold one optimizer under any name."""
+    """Returns the innermost optimizer inside any wrappers, or the object itself if it wraps none.
+
+    Wrappers, such as SAM and those of Accelerate, Lightning and Opacus, hold exactly one optimizer, in an attribute of
+    any name.
+    """
     seen = [optimizer]
     while True:
         values = (getattr(seen[-1], "optimizer", None), *getattr(seen[-1], "__dict__", {}).values())
@@ -147,7 +179,12 @@ def _unwrapped(optimizer: object) -> object:
 
 
 def checked(given: object, module: nn.Module, entry: EntryPoint = ATTACH) -> Optimizer:
-    """The optimizer that changes the module, without its wrappers."""
+    """Returns the torch optimizer inside any wrappers, after checking that it trains only parameters of the module.
+
+    Raises:
+        ConfigError: The object is no optimizer, or it trains parameters outside the module. The remedy uses the words
+            of `entry`.
+    """
     optimizer = _unwrapped(given)
     if not isinstance(optimizer, Optimizer):
         raise ConfigError(

@@ -1,4 +1,4 @@
-"""A script's wishes for the network's decisions: `keep_best` and `patience` of `attach`. Needs no torch."""
+"""Turns the arguments `keep_best` and `patience` of `attach` into settings of a network. It does not import torch."""
 
 import math
 from collections.abc import Iterator
@@ -8,22 +8,37 @@ from p2pnode.config.scoring import default_interval
 from p2pnode.findings import Finding
 
 _SCORES_MIN = 3
-"""Scores within the patience, if it has as many rounds. One bad score should not end a run."""
+"""The wait before an early stop spans at least this many scores, if it has as many rounds.
+
+One bad score should not end a run.
+"""
 
 
 @dataclass(frozen=True)
 class StoppingOptions:
-    """They shape a new network. In an existing one, its genesis decides.
+    """Holds what a script asks for about keeping the best model and stopping early.
+
+    These options set up a new network. In an existing network, the genesis decides.
 
     Args:
-        patience: optimizer steps without a better score after which the network stops.
+        keep_best: If this is True, the network should end with its best model instead of its last.
+        patience: The network should stop after this many optimizer steps without a better score. None means never.
     """
 
     keep_best: bool = False
     patience: int | None = None
 
     def settings(self, rounds: int, local_steps: int, score_every: int | None) -> dict[str, int]:
-        """Those of a new genesis, given its `--score-every`."""
+        """Returns the settings by name that make a new network keep its best model and stop early as the script asks.
+
+        The result is empty if the script asks for neither, or if scoring is turned off.
+
+        Args:
+            rounds: The new network has this many rounds.
+            local_steps: Each round has this many optimizer steps.
+            score_every: This is the user's `--score-every`, in rounds. It is None if not given, and 0 turns scoring
+                off.
+        """
         if score_every == 0 or not (self.keep_best or self.patience):
             return {}
         if self.patience is None:
@@ -33,7 +48,10 @@ class StoppingOptions:
         return {"keep_best": True, "score_every": every, "stop_after": math.ceil(waits / every)}
 
     def unmet(self, *, keeps_best: bool, stops_early: bool) -> Iterator[Finding]:
-        """Warnings for a network that does otherwise."""
+        """Yields a warning for each of these options that the network does not follow.
+
+        The arguments say whether the network keeps its best model, and whether it stops early.
+        """
         if self.keep_best and not keeps_best:
             yield Finding(
                 "attach.best-not-kept",
@@ -51,4 +69,4 @@ class StoppingOptions:
             )
 
 
-Wishes = StoppingOptions  # its name in earlier releases
+Wishes = StoppingOptions  # Earlier releases used this name.

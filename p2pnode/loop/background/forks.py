@@ -13,12 +13,15 @@ from pathlib import Path
 from p2pnode.network.relay.outbound import OPENED
 
 _running: dict[Path, Collection[int]] = {}
-"""The lock file and the ports of each node of this process."""
+"""This maps the lock file of each node that runs in this process to the ports of that node and its peers."""
 
 
 @contextmanager
 def kept_from_children(lock: Path, ports: Collection[int]) -> Iterator[None]:
-    """Inside, a forked child drops the lock file, the sockets that the node dialed, and those with these ports."""
+    """Makes every process that is forked inside this context drop a node's lock file and sockets.
+
+    The child drops the connections that the node has opened, and each socket that has one of these ports at either end.
+    """
     _running[lock] = ports
     try:
         yield
@@ -27,6 +30,9 @@ def kept_from_children(lock: Path, ports: Collection[int]) -> Iterator[None]:
 
 
 def _drop_in_child() -> None:
+    """Replaces every file descriptor that belongs to a node with /dev/null. It runs in a child, right after the
+    fork.
+    """
     if not _running:
         return
     dialed = {connection.fileno() for connection in OPENED}
@@ -34,11 +40,13 @@ def _drop_in_child() -> None:
         for fd in [int(path.name) for path in Path("/dev/fd").iterdir()]:
             with suppress(OSError):
                 if fd in dialed or _belongs_to_a_node(fd):
-                    os.dup2(nothing.fileno(), fd, inheritable=False)  # its object may still close this number
+                    # The number stays in use, because the Python object that owns it may still close it.
+                    os.dup2(nothing.fileno(), fd, inheritable=False)
     _running.clear()
 
 
 def _belongs_to_a_node(fd: int) -> bool:
+    """Returns True if this file descriptor is a running node's lock file, or a socket on one of its ports."""
     status = os.fstat(fd)
     if not stat.S_ISSOCK(status.st_mode):
         return any(os.path.samestat(status, lock.stat()) for lock in _running)

@@ -1,9 +1,10 @@
-"""The user's loop as a `Learner`.
+"""Presents the user's training loop to the node as a `Learner`, the interface through which a node trains its model.
 
-The node's worker asks, and the loop answers between two optimizer steps. So only the loop's thread touches the model,
-on its own streams, and never between a forward pass and the optimizer's step.
+The node's worker thread makes a request, and the loop answers it between two optimizer steps. So only the loop's thread
+touches the model, on its own device streams, and never between a forward pass and the optimizer's step.
 
-With overlap, `optimizer.step()` still returns with each common model. The step after that adds the site's progress.
+With overlap, the loop keeps training while a round is exchanged. One `optimizer.step()` still returns with each common
+model. The step after that adds what the site has learned in the meantime.
 """
 
 import threading
@@ -28,21 +29,23 @@ from p2pnode.training.parameters.tensors import assign
 Answer = TypeVar("Answer")
 
 IDLE_S = 60.0
-"""Time without a counted step after which the node warns."""
+"""The node warns if it has waited this many seconds for the loop without counting an optimizer step."""
 
 
 class LoopLearner:
-    """Hands a model back and forth between a training loop and a node. See `Learner` for the node's side.
+    """Passes control of a model back and forth between a script's training loop and the node's worker thread.
+
+    The loop calls `count_step`, `serve` and `leave`. The node calls the methods that the protocol `Learner` describes.
 
     Attributes:
-        local_steps: optimizer steps of a round.
-        next_steps: those of the round after it, if the rounds differ in them.
-        round: the last round that the loop has begun from its common model.
-        reported: the script's latest evaluation, until the node takes it.
-        base: the node's common model, while the node waits for the update.
-        taken: optimizer steps since the last update.
-        stepped: whether the model has local steps that the last outcome lacks.
-        written: whether the last `serve` changed the model.
+        local_steps: The present round has this many optimizer steps.
+        next_steps: The round after it has this many. It is None if all rounds have equally many.
+        round: This is the last round that the loop has begun from its common model.
+        reported: This holds the script's latest evaluation until the node takes it.
+        base: This holds the common model as a vector while the node waits for the round's update, and else None.
+        taken: The loop has taken this many optimizer steps since it gave the node its last update.
+        stepped: This is True if the model has local steps that the last round's outcome lacks.
+        written: This is True if the last call of `serve` changed the model's weights.
     """
 
     scripted, private, batch_loss = True, None, None
@@ -60,33 +63,42 @@ class LoopLearner:
         self.stepped = self.written = self._due = self._closed = False
         self._own = self._own_at_update = self._copy_own()
         self._overlap, self._progress, self._training = NO_OVERLAP, Progress(), ExitStack()
-        self._changed = threading.Condition()  # guards the request, and every change of the phase
+        # This condition guards the request, and every change of the overlap's phase.
+        self._changed = threading.Condition()
         self._request: tuple[Callable[[], Any], Future[Any]] | None = None
-        self._enough: Callable[[int], bool] | None = None  # set while the request is for a round's update
+        # This is set only while the pending request is for a round's update.
+        self._enough: Callable[[int], bool] | None = None
 
     @property
     def entry(self) -> EntryPoint:
         return self._model.entry
 
-    # The loop's side.
+    # The training loop calls the methods below.
 
     @property
     def ahead(self) -> bool:
-        """Whether the loop trains while its last update is exchanged."""
+        """Returns True if the loop is now taking the next round's steps while its last update is still being
+        exchanged.
+        """
         return self._progress.phase in RUNNING
 
     @property
     def overlaps(self) -> bool:
-        """Whether the loop may ever be `ahead` in this network."""
+        """Returns True if the network lets this loop keep training while its updates are exchanged."""
         return self._overlap is not NO_OVERLAP
 
     def count_step(self) -> bool:
-        """Count an optimizer step. Returns whether the loop must `serve` the node now."""
+        """Counts one optimizer step, and returns True if the loop must now call `serve` to answer the node."""
         self.taken += 1
         self.stepped, self._due = True, self._must_wait()
         return self._due or self._progress.phase is Phase.ASIDE
 
     def _must_wait(self) -> bool:
+        """Returns True if the loop may take no further step before it has answered the node.
+
+        That is so if it has taken all the steps that it may, or if the node needs the model, ends the round early, or
+        stops.
+        """
         enough = self._enough
         if self.ahead:
             if self._request is not None or self._closed or self.taken >= self._steps_ahead:
@@ -100,9 +112,15 @@ class LoopLearner:
         return enough is not None and enough(self.taken)
 
     def serve(self, *, trains: bool) -> bool:
-        """Answer the node until the loop may go on (True), or the node has ended (False).
+        """Answers the node's requests in the loop's thread, and blocks until the loop may train again.
 
-        A loop that is `ahead` waits for the round's outcome. Without `trains`, all further rounds have no local steps.
+        A loop that has been training during an exchange waits here for that round's outcome.
+
+        Args:
+            trains: False means that the loop has ended, so all further rounds have no local steps.
+
+        Returns:
+            The result is True if the loop may go on, and False if the node has ended.
         """
         self._training.close()
         self.written = False
@@ -120,11 +138,16 @@ class LoopLearner:
         return True
 
     def _needs_steps(self, *, trains: bool) -> bool:
-        """Begin the round that the node asks for, or go on with it. Returns whether its update must wait for steps."""
+        """Begins or continues the round whose update the node asks for, and returns True if the loop must first take
+        steps.
+
+        Steps that the loop took during the last exchange are added back to the weights if they belong to this round.
+        """
         self.round = t = self._asked_round
         most = self._overlap.steps if self.next_steps is None else self.next_steps - 1
         self._steps_ahead = most if trains and self._overlap.follows(t) else 0
-        if self.stepped or (not trains and self._progress.fits(t)):  # not before the script has seen the common model
+        # The steps that were set aside return only after the script has seen the common model, or has ended.
+        if self.stepped or (not trains and self._progress.fits(t)):
             self.written |= self._progress.put_back(self.exchanged, t)
         elif not self._progress.fits(t):
             self._progress.drop()
@@ -132,6 +155,7 @@ class LoopLearner:
         return trains and not (self.stepped and self._due)
 
     def _answer(self, work: Callable[[], Answer], answer: Future[Answer]) -> None:
+        """Runs the node's pending request, and passes its result or its exception to the waiting node."""
         try:
             answer.set_result(work())
         except Exception as error:
@@ -140,11 +164,16 @@ class LoopLearner:
         self._changed.notify_all()
 
     def _take_outcome(self) -> None:
+        """Writes a round's outcome into the model, if one has arrived while the loop kept training."""
         if self._progress.outcome is not None:
             self._write(self._progress.outcome)
 
     def _write(self, vector: Tensor) -> None:
-        if self._model.shards and not self._model.shards.is_open:  # the loop has left, and the ranks no longer listen
+        """Sets the model's weights to this common model. Steps that were taken during the exchange are set aside
+        first.
+        """
+        # Once the loop has left, the other ranks no longer listen, so sharded weights cannot be written.
+        if self._model.shards and not self._model.shards.is_open:
             return
         self._progress.adopt(vector)
         self._progress.set_aside(self.exchanged)
@@ -152,14 +181,17 @@ class LoopLearner:
         self.stepped, self.written, self._own = False, True, self._copy_own()
 
     def leave(self) -> None:
-        """Answer no more. The node gives up the round, and may touch the model by itself while it stops."""
+        """Tells the node that the loop will answer no more requests.
+
+        The node gives up the present round, and may touch the model from its own thread while it stops.
+        """
         self._training.close()
         self.node_ended()
 
-    # The node's side.
+    # The node calls the methods below.
 
     def node_ended(self) -> None:
-        """End the exchange: neither side waits for the other any more."""
+        """Ends the cooperation of loop and node, and wakes both, so that neither waits for the other any more."""
         with self._changed:
             self._closed = True
             self._changed.notify_all()
@@ -219,7 +251,11 @@ class LoopLearner:
         self.ask(lambda: load_statistics(self._model.norm_layers, statistics))
 
     def evaluate(self, limit: int | None = None, abort: Callable[[], bool] = lambda: False) -> Evaluation | None:
-        """What the script reported during the round. It evaluates the final model only after the node has ended."""
+        """Returns the metrics that the script has reported since the last call, or None. It evaluates nothing itself.
+
+        Without a `limit`, the node asks about the final model. The answer is then None, since the script evaluates that
+        model only after the node has ended.
+        """
         reported, self.reported = self.reported, None
         return None if limit is None else reported
 
@@ -239,11 +275,24 @@ class LoopLearner:
         self.ask(take)
 
     def _copy_own(self) -> Tensor:
+        """Returns a flat float32 copy of the personal parameters and running statistics, which no round exchanges."""
         parts = [piece.to("cpu", torch.float32).flatten() for tensor in self._model.own for piece in pieces(tensor)]
         return torch.cat(parts) if parts else torch.empty(0)
 
     def ask(self, work: Callable[[], Answer], enough: Callable[[int], bool] | None = None) -> Answer:
-        """Have the loop's thread do this between two steps. Without `enough`, it then waits for the next round."""
+        """Has the loop's thread run `work` between two optimizer steps, waits for it, and returns its result.
+
+        If the loop has left, the work runs in the calling thread instead.
+
+        Args:
+            work: This function may read or write the model.
+            enough: It is given only if the work hands over a round's update, so the loop first takes that round's
+                steps. It gets the number of steps taken, and returns True to end the round early. Without it, the loop
+                does the work and then waits for the next request.
+
+        Raises:
+            Interrupted: The work was to hand over an update, and the loop has left.
+        """
         answer: Future[Answer] = Future()
         with self._changed:
             self._changed.wait_for(lambda: self._request is None or self._closed)
@@ -263,7 +312,7 @@ class LoopLearner:
             return work()
 
     def _idle_warning(self) -> Finding:
-        """Return the warning that the loop has taken no optimizer step for `IDLE_S` seconds."""
+        """Returns the warning that the loop has taken no optimizer step for `IDLE_S` seconds."""
         return Finding(
             "attach.loop-idle",
             "note",

@@ -1,4 +1,4 @@
-"""Runs the node of a training loop in a thread, through all changes of its network."""
+"""Runs the node of a training script in a background thread, and starts it anew after each change of the members."""
 
 import asyncio
 import gc
@@ -54,21 +54,29 @@ from p2pnode.training.parameters.personal import frees_outputs
 from p2pnode.training.parameters.start_weights import Start
 
 UNCOUNTED = "the loop trained, but no step was counted, so this site contributed nothing"
+"""A run fails with this text if the script changed its weights, but the node never counted an optimizer step."""
 
 _MOST = 0.9
-"""Share of its planned steps that a script may take without a warning. Any busy machine loses a few."""
+"""A script gets a warning if the network ends before it has taken this share of its planned optimizer steps.
+
+The share is below 1 because any busy machine loses a few steps.
+"""
 
 _LARGE = 2**20
-"""Parameters from which an ended node's vectors are worth a garbage collection."""
+"""If a model has at least this many parameters, a garbage collection frees the vectors of a node that has ended."""
 
 _running: "weakref.WeakSet[NodeThread]" = weakref.WeakSet()
+"""This set holds the started nodes of this process, so that they can be stopped when Python exits."""
 
 
 class NodeThread(Backend):
-    """The `Backend` of a real member. It holds the home from `start` until the node ends. Arguments are as in `attach`.
+    """Runs a real member's node in a background thread, as the `Backend` of a training loop.
+
+    It holds the lock of the node's folder from `start` until it is stopped. The arguments mean the same as those of
+    `attach`.
 
     Raises:
-        ConfigError: if the home is invalid, or a loop cannot join its network.
+        ConfigError: The node's folder is invalid, or a training loop cannot join its network.
     """
 
     def __init__(
@@ -117,7 +125,8 @@ class NodeThread(Backend):
             bytes_max=config.log_bytes_max,
             watch=progress.note,
         )
-        load_member(home, open_run(home, config, self._log), config.name, self._ask)  # asks where Ctrl-C arrives
+        # The passphrase is asked for here, in the script's thread, where Ctrl-C arrives.
+        load_member(home, open_run(home, config, self._log), config.name, self._ask)
         with reminding(lambda seconds: self._log.info("starting", doing="loads the weights", seconds=seconds)):
             replaced = not self._testnet and start_replaces_trained(home, module)
             warnings = list(start_warnings.about_weights(module, home.start, replaces_trained=replaced))
@@ -155,7 +164,8 @@ class NodeThread(Backend):
         if self._counted != self._steps:
             return learner.count_step()
         if learner.round + 1 == self._genesis.training.steps:
-            learner.local_steps = 1  # this step ends the run, so the script's last validation has the final model
+            # The script's last step ends the run, so that its last validation has the final model.
+            learner.local_steps = 1
         try:
             return learner.count_step() or self._ends_ahead
         finally:
@@ -163,7 +173,10 @@ class NodeThread(Backend):
 
     @property
     def _ends_ahead(self) -> bool:
-        """Whether the script has taken all planned steps of a short last round before that round began."""
+        """Returns True if the script has taken its last planned step while the last round but one is still exchanged.
+
+        That happens only if training overlaps the exchange, and the last round is short.
+        """
         learner = self._learner
         return learner.ahead and self._counted == self._steps and learner.round + 2 == self._genesis.training.steps
 
@@ -203,7 +216,7 @@ class NodeThread(Backend):
 
     @property
     def stopped_early(self) -> bool:
-        """Whether the network has ended by its `stop_after`."""
+        """Returns True if the network has ended before its last round because its scores stopped improving."""
         return self.result is not None and (self.result.scores or {}).get("stopped_after") is not None
 
     def hand_in(self, step: int, score: Score) -> None:
@@ -241,13 +254,17 @@ class NodeThread(Backend):
     def stop(self) -> None:
         if self._thread.is_alive():
             self._stopping = True
-            with suppress(RuntimeError):  # its event loop has closed
+            # The node's event loop may have closed already.
+            with suppress(RuntimeError):
                 self._stop_node()
             self._learner.leave()
             self._thread.join()
         self._held.close()
 
     def _position(self, state: State, step: int) -> Position:
+        """Returns the position that tells the loop this state after `step` rounds, with the network's present
+        scoring.
+        """
         position = Position(state, step, self._genesis.training.steps, self._learner.local_steps)
         if (scores := self._scores) is None:
             return position
@@ -260,13 +277,19 @@ class NodeThread(Backend):
         )
 
     def _conclude(self) -> None:
+        """Completes a run after the node's thread has ended: saves the final model, and raises the run's failure if
+        any.
+
+        If the run has no score yet, the script's `evaluate` scores the final model for the result.
+        """
         if self._failure is not None:
             raise self._failure
         if self.result is None:
             raise P2PNodeError(
                 "the node left before its network finished", remedy=f"see {self._home.log}", code="attach.node-left"
             )
-        if not self.result.certified:  # else the node has saved it
+        # The node has saved a certified model itself.
+        if not self.result.certified:
             save_final(self._home, self._genesis, self._model.module, self._completed)
         if self._completed < self._genesis.training.steps:
             text = f"the members removed this site after round {self._completed}. The model is that round's"
@@ -277,16 +300,22 @@ class NodeThread(Backend):
         self.result.require_success()
         unscored = self.result.scores is None and self.result.loss is None
         if unscored and self._evaluate and (score := self._evaluate(self._completed, True)):
-            self.report({"loss": score.loss, **score.metrics})  # the recipe has no common model to score on the way
+            # This recipe has no common model that could have been scored during the run.
+            self.report({"loss": score.loss, **score.metrics})
 
     def _steps_left(self, position: Position) -> int:
+        """Returns the number of optimizer steps that the network's rounds have room for, from this position on."""
         fixed = (position.rounds - position.round) * position.local_steps
         return fixed if self._steps_per_round is None else self._steps_per_round.left(position.round)
 
-    # In the node's thread.
+    # The methods below run in the node's threads.
 
     def _in_the_loop(self, work: Callable[[], Score | None]) -> Score | None:
-        """The script's code never runs in another thread, where the learner works once the loop has left."""
+        """Has the training loop's thread run an evaluation of the script, and returns its score to the node's thread.
+
+        Once the loop has left, the learner does its work in the node's thread. The script's code must never run there,
+        so this raises `Interrupted` instead.
+        """
 
         def unless_left() -> Score | None:
             if self._stopping:
@@ -296,6 +325,9 @@ class NodeThread(Backend):
         return self._learner.ask(unless_left)
 
     def _run(self) -> None:
+        """Runs the node until its last network has ended or it is stopped. A failure is kept for the loop's thread to
+        raise.
+        """
         try:
             goes_on = True
             while goes_on and not self._stopping:
@@ -312,7 +344,10 @@ class NodeThread(Backend):
             self._learner.node_ended()
 
     async def _run_in_network(self) -> bool:
-        """Returns whether another network follows."""
+        """Builds the node for the home's present network, and runs it until that network ends or the node is stopped.
+
+        Returns True if the members have agreed on a change, so that the node must go on in the next network.
+        """
         node = build_node(
             self._home,
             self._log,
@@ -347,10 +382,12 @@ class NodeThread(Backend):
         return node.move_on()
 
     def _ports(self, node: NodeRuntime) -> set[int]:
+        """Returns the TCP ports on which this node and the other members listen."""
         addresses = (node.config.listen, node.config.admin, *(member.address for member in self._genesis.members))
         return {split_address(address)[1] for address in addresses if address is not None} - {0}
 
     def _tamper(self) -> ByzantineWrapper | None:
+        """Returns the wrapper that makes this node Byzantine if a testnet has ordered attacks, and otherwise None."""
         if self._byzantine is None:
             return None
         behaviour = self._byzantine(self._home, self._testnet["attacks"], self._testnet["liars"], self._ask)
@@ -360,6 +397,7 @@ class NodeThread(Backend):
 
 
 def _stop_all() -> None:
+    """Stops every node that a script has started in this process."""
     for node in list(_running):
         node.stop()
 

@@ -1,4 +1,4 @@
-"""Shows why a script waits for its node, and what `attach` guessed, beside the warnings."""
+"""Prints on a script's terminal why the script waits for its node, and what `attach` has guessed about it."""
 
 import sys
 from collections.abc import Mapping
@@ -11,18 +11,26 @@ from p2pnode.system.user_text import printable
 
 @dataclass
 class Progress:
-    """Prints these events of the log, if `shown`. It is `starting` while the loop waits for its first round."""
+    """Prints a line on standard error for those events of the node's log that explain a wait or a guess.
+
+    Args:
+        shown: Nothing is printed if this is False.
+        starting: This is True while the loop waits for its first round. More kinds of events are printed during that
+            time.
+    """
 
     shown: bool
     starting: bool = True
 
     def note(self, event: Mapping[str, Any]) -> None:
-        """Take an event of the log, in any thread."""
+        """Prints a line for this event of the log if it explains a wait or a guess. Any thread may call it."""
         if self.shown and (text := self._text(event)):
-            with suppress(OSError):  # the terminal has hung up
+            # Printing fails if the terminal has hung up, and that must not stop the node.
+            with suppress(OSError):
                 print(f"p2pnode: {printable(text)}", file=sys.stderr, flush=True)
 
     def _text(self, event: Mapping[str, Any]) -> str | None:
+        """Returns the line to print for an event of the log, or None if the user need not see the event."""
         match event:
             case {"event": "starting", "doing": doing, "seconds": seconds}:
                 return f"starting for {seconds} s: {doing}"

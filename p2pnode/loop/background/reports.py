@@ -1,4 +1,4 @@
-"""Puts a script's own evaluation of the final model into the result, and keeps it there."""
+"""Puts the metrics that a script reports of the final model into the run's result, and keeps them over a restart."""
 
 from collections.abc import Mapping
 from contextlib import suppress
@@ -18,7 +18,10 @@ _RESULT_BYTES_MAX = 2**26
 
 
 def with_report(result: Result, metrics: Mapping[str, float]) -> Result:
-    """The result with these metrics. A loss that is not finite makes it a failure."""
+    """Returns a copy of the result that includes the metrics which the script has measured of the final model.
+
+    A loss that is not finite makes the result a failure. Any metric removes the verdict that the model was not checked.
+    """
     known = result.metrics | {name: finite(value) for name, value in metrics.items() if name != "loss"}
     return replace(
         result,
@@ -31,10 +34,11 @@ def with_report(result: Result, metrics: Mapping[str, float]) -> Result:
 
 
 def with_earlier_report(home: Home, result: Result) -> Result:
-    """The result of a run that had finished before, with all that its script had contributed then.
+    """Returns the result of a script that was started again after its run had finished, merged with the saved result.
 
-    That comes first: the present script may have other data, or none. Only an end that failed by its certificate, or
-    by a score that is finite now, is replaced.
+    The saved metrics, scores and failure take precedence, since the present script may have other data, or none. The
+    new result replaces the saved one only if that had no valid certificate, or had a loss that was not finite while the
+    new one is.
     """
     earlier = _saved(home, result)
     own, fresh = (((each.scores or {}).get("final") or {}).get("own") for each in (earlier, result))
@@ -56,10 +60,11 @@ def with_earlier_report(home: Home, result: Result) -> Result:
 
 
 def _saved(home: Home, result: Result) -> Result:
-    """The home's result. Fields that it lacks, or has in another form, are those of this one."""
+    """Returns the result that is saved in the home. Fields that are missing or invalid there come from `result`."""
     try:
         values = read_json(home.result, _RESULT_BYTES_MAX, "", "")
-    except ConfigError:  # the node stopped before it wrote one
+    # The node may have stopped before it wrote a result.
+    except ConfigError:
         return result
     for name, kind in get_type_hints(Result).items():
         with suppress(KeyError, ValidationError):

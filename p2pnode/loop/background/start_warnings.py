@@ -17,12 +17,12 @@ _OF_THE_TRAINER = ("local_batch", "autocast", "micro_batches")
 
 
 def about_weights(module: nn.Module, start: Path, *, replaces_trained: bool) -> Iterator[Finding]:
-    """Yield a warning for each way in which joining changes the model's values unexpectedly.
+    """Yields a warning for each way in which joining the network changes the model's values unexpectedly.
 
     Args:
-        module: the script's model, before the network's initial weights are loaded into it.
-        start: the file of the network's initial weights.
-        replaces_trained: True if the model's own weights seem trained, and that file is about to replace them.
+        module: This is the script's model, before the network's initial weights are loaded into it.
+        start: This file holds the network's initial weights.
+        replaces_trained: This is True if the model's own weights seem trained, and that file is about to replace them.
     """
     for message in notices.of_constants(module, start):
         yield Finding.of("attach.constants-differ", "note", message)
@@ -38,13 +38,13 @@ def about_weights(module: nn.Module, start: Path, *, replaces_trained: bool) -> 
 
 
 def about_schedule(position: Position, planned: int | None, left: int, entry: EntryPoint) -> Iterator[Finding]:
-    """Yield a warning if the network has finished, will end before the script does, or resumes in a later round.
+    """Yields a warning if the network has finished, will end before the script does, or resumes in a later round.
 
     Args:
-        position: the round in which the script begins to train.
-        planned: the number of optimizer steps that the script plans, or None if it has not said so.
-        left: the number of optimizer steps that the network's remaining rounds have room for.
-        entry: supplies the words of the remedy.
+        position: The script begins to train at this position of the network.
+        planned: The script plans this many optimizer steps. It is None if the script has not stated them.
+        left: The network's remaining rounds have room for this many optimizer steps.
+        entry: The remedy takes its words from this entry point.
     """
     if position.state == State.FINISHED:
         yield Finding("attach.already-finished", "note", notices.FINISHED)
@@ -65,13 +65,13 @@ def about_schedule(position: Position, planned: int | None, left: int, entry: En
 
 
 def about_settings(genesis: Genesis, config: NodeConfig, file: Path, samples: int | None) -> Iterator[Finding]:
-    """Yield a warning for each setting of the network or the node that cannot take effect in this script's loop.
+    """Yields a warning for each setting of the network or the node that cannot take effect in this script's loop.
 
     Args:
-        genesis: the network's settings.
-        config: the node's settings.
-        file: the `node.toml` from which they were read.
-        samples: the number of the site's training samples, or None if the script has not given it.
+        genesis: It holds the network's settings.
+        config: It holds the node's settings.
+        file: The node's settings were read from this `node.toml`.
+        samples: The site has this many training samples. It is None if the script has not stated them.
     """
     if samples is None and genesis.training.average_samples is not None:
         text = "the network weights sites by their samples, and this one counts as average"

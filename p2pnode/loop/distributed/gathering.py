@@ -1,8 +1,8 @@
-"""Lets rank 0 read and write the weights that FSDP2 has spread over a site's ranks.
+"""Lets rank 0 read and write whole weights that FSDP2 has sharded over the processes (ranks) of a site.
 
-The rule weighs whole updates, so a site has one node, and the other ranks only serve their shards. They do so while
-they wait for rank 0. It asks for a few rows of one weight at a time, which pass through the CPU and the node's own gloo
-group. So no device holds more than its shards, and no request leaves a state behind.
+The aggregation rule weighs whole updates, so a site has one node, and the other ranks only serve their shards. They do
+so while they wait for rank 0. Rank 0 asks for a few rows of one weight at a time, which pass through the CPU and the
+node's own gloo group. So no device holds more than its shards, and no request leaves any state behind.
 """
 
 import math
@@ -26,17 +26,26 @@ from p2pnode.training.parameters.sharded import Box, box_of, is_sharded, local
 from p2pnode.training.parameters.transfers import Transfers
 
 PIECE = 2**20
-"""Numbers in a request, unless one row is longer. It bounds the memory that gathering takes at each rank."""
+"""One request of rank 0 covers at most this many numbers of a sharded weight, unless a single row is longer.
+
+This bounds the memory that gathering takes at each rank.
+"""
 
 
 class _Request(IntEnum):
+    """Says what rank 0 wants of a sharded weight: to read rows, to write rows, or to check that it is finite."""
+
     READ = 0
     WRITE = 1
     CHECK = 2
 
 
 class Shards:
-    """The sharded weights of a module, maybe none. At rank 0, it is their `Access` while it is `opened`."""
+    """Lets rank 0 read and write the weights of a module that FSDP2 has sharded over several processes (ranks).
+
+    The object is false if the module has no sharded weights. Inside `opened`, it is the `Access` through which other
+    code at rank 0 reaches these weights. The other ranks answer by `serve`.
+    """
 
     def __init__(self, module: nn.Module) -> None:
         layers = filter(sharded.is_gathering, module.modules())
@@ -46,7 +55,7 @@ class Shards:
         self._names, self._weights = list(named), list(named.values())
         self._indices = {id(each): index for index, each in enumerate(self._weights)}
         self._places: dict[object, dict[int, tuple[int, ...]]] = {}
-        """Of each mesh: the place of each rank in it."""
+        """This maps each device mesh to the coordinates of each rank in that mesh."""
         self._lock, self.is_open = threading.Lock(), False
 
     def __bool__(self) -> bool:
@@ -56,23 +65,30 @@ class Shards:
         return id(weight) in self._indices
 
     def reshard(self) -> None:
-        """After a pass without a backward pass, FSDP2 keeps gathered copies. They would hide and outlive each write.
+        """Makes FSDP2 drop its gathered copies of the weights, so that the module holds only its shards.
 
-        All ranks must call this alike, or only some would gather in the next pass. Torch's public `reshard` keeps a
-        prefetched copy, and that of a pass which has raised an exception.
+        FSDP2 keeps such copies after a forward pass without a backward pass. They would hide each write to the shards,
+        and outlive it. All ranks must call this alike, or only some would gather in the next pass.
+
+        It uses private methods, because torch's public `reshard` keeps a prefetched copy, and the copy of a pass that
+        has raised an exception.
         """
         for group in self._groups:
             group.wait_for_unshard()
             group._to_sharded()
         pinned = {each.device for each in self._groups if getattr(each.offload_policy, "pin_memory", False)}
-        for device in pinned:  # it may still have to read the shards that the CPU is about to write
+        # A device may still have to read the pinned shards that the CPU is about to write.
+        for device in pinned:
             torch.get_device_module(device).synchronize(device)
 
     def connect(self, ranks: Ranks) -> None:
-        """All ranks call this before anything else.
+        """Stores the ranks to communicate with, and checks that the weights are sharded over all of them.
+
+        All ranks must call this before they read, write or serve a weight.
 
         Raises:
-            ConfigError: unless all of them hold parts of the same weights, as their placements say.
+            ConfigError: The ranks do not all hold parts of the same weights, in the way that the weights' placements
+                say.
         """
         self._ranks = ranks
         layout = zlib.crc32(repr([(each.shape, each.dtype) for each in self._weights]).encode())
@@ -87,6 +103,9 @@ class Shards:
             )
 
     def _fits(self, weight: Any) -> bool:  # noqa: ANN401  a DTensor
+        """Returns True if this weight's mesh spans all ranks, and this rank's shard has the shape that its place
+        implies.
+        """
         mesh = weight.device_mesh
         if mesh not in self._places:
             self._places[mesh] = dict(zip(mesh.mesh.flatten().tolist(), product(*map(range, mesh.shape)), strict=True))
@@ -96,16 +115,21 @@ class Shards:
         return local(weight).shape == shape or local(weight).numel() == math.prod(shape) == 0
 
     def own_box(self, weight: Tensor) -> Box:
-        """This rank's part of any weight."""
+        """Returns the slices that select this rank's part of the whole weight. The tuple is empty if the weight is not
+        sharded.
+        """
         if not is_sharded(weight):
             return ()
         return box_of(weight, self._places[weight.device_mesh][self._ranks.rank])  # type: ignore[attr-defined]
 
-    # At rank 0.
+    # Rank 0 uses the methods below.
 
     @contextmanager
     def opened(self) -> Iterator[None]:
-        """Inside, the other ranks must `serve` whenever they get the state `SHARDS`."""
+        """Allows rank 0 to read and write the sharded weights inside this context.
+
+        During that time, the other ranks must call `serve` whenever rank 0 broadcasts the state `SHARDS`.
+        """
         self.reshard()
         self.is_open = True
         try:
@@ -116,6 +140,9 @@ class Shards:
                 self.is_open = False
 
     def read(self, weight: Tensor) -> Iterator[Tensor]:
+        """Gathers a sharded weight from all ranks, and yields it on the CPU, a few rows at a time. Only rank 0 calls
+        it.
+        """
         for rows in _requests(weight):
             piece = torch.empty(_rows(weight, rows), dtype=weight.dtype, device="cpu")
             with self._asking(_Request.READ, weight, rows):
@@ -127,6 +154,9 @@ class Shards:
             yield piece
 
     def write(self, weight: Tensor, source: Tensor) -> None:
+        """Sets a sharded weight to the values of the whole tensor `source`, by sending each rank its part. Only rank 0
+        calls it.
+        """
         for rows in _requests(weight):
             piece = _shard(source)[rows].to("cpu", weight.dtype)
             with self._asking(_Request.WRITE, weight, rows):
@@ -137,12 +167,20 @@ class Shards:
                         _shard(weight)[in_shard].copy_(piece[in_piece])
 
     def is_finite(self, weight: Tensor) -> bool:
-        """Each rank checks its own part, so no weight travels."""
+        """Returns True if a sharded weight has no NaN or infinity. Each rank checks its own part, so no weight is
+        sent.
+        """
         with self._asking(_Request.CHECK, weight, slice(0, 0)):
             return self._ranks.all(is_finite(local(weight).float()))
 
     @contextmanager
     def _asking(self, request: _Request, weight: Tensor, rows: slice) -> Iterator[None]:
+        """Announces a request for these rows of a weight to the other ranks. The body of the context then transfers the
+        data.
+
+        Raises:
+            Interrupted: The other ranks no longer listen, because the training loop was left.
+        """
         with self._lock:
             if not self.is_open:
                 raise Interrupted("the training loop was left")
@@ -151,13 +189,14 @@ class Shards:
                 self._ranks.numbers(request, self._indices[id(weight)], rows.start, rows.stop)
                 yield
             except BaseException:
-                self._ranks.close()  # a rank that waits for its part would never answer another call
+                # A rank that still waits for its part would never answer another call.
+                self._ranks.close()
                 raise
 
-    # At the other ranks.
+    # The other ranks answer by the method below.
 
     def serve(self) -> None:
-        """Answer one request."""
+        """Answers one request of rank 0, by sending, receiving or checking this rank's part of a sharded weight."""
         request, index, start, stop = self._ranks.numbers(0, 0, 0, 0)
         weight, writes = self._weights[index], request == _Request.WRITE
         if request == _Request.CHECK:
@@ -168,9 +207,10 @@ class Shards:
                 (self._ranks.receive if writes else self._ranks.send)(_shard(weight)[in_shard], 0)
 
     def _parts(self, weight: Any, rows: slice, *, replicas: bool) -> Iterator[tuple[int, Box, slice]]:  # noqa: ANN401
-        """Each rank that holds some of these rows, where they are among them, and where in its shard.
+        """Yields each rank that holds some of these rows of a sharded weight, and says where its part lies.
 
-        Without `replicas`, only the ranks of the replica that rank 0 belongs to.
+        Each item has the rank, the slices of its part within the requested rows, and the slice of those rows within its
+        shard. If `replicas` is False, only the ranks of the replica to which rank 0 belongs are yielded.
         """
         places = self._places[weight.device_mesh]
         copied = [axis for axis, each in enumerate(weight.placements) if not (each.is_shard() or replicas)]
@@ -184,7 +224,10 @@ class Shards:
 
 
 class ShardedTransfers(Transfers):
-    """For tensors of which some are sharded. Rank 0 makes all calls."""
+    """Moves values between a flat vector and a model's tensors, of which some are sharded over several ranks.
+
+    Only rank 0 calls its methods.
+    """
 
     def __init__(self, shards: Shards) -> None:
         super().__init__()
@@ -211,15 +254,17 @@ class ShardedTransfers(Transfers):
 
 
 def _shard(weight: Tensor) -> Tensor:
-    """A single number counts as one row."""
+    """Returns this rank's part of a weight with at least one dimension, so that a single number counts as one row."""
     return local(weight) if weight.ndim else local(weight).view(1)
 
 
 def _rows(weight: Tensor, rows: slice) -> tuple[int, ...]:
+    """Returns the shape of these rows of the whole weight."""
     return (rows.stop - rows.start, *weight.shape[1:])
 
 
 def _requests(weight: Tensor) -> Iterator[slice]:
+    """Splits a weight's rows into consecutive slices of at most `PIECE` numbers each, but of at least one row."""
     count = weight.shape[0] if weight.ndim else 1
     step = max(1, PIECE * count // max(1, weight.numel()))
     return (slice(start, min(start + step, count)) for start in range(0, count, step))

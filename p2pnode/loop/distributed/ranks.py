@@ -1,7 +1,7 @@
-"""Lets the processes of a site under `torchrun` act as one member.
+"""Lets the processes (ranks) that `torchrun` starts at a site act as one member.
 
-Rank 0 runs the node. DDP keeps the ranks' models equal during a round, and rank 0 broadcasts its outcome. Of a model
-that FSDP2 has sharded, each rank gets its part: see `gathering`.
+Rank 0 runs the node. DDP keeps the ranks' models equal during a round, and rank 0 broadcasts the round's outcome. If
+FSDP2 has sharded the model, each rank gets only its own part: see `gathering`.
 """
 
 import logging
@@ -20,22 +20,26 @@ from p2pnode.loop.entry_points import ATTACH, EntryPoint
 from p2pnode.training.parameters.sharded import is_sharded
 
 _WAIT = timedelta(days=365)
-"""The other ranks wait as long as the network makes rank 0 wait. If its process ends, they fail at once."""
+"""This timeout of the ranks' own process group is so long that it never passes.
+
+The other ranks must wait as long as the network makes rank 0 wait. If the process of rank 0 ends, they still fail at
+once.
+"""
 
 LATE_S = 30.0
-"""Time after which a rank says that it waits for the others."""
+"""A rank prints a warning after it has waited this many seconds for the other ranks."""
 
 _LOST = re.compile("gloo.*Connection (closed|reset) by peer|gloo.*Broken pipe|ncclRemoteError", re.DOTALL)
 
 
 class RankEnded(P2PNodeError):
-    """A call of `Ranks` has lost its connection to another process."""
+    """Reports that a call of `Ranks` has lost its connection to another process of the same script."""
 
     code = "attach.rank-ended"
 
 
 def _rank_ended() -> RankEnded:
-    """Return the error with which a rank stops when another rank of its site has ended."""
+    """Returns the error with which a rank stops when another rank of its site has ended."""
     return RankEnded(
         "another rank of this site has ended, so the site stops",
         remedy="see the output of that rank, which may have run out of memory. Start all ranks again, and the site "
@@ -44,12 +48,20 @@ def _rank_ended() -> RankEnded:
 
 
 class Ranks:
-    """The ranks of the default process group, or this process alone. All ranks must make the same calls.
+    """Passes numbers and tensors between the processes (ranks) of one training script under `torchrun`.
 
-    They use a gloo group of their own: the script's group has a timeout that a slow peer would exceed.
+    It covers the ranks of torch's default process group, or this process alone if there is no group. All ranks must
+    make the same calls. They use a gloo group of their own, because the script's group has a timeout that a slow peer
+    would exceed.
+
+    Attributes:
+        rank: This is the index of this process, counted from 0.
+        count: The script runs as this many processes.
+        several: This is True if there is more than one process.
+        leads: This is True at rank 0, which runs the node.
 
     Raises:
-        ConfigError: if the script runs as several ranks without a process group.
+        ConfigError: The script runs as several ranks without a process group.
     """
 
     def __init__(self, entry: EntryPoint = ATTACH) -> None:
@@ -72,7 +84,7 @@ class Ranks:
                 self._group = distributed.new_group(backend="gloo", timeout=_WAIT)
 
     def numbers(self, *values: int) -> list[int]:
-        """The values of rank 0."""
+        """Broadcasts integers from rank 0, and returns its values at every rank. All ranks must pass equally many."""
         if not self.several:
             return list(values)
         shared = torch.tensor(values, dtype=torch.int64, device="cpu")
@@ -81,7 +93,7 @@ class Ranks:
         return shared.tolist()
 
     def all(self, holds: bool) -> bool:
-        """Whether it holds at every rank."""
+        """Returns True at every rank if all ranks have passed True, and otherwise False."""
         shared = torch.tensor([holds], dtype=torch.int64, device="cpu")
         if self.several:
             with self._connected():
@@ -89,7 +101,9 @@ class Ranks:
         return bool(shared)
 
     def floats(self, values: Sequence[float]) -> tuple[float, ...]:
-        """The values of rank 0, however many."""
+        """Broadcasts floats from rank 0, and returns its values at every rank. The other ranks need not know how many
+        there are.
+        """
         [length] = self.numbers(len(values))
         shared = torch.tensor(values if self.leads else [0] * length, dtype=torch.float64, device="cpu")
         if length:
@@ -97,7 +111,10 @@ class Ranks:
         return tuple(shared.tolist())
 
     def tensors(self, tensors: Iterable[Tensor]) -> None:
-        """Give these tensors the values that they have at rank 0, one at a time. Sharded ones stay as they are."""
+        """Overwrites these tensors at every rank with the values that they have at rank 0, one tensor at a time.
+
+        Sharded tensors stay as they are.
+        """
         for tensor in (each for each in tensors if not is_sharded(each)) if self.several else ():
             shared = tensor.detach().cpu().contiguous()
             with self._connected():
@@ -107,13 +124,13 @@ class Ranks:
         torch.clear_autocast_cache()
 
     def send(self, tensor: Tensor, rank: int) -> None:
-        """Only that rank takes part, by `receive`."""
+        """Sends a tensor to one rank, which must call `receive`. The other ranks take no part."""
         data = _bytes(tensor.cpu().contiguous())
         with self._connected():
             distributed.send(data, rank, self._group)
 
     def receive(self, tensor: Tensor, rank: int) -> None:
-        """Give a tensor the values that this rank sends."""
+        """Overwrites a tensor in place with the values that the given rank sends by `send`."""
         direct = tensor.is_cpu and tensor.is_contiguous()
         arrived = tensor if direct else torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
         with self._connected():
@@ -122,15 +139,19 @@ class Ranks:
             tensor.copy_(arrived)
 
     def close(self) -> None:
-        """Close the group, so that no rank waits for this one."""
+        """Destroys the ranks' own process group, so that no other rank keeps waiting for this one."""
         if self._group is not None and distributed.is_initialized():
             distributed.destroy_process_group(self._group)
         self._group = None
 
     @contextmanager
     def _connected(self) -> Iterator[None]:
-        """The group has no timeout that could pass, so a call fails only if it has lost a process."""
-        if self._group is None:  # torch would take the script's group
+        """Surrounds a call to the process group, and raises `RankEnded` if the call fails or the group is closed.
+
+        The group's timeout never passes, so a call fails only if it has lost a process.
+        """
+        # Given no group, torch would use the script's own.
+        if self._group is None:
             raise _rank_ended()
         try:
             yield
@@ -140,7 +161,7 @@ class Ranks:
 
 @contextmanager
 def saying_if_late(text: str) -> Iterator[None]:
-    """Warn on this rank's terminal if the block takes `LATE_S`."""
+    """Prints this warning on this process's terminal if the body of the context takes longer than `LATE_S` seconds."""
     reminder = threading.Timer(LATE_S, logging.getLogger("p2pnode").warning, [text])
     reminder.start()
     try:
@@ -150,11 +171,16 @@ def saying_if_late(text: str) -> Iterator[None]:
 
 
 def explain_lost_rank(error: BaseException | None) -> None:
-    """Mostly the script's own collective is the first to miss a rank, and its error names only a connection."""
+    """Adds a note with cause and remedy to an error of gloo or NCCL that means that another rank has ended.
+
+    The script's own collective operation is usually the first to miss a rank, and its error names only a connection.
+    Other errors stay as they are.
+    """
     if isinstance(error, RuntimeError) and _LOST.search(str(error)):
         error.add_note(f"p2pnode: {_rank_ended()}")
 
 
 def _bytes(contiguous: Tensor) -> Tensor:
-    """Gloo lacks some dtypes. A single number may have any stride."""
+    """Returns a flat view of a contiguous tensor as bytes, since gloo cannot send some dtypes."""
+    # The stride is set anew, because a tensor with a single number may have any stride.
     return contiguous.as_strided([contiguous.numel()], [1]).view(torch.uint8)

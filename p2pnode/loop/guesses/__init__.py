@@ -1,1 +1,1 @@
-"""Everything that `attach` guesses about a script which declares nothing. This folder is closed to new guesses."""
+"""Holds everything that `attach` guesses about a script that declares nothing. This folder is closed to new guesses."""

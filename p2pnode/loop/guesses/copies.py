@@ -1,7 +1,7 @@
 """Lets copies of a model, such as a moving average or a target network, begin with the network's weights.
 
-A script copies its model right after making it. Entering the block then replaces the model's random weights, and the
-copies would keep a draw that nobody trains.
+A script copies its model right after creating it. Entering the block of `attach` then replaces the model's random
+weights, and the copies would keep random weights that nobody trains.
 """
 
 from collections import defaultdict
@@ -34,12 +34,16 @@ _PLAIN = (Tensor, nn.Parameter)
 def following(
     module: nn.Module, named: Copies, home: Home, backend: Backend, ranks: Ranks, entry: EntryPoint = ATTACH
 ) -> Iterator[None]:
-    """Surrounds the node's start. Afterwards the `named` copies have the model's weights; for None, the sure ones.
+    """Surrounds the node's start, and afterwards gives the script's copies of the model the model's new weights.
 
-    In a run that resumes, a named copy keeps the weights that the script has given it.
+    In a run that resumes, a named copy keeps any other weights that the script has given it.
+
+    Args:
+        named: These copies were given to `attach`. If it is None, the process is searched for tensors that surely are
+            copies of the freshly initialised model.
 
     Raises:
-        ConfigError: if a named one has other shapes than the model.
+        ConfigError: A named copy has other shapes than the model.
     """
     [first_run] = ranks.numbers(not home.checkpoint.exists())
     pairs, stale = _found(module, home) if named is None else (list(_paired(module, named)), False)
@@ -62,6 +66,11 @@ def following(
 
 
 def _paired(module: nn.Module, named: Copies) -> Iterator[tuple[Tensor, Tensor]]:
+    """Yields each tensor of the copies that the script has named, together with the module's tensor that it copies.
+
+    Raises:
+        ConfigError: A copy has other shapes than the module's parameters.
+    """
     own, buffers = list(module.parameters()), dict(module.named_buffers())
     for copy in [named] if isinstance(named, nn.Module) else named or ():
         parts = copy.parameters() if isinstance(copy, nn.Module) else copy if isinstance(copy, Iterable) else ()
@@ -82,10 +91,15 @@ def _paired(module: nn.Module, named: Copies) -> Iterator[tuple[Tensor, Tensor]]
 
 
 def _found(module: nn.Module, home: Home) -> tuple[list[tuple[Tensor, Tensor]], bool]:
-    """The tensors of this process that were copied from a fresh parameter; and whether another module stays behind.
+    """Searches the process for copies of the freshly initialised parameters that the network's weights will replace.
 
-    A copy of trained weights may be a teacher. A trainable one that was written as often as the model's, and at least
-    once, may be of a second model from the same seed: copying writes it never, or once more.
+    A copy of trained weights is left alone, since it may be a teacher. So is a trainable tensor that was written as
+    often as the model's parameter, and at least once. It may belong to a second model from the same seed, because
+    copying writes a tensor either never or once more.
+
+    Returns:
+        The first item pairs each copy with its parameter. The second is True if a second model with the same weights
+        was left alone.
     """
     given = Start(home)
     replaced: dict[torch.Size, list[Tensor]] = defaultdict(list)
@@ -100,7 +114,13 @@ def _found(module: nn.Module, home: Home) -> tuple[list[tuple[Tensor, Tensor]], 
 def _search(
     module: nn.Module, given: Mapping[str, Tensor], replaced: dict[torch.Size, list[Tensor]]
 ) -> tuple[list[tuple[Tensor, Tensor]], bool]:
-    passed_over = {0, *map(_memory, module.parameters())}  # reading a tensor without memory may end the process
+    """Searches all tensors of the process for copies of the `replaced` parameters, which are grouped by shape.
+
+    `given` holds the network's initial weights. The result pairs each sure copy with its parameter, and says whether a
+    second model with the same weights was left alone.
+    """
+    # The model's own tensors are no copies, and reading a tensor without memory may end the process.
+    passed_over = {0, *map(_memory, module.parameters())}
     pairs: list[tuple[Tensor, Tensor]] = []
     for tensor in objects.tensors():
         try:
@@ -108,7 +128,8 @@ def _search(
                 pairs += [(tensor, each) for each in replaced.get(tensor.shape, ()) if _is_copy(tensor, each)]
         except torch.OutOfMemoryError:
             raise
-        except (RuntimeError, IndexError):  # torch refuses to read it, as an outdated view, or a thread reshapes it
+        # Torch refuses to read some tensors, such as an outdated view, and another thread may reshape one.
+        except (RuntimeError, IndexError):
             continue
     if pairs and seem_trained(module, given):
         return [], any(isinstance(tensor, nn.Parameter) for tensor, _ in pairs)
@@ -123,19 +144,27 @@ def _is_dense(tensor: Tensor) -> bool:
 
 
 def _memory(tensor: Tensor) -> int:
+    """Returns the address of a plain dense tensor's storage, or 0 for any other tensor."""
     return tensor.untyped_storage().data_ptr() if type(tensor) in _PLAIN and _is_dense(tensor) else 0
 
 
 def _is_copy(tensor: Tensor, parameter: Tensor) -> bool:
-    """Any tensor may be full of one number by chance, or be a single whole number."""
+    """Returns True if a tensor equals a parameter, and that is unlikely to be chance.
+
+    Any tensor may by chance be filled with one number, or be a single whole number, so such a match does not count.
+    """
     if not _equal(tensor, parameter):
         return False
-    numbers = tensor.float() if tensor.element_size() == 1 else tensor  # torch cannot compute with float8
+    # Torch cannot compute with float8.
+    numbers = tensor.float() if tensor.element_size() == 1 else tensor
     single = tensor.numel() == 1 and (isinstance(tensor, nn.Parameter) or bool(numbers.frac()))
     return single or bool(numbers.min() != numbers.max())
 
 
 def _equal(tensor: Tensor, parameter: Tensor) -> bool:
-    """After the parameter has moved to the tensor's device and dtype. One number rules out most tensors."""
+    """Returns True if the tensor equals the parameter, once that is converted to the tensor's device and dtype.
+
+    It compares the first number first, which rules out most tensors cheaply.
+    """
     first = (slice(1),) * tensor.ndim
     return all(tensor.detach()[part].equal(parameter.detach()[part].to(tensor)) for part in (first, ...))

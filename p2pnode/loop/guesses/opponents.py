@@ -10,10 +10,14 @@ from p2pnode.loop.guesses.objects import instances
 
 
 def has_opponents(module: nn.Module) -> bool:
-    """Whether two optimizers of this process train separate parts of the module. A script attaches only one."""
+    """Returns True if two optimizers of this process train disjoint parts of the module, as those of a GAN do.
+
+    It searches the process for optimizers, because a script gives `attach` only one of them.
+    """
     own = set(module.parameters())
     parts = []
     for each in instances(Optimizer):
-        with suppress(Exception):  # a wrapper that is not set up yet may raise anything
+        # A wrapper that is not set up yet may raise any exception.
+        with suppress(Exception):
             parts.append(own.intersection(parameter for group in each.param_groups for parameter in group["params"]))
     return any(one.isdisjoint(other) for one, other in combinations(filter(None, parts), 2))

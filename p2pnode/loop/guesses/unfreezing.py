@@ -1,10 +1,11 @@
 """Decides which frozen parameters the members exchange, so that a script can unfreeze them during the run.
 
-The genesis fixes the exchanged parameters. While one of them is frozen, its updates are zero.
+The genesis fixes which parameters are exchanged. While such a parameter is frozen, its updates are zero.
 
-Without `unfreeze=`, the guess reads the code that can run in the block: the block, the script's functions that it
-names, and its callbacks. These are `on_…` and `__call__` methods, and functions with a decorator `on`. Comments and
-other code before the block do not count.
+If the script does not give `unfreeze=`, this module guesses by reading the code that can run in the with block. That
+code is the block itself, the script's functions that it names, and the script's callbacks. Callbacks are methods named
+`on_…`, `training_step` or `__call__`, and functions with a decorator `on`. Comments, and other code before the block,
+do not count.
 """
 
 import ast
@@ -28,7 +29,10 @@ from p2pnode.training.parameters.weights import plain_names
 Unfreeze: TypeAlias = bool | str | Sequence[str] | None
 
 GUESSED_MAX = 2**25
-"""Frozen numbers that a new network exchanges on a guess. A ResNet-50 has fewer, a language model's base more."""
+"""A new network exchanges frozen parameters on a guess only if they have at most this many numbers in all.
+
+A ResNet-50 has fewer, and the base of a language model has more.
+"""
 
 _PARTS = {"parameters", "named_parameters", "modules", "named_modules", "children", "named_children", "get_submodule"}
 
@@ -38,10 +42,12 @@ _FREEZES = ("= False", "=False", "(False")
 
 
 def candidates(module: nn.Module, unfreeze: Unfreeze) -> list[nn.Parameter]:
-    """The frozen parameters in the named layers, or else all.
+    """Returns the module's frozen floating-point parameters that lie in the layers which `unfreeze` names.
+
+    If `unfreeze` names no layers, because it is None or a bool, the result has all frozen floating-point parameters.
 
     Raises:
-        ConfigError: if the model has no such layer.
+        ConfigError: The model has no layer of a given name.
     """
     named = plain_names(dict(module.named_parameters(remove_duplicate=False)))
     if unfreeze is not None and not isinstance(unfreeze, bool):
@@ -61,19 +67,27 @@ def candidates(module: nn.Module, unfreeze: Unfreeze) -> list[nn.Parameter]:
 
 
 def thawed(model: LiveModel, unfreeze: Unfreeze, home: Home, ranks: Ranks) -> AbstractContextManager[None]:
-    """Surrounds the node's start. Inside, all parameters that the network exchanges are trainable."""
+    """Returns a context for the node's start, in which the frozen parameters that the network exchanges are trainable.
+
+    Rank 0 decides for all ranks whether the network exchanges any.
+    """
     frozen = candidates(model.module, unfreeze)
     [planned] = ranks.numbers(ranks.leads and _is_planned(model, frozen, unfreeze, home))
     return model.thawed(frozen if planned else [])
 
 
 def _is_planned(model: LiveModel, frozen: Sequence[nn.Parameter], unfreeze: Unfreeze, home: Home) -> bool:
-    """Whether the network exchanges these frozen parameters. Without a genesis, whether a new one should."""
+    """Returns True if the home's network exchanges these frozen parameters.
+
+    If the home has no genesis yet, it returns whether a new network should exchange them. `unfreeze` decides that, or
+    else a guess from the script's code.
+    """
     if not frozen:
         return False
     numbers = sum(each.numel() for each in frozen)
     if home.genesis.exists():
-        with suppress(ConfigError):  # the node reports it
+        # The node reports an invalid home when it starts.
+        with suppress(ConfigError):
             agreed = load_genesis(home, NodeConfig.load(home.config)).training.model
             return agreed is not None and model.length < agreed.parameters <= model.length + numbers
         return False
@@ -84,11 +98,16 @@ def _is_planned(model: LiveModel, frozen: Sequence[nn.Parameter], unfreeze: Unfr
 
 
 def _is_unfrozen_later(module: nn.Module) -> bool:
-    """Whether code that can run in the block turns on `requires_grad` of a part of the model, or calls `unfreeze…`."""
+    """Returns True if the script's source suggests that it will unfreeze a part of the module inside the with block.
+
+    That is so if code that can run in the block turns on `requires_grad` of such a part, or calls a function named
+    `unfreeze…`.
+    """
     known = [item for frame in own_frames() for item in {**frame.f_globals, **frame.f_locals}.items()]
     files = {frame.f_code.co_filename for frame in own_frames()}
     for each in (*(value for _, value in known), *module.modules()):
-        with suppress(Exception):  # it has no source, or is a proxy that raises anything
+        # An object may have no source file, or be a proxy that raises any exception.
+        with suppress(Exception):
             files.add(file := inspect.getfile(each if isinstance(each, _DEFINED) else type(each)))
             known += vars(each).items() if is_own_file(file) else ()
     parts = {id(each) for each in (*module.modules(), *module.parameters())}
@@ -108,7 +127,11 @@ def _is_unfrozen_later(module: nn.Module) -> bool:
 
 
 def _aliases(nodes: Sequence[ast.AST], words: set[str]) -> Iterator[str]:
-    """The names that a loop, an assignment or a call gives to parts of the model, which have these words."""
+    """Yields the variable names to which these syntax nodes bind parts of the model, by a loop, an assignment or a
+    call.
+
+    `words` holds the names that are already known to refer to parts of the model.
+    """
     functions = [each for each in nodes if isinstance(each, ast.FunctionDef)]
     for node in nodes:
         match node:
@@ -124,19 +147,29 @@ def _aliases(nodes: Sequence[ast.AST], words: set[str]) -> Iterator[str]:
 
 
 def _is_part(node: ast.AST, words: set[str]) -> bool:
-    """Whether an expression gives parts of the model, and not a tensor that is computed from them."""
+    """Returns True if an expression refers to layers or parameters of the model, and not to a tensor computed from
+    them.
+
+    `words` holds the names that are known to refer to parts of the model.
+    """
     called = {_name(each.func) for each in ast.walk(node) if isinstance(each, ast.Call)}
     return bool(_words(node) & words) and called <= {*_PARTS, "getattr", "list"}
 
 
 def _parsed(file: str) -> ast.Module:
-    with suppress(SyntaxError, ValueError):  # it was edited since, or is no Python
+    """Returns the syntax tree of a source file, or an empty tree if the file cannot be parsed."""
+    # The file may have been edited since the script started, or may not be Python.
+    with suppress(SyntaxError, ValueError):
         return ast.parse("".join(linecache.getlines(file)))
     return ast.parse("")
 
 
 def _reachable(trees: dict[str, ast.Module]) -> Iterator[ast.AST]:
-    """The block, the user's functions that it names, and those that a trainer may call back."""
+    """Yields the syntax nodes of the user's code that can run inside the with block of `attach`.
+
+    That code is the block, the functions that it names directly or indirectly, and the functions that a trainer may
+    call back. `trees` maps each of the user's files to its syntax tree.
+    """
     functions = [node for tree in trees.values() for node in ast.walk(tree) if isinstance(node, ast.FunctionDef)]
     due: list[ast.AST] = [each for each in functions if each.name.startswith(("on_", "training_step", "__call__"))]
     due += [each for each in functions if any("on" in _words(mark) for mark in each.decorator_list)]
@@ -154,7 +187,9 @@ def _reachable(trees: dict[str, ast.Module]) -> Iterator[ast.AST]:
 
 
 def _from_line(tree: ast.Module, line: int) -> list[ast.stmt]:
-    """The statement at this line and the later ones, of the function or module that contains it."""
+    """Returns the statement at this line, followed by the later statements of the function or module that contains
+    it.
+    """
     around = [
         each for each in ast.walk(tree) if isinstance(each, ast.stmt) and each.lineno <= line <= (each.end_lineno or 0)
     ]
@@ -165,8 +200,12 @@ def _from_line(tree: ast.Module, line: int) -> list[ast.stmt]:
 
 
 def _name(node: ast.AST) -> str:
+    """Returns the identifier of a syntax node that is a variable or an attribute, and an empty string for any other
+    node.
+    """
     return getattr(node, "id", "") + getattr(node, "attr", "")
 
 
 def _words(node: ast.AST) -> set[str]:
+    """Returns the names of all variables and attributes that occur in a syntax node."""
     return set(map(_name, ast.walk(node))) - {""}

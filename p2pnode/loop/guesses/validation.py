@@ -1,8 +1,9 @@
-"""Recognises a validation that the script has not declared, and shows it and its checkpoint the common model.
+"""Recognises a validation that the script has not declared, and gives it and its checkpoint the network's common model.
 
-A site's own weights fit its data better than the network's model does, so its best checkpoint would be a local one.
-A validation is a pass without gradients, from a place that makes one at most twice in a round. It gets the common model
-only if the model will surely have its own weights back for training: see `ValidationDetector._obstacle`.
+A site's own weights fit its data better than the common model does, so its best checkpoint would otherwise be a local
+one. A forward pass counts as a validation if it runs without gradients, from a place in the script that makes such
+passes at most twice in a round. It gets the common model only if the model will surely have its own weights back for
+training: see `ValidationDetector._obstacle`.
 """
 
 import sys
@@ -28,17 +29,25 @@ from p2pnode.loop.weights.swapping import WeightSwapper
 from p2pnode.training.parameters.sharded import local
 
 Place = tuple[tuple[str, int], ...]
+"""A place in a script is the call stack that leads to it, as pairs of a file name and a line number."""
 
 _PLACES_MAX = 2**10
+"""The detector remembers at most about this many places in the script. Beyond that, it forgets all of them."""
 
 _OPTIMIZER, _TRACER = getfile(torch.optim.Optimizer), getfile(torch.jit.TracerWarning)
 
 
 class ValidationDetector:
-    """Follows the passes and the calls of `state_dict` that the training thread makes with the model itself.
+    """Guesses when a script validates or saves its model, and swaps in the network's common weights for that time.
+
+    Hooks tell it of the forward passes and the calls of `state_dict` that the training thread makes with the model
+    itself, and not with a copy.
 
     Args:
-        guesses: `show_common` of `attach`.
+        model: The passes of this model are followed.
+        swapper: It swaps the weights.
+        backend: It takes the notes and warnings about the guesses.
+        guesses: This is the argument `show_common` of `attach`. If it is False, nothing is guessed.
     """
 
     def __init__(self, model: LiveModel, swapper: WeightSwapper, backend: Backend, *, guesses: bool) -> None:
@@ -50,7 +59,10 @@ class ValidationDetector:
             for layer in (*model.wrappers, *_entries(model.module))
             if not exchanged.isdisjoint(layer.parameters()) and not isinstance(layer, torch.jit.ScriptModule)
         }
-        """With one parameter of each, and its place. `functional_call` puts another tensor there, as FSDP2 does."""
+        """This maps each hooked layer to one of its parameters, with the dictionary and the name that hold it.
+
+        Another tensor in that place reveals `functional_call`. FSDP2 also puts another tensor there.
+        """
         trainable = [each for each in model.exchanged if each.requires_grad and each.numel()] or model.exchanged
         self._probe = max(reversed(trainable), key=lambda each: each.ndim > 1)
         self._spaced = torch.empty(0)
@@ -60,17 +72,24 @@ class ValidationDetector:
         self._unvalidated: set[Place] = set()
         self._called: set[nn.Module] = set()
         self._followed: set[nn.Module] = set()
-        """The layers that training has called plainly since the last step, and in the round's steps before it."""
+        """This set holds the layers that training called directly in the round's completed steps.
+
+        `_called` holds those that it has called since the last step.
+        """
         self._functional = self._loads = self._has_modes = False
         self._in_pass: Callable[[], None] | None = None
-        """During a pass of the common model, removes the hook after it."""
+        """During a pass with the common weights, this function removes the hook that runs after that pass."""
         self._gradient: object = None
         self._validated = ""
         self._told = set[str]()
 
     @contextmanager
     def following(self, *, explicit: bool = False) -> Iterator[None]:
-        """The layers have hooks for the whole block. Without guesses, only for an `explicit` look."""
+        """Installs the hooks that follow the model's passes and checkpoints, for the time of this context.
+
+        If guessing is on, the call for the whole with block installs them. If it is off, only an `explicit` call does,
+        which the script makes through `common_model()`.
+        """
         needed = explicit != self._guesses and not self._swapper.held
         before = {"forward": self._before_pass, "state_dict": self._before_saving, "load_state_dict": self._loading}
         with hooks.on_layers(self._layers if needed else (), before):  # type: ignore[arg-type]
@@ -80,18 +99,29 @@ class ValidationDetector:
                 self._end_pass()
 
     def note_step(self, steps: int = 1) -> None:
-        """Training has given the model its present weights, by a step, or by the progress that overlap adds."""
+        """Records that training has just changed the model's weights, so that they are the site's own again.
+
+        Args:
+            steps: This is 1 after an optimizer step. It is 0 after the node has added back the steps that the loop took
+                during an exchange.
+        """
         if steps:
             if self._called and not self._swapper.at_outcome:
-                self._called |= self._followed  # the heads of several tasks take turns
+                # The round's earlier layers stay, since the heads of several tasks may take turns.
+                self._called |= self._followed
             self._followed, self._called, self._functional = set() if self._functional else self._called, set(), False
         self._steps, self._thread, self._gradient = self._steps + steps, get_ident(), None
         self._swapper.at_outcome, self._validated = False, ""
-        if self._guesses:  # by the cheapest way
+        # Every step copies the sample, so this takes the cheapest way for its device.
+        if self._guesses:
             self._after_step = spaced.tolist() if (spaced := self._sample()).is_cpu else spaced.clone()
 
     def averaging(self, source: nn.Module) -> AbstractContextManager[None]:
-        """Surrounds an update of torch's `AveragedModel` from this module."""
+        """Returns the context in which torch's `AveragedModel` reads the weights of the module `source`.
+
+        An average that is updated at most twice in a round gets the network's common weights. A more frequent one gets
+        the site's own.
+        """
         if not self._is_guessed(source) or self._swapper.at_outcome:
             return nullcontext()
         if not self._is_rare(_place()) or self._is_replaced() or self._model.shards:
@@ -99,6 +129,9 @@ class ValidationDetector:
         return self._swapper.holding(self._tell("averages the weights"))
 
     def _before_pass(self, layer: nn.Module, _: object) -> None:
+        """Chooses the weights for a layer's forward pass: the site's own for training, and the common ones for a
+        validation.
+        """
         if is_compiling() or get_ident() != self._thread or layer not in self._layers:
             return
         swapper, (parameters, name, own) = self._swapper, self._layers[layer]
@@ -120,8 +153,13 @@ class ValidationDetector:
             self._watch_pass(layer)
 
     def _before_pass_without_gradients(self, layer: nn.Module) -> None:
-        """A pass without gradients. The outermost layer decides for those inside, which have the same place."""
-        if _TRACER in dict(place := _place()):  # a trace and its check need the same weights
+        """Decides whether a forward pass without gradients is a validation, and gives it the common weights if that is
+        safe.
+
+        The outermost layer decides for the layers inside it, since they are called from the same place in the script.
+        """
+        # A TorchScript trace and its check need the same weights.
+        if _TRACER in dict(place := _place()):
             return
         if place not in self._places or self._places[place][0] != self._steps:
             trains = layer.training and (self._has_modes or any(map(_differs_in_training, layer.modules())))
@@ -134,7 +172,10 @@ class ValidationDetector:
             self._swapper.show(self._tell("validates"))
 
     def _watch_pass(self, layer: nn.Module) -> None:
-        """A pass that writes weights belongs to training. Unless the script chose its weights, it is repeated."""
+        """Checks whether the coming forward pass writes to the common weights, which shows that it belongs to training.
+
+        Such a pass is repeated with the site's own weights, unless the script has chosen the weights itself.
+        """
 
         def after(arguments: Any, keywords: Any, output: object) -> object:  # noqa: ANN401
             self._end_pass()
@@ -155,11 +196,15 @@ class ValidationDetector:
             self._in_pass = None
 
     def _before_saving(self, layer: nn.Module, _: str, keep_vars: bool) -> None:
+        """Chooses the weights for a call of `state_dict`: the common ones if it follows a validation, and else the
+        site's own.
+        """
         if keep_vars or not self._is_guessed(layer):
             return
         rare, swapper, entry = self._is_rare(place := _place()), self._swapper, self._model.entry
         if not self._validated or (place in self._unvalidated and (self._loads or not rare)):
-            self._unvalidated.add(place)  # it reads for training, as a moving average or Reptile does
+            # This place reads the weights for training, as a moving average or Reptile does.
+            self._unvalidated.add(place)
             swapper.hide()
             if rare and not swapper.common and self._is_first("reads"):
                 remedy = (
@@ -183,11 +228,19 @@ class ValidationDetector:
                 self._warn(Finding("attach.validates-own-weights", "note", text, remedy))
 
     def _loading(self, *_: object) -> None:
+        """Records that the script has called `load_state_dict`, so that it may also read weights in order to train with
+        them.
+        """
         self._loads = True
 
     def _obstacle(self, place: Place) -> str | None:
-        """Why training might compute with the common weights, if the model took them now."""
-        if self._model.shards:  # ranks that guessed differently would compute with a mixture
+        """Returns the reason why the model must not take the common weights now, or None if a swap is safe.
+
+        A swap is unsafe if training might compute with the common weights before a hook can swap them back. The reason
+        is worded for a warning.
+        """
+        # Ranks that guessed differently would compute with a mixture of own and common shards.
+        if self._model.shards:
             return "the model is sharded"
         if (outcome := self._swapper.outcome) is None:
             return "the node does not run"
@@ -201,14 +254,25 @@ class ValidationDetector:
         return None
 
     def _gradient_now(self) -> object:
+        """Returns a value that changes when one sampled parameter's gradient is written, which reveals a backward
+        pass.
+        """
         return () if (gradient := self._probe.grad) is None else (id(gradient), gradient._version)
 
     def _is_guessed(self, layer: nn.Module) -> bool:
+        """Returns True if a guess may choose the weights for this layer's present call.
+
+        Guessing must be on, the call must come from the training thread and outside `torch.func`, and nobody may have
+        fixed the weights.
+        """
         ours = layer in self._layers and get_ident() == self._thread
         return ours and self._guesses and not self._swapper.held and not hooks.in_transform()
 
     def _is_replaced(self) -> bool:
-        """Whether most weights are others than after the last step, as with a checkpoint or an average swapped in."""
+        """Returns True if the script has replaced most weights since its last optimizer step, judged by a small sample.
+
+        That happens when it loads a checkpoint, or swaps in an average. Weights that it has set to zero do not count.
+        """
         if self._swapper.shown is not None:
             return False
         now = self._sample().cpu()
@@ -216,14 +280,20 @@ class ValidationDetector:
         return now.shape != before.shape or int(((now != before) & (now != 0)).sum()) > len(now) / 2
 
     def _sample(self) -> Tensor:
-        """A view of some weights. Each step copies it, so it is kept."""
+        """Returns a view of a few evenly spaced numbers of one parameter. The view is cached, since each step reads
+        it.
+        """
         probe = local(self._probe) if self._model.shards else self._probe
         if self._spaced.data_ptr() != probe.data_ptr():
             self._spaced = probe.detach().reshape(-1)[:: probe.numel() // 16 | 1]
         return self._spaced
 
     def _is_rare(self, place: Place) -> bool:
-        """Whether half a round has passed since this place last looked."""
+        """Records that this place in the script uses the model now, and returns True if it does so rarely.
+
+        A use is rare if at least half a round, and at least two optimizer steps, have passed since the place's last
+        use.
+        """
         last, rare = self._places.get(place, (0, False))
         if len(self._places) > _PLACES_MAX:
             self._places, self._unvalidated = {}, set()
@@ -232,6 +302,9 @@ class ValidationDetector:
         return rare
 
     def _tell(self, action: str) -> str:
+        """Notes that the script gets the common model for this action, once for each action, and returns the script's
+        line.
+        """
         line = script_line()
         if self._is_first(action):
             text = f"{line} {action} during a round, so it gets the last round's common model"
@@ -240,31 +313,43 @@ class ValidationDetector:
         return line
 
     def _is_first(self, kind: str) -> bool:
-        """Return True the first time that this is called for a kind of message, so that each kind appears once."""
+        """Returns True the first time that it is called for a kind of message, so that each kind appears only once."""
         first = kind not in self._told
         self._told.add(kind)
         return first
 
 
 def _place() -> Place:
-    """The calls that have led to the outermost call of a module."""
+    """Returns the call stack that has led to the outermost call of a torch module, which identifies a place in the
+    script.
+    """
     frames = [(frame.f_code.co_filename, line) for frame, line in walk_stack(sys._getframe())]
     inside = [index for index, (file, _) in enumerate(frames) if file in (nn.modules.module.__file__, hooks.__file__)]
     return tuple(frames[max(inside, default=0) + 1 :])
 
 
 def _differs_in_training(layer: nn.Module) -> bool:
-    """Whether a pass draws noise, or may update statistics. A validation would have switched that off."""
+    """Returns True if this layer is in training mode, and so applies dropout or may update running statistics.
+
+    A validation would have switched that mode off.
+    """
     drops = isinstance(layer, nn.modules.dropout._DropoutNd) and layer.p > 0
     return layer.training and (drops or any(each.is_floating_point() for each in layer.buffers(recurse=False)))
 
 
 def _owned(layer: nn.Module) -> Iterator[tuple[nn.Module, str, nn.Parameter]]:
+    """Yields each parameter of a layer and its sublayers, as the module that owns it, its name there, and the
+    parameter.
+    """
     return ((each, *named) for each in layer.modules() for named in each.named_parameters(recurse=False))
 
 
 def _entries(module: nn.Module, *, outermost: bool = True) -> Iterator[nn.Module]:
-    """The layers that a script calls. Hooks on all layers would cost time, and turn off torch's fused ones."""
+    """Yields the module and those of its layers that a script may call directly, which are the ones that get hooks.
+
+    These are the children of a user's outermost module, and of containers that have no `forward`. Hooks on all layers
+    would cost time, and would turn off torch's fused layers.
+    """
     yield module
     holder = getattr_static(module, "forward", None) is nn.Module.forward
     if holder or (outermost and not type(module).__module__.startswith("torch.nn.")):
@@ -272,4 +357,4 @@ def _entries(module: nn.Module, *, outermost: bool = True) -> Iterator[nn.Module
             yield from _entries(child, outermost=False)
 
 
-Looks = ValidationDetector  # its name in earlier releases
+Looks = ValidationDetector  # Earlier releases used this name.

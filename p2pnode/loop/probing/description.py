@@ -1,4 +1,7 @@
-"""Asks a training script for its model: runs it up to `p2pnode.attach`, which answers and ends it. Needs no torch."""
+"""Asks a training script which model it trains, by running it in a subprocess up to its call of `p2pnode.attach`.
+
+There `attach` writes its answer to a file, and ends the script. This module does not import torch.
+"""
 
 import json
 import os
@@ -19,35 +22,46 @@ from p2pnode.storage.start_file import StartFile, scratch_folder
 FILE, REFUSAL = "description.json", "refusal.json"
 
 FIRST_RUN = "first-run.json"
-"""Holds the `unexplained` digests of a script's first run, for its second."""
+"""This file passes the digests of unexplained frozen weights from a probed script's first run to its second.
+
+The second run compares them with its own, to find the weights that are random.
+"""
 
 _SHOWN_LINES = 20
-"""Of the output of a script that fails."""
+"""The error about a failed script shows this many of the last lines of the script's output."""
 
 _STOP_S = 10.0
+"""A probed script has this many seconds to exit after SIGTERM before it is killed."""
 
 _LINGER_S = 3.0
-"""Time in which a script that has answered ends by itself. A launcher that waits for its ranks' results never does."""
+"""A script that has written its answer gets this many seconds to exit by itself before it is terminated.
+
+A launcher that waits for the results of its ranks would never exit.
+"""
 
 
 @dataclass(frozen=True)
 class Description:
-    """What a script tells about itself.
+    """Holds what a training script reveals about its model and its loop when a command runs it up to `attach`.
 
     Args:
-        model: the table `training.model` of a genesis.
-        personal, steps: as given to `attach`.
-        sharded: whether it split its data by `--alpha`.
-        step_seconds: of an optimizer step, with its data; None if it took none.
-        peak_bytes: the memory of its process.
-        balanced: whether it called `p2pnode.balance`.
-        opponents: whether separate optimizers train parts of the model.
-        wishes: the fields of its `Wishes`.
-        thawed: frozen numbers that are exchanged, since it may unfreeze them.
-        has_data: whether it gave `attach` its data.
-        public_bytes: of its initial weights that come unchanged from pretrained files, beside a frozen base.
-        unexplained: the digests of the frozen pretrained weights that do not travel, though no file holds them.
-        entry: the name of its `EntryPoint`, which takes the options.
+        model: This fingerprint of the model becomes the table `training.model` of a genesis.
+        personal: It names the layers that each site trains for itself, as given to `attach`.
+        steps: The script plans this many optimizer steps, as given to `attach`.
+        sharded: This is True if the script split its data by `--alpha`.
+        step_seconds: An optimizer step took this many seconds, with the loading of its data. It is None if the script
+            took none.
+        peak_bytes: The script's process used at most this much memory.
+        balanced: This is True if the script called `p2pnode.balance`.
+        opponents: This is True if separate optimizers train parts of the model, as in a GAN.
+        wishes: It holds the fields of the script's `StoppingOptions`.
+        thawed: This many frozen numbers are exchanged, since the script may unfreeze them.
+        has_data: This is True if the script gave `attach` its data.
+        public_bytes: This many bytes of the initial weights come unchanged from pretrained files, not counting a frozen
+            base.
+        unexplained: It holds the digests of the frozen pretrained weights that are not sent to other sites, although no
+            pretrained file has them.
+        entry: This is the name of the function or callback by which the script joins, and which takes its options.
     """
 
     model: dict[str, Any]
@@ -73,16 +87,21 @@ def describe(
     near: Path | None = None,
     before_second_run: Callable[[], None] = lambda: None,
 ) -> tuple[Description, StartFile]:
-    """The description of a script after so many optimizer steps, and the file of its initial weights.
+    """Runs a training script up to its call of `attach`, and returns its description and the file of its initial
+    weights.
 
-    A script with `unexplained` weights runs twice. Those that differ between the runs are random, and so they travel.
+    A script runs twice if it has frozen weights that no pretrained file holds. Those that differ between the runs are
+    random, so they go into the file of initial weights.
 
     Args:
-        near: where that file will go.
-        before_second_run: is called if there is one.
+        command: This command line starts the script.
+        variables: The script gets these additional environment variables.
+        steps: The script takes this many optimizer steps first, so that their time can be measured.
+        near: The file of initial weights will later be moved to this place.
+        before_second_run: It is called before the script runs for the second time, if it does.
 
     Raises:
-        ConfigError: if `attach` refuses the script, or the command fails, or ends without attaching.
+        ConfigError: `attach` refuses the script, or the command fails, or it ends without attaching.
     """
     with scratch_folder(near) as folder:
         home, variables = Home(Path(folder)), {**variables, environment.PROBE: str(steps)}
@@ -100,16 +119,18 @@ def _described(command: Sequence[str], variables: Mapping[str, str], home: Home)
 
 
 def check_script(command: Sequence[str], offer: Home) -> None:
-    """Run a script until it attaches, and let it check its model and data against the genesis in a scratch folder.
+    """Runs a training script up to its call of `attach`, where it checks its model and data against an offered network.
+
+    `offer` is a temporary home that holds the genesis of that network.
 
     Raises:
-        ConfigError: if they do not fit, or as `describe`.
+        ConfigError: The model or the data do not fit the network, or the command fails, or it ends without attaching.
     """
     _ask(command, {environment.PROBE: "0"}, offer)
 
 
 def write_refusal(home: Home, error: P2PNodeError) -> None:
-    """Save the error with which `attach` refuses a script, so that the command that runs the script can raise it."""
+    """Saves the error with which `attach` refuses a script, so that the command that runs the script can raise it."""
     plain = error.reworded(error.text)  # The message of a `Refusal` also has its code, which this adds to the remedy.
     fields = {"text": plain.text if plain.remedy else str(error), "remedy": plain.remedy, "code": plain.code}
     encodable = {key: value.encode(errors="backslashreplace").decode() for key, value in fields.items()}
@@ -117,7 +138,11 @@ def write_refusal(home: Home, error: P2PNodeError) -> None:
 
 
 def _ask(command: Sequence[str], variables: Mapping[str, str], home: Home) -> None:
-    """Run the script until it has answered in this folder."""
+    """Runs a script until it has written its description into the folder `home`.
+
+    Raises:
+        ConfigError: `attach` has refused the script, or the script has ended without writing a description.
+    """
     answer, refusal = home.path / FILE, home.path / REFUSAL
     for file in (answer, refusal):
         file.unlink(missing_ok=True)
@@ -130,6 +155,7 @@ def _ask(command: Sequence[str], variables: Mapping[str, str], home: Home) -> No
 
 
 def _failure(command: Sequence[str], code: int, output: Path) -> ConfigError:
+    """Returns the error for a script that ended with this exit code and without describing itself."""
     if code:
         lines = "\n".join(last_lines(output, _SHOWN_LINES))
         return ConfigError(
@@ -143,6 +169,10 @@ def _failure(command: Sequence[str], code: int, output: Path) -> ConfigError:
 
 
 def _run(command: Sequence[str], variables: Mapping[str, str], home: Home) -> int:
+    """Runs a script with its output going to a file in `home`, and returns its exit code.
+
+    If the script has written its description but does not exit, it is terminated, and the result is 0.
+    """
     with home.output.open("wb") as file:
         try:
             process = subprocess.Popen(
@@ -163,7 +193,8 @@ def _run(command: Sequence[str], variables: Mapping[str, str], home: Home) -> in
                     return process.wait(_LINGER_S)
             return 0
         finally:
-            process.terminate()  # torchrun passes this on to its ranks
+            # SIGTERM comes first, because torchrun passes it on to its ranks.
+            process.terminate()
             with suppress(subprocess.TimeoutExpired):
                 process.wait(_STOP_S)
             process.kill()

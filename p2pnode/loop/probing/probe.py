@@ -1,4 +1,7 @@
-"""The script's side of `description.describe`: a site without a node."""
+"""Answers a command that inspects a training script. It runs in the script's process, in the place of a node.
+
+`description.describe` is the command's side.
+"""
 
 import json
 import os
@@ -29,12 +32,19 @@ from p2pnode.training.parameters.start_weights import start_parts
 
 
 class Probe(Backend):
-    """Writes the model's description into a folder, after it has timed some optimizer steps.
+    """Is the backend that `attach` uses instead of a node when a command only wants to inspect the script.
 
-    If the folder has a genesis, it checks the model and the data against that.
+    It times some optimizer steps, writes the script's description into a folder, and tells the script to exit. If the
+    folder has a genesis, it checks the model and the data against that. Otherwise it also writes the model's initial
+    weights.
 
     Args:
-        planned: the optimizer steps of the whole script, if known.
+        home: This temporary folder receives the description.
+        model: This is the script's model.
+        timed: The script takes this many optimizer steps before it is ended.
+        planned: The whole script plans this many optimizer steps. It is None if the script has not stated them.
+        data: These are the training data that the script gave `attach`, if any.
+        stopping: It holds what the script asks for about keeping the best model and stopping early.
     """
 
     def __init__(
@@ -67,13 +77,15 @@ class Probe(Backend):
                 self._write_start()
         except P2PNodeError as error:
             if not self._home.genesis.exists():
-                self._home.start.unlink(missing_ok=True)  # it may have filled the disk
+                # The file of weights may have filled the disk, and the refusal needs room.
+                self._home.start.unlink(missing_ok=True)
             write_refusal(self._home, error)
             raise
         self._times.append(time.perf_counter())
         return Position(State.TRAINS, 0, 1, self._timed) if self._timed else self.exchange(trains=False)
 
     def _write_start(self) -> None:
+        """Writes the model's initial weights into the folder, and adds the model's fingerprint to the description."""
         module, public = self._module, bool(os.environ.get(environment.PUBLIC))
         fingerprint = asdict(weights.fingerprint(module, self._description.personal))
         base = weights.frozen_base(module)
@@ -88,7 +100,9 @@ class Probe(Backend):
         )
 
     def _check(self) -> None:
-        """Refuse what a node would refuse at its start."""
+        """Checks the script's model and data against the folder's genesis, and raises what a node would raise at its
+        start.
+        """
         home, personal = self._home, self._description.personal
         config = NodeConfig.load(home.config)
         genesis = load_genesis(home, config)
@@ -102,7 +116,8 @@ class Probe(Backend):
     def scaler(self) -> Scaler | None:
         try:
             return None if self._data is None else self._data.own_scaler()
-        except ConfigError:  # the real run refuses such data, if its network has statistics
+        # The real run refuses such data if its network has common statistics.
+        except ConfigError:
             return None
 
     def count_step(self) -> bool:

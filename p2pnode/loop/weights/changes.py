@@ -1,4 +1,4 @@
-"""Finds what a script has done to its model since the last round."""
+"""Detects how a script has changed its model since the last round, and undoes changes after the network's end."""
 
 from torch import Tensor
 
@@ -7,10 +7,14 @@ from p2pnode.loop.weights.snapshot import Snapshot
 
 
 class ChangeDetector:
-    """Compares a model with the checksum of the last `outcome`, and keeps the final one.
+    """Detects whether a model's weights still are those that the last round gave it, by comparing checksums.
+
+    It also keeps a copy of the final model, so that optimizer steps after the network's end can be undone.
 
     Attributes:
-        drifting: the names of the constants that training has changed.
+        outcome: This is the checksum of the exchanged parameters right after the last round.
+        drifting: Its keys name the frozen parameters and buffers that training has changed, although no round exchanges
+            them.
     """
 
     def __init__(self, model: LiveModel) -> None:
@@ -20,11 +24,17 @@ class ChangeDetector:
 
     @property
     def changed(self) -> bool:
-        """Whether the exchanged parameters are not the last outcome."""
+        """Returns True if the exchanged parameters differ from the last round's outcome, judged by a sample of their
+        numbers.
+        """
         return checksum(self._model.exchanged) != self.outcome
 
     def note_outcome(self, *, final: bool) -> None:
-        """The model has taken the outcome of a round. Of the `final` one, copy all that training changes."""
+        """Records the checksum of the model, which has just taken a round's outcome, and notes constants that have
+        changed.
+
+        If this outcome is the `final` one, it also copies all tensors that training changes, for `undo`.
+        """
         self.outcome = checksum(self._model.exchanged)
         constants = self._model.constants
         self.drifting |= {name: None for name, each in constants.items() if checksum([each]) != self._constants[name]}
@@ -32,15 +42,19 @@ class ChangeDetector:
             self._final = self._model.snapshot(self._changing())
 
     def undo(self, *, last: bool = False) -> None:
-        """Return to the final model. The `last` call frees its copy."""
+        """Restores the network's final weights in the model, if a copy of them was kept. With `last`, it then frees the
+        copy.
+        """
         if self._final.values:
             self._model.shards.reshard()
-            self._final.restore(self._changing())  # a pass may have replaced a buffer
+            # The tensors are looked up again, since a pass may have replaced a buffer.
+            self._final.restore(self._changing())
         self._final = Snapshot([], []) if last else self._final
 
     def _changing(self) -> list[Tensor]:
+        """Returns all tensors that training changes, including the supposed constants that it was seen to change."""
         constants = self._model.constants if self.drifting else {}
         return [*self._model.changing, *(constants[name] for name in self.drifting)]
 
 
-Watch = ChangeDetector  # its name in earlier releases
+Watch = ChangeDetector  # Earlier releases used this name.

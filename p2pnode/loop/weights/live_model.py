@@ -1,6 +1,6 @@
-"""Reads and writes the parameters of a user's module where they are, on any devices and in any floating-point dtypes.
+"""Reads and writes the parameters of a user's module in place, on any devices and in any floating-point dtypes.
 
-Unlike `FlatModel` it moves nothing, so optimizers, DDP's buckets and compiled graphs keep their tensors.
+Unlike `FlatModel`, it never moves a parameter, so optimizers, DDP's buckets and compiled graphs keep their tensors.
 """
 
 import zlib
@@ -24,33 +24,38 @@ from p2pnode.training.parameters.transfers import Transfers, chunks
 from p2pnode.training.parameters.weights import content, plain_names
 
 _SAMPLED = 2**12
-"""Numbers of a weight that a check looks at. So it takes milliseconds, also of a large model."""
+"""A check samples about this many numbers of each weight, so that it takes milliseconds even for a large model."""
 
 OTHER_SHARDS = ConfigError(
     "the node cannot gather the shards of FSDP 1 and DeepSpeed",
     remedy="use DDP, or FSDP2's fully_shard",
     code="model.other-sharding-library",
 )
-"""The refusal of a model that FSDP 1 or DeepSpeed has sharded. Raise it `reworded`, to name the option at fault."""
+"""This error refuses a model that FSDP 1 or DeepSpeed has sharded. Raise it `reworded`, to name the option at fault."""
 
 
 class LiveModel:
-    """A module, seen as a (d,) float32 vector on the CPU with the layout of `FlatModel.exchanged`.
+    """Lets the node read and write a script's module as one flat float32 vector on the CPU, while the script trains it.
+
+    The vector has the shape (d,), and holds the parameters that the members exchange, in the layout of
+    `FlatModel.exchanged`.
 
     Args:
-        folder: where large snapshots wait.
+        model: This is the script's module, which may be wrapped in DDP, DataParallel or torch.compile.
+        personal: It names the layers that each site trains for itself, and that the vector leaves out.
+        folder: Large copies of the weights are kept in temporary files in this folder.
 
     Attributes:
-        module: without the wrappers of DDP and torch.compile.
-        entry: how the script has given it to the node. Remedies take their words from that.
-        wrappers: those of torch.compile and DataParallel, which the script calls.
-        length: d.
-        shards: its sharded weights, if any. Only rank 0 can then `read`, `write` and `add_difference`.
-        own: the tensors that training changes and rounds do not exchange: personal parameters and running statistics.
+        module: This is the model without those wrappers.
+        entry: It says how the script has joined the network. Remedies take their words from it.
+        wrappers: These are the wrappers of torch.compile and DataParallel, through which the script calls the model.
+        length: This is d, the number of exchanged parameters.
+        shards: It holds the weights that FSDP2 has sharded. If there are any, only rank 0 can call `read`, `write` and
+            `add_difference`.
 
     Raises:
-        ConfigError: if it is no module, is sharded otherwise than by FSDP2, or has no such personal part.
-        TrainingError: if it has no trainable floating-point parameters.
+        ConfigError: The model is no module, is sharded by other means than FSDP2, or lacks the personal layers.
+        TrainingError: The model has no trainable floating-point parameters.
     """
 
     def __init__(self, model: nn.Module, personal: Personal = None, folder: Path | None = None) -> None:
@@ -70,7 +75,10 @@ class LiveModel:
 
     @contextmanager
     def thawed(self, frozen: Sequence[nn.Parameter]) -> Iterator[None]:
-        """From now on these parameters count as trainable. They are so inside, and frozen again afterwards."""
+        """Adds these frozen parameters to those that count as trainable, so that the members exchange them from now on.
+
+        They have `requires_grad` only inside this context, and are frozen again when it ends.
+        """
         self.thawed_numbers = sum(parameter.numel() for parameter in frozen)
         try:
             for parameter in frozen:
@@ -83,74 +91,101 @@ class LiveModel:
 
     @property
     def exchanged(self) -> list[nn.Parameter]:
+        """Returns the parameters that the members exchange, in their order in the flat vector."""
         return list(self._exchanged.values())
 
     @property
     def own(self) -> list[Tensor]:
+        """Returns the tensors that training changes and rounds do not exchange: personal parameters and running
+        statistics.
+        """
         personal = [each for name, each in self._trainable.items() if name not in self._exchanged]
         return personal + [buffer for layer in self.norm_layers for buffer in layer.buffers()]
 
     @property
     def changing(self) -> list[Tensor]:
-        """The exchanged parameters, and `own`."""
+        """Returns all tensors that training changes: the exchanged parameters, the personal ones, and running
+        statistics.
+        """
         return [*self._exchanged.values(), *self.own]
 
     @property
     def everything(self) -> list[Tensor]:
-        """All dense weights. Each rank keeps its own sparse or quantized ones, as under DDP, and its shards."""
+        """Returns all dense parameters and buffers of the module, which the other ranks copy from rank 0 at the start.
+
+        Each rank keeps its own sparse or quantized weights, as under DDP, and its own shards.
+        """
         return [each for each in (*self.module.parameters(), *self.module.buffers()) if is_dense(each)]
 
     @property
     def constants(self) -> dict[str, Tensor]:
-        """All other weights by name: frozen parameters, and buffers."""
+        """Returns the weights that training should not change, by name: frozen parameters, and buffers other than
+        statistics.
+
+        Of a sharded weight, the result has this rank's part.
+        """
         known = {*self._trainable.values(), *(buffer for layer in self.norm_layers for buffer in layer.buffers())}
         return {name: local(tensor) for name, tensor in self._weights().items() if tensor not in known}
 
     def is_personal(self, name: str) -> bool:
+        """Returns True if the weight of this name belongs to a layer that each site trains for itself."""
         return is_personal(name, self.personal)
 
     def read(self) -> Tensor:
-        """A copy of the exchanged parameters."""
+        """Returns a copy of the exchanged parameters as one flat float32 vector on the CPU."""
         vector = torch.empty(self.length, dtype=torch.float32, device="cpu")
         for values, place in chunks(piece for each in self.exchanged for piece in pieces(each)):
             vector[place].view(values.shape).copy_(values)
         return vector
 
     def write(self, vector: Tensor) -> None:
-        """Set the exchanged parameters, rounded to their dtypes.
+        """Sets the exchanged parameters in place to the values of a flat float32 vector, rounded to their own dtypes.
 
         Raises:
-            ShapeMismatch: if the vector has another shape or dtype; nothing changes.
+            ShapeMismatch: The vector has another shape or dtype. Nothing changes then.
         """
         if vector.shape != (self.length,) or vector.dtype != torch.float32:
             raise ShapeMismatch(f"a vector has shape {tuple(vector.shape)} and {vector.dtype}, the model {self.length}")
         self._transfers.write(vector, self.exchanged)
-        torch.clear_autocast_cache()  # inside torch.autocast, the next pass would use the old weights
+        # Inside torch.autocast, the next pass would otherwise use cached casts of the old weights.
+        torch.clear_autocast_cache()
 
     def as_parameters(self, vector: Tensor) -> Snapshot:
-        """This rank's part of a vector, as values of the exchanged parameters. It shares the vector's memory."""
-        exchanged, shapes = self.exchanged, self._shapes  # the script may have resized one
+        """Returns a `Snapshot` that presents a flat vector as values for the exchanged parameters, without copying it.
+
+        Of a sharded parameter, the snapshot has only this rank's part.
+        """
+        # The shapes are those of the start, since the script may have resized a parameter.
+        exchanged, shapes = self.exchanged, self._shapes
         values = zip(exchanged, shapes, vector.split_with_sizes([shape.numel() for shape in shapes]), strict=True)
         return Snapshot(exchanged, [flat.view(shape)[self.shards.own_box(each)] for each, shape, flat in values])
 
     def snapshot(self, tensors: Sequence[Tensor], source: Snapshot | None = None) -> Snapshot:
-        """A copy of this rank's part of some weights, or of their values in `source`."""
+        """Returns a copy on the CPU of this rank's part of these tensors, which can later be restored into them.
+
+        If `source` is given, its values for these tensors are copied instead of their present ones.
+        """
         return Snapshot.taken(tensors, self._folder, source)
 
     def add_difference(self, base: Tensor, into: Tensor, t: int) -> None:
-        """Add how far the parameters have moved since `write(base)`. Its rounding is no part of that.
+        """Adds to the vector `into` how far training has moved the exchanged parameters since `write(base)`.
+
+        The rounding of `base` to the parameters' dtypes does not count as movement.
 
         Raises:
-            NonFinite: naming round t, if a parameter has NaN or infinity; `into` is unchanged.
+            NonFinite: A parameter has NaN or infinity. The message names round t, and `into` is unchanged.
         """
         self._transfers.follow(self.exchanged)
         self._transfers.add_difference(self.exchanged, base, into, t)
 
     def require_same_parameters(self) -> None:
-        """Check that the loop trains only the parameters that it attached, in the layout that all members sign.
+        """Checks that the model still has the trainable parameters and the layout that it had when the node started.
+
+        All members have signed that layout, so a parameter outside it would not be exchanged.
 
         Raises:
-            ConfigError: if it has unfrozen, added or replaced one, or changed any weight's name, shape or dtype.
+            ConfigError: The script has unfrozen, added or replaced a parameter, or changed any weight's name, shape or
+                dtype.
         """
         self.shards.reshard()
         known, entry = set(self._trainable.values()), self.entry
@@ -173,10 +208,12 @@ class LiveModel:
             )
 
     def require_even_ranks(self) -> None:
-        """Check that DDP does not let some ranks take fewer steps: the others would wait for them for ever.
+        """Checks that the script does not use DDP's `join`, which lets some ranks take fewer steps than others.
+
+        At the end of a round, the other ranks would wait for these for ever.
 
         Raises:
-            ConfigError: if it does.
+            ConfigError: The script uses `join`.
         """
         if self._parallel and any(each._join_config.enable for each in self._parallel):  # type: ignore[union-attr]
             raise ConfigError(
@@ -200,24 +237,37 @@ class LiveModel:
 
 
 def sample(tensor: Tensor) -> Tensor:
-    """Evenly spaced numbers of this rank's part of a tensor, on the CPU."""
+    """Returns a flat copy on the CPU of some thousand evenly spaced numbers from this rank's part of a tensor."""
     held = local(tensor)
     spaced = held.reshape(-1)[:: held.numel() // _SAMPLED | 1]
     return torch.empty(len(spaced), dtype=spaced.dtype, device="cpu").copy_(spaced)
 
 
 def checksum(tensors: Iterable[Tensor]) -> int:
-    """Of a `sample` of each tensor."""
+    """Returns a CRC-32 of evenly spaced numbers from each tensor, as a cheap sign of whether the tensors have changed.
+
+    It misses a change that touches none of the sampled numbers.
+    """
     samples = (sample(part) for each in tensors for part in parts(local(each)).values() if part.numel())
     return zlib.crc32(b"".join(data for each in samples for data in raw(each)))
 
 
 def marks_of(parameters: Sequence[Tensor], *, values: bool = True) -> list[int]:
-    """Numbers that change if the parameters are written. Only their `values` show a write through `.data`."""
+    """Returns a list of numbers that changes when the parameters are written, so that two calls reveal a write.
+
+    The list has each parameter's version counter. With `values` it also has a checksum of sampled values, which alone
+    shows a write through `.data`.
+    """
     return [each._version for each in parameters] + [checksum(parameters if values else ())]
 
 
 def _unwrapped(model: object) -> nn.Module:
+    """Returns the module inside any wrappers of DDP, DataParallel and torch.compile.
+
+    Raises:
+        ConfigError: The model is no module, is sharded by FSDP 1 or DeepSpeed, or has lazy buffers or offloaded
+            parameters.
+    """
     if not isinstance(model, nn.Module):
         raise ConfigError(
             f"model: a {type(model).__name__}", remedy="attach a torch.nn.Module", code="model.not-a-module"

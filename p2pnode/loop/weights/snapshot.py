@@ -1,4 +1,7 @@
-"""Values that a loop's weights had, or are to take. Each rank has those of its own part of the model."""
+"""Holds values that a model's weights had earlier, or are to take later, and writes them into the weights.
+
+Each process (rank) of a script holds the values of its own part of the model.
+"""
 
 from collections.abc import Iterator, Sequence
 from itertools import accumulate
@@ -14,13 +17,19 @@ from p2pnode.training.parameters.tensors import is_dense
 from p2pnode.training.parameters.transfers import CHUNK
 
 FILE_BYTES_MIN = 2**26
-"""From this size on, a copy waits in a file without a name instead of the process's memory."""
+"""A copy of weights with at least this many bytes is kept in an unnamed temporary file, and not in the process's
+memory.
+"""
 
 _ALIGNMENT = 64
 
 
 class Snapshot:
-    """Values on the CPU for these tensors, in any dtypes. It only refers to them."""
+    """Pairs some tensors of a model with values on the CPU that can be written into them.
+
+    The values may have other dtypes than their tensors. The constructor copies nothing, and `taken` makes a snapshot
+    with its own copy.
+    """
 
     def __init__(self, tensors: Sequence[Tensor], values: Sequence[Tensor]) -> None:
         self.tensors, self.values = tensors, values
@@ -28,7 +37,11 @@ class Snapshot:
 
     @classmethod
     def taken(cls, tensors: Sequence[Tensor], folder: Path | None, source: "Snapshot | None" = None) -> "Snapshot":
-        """A copy of the tensors, or of their values in `source`. A large one is a file, if its disk can spare that."""
+        """Returns a snapshot with a copy of the tensors' present values, or of their values in `source` if that is
+        given.
+
+        A large copy is kept in a temporary file in `folder`, if that disk can spare the room.
+        """
         held = [local(each) for each in tensors]
         sizes = [-(-each.nbytes // _ALIGNMENT) * _ALIGNMENT if is_dense(each) else 0 for each in held]
         stored = scratch.empty(sum(sizes), folder if sum(sizes) >= FILE_BYTES_MIN else None)
@@ -47,21 +60,29 @@ class Snapshot:
         return snapshot
 
     def restore(self, tensors: Sequence[Tensor] | None = None) -> None:
-        """Write them, unseen by autograd; or write other tensors that have replaced them."""
+        """Writes the saved values into the snapshot's tensors in place, without autograd noticing.
+
+        If `tensors` are given, they have replaced the original ones, and receive the values instead.
+        """
         self.tensors = self.tensors if tensors is None else tensors
         for index, _ in enumerate(zip(self.tensors, self.values, strict=True)):
             for _, live, kept in self.pieces(index):
                 live.copy_(kept)
-        torch.clear_autocast_cache()  # inside torch.autocast, the next pass would use the old weights
+        # Inside torch.autocast, the next pass would otherwise use cached casts of the old weights.
+        torch.clear_autocast_cache()
 
     def matches(self, index: int) -> bool:
-        """Whether this tensor has its values, rounded to its dtype."""
+        """Returns True if the tensor at this index now equals its saved values, after these are rounded to its
+        dtype.
+        """
         return all(torch.equal(live.cpu(), kept.to(live.dtype)) for _, live, kept in self.pieces(index))
 
     def pieces(self, index: int) -> Iterator[tuple[slice | None, Tensor, Tensor]]:
-        """Some rows at a time, or None for all: those of a tensor, and their values.
+        """Yields the tensor at this index and its saved values in chunks of rows, which bounds the memory of a pass
+        over them.
 
-        A tensor that was resized has none; the end of the round refuses it.
+        Each item has the slice of rows, those rows of the live tensor, and their saved values. The slice is None if one
+        chunk has all rows. A tensor that the script has resized yields nothing, and the end of the round refuses it.
         """
         live, kept = local(self.tensors[index]).data, self.values[index]
         if live.shape != kept.shape:
@@ -74,7 +95,11 @@ class Snapshot:
             yield rows, live[rows], self.rows(index, rows)
 
     def rows(self, index: int, rows: slice | None) -> Tensor:
-        """Of the values. Each use of a file's rows goes through here, so that they leave the memory again."""
+        """Returns these rows of the saved values of the tensor at this index, or all its values if `rows` is None.
+
+        Every access to values in a file must go through this method, which lets the touched pages leave the memory
+        again.
+        """
         kept = self.values[index] if rows is None else self.values[index][rows]
         if len(self._stored) >= FILE_BYTES_MIN and is_dense(kept) and kept.numel():
             scratch.touched(self._stored[kept.data_ptr() - self._stored.ctypes.data :][: kept.nbytes])

@@ -1,4 +1,7 @@
-"""Exchanges a model's weights for the common ones during a round, and back. `looks` decides when."""
+"""Swaps a model's own weights for the network's common ones during a round, and swaps them back.
+
+The script asks for this by `common_model()`, or `guesses.validation` decides when it happens.
+"""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -16,16 +19,25 @@ _NOT_KEPT = "with show_common=False, common_model() has the site's own weights o
 
 
 class WeightSwapper:
-    """Reads the common weights from the node's θ. Other ranks, and a loop that overlaps, keep a `Snapshot` of them.
+    """Temporarily gives a model the common weights, which all members agreed on in the last round, and then its own
+    again.
+
+    Rank 0 reads the common weights from the node's vector. Other ranks keep a `Snapshot` of them, and so does a loop
+    that trains during the exchange.
 
     Args:
-        keeps: whether that is taken from the start, and not only after the script has asked for the common model.
+        model: The weights of this model are swapped.
+        backend: It returns the loop's present backend, which supplies the common weights and takes warnings.
+        keeps: If this is True, the common weights are kept from the start. Otherwise they are kept only after the
+            script has asked for them.
 
     Attributes:
-        at_outcome: whether the model has taken no step since the last round.
-        shown: the site's own weights, while the model has the common ones instead.
-        held: whether the script or the node has chosen the weights, so that nothing is guessed.
-        passes_write: whether a pass has changed the common weights, as a constraint in `forward` does.
+        at_outcome: This is True if the model has taken no optimizer step since the last round.
+        shown: This holds the site's own weights while the model has the common ones instead. Otherwise it is None.
+        held: This is True while the script or the node has chosen which weights the model has, so that no guess may
+            swap them.
+        passes_write: This is True once a forward pass has changed the common weights, as a constraint in `forward`
+            does.
     """
 
     def __init__(self, model: LiveModel, backend: Callable[[], Backend], *, keeps: bool) -> None:
@@ -37,24 +49,35 @@ class WeightSwapper:
 
     @property
     def common(self) -> bool:
-        """Whether the model has the common weights now."""
+        """Returns True if the model now has the network's common weights, either right after a round or by a swap."""
         return self.at_outcome or self.shown is not None
 
     @property
     def outcome(self) -> Snapshot | None:
-        """The common weights, if this rank has them. The ranks of a sharded model all have them, or none has."""
+        """Returns the common weights of the last round, or None if this rank does not have them at hand.
+
+        The ranks of a sharded model either all have them, or none has.
+        """
         if self._kept is not None or not self._keeps:
             return self._kept
         return None if (vector := self._backend().common()) is None else self._model.as_parameters(vector)
 
     def note_outcome(self, *, final: bool) -> None:
-        """The model has taken the outcome of a round. It stays at the `final` one."""
+        """Records that the model has just taken a round's common weights, and copies them if a later swap will need
+        that.
+
+        The `final` weights need no copy, since the model keeps them.
+        """
         self.at_outcome, self._kept = True, None
         if self._keeps and not final and not self._backend().keeps_common:
             self._kept = self._model.snapshot(self._model.exchanged)
 
     def keep(self) -> None:
-        """The script asks for the common model, so keep it from now on."""
+        """Starts to keep each round's common weights, because the script has asked for them despite
+        `show_common=False`.
+
+        It warns if the present round's common weights are no longer at hand.
+        """
         model, backend = self._model, self._backend()
         if self._keeps or (model.shards and self.at_outcome):
             return
@@ -70,7 +93,11 @@ class WeightSwapper:
             self._kept = model.snapshot(model.exchanged, None if vector is None else model.as_parameters(vector))
 
     def show(self, line: str) -> None:
-        """Give the model the common weights, for this line of the script."""
+        """Saves the site's own weights, and gives the model the common weights until `hide` is called.
+
+        It does nothing if the model has them already, or if they are not at hand. `line` names the place in the script
+        that caused the swap, for a later warning.
+        """
         if self.common:
             return
         with outside_transforms():
@@ -80,7 +107,11 @@ class WeightSwapper:
                 outcome.restore()
 
     def hide(self, *, trains: bool = True) -> None:
-        """Give the model its own weights back. Numbers that the script has set meanwhile, as by pruning, stay."""
+        """Gives the model its own weights back after `show`. It does nothing if no swap is in effect.
+
+        Numbers that the script has set in the meantime, as by pruning, keep their new values. That gives a warning,
+        unless `trains` is False because the training has ended.
+        """
         if (own := self.shown) is None:
             return
         self.shown, common, self._showing = None, self._showing, Snapshot([], [])
@@ -98,7 +129,12 @@ class WeightSwapper:
 
     @contextmanager
     def holding(self, line: str | None) -> Iterator[None]:
-        """Inside, the model keeps the common weights for this line of the script; for None, the site's own."""
+        """Fixes which weights the model has inside this context, so that no guess swaps them.
+
+        Args:
+            line: If this names a place in the script, the model gets the common weights for it. If it is None, the
+                model gets the site's own weights.
+        """
         shown, held = self.shown is not None, self.held
         self.show(line) if line else self.hide()
         self.held = True
@@ -111,7 +147,10 @@ class WeightSwapper:
 
 
 def _keep_writes(common: Snapshot, own: Snapshot) -> bool:
-    """Copy the numbers of the model that are no longer the common ones into `own`. Returns whether there are any."""
+    """Copies into the snapshot `own` each number that the script has changed while the model had the `common` weights.
+
+    Returns True if there was any such number.
+    """
     changed = False
     for index in range(len(own.tensors)):
         for rows, live, values in common.pieces(index):
@@ -122,4 +161,4 @@ def _keep_writes(common: Snapshot, own: Snapshot) -> bool:
     return changed
 
 
-View = WeightSwapper  # its name in earlier releases
+View = WeightSwapper  # Earlier releases used this name.
