@@ -1,12 +1,13 @@
-"""What a check finds, in one form for the terminal, the log and `--json`."""
+"""Defines the result of a check, in one form for the terminal, the log and `--json`."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal, Self
 
-from p2pnode.errors import ConfigError, with_remedy
+from p2pnode.errors import ConfigError, P2PNodeError, with_remedy
 
 Verdict = Literal["good", "note", "bad"]
+"""The severity of a finding: the check passed, it has a remark, or it failed."""
 
 _REMEDY = ". Remedy: "
 
@@ -33,17 +34,24 @@ class Finding:
 
     @classmethod
     def of(cls, code: str, verdict: Verdict, message: object, about: str = "") -> Self:
-        """From an error, or any message that has its remedy last."""
+        """Returns the finding for one of our errors, or for a note that is held as one text with its remedy last.
+
+        An error has its cause and remedy as fields. The log and `result.json` hold a note as one text, so this is the
+        one place that splits a text.
+        """
+        if isinstance(message, P2PNodeError) and message.remedy and not isinstance(message, Refusal):
+            return cls(code, verdict, message.text, message.remedy, about)
         text, _, remedy = str(message).partition(_REMEDY)
         return cls(code, verdict, text, remedy, about)
 
     @property
     def check(self) -> str:
-        """The code's first part, and what it is about."""
+        """The name of the check: the first part of the code, and then the member or file, as in "peer node3"."""
         return f"{self.code.partition('.')[0]} {self.about}".strip()
 
     @property
     def message(self) -> str:
+        """The text that people read: the cause, and then the remedy if there is one."""
         return with_remedy(self.text, self.remedy)
 
     def as_json(self) -> dict[str, str]:
@@ -55,7 +63,7 @@ class Finding:
 
 
 class Refusal(ConfigError):
-    """Raises bad findings as one error, whose message has a line for each.
+    """The error that holds one or more bad findings. Its message has a line for each.
 
     The error's `code` and `remedy` are those of its last finding, and its `text` is all that comes before this remedy.
     """
@@ -66,7 +74,7 @@ class Refusal(ConfigError):
         self.args = self.findings = findings
 
     def reworded(self, text: str, remedy: str | None = None) -> ConfigError:  # type: ignore[override]
-        """Return a plain error, since the new text no longer consists of the findings."""
+        """Returns a plain error, since the new text no longer consists of the findings."""
         remedy = f"{self.remedy} [{self.code}]" if remedy is None and self.remedy else remedy
         return ConfigError(text, code=self.code, remedy=remedy or "")
 
@@ -75,10 +83,10 @@ class Refusal(ConfigError):
 
 
 def unless_bad(findings: Iterable[Finding]) -> list[Finding]:
-    """The findings, if none is bad.
+    """Returns the findings as a list, unless one of them has the verdict "bad".
 
     Raises:
-        Refusal: of the bad ones.
+        Refusal: if any finding is bad. The error holds all bad findings.
     """
     found = list(findings)
     if bad := [one for one in found if one.verdict == "bad"]:

@@ -85,8 +85,8 @@ def note_f(genesis: Genesis, *, of_offer: bool = False) -> None:
         of_offer: whether another site has chosen the settings, so that this owner can only ask for others.
     """
     n = len(genesis.members)
-    if note := collusion_note(genesis.f, genesis.resolved_recipe.collusion):
-        print_status("[yellow]note[/]", note.replace("Remedy: choose", "Remedy: ask for") if of_offer else note)
+    if note := collusion_note(genesis.f, genesis.resolved_recipe.collusion, of_offer=of_offer):
+        print_status("[yellow]note[/]", note)
     if genesis.f or n == 1:
         return
     enough = next((count for count in range(n, n + _MEMBERS_TRIED) if _tolerates_one(genesis, count)), None)

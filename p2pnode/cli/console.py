@@ -82,14 +82,6 @@ def findings_as_json() -> Iterator[None]:
         raise
 
 
-def bad_finding(code: str, error: P2PNodeError) -> Finding:
-    """Return a finding with this code and the verdict "bad", whose message is that of the error."""
-    if error.remedy and not isinstance(error, Refusal):
-        return Finding(code, "bad", error.text, error.remedy)
-    # The message of a refusal has a line for each of its findings, and other errors may quote a whole message.
-    return Finding.of(code, "bad", error)
-
-
 def _findings_of(error: BaseException) -> Sequence[Finding]:
     if isinstance(error, Refusal):
         return error.findings
@@ -97,7 +89,7 @@ def _findings_of(error: BaseException) -> Sequence[Finding]:
         describe = getattr(error.__context__, "format_message", None)
         return [] if describe is None else [Finding("command.usage", "bad", describe(), "see the command's --help")]
     if isinstance(error, P2PNodeError):
-        return [bad_finding("command.refused" if isinstance(error, ConfigError) else "command.failed", error)]
+        return [Finding.of("command.refused" if isinstance(error, ConfigError) else "command.failed", "bad", error)]
     if isinstance(error, UnicodeEncodeError):
         return [Finding("command.refused", "bad", str(error))]
     return [Finding.of("command.failed", "bad", repr(error))]

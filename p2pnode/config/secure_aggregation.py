@@ -50,12 +50,16 @@ def resolve_collusion(committee: Committee, secure_aggregation: bool | None, col
     raise Refusal(Finding("conflict.secure-aggregation.members", "bad", f"--secure-aggregation: {text}", remedy))
 
 
-def collusion_note(f: int, t: int) -> str | None:
-    """A warning if the tolerated attackers are enough to read updates."""
+def collusion_note(f: int, t: int, *, of_offer: bool = False) -> str | None:
+    """Returns a warning if the tolerated attackers are enough to read updates.
+
+    Args:
+        of_offer: whether another site has chosen the settings, so that this owner can only ask for others.
+    """
     if t <= 0 or masks_resist_byzantine(f, t):
         return None
     return (
         f"updates are hidden from {t} member{'s' * (t > 1)}, so {revealing_coalition(t)} of the {f} tolerated "
-        "attackers can read all of them together. Remedy: choose a larger --collusion, if the number of members "
-        "allows it"
+        f"attackers can read all of them together. Remedy: {'ask for' if of_offer else 'choose'} a larger "
+        "--collusion, if the number of members allows it"
     )

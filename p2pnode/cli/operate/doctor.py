@@ -9,7 +9,6 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import TypeVar
 
-from p2pnode.cli.console import bad_finding
 from p2pnode.cli.operate.doctor_network import judge
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.identity.keys import NodeKey, PassphrasePrompt, no_passphrase
@@ -106,7 +105,7 @@ class _Examination:
         except P2PNodeError as error:
             # The gate reads the files of these two checks, too.
             if not any(one.verdict == "bad" and one.code in ("journal", "run") for one in self.findings):
-                self.findings.append(bad_finding("history", error))
+                self.findings.append(Finding.of("history", "bad", error))
 
     def _check_task(self, genesis: Genesis, config: NodeConfig) -> int | None:
         """The number of exchanged parameters."""
@@ -136,7 +135,7 @@ class _Examination:
         try:
             known = act()
         except P2PNodeError as error:
-            self.findings.append(bad_finding(check, error))
+            self.findings.append(Finding.of(check, "bad", error))
             return None
         except OSError as error:
             self._find(check, "bad", f"{error.filename}: {error.strerror}", "make it readable for this user")
@@ -194,7 +193,7 @@ class _Examination:
         try:
             require_resumable(self._home, genesis)
         except P2PNodeError as error:
-            self.findings.append(bad_finding("run", error))
+            self.findings.append(Finding.of("run", "bad", error))
             return
         runs = Runs(self._home)
         if (run := runs.of(genesis)) is None and any(one.genesis is not None for one in runs.all):

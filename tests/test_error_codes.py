@@ -1,0 +1,79 @@
+"""Each error in the source has a code and keeps its remedy in a field, so that no program needs to parse a message."""
+
+import ast
+import pickle
+import re
+
+import pytest
+
+from p2pnode import errors
+from p2pnode.errors import ConfigError, DiskError
+from p2pnode.findings import Finding, Refusal
+from tests.test_architecture import ROOT, sources
+
+CLASSES = {name for name, value in vars(errors).items() if isinstance(value, type) and issubclass(value, Exception)}
+
+GENERAL = {"ConfigError", "P2PNodeError"}
+"""The code of these classes does not say what is wrong, so each of their errors needs its own."""
+
+CODE = re.compile(r"[a-z0-9]+(-[a-z0-9]+)*(\.[a-z0-9]+(-[a-z0-9]+)*)+")
+
+
+def faults(source):
+    for call in ast.walk(ast.parse(source)):
+        if not isinstance(call, ast.Call):
+            continue
+        name, text = ast.unparse(call.func).rpartition(".")[2], ast.unparse(ast.List(call.args))
+        if name in CLASSES:
+            code = next((one.value for one in call.keywords if one.arg == "code"), None)
+            if code is None and name in GENERAL:
+                yield call.lineno, "no code"
+            if isinstance(code, ast.Constant) and not CODE.fullmatch(code.value):
+                yield call.lineno, "malformed code"
+            if "Remedy:" in text:
+                yield call.lineno, "remedy in the text"
+        elif name in ("partition", "rpartition", "split", "replace", "find", "index") and "Remedy" in text:
+            yield call.lineno, "parses a message"
+
+
+def test_errors_have_their_code_and_remedy_as_fields():
+    found = [(str(file.relative_to(ROOT)), *one) for file in sources("p2pnode") for one in faults(file.read_bytes())]
+    assert found == []
+
+
+@pytest.mark.parametrize(
+    ("source", "fault"),
+    [
+        ("ConfigError('x', remedy='y')", "no code"),
+        ("errors.ConfigError('x', code='Wrong')", "malformed code"),
+        ("DiskError(f'{x}. Remedy: y')", "remedy in the text"),
+        ("str(error).partition('. Remedy')[0]", "parses a message"),
+    ],
+)
+def test_planted_faults_are_found(source, fault):
+    assert list(faults(source)) == [(1, fault)]
+
+
+def fields(error):
+    return type(error), error.code, error.text, error.remedy, str(error)
+
+
+def test_fields_make_the_message_and_survive_rewording_and_the_way_between_processes():
+    error = DiskError("a: full", code="disk.full", remedy="make room")
+    assert fields(error) == (DiskError, "disk.full", "a: full", "make room", "a: full. Remedy: make room")
+    assert error.args == (str(error),)
+    assert fields(pickle.loads(pickle.dumps(error))) == fields(error)
+    assert fields(error.reworded("b")) == (DiskError, "disk.full", "b", "make room", "b. Remedy: make room")
+    assert fields(ConfigError("plain")) == (ConfigError, "command.refused", "plain", "", "plain")
+
+
+def test_finding_takes_the_fields_of_an_error_whatever_its_text_quotes():
+    found = Finding.of("data", "bad", ConfigError("the cell 'a. Remedy: b' is no number", remedy="correct it"))
+    assert (found.text, found.remedy) == ("the cell 'a. Remedy: b' is no number", "correct it")
+
+
+def test_refusal_has_the_fields_of_its_last_finding():
+    refusal = Refusal(Finding("a.b", "bad", "first", "one"), Finding("c.d", "bad", "second", "two"))
+    assert (refusal.code, refusal.remedy) == ("c.d", "two")
+    assert str(refusal.reworded(f"file: {refusal.text}")) == f"file: {refusal}"
+    assert fields(pickle.loads(pickle.dumps(refusal))) == fields(refusal)
