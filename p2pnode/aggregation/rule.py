@@ -68,7 +68,9 @@ class Parameter:
             value = 0
         if not 0 < value < inf:
             kind = "a whole number" if self.whole else "a number"
-            raise ConfigError(f"{part}={text}: not {self.meaning}", remedy=f"choose {kind} above 0")
+            raise ConfigError(
+                f"{part}={text}: not {self.meaning}", remedy=f"choose {kind} above 0", code="rule.invalid-parameter"
+            )
         return int(value) if self.whole or value == int(value) else value
 
 
@@ -106,7 +108,11 @@ class Part:
         """
         if len(texts) > len(self.parameters):
             takes = "; ".join(f"{each.name}, {each.meaning}" for each in self.parameters) or "no number"
-            raise ConfigError(f"{self.name}={','.join(texts)}: it takes {takes}", remedy="remove the rest")
+            raise ConfigError(
+                f"{self.name}={','.join(texts)}: it takes {takes}",
+                remedy="remove the rest",
+                code="rule.too-many-parameters",
+            )
         numbers = [each.parse(self.name, text) for each, text in zip(self.parameters, texts, strict=False)]
         while numbers and numbers[-1] == self.parameters[len(numbers) - 1].default:
             numbers.pop()
@@ -132,7 +138,11 @@ class Part:
             vector = import_object(self.kernel, "rule")(vectors, **arguments)
             found = getattr(vector, "shape", type(vector).__name__)
             if found != vectors[0].shape:
-                raise ConfigError(f"{self.name}: it returned {found}", remedy=f"return a ({vectors.shape[1]},) tensor")
+                raise ConfigError(
+                    f"{self.name}: it returned {found}",
+                    remedy=f"return a ({vectors.shape[1]},) tensor",
+                    code="rule.wrong-shape",
+                )
             return points.each(vector.to(vectors))
         kernel = getattr(import_module(f"p2pnode.aggregation.rules.{module}"), function)
         if self.kernel == "coordinate:mean":
@@ -231,16 +241,24 @@ class Rule(Part):
             ConfigError: too few vectors, a parameter out of range, or more work than `SUBSETS_MAX`.
         """
         if q < self.inputs_min(f):
-            raise ConfigError(f"{self.name} with f={f} needs at least {self.inputs_min(f)} vectors, got {q}")
+            raise ConfigError(
+                f"{self.name} with f={f} needs at least {self.inputs_min(f)} vectors, got {q}",
+                code="rule.too-few-vectors",
+            )
         q = reduce(lambda left, pre: pre.outputs(left), self.before, q)
         if self.subsets and comb(q, f) > SUBSETS_MAX:
             raise ConfigError(
                 f"{self.name}: {q} vectors without {f} of them are {comb(q, f)} subsets, more than {SUBSETS_MAX}",
                 remedy="choose a smaller f, or a rule without a search, such as caf",
+                code="rule.search-too-large",
             )
         m, most = self.values.get("m"), max(1, q - f - 2)
         if m is not None and m > most:
-            raise ConfigError(f"{self.name}: m={m:g} of {q} vectors with f={f}", remedy=f"choose m from 1 to {most}")
+            raise ConfigError(
+                f"{self.name}: m={m:g} of {q} vectors with f={f}",
+                remedy=f"choose m from 1 to {most}",
+                code="rule.selects-too-many",
+            )
 
     def apply(self, points: WeightedPoints, given: Mapping[str, Any]) -> RuleResult:
         """Aggregate points that passed `check`. `given` holds "f", "own", "centre" and "seed"."""

@@ -64,7 +64,11 @@ def resolve_patience(patience: float | None, patience_max: float | None) -> tupl
     least = PATIENCE_S if patience is None else patience
     most = least if least < PATIENCE_S else max(least, GROWN_PATIENCE_S)
     if patience_max is not None and patience_max < least:
-        raise ConfigError(f"patience_max = {patience_max:g}: the patience is {least:g}", remedy="choose at least that")
+        raise ConfigError(
+            f"patience_max = {patience_max:g}: the patience is {least:g}",
+            remedy="choose at least that",
+            code="option.patience-max-too-short",
+        )
     return least, most if patience_max is None else patience_max
 
 
@@ -80,6 +84,7 @@ def require_reproducible(rule: Rule) -> None:
             f"rule = {rule.name!r}: consensus needs a rule that gives the same bits on every machine",
             remedy=f"choose one of {', '.join(RULES)}, alone or after {', '.join(PRE_AGGREGATIONS)}, as in "
             "arc+nnm+trimmed-mean",
+            code="rule.not-reproducible",
         )
 
 
@@ -102,10 +107,13 @@ def require_quorums(committee: Committee) -> None:
     bound, n, f = SIGNED_ECHO_BROADCAST, committee.n, committee.f
     if n > ROUND_MEMBERS_MAX:
         raise ConfigError(
-            f"recipe = 'consensus': it takes {ROUND_MEMBERS_MAX} members at most, not {n}", remedy="choose circles"
+            f"recipe = 'consensus': it takes {ROUND_MEMBERS_MAX} members at most, not {n}",
+            remedy="choose circles",
+            code="recipe.too-many-members",
         )
     if not bound.covers(committee):
         raise ConfigError(
             f"f = {f}: consensus needs {bound}: n={n} tolerates f={bound.tolerated(n)}",
             remedy=f"use n ≥ {bound.least(f)} nodes, or choose f={bound.tolerated(n)}",
+            code="recipe.f-too-large",
         )
