@@ -24,7 +24,11 @@ def checked_contributions(model: Path, genesis: Genesis, certificate: Path | Non
         return None
     record, proof = Contributions.load(path), Certificate.load(certificate or beside(model))
     if problem := contradiction(record, proof.manifest.digest.hex(), proof.networks_from(genesis)):
-        raise NotCertified(f"{path}: the model is valid, but this record of it is not: {problem}", remedy=f"{AGAIN}")
+        raise NotCertified(
+            f"{path}: the model is valid, but this record of it is not: {problem}",
+            remedy=AGAIN,
+            code="contributions.contradicts-certificate",
+        )
     return record
 
 

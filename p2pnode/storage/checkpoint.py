@@ -201,7 +201,9 @@ def _read_verified(
     except FileNotFoundError:
         return {}, {}
     except PermissionError as error:
-        raise ConfigError(f"{path}: {error.strerror}", remedy="let this user read and write it") from error
+        raise ConfigError(
+            f"{path}: {error.strerror}", remedy="let this user read and write it", code="home.checkpoint-unreadable"
+        ) from error
     except (OSError, SafetensorError, AttributeError, TypeError, ValueError) as error:
         unusable(path, f"it is damaged: {error}")
         return {}, {}

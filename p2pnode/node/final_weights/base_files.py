@@ -57,7 +57,9 @@ class Place(BaseModel, frozen=True):
     def weight(self, stored: Mapping[str, Tensor]) -> Tensor:
         tensor = stored[self.key].to(_DTYPES[self.dtype])
         if weights.tensor_digest(tensor) != self.digest:
-            raise ConfigError(f"{self.file.path}: {self.key} has changed since the training")
+            raise ConfigError(
+                f"{self.file.path}: {self.key} has changed since the training", code="weights.pretrained-file-changed"
+            )
         return tensor
 
 
@@ -93,9 +95,11 @@ class BaseFiles(BaseModel, frozen=True):
             whole |= {name: place.weight(stored[place.file]) for name, place in self.places.items()}
             return whole | {name: whole[first] for name, first in self.ties.items()}
         except (ConfigError, ImportError, KeyError, OSError, ValueError) as error:
-            cause = str(error).partition(". Remedy")[0]
+            cause = error.text if isinstance(error, ConfigError) else str(error)
             raise ConfigError(
-                f"export: the frozen base does not load ({cause})", remedy=f"restore the pretrained model, {_REMEDY}"
+                f"export: the frozen base does not load ({cause})",
+                remedy=f"restore the pretrained model, {_REMEDY}",
+                code="export.base-does-not-load",
             ) from error
 
 

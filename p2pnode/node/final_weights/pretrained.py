@@ -177,6 +177,7 @@ def _with_base(description: Description, tensors: Mapping[str, Tensor]) -> dict[
             "export: the adapter needs frozen weights that its pretrained model lacks, such as resized embeddings, "
             "and this run did not keep them",
             remedy="add --task FILE.py:NAME, or call save_pretrained in your script",
+            code="export.adapter-weights-not-kept",
         )
     prefix = weights.plain_name(description.prefix)
     own = {name.removeprefix(prefix): tensor for name, tensor in tensors.items()}
@@ -219,6 +220,7 @@ def _loaded(description: Description, source: str, variant: str | None) -> nn.Mo
             f"({error})",
             remedy="if your script passes cache_dir, set HF_HUB_CACHE to that folder. Else add --task FILE.py:NAME, "
             "or call save_pretrained in your script",
+            code="export.pretrained-model-does-not-load",
         ) from error
     return model
 

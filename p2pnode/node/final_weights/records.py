@@ -24,4 +24,4 @@ def load_record(kind: type[Record], form: Format, path: Path, remedy: str) -> Re
         form.refuse_newer(content["version"], path)
         return kind.model_validate(content)
     except (OSError, ValueError, KeyError, TypeError, RecursionError) as error:
-        raise ConfigError(f"{path}: damaged", remedy=f"{remedy}") from error
+        raise ConfigError(f"{path}: damaged", remedy=remedy, code="home.damaged-export-record") from error
