@@ -1,15 +1,26 @@
-"""Estimates the weight of each vector in an aggregate, from a sample of coordinates. No model depends on it."""
+"""Estimates the weight of each vector in an aggregate, from a sample of coordinates.
+
+The estimates are only reported. No model depends on them.
+"""
 
 import numpy as np
 from numpy.typing import NDArray
 
 
 def weights(sample: NDArray[np.float64], aggregate: NDArray[np.float64]) -> NDArray[np.float64]:
-    """How far the aggregate follows each vector where it differs from the others, for any rule; (q,).
+    """Estimates how strongly each of q vectors influenced their aggregate, for any aggregation rule.
 
-    With c the coordinate-wise median of the other vectors, it is q·⟨aggregate − c, x − c⟩ / ‖x − c‖². That is about 1
-    in a plain mean, and near 0 for a vector whose deviation the rule cuts off. Unlike a count of excluded coordinates,
-    it notices when few coordinates hold what only one member knows. NaN for a vector that does not differ.
+    For a vector x, let c be the coordinate-wise median of the other vectors. The estimate is q·⟨aggregate − c, x − c⟩ /
+    ‖x − c‖², which measures how far the aggregate follows x where x differs from the others. Unlike a count of excluded
+    coordinates, it notices when a few coordinates hold what only one member knows.
+
+    Args:
+        sample: the q vectors at k sampled coordinates, of shape (q, k).
+        aggregate: their aggregate at the same coordinates, of shape (k,).
+
+    Returns:
+        One estimate for each vector. It is about 1 in a plain mean, near 0 for a vector whose deviation the rule cuts
+        off, and NaN for a vector that equals the others' median.
     """
     q = len(sample)
     if q == 1:

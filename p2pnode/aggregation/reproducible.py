@@ -1,7 +1,9 @@
-"""Weights of robust means, with the same bits on every machine.
+"""Computes the weights of robust means from the points' inner products, with the same bits on every machine.
 
 IEEE 754 fixes the result of each sum, product, quotient and square root. It does not fix the order in which `sum` or a
-matrix product adds, so this module uses neither. Loops have a fixed number of steps.
+matrix product adds, so this module uses neither. Its loops have a fixed number of steps.
+
+Throughout, q is the number of points, such as a round's updates, and f of them may be Byzantine.
 """
 
 from typing import NamedTuple
@@ -12,24 +14,36 @@ from numpy.typing import NDArray
 Array = NDArray[np.float64]
 
 HUBER_STEPS = 12
-"""Steps of reweighting for the Huber mean. Each leaves about f/(q−f) of the remaining error."""
+"""The number of reweighting iterations that compute a Huber mean.
+
+With q points of which f are Byzantine, each iteration leaves about f/(q−f) of the remaining error.
+"""
 
 MEDIAN_STEPS = 50
-"""Steps of Weiszfeld's algorithm, from the Huber mean."""
+"""The number of iterations of Weiszfeld's algorithm for the geometric median, which starts from the Huber mean."""
 
 _SMOOTHING = 1e-6
-"""Weiszfeld's algorithm counts no distance as less than this share of the usual one."""
+"""The smallest distance that Weiszfeld's algorithm divides by, as a share of the (f+1)-th largest distance from the
+Huber mean.
+"""
 
 
 class PlainPreAggregation(NamedTuple):
-    """A step before a rule: its name, such as "nnm", and the radius at which "clip" cuts an update's length."""
+    """A step that changes the updates before the aggregation rule sees them, described by plain values.
+
+    Args:
+        name: the name of the step: "arc", "nnm" or "clip".
+        radius: the norm to which "clip" shortens each longer update. The other steps have none.
+    """
 
     name: str
     radius: float | None = None
 
 
 class PlainRule(NamedTuple):
-    """An aggregation rule as plain values, so that the trusted core needs neither the registry nor plug-ins.
+    """The description of an aggregation rule by plain values: its name, and the steps that run before it.
+
+    The trusted core takes rules in this form, so that it needs neither the registry of rules nor plug-ins.
 
     Args:
         name: the name of the rule without its pre-aggregations, such as "trimmed-mean".
@@ -41,36 +55,46 @@ class PlainRule(NamedTuple):
 
 
 def total(values: Array) -> Array:
-    """The sum over the first axis, added from first to last."""
+    """Returns the sum over the first axis, added strictly from first to last, so that every machine gets the same
+    bits.
+    """
     summed: Array = np.add.accumulate(values)[-1]
     return summed
 
 
 def product(left: Array, right: Array) -> Array:
-    """left @ right, for (m, k) and (k, q)."""
+    """Returns the matrix product of the shapes (m, k) and (k, q), added in a fixed order, so that every machine gets
+    the same bits.
+    """
     return total(left.T[:, :, None] * right[:, None, :])
 
 
 def squared_distances(products: Array) -> Array:
-    """(q, q), between points with these inner products."""
+    """Returns the (q, q) matrix of squared Euclidean distances between q points, from the matrix of their inner
+    products.
+    """
     norms = products.diagonal()
     squared: Array = np.maximum((norms[:, None] + norms) - (products + products.T), 0)
     return squared
 
 
 def huber_weights(products: Array, f: int, prior: Array) -> Array:
-    """The weights of a mean on which the f farthest points pull only as hard as the next one.
+    """Returns each point's weight in the Huber mean, a robust mean on which the f farthest points pull only as hard as
+    the next one.
 
-    This is Huber's estimator of location (Annals of Mathematical Statistics 35, 1964), or the fixed point of centred
-    clipping (arXiv 2012.10333). Its radius is the (f+1)-th largest distance, so it lies between those of two honest
-    points. All but f points count in full, and with f = 0 it is the mean.
+    The weights have the shape (q,) and add up to 1. This is Huber's estimator of location (Annals of Mathematical
+    Statistics 35, 1964), or the fixed point of centred clipping (arXiv 2012.10333). Its clipping radius is the (f+1)-th
+    largest distance from the mean, so it lies between the distances of two honest points. All but f points count in
+    full, and with f = 0 the result is the plain mean.
 
-    It starts at the point with the smallest radius. That is within three times the honest points' radius of their
-    centre, however far the others are.
+    The iteration starts at the point with the smallest such radius. That point is within three times the honest points'
+    radius of their centre, however far the others are.
 
     Args:
-        products: (q, q), the inner products of q > 2f points; or −½ times their squared distances, if none is far.
-        prior: (q,) > 0, the weights in a plain mean.
+        products: the (q, q) inner products of q > 2f points. If no point is far from the others, −½ times their squared
+            distances serve as well.
+        f: the number of points that may be Byzantine.
+        prior: the points' positive weights in a plain mean, of shape (q,).
     """
     if not f:
         return prior / total(prior)
@@ -82,36 +106,43 @@ def huber_weights(products: Array, f: int, prior: Array) -> Array:
 
 
 def group_huber_weights(products: Array, f: int, prior: Array) -> Array:
-    """The weights of a Huber mean on which points that pull the same way share one limit.
+    """Returns each point's weight in a Huber mean in which points that pull in the same direction share one limit on
+    their pull.
 
-    In the Huber mean, f equal false points pull f times as hard as the farthest honest one. But h honest updates from
-    different data are nearly orthogonal, and add up to √h lengths or less. So two attackers can cancel ten sites.
-    Two changes prevent that:
+    A point's pull is its distance from the mean, clipped to a radius. In the plain Huber mean, f equal Byzantine points
+    pull f times as hard as the farthest honest one. But h honest updates from different data are nearly orthogonal, and
+    add up to √h lengths or less. So two attackers can cancel ten sites. Two changes prevent that:
 
     - The radius is the 2f-th largest distance, so f far points cannot raise it to that of the farthest honest one. It
-      is at least the (f+1)-th smallest, and so still lies between those of two honest points.
+      is at least the (f+1)-th smallest, and so still lies between the distances of two honest points.
     - A point's group pull is its own, plus that of the f−1 others that pull most in its direction. The f largest group
       pulls are cut to the next one. Among orthogonal points, f equal ones then pull like one, and any f like √f.
 
     Similar honest points count as a group, too. But this cut lowers only f weights, and more than f points are honest.
-    No bound on the error is proven. For f ≤ 1 these are `huber_weights`, whose arguments it takes.
+    No bound on the error is proven. The arguments are those of `huber_weights`, and for f ≤ 1 so is the result.
     """
     return _grouped(products, f, prior, 2 * f)
 
 
 def narrow_huber_weights(products: Array, f: int, prior: Array) -> Array:
-    """As `group_huber_weights`, but the radius is the (2f+1)-th largest distance.
+    """Returns each point's weight in a Huber mean that limits groups of aligned points, and clips at the (2f+1)-th
+    largest distance.
 
-    False points choose their own distances, and can steer the cut of groups onto f honest points, which then lie far
-    from the mean. With the 2f-th largest distance, the radius is that of one of these 2f points. So the false ones
-    pull harder the farther they have drawn the mean, and training can diverge. One place further in, they cannot choose
-    all the distances from the radius up. No bound on the error is proven.
+    It differs from `group_huber_weights` only in that radius, for this reason. Byzantine points choose their own
+    distances, and can steer the cut of groups onto f honest points, which then lie far from the mean. The 2f-th largest
+    distance belongs to one of these 2f points. With that radius, the Byzantine points pull harder the farther they have
+    drawn the mean, and training can diverge. With the next smaller distance as the radius, they cannot choose all the
+    distances from the radius up. No bound on the error is proven.
     """
     return _grouped(products, f, prior, 2 * f + 1)
 
 
 def _grouped(products: Array, f: int, prior: Array, rank: int) -> Array:
-    """The radius is the distance of this rank from the largest, but at least the (f+1)-th smallest."""
+    """Returns each point's weight in a Huber mean that limits the joint pull of aligned points; see
+    `group_huber_weights`.
+
+    The clipping radius is the `rank`-th largest distance from the mean, but at least the (f+1)-th smallest.
+    """
     if f <= 1:
         return huber_weights(products, f, prior)
     weights = _most_central(products, f)
@@ -126,7 +157,10 @@ def _grouped(products: Array, f: int, prior: Array, rank: int) -> Array:
 
 
 def median_weights(products: Array, f: int, prior: Array) -> Array:
-    """The weights of the geometric median, by the smoothed Weiszfeld algorithm of RFA (arXiv 1912.13445)."""
+    """Returns the weights with which the points add up to their geometric median, given their inner products.
+
+    It uses the smoothed Weiszfeld algorithm of RFA (arXiv 1912.13445). The arguments are those of `huber_weights`.
+    """
     weights = huber_weights(products, f, prior)
     least = _SMOOTHING * np.sort(distances_from(products, weights))[-1 - f]
     for _ in range(MEDIAN_STEPS if least else 0):
@@ -135,18 +169,24 @@ def median_weights(products: Array, f: int, prior: Array) -> Array:
 
 
 def clipping(lengths: Array, radius: float) -> Array:
-    """The factors that shorten these lengths to at most the radius."""
+    """Returns for each length the factor that shortens it to `radius`, or 1 if it is not longer than that."""
     return np.divide(radius, lengths, out=np.ones_like(lengths), where=lengths > radius)
 
 
 def _most_central(products: Array, f: int) -> Array:
-    """The weights of the point that has all but f points within the smallest radius."""
+    """Returns one-hot weights that select the most central point: the one that has all but f points within the smallest
+    radius.
+    """
     weights: Array = np.eye(len(products))[np.argmin(np.sort(squared_distances(products))[:, -1 - f])]
     return weights
 
 
 def _alignment(products: Array, weights: Array, distances: Array) -> Array:
-    """(q, q), the positive cosines between different points as seen from a weighted sum; else 0."""
+    """Returns the (q, q) cosines between the directions in which the points lie, as seen from their weighted sum.
+
+    `products` are the points' inner products, and `distances` their distances from that sum. Negative cosines and the
+    diagonal are set to 0, as are the cosines of a point that lies at the sum.
+    """
     along = total(products * weights[:, None])
     centred = products - (along[:, None] + along) + total(weights * along)
     lengths = distances[:, None] * distances
@@ -156,14 +196,18 @@ def _alignment(products: Array, weights: Array, distances: Array) -> Array:
 
 
 def _reweighted(prior: Array, distances: Array, radius: float) -> Array:
+    """Returns the weights of one reweighting step, of sum 1: `prior`, times radius/distance for each point beyond the
+    radius.
+    """
     weights = prior * clipping(distances, radius)
     return weights / total(weights)
 
 
 def distances_from(products: Array, weights: Array) -> Array:
-    """Of each point from a weighted sum: ‖Σ wⱼ·xⱼ − xᵢ‖² = Gᵢᵢ − 2(Gw)ᵢ + wᵀGw.
+    """Returns each point's Euclidean distance from the weighted sum of all points, given their inner products.
 
-    A far point of small weight adds only small terms. In a formula on squared distances it adds huge ones that cancel,
+    With the inner products G and the weights w, it uses ‖Σ wⱼ·xⱼ − xᵢ‖² = Gᵢᵢ − 2(Gw)ᵢ + wᵀGw. In this formula, a far
+    point of small weight adds only small terms. In a formula on squared distances it would add huge terms that cancel,
     and their rounding would let an attacker choose the honest points' distances.
     """
     along = total(products * weights[:, None])

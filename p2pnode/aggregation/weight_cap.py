@@ -4,17 +4,25 @@ from collections.abc import Sequence
 from fractions import Fraction
 
 HEAVIEST_SHARE = Fraction(1, 3)
-"""What any f members may weigh together: as much as among 3f+1 equal ones. Near a half, a rule's error has no bound."""
+"""The largest share of the total weight that any f members, the number that may be Byzantine, may have together.
+
+It is about the share that f members have among 3f+1 equal ones. Near a half, the error of an aggregation rule has no
+bound.
+"""
 
 
 def weight_cap(samples: Sequence[int], f: int) -> int:
-    """Returns the highest cap on these numbers ≥ 1 with which no f members exceed `HEAVIEST_SHARE`.
+    """Returns the highest cap on the members' numbers of samples with which no f members weigh more than a third
+    together.
 
-    Where even equal members exceed that share, the cap is the smallest number, so all are equal.
+    A member's weight is its number of samples, cut at the cap; each number must be at least 1. The third is
+    `HEAVIEST_SHARE`. Where f members exceed that share even among equals, the cap is the smallest number, so all
+    members weigh the same.
     """
     ordered = sorted(samples, reverse=True)
     low, high = ordered[-1], ordered[0]
-    while low < high:  # the share of the heaviest grows with the cap
+    # The share of the f heaviest members grows with the cap, so a binary search finds the highest cap.
+    while low < high:
         cap = (low + high + 1) // 2
         capped = [min(number, cap) for number in ordered]
         low, high = (cap, high) if sum(capped[:f]) <= HEAVIEST_SHARE * sum(capped) else (low, cap - 1)

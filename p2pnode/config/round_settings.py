@@ -3,27 +3,33 @@
 from dataclasses import dataclass
 
 REVISION = 5
-"""Of what all members compute in rounds. A new genesis states it, and one that does not has revision 1.
+"""The newest revision of the arithmetic that all members of `consensus` compute in a round.
 
-Since revision 2, f members can neither stop a round by abstaining (`p2pnode.updates.rule.counted`), nor shrink the
-scale of a column or a running variance, nor take a constant buffer out of the certificate. Since revision 3,
-the outer step is plain averaging where momentum would do harm (`p2pnode.updates.outer_step`). Since revision 4, f+1
-honest claims that agree decide on the best round (`p2pnode.node.rounds.scores.claims`). Since revision 5, momentum
-makes no outer step longer than a usual update.
+A new genesis states this number, and a genesis that states none has revision 1. A network keeps its revision, so its
+results do not change with a new release.
+
+- Since revision 2, f members cannot stop a round by abstaining (`p2pnode.updates.rule.counted`). Nor can they shrink
+  the scale of a column or a running variance, or take a constant buffer out of the model certificate.
+- Since revision 3, the outer step is plain averaging where momentum would do harm (`p2pnode.updates.outer_step`).
+- Since revision 4, f+1 honest claims that agree decide which round was the best (`p2pnode.node.rounds.scores.claims`).
+- Since revision 5, momentum makes no outer step longer than a usual update.
 """
 
 
 @dataclass(frozen=True, slots=True)
 class Consensus:
-    """How the updates of a round become the next model.
+    """The settings of the recipe `consensus` that say how a round's updates are sent, and how they move the common
+    model.
 
     Args:
-        codec: one of `p2pnode.config.consensus.CODECS`.
-        outer_lr, outer_momentum: of the Nesterov step along the aggregate. With 1 and 0 the aggregate is just added.
-        revision: see `REVISION`.
-        overlap: see `p2pnode.training.overlap`.
-        collusion: t of secure aggregation, which replaces the codec; 0 without it.
-        shared_noise: whether the masked updates are gradients, each with a share of the noise of privacy.
+        codec: the name of the updates' encoding, one of `p2pnode.config.consensus.CODECS`.
+        outer_lr: the learning rate of the outer step, the Nesterov step along a round's aggregated update.
+        outer_momentum: the momentum factor of the outer step. With 0, and a rate of 1, the aggregate is just added.
+        revision: the revision of the rounds' arithmetic; see `REVISION`.
+        overlap: whether a site goes on training while its round is exchanged; see `p2pnode.training.overlap`.
+        collusion: the number t of colluding members from which secure aggregation hides an update, or 0 without secure
+            aggregation. Masked updates do not use the codec.
+        shared_noise: whether the masked updates are gradients, each with a share of the noise for differential privacy.
     """
 
     codec: str = "int4"

@@ -1,4 +1,8 @@
-"""The loops over the entries, compiled for this CPU. They are exact for every bit pattern, and release the GIL."""
+"""Compiles the loops of secure aggregation for this CPU: rounding an update, subtracting masks, and computing squared
+norms.
+
+The integer arithmetic is exact for every bit pattern that a peer can send. The loops release the interpreter's lock.
+"""
 
 from collections.abc import Callable, Sequence
 from functools import cache, partial, reduce
@@ -15,10 +19,17 @@ from p2pnode.masking.scheme import LOW_BYTES, Scheme
 from p2pnode.updates.kernels import compiled, for_each, padded, run, splat
 
 CHUNK = 2**14
-"""The most entries in one call: so many products of two limbs add up to less than 2⁶³."""
+"""The most entries that one call of a masking kernel may process.
+
+The kernels cut long integers into limbs of 24 bits. With this limit, the products of two limbs add up to less than 2⁶³,
+so no sum overflows.
+"""
 
 CACHED_BYTES = 2**20
-"""Chunks shrink until all their rows take about so much."""
+"""The approximate size, in bytes, of the working memory for one chunk of a masked vector and of all its masks.
+
+With many masks, the chunks get shorter, so that they stay in the CPU's cache.
+"""
 
 _LANES, _LIMB_BITS, _LIMB_BYTES = 16, 24, 3
 _I8, _I32, _I64 = ir.IntType(8), ir.IntType(32), ir.IntType(64)
@@ -27,12 +38,16 @@ _DOUBLES = ir.VectorType(ir.DoubleType(), _LANES)
 
 
 class Rows:
-    """Memory for a chunk of y, in row 0, and of some masks. Counts of entries are whole blocks.
+    """Working memory for one chunk of a masked vector y and of its masks, with the kernels that compute on them.
+
+    Row 0 holds y, and each of the `masks` further rows holds one mask. The methods take a number of entries, which must
+    be a multiple of the block size of 128.
 
     Attributes:
-        size: entries of a row.
-        low, high: each row's bytes.
-        x: the input of `subtract`.
+        size: the number of entries that a row can hold.
+        low: each row's low 32 bits of its entries, as bytes.
+        high: each row's higher bits of its entries, as bytes.
+        x: the chunk of the unmasked integers, which `subtract` reads.
     """
 
     def __init__(self, scheme: Scheme, masks: int) -> None:
@@ -42,7 +57,8 @@ class Rows:
         self.high = np.empty((self._count, scheme.high_bytes * self.size), np.uint8)
         self.x = np.empty(self.size, np.int64)
         self._shape = np.array([self.size, *[scheme.entry_bits - scheme.mask_bits] * self._count], np.int64)
-        self._shape[1] = 0  # each row's unused bits follow the size, and y has none
+        # The table holds the size of a row, and then each row's number of unused bits. The row of y has none.
+        self._shape[1] = 0
         digits = scheme.high_bytes // _LIMB_BYTES
         self._pairs = _limb_pairs(digits)
         self._factors, self._sums = np.empty(self._count, np.int32), np.empty(len(self._pairs), np.int64)
@@ -50,23 +66,37 @@ class Rows:
         self._squares = self._bound(_squares(digits), self._factors, self._sums)
 
     def subtract(self, entries: int) -> None:
-        """y ← x − Σ masks, in the bits of an entry."""
+        """Masks the first `entries` integers of `x`: writes y = x − Σ masks into row 0, modulo
+        2^`Scheme.entry_bits`.
+        """
         self._subtract(entries)
 
     def squared_length(self, factors: Sequence[int], entries: int) -> int:
-        """‖Σ factor·row‖², for factors below 2¹³ in magnitude."""
+        """Returns the exact squared norm ‖Σ factorᵢ·rowᵢ‖² of an integer combination of the rows' first `entries`
+        entries.
+
+        Each factor must be below 2¹³ in magnitude.
+        """
         self._factors[:] = factors
         self._squares(entries)
         sums = zip(self._pairs, self._sums.tolist(), strict=True)
+        # The product of two different limbs occurs twice in a square, so it is shifted by one more bit.
         return sum(total << _LIMB_BITS * (i + j) + (i != j) for (i, j), total in sums)
 
     def _bound(self, kernel: Kernel, *more: NDArray[Any]) -> Callable[[int], object]:
+        """Returns a function that runs the kernel on these rows and on the arrays `more`, for a given number of
+        entries.
+        """
         arrays: list[NDArray[Any]] = [self.low, self.high, self._shape, *more]
         return partial(kernel.bind([array.ctypes.data for array in arrays], ()), self._count)
 
 
 def round_at_random(values: Vector, factor: float, dither: NDArray[np.uint8], out: NDArray[np.int32]) -> int:
-    """out ← ⌊factor·values + u⌋, where two bytes of `dither` give each u in (0, 1). Returns ‖out‖²."""
+    """Multiplies `values` by `factor`, rounds them stochastically to integers in `out`, and returns the squared norm of
+    `out`.
+
+    Each result is ⌊factor·value + u⌋, where two random bytes of `dither` give u in (0, 1).
+    """
     assert len(values) == len(out) <= len(dither) // 2
     squares = np.empty(1, np.int64)
     run(_round(), len(values), values, np.array([factor]), dither, out, squares)
@@ -74,12 +104,21 @@ def round_at_random(values: Vector, factor: float, dither: NDArray[np.uint8], ou
 
 
 def _limb_pairs(digits: int) -> list[tuple[int, int]]:
-    """The products in a square, for entries with so many digits of 24 bits above their low word."""
+    """Returns the index pairs (i, j), with i ≤ j, of the products of limbs that make up the square of a long integer.
+
+    A limb is a part of 24 bits. `digits` is the number of 24-bit digits that an entry has above its low 32 bits; a
+    combination of such entries takes `digits` + 2 limbs.
+    """
     return list(combinations_with_replacement(range(2 + digits), 2))
 
 
 def _row(builder: Value, planes: Sequence[Value], digits: int, row: Value, position: Value) -> list[Value]:
-    """The low bits and each digit of a row's entries, as words. Only the last digit is signed."""
+    """Emits code that loads 16 entries of a row of `Rows`, and returns them as vectors of 32-bit words.
+
+    The first vector holds the entries' low 32 bits, and each further one a digit of 24 higher bits. Only the last digit
+    is signed. `planes` are the addresses of the low bytes, of the high bytes, and of the table with the rows' size and
+    unused bits.
+    """
     low, high, shape = planes
     width = _LIMB_BYTES * digits
     index = builder.add(builder.mul(row, load_at(builder, shape, 0, _I64)), position)
@@ -108,7 +147,10 @@ def _total(builder: Value, vector: Value) -> Value:
 
 
 def _halves(builder: Value, words: Value) -> list[Value]:
-    """The even and the odd words, signed, in 64 bits each. It is faster than widening them in order."""
+    """Emits code that splits a vector of 32-bit words into its even and its odd words, each sign-extended to 64 bits.
+
+    This is faster than widening the words in their order.
+    """
     kind = ir.VectorType(_I64, _LANES // 2)
     pairs = builder.bitcast(words, kind)
     return [builder.ashr(builder.shl(pairs, kind(32)), kind(32)), builder.ashr(pairs, kind(32))]
@@ -116,11 +158,15 @@ def _halves(builder: Value, words: Value) -> list[Value]:
 
 @cache
 def _subtract(digits: int) -> Kernel:
+    """Returns the compiled kernel that masks integers, y = x − Σ masks; see `Rows.subtract`.
+
+    `digits` is the number of 24-bit digits that an entry has above its low 32 bits.
+    """
     assert digits <= 2, "one shuffle joins two vectors"
 
     def write(builder: Value, rows: Value, entries: Value, low: Value, high: Value, shape: Value, x: Value) -> None:
         def carried(values: list[Value]) -> list[Value]:
-            """The digits, with the overflow of each but the last in the next one."""
+            """Emits the carries between 24-bit digits, and returns the digits. The last digit keeps its overflow."""
             if len(values) == 1:
                 return values
             above = builder.add(values[1], builder.ashr(values[0], _WORDS(_LIMB_BITS)))
@@ -152,7 +198,12 @@ def _subtract(digits: int) -> Kernel:
 
 @cache
 def _squares(digits: int) -> Kernel:
-    """v is at most 13 bits longer than an entry. It is cut into limbs, whose products are added up."""
+    """Returns the compiled kernel that computes the exact squared norm of v = Σ factor·row; see `Rows.squared_length`.
+
+    An entry of v is at most 13 bits longer than an entry of a row, so its square does not fit into 64 bits. The kernel
+    cuts it into limbs of 24 bits, and writes one sum for each pair of limbs. `digits` is the number of 24-bit digits
+    that a row's entry has above its low 32 bits.
+    """
     kind, narrow = ir.VectorType(_I64, _LANES // 2), ir.VectorType(_I32, _LANES // 2)
     pairs = _limb_pairs(digits)
 
@@ -170,7 +221,8 @@ def _squares(digits: int) -> Kernel:
         def factor(row: Value) -> Value:
             return _halves(builder, splat(builder, load_at(builder, factors, row, _I32), _LANES))[0]
 
-        # CPUs multiply words of equal signedness. So low words lose 2³¹ each, and L starts with what they lose.
+        # CPUs multiply words of equal signedness. So 2³¹ is subtracted from each unsigned low word to make it signed,
+        # and the sum of the low words starts with what they lose together.
         (weight,) = loop(builder, type_index(0), rows, 1, lambda row, s: [builder.add(s[0], factor(row))], [kind(0)])
         lost = builder.shl(weight, kind(31))
 
@@ -196,6 +248,10 @@ def _squares(digits: int) -> Kernel:
 
 @cache
 def _round() -> Kernel:
+    """Returns the compiled kernel that scales floats and rounds them stochastically to integers; see
+    `round_at_random`.
+    """
+
     def write(builder: Value, _: Value, entries: Value, *arrays: Value) -> None:
         values, factor, dither, out, squares = arrays
         scale = splat(builder, load_at(builder, factor, 0, ir.DoubleType()), _LANES)

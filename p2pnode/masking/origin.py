@@ -1,4 +1,8 @@
-"""Writes a payload: the masked integers, the seeds for each member, and the proofs of the lengths."""
+"""Builds the payload that a member sends under secure aggregation.
+
+The payload holds the masked update, the encrypted mask seeds for each member, and the proofs that the update is not too
+long.
+"""
 
 import os
 from collections.abc import Container, Sequence
@@ -27,21 +31,28 @@ def mask(
     false_seeds_for: Container[int] = (),
     out: Bytes | None = None,
 ) -> Bytes:
-    """The payload of x, which `rounding` returned, for the members with these Ed25519 keys.
+    """Masks the integer vector x with fresh seeds, and returns the payload that its sender broadcasts.
 
-    Attacks may pass any other integers; y keeps their low bits. Nothing here checks them.
+    The payload also holds each member's encrypted seeds, and the proofs of the squared norms of x. This function does
+    not check x: a simulated attack may pass any integers, of which the masked vector keeps the low bits.
 
     Args:
-        trained: whether the update may be summed. One of length zero never is, as it would hide no other.
-            With shared noise, every payload is.
-        convinces: the 2t members at which the proofs are computed; by default the first. A true proof is the same for
-            any choice. A false one passes at exactly these.
-        false_seeds_for: members whose boxes an attack fills with other seeds.
-        out: receives the payload, and is returned.
+        scheme: the parameters of secure aggregation.
+        place: the network, the round and the sender.
+        x: the integers that `rounding.rounded` or `rounding.with_noise` returned.
+        public_keys: the Ed25519 keys of all members, in the order of their indices.
+        trained: whether the sender trained, so that its update may go into the sum. An update of length zero never
+            does, because it would hide no other update. With shared noise, every update does.
+        random: the source of secret random bytes.
+        convinces: the 2t members at whose indices the proofs are computed; by default the first 2t. A true proof is the
+            same for any choice. A false proof passes the checks of exactly these members.
+        false_seeds_for: the members to which a simulated attack sends wrong seeds.
+        out: an array that receives the payload and is returned. By default a new one is allocated.
     """
     degree = proof_degree(scheme.t)
     points = list(convinces or range(degree))
     assert (x.shape, len(public_keys), len(set(points))) == ((scheme.entries,), scheme.n, degree)
+    # Every payload gets fresh secret bytes. Two vectors under the same masks would reveal their difference.
     fresh = Seed(random(KEY_BYTES) + bytes(place))
     seeds = [Seed(derive("seed", fresh + bytes([index]))) for index in range(len(scheme.sets))]
     masks = [Mask(seed, place, index) for index, seed in enumerate(seeds)]
@@ -57,6 +68,7 @@ def mask(
         high[chunk].ravel()[:] = rows.high[0, : scheme.high_bytes * entries]
 
     def box(member: int) -> bytes:
+        # A member gets only the seeds of the sets without it, so any t members together lack one mask.
         content = b"".join(seeds[index] for index in scheme.held_by(member))
         if member in false_seeds_for:
             content = bytes(len(content))
@@ -68,6 +80,7 @@ def mask(
         for coefficient in proof.interpolate(points, values, part.squared_length)
     )
     commitments, boxes = (each.commitment() for each in masks), map(box, range(scheme.n))
+    # x[0] is the vote for the length zero. Such an update would count towards the size of a sum, but hide nothing.
     is_summed = isinstance(scheme, NoisyScheme) or bool(trained and not x[0])
     head = b"".join([bytes([scheme.format, is_summed]), sender.public_key, *commitments, *boxes, *proofs])
     payload[: layout.low.start] = np.frombuffer(head, np.uint8)

@@ -1,4 +1,7 @@
-"""Seeds, what follows from them, and their boxes. The primitives are BLAKE3, AES-256 in counter mode and NaCl's box."""
+"""Derives masks and commitments from secret seeds, and encrypts seeds for the members that may know them.
+
+The primitives are BLAKE3 for derivations, AES-256 in counter mode for masks, and NaCl's box for encryption.
+"""
 
 from collections.abc import Callable
 from functools import lru_cache
@@ -15,13 +18,16 @@ from p2pnode.masking.scheme import COMMITMENT_BYTES, KEY_BYTES, SETS_MAX, TAG_BY
 from p2pnode.updates.codecs.codec import Bytes
 
 Random: TypeAlias = Callable[[int], bytes]
-"""Returns so many fresh, secret bytes. Only simulations pass another than `os.urandom`."""
+"""The type of a function that returns the requested number of fresh, secret random bytes.
+
+A real node always uses `os.urandom`. Only simulations pass another function.
+"""
 
 _ZEROS = memoryview(bytes(2**16))
 
 
 class Seed(bytes):
-    """s_T. It never shows in a log or a traceback."""
+    """Secret bytes, such as the seed s_T of a mask, that print as "<seed>", so that no log or traceback shows them."""
 
     def __repr__(self) -> str:
         return "<seed>"
@@ -30,22 +36,28 @@ class Seed(bytes):
 
 
 Seeds: TypeAlias = dict[int, Seed]
-"""Seeds of one payload, by the index of their set."""
+"""The mask seeds of one payload that a member knows, keyed by the index of the set of members to which each belongs."""
 
 
 def derive(purpose: str, material: bytes, length: int = KEY_BYTES) -> bytes:
-    """Bytes that are independent for each purpose and material."""
+    """Derives `length` pseudorandom bytes from the key `material`, with BLAKE3's key derivation.
+
+    The same arguments always give the same bytes. The results for different purposes or materials are independent.
+    """
     return blake3(material, derive_key_context=f"p2pnode/masking/v1/{purpose}").digest(length)
 
 
 class Stream:
-    """The pseudorandom bytes of a key, which must have no other use."""
+    """A stream of pseudorandom bytes that a key determines: the keystream of AES-256 in counter mode.
+
+    The counter always starts at zero, so the key must have no other use.
+    """
 
     def __init__(self, key: bytes) -> None:
         self._cipher = Cipher(algorithms.AES(key), modes.CTR(bytes(16))).encryptor()
 
     def fill(self, out: Bytes) -> None:
-        """Write the next bytes."""
+        """Fills `out` with the next bytes of the pseudorandom stream."""
         if len(out) <= len(_ZEROS):
             self._cipher.update_into(_ZEROS[: len(out)], out.data)
             return
@@ -53,44 +65,72 @@ class Stream:
             self.fill(out[chunk])
 
     def read(self, nbytes: int) -> Bytes:
-        """The next bytes."""
+        """Returns the next `nbytes` bytes of the pseudorandom stream as a new array."""
         self.fill(out := np.empty(nbytes, np.uint8))
         return out
 
 
 class Mask:
-    """What the seed of a set yields at a place."""
+    """The values that one secret seed yields for one payload: the mask r_T, the seed's commitment, and the blinding of
+    the proofs.
+
+    Args:
+        seed: the seed s_T of a set T of members.
+        place: the payload's network, round and sender. The same seed gives unrelated values at any other place.
+        index: the index of T in `Scheme.sets`.
+    """
 
     def __init__(self, seed: Seed, place: Place, index: int) -> None:
         self.index = index
         self._material = Seed(seed + bytes(place) + bytes([index]))
 
     def commitment(self) -> bytes:
+        """Returns the hash that commits the sender to this seed. It is public, and lets members check a seed that they
+        receive.
+        """
         return derive("commitment", self._material, COMMITMENT_BYTES)
 
     def low(self) -> Stream:
-        """Four bytes for each entry of r_T: its low 32 bits."""
+        """Returns a new stream of the mask's low parts: four bytes for each entry, which are its low 32 bits."""
         return Stream(derive("low", self._material))
 
     def high(self) -> Stream:
-        """`Scheme.high_bytes` for each entry of r_T: a signed number, whose top three bytes shrink to fit b bits."""
+        """Returns a new stream of the mask's high parts: `Scheme.high_bytes` bytes for each entry, above its low 32
+        bits.
+
+        These bytes form a signed number. Its top three bytes are shifted right when they are used, so that the entry
+        has `Scheme.mask_bits` bits.
+        """
         return Stream(derive("high", self._material))
 
     def rho(self, part: int, t: int) -> list[int]:
-        """The coefficients of ρ_T, lowest first. Each has 512 bits, and so is uniform modulo p."""
+        """Returns the t coefficients, lowest first, of the pseudorandom polynomial ρ_T that blinds the proof of one
+        part's norm.
+
+        `part` is the index in `Scheme.parts`. Each coefficient has 512 bits, so it is practically uniform modulo the
+        proofs' prime of 255 bits.
+        """
         data = derive(f"rho {part}", self._material, 64 * t)
         return [int.from_bytes(data[start : start + 64], "little") for start in range(0, len(data), 64)]
 
 
 class Sender:
-    """A one-time X25519 key, for one box to each member."""
+    """A one-time X25519 key with which a node encrypts mask seeds for members, in at most one NaCl box for each.
+
+    The nonce follows from the purpose, the place, the receiver and this key, so a second box of one purpose for the
+    same member would repeat a nonce.
+    """
 
     def __init__(self, secret: bytes, place: Place) -> None:
         self._secret, self._place = PrivateKey(secret), place
         self.public_key = bytes(self._secret.public_key)
 
     def box(self, purpose: str, content: bytes, member: int, public_key: bytes) -> bytes:
-        """The content for the member with this Ed25519 key. Zeros if the key is unusable: that must stop no origin."""
+        """Encrypts `content` for the member with this index and Ed25519 public key, and returns the ciphertext.
+
+        If the member's key is unusable for encryption, the result is zeros of the same size. One member's bad key must
+        not stop the others from sending their updates.
+        """
         try:
             box = Box(self._secret, _encryption_key(public_key))
         except CryptoError:
@@ -99,7 +139,16 @@ class Sender:
 
 
 def unbox(purpose: str, box: bytes, sender: bytes, place: Place, member: int, secret: bytes) -> bytes:
-    """The content of a box for the member with this private Ed25519 key. Empty if the box is false."""
+    """Decrypts a box from `Sender.box`, and returns its content, or empty bytes if the box fails authentication.
+
+    Args:
+        purpose: the purpose for which the box was made, "payload" or "answer".
+        box: the ciphertext.
+        sender: the sender's one-time public key.
+        place: the network, round and origin of the payload whose seeds the box holds.
+        member: the receiver's index among the members.
+        secret: the receiver's private Ed25519 key.
+    """
     key = SigningKey(secret).to_curve25519_private_key()
     try:
         return Box(key, PublicKey(sender)).decrypt(box, _nonce(purpose, place, member, sender))
@@ -113,4 +162,5 @@ def _encryption_key(public_key: bytes) -> PublicKey:
 
 
 def _nonce(purpose: str, place: Place, member: int, sender: bytes) -> bytes:
+    """Returns the nonce of a box. It binds the box to its purpose, place and receiver, so a copy opens nowhere else."""
     return derive(f"nonce {purpose}", bytes(place) + bytes([member]) + sender, Box.NONCE_SIZE)

@@ -1,4 +1,8 @@
-"""The vote on the length: each update names one step of a scale, and only the sum of these votes is opened."""
+"""Finds the median length of masked updates by a vote, since no member may see a single update's length.
+
+Each masked update carries a one-hot vote for the step of a logarithmic scale that is nearest to its Euclidean norm.
+Only the sum of the votes, a histogram, is opened.
+"""
 
 import math
 from collections.abc import Sequence
@@ -11,30 +15,43 @@ _STEPS_PER_OCTAVE, _LOWEST_EXPONENT = 16, -40
 
 
 def step_of(length: float) -> int:
-    """The nearest step. Only zero has step 0."""
+    """Returns the step of the logarithmic voting scale that is nearest to an update's length, from 0 to `VOTES` − 1.
+
+    Only the length zero gets step 0. A length beyond either end of the scale gets step 1 or the last step.
+    """
     if not length:
         return 0
     return min(max(1, round(_STEPS_PER_OCTAVE * (math.log2(length) - _LOWEST_EXPONENT))), VOTES - 1)
 
 
 def length_of(step: int) -> float:
-    """2^(step/16 − 40). Unlike `pow`, square roots have the same bits on every machine."""
+    """Returns the length of an update for which a step of the voting scale stands: 2^(step/16 − 40), or 0 for step 0.
+
+    It is computed by square roots, which, unlike `pow`, give the same bits on every machine.
+    """
     octave, within = divmod(step, _STEPS_PER_OCTAVE)
     root = math.sqrt(math.sqrt(math.sqrt(math.sqrt(2**within))))
     return math.ldexp(root, octave + _LOWEST_EXPONENT) if step else 0.0
 
 
 def median(histogram: Sequence[int], voters: int, f: int) -> float:
-    """μ, of votes of which f may be false, or even −1. It is never above all honest votes.
+    """Returns the median μ of the updates' lengths, from the histogram of the votes of `voters` members.
 
-    With more than 2f voters, it is never below all honest votes either.
+    Up to f votes may be false, and a false vote may even count −1. The result is never above all honest votes. With
+    more than 2f voters, it is never below all honest votes either.
     """
+    # The proof shows only that a vote is a single 1 or −1. Each −1 lowers the total by two, which reveals their number.
+    # At most f − negative false votes remain above the longest honest one, so the rank must be higher than that.
     total = sum(histogram)
     negative = (voters - total) // 2
     return ranked(histogram, max((total + 1) // 2, one_honest_quorum(f) - negative))
 
 
 def ranked(histogram: Sequence[int], rank: int) -> float:
-    """The longest length that so many votes reach; zero if there is none."""
+    """Returns the length that the `rank`-th highest vote in the histogram stands for; rank 1 gives the longest.
+
+    That is the length of the highest step at which the count of votes from the top reaches `rank`. If the count never
+    does, the result is zero.
+    """
     counts = zip(reversed(range(VOTES)), accumulate(reversed(histogram)), strict=True)
     return length_of(next((step for step, count in counts if count >= rank), 0))

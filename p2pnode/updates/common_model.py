@@ -1,4 +1,4 @@
-"""The model that all honest nodes share, and how a round's updates move it."""
+"""Holds the common model, which all honest members compute alike, and applies each round's updates to it."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -16,11 +16,12 @@ from p2pnode.updates.rule import Aggregate, capped_weights, counted
 
 
 class Contribution(NamedTuple):
-    """How a round used a member's update.
+    """A report of how much one member's update counted in a round's aggregate.
 
     Args:
-        share: 1 is as much as in a plain mean; None if it cannot be estimated, as among equal updates.
-        distance: from the aggregate.
+        share: the update's weight in the aggregate, where 1 is its weight in a plain mean. It is None if it cannot be
+            estimated, as among equal updates.
+        distance: the Euclidean distance between the update and the aggregate.
     """
 
     share: float | None
@@ -28,13 +29,19 @@ class Contribution(NamedTuple):
 
 
 class CommonModel:
-    """θ and the outer momentum. Equal states and updates give equal bits on every machine, and always finite ones.
+    """The model that all honest members compute alike from each round's updates, with its outer momentum.
+
+    Equal states and equal updates give equal bits on every machine, and the resulting numbers are always finite.
 
     Args:
-        vector: (d,), the first θ. It is changed in place.
+        vector: the model's initial parameters, of shape (d,). Each round changes them in place.
+        settings: the codec of the updates and the settings of the outer step.
+        rule: the rule that aggregates a round's updates.
+        f: the number of Byzantine members that the network tolerates.
         steps: the number of rounds in the run.
-        memory: the local steps of a round, times 1 − the local momentum; see `OuterStep`.
-        average_samples: the number of samples of a member that states none. With None, all members weigh the same.
+        memory: the local steps of a round, times (1 − the momentum factor of the sites' optimizers); see `OuterStep`.
+        average_samples: the number of samples that is assumed for a member that states none. If it is None, all members
+            weigh the same, whatever they state.
     """
 
     def __init__(
@@ -56,9 +63,11 @@ class CommonModel:
         self.momentum = self._outer.momentum
 
     def advance(self, step: int, updates: Mapping[PeerId, Bytes]) -> dict[PeerId, Contribution]:
-        """Take the outer step of a round with these valid updates. Returns the members that counted.
+        """Aggregates the valid, encoded updates of round `step`, and moves the model by the outer step.
 
-        Nothing changes if too few took a local step; see `counted`. Honest members that abstain send zeros.
+        Returns the contribution of each member that trained and whose update was aggregated. If too few members took a
+        local step, the model does not change and the result is empty; see `counted`. An honest member that took no
+        local step sends zeros.
         """
         claims = {member: self.format.claim(update) for member, update in updates.items()}
         if not (members := self.counted(claims)):
@@ -71,36 +80,62 @@ class CommonModel:
         return {member: contribution for member, contribution in used if claims[member].steps}
 
     def aggregate(self, step: int, updates: Sequence[Bytes], claims: Sequence[Claim]) -> Aggregate:
-        """Apply the rule to the counted updates. It holds for the present momentum only."""
+        """Applies the aggregation rule to the updates of round `step`, and returns the aggregate without moving the
+        model.
+
+        `updates` and `claims` belong to the members that `counted` returned, in the same order. The result may hold
+        inner products with the present momentum, so it is valid only until the model moves.
+        """
         momentum = self.momentum if self._outer.needs_products(step) else None
         with kernels.ieee_arithmetic():
             return Aggregate(self.format, updates, self._rule, self._f, self.prior(claims), momentum)
 
     def counted(self, claims: Mapping[PeerId, Claim]) -> list[PeerId]:
-        """The members whose updates go into a round's aggregate; none if too few took a local step."""
+        """Returns the members whose updates go into a round's aggregate, or none if too few state that they took a
+        local step.
+
+        `p2pnode.updates.rule.counted` explains the thresholds.
+        """
         active = {member: claim.steps > 0 for member, claim in claims.items()}
         return counted(active, self._f, self._settings.revision)
 
     def prior(self, claims: Sequence[Claim]) -> Array:
-        """The weights of the counted members in a plain mean, of sum 1."""
+        """Returns the weight that each of these members' updates would have in a plain mean. The weights add up to 1.
+
+        They follow the numbers of samples that the members state, which are capped because f of them may be false. They
+        are equal if the network does not weight by samples.
+        """
         return capped_weights(self._samples(claims), self._f)
 
     def kept_of_size(self, member: PeerId, updates: Mapping[PeerId, Bytes]) -> float:
-        """Returns a counted member's `prior`, relative to its share of the counted members' samples."""
+        """Returns how much of its weight by samples a member keeps after the cap on weights; below 1, the cap lowered
+        it.
+
+        The result is the member's weight in a plain mean (`prior`), divided by its share of the samples of all members
+        whose updates are aggregated. The member must be one of these.
+        """
         claims = {origin: self.format.claim(update) for origin, update in updates.items()}
         members = self.counted(claims)
         samples, place = self._samples([claims[one] for one in members]), members.index(member)
         return float(capped_weights(samples, self._f)[place]) * sum(samples) / samples[place]
 
     def _samples(self, claims: Sequence[Claim]) -> list[int]:
+        """Returns the number of samples by which each claim's member is weighted, before any cap.
+
+        A member that states no number gets the average. All members get 1 if the network does not weight by samples.
+        """
         average = self._average_samples
         return [1 if average is None else claim.samples or math.ceil(average) for claim in claims]
 
     def move(self, step: int, direction: Direction, usual_length: float) -> None:
-        """Take the outer step of a round. It needs no single update, so these may be masked.
+        """Moves the model in place along a round's aggregate, by the outer step.
+
+        The step needs no single member's update, so it also serves secure aggregation, where only the sum is known.
 
         Args:
-            usual_length: the median length of the counted updates.
+            step: the number of the round, counted from 0.
+            direction: the aggregate of the round's updates.
+            usual_length: the median Euclidean norm of the aggregated updates.
         """
         with kernels.ieee_arithmetic():
             self._outer.take(self.vector, step, direction, usual_length)

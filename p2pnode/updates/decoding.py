@@ -1,6 +1,7 @@
-"""Kernels that decode a span of several updates, and use the numbers while they are in the first cache.
+"""Compiles kernels that decode a range of several updates, and use the numbers while they are in the CPU's L1 cache.
 
-One call does a whole span, so threads rarely wait for the interpreter. As in `kernels`, the order of sums is fixed.
+One call handles a whole span (`kernels.SPAN` numbers), so threads rarely wait for the interpreter's lock. As in
+`kernels`, the order of all sums is fixed, so that every machine computes the same bits.
 """
 
 from collections.abc import Callable, Sequence
@@ -18,10 +19,13 @@ from p2pnode.updates.codecs.codec import Bytes, Codec
 from p2pnode.updates.kernels import BLOCK, CHUNK, LANES, compiled, for_each, padded, run, write_weighted_sum
 
 _TILE = 8 * BLOCK
-"""Numbers of each update that are decoded at once."""
+"""How many numbers of each update a kernel decodes at once, before it uses them. Such a part is called a tile."""
 
 _GROUP = 3
-"""Rows whose products with as many others are summed together. Sums and factors then fill 13 of 16 registers."""
+"""The number of rows whose inner products with as many other rows are accumulated in one loop.
+
+The nine sums and their factors then fill 13 of the CPU's 16 vector registers.
+"""
 
 _CACHE_LINE = 64
 
@@ -29,9 +33,10 @@ _BYTE, _FLOAT, _DOUBLE = ir.IntType(8), ir.FloatType(), ir.DoubleType()
 
 
 class Decoder:
-    """Reads q valid updates. It owns working memory, so each thread needs its own.
+    """The compiled kernels that decode q valid updates of one codec, add them up, or compute their inner products.
 
-    Each method takes the `blocks` of all updates for `length` numbers. It treats the rest of the last block as zeros.
+    A decoder owns working memory, so each thread needs its own. Each method takes `blocks`, which holds for each update
+    the bytes that encode the same `length` coordinates. It treats the rest of the last block as zeros.
     """
 
     def __init__(self, codec: Codec, q: int) -> None:
@@ -40,19 +45,29 @@ class Decoder:
         self._sums: tuple[Array, Array] | None = None
 
     def decode(self, blocks: Sequence[Bytes], length: int, out: Vector) -> None:
-        """out ← the numbers, (q, padded(length))."""
+        """Decodes `length` numbers of each of the q updates into the rows of `out`, which has the shape (q,
+        padded(length)).
+        """
         assert out.nbytes == 4 * self._q * padded(length)
         self._run(_decode(self._codec), blocks, length, out)
 
     def weighted_sum(self, blocks: Sequence[Bytes], length: int, weights: Array, out: Vector) -> None:
-        """out ← their `kernels.weighted_sum`."""
+        """Decodes `length` numbers of each update, and writes the updates' weighted sum into `out`, of shape
+        (padded(length),).
+
+        The result has the same bits as `kernels.weighted_sum` of the decoded rows.
+        """
         assert (out.nbytes, weights.shape, weights.dtype) == (4 * padded(length), (self._q,), np.dtype(float))
         self._run(_weighted_sum(self._codec), blocks, length, self._tile, weights, out)
 
     def products(self, blocks: Sequence[Bytes], length: int, out: Array, plain: Vector | None = None) -> None:
-        """out ← the inner products within each chunk, (chunks, n, n), of the updates and perhaps a last `plain` row.
+        """Writes the inner products between all pairs of updates, separately for each chunk of coordinates, into `out`.
 
-        Lane i of 32 adds up the products i, i + 32, … in float64. Then the lanes are added from first to last.
+        `out` has the shape (chunks, n, n). The n rows are the q updates, followed by the unencoded vector `plain` if it
+        is given.
+
+        The order of additions is fixed. Of 32 partial sums in float64, called lanes, lane i adds up the products of the
+        coordinates i, i + 32, and so on. Then the lanes are added from first to last.
         """
         n = self._q + (plain is not None)
         assert (out.shape, out.dtype) == ((-(-length // CHUNK), n, n), np.dtype(float))
@@ -66,6 +81,11 @@ class Decoder:
     def _run(
         self, kernel: llvm.Kernel, blocks: Sequence[Bytes], length: int, *arrays: Array | Vector, rows: int = 0
     ) -> None:
+        """Calls a compiled kernel on the updates' encoded `blocks` and on the further `arrays`.
+
+        The kernel first receives a table that holds `length`, the number of updates, and the address of each update's
+        bytes. `rows` is the number of rows that it computes with; 0 means one for each update.
+        """
         nbytes = padded(length) // BLOCK * self._codec.block_bytes
         assert len(blocks) == self._q
         assert all(one.nbytes == nbytes and one.flags.c_contiguous for one in blocks)
@@ -74,13 +94,16 @@ class Decoder:
 
 
 def _aligned(length: int) -> Array:
-    """Zeros that begin a cache line. A load across two lines takes twice as long."""
+    """Returns an array of `length` float64 zeros that begins at the start of a CPU cache line.
+
+    A load across two cache lines takes twice as long.
+    """
     memory = np.zeros(length + _CACHE_LINE // 8)
     return memory[-memory.ctypes.data % _CACHE_LINE // 8 :][:length]
 
 
 class _Source:
-    """Writes code that reads the table of `Decoder._run`."""
+    """A generator of the LLVM code that decodes the updates whose addresses `Decoder._run` passes in a table."""
 
     def __init__(self, builder: Value, codec: Codec, table: Value) -> None:
         self._builder, self._codec = builder, codec
@@ -88,17 +111,23 @@ class _Source:
         self._addresses = at(builder, table, 2, type_index)
 
     def decode(self, row: Value, start: Value, count: Value, target: Value) -> None:
+        """Emits code that decodes `count` numbers of update `row`, from the coordinate `start` on, to the address
+        `target`.
+        """
         builder = self._builder
         data = load_at(builder, self._addresses, row, type_pointer)
 
         def block(position: Value) -> None:
             index = builder.udiv(builder.add(start, position), type_index(BLOCK))
             encoded = at(builder, data, builder.mul(index, type_index(self._codec.block_bytes)), _BYTE)
-            for offset in range(0, self._codec.block_bytes, _CACHE_LINE):  # a CPU follows only few rows by itself
+            # The code prefetches the next tile, because a CPU by itself follows only a few rows at once.
+            for offset in range(0, self._codec.block_bytes, _CACHE_LINE):
                 llvm.prefetch(builder, at(builder, encoded, _TILE // BLOCK * self._codec.block_bytes + offset, _BYTE))
             self._codec.write_decode(builder, at(builder, target, position, _FLOAT), encoded)
 
         for_each(builder, count, BLOCK, block)
+        # A peer may put any numbers into the padding of the last block. They are replaced by zeros, so that they change
+        # no inner product.
         real = builder.sub(self._length, start)
         with builder.if_then(builder.icmp_signed("<", real, count)):
             beyond = at(builder, target, real, _FLOAT)
@@ -108,7 +137,10 @@ class _Source:
 
 
 def _for_parts(builder: Value, length: Value, size: int, write: Callable[[Value, Value], object]) -> None:
-    """Write a loop over consecutive parts. `write` takes their start and length."""
+    """Emits a loop that cuts range(length) into consecutive parts of at most `size` numbers.
+
+    `write` emits the loop's body. It receives the start and the length of a part.
+    """
 
     def part(start: Value) -> None:
         left = builder.sub(length, start)
@@ -118,6 +150,8 @@ def _for_parts(builder: Value, length: Value, size: int, write: Callable[[Value,
 
 
 def _decode_rows(builder: Value, source: _Source, start: Value, count: Value, rows: Value) -> None:
+    """Emits code that decodes `count` numbers of every update, from `start` on, into the (q, count) array at `rows`."""
+
     def decode(row: Value) -> None:
         source.decode(row, start, count, at(builder, rows, builder.mul(row, count), _FLOAT))
 
@@ -126,6 +160,10 @@ def _decode_rows(builder: Value, source: _Source, start: Value, count: Value, ro
 
 @cache
 def _decode(codec: Codec) -> llvm.Kernel:
+    """Returns the compiled kernel of `Decoder.decode`, which decodes several updates of this codec into rows of
+    floats.
+    """
+
     def write(builder: Value, _: Value, length: Value, table: Value, out: Value) -> None:
         _decode_rows(builder, _Source(builder, codec, table), type_index(0), length, out)
 
@@ -134,6 +172,10 @@ def _decode(codec: Codec) -> llvm.Kernel:
 
 @cache
 def _weighted_sum(codec: Codec) -> llvm.Kernel:
+    """Returns the compiled kernel of `Decoder.weighted_sum`, which decodes updates of this codec and adds them up with
+    weights.
+    """
+
     def write(builder: Value, q: Value, length: Value, table: Value, tile: Value, weights: Value, out: Value) -> None:
         source = _Source(builder, codec, table)
 
@@ -147,10 +189,16 @@ def _weighted_sum(codec: Codec) -> llvm.Kernel:
 
 
 class _Products:
-    """Writes the code of `Decoder.products`.
+    """A generator of the LLVM code that computes the inner products between n rows, for `Decoder.products`.
 
-    The lanes are independent, so they are taken one register at a time: a strip. `wide` holds a tile in float64 as
-    (strip, row, step), and `lanes` the sums as (row, row, strip).
+    Each inner product is accumulated in 32 partial sums, called lanes. The lanes are independent, so the code handles
+    as many at a time as fill one register; these are called a strip.
+
+    Args:
+        builder: the builder that receives the code.
+        n: the number of rows.
+        wide: the address of memory for the present part (tile) of all rows in float64, laid out as (strip, row, step).
+        lanes: the address of memory for the partial sums, laid out as (row, row, strip).
     """
 
     def __init__(self, builder: Value, n: Value, wide: Value, lanes: Value) -> None:
@@ -159,7 +207,11 @@ class _Products:
         self._strips, self._register = LANES // self._width, ir.VectorType(_DOUBLE, self._width)
 
     def widen(self, row: Value, numbers: Value, count: Value, following: Value) -> None:
-        """Take a row of the tile, and meanwhile prefetch a `following` one."""
+        """Emits code that converts `count` float32 `numbers` to float64, and stores them as row `row` of the working
+        memory.
+
+        The code meanwhile prefetches the numbers at the address `following`, which are needed later.
+        """
         builder, narrow = self._builder, ir.VectorType(_FLOAT, self._width)
 
         def step(index: Value) -> None:
@@ -175,7 +227,11 @@ class _Products:
         for_each(builder, builder.udiv(count, type_index(LANES)), 1, step)
 
     def add(self, count: Value, is_first: Value) -> None:
-        """Add the products of the widened tile to the lanes, or let them begin these."""
+        """Emits code that multiplies all pairs of rows in the working memory, and adds the products to their partial
+        sums.
+
+        Each row has `count` numbers. If `is_first` holds at run time, the sums start from zero.
+        """
         builder, steps = self._builder, self._builder.udiv(count, type_index(LANES))
 
         def rows_from(strip: Value, i: Value, size: int) -> None:
@@ -196,7 +252,12 @@ class _Products:
     def _add_pairs(
         self, strip: Value, i: Value, j: Value, pairs: list[tuple[int, int]], steps: Value, is_first: Value
     ) -> None:
-        """Each pair (a, b) stands for the rows i + a and j + b."""
+        """Emits a loop that adds the products of some pairs of rows to their partial sums, for one register of lanes
+        (`strip`).
+
+        Each pair (a, b) stands for the rows i + a and j + b. The loop has `steps` iterations. If `is_first` holds at
+        run time, the sums start from zero.
+        """
         builder, zero = self._builder, self._register(None)
         left = [builder.add(i, type_index(k)) for k in range(_GROUP)]
         right = left if j is i else [builder.add(j, type_index(k)) for k in range(_GROUP)]
@@ -206,7 +267,7 @@ class _Products:
 
         def step(index: Value, sums: list[Value]) -> list[Value]:
             loaded = {row: load_at(builder, address, index, self._register) for row, address in rows.items()}
-            # The product is exact, so a fused operation gives the same bits.
+            # The product of two float32 numbers is exact in float64, so a fused multiply-add gives the same bits.
             terms = (builder.fmul(loaded[a], loaded[b], flags=("contract",)) for a, b in factors)
             return [builder.fadd(*both, flags=("contract",)) for both in zip(sums, terms, strict=True)]
 
@@ -215,7 +276,7 @@ class _Products:
             builder.store(sums, place)
 
     def store(self, out: Value) -> None:
-        """Write the totals of the lanes, (n, n)."""
+        """Emits code that adds up each pair's partial sums, and stores the (n, n) matrix of inner products at `out`."""
         builder = self._builder
 
         def pair(i: Value, j: Value) -> None:
@@ -241,6 +302,8 @@ class _Products:
 
 @cache
 def _products(codec: Codec) -> llvm.Kernel:
+    """Returns the compiled kernel of `Decoder.products`, which computes the inner products of updates of this codec."""
+
     def write(builder: Value, n: Value, length: Value, *arrays: Value) -> None:
         table, decoded, wide, lanes, plain, out = arrays
         source, products = _Source(builder, codec, table), _Products(builder, n, wide, lanes)

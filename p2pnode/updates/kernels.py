@@ -1,7 +1,8 @@
-"""The arithmetic of a round, compiled for this CPU, with the same bits on every CPU.
+"""Compiles the vector arithmetic of a round for this CPU, such that every CPU computes the same bits.
 
-The code names each IEEE operation and its order, on vectors of a fixed width. LLVM splits them into the registers that
-the CPU has, and may neither reorder nor fuse them. Threads run it on separate spans of a vector.
+The code names each IEEE operation and its order, on vectors of a fixed width. LLVM splits these vectors into the
+registers that the CPU has, and may neither reorder nor fuse the operations. Threads run the code on separate parts of
+the model.
 """
 
 from collections.abc import Callable, Iterator
@@ -19,82 +20,123 @@ from p2pnode.aggregation.reproducible import Array, total
 from p2pnode.arrays.vectors import Vector
 
 BLOCK = 128
-"""Kernels and codecs take whole blocks of so many numbers."""
+"""The number of coordinates in a block, the unit that codecs encode. Kernels and codecs take only whole blocks."""
 
 CHUNK = 256 * BLOCK
-"""Numbers whose inner products are summed by themselves. It fixes the order of sums, so all members need the same."""
+"""The number of coordinates in a chunk, the part of the vectors over which an inner product is summed separately.
+
+The size fixes the order of additions, and thereby the bits of the result, so all members must use the same size.
+"""
 
 SPAN = 16 * CHUNK
-"""Numbers that a thread takes at once, and then reports to `scratch.touched`. No result depends on it."""
+"""The number of coordinates in a span, the part of a vector that one thread processes at a time.
+
+After each span, the thread calls `scratch.touched`, so that memory can be released. No result depends on this size.
+"""
 
 LANES = 32
+"""The width of the vectors in the generated code. It is the same on every CPU, because it fixes the order of sums."""
 _FLOAT, _DOUBLE = ir.FloatType(), ir.DoubleType()
 _FLOATS, _DOUBLES = ir.VectorType(_FLOAT, LANES), ir.VectorType(_DOUBLE, LANES)
 
 _NEGLIGIBLE = 2.0**-60
-"""Adding and subtracting it keeps a fading momentum from becoming subnormal, which is slow on many CPUs."""
+"""A tiny number that the outer step adds to the momentum and subtracts again, which rounds far smaller values to zero.
+
+This keeps a fading momentum from becoming subnormal, which is slow on many CPUs.
+"""
 
 
 def padded(length: int) -> int:
-    """The length, rounded up to whole blocks."""
+    """Returns `length`, rounded up to a multiple of the block size of 128 numbers."""
     return -(-length // BLOCK) * BLOCK
 
 
 def chunks(length: int, size: int = CHUNK) -> Iterator[slice]:
-    """The chunks of a vector."""
+    """Returns consecutive slices of `size` coordinates that cover a vector of this length. The last may be shorter."""
     return (slice(start, min(start + size, length)) for start in range(0, length, size))
 
 
 def spans(length: int) -> list[slice]:
-    """The parts of a vector for `threads.share`."""
+    """Returns consecutive slices of at most `SPAN` coordinates that cover a vector, as units of work for
+    `threads.share`.
+    """
     return list(chunks(length, SPAN))
 
 
 def span_buffer(length: int) -> Vector:
-    """Room for the whole blocks of any span of a vector."""
+    """Returns an uninitialized float32 array that can hold any one span of a vector of this length, padded to whole
+    blocks.
+
+    A span is the part of a vector that a thread processes at a time.
+    """
     return np.empty(min(SPAN, padded(length)), np.float32)
 
 
 @contextmanager
 def ieee_arithmetic() -> Iterator[None]:
-    """Keep subnormal numbers in this thread, although the user's code may have told the CPU to flush them to zero."""
+    """Makes this thread keep subnormal numbers, as IEEE 754 prescribes, for the duration of a `with` block.
+
+    The user's code may have told the CPU to flush them to zero, and this node would then compute other bits than its
+    peers. NumPy ignores underflow within the block.
+    """
     with np.errstate(under="ignore"), threads.flushing(False):
         yield
 
 
 class SquaredLength:
-    """Of a vector that comes in consecutive parts. Products of float32 are exact in float64, and cannot overflow."""
+    """An accumulator for the squared Euclidean norm of a float32 vector that is passed in consecutive parts.
+
+    The sums are in float64, in which products of float32 numbers are exact and cannot overflow.
+    """
 
     def __init__(self) -> None:
         self._lanes = np.zeros(LANES)
 
     def add(self, part: Vector) -> Self:
+        """Adds the squares of the vector's next part, which must consist of whole blocks, and returns this
+        accumulator.
+        """
         run(_add_squares(), len(part), part, self._lanes)
         return self
 
     def total(self) -> float:
+        """Returns the sum of the squares of all numbers that were added so far."""
         return float(total(self._lanes[:, None])[0])
 
 
 def weighted_sum(rows: Vector, weights: Array, out: Vector) -> None:
-    """out ← Σ wᵢ·rowᵢ, added in float64 from first to last."""
+    """Writes the weighted sum of the rows, Σ wᵢ·rowᵢ, into `out`.
+
+    The terms are added in float64 from the first row to the last, so that every machine computes the same bits.
+    """
     assert rows.shape == (len(weights), len(out))
     run(_weighted_sum(), len(out), rows, np.ascontiguousarray(weights, np.float64), out, rows=len(rows))
 
 
 def trimmed_mean(rows: Vector, trimmed: int, out: Vector) -> None:
-    """out ← in each coordinate, the mean without so many lowest and highest numbers; see `aggregation.trimming`."""
+    """Writes the coordinate-wise trimmed mean of the rows into `out`.
+
+    In each coordinate, the `trimmed` lowest and the `trimmed` highest numbers are dropped, and the others are averaged.
+    """
     assert rows.shape[1:] == out.shape
     kernel = llvm.kernel(llvm.FLOAT32, len(rows), 1, llvm.mean_of_ranks(trimmed, len(rows) - trimmed))
     kernel.bind([row.ctypes.data for row in rows], [out.ctypes.data])(0, len(out))
 
 
 class Nesterov:
-    """m ← inherited·m + g, and then θ ← θ + rate·(g + β·m), in float32.
+    """A compiled step of Nesterov momentum in float32, which is called with the weights, their momentum and a
+    direction.
+
+    For the weights θ, the momentum m and the direction g, it computes m ← inherited·m + g, and then θ ← θ + rate·(g +
+    beta·m).
 
     Args:
-        zeroed: a weight of which θ + g leaves at most this share becomes zero. None: no weight does.
-        keeps_unchanged: whether a weight with g = 0 stays as it is. Both kinds lose their momentum.
+        inherited: the factor on the previous momentum.
+        beta: the factor on the new momentum in the step.
+        rate: the learning rate.
+        zeroed: a weight for which |θ + g| is at most this share of |θ| becomes exactly zero, and loses its momentum.
+            None turns this off.
+        keeps_unchanged: whether a weight with g = 0 stays as it is, and loses its momentum.
     """
 
     def __init__(
@@ -104,7 +146,10 @@ class Nesterov:
         self._kernel = _nesterov(zeroed is not None, keeps_unchanged)
 
     def __call__(self, weights: Vector, momentum: Vector, direction: Vector) -> None:
-        """Move these weights and their momentum. Only the weights may end within a block."""
+        """Takes one step of Nesterov momentum along `direction`, and changes `weights` and `momentum` in place.
+
+        `momentum` and `direction` must be padded to whole blocks. Only `weights` may end within a block.
+        """
         assert len(momentum) == len(direction) == padded(len(weights))
         missing = len(direction) - len(weights)
         whole = np.concatenate([weights, np.zeros(missing, np.float32)]) if missing else weights
@@ -114,7 +159,11 @@ class Nesterov:
 
 
 def compiled(write: Callable[..., None], arrays: int) -> llvm.Kernel:
-    """The kernel whose body is written by `write(builder, rows, length, *addresses of arrays)`."""
+    """Compiles a kernel for this CPU from the LLVM code that `write` emits, and returns it. `run` calls such a kernel.
+
+    `write` is called once, as `write(builder, rows, length, *addresses)`. `arrays` is the number of arrays that the
+    kernel takes, and so the number of these addresses.
+    """
     module = ir.Module()
     function = ir.Function(module, ir.FunctionType(llvm.type_answer, llvm.SIGNATURE), "kernel")
     addresses, *_, rows, length = function.args
@@ -125,7 +174,10 @@ def compiled(write: Callable[..., None], arrays: int) -> llvm.Kernel:
 
 
 def run(kernel: llvm.Kernel, length: int, *arrays: NDArray[Any], rows: int = 1) -> None:
-    """Call a `compiled` kernel on contiguous arrays, for rows of one or more whole blocks."""
+    """Calls a kernel from `compiled` on contiguous arrays, for `rows` rows of `length` numbers each.
+
+    `length` must be a positive multiple of the block size.
+    """
     assert rows > 0
     assert length == padded(length) > 0
     assert all(array.flags.c_contiguous for array in arrays)
@@ -133,7 +185,10 @@ def run(kernel: llvm.Kernel, length: int, *arrays: NDArray[Any], rows: int = 1) 
 
 
 def for_each(builder: Value, stop: Value, step: int, write: Callable[[Value], object]) -> None:
-    """Write a loop over range(0, stop, step), which must not be empty."""
+    """Emits an LLVM loop over range(0, stop, step), whose body `write(index)` emits.
+
+    The range must not be empty, because the body runs once before the first comparison.
+    """
 
     def body(index: Value, _: list[Value]) -> list[Value]:
         write(index)
@@ -143,18 +198,24 @@ def for_each(builder: Value, stop: Value, step: int, write: Callable[[Value], ob
 
 
 def splat(builder: Value, number: Value, lanes: int) -> Value:
-    """A vector with this number in each lane."""
+    """Emits code that copies a number into each of the `lanes` elements of a vector, and returns that LLVM vector."""
     one = builder.insert_element(ir.VectorType(number.type, 1)(None), number, type_index(0))
     return builder.shuffle_vector(one, one, ir.VectorType(ir.IntType(32), lanes)(None))
 
 
 def _widened(builder: Value, rows: Value, length: Value, row: Value, position: Value) -> Value:
+    """Emits code that loads `LANES` float32 numbers at `position` of a row, and returns them as a float64 vector.
+
+    `rows` is the address of an array whose rows have `length` numbers each.
+    """
     address = at(builder, rows, builder.add(builder.mul(row, length), position), _FLOAT)
     return builder.fpext(builder.load(address, typ=_FLOATS, align=1), _DOUBLES)
 
 
 @cache
 def _add_squares() -> llvm.Kernel:
+    """Returns the compiled kernel that adds the squares of a float32 array to `LANES` partial sums in float64."""
+
     def write(builder: Value, _: Value, length: Value, row: Value, lanes: Value) -> None:
         def add(position: Value, sums: list[Value]) -> list[Value]:
             numbers = _widened(builder, row, length, type_index(0), position)
@@ -168,6 +229,13 @@ def _add_squares() -> llvm.Kernel:
 
 @cache
 def _nesterov(zeroes: bool, keeps_unchanged: bool) -> llvm.Kernel:
+    """Returns the compiled kernel that applies a step of Nesterov momentum to weights and their momentum; see
+    `Nesterov`.
+
+    With `zeroes`, a weight that the direction nearly cancels becomes zero. With `keeps_unchanged`, a weight whose
+    direction is zero stays as it is.
+    """
+
     def write(builder: Value, _: Value, length: Value, *arrays: Value) -> None:
         *vectors, factors = arrays
         inherited, beta, rate, share = (splat(builder, load_at(builder, factors, i, _FLOAT), LANES) for i in range(4))
@@ -201,6 +269,12 @@ def _weighted_sum() -> llvm.Kernel:
 
 
 def write_weighted_sum(builder: Value, q: Value, length: Value, rows: Value, weights: Value, out: Value) -> None:
+    """Emits code that writes the weighted sum of q float32 rows of `length` numbers to `out`.
+
+    `rows`, `weights` and `out` are addresses. The weights are float64, and the terms are added in float64 from the
+    first row to the last.
+    """
+
     def lanes(position: Value) -> None:
         def add(row: Value, sums: list[Value]) -> list[Value]:
             weight = splat(builder, load_at(builder, weights, row, _DOUBLE), LANES)

@@ -1,23 +1,29 @@
-"""The outer step, which moves the common model along the aggregate of a round's updates.
+"""Implements the outer step, which moves the common model along the aggregate of a round's updates.
 
-For the aggregate g, the step is Nesterov's, as in DiLoCo (arXiv 2311.08105):
+The step uses Nesterov momentum, as in DiLoCo (arXiv 2311.08105). With the model θ, the aggregate g, the momentum m and
+the momentum factor β, it is:
 
     m ← β·shortened(m) + g        θ ← θ + rate·(g + β·m)
 
-Where sites differ, or a member pulls against them, their updates nearly cancel. Only a long momentum then makes
-progress. Where sites agree, the same momentum would multiply the user's learning rate by 1/(1−β), and diverge. So the
-momentum is shortened to a share of a usual update's length.
+Where the sites' data differ, or a member pulls against them, their updates nearly cancel. Only a long momentum then
+makes progress. Where sites agree, the same momentum would multiply the user's learning rate by 1/(1−β), and training
+would diverge. So the momentum is shortened to a share of the *usual length*, the median Euclidean norm of the round's
+updates.
 
-That still nearly doubles a learning rate that the user has tuned. So since revision 5, momentum only makes up for what
-cancels: the step is mixed with the plain aggregate until it is no longer than a usual update, or than the aggregate.
-The momentum itself is kept. The usual length lies between two honest ones, so f members cannot cut a step below them.
+That still nearly doubles a learning rate that the user has tuned. So since revision 5 (see
+`p2pnode.config.round_settings.REVISION`), momentum only makes up for what cancels: the step is mixed with the plain
+aggregate until it is no longer than the usual length, or than the aggregate. This mixing does not change the stored
+momentum. The usual length lies between the lengths of two honest updates, so f members cannot push the limit below all
+honest lengths.
 
-Momentum takes every change for a gradient step, but solvers converge, and scripts prune, clamp, freeze and load
+Momentum treats every change as a gradient step, but solvers converge, and scripts prune, clamp, freeze and load
 weights. So since revision 3 the step is plain averaging, θ ← θ + g, in these cases:
 
-- In the last round. The final model is then an average of the sites' models, and keeps their convex constraints.
-- In a jump: the first round, or an aggregate much longer than the momentum. The momentum then starts anew.
-- For a weight that the sites left unchanged or set to zero. It loses its momentum.
+- The round is the last one. The final model is then an average of the sites' models, and keeps their convex
+  constraints.
+- The round is a *jump*: it is the first one, or its aggregate is much longer than the momentum. The momentum is then
+  reset to zero.
+- The sites left a weight unchanged, or set it to zero. Only this weight is then averaged, and it loses its momentum.
 """
 
 import math
@@ -36,24 +42,41 @@ from p2pnode.updates.codecs import CODECS
 from p2pnode.updates.decoding import Decoder
 
 MOMENTUM_REACH = 0.8
-"""The longest momentum that a round inherits, in median lengths of its updates. It is less where the local momentum
-outlasts a round, as the two together make the model oscillate."""
+"""The longest momentum that a round inherits from the previous one, as a multiple of the median norm of its updates.
+
+The limit is lower if the momentum of the sites' own optimizers outlasts a round, because the two momenta together make
+the model oscillate.
+"""
 
 USUAL_RATE = 0.7
-"""A user who chooses a higher outer rate wants longer steps, so their limit grows in proportion."""
+"""The outer learning rate up to which momentum may lengthen a step only to the median norm of the round's updates.
+
+A user who chooses a higher outer learning rate wants longer steps, so the limit then grows in proportion to the rate.
+"""
 
 LAST_RATE = 0.3
-"""With momentum, the rate falls linearly towards this share of itself in the second half of a run."""
+"""The share of the outer learning rate towards which the rate falls, linearly, in the second half of a run.
+
+The rate stays constant in a run without outer momentum.
+"""
 
 JUMP = 3.0
-"""An aggregate of more than so many lengths of the momentum is a jump. Gradient steps change their length slowly."""
+"""The factor by which a round's aggregate must be longer than the momentum to count as a jump of the model.
+
+Gradient steps change their length slowly, so a jump has another cause, such as loaded weights. It is applied without
+momentum.
+"""
 
 ZEROED = 1 / 64
-"""A weight was set to zero if the aggregate leaves at most this share of it. That allows for rounding to bfloat16."""
+"""The largest share of a weight's magnitude that may remain after adding the aggregate, if the weight is to count as
+set to zero by the sites.
+
+The outer step makes such a weight exactly zero. The tolerance allows for rounding to bfloat16.
+"""
 
 
 class Products(NamedTuple):
-    """The inner products of a round's aggregate g and the momentum m."""
+    """The inner products ⟨g, g⟩, ⟨g, m⟩ and ⟨m, m⟩ of a round's aggregated update g and the outer momentum m."""
 
     gg: float
     gm: float
@@ -61,19 +84,30 @@ class Products(NamedTuple):
 
 
 class Direction(Protocol):
-    """A round's aggregate. The outer step may read it several times."""
+    """The interface through which the outer step reads a round's aggregated update, one part at a time.
+
+    The aggregate need never be in memory as a whole. The outer step may read it several times.
+    """
 
     @property
     def products(self) -> Products | None:
-        """None if they need a pass of their own."""
+        """The inner products of the aggregate and the outer momentum, or None if the caller must compute them in a pass
+        of its own.
+        """
 
     def reader(self) -> Callable[[slice, Vector], None]:
-        """A function for one thread. It writes a span into an array of whole blocks, with zeros beyond the model."""
+        """Returns a function `read(span, out)` that writes a range of the aggregate's coordinates into `out`.
+
+        Each thread needs its own function. `out` holds whole blocks of 128 numbers, and receives zeros beyond the end
+        of the model.
+        """
 
 
 @dataclass(frozen=True)
 class Chunks:
-    """A vector as a `Direction`."""
+    """An adapter that lets the outer step read an aggregate that is already in memory as one vector; see
+    `Direction`.
+    """
 
     vector: Vector
     products = None
@@ -87,10 +121,17 @@ class Chunks:
 
 
 class OuterStep:
-    """The momentum of a model of `length` parameters, in a run of `steps` rounds.
+    """The outer optimizer of a run: it holds the momentum, and moves the common model along each round's aggregate.
 
     Args:
-        memory: the local steps of a round, divided by those that the local momentum spans.
+        settings: the outer learning rate, the momentum factor, the codec and the revision of the arithmetic.
+        length: the number of the model's exchanged parameters.
+        steps: the number of rounds in the run.
+        memory: the local steps of a round, divided by the number of steps that the momentum of the sites' own
+            optimizers spans. A value below 1 lowers the limit on the outer momentum's length in proportion.
+
+    Attributes:
+        momentum: the outer momentum, padded to whole blocks. It is empty if the run has no outer momentum.
     """
 
     def __init__(self, settings: Consensus, length: int, steps: int, memory: float) -> None:
@@ -99,11 +140,23 @@ class OuterStep:
         self.momentum = np.zeros(kernels.padded(length) if settings.outer_momentum else 0, np.float32)
 
     def needs_products(self, step: int) -> bool:
-        """Whether this round uses the `products` of its direction."""
+        """Returns whether the outer step of round `step` needs the inner products of the aggregate and the momentum.
+
+        A caller can then compute them while it aggregates, and offer them as `Direction.products` to save a pass.
+        """
         return self._settings.revision >= 5 and bool(self._settings.outer_momentum) and not self._averages(step)
 
     def take(self, vector: Vector, step: int, direction: Direction, usual_length: float) -> None:
-        """Move θ, (d,), in place. It needs `kernels.ieee_arithmetic`."""
+        """Takes the outer step of one round: moves the model along the aggregate, and updates the momentum.
+
+        The caller must be inside `kernels.ieee_arithmetic`, so that all machines compute the same bits.
+
+        Args:
+            vector: the common model's parameters, of shape (d,). They are changed in place.
+            step: the number of the round, counted from 0.
+            direction: the aggregate of the round's updates.
+            usual_length: the median Euclidean norm of the round's updates, which limits the momentum and the step.
+        """
         settings = self._settings
         if not settings.outer_momentum:
             self._add(vector, direction, settings.outer_lr)
@@ -119,6 +172,10 @@ class OuterStep:
             self._nesterov(vector, step, direction, products, length, usual_length)
 
     def _averages(self, step: int) -> bool:
+        """Returns whether round `step` adds the plain aggregate because it is the first or the last of the run.
+
+        Revisions before 3 make no such exception.
+        """
         return self._settings.revision >= 3 and step in (0, self._steps - 1)
 
     def _nesterov(
@@ -130,8 +187,14 @@ class OuterStep:
         length: float,
         usual_length: float,
     ) -> None:
+        """Moves the model `vector` in place by a step with Nesterov momentum, and updates the momentum.
+
+        `length` is the norm of the present momentum, and `usual_length` the median norm of the round's updates. If
+        `products` are given, as they are since revision 5, the length of the step is limited too.
+        """
         settings = self._settings
         beta = inherited = settings.outer_momentum
+        # The momentum is shortened, because it would otherwise multiply the learning rate where sites agree.
         if length > (reach := self._reach * usual_length):
             inherited *= reach / length
         left = min(1.0, 2 * (self._steps - step) / self._steps)
@@ -139,10 +202,12 @@ class OuterStep:
         if products is not None:
             longest = usual_length * max(1.0, settings.outer_lr / USUAL_RATE)
             share = _share(products, rate * (1 + beta) - 1, rate * beta * inherited, longest)
+            # The mixture (1 − share)·g + share·rate·(g + β·m) is again a Nesterov step, with another rate and β.
             mixed = 1 - share + share * rate
             beta, rate = beta * (share * rate / mixed), mixed
         heeds_writes = settings.revision >= 3
-        # The sparse codec sends a zero for most weights that changed.
+        # The sparse codec sends a zero for most weights that changed, so there a zero does not show that the sites left
+        # a weight unchanged.
         keeps_unchanged = heeds_writes and settings.codec != "sparse"
         move = kernels.Nesterov(
             inherited, beta, rate, ZEROED if heeds_writes else None, keeps_unchanged=keeps_unchanged
@@ -150,7 +215,7 @@ class OuterStep:
         self._each_span(direction, lambda span, g, m: move(vector[span], m, g), vector)
 
     def _add(self, vector: Vector, direction: Direction, rate: float) -> None:
-        """θ ← θ + rate·g, and the momentum starts anew."""
+        """Adds `rate` times the round's aggregate to the model `vector` in place, and resets the momentum to zero."""
 
         def add(span: slice, g: Vector, m: Vector) -> None:
             part = vector[span]
@@ -160,12 +225,20 @@ class OuterStep:
         self._each_span(direction, add, vector)
 
     def _jumps(self, direction: Direction, products: Products | None, length: float, usual_length: float) -> bool:
-        """Whether the sites agree on a jump. Updates that cancel make none, so a member cannot empty the momentum."""
-        if not 0 < JUMP * length < usual_length:  # it may spare a pass
+        """Returns whether the round's aggregate is a jump: a change that the sites agree on, and that is much longer
+        than the momentum.
+
+        `length` is the norm of the momentum, and `usual_length` the median norm of the round's updates. A jump resets
+        the momentum. Updates that cancel each other make no jump, so a member cannot empty the momentum by pulling
+        against the others.
+        """
+        # This test needs no inner products, so it may save a pass over the aggregate.
+        if not 0 < JUMP * length < usual_length:
             return False
         return math.sqrt((products or self._measure(direction)).gg) > max(JUMP * length, usual_length / 2)
 
     def _measure(self, direction: Direction) -> Products:
+        """Returns the inner products of the round's aggregate and the momentum, computed in one pass over both."""
         table = np.empty((-(-self._length // kernels.CHUNK), 2, 2))
 
         def multiply(span: slice, g: Vector, m: Vector) -> None:
@@ -176,7 +249,11 @@ class OuterStep:
         return Products(*(math.fsum(table[:, i, j]) for i, j in ((0, 0), (0, 1), (1, 1))))
 
     def _momentum_length(self) -> float:
-        """Before revision 5, one sum runs through all chunks. So one thread takes it."""
+        """Returns the Euclidean norm of the outer momentum, as revisions before 5 compute it.
+
+        These revisions run one sum through the whole vector. One thread must compute it, since another order of
+        additions would give other bits.
+        """
         squared = kernels.SquaredLength()
         for span in kernels.spans(len(self.momentum)):
             squared.add(self.momentum[span])
@@ -184,7 +261,12 @@ class OuterStep:
         return math.sqrt(squared.total())
 
     def _each_span(self, direction: Direction, use: Callable[[slice, Vector, Vector], None], *used: Vector) -> None:
-        """Call `use` with each span, and g and m there in whole blocks. It may overwrite g, and touch `used`."""
+        """Calls `use(span, g, m)` for each range of the model's coordinates, possibly in several threads.
+
+        g and m are the aggregate and the momentum in that range, padded to whole blocks. `use` may overwrite g, and its
+        changes to m change the momentum. `used` names further vectors that `use` reads or writes in the range, so that
+        their memory can be released if they are backed by a file.
+        """
 
         def work(left: Iterator[slice]) -> None:
             read, buffer = direction.reader(), kernels.span_buffer(self._length)
@@ -199,7 +281,11 @@ class OuterStep:
 
 
 def _share(products: Products, x: float, y: float, longest: float) -> float:
-    """The largest s ≤ 1 for which g + s·e is no longer than `longest` or g. Nesterov's step adds e = x·g + y·m."""
+    """Returns the share s ≤ 1 of the momentum's effect that an outer step may keep without becoming too long.
+
+    A full Nesterov step is g + e, with the aggregate g, the momentum m and e = x·g + y·m. The result is the largest s ≤
+    1 for which the norm of g + s·e is at most `longest` or the norm of g, whichever is larger.
+    """
     gg, gm, mm = products
     ge, ee = x * gg + y * gm, x * x * gg + 2 * x * y * gm + y * y * mm
     room = max(0.0, longest * longest - gg)

@@ -1,4 +1,8 @@
-"""The bytes of an update: what its origin claims about it, and then its encoded blocks."""
+"""Defines the bytes of an unmasked update, its *payload*, and encodes, checks and decodes them.
+
+A payload begins with the sender's numbers of local steps and of samples (`Claim`). The encoded blocks of the update
+follow.
+"""
 
 import struct
 from collections.abc import Callable, Iterator, Sequence
@@ -18,15 +22,19 @@ from p2pnode.updates.kernels import BLOCK, CHUNK, SPAN, chunks, padded, span_buf
 _CLAIM = struct.Struct("<QQ")
 
 PRODUCTS_BYTES = 2**21
-"""Inner products of chunks that wait to be added in order, unless the threads need more for a few spans each."""
+"""The memory, in bytes, for the partial inner products of updates that wait to be added up in their fixed order.
+
+More is used if that is needed to give each thread a few parts of the vectors to work on.
+"""
 
 
 class Claim(NamedTuple):
-    """What a member states about its update. No peer can check it.
+    """The numbers that a member states at the head of its update. No peer can check them.
 
     Args:
-        steps: local steps that it took. With 0 it abstains, and the rule leaves the update out.
-        samples: in its data; 0 if it does not state them.
+        steps: the number of local steps that the member took. With 0 the member abstains, and its update is left out,
+            unless the rule needs it to have enough inputs; see `p2pnode.updates.rule.counted`.
+        samples: the number of samples in the member's data, or 0 if the member does not state it.
     """
 
     steps: int = 1
@@ -34,7 +42,15 @@ class Claim(NamedTuple):
 
 
 class UpdateFormat:
-    """The updates of a model of `length` exchanged parameters, in one of the `CODECS`."""
+    """The wire format of one model's updates: it encodes vectors into payloads, and checks and decodes payloads.
+
+    Args:
+        codec: the name of the encoding, a key of `CODECS`.
+        length: the number of the model's exchanged parameters.
+
+    Attributes:
+        nbytes: the size of every payload, in bytes.
+    """
 
     def __init__(self, codec: str, length: int) -> None:
         self.codec = CODECS[codec]
@@ -42,44 +58,59 @@ class UpdateFormat:
         self.nbytes = self._offset(length)
 
     def is_valid(self, payload: Bytes) -> bool:
-        """Whether a peer's bytes are an update. The other methods take only such bytes."""
+        """Returns whether a peer's bytes are a well-formed update: they have the right size, and decode to bounded
+        numbers.
+
+        The methods that read a payload rely on this check, and must be given only bytes that have passed it.
+        """
         if payload.shape != (self.nbytes,):
             return False
-        for part in chunks(self.length, scratch.PIECE_BYTES // self.codec.block_bytes * BLOCK):  # in the event loop
+        # This check runs in the node's event loop.
+        for part in chunks(self.length, scratch.PIECE_BYTES // self.codec.block_bytes * BLOCK):
             if not self.codec.is_valid(blocks := self.blocks(payload, part)):
                 return False
             scratch.touched(blocks)
         return True
 
     def claim(self, payload: Bytes) -> Claim:
+        """Returns the numbers of local steps and of samples that the sender states at the head of a payload."""
         return Claim(*_CLAIM.unpack_from(payload.data))
 
     def encode(self, vector: Vector, claim: Claim, out: Bytes | None = None) -> Bytes:
-        """The payload nearest to a vector, (d,). It is invalid if the vector has NaN or infinity.
+        """Encodes an update with its sender's claim, and returns the payload. The vector stays unchanged.
+
+        The payload approximates the vector as the codec allows. If the vector has NaN or infinity, the payload fails
+        `is_valid`.
 
         Args:
-            out: (nbytes,), contiguous. It receives the payload, and is returned.
+            vector: the update, of shape (d,).
+            claim: the numbers of local steps and of samples that the sender states.
+            out: a contiguous array of shape (nbytes,) that receives the payload and is returned. By default a new one
+                is allocated.
         """
         return self._encode(vector, claim, out, subtracts=False)
 
     def take(self, residual: Vector, claim: Claim, out: Bytes | None = None) -> Bytes:
-        """Encode a vector, and subtract from it what was encoded. The next update then makes up for the error.
+        """Encodes `residual` as an update, returns the payload, and leaves only the encoding's error in `residual`.
 
-        Source: error feedback, arXiv 1901.09847.
+        The caller adds its next change of the model to that remainder, so the next update makes up for the error. This
+        is error feedback (arXiv 1901.09847). The arguments are those of `encode`.
         """
         return self._encode(residual, claim, out, subtracts=True)
 
     def decode(self, payload: Bytes) -> Vector:
-        """The whole update, (d,)."""
+        """Decodes a valid payload, and returns the whole update as a new float32 vector of shape (d,)."""
         vector, reader = np.empty(padded(self.length), np.float32), Reader(self, [payload])
         for span in spans(self.length):
             reader.decode(span, vector[span.start : padded(span.stop)])
         return vector[: self.length]
 
     def products(self, payloads: Sequence[Bytes], plain: Vector | None = None) -> Array:
-        """(n, n), the inner products of the updates, and perhaps of a last `plain` row of whole blocks.
+        """Returns the (n, n) matrix of the inner products between all pairs of these encoded updates.
 
-        Those of the chunks are added from first to last, whichever thread has computed them.
+        If `plain` is given, this unencoded vector counts as one more, last row. It must be padded to whole blocks. The
+        products of the vectors' chunks are added from first to last, whichever thread has computed them, so the result
+        has the same bits for any number of threads.
         """
         n = len(payloads) + (plain is not None)
         summed = np.zeros((n, n))
@@ -91,6 +122,10 @@ class UpdateFormat:
         return summed
 
     def _products_of_chunks(self, payloads: Sequence[Bytes], plain: Vector | None, wave: slice) -> Array:
+        """Returns the updates' inner products within each chunk of the coordinates `wave`, of shape (chunks, n, n).
+
+        If `plain` is given, this unencoded vector is the last of the n rows.
+        """
         n = len(payloads) + (plain is not None)
         table = np.empty((-(-(wave.stop - wave.start) // CHUNK), n, n))
 
@@ -104,6 +139,11 @@ class UpdateFormat:
         return table
 
     def _encode(self, vector: Vector, claim: Claim, out: Bytes | None, *, subtracts: bool) -> Bytes:
+        """Encodes the claim and the vector into a payload, and returns it.
+
+        If `subtracts` is true, the decoded payload is subtracted from `vector` in place, which leaves the encoding's
+        error.
+        """
         payload = np.empty(self.nbytes, np.uint8) if out is None else out
         assert (vector.shape, payload.shape, payload.dtype) == ((self.length,), (self.nbytes,), np.dtype(np.uint8))
         _CLAIM.pack_into(payload.data, 0, *claim)
@@ -112,7 +152,8 @@ class UpdateFormat:
             decoder, sent = Decoder(self.codec, 1), span_buffer(self.length)
             for span in left:
                 part, blocks = vector[span], self.blocks(payload, span)
-                if subtracts:  # else what saturates could add up to infinity
+                # The codec cannot send more than this limit, so an unclipped remainder could add up to infinity.
+                if subtracts:
                     np.clip(part, -MAGNITUDE_MAX, MAGNITUDE_MAX, out=part)
                 values = np.ascontiguousarray(part, np.float32)
                 if missing := -len(values) % BLOCK:
@@ -128,27 +169,42 @@ class UpdateFormat:
         return payload
 
     def blocks(self, payload: Bytes, chunk: slice) -> Bytes:
-        """The bytes of these numbers."""
+        """Returns a view of the payload's bytes that encode the coordinates `chunk`, which must begin at a block's
+        start.
+        """
         return payload[self._offset(chunk.start) : self._offset(chunk.stop)]
 
     def _offset(self, numbers: int) -> int:
+        """Returns the byte offset in a payload at which the blocks of the first `numbers` coordinates end."""
         return _CLAIM.size + padded(numbers) // BLOCK * self.codec.block_bytes
 
 
 class Reader:
-    """A thread's `Decoder` for whole payloads. A span is at most `SPAN` numbers, and begins a chunk."""
+    """A reader that decodes, adds up or multiplies the same range of coordinates of several valid payloads.
+
+    It owns working memory, so each thread needs its own. A range, called a span, has at most `SPAN` coordinates, and
+    begins at a multiple of `CHUNK`.
+    """
 
     def __init__(self, form: UpdateFormat, payloads: Sequence[Bytes]) -> None:
         self._form, self._payloads = form, payloads
         self._decoder = Decoder(form.codec, len(payloads))
 
     def decode(self, span: slice, out: Vector) -> None:
+        """Decodes the coordinates `span` of each update into one row of `out`, padded with zeros to whole blocks."""
         self._read(self._decoder.decode, span, out)
 
     def weighted_sum(self, span: slice, weights: Array, out: Vector) -> None:
+        """Writes the weighted sum of the updates, for the coordinates `span`, into `out`, padded with zeros to whole
+        blocks.
+        """
         self._read(self._decoder.weighted_sum, span, weights, out)
 
     def products(self, span: slice, out: Array, plain: Vector | None) -> None:
+        """Writes the updates' inner products within each chunk of `span` into `out`, of shape (chunks, n, n).
+
+        If `plain` is given, this whole, unencoded vector is the last of the n rows.
+        """
         part = None if plain is None else plain[span.start : padded(span.stop)]
         self._read(self._decoder.products, span, out, part)
         if part is not None:

@@ -1,7 +1,7 @@
-"""Applies an aggregation rule to encoded updates, with the same bits on every machine.
+"""Applies an aggregation rule to a round's encoded updates, with the same bits on every machine.
 
-A first pass over the updates takes their inner products. Clipping, mixing and the weights of a robust mean follow from
-these alone. A second pass adds the updates up. No update is ever decoded whole.
+A first pass over the updates computes their inner products. Clipping, mixing and the weights of a robust mean follow
+from these alone. A second pass adds the updates up. No update is ever decoded as a whole, which saves memory.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -29,7 +29,10 @@ from p2pnode.updates.outer_step import Products
 from p2pnode.updates.payload import Reader, UpdateFormat
 
 SAMPLED_MAX = 2048
-"""Coordinates from which the shares under a rule on single coordinates are estimated. The model never depends on it."""
+"""The most coordinates that are sampled to estimate each update's weight in a trimmed mean or a median.
+
+The estimate is only reported. The model never depends on it.
+"""
 
 _WEIGHTS = {
     "geometric-median": reproducible.median_weights,
@@ -39,39 +42,63 @@ _WEIGHTS = {
 
 
 def counted(active: Mapping[PeerId, bool], f: int, revision: int) -> list[PeerId]:
-    """The members whose updates go into a round's rule: more than 2f, or none. Those that are not `active` abstain.
+    """Returns the members whose updates a round aggregates, in sorted order: at least 2f+1 members, or none.
 
-    The honest ones must be a majority, but f members must have no veto. So if more than f are active, abstainers fill
-    them up to 2f+1, with what they sent. A further abstainer thus changes nothing. In revision 1 it could stop a round.
+    The honest updates must be a majority of the rule's inputs, but f members must not be able to stop a round by
+    abstaining. So if more than f members are active, but fewer than 2f+1, abstaining members fill the list up to 2f+1,
+    with the updates that they sent. One more abstaining member thus changes nothing. In revision 1 it could stop a
+    round.
+
+    Args:
+        active: for each member with an update in the round, whether it states that it trained. The others abstain.
+        f: the number of Byzantine members that the network tolerates.
+        revision: the revision of the rounds' arithmetic that the genesis states.
     """
     members = [member for member in sorted(active) if active[member]]
     needed = honest_majority_quorum(f)
     if len(members) >= needed:
         return members
+    # A genesis of revision 1 keeps its old condition, so that its results stay the same.
     if revision == 1:
         return sorted(active) if len(active) >= needed and len(members) >= all_but_faulty(len(active), f) else []
+    # Abstaining members are added in sorted order, so that all nodes choose the same ones. More than f members must be
+    # active, so that at least one honest member has trained.
     filled = members + [member for member in sorted(active) if not active[member]]
     return sorted(filled[:needed]) if len(members) >= one_honest_quorum(f) and len(filled) >= needed else []
 
 
 def capped_weights(samples: Sequence[int], f: int) -> Array:
-    """Weights of sum 1 in proportion to these numbers ≥ 1, of which f may be false. They are cut at `weight_cap`."""
+    """Returns the members' weights in a mean, in proportion to their numbers of samples after these were capped.
+
+    The weights add up to 1. Each number must be at least 1. Up to f numbers may be false, so all are first cut at
+    `weight_cap`, which limits what any f members weigh together.
+    """
     cap = weight_cap(samples, f)
     weights = np.array([float(min(number, cap)) for number in samples])
     return weights / total(weights)
 
 
 class Aggregate:
-    """The outcome of a rule for q > 2f valid updates, as a `Direction`.
+    """The result of applying an aggregation rule to a round's q > 2f valid, encoded updates.
+
+    The constructor computes the rule's weights from the updates' inner products. The aggregate's coordinates are
+    computed only when the outer step reads them through `reader`; see `Direction`.
 
     Args:
-        rule: one that passed `require_reproducible`.
-        prior: (q,) > 0 of sum 1, the weights in a plain mean. Rules on single coordinates need equal ones.
-        momentum: if the aggregate is a weighted sum, the first pass also gives its `products` with this.
+        form: the format in which the updates are encoded.
+        payloads: the q encoded updates.
+        rule: the aggregation rule. It must have passed `p2pnode.config.consensus.require_reproducible`.
+        f: the number of updates that may be Byzantine.
+        prior: the updates' weights in a plain mean, of shape (q,), positive and of sum 1. The trimmed mean and the
+            median need equal weights.
+        momentum: the outer momentum, if the caller wants `products`.
 
     Attributes:
-        usual_length: the median length of the updates. It lies between those of two honest ones.
-        distances: (q,), from the aggregate; for rules on single coordinates, from the Huber mean.
+        usual_length: the median Euclidean norm of the updates. It lies between the norms of two honest updates.
+        distances: each update's distance from the aggregate, of shape (q,). For the trimmed mean and the median, it is
+            the distance from the Huber mean instead.
+        products: the inner products of the aggregate and `momentum`. They are None without a momentum, and for the
+            trimmed mean and the median, which are not weighted sums of the updates.
     """
 
     def __init__(
@@ -90,6 +117,8 @@ class Aggregate:
         given = whole[:q, :q]
         self.usual_length = float(np.sqrt(np.sort(given.diagonal())[q // 2]))
 
+        # Row i of `_points` holds the weights of the updates in the rule's input i. Each pre-aggregation is such a
+        # matrix too, so the inputs' inner products follow without another pass over the updates.
         self._points, products = np.eye(q), given
         for part in rule.before:
             self._points = product(_pre_aggregation(part, products, f, prior), self._points)
@@ -113,19 +142,25 @@ class Aggregate:
 
     @property
     def shares(self) -> Array:
-        """(q,), each update's weight relative to its prior.
+        """The weight of each update in the aggregate, divided by its weight in a plain mean, of shape (q,).
 
-        For rules that trim coordinates it is an estimate by `influence.weights`, and NaN until all spans were read.
+        So 1 means that the update counted as in a plain mean, and 0 that it was ignored. For the trimmed mean and the
+        median, the values are estimates by `influence.weights`, and are NaN until the whole aggregate has been read.
         """
         if self._trimmed is None:
             return self._weights / self._prior
-        if not self._trimmed:  # a plain mean of the points
+        # If nothing is trimmed, the aggregate is the plain mean of the rule's inputs.
+        if not self._trimmed:
             return total(self._points)
         if np.isnan(self._outcome).any():
             return np.full(len(self._payloads), np.nan)
         return np.maximum(influence.weights(self._sample, self._outcome), 0)
 
     def reader(self) -> Callable[[slice, Vector], None]:
+        """Returns a function `read(span, out)` that computes a range of the aggregate's coordinates into `out`.
+
+        The function owns working memory, so each thread needs its own.
+        """
         reader = Reader(self._form, self._payloads)
         if self._trimmed is None:
             return lambda span, out: reader.weighted_sum(span, self._weights, out)
@@ -133,6 +168,12 @@ class Aggregate:
         return partial(self._trimmed_means, reader, self._trimmed, memory)
 
     def _trimmed_means(self, reader: Reader, trimmed: int, memory: Vector, span: slice, means: Vector) -> None:
+        """Writes the coordinate-wise trimmed mean of the pre-aggregated updates, for the coordinates `span`, into
+        `means`.
+
+        The `trimmed` lowest and the `trimmed` highest values of each coordinate are dropped. `memory` is the thread's
+        working memory. The method also records the sampled coordinates from which `shares` are estimated.
+        """
         q = len(self._payloads)
         for part in kernels.chunks(span.stop - span.start):
             chunk, out = slice(span.start + part.start, span.start + part.stop), means[part.start :][: kernels.CHUNK]
@@ -147,9 +188,16 @@ class Aggregate:
 
 
 def _pre_aggregation(part: PlainPreAggregation, products: Array, f: int, prior: Array) -> Array:
-    """(q, q), the weights of the old points in each new one; see `p2pnode.aggregation.rules.pre_aggregation`."""
+    """Returns the (q, q) matrix of a pre-aggregation, a step that clips or mixes q vectors before the rule sees them.
+
+    Row i holds the weights of the old vectors in the new vector i. `products` are the inner products of the old
+    vectors, and `prior` is their weights in a plain mean. `p2pnode.aggregation.rules.pre_aggregation` defines the
+    steps.
+    """
     q = len(products)
     if part.name == "nnm":
+        # Subtracting the identity puts each vector first among its own neighbours. The stable sort breaks ties alike on
+        # every machine.
         nearest = np.argsort(squared_distances(products) - np.eye(q), kind="stable")[:, : q - f]
         weights = np.zeros((q, q))
         np.put_along_axis(weights, nearest, prior[nearest], axis=1)

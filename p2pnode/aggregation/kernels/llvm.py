@@ -1,14 +1,19 @@
-"""Writes and compiles branch-free vector code for rules that act on each coordinate alone, for one n at a time.
+"""Generates and compiles branch-free SIMD code for aggregation rules that act on each coordinate alone, such as the
+median.
 
-A sorting network has no branches, so for a given n it fits into the registers: load a few coordinates of each row,
-sort, average, store, continue. Each row is read once. On two cores, reading takes longer than sorting. Compiling takes
-0.1 s at n = 26, and a second or two at n = 128.
+Each kernel serves one number n of input vectors, called rows. A sorting network has no branches, so for a given n it
+fits into the registers: the kernel loads a few coordinates of each row, sorts them, averages, stores, and continues.
+Each row is read once. On two cores, reading takes longer than sorting. Compiling takes 0.1 s at n = 26, and a second or
+two at n = 128.
 
-Floats are sorted as integers: their bits, with the lower bits of negative numbers flipped. Integers have a total order,
-with −0 below +0, so the order of the inputs does not matter. One register sorts twice as many bfloat16 values.
+Floats are sorted as integers: by their bits, with the lower bits of negative numbers flipped. Integers have a total
+order, with −0 below +0, so the order of the inputs does not matter. One register sorts twice as many bfloat16 values.
 
 Averages are float64 sums in order of rank. Up to 2²⁹ equal float32 values add up exactly, and rounding is monotone. So
 no average leaves the range of its inputs, equal values give that value, and nothing overflows.
+
+The kernels of `p2pnode.updates` and `p2pnode.masking` also use this module's `Kernel` and its helpers for loops and
+addresses.
 """
 
 import ctypes
@@ -23,53 +28,73 @@ from llvmlite import ir
 from p2pnode.aggregation.kernels.sorting_network import comparators
 
 PREFETCH = 128
-"""How many coordinates prefetching is ahead. Measured at n = 10, 26, 64: 512 is no better, and 0 is a third slower."""
+"""The number of coordinates by which a kernel prefetches ahead of those that it loads.
+
+In measurements with 10, 26 and 64 rows, 512 was no better, and 0 was a third slower.
+"""
 
 SUMMED_AT_ONCE = 32
-"""Coordinates of weighted sums computed together. Their sums take eight float64 registers, which keeps both multipliers
-busy and leaves registers for the inputs."""
+"""The number of float64 totals (weighted sums times coordinates) that a kernel accumulates together.
+
+They take eight registers, which keeps both of the CPU's multipliers busy and leaves registers for the inputs.
+"""
 
 KERNELS_MAX = 192
-"""Compiled kernels to cache. Each rule, n, f and dtype in use needs one."""
+"""The most compiled kernels that stay in the cache. Each combination of rule, n, f and dtype in use needs one."""
 
 type_pointer, type_index = ir.PointerType(), ir.IntType(64)
 
 Value = Any
-"""A value in LLVM's representation, which llvmlite does not type."""
+"""The type of an object of LLVM's intermediate representation, such as a value or a builder. llvmlite has no
+annotations.
+"""
 
 Mean = Callable[["Lanes", list[Value]], list[Value]]
-"""Maps the bits of n rows, or of n weighted sums of rows, to the float64 output rows."""
+"""The type of a function that emits the code of a coordinate-wise rule, such as a trimmed mean.
+
+It receives a code generator and the raw bits of n input rows, or of n weighted sums of them. It returns the output rows
+in float64.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Format:
-    """A float format: its width, and how many a kernel takes at once."""
+    """The floating-point format of a kernel's rows: the `bits` of one number, and how many numbers (`lanes`) it takes
+    at once.
+    """
 
     bits: int
     lanes: int
 
 
 FLOAT32, BFLOAT16 = Format(32, 8), Format(16, 16)
-"""As many as fill a register of 256 bits."""
+"""The formats float32 and bfloat16, each with as many lanes as fill a register of 256 bits."""
 
 SIGNATURE = [type_pointer, type_pointer, type_pointer, type_index, type_index, type_index]
-"""Arguments of every kernel: addresses of the input rows and of the output rows, weights, number of input rows, first
-coordinate, one past the last."""
+"""The LLVM types of the arguments that every compiled kernel takes.
+
+In order, they are the table of the input rows' addresses, the table of the output rows' addresses, the weights, the
+number of input rows, the first coordinate, and one past the last coordinate.
+"""
 
 type_answer = ir.IntType(8)
-"""Return type of every kernel: whether it found NaN or infinity."""
+"""The LLVM type of every kernel's result, a flag that says whether the kernel found NaN or infinity."""
 
 
 @cache
 def widest(form: Format) -> Format:
-    """The format for sorting: 16 float32 at once if the CPU has AVX-512. Sums wait for the memory, and gain nothing."""
+    """Returns this format with 16 lanes if the CPU has AVX-512, and unchanged otherwise.
+
+    Sorting gains from taking 16 float32 at once. Plain sums wait for the memory, and gain nothing.
+    """
     return Format(form.bits, 16) if llvm.get_host_cpu_features().get("avx512f") else form
 
 
 class Kernel:
-    """Compiled code that reads the input rows and writes the output rows for a range of coordinates.
+    """A function that is compiled for this CPU from LLVM `assembly`. It reads input rows and writes output rows for a
+    range of coordinates.
 
-    Calls release the interpreter's lock and may run concurrently.
+    `bind` makes it callable. Calls release the interpreter's lock and may run concurrently.
     """
 
     def __init__(self, assembly: str) -> None:
@@ -82,24 +107,30 @@ class Kernel:
         engine.finalize_object()
         signature = ctypes.CFUNCTYPE(ctypes.c_bool, *[ctypes.c_void_p] * 3, *[ctypes.c_int64] * 3)
         self._call = signature(engine.get_function_address("kernel"))
-        vars(self._call)["engine"] = engine  # it owns the code, which a bound call needs after the kernel is dropped
+        # The engine owns the machine code, which a bound call still needs after this object is dropped.
+        vars(self._call)["engine"] = engine
 
     def bind(
         self, rows: Sequence[int], outs: Sequence[int], weights: Sequence[float] = ()
     ) -> Callable[[int, int], bool]:
-        """A function of (start, stop) that computes these coordinates, and returns whether it found NaN or infinity.
+        """Binds the kernel to its arrays, and returns a function of (start, stop) that runs it on these coordinates.
 
-        stop − start must be a positive multiple of the format's lanes. `rows` and `outs` are addresses. `weights` are
-        (points, rows) in row order, if the kernel takes weighted sums.
+        That function returns whether the kernel found NaN or infinity. stop − start must be a positive multiple of the
+        format's lanes.
+
+        Args:
+            rows: the memory addresses of the input rows.
+            outs: the memory addresses of the output rows.
+            weights: the flattened matrix of shape (sums, rows), if the kernel computes weighted sums of the rows.
         """
         arrays = _addresses(rows), _addresses(outs), (ctypes.c_double * len(weights))(*weights)
         return partial(self._call, *arrays, len(rows))
 
 
 def _context() -> Any:  # noqa: ANN401
-    """A new context of LLVM that reads our pointers, which have no type.
+    """Returns a new LLVM context that accepts opaque (untyped) pointers, which the generated code uses.
 
-    llvmlite 0.44 offers those only by an environment variable, which would also change numba in the same process.
+    llvmlite 0.44 offers them only through an environment variable, which would also affect numba in the same process.
     """
     if llvm.llvm_version_info < (16,):
         return llvm.ContextRef(llvm.ffi.lib.LLVMPY_ContextCreate(True))
@@ -114,11 +145,15 @@ def _addresses(rows: Sequence[int]) -> ctypes.Array[ctypes.c_void_p]:
 def kernel(
     form: Format, rows: int, outs: int, mean: Mean, *, points: int | None = None, finds_non_finite: bool = False
 ) -> Kernel:
-    """Compile the loop over the coordinates around a `Mean`, from `rows` input rows to `outs` output rows.
+    """Compiles and returns a kernel that applies the coordinate-wise rule `mean` to `rows` input rows, and writes
+    `outs` output rows.
 
     Args:
-        points: number of weighted sums Σⱼ wᵢⱼ·vⱼ that replace the rows, each rounded to the format. None: no sums.
-        finds_non_finite: whether to look for NaN and infinity, which the results of some means do not show.
+        form: the floating-point format of all rows.
+        points: the number of weighted sums Σⱼ wᵢⱼ·vⱼ of the input rows that the rule receives in their place, each
+            rounded to the format. With None, it receives the rows themselves.
+        finds_non_finite: whether the kernel also looks for NaN and infinity in its inputs, which the results of some
+            rules do not show.
     """
     module = ir.Module()
     function = ir.Function(module, ir.FunctionType(type_answer, SIGNATURE), "kernel")
@@ -135,7 +170,7 @@ def kernel(
             lanes.store(result, target, position)
         return [reduce(lanes.check, bits[turn :: len(checks)], one) for turn, one in enumerate(checks)]
 
-    # Two sums in turn, since each addition waits for the last one to the same sum.
+    # The check alternates between two sums, since each addition must wait for the previous one to the same sum.
     checks = loop(builder, start, stop, form.lanes, body, [lanes.zero(wide=False)] * 2 if finds_non_finite else [])
     builder.ret(lanes.is_nan(reduce(builder.fadd, checks)) if finds_non_finite else type_answer(0))
     return Kernel(str(module))
@@ -149,9 +184,10 @@ def loop(
     body: Callable[[Value, list[Value]], list[Value]],
     carried: Sequence[Value] = (),
 ) -> list[Value]:
-    """Write a loop over range(start, stop, step), which must not be empty, and return the final carried values.
+    """Emits an LLVM loop over range(start, stop, step), and returns the final values of the variables that it carries.
 
-    `body` writes one iteration: it maps the index and the carried values to their next values.
+    `carried` holds their initial values. `body` emits one iteration: it receives the index and the carried values, and
+    returns their next values. The range must not be empty, because the body runs once before the first comparison.
     """
     before, iteration = builder.block, builder.append_basic_block()
     builder.branch(iteration)
@@ -171,13 +207,19 @@ def loop(
 
 @cache
 def mean_of_ranks(first: int, stop: int) -> Mean:
-    """The mean of the sorted values first, …, stop − 1."""
+    """Returns a code generator for a trimmed mean: in each coordinate, it averages the sorted values of the ranks
+    first, …, stop − 1.
+    """
     return lambda lanes, bits: [lanes.mean(lanes.ranks(bits, first, stop))]
 
 
 @cache
 def mean_around_ranks(first: int, stop: int, keep: int) -> Mean:
-    """The mean of the `keep` values nearest to the mean of ranks first, …, stop − 1; ties go to the lower value."""
+    """Returns a code generator that averages, in each coordinate, the `keep` values that are nearest to a trimmed mean.
+
+    That trimmed mean averages the sorted values of the ranks first, …, stop − 1. Of two equally near values, the lower
+    is kept.
+    """
 
     def mean(lanes: "Lanes", bits: list[Value]) -> list[Value]:
         ordered = lanes.ranks(bits, 0, len(bits))
@@ -187,17 +229,27 @@ def mean_around_ranks(first: int, stop: int, keep: int) -> Mean:
 
 
 def mean_of_all(lanes: "Lanes", bits: list[Value]) -> list[Value]:
-    """The mean, added in the given order."""
+    """Emits code for the plain coordinate-wise mean of all rows, added in the given order, and returns it as the only
+    output row.
+    """
     return [lanes.mean([lanes.widen(row) for row in bits])]
 
 
 def unchanged(lanes: "Lanes", bits: list[Value]) -> list[Value]:
-    """All rows as they are."""
+    """Emits code that only converts each input row to float64, and returns all of them as output rows, without
+    averaging.
+    """
     return [lanes.widen(row) for row in bits]
 
 
 class Lanes:
-    """Writes code for the coordinates of one vector register."""
+    """A generator of LLVM code that loads, sorts, averages and stores as many coordinates as fill one vector register.
+
+    Args:
+        builder: the builder that receives the code.
+        form: the floating-point format of the rows in memory, with the number of coordinates in a register.
+        weights: the address of the float64 weights, if the code computes weighted sums.
+    """
 
     def __init__(self, builder: Value, form: Format, weights: Value = None) -> None:
         self._builder, self._form, self._weights = builder, form, weights
@@ -208,18 +260,27 @@ class Lanes:
         self._wide = ir.VectorType(ir.DoubleType(), form.lanes)
 
     def load(self, row: Value, position: Value, *, ahead: bool = True) -> Value:
-        """The bits of a row's coordinates. With `ahead`, prefetches later ones."""
+        """Emits a load of one register of coordinates at `position` of a row, and returns their raw bits.
+
+        If `ahead` is true, the code also prefetches later coordinates.
+        """
         address = at(self._builder, row, position, self._element)
         if ahead:
             prefetch(self._builder, at(self._builder, address, PREFETCH, self._element))
         return self._builder.load(address, typ=self._bits, align=self._form.bits // 8)
 
     def store(self, wide: Value, row: Value, position: Value) -> None:
+        """Emits code that rounds the float64 vector `wide` to the rows' format, and stores it at `position` of a
+        row.
+        """
         address = at(self._builder, row, position, self._element)
         self._builder.store(self.rounded(wide), address, align=self._form.bits // 8)
 
     def rounded(self, wide: Value) -> Value:
-        """The bits of the nearest values of the format; ties go to even."""
+        """Emits code that rounds a float64 vector to the rows' format, float32 or bfloat16, and returns the raw bits.
+
+        It rounds to the nearest value, with ties to even. bfloat16 is rounded from float32 in a second step.
+        """
         bits = self._builder.bitcast(self._builder.fptrunc(wide, self._float), self._word)
         if self._form.bits == 16:
             odd = self._builder.and_(self._builder.lshr(bits, self._all(self._word, 16)), self._all(self._word, 1))
@@ -228,9 +289,13 @@ class Lanes:
         return bits
 
     def weighted_sums(self, bits: list[Value], points: int) -> list[Value]:
-        """The bits of `points` weighted sums of the rows, computed in float64."""
+        """Emits code for `points` different weighted sums of the rows `bits`, and returns the raw bits of each sum.
+
+        The sums are computed in float64, and then rounded to the rows' format.
+        """
         n, at_once = len(bits), SUMMED_AT_ONCE // self._form.lanes
-        if points <= at_once:  # without an inner loop, so that iterations over the coordinates overlap
+        # A few sums need no inner loop, so the CPU can overlap the iterations over the coordinates.
+        if points <= at_once:
             totals = [self.zero()] * points
             for row, each in enumerate(bits):
                 totals = self._add_row(
@@ -257,18 +322,28 @@ class Lanes:
         return [self.add(total, wide, place) for total, place in zip(totals, places, strict=True)]
 
     def check(self, zeros: Value, bits: Value) -> Value:
-        """Adds zero times the row: zeros stay zeros while all numbers are finite, and become NaN otherwise."""
+        """Emits code that detects NaN and infinity in a row, by adding zero times its values to the accumulator
+        `zeros`.
+
+        Returns the new accumulator. It stays zero while all values are finite, and becomes NaN otherwise.
+        """
         product = self._builder.fmul(self.floats(bits), self._all(self._float, 0.0), flags=("contract",))
         return self._builder.fadd(zeros, product, flags=("contract",))
 
     def is_nan(self, values: Value) -> Value:
-        """Whether any of these float32 values is NaN."""
+        """Emits code that tests whether any element of a float32 vector is NaN, and returns the flag as a kernel's
+        result type.
+        """
         found = self._builder.fcmp_unordered("uno", values, values)
         lanes = [self._builder.extract_element(found, ir.IntType(32)(lane)) for lane in range(self._form.lanes)]
         return self._builder.zext(reduce(self._builder.or_, lanes), type_answer)
 
     def ranks(self, bits: list[Value], first: int, stop: int) -> list[Value]:
-        """The sorted values first, …, stop − 1, in float64."""
+        """Emits code that sorts the rows `bits` in each coordinate, and returns the ranks first, …, stop − 1 as float64
+        vectors.
+
+        Rank 0 is the smallest value.
+        """
         wires = [self._key(row) for row in bits]
         for low, high, wants_low, wants_high in comparators(len(bits), first, stop, ordered=True):
             one, other = wires[low], wires[high]
@@ -280,7 +355,12 @@ class Lanes:
         return [self.widen(self._key(wire)) for wire in wires[first:stop]]
 
     def nearest(self, ordered: list[Value], centre: Value, keep: int) -> list[Value]:
-        """The `keep` sorted values nearest to the centre: a window that moves up while that is nearer."""
+        """Emits code that selects, in each coordinate, the `keep` of the sorted values `ordered` that are nearest to
+        `centre`.
+
+        Returns the selected values. They form a window, which starts at the lowest values and moves up while that
+        brings it nearer to the centre.
+        """
         values, moves = list(ordered), None
         for low in range(len(values) - keep):
             high = low + keep
@@ -292,32 +372,42 @@ class Lanes:
         return values[-keep:]
 
     def mean(self, values: list[Value]) -> Value:
-        """The mean of float64 vectors, added in the given order."""
+        """Emits code for the element-wise mean of float64 vectors, added in the given order, and returns the result."""
         total = reduce(self._builder.fadd, values)
         return self._builder.fdiv(total, self._all(self._wide, float(len(values))))
 
     def zero(self, *, wide: bool = True) -> Value:
-        """Zeros, in float64 or else float32."""
+        """Returns a constant LLVM vector of zeros: in float64 if `wide` is true, and in float32 otherwise."""
         return self._all(self._wide if wide else self._float, 0.0)
 
     def add(self, total: Value, wide: Value, weight: Value) -> Value:
-        """`total` plus the float64 vector `wide` times the weight at index `weight`."""
+        """Emits code for `total` + w·`wide` on float64 vectors, and returns the result.
+
+        w is the number at the index `weight` in the kernel's array of weights.
+        """
         number = load_at(self._builder, self._weights, weight, ir.DoubleType())
         one = self._builder.insert_element(ir.Constant(self._wide, ir.Undefined), number, ir.IntType(32)(0))
         factor = self._builder.shuffle_vector(one, one, self._all(self._word, 0))
         return self._builder.fadd(total, self._builder.fmul(wide, factor, flags=("contract",)), flags=("contract",))
 
     def widen(self, bits: Value) -> Value:
-        """The float64 values of these bits."""
+        """Emits code that converts the raw bits of float32 or bfloat16 values to a float64 vector, and returns that
+        vector.
+        """
         return self._builder.fpext(self.floats(bits), self._wide)
 
     def add_square(self, total: Value, root: Value) -> Value:
-        """`total` plus the square of `root`."""
+        """Emits code that adds the element-wise square of the vector `root` to the vector `total`, and returns the
+        result.
+        """
         square = self._builder.fmul(root, root, flags=("contract",))
         return self._builder.fadd(total, square, flags=("contract",))
 
     def sum(self, values: Value) -> Value:
-        """The sum of all lanes in float64, by adding halves."""
+        """Emits code that adds all elements of a vector up to one float64 number, and returns that number.
+
+        The code repeatedly adds the vector's upper half to its lower half.
+        """
         if values.type == self._float:
             values = self._builder.fpext(values, self._wide)
         while (count := values.type.count) > 1:
@@ -331,13 +421,19 @@ class Lanes:
         return self._builder.extract_element(values, ir.IntType(32)(0))
 
     def floats(self, bits: Value) -> Value:
-        """The float32 values of these bits."""
+        """Emits code that converts the raw bits of float32 or bfloat16 values to a float32 vector, and returns that
+        vector.
+        """
         if self._form.bits == 16:
             bits = self._builder.shl(self._builder.zext(bits, self._word), self._all(self._word, 16))
         return self._builder.bitcast(bits, self._float)
 
     def _key(self, bits: Value) -> Value:
-        """Converts bits to integers in the order of the floats, and back."""
+        """Emits code that maps the raw bits of floats to signed integers that sort in the floats' order, and returns
+        these.
+
+        The mapping is its own inverse, so it also turns such integers back into the floats' bits.
+        """
         sign = self._builder.ashr(bits, self._all(self._bits, self._form.bits - 1))
         magnitude = self._all(self._bits, (1 << self._form.bits - 1) - 1)
         return self._builder.xor(bits, self._builder.and_(sign, magnitude))
@@ -347,16 +443,21 @@ class Lanes:
 
 
 def at(builder: Value, base: Value, index: Value, element: Value) -> Value:
-    """The address of an array element. The index is a Python number or a run-time value."""
+    """Emits code that computes the address of item `index` in an array of the type `element` at `base`, and returns it.
+
+    The index may be a Python integer or a run-time value.
+    """
     return builder.gep(base, [type_index(index) if isinstance(index, int) else index], source_etype=element)
 
 
 def prefetch(builder: Value, address: Value) -> None:
-    """Fetch a cache line. The address may be invalid."""
+    """Emits a hint that makes the CPU fetch the cache line at `address` early. An invalid address does no harm."""
     signature = ir.FunctionType(ir.VoidType(), [type_pointer, *[ir.IntType(32)] * 3])
-    arguments = [ir.IntType(32)(flag) for flag in (0, 3, 1)]  # to read, to keep close, as data
+    # The flags say that the line will be read, should stay in the nearest cache, and holds data.
+    arguments = [ir.IntType(32)(flag) for flag in (0, 3, 1)]
     builder.call(builder.module.declare_intrinsic("llvm.prefetch.p0", fnty=signature), [address, *arguments])
 
 
 def load_at(builder: Value, base: Value, index: Value, element: Value) -> Value:
+    """Emits a load of item `index` from an array of the type `element` at the address `base`, and returns the value."""
     return builder.load(at(builder, base, index, element), typ=element)

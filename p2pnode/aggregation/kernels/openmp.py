@@ -1,7 +1,7 @@
-"""Runs kernels in the OpenMP threads of torch.
+"""Runs a job in the OpenMP threads that torch already has, rather than in new threads.
 
-After each operation of torch, these spin for milliseconds. Other threads would get no core from them, so that two took
-longer than one.
+After each operation of torch, its threads busy-wait for milliseconds. Other threads would get no core in that time, so
+two new threads would take longer than one.
 """
 
 import ctypes
@@ -18,8 +18,11 @@ os.register_at_fork(after_in_child=lambda: _forked.append(True))
 
 @cache
 def _entries() -> tuple[Callable[..., None], ...]:
-    """Start and end of a parallel region, if torch has loaded them."""
-    import torch  # commands that only watch a network do without
+    """Returns the OpenMP library's two functions that start and end a parallel region, or () if torch has not loaded
+    them.
+    """
+    # torch is imported late, so that commands that only watch a network need not load it.
+    import torch
 
     with suppress(OSError, AttributeError):
         library = ctypes.CDLL(torch._C.__file__)
@@ -29,25 +32,34 @@ def _entries() -> tuple[Callable[..., None], ...]:
 
 
 def available() -> bool:
-    """A forked child lacks the threads."""
+    """Returns whether jobs can run in torch's OpenMP threads.
+
+    They cannot if torch has not loaded a suitable OpenMP library, or in a forked child process, which lacks the
+    threads.
+    """
     return not _forked and bool(_entries())
 
 
 def in_threads(job: Callable[[], None], threads: int) -> None:
-    """Call a job in up to so many threads, among them this one. Raises what one of the calls raised."""
+    """Calls `job` once in each of up to `threads` OpenMP threads, including the calling one, and waits for all calls.
+
+    If a call raises an exception, this function raises it too.
+    """
     failures: list[BaseException] = []
 
     def guarded(_: object) -> None:
         try:
             job()
-        except BaseException as error:  # ctypes would only print it
+        # ctypes would only print an exception that leaves a callback, so it is kept for the caller.
+        except BaseException as error:
             failures.append(error)
 
     start, end = _entries()
     callback = _Job(guarded)
     try:
         start(callback, None, threads)
-        job()  # in no callback, which would swallow Ctrl-C
+        # This thread calls the job directly, because a callback would swallow Ctrl-C.
+        job()
     finally:
         end()
     if failures:

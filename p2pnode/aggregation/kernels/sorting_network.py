@@ -1,7 +1,8 @@
-"""Sorting networks: fixed lists of comparators that sort any n values, pruned to the wanted ranks.
+"""Builds sorting networks, which are fixed lists of comparators that sort any n values, and prunes them to the wanted
+ranks.
 
-Which values a comparator takes does not depend on the data. So one list sorts all coordinates of n vectors at once: in
-whole rows, in the lanes of a CPU register, or in the threads of a GPU.
+Which positions a comparator takes does not depend on the data. So one list sorts all coordinates of n vectors at once:
+in whole rows, in the lanes of a CPU register, or in the threads of a GPU.
 """
 
 from functools import cache
@@ -9,7 +10,11 @@ from typing import NamedTuple
 
 
 class Comparator(NamedTuple):
-    """Puts the minimum of two wires on `low` and their maximum on `high`, each only if wanted."""
+    """One step of a sorting network: it compares the values at the positions (wires) `low` and `high`.
+
+    It puts their minimum on `low` if `wants_low` is true, and their maximum on `high` if `wants_high` is true. An
+    output that is not wanted need not be computed.
+    """
 
     low: int
     high: int
@@ -19,14 +24,17 @@ class Comparator(NamedTuple):
 
 @cache
 def comparators(n: int, first: int, stop: int, *, ordered: bool = False) -> tuple[Comparator, ...]:
-    """The comparators, in order, that bring the ranks first, …, stop − 1 of n values to the wires of these numbers.
+    """Returns a pruned sorting network that selects the ranks first, …, stop − 1 of n values, counted from the
+    smallest.
+
+    Applied in order, its comparators bring these values to the positions (wires) first, …, stop − 1.
 
     Pruning walks back from the outputs. If a wire ends outside the wanted ranks, its half of the comparator is dropped.
     If only the set of wanted values matters, a comparator whose wires end on the same side is dropped too.
 
     Args:
-        ordered: whether each rank must reach its own wire. This takes about a tenth more comparators, and makes sums in
-            order of rank independent of the input order, to the bit.
+        ordered: whether the selected values must also be sorted among themselves. This takes about a tenth more
+            comparators, and makes sums in order of rank independent of the input order, to the bit.
     """
     inside: list[str | int] = [*range(first, stop)] if ordered else ["wanted"] * (stop - first)
     end: list[str | int | None] = [*["below"] * first, *inside, *["above"] * (n - stop)]
@@ -34,12 +42,16 @@ def comparators(n: int, first: int, stop: int, *, ordered: bool = False) -> tupl
     for low, high in reversed(sorting_network(n)):
         if end[low] is None or end[low] != end[high]:
             plan.append(Comparator(low, high, end[low] not in ("below", "above"), end[high] not in ("below", "above")))
-            end[low] = end[high] = None  # these wires now feed another comparator
+            # These wires now feed a comparator that is kept, so earlier comparators must deliver both values.
+            end[low] = end[high] = None
     return tuple(reversed(plan))
 
 
 def sorting_network(n: int) -> list[tuple[int, int]]:
-    """Batcher's odd-even merge sort for any n; Knuth, The Art of Computer Programming 3, 5.2.2, algorithm M."""
+    """Returns the pairs of positions which, compared and swapped in this order, sort any n values.
+
+    The network is Batcher's odd-even merge sort; see Knuth, The Art of Computer Programming 3, 5.2.2, algorithm M.
+    """
     pairs = []
     top = 1 << max(0, (n - 1).bit_length() - 1)
     p = top

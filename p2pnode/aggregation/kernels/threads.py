@@ -1,7 +1,8 @@
-"""Shares the parts of a pass over vectors among threads.
+"""Runs a pass over long vectors in several threads, which each take parts of the vectors until none is left.
 
-These are torch's own if possible. Otherwise, as in a forked child, they end with the pass. Each computes in the
-floating-point mode of the caller, so a part has the same bits in any of them.
+The threads are torch's own OpenMP threads if possible. Otherwise, as in a forked child process, new threads start and
+end with the pass. Each thread computes in the floating-point mode of the caller, so a part has the same bits in any of
+them.
 """
 
 from collections import deque
@@ -17,7 +18,10 @@ from p2pnode.aggregation.kernels import openmp
 Part = TypeVar("Part")
 
 PARTS_MIN = 4
-"""A pass of a round with fewer parts stays in the calling thread. A part takes some tenths of a millisecond."""
+"""The fewest parts of a pass over vectors for which `share` uses several threads.
+
+A part takes only some tenths of a millisecond, so a pass with fewer parts stays in the calling thread.
+"""
 
 _SUBNORMAL = np.ones(1, np.uint32).view(np.float32)
 
@@ -25,23 +29,32 @@ _granted = 0
 
 
 def grant(threads: int) -> None:
-    """Give the passes of a round so many threads, whichever thread calls them. With 0, torch decides.
+    """Sets, for the whole process, how many threads a round's passes over vectors use. With 0, torch's number of
+    threads applies.
 
-    torch keeps a number for each thread. A script's loop has its own, yet it reads and writes the model for the node.
+    torch keeps a separate number for each calling thread. A user's training loop has its own number, yet its thread
+    also reads and writes the model for the node. So the node's number is kept here.
     """
     global _granted
     _granted = threads
 
 
 def granted() -> int:
-    """The threads for the passes of a round."""
-    import torch  # commands that only watch a network do without
+    """Returns how many threads a round's passes over vectors use: the number given to `grant`, or else torch's
+    number.
+    """
+    # torch is imported late, so that commands that only watch a network need not load it.
+    import torch
 
     return _granted or torch.get_num_threads()
 
 
 def share(work: Callable[[Iterator[Part]], None], parts: Sequence[Part]) -> None:
-    """Run a pass of a round. `work` is called once in each thread, and draws parts until none is left."""
+    """Processes `parts` of a pass over vectors in parallel, in the number of threads that `granted` returns.
+
+    `work` is called once in each thread, and takes parts from a shared iterator until none is left. With fewer than
+    `PARTS_MIN` parts, the calling thread does all the work.
+    """
     if len(parts) < PARTS_MIN:
         work(iter(parts))
     else:
@@ -49,8 +62,14 @@ def share(work: Callable[[Iterator[Part]], None], parts: Sequence[Part]) -> None
 
 
 def share_among(threads: int, work: Callable[[Iterator[Part]], None], parts: Sequence[Part]) -> None:
-    """`share` among so many threads, including the caller. After a failure, none begins another part."""
-    left = iter(list(parts))  # a list's iterator is safe in threads
+    """Processes `parts` in parallel in up to `threads` threads, including the calling one, and returns when all are
+    done.
+
+    `work` is called once in each thread, and takes parts from a shared iterator until none is left. If a call raises,
+    no thread begins another part, and the error reaches the caller.
+    """
+    # Several threads can safely share the iterator of a list.
+    left = iter(list(parts))
     if min(threads, len(parts)) < 2:
         work(left)
         return
@@ -61,10 +80,12 @@ def share_among(threads: int, work: Callable[[Iterator[Part]], None], parts: Seq
             with np.errstate(**errors), flushing(flush):
                 work(left)
         finally:
+            # Emptying the iterator keeps the other threads from beginning new parts after a failure.
             deque(left, maxlen=0)
 
     if openmp.available():
-        openmp.in_threads(take, threads)  # another number would rebuild the pool
+        # The number is not lowered to that of the parts, because OpenMP would rebuild its pool for another number.
+        openmp.in_threads(take, threads)
         return
     # The calling thread works too, so helpers that start late find less left to do.
     helpers = min(threads, len(parts)) - 1
@@ -77,11 +98,16 @@ def share_among(threads: int, work: Callable[[Iterator[Part]], None], parts: Seq
 
 @contextmanager
 def flushing(flush: bool) -> Iterator[None]:
-    """Let this thread flush subnormal numbers to zero, or keep them."""
+    """Makes this thread flush subnormal floats to zero within a `with` block if `flush` is true, and keep them
+    otherwise.
+
+    The previous mode is restored afterwards.
+    """
     if _flushes() == flush:
         yield
         return
-    import torch  # NumPy cannot set the mode
+    # NumPy cannot set this mode of the CPU, but torch can.
+    import torch
 
     torch.set_flush_denormal(flush)
     try:
@@ -91,5 +117,6 @@ def flushing(flush: bool) -> Iterator[None]:
 
 
 def _flushes() -> bool:
+    """Returns whether the CPU flushes subnormal floats to zero in this thread."""
     with np.errstate(under="ignore"):
         return not (_SUBNORMAL + _SUBNORMAL).view(np.uint32)[0]

@@ -1,4 +1,4 @@
-"""The encodings of updates, by their names in a genesis."""
+"""Lists the codecs, which encode a member's update as bytes, under the names by which a genesis chooses one."""
 
 from p2pnode.updates.codecs.codec import Codec
 from p2pnode.updates.codecs.floats import Floats

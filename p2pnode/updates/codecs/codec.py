@@ -1,4 +1,6 @@
-"""What a codec does: it turns each block of 128 numbers into a fixed number of bytes, and back."""
+"""Defines the interface of a codec, which turns each block of 128 numbers of an update into a fixed number of bytes,
+and back.
+"""
 
 from typing import Protocol, TypeAlias
 
@@ -11,24 +13,43 @@ from p2pnode.arrays.vectors import Vector
 Bytes: TypeAlias = NDArray[np.uint8]
 
 MAGNITUDE_MAX = 2.0**40
-"""No valid bytes decode to more. A billion outer steps along such updates cannot overflow float32."""
+"""The largest magnitude that a number in a valid encoded update can have.
+
+The limit keeps a Byzantine member from making the model infinite: a billion outer steps along such updates cannot
+overflow float32.
+"""
 
 
 class Codec(Protocol):
-    """All arrays are contiguous, and hold the same number of whole blocks, at least one."""
+    """The interface of an encoding of updates, which stores each block of 128 numbers in a fixed number of bytes.
+
+    All arrays that one call receives are contiguous, and hold the same number of whole blocks, at least one.
+    """
 
     block_bytes: int
-    """Bytes of an encoded block."""
+    """The number of bytes that encode one block of 128 numbers."""
 
     def __hash__(self) -> int:
-        """Kernels are cached for each codec."""
+        """Returns a hash of the codec's identity, so that compiled kernels can be cached for each codec."""
         return id(self)
 
     def encode(self, values: Vector, out: Bytes) -> None:
-        """Finite numbers give valid bytes, and saturate if they are too large. NaN and infinity give invalid bytes."""
+        """Encodes whole blocks of float32 `values` into the bytes `out`.
+
+        Finite numbers give bytes that pass `is_valid`; numbers that are too large saturate. NaN and infinity give bytes
+        that fail it.
+        """
 
     def write_decode(self, builder: Value, numbers: Value, block: Value) -> None:
-        """Write the code that decodes a block, given two addresses. Valid bytes give the same numbers everywhere."""
+        """Emits LLVM code that decodes the block of bytes at the address `block` into 128 float32 at the address
+        `numbers`.
+
+        Valid bytes must decode to the same numbers on every machine.
+        """
 
     def is_valid(self, data: Bytes) -> bool:
-        """Whether a peer's bytes decode to numbers within `MAGNITUDE_MAX`. It copies nothing."""
+        """Returns whether a peer's encoded blocks are acceptable. If so, they decode to finite numbers within
+        ±`MAGNITUDE_MAX`.
+
+        The check does not copy the bytes.
+        """

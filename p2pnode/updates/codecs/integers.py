@@ -1,8 +1,8 @@
-"""Updates quantized to 4 or 8 bits a number.
+"""Implements the codecs `int4` and `int8`, which quantize an update to 4 or 8 bits per number.
 
-`p2pnode.arrays.vectors` has another int8, for whole models. It rounds at random, because nothing makes up for its
-error. This one takes the nearest code, as error feedback follows, and decodes exactly. Both are wire formats of
-existing networks.
+`p2pnode.arrays.vectors` has another int8 encoding, for whole models. That one rounds at random, because nothing makes
+up for its error. The codecs here take the nearest code, because error feedback makes up for theirs, and they decode
+without rounding. Both encodings are wire formats of existing networks, so neither can replace the other.
 """
 
 from functools import cached_property
@@ -23,14 +23,18 @@ _BYTES, _WORDS, _FLOATS = (ir.VectorType(element, _HALF) for element in (_BYTE, 
 
 
 def _bits(number: float) -> int:
+    """Returns the bit pattern of a number's float32 form, as an unsigned integer."""
     return int(np.float32(number).view(np.uint32))
 
 
 class Integers(Codec):
-    """A block is a scale s ≥ 0 in bfloat16, and 128 unsigned codes. Code c of b bits means (c − 2^(b−1))·s, exactly.
+    """A codec that quantizes each block of 128 numbers to integers of 4 or 8 `bits`, with one scale for the block.
 
-    With 4 bits, byte i holds number i in its lower half, and number 64 + i in its upper half. The encoder takes the
-    smallest scale that reaches the block's largest magnitude, and the nearest codes. Zero stays zero.
+    An encoded block is a scale s ≥ 0 in bfloat16, followed by 128 unsigned codes. A code c of b bits decodes to exactly
+    (c − 2^(b−1))·s. With 4 bits, byte i holds number i in its lower half, and number 64 + i in its upper half.
+
+    The encoder takes the smallest scale that reaches the block's largest magnitude, and then the nearest code for each
+    number. Zero stays zero.
     """
 
     def __init__(self, bits: int) -> None:
@@ -45,6 +49,8 @@ class Integers(Codec):
         run(self._encoder, len(values), values, out)
 
     def is_valid(self, data: Bytes) -> bool:
+        # Only the scales need a check, since every code is valid. Compared as unsigned integers, negative scales,
+        # infinity and NaN all exceed the limit.
         return bool(data.view("<u2")[:: self.block_bytes // _SCALE_BYTES].max() <= _bits(self._scale_max) >> 16)
 
     @cached_property
@@ -60,11 +66,16 @@ class Integers(Codec):
         return compiled(write, 2)
 
     def _encode(self, builder: Value, numbers: Value, scale: Value, codes: Value) -> None:
+        """Emits code that quantizes the 128 floats at the address `numbers`, and stores the result at `scale` and
+        `codes`.
+        """
         halves = [builder.load(at(builder, numbers, half, _FLOATS), typ=_FLOATS, align=1) for half in (0, 1)]
         largest, level_max = _largest_magnitude(builder, halves), self._zero - 1
         wanted = builder.fdiv(builder.bitcast(largest, _FLOAT), _FLOAT(level_max))
         wanted = _clamped(builder, wanted, 2.0**-100, self._scale_max)
-        short = builder.lshr(builder.add(builder.bitcast(wanted, _WORD), _WORD(0xFFFF)), _WORD(16))  # rounds up
+        # The scale is rounded up to bfloat16, so that the codes still reach the largest magnitude.
+        short = builder.lshr(builder.add(builder.bitcast(wanted, _WORD), _WORD(0xFFFF)), _WORD(16))
+        # A block with NaN or infinity gets NaN as its scale, which makes the payload invalid.
         finite = builder.icmp_unsigned("<", largest, _WORD(_bits(np.inf)))
         builder.store(builder.trunc(builder.select(finite, short, _WORD(_bits(np.nan) >> 16)), _SHORT), scale, align=1)
         inverse = splat(builder, builder.fdiv(_FLOAT(1), _widened(builder, short)), _HALF)
@@ -89,19 +100,29 @@ class Integers(Codec):
 
 
 def _largest_magnitude(builder: Value, halves: list[Value]) -> Value:
-    """Its bits. NaN is larger than infinity."""
+    """Emits code that finds the largest magnitude in the two halves of a block, and returns its float32 bits as an
+    integer.
+
+    NaN counts as larger than infinity.
+    """
     one, other = (builder.and_(builder.bitcast(half, _WORDS), _WORDS(0x7FFF_FFFF)) for half in halves)
     largest = ir.Function(builder.module, ir.FunctionType(_WORD, [_WORDS]), f"llvm.vector.reduce.smax.v{_HALF}i32")
     return builder.call(largest, [builder.select(builder.icmp_signed(">", one, other), one, other)])
 
 
 def _clamped(builder: Value, value: Value, low: float, high: float) -> Value:
-    """NaN becomes `low`."""
+    """Emits code that limits a float, or each element of a vector, to the range from `low` to `high`, and returns the
+    result.
+
+    NaN becomes `low`.
+    """
     for comparison, limit in ((">", value.type(low)), ("<", value.type(high))):
         value = builder.select(builder.fcmp_ordered(comparison, value, limit), value, limit)
     return value
 
 
 def _widened(builder: Value, short: Value) -> Value:
-    """The float32 of a bfloat16 in the lower half of a word."""
+    """Emits code that converts a bfloat16, held in the lower half of a 32-bit integer, to float32, and returns the
+    result.
+    """
     return builder.bitcast(builder.shl(short, _WORD(16)), _FLOAT)

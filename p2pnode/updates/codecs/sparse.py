@@ -1,4 +1,6 @@
-"""Updates of less than one bit a number, for links that are far slower than the computation."""
+"""Implements the codec `sparse`, which needs less than one bit per number, for links that are far slower than the
+computation.
+"""
 
 import numpy as np
 from llvmlite import ir
@@ -17,12 +19,17 @@ _BYTE, _SHORT, _WORD, _FLOAT = ir.IntType(8), ir.IntType(16), ir.IntType(32), ir
 
 
 class LargestSigns(Codec):
-    """A block is a scale s ≥ 0 in bfloat16, and one byte for each of its `kept` largest numbers.
+    """A top-k codec: of each block of 128 numbers, it sends only the positions and signs of the `kept` largest in
+    magnitude.
 
-    The byte's lower seven bits are a position. It adds s there, or −s if its highest bit is set; these sums are exact.
-    The encoder's scale is the mean magnitude of the kept numbers. Error feedback sends the others in later rounds.
+    An encoded block is a scale s ≥ 0 in bfloat16, followed by one byte for each kept number. The byte's lower seven
+    bits are a position. The decoder adds s at that position, or −s if the byte's highest bit is set; these sums are
+    exact.
 
-    Source: top-k of chunks with error feedback and few bits a value, as in SparseLoCo (arXiv 2603.08163).
+    The encoder's scale is the mean magnitude of the kept numbers. Error feedback sends the other numbers in later
+    rounds.
+
+    The method follows SparseLoCo (arXiv 2603.08163): top-k within chunks, with error feedback and few bits per value.
     """
 
     def __init__(self, kept: int) -> None:
@@ -32,12 +39,14 @@ class LargestSigns(Codec):
 
     def encode(self, values: Vector, out: Bytes) -> None:
         blocks, bits = out.view(self._block), values.view(np.uint32).reshape(-1, BLOCK)
-        for chunk in chunks(len(values)):  # the temporary arrays stay in the cache
+        # The values are encoded in chunks, so that the temporary arrays stay in the CPU's cache.
+        for chunk in chunks(len(values)):
             some = slice(chunk.start // BLOCK, chunk.stop // BLOCK)
             self._encode(bits[some], blocks[some])
 
     def _encode(self, bits: NDArray[np.uint32], blocks: NDArray[np.void]) -> None:
-        # The entry replaces the lowest byte of the magnitude. So a plain sort finds it, and there are no ties.
+        # A number's entry, its sign and position, replaces the lowest byte of its magnitude. So a plain sort finds the
+        # entries of the largest numbers, and there are no ties.
         keys = bits & (_MAGNITUDE - 0xFF) | (bits >> 24) & _NEGATIVE | np.arange(BLOCK, dtype=np.uint32)
         largest = np.sort(keys)[:, -self._kept :]
         blocks["entries"] = largest & 0xFF
@@ -55,4 +64,5 @@ class LargestSigns(Codec):
             builder.store(builder.fadd(builder.load(place, typ=_FLOAT), builder.bitcast(signed, _FLOAT)), place)
 
     def is_valid(self, data: Bytes) -> bool:
+        # A peer may name one position in all its entries. The limit on the scale is low enough for that sum too.
         return bool(data.view(self._block)["scale"].max() <= _SCALE_MAX)
