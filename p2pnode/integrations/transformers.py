@@ -35,6 +35,9 @@ _NO_FSDP2 = ConfigError(
     code="trainer.no-fsdp2",
 )
 
+_OTHER_MODEL = ("model.other-layout", "model.other-dtype")
+"""These are the codes of the errors with which a node refuses a model whose weights do not match the genesis."""
+
 _training: dict[Path | None, "P2PNodeCallback"] = {}
 """The attached callback of each home."""
 
@@ -155,7 +158,7 @@ class P2PNodeCallback(TrainerCallback):
                 try:
                     return network.__enter__()
                 except P2PNodeError as error:  # only rank 0 knows the cause, and all must try again or none
-                    if not ranks.numbers("another than the genesis" in str(error))[0]:
+                    if not ranks.numbers(error.code in _OTHER_MODEL)[0]:
                         raise
             set_modes(modes)
         return self._attach(model, optimizer, options).__enter__()
