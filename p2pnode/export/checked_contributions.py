@@ -1,7 +1,8 @@
-"""Checks an export's record of contributions against what a quorum signed.
+"""Checks an exported model's record of contributions against the facts that a quorum of the members has signed.
 
-The signatures fix the model, its number of rounds, the settings, and who was a member in which rounds. A record that
-contradicts any of these is false. One that fits them may still be false, because nobody signs its counts and weights.
+The record states in how many rounds each member counted, and with which weight. The signatures fix the model, its
+number of rounds, the settings, and who was a member in which rounds. A record that contradicts any of these is false. A
+record that fits them may still be false, because no member signs its counts and weights.
 """
 
 from collections.abc import Sequence
@@ -13,11 +14,20 @@ from p2pnode.node.rounds.certified.certificate import Certificate, NotCertified,
 
 
 def checked_contributions(model: Path, genesis: Genesis, certificate: Path | None = None) -> Contributions | None:
-    """Returns the record beside a model that `verify_model` has accepted, or None if there is no record.
+    """Loads the record of the members' contributions that lies beside a model file, checks it, and returns it.
+
+    It returns None if the model has no such record. It verifies no signatures on the model, so `verify_model` must have
+    accepted the model before.
+
+    Args:
+        model: the path of the exported model.
+        genesis: the genesis that the caller trusts, of the network that signed the model or of an earlier one in its
+            run.
+        certificate: the path of the model's certificate, or None for the file beside the model.
 
     Raises:
-        ConfigError: if the record is damaged, or of a later release.
-        NotCertified: if it contradicts the certificate or the genesis.
+        ConfigError: if the record is damaged, or a later release wrote it.
+        NotCertified: if the record contradicts the certificate or the genesis.
     """
     path = record_beside(model)
     if not path.exists():
@@ -33,11 +43,12 @@ def checked_contributions(model: Path, genesis: Genesis, certificate: Path | Non
 
 
 def contradiction(record: Contributions, digest: str, networks: Sequence[Genesis]) -> str | None:
-    """Returns how a record contradicts the signed facts, or None if it does not.
+    """Returns a text that says how a record of contributions contradicts the signed facts, or None if it fits them.
 
     Args:
-        digest: the digest of the signed model.
-        networks: the known networks of the run in their order, up to the one that signed the model.
+        record: one node's statement of how often each member counted in the model.
+        digest: the hexadecimal digest of the model that the members signed.
+        networks: the genesis of each known network of the run, in their order, up to the one that signed the model.
     """
     last = networks[-1]
     recipe, steps = last.resolved_recipe, last.training.steps
@@ -57,7 +68,11 @@ def contradiction(record: Contributions, digest: str, networks: Sequence[Genesis
 
 
 def _false_membership(record: Contributions, networks: Sequence[Genesis]) -> str | None:
-    """Anyone may have been a member in the rounds before the first known network."""
+    """Returns a text that names a site which the record credits beyond its membership, or None if there is none.
+
+    Such a site was never a member, or has more rounds in the record than it had as a member. The members of the rounds
+    before the first of `networks` are unknown, so any site may be credited with those rounds.
+    """
     ends = [*(network.first_step for network in networks[1:]), record.rounds]
     unknown = min(networks[0].first_step, record.rounds)
     rounds_as_member: dict[str, int] = {}

@@ -1,7 +1,10 @@
-"""Bytes ↔ messages: canonical msgpack, with one encoding a message and a bound on every length.
+"""Encodes messages as canonical msgpack, and decodes them with a bound on every length.
 
-A message is an array `[tag, field, …]`, in which a signed header is flat. Decoding checks the type and bounds of each
-field. It then encodes the message again and rejects bytes that differ, so a message has exactly one encoding.
+A message is an array `[tag, field, …]`. A signed header within it is one flat array of the header's fields and the
+signature. Decoding checks the type and bounds of each field. It then encodes the message again and rejects bytes that
+differ, so a message has exactly one encoding. Decoding verifies no signature: the protocols do that.
+
+The module also encodes the evidence and the votes that a node keeps on disk.
 """
 
 from collections.abc import Callable
@@ -77,26 +80,32 @@ from p2pnode.protocols.rounds.messages import (
 )
 
 MESSAGE_BYTES_MAX = 128 * 1024
-"""Fits a certificate of the largest network, at 70 bytes an echo. Batch-signed echoes have up to 327 bytes, in networks
-of up to `BATCH_MEMBERS_MAX` members."""
+"""The largest size of an encoded message, in bytes.
+
+It fits a certificate of the largest network, which takes 70 bytes for each echo. Echoes that are signed in batches take
+up to 327 bytes, but only networks of up to `BATCH_MEMBERS_MAX` members use them.
+"""
 
 HELD_MAX = MEMBERS_MAX
-"""Vectors of each kind in a `Have`. Peers send the others again."""
+"""The most whole vectors, and the most partial ones, that a `Have` message lists. The peer sends any others again."""
 
 _BALLOT_MAX = 2**32 - 1
 
 _NBYTES_MAX = 8 * LENGTH_MAX
-"""Bound for the bytes of a vector, in any dtype."""
+"""The upper bound for a vector's size in bytes, and so for an offset into it, whatever its dtype is."""
 
 MASKS_WIRE_VERSION = 6
-"""It added the bodies of secure aggregation. A release without it refuses such a genesis, and so never gets them."""
+"""The version of the wire protocol that added the round messages of secure aggregation.
+
+An older release refuses a genesis with secure aggregation, and so never receives these messages.
+"""
 
 EVIDENCE_MAGIC = b"p2pnode evidence 1\n"
 
 
 @dataclass(frozen=True, slots=True)
 class Want:
-    """Requests the vector with this digest, for this slot, from byte `offset` on."""
+    """The message that asks a peer to send the vector with this digest, for this slot, from byte `offset` on."""
 
     slot: Slot
     digest: Digest
@@ -105,11 +114,14 @@ class Want:
 
 @dataclass(frozen=True, slots=True)
 class Have:
-    """The first message on every link: vectors that the peer need not send again.
+    """The message that lists the vectors, or parts of them, that the receiver need not send again.
+
+    Each side sends it when a link opens.
 
     Args:
-        whole: vectors of the peer that the sender has, by slot.
-        parts: digests of interrupted vectors, and how many of their bytes the sender has.
+        whole: the slot and the digest of each of the receiver's own vectors that the sender already has.
+        parts: the digest of each vector whose transfer was interrupted, with the number of its bytes that the sender
+            has.
     """
 
     whole: tuple[tuple[Slot, Digest], ...] = ()
@@ -118,19 +130,25 @@ class Have:
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """The sender took its last step, and leaves when no peer needs it."""
+    """The message that its sender has ended its training, and will leave as soon as no peer needs it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """The sender is alive, and has no link to these members."""
+    """The periodic message that shows that its sender is alive.
+
+    `unlinked` lists the members to which it has no link.
+    """
 
     unlinked: tuple[PeerId, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class Described:
-    """What the sender's data look like, where the genesis does not say; see `p2pnode.sitedata.description`."""
+    """The message that describes the form of its sender's data, such as columns and classes, if the genesis does not.
+
+    `document` is the description in JSON; see `p2pnode.sitedata.description`.
+    """
 
     document: bytes
 
@@ -140,11 +158,14 @@ WireMessage: TypeAlias = (
 )
 
 _Reader: TypeAlias = Callable[[Any], Any]
-"""Checks a decoded field, and makes its value. Raises Malformed."""
+"""The type of a function that checks one unpacked field of a message, and returns the field's value.
+
+It raises `Malformed` if the field has a wrong type or is out of bounds.
+"""
 
 
 def encode(message: WireMessage) -> bytes:
-    """The canonical encoding of a message."""
+    """Returns the canonical msgpack bytes of a message, which are the only encoding of it that `decode` accepts."""
     fields = _values(message.proof if isinstance(message, Evidence) else message)
     if isinstance(message, RoundMessage):
         fields[1] = [_BODY_TAGS[type(message.body)], *_values(message.body)]
@@ -153,31 +174,40 @@ def encode(message: WireMessage) -> bytes:
 
 
 def decode(data: bytes) -> WireMessage:
-    """Decode a message.
+    """Returns the message that these untrusted bytes encode, after checking the type and bounds of every field.
+
+    It verifies no signature.
 
     Raises:
-        Malformed: if it is no message, or a field has a wrong type or is out of bounds.
-        NonCanonical: if it is not the message's canonical encoding.
+        Malformed: if the bytes are too long or are no message, or if a field has a wrong type or is out of bounds.
+        NonCanonical: if the bytes are not the canonical encoding of their message.
     """
     if len(data) > MESSAGE_BYTES_MAX:
         raise Malformed(f"a message of {len(data)} bytes; the maximum is {MESSAGE_BYTES_MAX}")
     message: WireMessage = _message(_unpack(data), _KINDS)
+    # msgpack can write one value in several ways, so only this comparison makes the encoding unique.
     if encode(message) != data:
         raise NonCanonical(f"a second encoding of a {type(message).__name__}")
     return message
 
 
 def encode_evidence(evidence: Equivocation) -> bytes:
-    """The content of an evidence file. Every byte is signed, or fixed by the format."""
+    """Returns the content of an evidence file, which holds two conflicting headers that one member has signed.
+
+    Every byte of the file is signed, or fixed by the format.
+    """
     headers: bytes = msgpack.packb(_values(evidence), default=_flat)
     return EVIDENCE_MAGIC + headers
 
 
 def decode_evidence(data: bytes) -> Equivocation:
-    """Decode an evidence file. `Equivocation.holds` verifies the evidence.
+    """Returns the two signed headers that an evidence file holds, as a claim that their origin has equivocated.
+
+    It does not verify the claim. The caller does that with `Equivocation.holds`.
 
     Raises:
-        Malformed, NonCanonical: as `decode`.
+        Malformed: if the bytes are no evidence file, or if a field has a wrong type or is out of bounds.
+        NonCanonical: if the bytes are not the canonical encoding of the evidence.
     """
     if not data.startswith(EVIDENCE_MAGIC):
         raise Malformed("not an evidence file")
@@ -189,13 +219,13 @@ def decode_evidence(data: bytes) -> Equivocation:
 
 
 def encode_memory(memory: Memory) -> bytes:
-    """What a node remembers of the votes on a change, for its disk."""
+    """Returns the bytes in which a node stores its memory of the votes on a change of the network."""
     data: bytes = msgpack.packb(_values(memory), default=_flat)
     return data
 
 
 def decode_memory(data: bytes) -> Memory:
-    """Decode what `encode_memory` made.
+    """Returns what a node remembered of the votes on a change of the network, from the bytes of `encode_memory`.
 
     Raises:
         Malformed: if the bytes are damaged.
@@ -210,17 +240,18 @@ def decode_memory(data: bytes) -> Memory:
 
 
 def encode_kept(record: Votes[Choice] | ModelCertificate) -> bytes:
-    """A node's votes in a round, or the certificate after the last one, for its disk."""
+    """Returns the bytes in which a node stores on disk its votes in a round, or the certificate of the final model."""
     data: bytes = msgpack.packb(_values(record), default=_flat)
     return data
 
 
 def decode_kept(data: bytes) -> Votes[Choice] | ModelCertificate:
-    """Decode what `encode_kept` made.
+    """Returns a node's votes in a round, or the certificate of the final model, from the bytes of `encode_kept`.
 
     Raises:
         Malformed: if the bytes are damaged.
     """
+    # These records have no tag. The number of their fields tells them apart.
     match _tuple(_unpack(data)):
         case model, signatures:
             return ModelCertificate(_digest(model), _signatures(signatures))
@@ -231,16 +262,19 @@ def decode_kept(data: bytes) -> Votes[Choice] | ModelCertificate:
 
 
 def _values(record: Any) -> list[Any]:  # noqa: ANN401
-    """The fields of a dataclass, in their order."""
+    """Returns the values of a dataclass instance's fields, in the order of their declaration."""
     return [getattr(record, name) for name in record.__match_args__]
 
 
 def _flat(record: SignedHeader | Carried | Prepared | Change) -> list[Any]:
+    """Returns a nested record as a list that msgpack can pack. A signed header becomes its fields and its signature."""
     return [*_values(record.header), record.signature] if isinstance(record, SignedHeader) else _values(record)
 
 
 def _unpack(data: bytes) -> Any:  # noqa: ANN401
     try:
+        # The limits bound what a declared length can make the library allocate. No message contains a string, a map or
+        # an extension type.
         return msgpack.unpackb(
             data,
             use_list=False,
@@ -256,6 +290,10 @@ def _unpack(data: bytes) -> Any:  # noqa: ANN401
 
 
 def _message(value: Any, kinds: "dict[int, _Kind]") -> Any:  # noqa: ANN401
+    """Checks an unpacked array `[tag, field, …]`, and returns the message that it encodes.
+
+    `kinds` maps each allowed tag to its kind of message. Any other array raises `Malformed`.
+    """
     if not isinstance(value, tuple) or not value:
         raise Malformed("a message is an array that begins with its tag")
     tag, *fields = value
@@ -305,6 +343,7 @@ def _array(value: Any, length: int) -> tuple[Any, ...]:  # noqa: ANN401
 
 
 def _integer(value: Any, most: int) -> int:  # noqa: ANN401
+    # `isinstance` would also accept True and False, which msgpack encodes differently from 1 and 0.
     if type(value) is not int or not 0 <= value <= most:
         raise Malformed(f"expected an integer from 0 to {most}")
     return value
@@ -348,6 +387,8 @@ _nbytes = partial(_integer, most=_NBYTES_MAX)
 
 
 def _pairs(first: _Reader, second: _Reader) -> _Reader:
+    """Returns a function that checks an array of pairs, and reads each pair's items with `first` and `second`."""
+
     def read(value: Any) -> tuple[tuple[Any, Any], ...]:  # noqa: ANN401
         pairs = [_array(pair, 2) for pair in _tuple(value)]
         return tuple([(first(one), second(other)) for one, other in pairs])
@@ -356,11 +397,15 @@ def _pairs(first: _Reader, second: _Reader) -> _Reader:
 
 
 def _record(make: Callable[..., Any], *fields: _Reader) -> _Reader:
+    """Returns a function that checks an array with one reader for each item, and passes the items' values to `make`."""
     return lambda value: make(*map(call, fields, _array(value, len(fields))))
 
 
 def _statements(content: _Reader) -> _Reader:
-    """Reads (member, what it signed, signature) of several members."""
+    """Returns a function that checks and reads an array of signed statements, each `[member, content, signature]`.
+
+    The argument `content` reads the value that a member has signed. No signature is verified.
+    """
     statement = _record(lambda *parts: parts, _member, content, _signature)
     return lambda value: tuple(map(statement, _tuple(value)))
 
@@ -381,7 +426,13 @@ _decided_choice = _record(Decision, _ballot, _choice, _signatures)
 
 
 class _Kind(NamedTuple):
-    """A kind of message: its class, its name in `/status`, and the reader of each field after the tag."""
+    """The description of one kind of message, from which the codec decodes it.
+
+    Attributes:
+        make: the class of the message.
+        name: the name of the kind in the node's `/status`.
+        fields: the function that checks and reads each field after the tag, in the order of the fields.
+    """
 
     make: type
     name: str
@@ -414,7 +465,10 @@ _KINDS = {
     23: _Kind(RoundMessage, "round", (_slot, _body)),
     24: _Kind(Described, "described", (_document,)),
 }
-"""Kinds by tag. `docs/reference/wire.md` describes them."""
+"""The table of all kinds of messages, by the tag that begins their encoding.
+
+`docs/reference/wire.md` describes them.
+"""
 
 _BODIES = {
     **{tag: _KINDS[tag] for tag in (1, 2, 3, 4, 15, 18)},
@@ -434,16 +488,16 @@ _BODIES = {
     20: _Kind(Decision, "decision", (_ballot, _choice, _signatures)),
     21: _Kind(CoinShares, "coin shares", (_digests,)),
 }
-"""What a `RoundMessage` carries, by tag."""
+"""The table of all kinds of bodies that a `RoundMessage`, a message of `consensus`, can carry, by their tags."""
 
 _BODY_TAGS = {kind.make: tag for tag, kind in _BODIES.items()}
 _TAGS = {kind.make: tag for tag, kind in _KINDS.items()}
 
 KINDS = {kind.make: kind.name for kind in _KINDS.values()}
-"""Names of messages in `/status`."""
+"""The name that the node's `/status` shows for each class of message."""
 
 BODY_KINDS = {kind.make: kind.name for kind in _BODIES.values()}
-"""The same for what a `RoundMessage` carries."""
+"""The name that the node's `/status` shows for each class of body that a `RoundMessage` can carry."""
 
 ADDED_IN = {kind.make: 1 if tag <= 12 else 2 if tag <= 20 else 3 for tag, kind in _KINDS.items()}
-"""The wire version that added each kind of message."""
+"""The version of the wire protocol that introduced each class of message."""

@@ -1,11 +1,18 @@
-"""Decides everything that a node does: events in, actions out. No clock, socket, disk, thread or torch.
+"""Makes all decisions of a node: it takes events and returns actions, and uses no clock, socket, disk, thread or torch.
 
-The core handles faults, bans, changes of the network and the node's end. Its `Engine` decides how the members train.
-`NodeRuntime` performs the actions with asyncio, real links and disks; the simulator performs the same actions at
-virtual time. So what the simulator checks is what users run.
+`NodeCore` is called *the node's core*. It is one part of the larger *trusted core* that `SECURITY.md` lists.
 
-A shell takes all events that are there, calls `handle` once, makes durable what was signed, and then performs the
-actions in order. After that it offers the vectors that wait on the wire to `admit` again.
+The node's core handles faults, bans, changes of the network and the end of the node's run. Its `Engine` decides how the
+members train. A *shell* performs the actions. `NodeRuntime` is the shell of a real node, with asyncio, links and disks.
+The simulator is a shell that performs the same actions in virtual time. So the simulator checks the code that users
+run.
+
+A shell repeats these steps:
+
+1. It collects all pending events, and calls `handle` once.
+2. It makes durable everything that the node has signed.
+3. It performs the actions in their order.
+4. It calls `admit` again for each vector whose transfer had to wait.
 """
 
 from collections.abc import Iterable, Sequence
@@ -45,15 +52,22 @@ from p2pnode.storage.vector_store import Admission
 
 
 class NodeCore:
-    """Every decision of one node.
+    """The state machine that makes every decision of one node: it turns events into actions, without any I/O.
+
+    It leaves the training protocol to its engine. It handles the peers' faults and bans, the votes on changes of the
+    network, and the node's departure after its last step.
 
     Args:
-        party: the member it acts as.
-        engine: the node's part in the training.
-        partials: the vectors of which only the beginning is here.
-        scores: the peers' faults and bans.
-        grace_s: seconds that the node stays after its last step, for peers that still need it.
-        changes: the node's part in changing the network; None if it cannot change.
+        party: the member that this node acts as, with its signer and the network's committee.
+        engine: the engine that runs this node's part in the training protocol.
+        partials: the interrupted transfers, that is, the vectors of which only the beginning has arrived.
+        scores: the record of the peers' faults and bans.
+        grace_s: the longest time, in seconds, that the node stays after its last step for peers that still need it.
+        changes: the protocol in which this node votes on changes of the network, or None if the network cannot change.
+
+    Attributes:
+        connected: the peers to which the node has a link.
+        done: True once the final model is evaluated and saved, or the user has stopped the node early.
     """
 
     def __init__(
@@ -72,7 +86,6 @@ class NodeCore:
         self.changes = changes
         self.connected: set[PeerId] = set()
         self.done = False
-        """Whether the final model is evaluated."""
         self._grace_s = grace_s
         self._end = None if changes is None else Ends(changes.steps, decided=True)
         self._done_peers: set[PeerId] = set()
@@ -82,27 +95,32 @@ class NodeCore:
 
     @property
     def phase(self) -> str:
-        """The node's current activity, for the status page."""
+        """Returns the node's current activity for the status page: the engine's phase, or "finished" at the end."""
         return "finished" if self.done and self.engine.finished else self.engine.phase
 
     def admit(self, peer: PeerId, slot: Slot, digest: Digest, nbytes: int) -> Admission:
-        """Whether to take a vector that a peer is about to send, before any memory is taken for it."""
+        """Decides whether the node receives, postpones, discards or refuses a vector that a peer is about to send.
+
+        The caller asks before it allocates memory for the vector's `nbytes` bytes. The engine makes the decision.
+        """
         return self.engine.admit(peer, slot, digest, nbytes)
 
     def is_allowed(self, peer: PeerId, now: float) -> bool:
-        """Whether a link to this peer may be opened."""
+        """Returns whether a link to this peer may be opened, which is so unless the peer is banned."""
         return not self.scores.banned(peer, now)
 
     def handle(self, events: Sequence[Event], now: float) -> list[Action]:
-        """What follows from these events, in order.
+        """Processes a batch of events, and returns the actions that the caller must perform, in their order.
 
         Args:
-            events: all that happened since the last call.
-            now: seconds on a clock that never goes back.
+            events: everything that has happened since the last call.
+            now: the present time in seconds, on a clock that never goes back.
         """
         self._actions, self._now = [], now
         for event in self.engine.arrange(events):
-            if isinstance(event, Started) and self.changes is not None:  # the engine must know where the network ends
+            # The vote on a change resumes before the engine starts. The node may have promised before a restart to stop
+            # at some step, and the engine must know that step before it goes on.
+            if isinstance(event, Started) and self.changes is not None:
                 self._change(self.changes.start())
             self._tell_engine(event)
             self._take(event)
@@ -117,6 +135,7 @@ class NodeCore:
         self._emit(self.engine.take(event, self._now))
 
     def _emit(self, actions: Iterable[Action]) -> None:
+        """Queues actions for the caller of `handle`. A report of a fault also raises the faulty peer's score."""
         for action in actions:
             if isinstance(action, ReportFault):
                 self._report(action)
@@ -124,11 +143,15 @@ class NodeCore:
                 self._actions.append(action)
 
     def _take(self, event: Event) -> None:
+        """Handles the part of an event that all recipes share: links, votes on changes, and the end of the run."""
         match event:
             case Connected(peer):
                 self.connected.add(peer)
-                self._done_peers.discard(peer)  # it may resume after an early stop; else it repeats that it is done
+                # A peer that was stopped early may resume its training. A peer that is still done says so again on the
+                # new link.
+                self._done_peers.discard(peer)
                 if self.done:
+                    # The peer may have missed the first notice, and would then stay for this node in vain.
                     self._actions.append(SendTransfer(peer, Done()))
                 if self.changes is not None:
                     self._change(self.changes.retransmit(peer))
@@ -138,6 +161,7 @@ class NodeCore:
                     self._report(ReportFault(peer, Fault.MALFORMED))
             case ResultReady():
                 self.done = True
+                # The timer bounds the stay, because a crashed or Byzantine peer may never say that it is done.
                 self._actions += [SendTransfer(None, Done()), SetTimer(GraceOver(), self._grace_s)]
                 self._leave_if_alone()
             case TransferMessage(peer, Done()):
@@ -151,6 +175,7 @@ class NodeCore:
                 if self.changes is not None:
                     self._change(self.changes.handle(sender, message))
                 else:
+                    # No honest member votes on a change in a network that cannot change.
                     self._report(ReportFault(sender, Fault.OUT_OF_TURN))
             case OwnerApproves(document) if self.changes is not None:
                 self._change(self.changes.approve(document))
@@ -158,7 +183,10 @@ class NodeCore:
                 self._change(self.changes.expired(timer))
 
     def _change(self, effects: list[ChangeEffect]) -> None:
-        """Perform what the change of the network takes, and tell the engine where the network may end."""
+        """Queues the effects of the vote on a change of the network, and informs the engine of the vote's consequences.
+
+        The engine receives a decided change, and each new step before which the network ends or may end.
+        """
         assert self.changes is not None
         for effect in effects:
             if isinstance(effect, Decided):
@@ -170,16 +198,21 @@ class NodeCore:
             self._tell_engine(end)
 
     def _report(self, report: ReportFault) -> None:
-        """Record a fault, and ban the peer if its score reaches the limit."""
+        """Reports a peer's fault, raises the peer's score, and disconnects the peer if that causes a ban."""
         self._actions.append(report)
-        if report.peer == self.party.me:  # another process uses this node's key
+        # A fault of this member means that another process uses its key. The node reports that, but does not ban
+        # itself.
+        if report.peer == self.party.me:
             return
         if seconds := self.scores.penalize(report.peer, report.fault, self._now):
             self._actions.append(Disconnect(report.peer, seconds))
             self._leave_if_alone()
 
     def _leave_if_alone(self) -> None:
-        """Leave once every peer is done or banned: until then one may need this node's last vectors."""
+        """Queues the action `Leave` if this node is done, and every peer is done or banned.
+
+        Until then the node stays, because a peer may still need the node's last vectors.
+        """
         gone = {self.party.me, *self._done_peers, *self.scores.all_banned(self._now)}
         if self.done and len(gone) == self.party.committee.n:
             self._actions.append(Leave())

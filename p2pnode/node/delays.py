@@ -1,16 +1,21 @@
-"""Measures how long the peers' vectors take, and tells which are late. Pure: the caller passes the time.
+"""Measures how long the peers' vectors take to arrive, and decides which peers the status and the log call late.
 
-For each slot the node measures each peer's delay: the time from its own proposal until the peer's vector arrives, or 0
-if it arrived earlier. The deadline is median + K·MAD of recent delays in slots of the same kind, because a trained
-model takes longer than an aggregate. So the deadline adapts to the machines and the network.
+In `consensus`, that is all that this module decides. `p2pnode.protocols.rounds.timing.patience` decides which peers a
+round waits for, and how long. The asynchronous recipes also use this module's deadline to time their requests for
+missing vectors, and to limit how long they hold back echoes. The module reads no clock: the caller passes the time.
 
-Deadlines never affect safety. No peer loses score for being late, and no signature depends on it.
+A peer's *delay* in a slot is the time from the node's own proposal until the peer's vector arrives. It is 0 if the
+vector arrived earlier. The *deadline* is median + K·MAD of the recent delays, where MAD is their median absolute
+deviation. So the deadline adapts to the machines and the network. Each kind of slot has its own deadline, because a
+trained model takes longer than an aggregate.
 
-f Byzantine members cannot move the deadline far. Each member has its own window of equal length, and adds at most one
-delay per slot. A slot ends with n−f vectors, at least n−2f−1 of them from other honest members; the remaining honest
-ones arrive later. So more than half of all delays are honest if n ≥ 3f+2, or if n = 3f+1 and every honest vector
-arrives.
-The median then lies between the least and the greatest honest delay, and the MAD is at most their difference:
+Deadlines never affect safety. Being late never raises a peer's fault score, and no signature depends on it.
+
+The f Byzantine members cannot move the deadline far. Each member has its own window of delays, of equal length, and
+adds at most one delay per slot. A slot ends with n−f vectors, at least n−2f−1 of them from other honest members; the
+remaining honest vectors arrive later. So more than half of all delays are honest if n ≥ 3f+2, or if n = 3f+1 and every
+honest vector arrives. The median then lies between the least and the greatest honest delay, and the MAD is at most
+their difference:
 
     max(FLOOR_S, least) ≤ deadline ≤ max(FLOOR_S, greatest + K·(greatest − least)).
 
@@ -29,33 +34,45 @@ from p2pnode.protocols.committee import Committee, all_but_faulty
 from p2pnode.protocols.header import PeerId, Slot
 
 K = 6.0
-"""Deviations from the median that are normal: about four standard deviations, or one delay in ten thousand."""
+"""The number of median absolute deviations by which a peer's delay may exceed the median before the peer is late.
+
+That is about four standard deviations, which fewer than one normally distributed delay in ten thousand exceeds.
+"""
 
 FLOOR_S = 0.25
-"""The shortest deadline. A slow disk flush or a busy machine takes as long, and requests would add to the load."""
+"""The shortest deadline for a peer's vector, in seconds.
+
+A slow disk flush or a busy machine can take this long, and requests for the missing vector would only add to the load.
+"""
 
 FIRST_S = 1.0
-"""The deadline until delays are measured."""
+"""The deadline for a peer's vector, in seconds, until the node has measured the delays of enough peers."""
 
 WINDOW = 16
-"""Delays kept per member: enough to measure the spread, few enough to adapt to changes."""
+"""The number of recent delays that the node keeps for each peer and each kind of slot.
+
+They are enough to measure the spread, and few enough for the deadline to adapt to changes.
+"""
 
 ENTERED_MAX = 256
-"""Slots whose late vectors are still recorded: more than most recipes retain."""
+"""The number of recent slots for which the node can still record a late vector. Most recipes retain fewer slots."""
 
 _Kind: TypeAlias = tuple[int, bool]
-"""Exchange, and whether it is its first sub-round: both decide how long a member needs before it proposes."""
+"""The kind of a slot: the index of its exchange, and whether the slot is that exchange's first sub-round.
+
+Both affect how long a member computes before it proposes, so each kind has its own deadline.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Straggler:
-    """A member whose vector is late.
+    """A peer whose vector is still missing after its deadline.
 
     Args:
-        peer: the member.
-        slot: the first slot whose vector is missing.
-        seconds: how long the node has waited for it.
-        deadline: the deadline in seconds.
+        peer: the late member.
+        slot: the first slot for which the peer's vector is missing.
+        seconds: the time that has passed since the node began to wait for that vector.
+        deadline: the time, in seconds, after which a vector of that slot counts as late.
     """
 
     peer: PeerId
@@ -65,6 +82,7 @@ class Straggler:
 
     @property
     def report(self) -> Log:
+        """Returns the action that writes the entry `late` about this peer to the node's log."""
         slot = self.slot
         place = {"step": slot.step, "exchange": slot.exchange, "sub_round": slot.sub_round}
         times = {"seconds": round(self.seconds, 3), "deadline": round(self.deadline, 3)}
@@ -73,18 +91,18 @@ class Straggler:
 
 @dataclass(slots=True)
 class _Entered:
-    """When the node proposed in a slot, and whose vectors have arrived since."""
+    """The record of one slot: when the node proposed its vector, and which peers' vectors have arrived."""
 
     at: float
     arrived: set[PeerId] = field(default_factory=set)
 
 
 class DelayEstimator:
-    """Measures the delays of all other members' vectors.
+    """Measures how long after the node's own vector each peer's vector arrives, and derives which peers are late.
 
     Args:
         me: the member that measures.
-        committee: the members that exchange vectors, until `deal`.
+        committee: the members that exchange vectors. The method `deal` replaces them.
     """
 
     def __init__(self, me: PeerId, committee: Committee) -> None:
@@ -93,14 +111,14 @@ class DelayEstimator:
         self._learned_from = 0
         self._entered: dict[Slot, _Entered] = {}
         self._open: dict[Slot, None] = {}
-        """Entered slots with missing vectors, in order."""
+        """The slots in which the node has proposed and a peer's vector is still missing, the oldest first."""
         self._oldest_missing: dict[PeerId, tuple[Slot, float]] = {}
         self._delays: dict[_Kind, dict[PeerId, deque[float]]] = {}
         self._deadlines: dict[_Kind, float] = {}
         self.deal(committee)
 
     def deal(self, committee: Committee) -> None:
-        """Exchange vectors with these members from now on, and wait for no others."""
+        """Sets the members with which the node exchanges vectors from now on, and stops waiting for all others."""
         others = committee.receivers(self._me)
         if others != self._others:
             self._others, self._learned_from = others, all_but_faulty(len(others), committee.f)
@@ -108,7 +126,10 @@ class DelayEstimator:
             self._open.clear()
 
     def enter(self, slot: Slot, now: float) -> None:
-        """Start waiting for the others' vectors of a slot: the node has proposed its own. Slots must come in order."""
+        """Starts timing the peers' vectors of a slot, because the node has proposed its own vector at the time `now`.
+
+        The caller must enter slots in increasing order. A repeated call for one slot has no effect.
+        """
         if slot in self._entered:
             return
         self._entered[slot] = _Entered(now)
@@ -122,11 +143,14 @@ class DelayEstimator:
             self._oldest_missing.setdefault(peer, (slot, now))
 
     def recent(self, count: int) -> list[Slot]:
-        """The latest slots with missing vectors, newest first, at most `count`."""
+        """Returns the latest slots in which a peer's vector is still missing: at most `count`, and the newest first."""
         return list(islice(reversed(self._open), count))
 
     def record_arrivals(self, slot: Slot, members: Collection[PeerId], now: float) -> None:
-        """Record that these members' vectors of an entered slot have arrived."""
+        """Records that the vectors of these members have arrived for a slot, and measures the delay of each new one.
+
+        The caller must have passed the slot to `enter`.
+        """
         entered = self._entered[slot]
         for peer in self._others:
             if peer in members and peer not in entered.arrived:
@@ -137,18 +161,18 @@ class DelayEstimator:
             self._open.pop(slot, None)
 
     def deadline(self, slot: Slot) -> float:
-        """The deadline in seconds for slots of this kind."""
+        """Returns the seconds after the node's own proposal at which a peer's vector is late in such a slot."""
         kind = _kind(slot)
         if kind not in self._deadlines:
             self._deadlines[kind] = self._learned(kind)
         return self._deadlines[kind]
 
     def knows(self, slot: Slot) -> bool:
-        """Whether the deadline for slots of this kind is measured, not the initial one."""
+        """Returns whether the deadline for slots like this one comes from measured delays, and not from the default."""
         return self._known(_kind(slot))
 
     def late(self, now: float) -> tuple[Straggler, ...]:
-        """Members whose earliest missing vector is past its deadline."""
+        """Returns the peers whose earliest missing vector is past its deadline at the time `now`."""
         found = []
         for peer, (slot, at) in sorted(self._oldest_missing.items()):
             deadline = self.deadline(slot)
@@ -159,9 +183,11 @@ class DelayEstimator:
     def _learn(self, slot: Slot, peer: PeerId, delay: float) -> None:
         kind = _kind(slot)
         windows = self._delays.setdefault(kind, {})
+        # Removing and inserting the window moves it to the end, so the first window is the one unused for longest.
         windows[peer] = windows.pop(peer, deque(maxlen=WINDOW))
         windows[peer].append(delay)
-        if len(windows) > len(self._others):  # of an earlier circle
+        # There are more windows than peers only after the peers have changed, as in the recipe `circles`.
+        if len(windows) > len(self._others):
             del windows[next(iter(windows))]
         self._deadlines.pop(kind, None)
 
@@ -173,17 +199,24 @@ class DelayEstimator:
         return max(FLOOR_S, middle + K * median(abs(delay - middle) for delay in delays))
 
     def _known(self, kind: _Kind) -> bool:
-        """Whether enough members have delays that f Byzantine ones cannot decide the deadline."""
+        """Returns whether the node has measured enough peers, in slots of this kind, to derive a deadline.
+
+        It needs the delays of all peers but f, so that f Byzantine peers cannot decide the deadline.
+        """
         return len(self._delays.get(kind, ())) >= max(1, self._learned_from)
 
     def _settle(self, slot: Slot, peer: PeerId) -> None:
-        """Wait next for the member's vector of the first slot after this one; it may skip earlier slots."""
+        """Stops waiting for the peer's vectors up to this slot, whose vector has arrived, and waits for its next one.
+
+        Earlier vectors that are missing no longer make the peer late, because a peer may skip slots.
+        """
         missing_slot, _ = self._oldest_missing.get(peer, (slot, 0.0))
         if slot < missing_slot:
             return
         self._oldest_missing.pop(peer, None)
         next_slot = None
-        for later in reversed(self._entered):  # the next slot is usually near the end
+        # The search runs backwards, because the next slot is usually near the end.
+        for later in reversed(self._entered):
             if later <= slot:
                 break
             next_slot = later

@@ -1,4 +1,8 @@
-"""The events that a node receives, the effects of its protocol, and the actions of its core."""
+"""Defines the events that a node's core (`NodeCore`) receives, and the actions that it returns to the runtime.
+
+It also defines the timers, and the effects that the protocol of the asynchronous recipes returns to its engine. Events
+and effects name vectors by their digests. The vectors themselves are in the node's `VectorStore`.
+"""
 
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias
@@ -11,24 +15,24 @@ from p2pnode.protocols.header import Digest, Header, PeerId, Slot
 from p2pnode.protocols.reconfiguration import BallotTimer, Decided, Remember, SendChange
 from p2pnode.protocols.rounds.effects import RoundAction, RoundEvent, RoundTimer
 
-# Events of the protocol.
+# The protocol of the asynchronous recipes handles these events. The engine of rounds uses some of them, too.
 
 
 @dataclass(frozen=True, slots=True)
 class Started:
-    """The node is ready. Comes once, first."""
+    """The event that the node is ready to begin. It occurs once, before all other events."""
 
 
 @dataclass(frozen=True, slots=True)
 class Connected:
-    """A link to this peer is up, for the first time or again."""
+    """The event that a link to this peer has opened, for the first time or after a loss."""
 
     peer: PeerId
 
 
 @dataclass(frozen=True, slots=True)
 class Received:
-    """A protocol message came over the link to this peer."""
+    """The event that a message of the asynchronous protocols, or a proof of equivocation, has come from `sender`."""
 
     sender: PeerId
     message: Message | Hello | Evidence
@@ -36,21 +40,24 @@ class Received:
 
 @dataclass(frozen=True, slots=True)
 class VectorReceived:
-    """The vector of a digest has arrived, and all its values are finite."""
+    """The event that the vector with this digest has arrived from a peer, and that all its values are finite."""
 
     digest: Digest
 
 
 @dataclass(frozen=True, slots=True)
 class VectorInvalid:
-    """The vector of a digest has arrived, but not all its values are finite."""
+    """The event that the vector with this digest has arrived from a peer, but contains NaN or infinity."""
 
     digest: Digest
 
 
 @dataclass(frozen=True, slots=True)
 class UpdateReady:
-    """The vector of this step's `ComputeUpdate` is stored under this digest."""
+    """The event that the node has computed its own vector for this step, and stored it under `digest`.
+
+    It is the result of the job `ComputeUpdate`.
+    """
 
     step: int
     digest: Digest
@@ -58,7 +65,7 @@ class UpdateReady:
 
 @dataclass(frozen=True, slots=True)
 class Aggregated:
-    """The aggregate of this slot is stored under this digest."""
+    """The event that the node has aggregated the vectors of this slot, and stored the result under `digest`."""
 
     slot: Slot
     digest: Digest
@@ -66,7 +73,10 @@ class Aggregated:
 
 @dataclass(frozen=True, slots=True)
 class ModelReady:
-    """The model after this slot's `ApplyGradient` is stored under this digest."""
+    """The event that the node has taken an optimizer step, and stored the resulting model under `digest`.
+
+    It is the result of the job `ApplyGradient` of the same slot.
+    """
 
     slot: Slot
     digest: Digest
@@ -74,7 +84,10 @@ class ModelReady:
 
 @dataclass(frozen=True, slots=True)
 class GradientReady:
-    """The gradient of this slot's `ComputeGradient` is stored under this digest."""
+    """The event that the node has computed a gradient on its own data, and stored it under `digest`.
+
+    It is the result of the job `ComputeGradient` of the same slot.
+    """
 
     slot: Slot
     digest: Digest
@@ -82,15 +95,22 @@ class GradientReady:
 
 @dataclass(frozen=True, slots=True)
 class Stalled:
-    """The node has waited very long for a quorum of its slot: some members may have skipped it."""
+    """The event that the node has waited very long for a quorum of vectors in its present slot.
+
+    Some members may have skipped that slot, so the protocol may give it up, too.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Ends:
-    """The members change the network, and the node takes no part in this step of it or a later one.
+    """The event that tells an engine to stop before `step`, because the members are changing the network.
+
+    The node takes no part in that step or a later one of the present network.
 
     Args:
-        decided: whether the next network begins with this step. Else the node waits there for the next `Ends`.
+        step: the first step in which the node must take no part.
+        decided: True if the end is final, so that the next network begins with `step`. If it is False, the node waits
+            before that step for another `Ends`.
     """
 
     step: int
@@ -99,28 +119,31 @@ class Ends:
 
 @dataclass(frozen=True, slots=True)
 class SkipToEnd:
-    """Give up all steps before the last pass: the peers have finished, and will leave soon. Also a timer."""
+    """The event that tells a lagging node to skip to the last pass of its recipe, which ends the training.
+
+    Its peers have finished, and will leave soon. The class also serves as the timer that triggers this event.
+    """
 
 
 ComputeEvent: TypeAlias = UpdateReady | Aggregated | ModelReady | GradientReady
-"""A computation has a result."""
+"""The type of the events that report the result of one of the node's own computations."""
 
 StepEvent: TypeAlias = (
     Started | Connected | Received | VectorReceived | VectorInvalid | Stalled | SkipToEnd | Ends | ComputeEvent
 )
-"""Events of the protocol."""
+"""The type of all events that `StepProtocol`, the protocol of the asynchronous recipes, handles."""
 
 
-# Events of the core alone.
+# The node's core and its engines handle these events and timers themselves.
 
 
 @dataclass(frozen=True, slots=True)
 class Disconnected:
-    """The link to this peer is lost.
+    """The event that the link to a peer has closed.
 
     Args:
-        peer: the other end.
-        malformed: whether the peer sent bytes that no correct member sends.
+        peer: the member at the other end of the link.
+        malformed: True if the link closed because the peer sent bytes that no honest member sends.
     """
 
     peer: PeerId
@@ -129,7 +152,7 @@ class Disconnected:
 
 @dataclass(frozen=True, slots=True)
 class TransferMessage:
-    """A message about vectors, or about the end, came over the link to this peer."""
+    """The event that a peer has requested a vector (`Want`), listed its vectors (`Have`), or finished (`Done`)."""
 
     sender: PeerId
     message: Want | Have | Done
@@ -137,7 +160,7 @@ class TransferMessage:
 
 @dataclass(frozen=True, slots=True)
 class ChangeReceived:
-    """A message about a change of the network came over the link to this peer."""
+    """The event that a peer has sent a message of the protocol in which the members vote on a change of the network."""
 
     sender: PeerId
     message: ChangeMessage
@@ -145,28 +168,41 @@ class ChangeReceived:
 
 @dataclass(frozen=True, slots=True)
 class OwnerApproves:
-    """The node's owner approves this change, as `p2pnode.config.changes` encodes it."""
+    """The event that the node's owner has approved a change of the network.
+
+    `document` describes the change, in the encoding of `p2pnode.config.changes`.
+    """
 
     document: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class ChangeDecided:
-    """The members have decided this change. The core derives the event for its engine, as it does `Ends`."""
+    """The event that the members have decided on this change of the network.
+
+    It does not come from the runtime. The node's core derives it from the votes, and passes it to the engine.
+    """
 
     change: Change
 
 
 @dataclass(frozen=True, slots=True)
 class PeersFinished:
-    """An honest peer has finished, so the node should hurry after `seconds`. The core derives it for its engine."""
+    """The event that an honest peer has finished the training, while this node has not.
+
+    The node may go on normally for `seconds`, and should then hurry to the end, because its peers will leave. The
+    node's core derives this event, and passes it to the engine.
+    """
 
     seconds: float
 
 
 @dataclass(frozen=True, slots=True)
 class VectorStored:
-    """A complete vector is in the store; `finite` is whether all its values are."""
+    """The event that a peer's vector has arrived completely, and has been passed to the node's store of vectors.
+
+    `finite` is False if the vector contains NaN or infinity.
+    """
 
     digest: Digest
     finite: bool = True
@@ -174,7 +210,7 @@ class VectorStored:
 
 @dataclass(frozen=True, slots=True)
 class VectorIncomplete:
-    """This peer sent the end of a vector whose beginning is missing or corrupt."""
+    """The event that `sender` has sent the rest of an interrupted vector, whose beginning is lost or corrupt."""
 
     sender: PeerId
     digest: Digest
@@ -182,24 +218,29 @@ class VectorIncomplete:
 
 @dataclass(frozen=True, slots=True)
 class ResultReady:
-    """The final model is evaluated and saved, or the user stops the node early."""
+    """The event that the node's own work is over: its final model is saved, or its user stops it early."""
 
 
 @dataclass(frozen=True, slots=True)
 class FlushEchoes:
-    """Stop holding back the echoes of this slot."""
+    """The timer after which the node sends the echoes of this slot that it has held back to sign them as one batch.
+
+    An echo is the node's confirmation that it has received a peer's vector.
+    """
 
     slot: Slot
 
 
 @dataclass(frozen=True, slots=True)
 class RequestVector:
-    """Ask the first of these holders for the bytes of this header, then the others.
+    """The timer after which the node requests a missing vector from the first peer in `holders`.
+
+    If the vector is still missing, the engine sets another such timer for the remaining holders.
 
     Args:
-        header: names the bytes.
-        holders: the peers still to ask.
-        attempt: how many were asked before.
+        header: the header that identifies the missing vector.
+        holders: the peers that may have the vector and have not been asked yet, in the order in which to ask them.
+        attempt: the number of holders that the node has asked before.
     """
 
     header: Header
@@ -209,24 +250,27 @@ class RequestVector:
 
 @dataclass(frozen=True, slots=True)
 class CheckStragglers:
-    """Look for peers that are late."""
+    """The periodic timer at which the node checks which peers' vectors are late."""
 
 
 @dataclass(frozen=True, slots=True)
 class PatienceOver:
-    """Wait no longer for the slow members of this slot."""
+    """The timer after which a node with a quorum of this slot's vectors stops waiting for the slower members."""
 
     slot: Slot
 
 
 @dataclass(frozen=True, slots=True)
 class GraceOver:
-    """Wait no longer for peers that are not done."""
+    """The timer after which a finished node leaves, even if some of its peers have not finished yet."""
 
 
 @dataclass(frozen=True, slots=True)
 class PeersGone:
-    """Wait no longer for the finished peers that were away at the time `since`."""
+    """The timer after which a lagging node checks whether it must give up, because its finished peers have left.
+
+    `since` is the time, in seconds, at which the node had no link to these peers and set the timer.
+    """
 
     since: float
 
@@ -246,7 +290,7 @@ Timer: TypeAlias = (
 
 @dataclass(frozen=True, slots=True)
 class TimerExpired:
-    """The time of a `SetTimer` is over."""
+    """The event that a timer has expired, which the node had started by the action `SetTimer`."""
 
     timer: Timer
 
@@ -265,27 +309,33 @@ Event: TypeAlias = (
     | TimerExpired
     | RoundEvent
 )
-"""Events of the core."""
+"""The type of all events that a node's core (`NodeCore`) or its engine handles."""
 
 
-# Effects of the protocol, beside those of `p2pnode.protocols.effects`.
+# The protocol of the asynchronous recipes returns these effects, besides those of `p2pnode.protocols.effects`.
 
 
 @dataclass(frozen=True, slots=True)
 class ComputeUpdate:
-    """Compute the value of the step's first exchange from the model and the node's own data. Answer: `UpdateReady`."""
+    """The job of computing the vector that the node proposes in this step's first exchange, from its model and data.
+
+    The event `UpdateReady` reports the result.
+    """
 
     step: int
 
 
 @dataclass(frozen=True, slots=True)
 class ApplyGradient:
-    """Take the local step along the direction of this digest. Answer: `ModelReady`.
+    """The job of taking one optimizer step on the node's model, along a direction that the members have aggregated.
+
+    The event `ModelReady` reports the resulting model.
 
     Args:
-        slot: where the direction was agreed on.
-        digest: the direction.
-        into: the slot in which the model will be proposed; None if it is the next step's model.
+        slot: the slot in which the members agreed on the direction.
+        digest: the digest of the direction.
+        into: the slot in which the node will propose the resulting model, or None if the next step starts from that
+            model.
     """
 
     slot: Slot
@@ -295,12 +345,14 @@ class ApplyGradient:
 
 @dataclass(frozen=True, slots=True)
 class ComputeGradient:
-    """Compute the gradient at the model of this digest. Answer: `GradientReady`.
+    """The job of computing a gradient on the node's own data, at a model that the members have aggregated.
+
+    The event `GradientReady` reports the result.
 
     Args:
-        slot: where the model was agreed on.
-        digest: the model.
-        into: the slot in which the gradient will be proposed.
+        slot: the slot in which the members agreed on the model.
+        digest: the digest of the model.
+        into: the slot in which the node will propose the gradient.
     """
 
     slot: Slot
@@ -310,7 +362,7 @@ class ComputeGradient:
 
 @dataclass(frozen=True, slots=True)
 class CommitModel:
-    """The vector of this digest is the model after this step."""
+    """The job of adopting the vector with this digest as the node's model at the end of this step."""
 
     step: int
     digest: Digest
@@ -318,7 +370,12 @@ class CommitModel:
 
 @dataclass(frozen=True, slots=True)
 class PruneVectors:
-    """Peers' vectors of slots before `before`, and the node's own of slots before `own`, are no longer needed."""
+    """The effect that lets the node drop the vectors of old slots, which the protocol no longer needs.
+
+    Args:
+        before: the oldest slot whose vectors from peers must stay.
+        own: the oldest slot whose vector from the node itself must stay.
+    """
 
     before: Slot
     own: Slot
@@ -326,28 +383,31 @@ class PruneVectors:
 
 @dataclass(frozen=True, slots=True)
 class CatchUp:
-    """The node cannot complete its step, and skips to this one."""
+    """The effect that reports that the node cannot complete its present step, and skips ahead to `step`."""
 
     step: int
 
 
 @dataclass(frozen=True, slots=True)
 class Finish:
-    """The last step is complete."""
+    """The job of ending the training after the last step. The event `ResultReady` reports that the result is saved."""
 
 
 NodeEffect: TypeAlias = (
     Effect | ComputeUpdate | ApplyGradient | ComputeGradient | CommitModel | PruneVectors | CatchUp | Finish
 )
-"""Effects that the protocol returns to the core."""
+"""The type of all effects that `StepProtocol`, the protocol of the asynchronous recipes, returns to its engine."""
 
 
-# Actions: everything that the runtime performs.
+# The node's core returns these actions, and the runtime performs them.
 
 
 @dataclass(frozen=True, slots=True)
 class PrefetchGradient:
-    """Compute the gradient of this step now, at the model that the node just proposed."""
+    """The job of computing the gradient of a coming step in advance, while the node waits for its peers.
+
+    The gradient is taken at the model that the node has just proposed.
+    """
 
     step: int
 
@@ -357,11 +417,12 @@ Job: TypeAlias = ComputeUpdate | Aggregate | ApplyGradient | ComputeGradient | P
 
 @dataclass(frozen=True, slots=True)
 class Compute:
-    """Do this job after the ones before it, and report its result as an event.
+    """The action that runs a job after all earlier jobs. The runtime reports the job's result, if any, as an event.
 
     Args:
-        job: what to compute.
-        vectors: what to compute it of. The store may drop them meanwhile.
+        job: the computation to run.
+        vectors: the input vectors of the job. The action carries them, because the store may drop them before the job
+            begins.
     """
 
     job: Job
@@ -370,7 +431,10 @@ class Compute:
 
 @dataclass(frozen=True, slots=True)
 class SendTransfer:
-    """Send a message about vectors, or about the end, to one peer; to all where `to` is None."""
+    """The action that sends a request for a vector (`Want`), a list of held vectors (`Have`), or the notice `Done`.
+
+    The message goes to the peer `to`, or to all peers if `to` is None.
+    """
 
     to: PeerId | None
     message: Want | Have | Done
@@ -378,7 +442,7 @@ class SendTransfer:
 
 @dataclass(frozen=True, slots=True)
 class VectorSend:
-    """A vector to send to one peer, starting at byte `offset`."""
+    """The action that sends a vector to the peer `to`, starting at byte `offset` of the vector."""
 
     to: PeerId
     slot: Slot
@@ -389,7 +453,7 @@ class VectorSend:
 
 @dataclass(frozen=True, slots=True)
 class PauseReading:
-    """Stop reading this peer's messages, or go on."""
+    """The action that stops reading this peer's messages if `paused` is True, and resumes reading otherwise."""
 
     peer: PeerId
     paused: bool
@@ -397,7 +461,7 @@ class PauseReading:
 
 @dataclass(frozen=True, slots=True)
 class Disconnect:
-    """Close the link to this peer; it is banned for so many seconds."""
+    """The action that closes the link to a peer which the node has just banned. The ban lasts `seconds`."""
 
     peer: PeerId
     seconds: float
@@ -405,7 +469,7 @@ class Disconnect:
 
 @dataclass(frozen=True, slots=True)
 class SetTimer:
-    """Report `TimerExpired(timer)` after so many seconds."""
+    """The action that starts a timer. After `seconds`, the runtime reports the event `TimerExpired(timer)`."""
 
     timer: Timer
     seconds: float
@@ -413,13 +477,13 @@ class SetTimer:
 
 @dataclass(frozen=True, slots=True)
 class Log:
-    """An event for the log.
+    """The action that writes one entry to the node's log.
 
     Args:
-        event: its name in the log.
-        fields: its details.
-        peer: the member that it is about.
-        warning: whether something is wrong.
+        event: the name of the entry in the log, such as `late`.
+        fields: the details of the entry, by name.
+        peer: the member that the entry is about, or None if it is about no single member.
+        warning: True if the entry is a warning, and False if it only informs.
     """
 
     event: str
@@ -430,12 +494,15 @@ class Log:
 
 @dataclass(frozen=True, slots=True)
 class Leave:
-    """No peer needs this node any more: end its run."""
+    """The action that ends the run of a finished node, because no peer needs it or it has waited long enough."""
 
 
 @dataclass(frozen=True, slots=True)
 class GiveUp:
-    """These peers have finished and left, and the node cannot finish without them: fail its run."""
+    """The action that ends the node's run with an error, because it cannot finish without these peers.
+
+    The peers have finished and left.
+    """
 
     peers: tuple[PeerId, ...]
 
@@ -458,5 +525,9 @@ Action: TypeAlias = (
     | GiveUp
     | RoundAction
 )
-"""Everything that the runtime performs. `ReportFault` is to be recorded, with its evidence on disk. The memory of
-`Remember`, and the record of `Keep`, must be durable before anything is sent."""
+"""The type of all actions that a node's core (`NodeCore`) returns, and that the runtime performs.
+
+The runtime must record each `ReportFault`, and write its evidence to disk. Before it sends anything, it must make the
+memory of each `Remember` and the record of each `Keep` durable. Otherwise a node could forget in a crash a vote that
+its peers have seen.
+"""

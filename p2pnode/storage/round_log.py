@@ -1,10 +1,12 @@
-"""Keeps the updates and votes of recent rounds on disk: a few files, to which records are only appended.
+"""Keeps the updates and votes of recent rounds on disk, in a few files to which records are only appended.
 
-A record is a head with its own checksum, and bytes whose digest the head names. The log drops what a crash or the disk
-has damaged. That is safe: peers have the updates, and a member notices lost votes by its signer's journal.
+A record consists of a head and its data. The head has its own checksum, and names the digest of the data. The log drops
+every record that a crash or the disk has damaged. That is safe: the peers have the updates, and a member notices lost
+votes by comparing with its signer's journal.
 
 A file is named after its first step, and holds all records of its steps. In format 1, that step is a multiple of
-`FILE_STEPS`. Since format 2 a large step has its own file, so that forgetting it frees the disk at once.
+`FILE_STEPS`. Since format 2, a step with many bytes has its own file, so that forgetting the step frees the disk at
+once.
 
 A small record also stays in memory until its round ends. A large one leaves the memory as soon as it is written.
 """
@@ -35,16 +37,19 @@ from p2pnode.system.formats import Format
 FORMAT = Format("rounds", 2)
 
 FILE_STEPS = 8
-"""Steps whose records share a file, at most. A new file costs a second flush."""
+"""The most steps whose records share one file of the log. Steps share files because a new file costs a second flush."""
 
 SHARED_BYTES_MAX = 2**20
-"""A file of this size takes no further step."""
+"""The size, in bytes, from which a file of the log takes no records of a further step."""
 
 LARGE_BYTES = 16 * 2**20
-"""A record of this length is large. Reading smaller ones back would cost more time than their memory is worth."""
+"""The size, in bytes, from which a record leaves the memory once it is written, and is later mapped from its file.
+
+Smaller records stay in memory during their round, because reading them back costs more time than their memory is worth.
+"""
 
 _FIELDS = struct.Struct(f">BQBQ{DIGEST_BYTES}s")
-"""Kind, step, exchange, length, digest."""
+"""The binary layout of a record's head: its kind, step, exchange, and the length and digest of its data."""
 _CHECKSUM_BYTES = 4
 _NAME = re.compile("([0-9]{20})-([0-9a-f]{64})")
 _MARKS = [b"p2pnode rounds %d\n" % version for version in range(1, FORMAT.version + 1)]
@@ -52,11 +57,18 @@ _MARK = _MARKS[-1]
 
 
 class Forgotten(LookupError):
-    """The log does not have a record any more."""
+    """The error that the log does not have the requested record, because it has dropped the records of that round."""
 
 
 class Record(NamedTuple):
-    """Bytes of a round. The caller chooses `kind`, from 0 to 255."""
+    """One entry of the log of rounds, such as an update or the node's votes.
+
+    Attributes:
+        kind: a number from 0 to 255 by which the caller marks the type of the data. The log does not interpret it.
+        slot: the round to which the record belongs.
+        digest: the digest of `data`.
+        data: the bytes to store.
+    """
 
     kind: int
     slot: Slot
@@ -65,7 +77,14 @@ class Record(NamedTuple):
 
 
 class Head(NamedTuple):
-    """A record without its bytes. `network` is in hex."""
+    """The description of one record in the log of rounds, without the record's data.
+
+    Attributes:
+        network: the hash of the record's network, in hexadecimal digits.
+        kind: the number by which the writer marked the type of the data.
+        slot: the round to which the record belongs.
+        digest: the digest of the record's data.
+    """
 
     network: str
     kind: int
@@ -80,19 +99,27 @@ class _File:
 
 
 class _Place(NamedTuple):
+    """The location of a record's data on disk: its file, and its offset and length in bytes."""
+
     first: int
-    """The step that names the file."""
+    """The first step of the file that holds the record. The file is named after this step."""
     offset: int
     length: int
 
 
 class RoundLog(RecordFile):
-    """The records of one network, in the folder `path`. Call `recover` first.
+    """The append-only log in which a node keeps the updates and votes of recent rounds, so that they survive a crash.
 
-    Any thread may call the other methods. `add`, `release` and `read` never wait for a write.
+    Call `recover` first. Any thread may then call the other methods. `add`, `release` and `read` never wait for a
+    write.
+
+    Args:
+        path: the folder of the log's files.
+        network: the hash of the network whose records the log holds.
+        unusable: a function that is called with the file and the reason for each damaged record that `recover` skips.
 
     Raises:
-        DiskError: if the disk fails.
+        DiskError: if the disk fails in any method.
     """
 
     def __init__(
@@ -103,21 +130,30 @@ class RoundLog(RecordFile):
         self._unusable = unusable
         self._unwritten: deque[Record] = deque()
         self._writing = threading.Lock()
-        """Guards the files and their limit."""
+        """This lock guards the log's files, their table `_files`, and the limit on their size."""
         self._files: dict[int, _File] = {}
         self._bytes_max = self._needed = 0
         self._tables = threading.Lock()
-        """Guards the next three, and is never held during I/O."""
+        """This lock guards `_in_memory`, `_places` and `_checked`.
+
+        It is never held during I/O, so readers do not wait.
+        """
         self._in_memory: dict[tuple[Slot, Digest], NDArray[np.uint8]] = {}
         self._places: dict[tuple[Slot, Digest], _Place] = {}
         self._checked: set[tuple[Slot, Digest]] = set()
-        """Large records that were read since the last `release`. A masked round reads each update three times."""
+        """The large records whose digests `read` has verified since the last `release`.
+
+        `read` does not hash them again, because a round with secure aggregation reads each update three times.
+        """
 
     def recover(self) -> Iterator[Record]:
-        """All sound records, one at a time, those of a round in their order. Deletes the files of other networks.
+        """Reads the log's files at a start, and yields each undamaged record.
+
+        A round's records come in the order in which they were written. The method cuts off the incomplete end of a
+        file, and deletes the files of other networks.
 
         Raises:
-            NewerFormat: if a later release wrote a file.
+            NewerFormat: if a later release wrote one of the files.
         """
         if not self.path.exists():
             return
@@ -131,20 +167,25 @@ class RoundLog(RecordFile):
                     continue
                 with path.open("r+b") as file:
                     yield from self._scan(file, path, int(name[1]))
-                    flush(file.fileno())  # a killed process may have left records that are not durable
+                    # A killed process may have left records that are readable but not yet durable.
+                    flush(file.fileno())
 
     @property
     def dirty(self) -> bool:
-        """Whether `flush` must be called before anything is sent."""
+        """Returns whether added records still wait to be written.
+
+        If so, the node must call `flush` before it sends anything.
+        """
         return bool(self._unwritten)
 
     def add(self, record: Record) -> None:
+        """Queues a record for writing. `read` finds the record at once, but only the next `flush` makes it durable."""
         with self._tables:
             self._in_memory[record.slot, record.digest] = record.data
         self._unwritten.append(record)
 
     def flush(self) -> None:
-        """Make the records durable that were added before the call."""
+        """Writes all records that were added before this call to disk, and returns once they are durable."""
         with self._writing, self._once():
             records = [self._unwritten.popleft() for _ in range(len(self._unwritten))]
             self._make_room(sum(len(record.data) for record in records))
@@ -155,13 +196,15 @@ class RoundLog(RecordFile):
                 self._append(self._file_for(step), of_step)
 
     def read(self, slot: Slot, digest: Digest) -> NDArray[np.uint8]:
-        """The bytes of a record that was added or recovered. Those from the disk are checked against the digest.
+        """Returns the data of the record with this slot and digest, from memory or from disk.
 
-        A large record is `scratch.mapped`: using it may wait for the disk, and its file takes space until then.
-        It is checked once between two calls of `release`.
+        Data from disk are checked against the digest. A large record is checked only once between two calls of
+        `release`. It is mapped into memory by `scratch.mapped`, so using the array may wait for the disk, and its file
+        takes space as long as the array lives.
 
         Raises:
-            Forgotten: if `forget` or `limit` has dropped it, perhaps during the call.
+            Forgotten: if the log lacks the record. `forget` or `limit` may have dropped it, even during this call.
+            DiskError: if the file cannot be read, or its bytes have changed.
         """
         with self._tables:
             data, place = self._in_memory.get((slot, digest)), self._places.get((slot, digest))
@@ -172,49 +215,66 @@ class RoundLog(RecordFile):
             raise Forgotten(slot)
         try:
             data = _read(self._path(place.first), place, None if is_checked else digest)
-        except (DiskError, ValueError):  # NumPy's error for an offset beyond the end
+        # NumPy raises ValueError for an offset beyond the end of the file.
+        except (DiskError, ValueError):
             with self._tables:
+                # If another thread has dropped the record meanwhile, the failed read does not mean a damaged disk.
                 if self._places.get((slot, digest)) is not place:
                     raise Forgotten(slot) from None
             raise
         with self._tables:
-            if (slot, digest) not in self._places:  # another file may have taken the name
+            # If the record was dropped during the read, the bytes may come from a new file of the same name.
+            if (slot, digest) not in self._places:
                 raise Forgotten(slot)
             if place.length >= LARGE_BYTES:
                 self._checked.add((slot, digest))
         return data
 
     def is_in_memory(self, slot: Slot, digest: Digest) -> bool:
-        """Whether `read` needs no disk, until the next `release`. A large record may be written at any time."""
+        """Returns whether `read` is sure to find this record in memory, without the disk, until the next `release`.
+
+        It is False for every large record, because such a record leaves the memory whenever another thread writes it.
+        """
         data = self._in_memory.get((slot, digest))
         return data is not None and len(data) < LARGE_BYTES
 
     def release(self, before: Slot) -> None:
-        """Keep the bytes of earlier rounds on disk only."""
+        """Frees the memory of the records of rounds earlier than `before`.
+
+        They stay on disk, where `read` finds them.
+        """
         with self._tables:
             self._checked.clear()
             held = self._in_memory.items()
+            # A record without a place is not written yet, so memory holds its only copy.
             self._in_memory = {key: data for key, data in held if key[0] >= before or key not in self._places}
 
     def forget(self, step: int) -> None:
-        """Drop the records of earlier steps, and delete the files that have no others."""
+        """Drops the records of all steps before `step`, and deletes the files that hold only such records."""
         with self._writing, disk_errors(self.path):
             self._forget(step)
 
     def limit(self, nbytes: int, needed: int) -> None:
-        """From now on, forget the oldest steps while the files would exceed `nbytes`, but none from `needed` on."""
+        """Limits the total size of the log's files to `nbytes` bytes, now and at each later `flush`.
+
+        The log forgets its oldest steps to stay within the limit. It never forgets the step `needed` or a later one,
+        even if the files then exceed the limit.
+        """
         with self._writing, disk_errors(self.path):
             self._bytes_max, self._needed = nbytes, needed
             self._make_room(0)
 
     def _make_room(self, nbytes: int) -> None:
+        """Deletes the oldest files until `nbytes` more bytes fit within the limit, or only needed steps remain."""
         for end in sorted(self._end(first) for first in self._files):
+            # The limit never drops a needed step, because a restart applies the rounds since the last checkpoint again.
             if end > self._needed or nbytes + sum(file.size for file in self._files.values()) <= self._bytes_max:
                 return
             self._forget(end)
 
     def _forget(self, step: int) -> None:
-        with self._tables:  # before the files go, so that `read` can tell this from damage
+        # The tables change before the files are deleted, so that `read` can tell a forgotten record from damage.
+        with self._tables:
             self._places = {key: place for key, place in self._places.items() if key[0].step >= step}
             self._in_memory = {key: data for key, data in self._in_memory.items() if key[0].step >= step}
         for first in [first for first in self._files if self._end(first) <= step]:
@@ -222,10 +282,14 @@ class RoundLog(RecordFile):
             del self._files[first]
 
     def _end(self, first: int) -> int:
-        """The step after the last one of a file."""
+        """Returns the step that follows the last step in the file whose first step is `first`."""
         return max(self._files[first].steps, default=first) + 1
 
     def _file_for(self, step: int) -> int:
+        """Chooses the file for the records of `step`, and returns that file's first step.
+
+        The file may not exist yet.
+        """
         for first, file in self._files.items():
             if step in file.steps:
                 return first
@@ -233,6 +297,10 @@ class RoundLog(RecordFile):
         return latest if latest is not None and self._files[latest].size < SHARED_BYTES_MAX else step
 
     def _append(self, first: int, records: list[Record]) -> None:
+        """Appends records to the file whose first step is `first`, and makes them durable.
+
+        It creates the file if it is missing.
+        """
         if not self._files:
             make_folder(self.path)
         file = self._files.setdefault(first, _File())
@@ -253,11 +321,16 @@ class RoundLog(RecordFile):
             flush(fd, metadata=False)
         finally:
             os.close(fd)
+        # A new file survives a crash only once its entry in the folder is durable, too.
         if not before:
             sync(self.path)
 
     def _scan(self, file: BinaryIO, path: Path, first: int) -> Iterator[Record]:
-        """Read a file, and cut it off before the first record whose end is unknown."""
+        """Yields the undamaged records of one file of the log, and notes where each lies.
+
+        It reports and skips a record with damaged data. It truncates the file at the first record whose head is damaged
+        or whose data are incomplete, because the start of the next record is then unknown.
+        """
         size, mark = path.stat().st_size, file.readline(2 * len(_MARK))
         FORMAT.refuse_newer_mark(mark, path)
         found = self._files[first] = _File(len(mark) if mark in _MARKS else 0)
@@ -278,15 +351,19 @@ class RoundLog(RecordFile):
 
 
 def log_files(folder: Path) -> list[Path]:
-    """The files of a log, in the order of their steps."""
+    """Returns the paths of the log's files in this folder, in the order of their first steps."""
     return sorted(path for path in folder.glob("*") if _NAME.fullmatch(path.name))
 
 
 def read_heads(folder: Path) -> Iterator[Head]:
-    """The complete records of a log, the latest first. It changes nothing, so the log's node may run."""
+    """Yields the description of each complete record of the log in this folder, the latest first, without its data.
+
+    It changes no file, so it is safe to call while the log's node runs.
+    """
     for path in reversed(log_files(folder)):
         heads = []
-        with suppress(FileNotFoundError), path.open("rb") as file:  # the node may have just forgotten it
+        # The running node may have deleted the file since it was listed.
+        with suppress(FileNotFoundError), path.open("rb") as file:
             size = os.fstat(file.fileno()).st_size
             file.readline(2 * len(_MARK))
             while fields := _next_fields(file, size):
@@ -297,7 +374,10 @@ def read_heads(folder: Path) -> Iterator[Head]:
 
 
 def _next_fields(file: BinaryIO, size: int) -> tuple[int, int, int, int, Digest] | None:
-    """Read a head. None if it is damaged, or its record ends beyond `size`."""
+    """Reads the head of the next record in a file, and returns its kind, step, exchange, length and digest.
+
+    It returns None if the head is missing or damaged, or if the record would end beyond the file's `size` in bytes.
+    """
     fields = file.read(_FIELDS.size)
     if len(fields) < _FIELDS.size or file.read(_CHECKSUM_BYTES) != _checksum(fields):
         return None
@@ -306,7 +386,10 @@ def _next_fields(file: BinaryIO, size: int) -> tuple[int, int, int, int, Digest]
 
 
 def _read(path: Path, place: _Place, digest: Digest | None) -> NDArray[np.uint8]:
-    """Without a digest, only the length is checked."""
+    """Reads a record's data from its place in a file, and raises DiskError if their length or digest is wrong.
+
+    If `digest` is None, only the length is checked. A large record is mapped into memory, and not copied.
+    """
     with disk_errors(path):
         if place.length < LARGE_BYTES:
             data = np.fromfile(path, np.uint8, place.length, offset=place.offset)

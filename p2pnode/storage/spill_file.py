@@ -1,4 +1,4 @@
-"""Vectors on disk that do not fit into memory, until the process ends."""
+"""Keeps vectors that do not fit into memory in a temporary file, which lasts until the process ends."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -13,9 +13,15 @@ from p2pnode.system.files import write_all
 
 
 class SpillFile:
-    """Vectors of one length and dtype, by digest, in a file without a name. They do not survive a crash.
+    """A temporary file that holds vectors which were evicted from memory, and finds them by their digests.
 
-    `refused` receives the reason when the disk first fails.
+    All its vectors have one length and dtype. The file has no name, so the vectors do not survive a crash.
+
+    Args:
+        folder: the folder in which the file is created at the first write.
+        array: the NumPy dtype of the vectors.
+        length: the number of elements in each vector.
+        refused: a function that is called once, with the reason, when a write first fails.
     """
 
     def __init__(self, folder: Path, array: "np.dtype[Any]", length: int, refused: Callable[[str], None]) -> None:
@@ -25,16 +31,17 @@ class SpillFile:
         self._refused: Callable[[str], None] | None = refused
         self._file: IO[bytes] | None = None
         self._places: dict[Digest, tuple[Slot, int]] = {}
-        """The latest slot of each vector, and its place in the file."""
+        """The latest slot that needs each vector, and the vector's index in the file, by the vector's digest."""
         self._free: list[int] = []
 
     def __contains__(self, digest: Digest) -> bool:
         return digest in self._places
 
     def put(self, slot: Slot, digest: Digest, vector: NDArray[Any]) -> bool:
-        """Write the vector of a slot. False if the disk fails."""
+        """Writes a slot's vector to the file, unless the file has it already. Returns False only if the write fails."""
         if self.also_for(slot, digest):
             return True
+        # If no place is free, the vectors fill the file without gaps, so their number is the next index.
         place = self._free.pop() if self._free else len(self._places)
         try:
             write_all(self._at(place).fileno(), vector.view(np.uint8).data)
@@ -48,7 +55,10 @@ class SpillFile:
         return True
 
     def also_for(self, slot: Slot, digest: Digest) -> bool:
-        """Keep a vector for this slot too, if it is here."""
+        """Marks a vector in the file as needed for this slot too, so that `forget` keeps it as long as that slot.
+
+        It returns whether the file has the vector.
+        """
         if digest not in self._places:
             return False
         latest, place = self._places[digest]
@@ -56,7 +66,10 @@ class SpillFile:
         return True
 
     def get(self, digest: Digest) -> NDArray[Any] | None:
-        """Read a vector. The caller must check it: the disk may have lost some of it."""
+        """Reads the vector with this digest from the file. Returns None if the file lacks it, or if the read fails.
+
+        The caller must check the result against the digest, because the disk may have lost some of its bytes.
+        """
         if digest not in self._places:
             return None
         try:
@@ -65,12 +78,14 @@ class SpillFile:
             return None
 
     def forget(self, before: Slot) -> None:
-        """Forget vectors of slots before this one, and reuse their places."""
+        """Forgets each vector whose latest slot is earlier than `before`. Later writes reuse its space in the file."""
         self._free += [place for slot, place in self._places.values() if slot < before]
         self._places = {digest: kept for digest, kept in self._places.items() if kept[0] >= before}
 
     def _at(self, place: int) -> IO[bytes]:
+        """Returns the file, positioned at the vector with the index `place`. The first call creates the file."""
         if self._file is None:
-            self._file = TemporaryFile(buffering=0, dir=self._folder)  # noqa: SIM115  open until the process ends
+            # The file stays open until the process ends, because closing it would delete it.
+            self._file = TemporaryFile(buffering=0, dir=self._folder)  # noqa: SIM115
         self._file.seek(place * self._length * self._array.itemsize)
         return self._file

@@ -1,7 +1,8 @@
-"""Vectors by digest, and the admission of vectors from peers before they take memory.
+"""Stores the vectors of the asynchronous recipes by digest, and decides which vectors from peers may take memory.
 
-The store admits a vector of the model's length if a valid header has announced its digest (`expect`), from its origin
-or from a peer that the node asked (`ask`). A vector of a later slot waits on the wire, in its sender's memory.
+The store admits a vector only if it has the model's length, and a valid header has announced its digest (`expect`). The
+vector must come from its origin, or from a peer that the node has asked for it (`ask`). The node does not read a vector
+of a slot that is too far ahead, so that vector waits in its sender's memory.
 """
 
 from collections.abc import Callable
@@ -19,32 +20,41 @@ from p2pnode.storage.spill_file import SpillFile
 
 
 class Admission(Enum):
-    """What to do with a vector that a peer sends."""
+    """The decision about a vector that a peer is about to send, which a node makes before it allocates any memory."""
 
     TAKE = "take"
+    """The node receives the vector now."""
     WAIT = "wait"
-    """Leave it on the wire, until its header arrives or its slot comes."""
+    """The node leaves the vector unread on the link, until the vector's header arrives or its slot is near enough."""
     DISCARD = "discard"
-    """It is here already, or no longer needed."""
+    """The node discards the vector's bytes without blaming the peer, because it has the vector or does not need it."""
     REFUSE = "refuse"
-    """No correct peer sends it."""
+    """The node refuses the vector as a fault of the peer, because no honest peer sends such a vector."""
 
 
 @dataclass(slots=True)
 class _Wanted:
+    """A vector that was announced and is still missing: its latest header, and the peers that may send it."""
+
     header: Header
     senders: set[PeerId] = field(default_factory=set)
 
 
 class VectorStore:
-    """The vectors of all slots in the window, which `set_window` moves.
+    """A node's store of its own vectors and its peers' vectors, by digest.
+
+    The store also decides which incoming vectors the node receives. It keeps only the vectors of a window of slots,
+    which `set_window` moves forward.
 
     Args:
-        length: numbers of every vector.
-        dtype: wire code of the network's vectors.
-        spare: peers' vectors of finished slots that stay in memory while new ones arrive; None for all.
-        read_own: reads the node's own vector of a finished slot from disk; None keeps them in memory.
-        spill: takes evicted vectors of peers, if slow members may need them; None drops them.
+        length: the number of elements in every vector.
+        dtype: the code by which headers name the dtype of the network's vectors.
+        spare: the number of peers' vectors of finished slots that may stay in memory. Above it, each newly admitted
+            vector evicts the oldest one. None keeps them all.
+        read_own: a function that reads the node's own vector of a finished slot from disk. With None, these vectors
+            stay in memory.
+        spill: the file that takes the peers' evicted vectors, if slow members may still need them. With None, evicted
+            vectors are dropped.
     """
 
     def __init__(
@@ -71,31 +81,38 @@ class VectorStore:
         self._outcomes: dict[Digest, Vector] = {}
         self._wanted: dict[Digest, _Wanted] = {}
         self.revision = 0
-        """Grows whenever `admit` may decide differently about a vector that waits."""
+        """This counter grows whenever `admit` may decide differently about a vector that it has postponed."""
         self._admitted: dict[tuple[PeerId, Digest], Slot] = {}
-        """The latest slot for which a peer may send a vector. If it repeats one, no further header will come."""
+        """The latest slot for which a peer was allowed to send a vector, by peer and digest.
+
+        If the peer sends that vector again, no further header will announce it, so `admit` must not wait for one.
+        """
         self._announced: dict[tuple[PeerId, Digest], Slot] = {}
-        """The latest slot for which a peer proposed a vector of its own."""
+        """The latest slot for which a peer has proposed a vector of its own, by peer and digest."""
 
     def __len__(self) -> int:
-        """Vectors in memory."""
+        """Returns the number of vectors that the store holds in memory, without those on disk."""
         return len(self._held) + len(self._own) + len(self._outcomes)
 
     def fits(self, vector: NDArray[Any]) -> bool:
-        """Whether the vector has the network's length and dtype."""
+        """Returns whether an array is flat, and has the length and the dtype of the network's vectors."""
         return (vector.ndim, vector.nbytes, vector.dtype) == (1, self.nbytes, self.array)
 
     def put(self, slot: Slot, digest: Digest, vector: WireVector) -> None:
-        """Keep a vector that the node proposes in `slot`. It must not change any more."""
+        """Stores the node's own vector, which it proposes in `slot`.
+
+        The caller must not change the array afterwards.
+        """
         assert self.fits(vector)
         self.revision += 1
         _keep(self._own, slot, digest, vector)
 
     def keep_computed(self, into: Slot | None, digest: Digest, vector: WireVector | Vector) -> None:
-        """Keep a computed vector: a proposal in slot `into`, or for None the outcome of an exchange.
+        """Stores a vector that the node has computed, either as its proposal for the slot `into` or as a local result.
 
-        The store keeps an outcome until the window moves. It is not rounded to the network's dtype, so `get` must not
-        return it to a peer that guesses its digest.
+        If `into` is None, the vector is the float32 outcome of an exchange. The store keeps only the latest outcome,
+        and only until the window moves. An outcome is not rounded to the network's dtype, so `get` must not return it
+        to a peer that guesses its digest. Only `local_result` returns it.
         """
         if into is not None:
             self.put(into, digest, vector)
@@ -105,19 +122,29 @@ class VectorStore:
         self._outcomes = {digest: vector}
 
     def local_result(self, digest: Digest) -> Vector | None:
-        """The outcome of the last exchange."""
+        """Returns the float32 vector that the node computed in its last exchange, if it has this digest.
+
+        Otherwise it returns None.
+        """
         return self._outcomes.get(digest)
 
     def get(self, digest: Digest) -> WireVector | None:
+        """Returns the node's or a peer's vector with this digest, from memory or disk, or None if there is none."""
         held = self._held.get(digest) or self._own.get(digest)
         return held[1] if held is not None else self._from_disk(digest)
 
     def has(self, digest: Digest) -> bool:
-        """Whether `get` returns it, unless the disk lost it."""
+        """Returns whether the store holds the vector with this digest, in memory or on disk.
+
+        It does not read the disk, so `get` may still return None if the disk has lost the vector.
+        """
         return any(digest in place for place in (self._held, self._own, self._on_disk, self._spill or ()))
 
     def expect(self, header: Header) -> bool:
-        """Admit the vector of this header from its origin. True if it is here already."""
+        """Records that a valid header has announced a vector, so that the header's origin may now send that vector.
+
+        It returns True if the store has the vector already, and False if the vector must still arrive.
+        """
         self.revision += 1
         _remember(self._announced, header.origin, header)
         _remember(self._admitted, header.origin, header)
@@ -130,7 +157,10 @@ class VectorStore:
         return False
 
     def ask(self, digest: Digest, peer: PeerId) -> Slot | None:
-        """Admit a vector from `peer` too. Returns its slot, or None if it is no longer needed."""
+        """Allows `peer` to send a missing vector, besides its origin, because the node is about to request it there.
+
+        It returns the vector's slot, or None if the node does not need the vector any more.
+        """
         wanted = self._wanted.get(digest)
         if wanted is None:
             return None
@@ -140,51 +170,66 @@ class VectorStore:
         return wanted.header.slot
 
     def awaited(self, origin: PeerId, slot: Slot) -> Header | None:
-        """The header of a member's vector of a slot, if the vector is missing."""
+        """Returns the header of the vector that `origin` has announced for this slot, if that vector is still missing.
+
+        It returns None if the vector has arrived, or was not announced.
+        """
         headers = (wanted.header for wanted in self._wanted.values())
         return next((header for header in headers if (header.origin, header.slot) == (origin, slot)), None)
 
     def announced(self, origin: PeerId, slot: Slot) -> bool:
-        """Whether a member proposed a vector for a slot in the window."""
+        """Returns whether `origin` has announced a vector for this slot. Slots that have left the window give False."""
         return any(peer == origin and at == slot for (peer, _), at in self._announced.items())
 
     def wants(self, digest: Digest, peer: PeerId | None = None) -> bool:
-        """Whether a vector is missing, and `peer` may send it if given."""
+        """Returns whether the vector with this digest is announced and still missing.
+
+        If `peer` is given, that peer must also be allowed to send the vector.
+        """
         wanted = self._wanted.get(digest)
         return wanted is not None and (peer is None or peer in wanted.senders)
 
     def received_from(self, origin: PeerId) -> list[tuple[Slot, Digest]]:
-        """A member's own vectors that it need not send again, with their slots, the latest last."""
+        """Returns the slot and the digest of each vector that `origin` has proposed and need not send again.
+
+        The list is sorted by slot, so the latest vector comes last.
+        """
         announced = ((slot, digest) for (peer, digest), slot in self._announced.items() if peer == origin)
         return sorted((slot, digest) for slot, digest in announced if digest not in self._wanted)
 
     def admit(self, peer: PeerId, slot: Slot, digest: Digest, nbytes: int) -> Admission:
-        """Decide about a vector of `nbytes` bytes that `peer` sends for a slot.
+        """Decides whether the node receives, postpones, discards or refuses a vector that `peer` is about to send.
 
-        A vector that is here is kept for that slot too: its header may still come, and the peer will not send the
-        vector again. One that was here and is evicted must not wait: no new header will announce it, so everything that
-        the peer sends after it would wait forever.
+        `nbytes` is the vector's size, and `slot` is the slot for which the peer sends it. The node receives only
+        announced vectors of the right size, from a peer that may send them, and for slots that are not too far ahead.
+        Before the answer `TAKE`, the store may evict an old vector to make room.
         """
         if nbytes != self.nbytes:
             return Admission.REFUSE
         wanted = self._wanted.get(digest)
         if wanted is not None and peer in wanted.senders:
-            if max(slot, wanted.header.slot) > self._horizon:  # it must be kept for both
+            # The vector must be kept for the sender's slot and for the header's, so both must be in the window.
+            if max(slot, wanted.header.slot) > self._horizon:
                 return Admission.WAIT
             self._evict()
             return Admission.TAKE
         if slot < self._oldest:
             return Admission.DISCARD
+        # A vector that is here already is kept for this slot too. Its header may still come, and the peer will not send
+        # the vector again.
         if slot <= self._horizon and self._keep_here(slot, digest):
             return Admission.DISCARD
+        # A vector that was here and has been evicted must not wait. No new header will announce it, so everything that
+        # the peer sends after it would wait forever.
         if slot <= self._admitted.get((peer, digest), Slot(-1)) and self.get(digest) is None:
             return Admission.DISCARD
         return Admission.WAIT
 
     def take(self, digest: Digest, vector: WireVector, finite: bool | None = None) -> bool:
-        """Keep a received vector. False if it is not finite.
+        """Stores a vector that has arrived from a peer, unless it contains NaN or infinity.
 
-        `finite` is the result of `is_finite`, if known.
+        It returns False for such a vector, and True otherwise. The caller must have checked the vector against
+        `digest`. `finite` is the result of `is_finite` for the vector, or None if this method must compute it.
         """
         self.revision += 1
         wanted = self._wanted.pop(digest, None)
@@ -192,15 +237,20 @@ class VectorStore:
             return True
         if not (is_finite(vector) if finite is None else finite):
             return False
-        # Without a header its slot has passed since the admission: it is late, which is no fault.
+        # If no header is left, the vector's slot has passed since its admission. It is only late, which is no fault.
         _keep(self._held, wanted.header.slot if wanted is not None else self._oldest, digest, vector)
         return True
 
     def set_window(self, before: Slot, own: Slot, horizon: Slot, current: Slot | None = None) -> None:
-        """Forget peers' vectors older than `before`, and the node's own older than `own`.
+        """Moves the window of slots for which the store keeps and admits vectors, and forgets older vectors.
 
-        The store admits vectors of slots from `own` to `horizon`: slow members still need this node's echo for them. It
-        may evict peers' vectors older than `current`, the node's slot; None evicts none.
+        Args:
+            before: the oldest slot for which the store keeps the peers' vectors.
+            own: the oldest slot for which the store keeps the node's own vectors. It also admits peers' vectors from
+                this slot on, because slow members still need this node's echo for them.
+            horizon: the latest slot for which the store admits vectors.
+            current: the slot that the node is in. The store may evict peers' vectors of earlier slots from memory. With
+                None, it evicts no vector of the slot `before` or a later one.
         """
         self.revision += 1
         if own != self._oldest:
@@ -211,7 +261,8 @@ class VectorStore:
         self._held = {digest: held for digest, held in self._held.items() if held[0] >= before}
         self._own = {digest: held for digest, held in self._own.items() if held[0] >= own}
         self._on_disk = {digest: slot for digest, slot in self._on_disk.items() if slot >= own}
-        if self._read_own is not None:  # the disk has those of finished slots
+        # The disk has the node's own vectors of finished slots, so they can leave the memory.
+        if self._read_own is not None:
             finished = {digest: slot for digest, (slot, _) in self._own.items() if slot < self._current}
             self._on_disk.update(finished)
             self._own = {digest: held for digest, held in self._own.items() if digest not in finished}
@@ -220,7 +271,10 @@ class VectorStore:
         self._wanted = {digest: wanted for digest, wanted in self._wanted.items() if wanted.header.slot >= own}
 
     def _keep_here(self, slot: Slot, digest: Digest) -> bool:
-        """Keep a vector for this slot too, if it is here."""
+        """Marks a stored vector as needed for this slot too, so that it stays as long as that slot does.
+
+        It returns whether the store has the vector.
+        """
         if self._spill is not None and self._spill.also_for(slot, digest):
             return True
         vector = self.get(digest)
@@ -230,7 +284,11 @@ class VectorStore:
         return True
 
     def _from_disk(self, digest: Digest) -> WireVector | None:
-        """Read a vector, once for all peers that receive it at the same time."""
+        """Returns the vector with this digest from disk, or None if it is not there or does not match its digest.
+
+        While a caller holds the array, later calls return the same one. So peers that receive the vector at the same
+        time share one copy.
+        """
         if digest not in self._on_disk and digest not in (self._spill or ()):
             return None
         vector = self._read_again.get(digest)
@@ -248,21 +306,26 @@ class VectorStore:
         return self._spill.get(digest) if self._spill is not None else None
 
     def _evict(self) -> None:
-        """Evict the oldest vector of a finished slot if there are more than `spare`, before another takes memory."""
+        """Evicts the oldest of the peers' vectors of finished slots from memory, if there are more than `spare`.
+
+        The vector moves to the spill file if the store has one. `admit` calls this before a new vector takes memory.
+        """
         old = [(held[0], digest) for digest, held in self._held.items() if held[0] < self._current]
         if self._spare is None or len(old) <= self._spare:
             return
         slot, digest = min(old)
+        # If the spill file cannot take the vector, it stays in memory, because slow members may still need it.
         if self._spill is None or self._spill.put(slot, digest, self._held[digest][1]):
             del self._held[digest]
 
 
 def _remember(table: dict[tuple[PeerId, Digest], Slot], sender: PeerId, header: Header) -> None:
+    """Records in `table` the header's slot for this sender and the header's digest, unless a later slot is recorded."""
     sent = (sender, header.digest)
     table[sent] = max(header.slot, table.get(sent, header.slot))
 
 
 def _keep(table: dict[Digest, tuple[Slot, WireVector]], slot: Slot, digest: Digest, vector: WireVector) -> None:
-    """Keep a vector for the latest of its slots."""
+    """Stores a vector in `table` under its digest, together with the latest slot for which the vector is needed."""
     held = table.get(digest)
     table[digest] = (max(slot, held[0]) if held is not None else slot, vector)

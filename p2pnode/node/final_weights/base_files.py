@@ -1,4 +1,7 @@
-"""Finds a frozen base in the files from which transformers loaded it, so that a whole export needs no copy in a home.
+"""Finds a model's frozen base in the pretrained files from which transformers loaded it, and later reads it from them.
+
+The *frozen base* is the set of frozen weights that a compact weights file leaves out. A home records where these
+weights are, so it can export the whole model without keeping a copy of them.
 
 Weights are matched by their values, because wrappers, adapters and loaders all rename them.
 """
@@ -26,19 +29,26 @@ _FORMAT = Format("base files", 1)
 
 _COMPARED_AT_ONCE = 2**21
 _HEAD = 16
-"""Numbers by which a weight is looked up."""
+"""The number of leading values of a weight by which it is looked up in the pretrained files."""
 
 _DTYPES = {str(dtype): dtype for dtype in (torch.float64, torch.float32, torch.float16, torch.bfloat16)}
 _REMEDY = "add --task FILE.py:NAME, or export without the base by --compact"
 
 
 class File(BaseModel, frozen=True):
-    """A safetensors file. That of a hub's model has a `repository`, and lies in the snapshot of its revision."""
+    """A reference to one safetensors file of a pretrained model.
+
+    Attributes:
+        path: the file's path on this machine. A file from the Hugging Face Hub lies in the cached snapshot of its
+            revision.
+        repository: the name of the model's repository on the Hub, or None if the model came from a local folder.
+    """
 
     path: Path
     repository: str | None = None
 
     def fetched(self) -> Path:
+        """Returns a local path of the file, after downloading it again if the cache of the Hub has lost it."""
         if self.path.exists() or self.repository is None:
             return self.path
         snapshot = next((each for each in self.path.parents if each.parent.name == "snapshots"), self.path.parent)
@@ -47,7 +57,14 @@ class File(BaseModel, frozen=True):
 
 
 class Place(BaseModel, frozen=True):
-    """Where a weight is stored, and its dtype and digest in the trained model."""
+    """The record of where a pretrained file stores one frozen weight, and of what that weight was in the trained model.
+
+    Attributes:
+        file: the safetensors file that holds the weight.
+        key: the weight's name in that file.
+        dtype: the weight's dtype in the trained model, such as `torch.float32`.
+        digest: the digest of the weight in the trained model, which reveals whether the file has changed.
+    """
 
     file: File
     key: str
@@ -55,6 +72,11 @@ class Place(BaseModel, frozen=True):
     digest: str
 
     def weight(self, stored: Mapping[str, Tensor]) -> Tensor:
+        """Returns this weight from `stored`, the tensors of its file, converted to the dtype of the trained model.
+
+        Raises:
+            ConfigError: if the weight no longer has the digest that it had in training.
+        """
         tensor = stored[self.key].to(_DTYPES[self.dtype])
         if weights.tensor_digest(tensor) != self.digest:
             raise ConfigError(
@@ -64,11 +86,11 @@ class Place(BaseModel, frozen=True):
 
 
 class BaseFiles(BaseModel, frozen=True):
-    """All that a compact file of weights lacks.
+    """The record of where to find all weights that a compact weights file leaves out: frozen weights and tied ones.
 
     Attributes:
-        places: of the frozen weights, by name.
-        ties: for each further name of a tied weight, its first.
+        places: the location of each frozen weight in the pretrained files, by the weight's name in the model.
+        ties: a map from each further name of a tied weight to that weight's first name.
     """
 
     version: int = _FORMAT.version
@@ -80,14 +102,20 @@ class BaseFiles(BaseModel, frozen=True):
 
     @classmethod
     def load(cls, path: Path) -> "BaseFiles":
-        """Read what `save` wrote. Raises as `load_record`."""
+        """Reads the record of a model's pretrained files from the JSON file that `save` wrote.
+
+        Raises:
+            ConfigError: if the file is unreadable or damaged, or a later release wrote it.
+        """
         return load_record(cls, _FORMAT, path, _REMEDY)
 
     def complete(self, compact: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """The whole `state_dict`. Downloads the files of a hub's model if the cache has lost them.
+        """Returns the model's whole `state_dict`, by adding the frozen and the tied weights to `compact`.
+
+        It reads the frozen weights from the pretrained files, and downloads files of the Hub that the cache has lost.
 
         Raises:
-            ConfigError: if a file is gone, or has other weights than in training.
+            ConfigError: if a pretrained file is gone, or holds other weights than it did in training.
         """
         whole = dict(compact)
         try:
@@ -104,7 +132,15 @@ class BaseFiles(BaseModel, frozen=True):
 
 
 def locate(module: nn.Module, whole: Mapping[str, Tensor], compact: Mapping[str, Tensor]) -> BaseFiles | None:
-    """Where the module's weights are that `compact` lacks; None if one is in no file. Uses no network."""
+    """Searches the module's pretrained files for the weights that `compact` lacks, and returns where they are.
+
+    It returns None if one of these weights is in no file on this machine. It downloads nothing.
+
+    Args:
+        module: the trained model, which contains the pretrained models whose files are searched.
+        whole: the module's whole `state_dict`.
+        compact: the tensors that the module's compact weights file holds.
+    """
     first = {id(tensor): name for name, tensor in reversed(list(whole.items()))}
     ties = {name: first[id(tensor)] for name, tensor in whole.items() if first[id(tensor)] != name}
     missing = {name: tensor.detach() for name, tensor in whole.items() if name not in compact and name not in ties}
@@ -118,7 +154,7 @@ def locate(module: nn.Module, whole: Mapping[str, Tensor], compact: Mapping[str,
     files = [File(path=path, repository=each.repository) for each in matching_folders(module) for path in each.files]
     for file in files:
         with suppress(OSError, SafetensorError, RuntimeError), safe_open(file.path, "pt") as opened:
-            for key in opened.keys():  # noqa: SIM118  not a mapping
+            for key in opened.keys():  # noqa: SIM118  The file is not a mapping.
                 for name in (name for dtype in dtypes for name in by_head[_head(_mapped(file, key), dtype)]):
                     if name not in places and _holds(file, key, tensor := missing[name]):
                         digest = weights.tensor_digest(tensor)
@@ -127,18 +163,25 @@ def locate(module: nn.Module, whole: Mapping[str, Tensor], compact: Mapping[str,
 
 
 def _head(tensor: Tensor, dtype: torch.dtype) -> tuple[object, ...]:
+    """Returns a key for looking up a weight: `dtype`, the weight's shape, and its first values converted to `dtype`."""
     return dtype, tensor.shape, *tensor.flatten()[:_HEAD].to(dtype).tolist()
 
 
 def _mapped(file: File, key: str) -> Tensor:
-    """A stored weight. Only what is read of it takes memory, and only while the tensor lives."""
+    """Returns the tensor named `key` in a safetensors file, mapped into memory.
+
+    Only the parts that the caller reads take memory, and only while the tensor lives.
+    """
     with safe_open(file.path, "pt") as opened:
         tensor: Tensor = opened.get_tensor(key)
         return tensor
 
 
 def _holds(file: File, key: str, tensor: Tensor) -> bool:
-    """Compares bits, as the digest will."""
+    """Returns whether the file's tensor named `key` equals `tensor`, after conversion to the dtype of `tensor`.
+
+    It compares bits and not numbers, because the digest that later checks the weight does so too.
+    """
     numbers = tensor.contiguous().flatten()
     for begin in range(0, len(numbers), _COMPARED_AT_ONCE):
         part = slice(begin, begin + _COMPARED_AT_ONCE)

@@ -1,7 +1,7 @@
-"""Writes a model as the folder that `from_pretrained` of transformers or peft loads.
+"""Writes a trained model as a folder that `from_pretrained` of transformers or peft can load.
 
-A `Description` holds all that the folder needs besides the weights. A home keeps it, so that an export needs neither
-the user's code nor the base model of an adapter.
+A `Description` holds everything that the folder needs besides the weights. A node's home keeps it, so that an export
+needs neither the user's code nor the base model of an adapter.
 """
 
 import json
@@ -30,16 +30,19 @@ from p2pnode.training.parameters.sharded import is_sharded, own_class
 _FORMAT = Format("model description", 1)
 
 _WEIGHTS_FILE = re.compile(r"(?:pytorch_)?model(?:\.(?:safetensors|bin)\.index)?(?:\.(.+))?\.(?:safetensors|bin|json)")
-"""Matches a single file of weights or the index of several, and captures the `variant` that loads it."""
+"""The pattern for the name of a pretrained model's single weights file, or of the index of several such files.
+
+Its group captures the file's variant, such as `fp16`, which `from_pretrained` needs as `variant` to load that file.
+"""
 
 
 class Description(BaseModel, frozen=True):
-    """How to save a Hugging Face model.
+    """The record of everything besides the weights that is needed to save a model as a Hugging Face folder.
 
     Attributes:
-        configs: the content of the folder's JSON files.
-        names: for each weight in the folder, its name in the trained module.
-        prefix: begins the names of the model's weights in the trained module, which may wrap it.
+        configs: the content of each JSON file in the folder, by the file's name without its suffix.
+        names: a map from each weight's name in the folder to its name in the trained module.
+        prefix: the prefix of the model's weight names in the trained module, which may be a wrapper around the model.
         origin: the name or path from which the model was loaded. A path is absolute if its folder was found.
     """
 
@@ -54,22 +57,31 @@ class Description(BaseModel, frozen=True):
 
     @classmethod
     def load(cls, path: Path) -> "Description":
-        """Read what `save` wrote. Raises as `load_record`."""
+        """Reads the description of a Hugging Face model from the JSON file that `save` wrote.
+
+        Raises:
+            ConfigError: if the file is unreadable or damaged, or a later release wrote it.
+        """
         return load_record(cls, _FORMAT, path, "run your script again, or add --task")
 
 
 def describe(module: nn.Module, start: Path) -> Description | None:
-    """Describes the outermost model of transformers or peft that holds all trainable parameters, if there is one.
+    """Returns what is needed besides the weights to save the Hugging Face model in `module` as a folder.
+
+    It describes the outermost model of transformers or peft that holds all trainable parameters. It returns None if the
+    module has no such model, or if that model cannot be described.
 
     Args:
-        start: the network's file of initial weights, which may be missing.
+        module: the trained module, which may be the model itself or a wrapper around it.
+        start: the path of the network's file of initial weights. The file need not exist.
     """
     trainable = {parameter for parameter in module.parameters() if parameter.requires_grad}
     for name, layer in module.named_modules():
         classes = {each.__name__ for each in type(layer).__mro__}
         if classes & {"PeftModel", "PreTrainedModel"} and trainable <= set(layer.parameters()):
             prefix = f"{name}." if name else ""
-            with suppress(AttributeError, KeyError, TypeError, ValueError):  # the weights must be saved all the same
+            # A model that cannot be described must not raise, because its weights must be saved all the same.
+            with suppress(AttributeError, KeyError, TypeError, ValueError):
                 if getattr(layer, "peft_config", None):
                     return _of_adapter(layer, prefix, start)
                 return _of_model(layer, prefix)
@@ -78,13 +90,16 @@ def describe(module: nn.Module, start: Path) -> Description | None:
 
 
 def write_folder(folder: Path, description: Description, tensors: Mapping[str, Tensor]) -> None:
-    """Write configuration and weights into a folder, and make it if it is missing.
+    """Writes a model's configuration and weights into a folder that `from_pretrained` can load.
 
     Args:
-        tensors: of the trained module. If they lack frozen weights that the folder needs, transformers loads these.
+        folder: the folder to write into. It is created if it is missing.
+        description: the model's configuration, and the names that its weights have in the folder.
+        tensors: the weights of the trained module, by name. If they lack frozen weights that the folder needs,
+            transformers loads those from the pretrained model.
 
     Raises:
-        ConfigError: if the frozen weights cannot be loaded, or are others than in training.
+        ConfigError: if the frozen weights cannot be loaded, or differ from those in training.
     """
     names = {weights.plain_name(name): weights.plain_name(own) for name, own in description.names.items()}
     tensors = weights.plain_names(tensors)
@@ -99,7 +114,8 @@ def write_folder(folder: Path, description: Description, tensors: Mapping[str, T
         _write_json(folder / f"{name}.json", config)
 
 
-def _of_model(model: Any, prefix: str) -> Description:  # noqa: ANN401  of transformers
+def _of_model(model: Any, prefix: str) -> Description:  # noqa: ANN401
+    """Returns the configuration and the weight names with which a whole model of transformers is saved as a folder."""
     config = json.loads(model.config.to_json_string())
     config |= {"architectures": [own_class(model).__name__], "dtype": str(model.dtype).removeprefix("torch.")}
     configs: dict[Any, Any] = {"config": config}
@@ -109,8 +125,8 @@ def _of_model(model: Any, prefix: str) -> Description:  # noqa: ANN401  of trans
     return Description(configs=configs, names=names, prefix=prefix, origin=_origin(model))
 
 
-def _origin(model: Any) -> str:  # noqa: ANN401  of transformers
-    """Returns the model's name on the hub, or its folder in a form that is valid in every working directory."""
+def _origin(model: Any) -> str:  # noqa: ANN401
+    """Returns where a model was loaded from: its name on the Hub, or a path that works from any directory."""
     name = str(model.name_or_path)
     candidates = candidate_folders(name) if name else []
     if all(folder.repository for folder in candidates):
@@ -120,8 +136,12 @@ def _origin(model: Any) -> str:  # noqa: ANN401  of transformers
     return candidates[0].repository or str(candidates[0].root)
 
 
-def _of_adapter(model: Any, prefix: str, start: Path) -> Description | None:  # noqa: ANN401  of peft
-    """None if the adapter is not all that was trained, or if peft computes what it saves, as for prompt tuning."""
+def _of_adapter(model: Any, prefix: str, start: Path) -> Description | None:  # noqa: ANN401
+    """Returns the configuration and the weight names with which a model's peft adapter is saved as a folder.
+
+    It returns None if the model has several adapters, or if weights outside the adapter were trained. It also returns
+    None if peft computes the tensors that it saves, as it does for prompt tuning.
+    """
     if len(model.peft_config) != 1:
         return None
     ((adapter, config),) = model.peft_config.items()
@@ -131,16 +151,19 @@ def _of_adapter(model: Any, prefix: str, start: Path) -> Description | None:  # 
     trainable = {id(parameter) for parameter in model.parameters() if parameter.requires_grad}
     if not trainable <= set(map(id, saved.values())) <= own.keys():
         return None
-    wrapper = "" if isinstance(model, peft.PeftModel) else "base_model.model."  # after transformers' add_adapter
+    # After transformers' `add_adapter` the model has no peft wrapper, but peft's file expects the wrapper's prefix.
+    wrapper = "" if isinstance(model, peft.PeftModel) else "base_model.model."
     settings = json.loads(json.dumps(config.to_dict(), default=_as_json)) | {"inference_mode": True}
     base = own_class(model if wrapper else model.get_base_model())
-    if config.task_type is None:  # AutoPeftModel needs one of the two
+    # `AutoPeftModel` needs either a task type or this mapping to find the class of the base model.
+    if config.task_type is None:
         settings["auto_mapping"] = {"base_model_class": base.__name__, "parent_library": base.__module__}
     for folder in matching_folders(model):
         if folder.repository and folder.repository == settings.get("base_model_name_or_path"):
-            settings["revision"] = settings.get("revision") or folder.revision  # else AutoPeftModel would load `main`
+            # Without a revision, `AutoPeftModel` would load the branch `main`.
+            settings["revision"] = settings.get("revision") or folder.revision
     names = {wrapper + name: own[id(tensor)] for name, tensor in saved.items()}
-    # Nobody can load resized embeddings or a new pooler again, so the adapter brings them.
+    # No pretrained file has resized embeddings or a new pooler, so the adapter's file must include them.
     random = {id(parameter) for parameter in _possibly_random(model, own, start)} - set(map(id, saved.values()))
     for name, tensor in weights.untied(model).items():
         if id(tensor) in random and ".original_module." not in name:
@@ -149,10 +172,15 @@ def _of_adapter(model: Any, prefix: str, start: Path) -> Description | None:  # 
 
 
 def _possibly_random(model: nn.Module, names: Mapping[int, str], start: Path) -> set[nn.Parameter]:
-    """Returns the frozen parameters that the pretrained files lack, or that travelled since no file was found.
+    """Returns the model's frozen parameters that may be random, so that no pretrained model restores them.
+
+    These are the parameters that the pretrained files lack. If they are small enough, the result also has the
+    parameters that the network's initial weights carried because no pretrained file was found for them.
 
     Args:
-        names: the name of each weight in the trained module, by its id.
+        model: the model that has the adapter.
+        names: the name of each weight in the trained module, by the `id` of its tensor.
+        start: the path of the network's file of initial weights. The file need not exist.
     """
     missing = unmatched(model)
     initial = set(weights.Stored(start)) if missing.unexplained and start.is_file() else set()
@@ -160,8 +188,12 @@ def _possibly_random(model: nn.Module, names: Mapping[int, str], start: Path) ->
     return missing.new | travelled if are_small(travelled) else missing.new
 
 
-def _adapter_weights(model: Any, adapter: str) -> dict[str, Tensor]:  # noqa: ANN401  of peft
-    """By their names in peft's file. It gets placeholders for sharded ones, which it would gather from all ranks."""
+def _adapter_weights(model: Any, adapter: str) -> dict[str, Tensor]:  # noqa: ANN401
+    """Returns the model's tensors that peft saves for this adapter, by their names in peft's file.
+
+    peft gets placeholders for sharded tensors, because it would otherwise gather them from all ranks. The result has
+    the real tensors.
+    """
     state = model.state_dict(keep_vars=True)
     sharded = {name: each for name, each in state.items() if is_sharded(each)}
     state |= {name: torch.zeros((), dtype=each.dtype).expand(each.shape) for name, each in sharded.items()}
@@ -171,7 +203,13 @@ def _adapter_weights(model: Any, adapter: str) -> dict[str, Tensor]:  # noqa: AN
 
 
 def _with_base(description: Description, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """All weights of a model of which only a part was trained."""
+    """Returns all weights of a partly trained model, by loading its pretrained model and copying `tensors` into it.
+
+    It tries each copy of the pretrained model until one has the frozen weights of the training.
+
+    Raises:
+        ConfigError: if the description is of an adapter, or if no copy both loads and has the right frozen weights.
+    """
     if "adapter_config" in description.configs:
         raise ConfigError(
             "export: the adapter needs frozen weights that its pretrained model lacks, such as resized embeddings, "
@@ -185,15 +223,21 @@ def _with_base(description: Description, tensors: Mapping[str, Tensor]) -> dict[
     for source, variant in _sources(description.origin):
         try:
             model = weights.load_weights(_loaded(description, source, variant), own, description.origin)
-        except ConfigError as error:  # among them, that the digest of the frozen weights differs
-            failures.append(error.with_traceback(None))  # its frames would keep the model in memory
+        # This includes the error that the source's frozen weights have another digest than in training.
+        except ConfigError as error:
+            # The traceback is dropped, because its frames would keep the model in memory.
+            failures.append(error.with_traceback(None))
         else:
             return {prefix + name: tensor for name, tensor in weights.untied(model).items()}
     raise failures[0]
 
 
 def _sources(origin: str) -> Iterator[tuple[str, str | None]]:
-    """Yields each folder and variant on this machine that may be the base. Last comes what the hub may download."""
+    """Yields each source from which the pretrained model `origin` may be loaded, as a folder or name and a variant.
+
+    The folders on this machine come first, once for each variant of their weights, such as `fp16`. The last source is
+    `origin` itself, which transformers may download from the Hub.
+    """
     seen = set()
     for folder in candidate_folders(origin) if origin else []:
         for file in sorted(folder.path.glob("*model*"), key=lambda file: (len(file.name), file.name)):
@@ -206,12 +250,17 @@ def _sources(origin: str) -> Iterator[tuple[str, str | None]]:
 
 
 def _loaded(description: Description, source: str, variant: str | None) -> nn.Module:
-    """Loads pretrained weights into a model of this description. Raises `ConfigError` if transformers cannot."""
+    """Returns a transformers model of the described class and configuration, with pretrained weights from `source`.
+
+    Raises:
+        ConfigError: if transformers is not installed, or cannot load the model.
+    """
     try:
         config = description.configs["config"]
         library = import_module("transformers")
         kind = getattr(library, config["architectures"][0])
-        dtype = "dtype" if hasattr(library.PretrainedConfig(), "dtype") else "torch_dtype"  # before release 4.56
+        # Before release 4.56, transformers called this argument `torch_dtype`.
+        dtype = "dtype" if hasattr(library.PretrainedConfig(), "dtype") else "torch_dtype"
         options = {"config": kind.config_class.from_dict(config), dtype: getattr(torch, config["dtype"])}
         model: nn.Module = kind.from_pretrained(source, variant=variant, ignore_mismatched_sizes=True, **options)
     except (ImportError, AttributeError, KeyError, OSError, RuntimeError, SafetensorError, ValueError) as error:

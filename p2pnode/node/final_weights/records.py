@@ -1,4 +1,4 @@
-"""Reads what a home keeps for `export`."""
+"""Reads the versioned JSON files that a node's home keeps about its final model, for the command `export`."""
 
 import json
 from pathlib import Path
@@ -14,10 +14,16 @@ Record = TypeVar("Record", bound=BaseModel)
 
 
 def load_record(kind: type[Record], form: Format, path: Path, remedy: str) -> Record:
-    """The content of a JSON file that states its version.
+    """Reads a JSON file that states its format's version, and returns its content as a validated instance of `kind`.
+
+    Args:
+        kind: the pydantic model of the file's content.
+        form: the file's format, with the newest version that this release can read.
+        path: the file to read.
+        remedy: the advice that the error gives if the file is damaged.
 
     Raises:
-        ConfigError: if the file is damaged, or of a newer release.
+        ConfigError: if the file is unreadable or damaged, or a later release wrote it.
     """
     try:
         content = json.loads(read_bytes(path, RESULTS_BYTES_MAX, "make it readable"))

@@ -16,11 +16,14 @@ from p2pnode.training.parameters import weights
 
 
 def save_final(home: Home, genesis: Genesis, module: nn.Module, step: int, *, compact: bool = True) -> None:
-    """Keep the model that a run finished with, so that `export_from_home` needs none of its code.
+    """Saves the model with which a run finished in the node's home, so that `export_from_home` needs none of its code.
 
     Args:
-        compact: whether exports may lack a frozen base. If not, the home names the pretrained files that hold it. Only
-            a base that neither these nor the code in `node.toml` can supply is copied.
+        module: the trained model.
+        step: the number of completed steps, for the file's metadata.
+        compact: True if exports may lack the frozen base, that is, the frozen weights that each site loads by itself.
+            If it is False, the home records which pretrained files hold that base. The base is copied into the home
+            only if neither these files nor the task in `node.toml` can supply it.
     """
     if (description := pretrained.describe(module, home.start)) is None:
         home.description.unlink(missing_ok=True)
@@ -40,29 +43,48 @@ def save_final(home: Home, genesis: Genesis, module: nn.Module, step: int, *, co
 
 
 def code_has_base(home: Home, metadata: Mapping[str, str]) -> bool:
+    """Returns whether a weights file with this metadata omits frozen weights, and the home names code to rebuild them.
+
+    That code is the task in the home's `node.toml`.
+    """
     return weights.BASE in metadata and NodeConfig.load(home.config).task is not None
 
 
 def final_content(
     home: Home, genesis: Genesis, module: nn.Module, step: int, *, whole: bool = False
 ) -> tuple[dict[str, torch.Tensor], dict[str, str]]:
-    """The tensors and the metadata that an export of this module has."""
+    """Returns the tensors and the metadata that the exported weights file of this trained module holds.
+
+    The tensors lack the frozen weights that the network's initial weights also omit, unless `whole` is True. `step` is
+    the number of completed steps, which the metadata state.
+    """
     about = {**run_metadata(genesis, step), **export_metadata(home, genesis), "seed": genesis.seed}
     return file_content(module, about, None if whole else home.start, plain=genesis.ends_certified)
 
 
 def run_metadata(genesis: Genesis, step: int | None) -> dict[str, Any]:
+    """Returns the metadata that identify the run of an exported model: its task, its step, and its network's hash."""
     return {"task": genesis.training.task, "step": step, "network": genesis.network.hex()}
 
 
 def is_compact(file: Path) -> bool:
+    """Returns whether this weights file exists and omits frozen or tied weights of its model's `state_dict`."""
     return file.exists() and not weights.is_whole(weights.read_metadata(file))
 
 
 def file_content(
     module: nn.Module, about: dict[str, Any], start: Path | None, *, plain: bool
 ) -> tuple[dict[str, torch.Tensor], dict[str, str]]:
-    """Leave out the frozen base that the initial weights leave out. Without their file, take the whole `state_dict`."""
+    """Returns the tensors and the metadata for a weights file of this module.
+
+    The tensors lack the frozen weights that the file of initial weights also omits.
+
+    Args:
+        about: the entries for the metadata. They are stored as strings, and entries that are None are skipped.
+        start: the network's file of initial weights. If it is None, missing or complete, the result has the module's
+            whole `state_dict`.
+        plain: True removes the segments that `torch.compile` and `checkpoint_wrapper` insert into the weights' names.
+    """
     base = None
     if start is not None and is_compact(start):
         stored = weights.Stored(start)

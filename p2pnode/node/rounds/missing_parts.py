@@ -1,4 +1,7 @@
-"""Tells what a member in rounds waits for, and from whom. Only the status depends on it. Pure."""
+"""Works out what a member in `consensus` is waiting for, and from which peers.
+
+Only the status and the log depend on the results. The functions read the protocol's state, and never change it.
+"""
 
 from collections.abc import Collection
 
@@ -10,14 +13,21 @@ from p2pnode.protocols.rounds.transfers.downloads import STATE
 
 
 def arrived(rounds: Rounds) -> Collection[PeerId]:
-    """The members whose update of the present round is certified."""
+    """Returns the members whose updates of the present round this member knows to be certified by a quorum.
+
+    They include all members whose updates the round's decision names. The result is empty outside a round.
+    """
     if (current := rounds.round) is None:
         return ()
     return current.certificates.keys() if current.choice is None else {*current.certificates, *current.choice.origins}
 
 
 def missing(rounds: Rounds) -> list[PeerId]:
-    """The peers whose vouch, update, list or seal a member lacks, whichever it needs next."""
+    """Returns the peers from which this member still lacks the kind of message that it needs next.
+
+    Depending on the member's progress, that is a vouch for its state, a certified update, a signed list of updates, or
+    a signature on the final model. The result is empty while the member trains or computes, and once it has finished.
+    """
     if rounds.finished or rounds.busy or rounds.training:
         return []
     if not rounds.confirmed or rounds.at_end:
@@ -30,7 +40,11 @@ def missing(rounds: Rounds) -> list[PeerId]:
 
 
 def missing_parts(rounds: Rounds) -> dict[PeerId, str]:
-    """What a member that neither trains nor computes needs next of each peer."""
+    """Returns, for each peer that this member waits for, a word for the status page that names what is missing.
+
+    Examples are "state", "announcement", "bytes", "confirmation", "vote", "decision" and "signature". Call it only
+    while the member neither trains nor computes.
+    """
     current, downloads, quorum = rounds.round, rounds.downloads, rounds.party.committee.gather_quorum
     if downloads.requests and (rounds.phase in (Phase.FETCHING, Phase.UNMASKING) or STATE in downloads.asking):
         return {source.peer: "bytes" for source in downloads.requests}
@@ -52,6 +66,7 @@ def missing_parts(rounds: Rounds) -> dict[PeerId, str]:
 
 
 def _part_of_update(current: Round, peer: PeerId) -> str:
+    """Returns which part of a peer's update is missing: its "announcement", its "bytes", or its "confirmation"."""
     if peer in current.unchecked and (peer, current.unchecked[peer]) not in current.verdicts:
         return "bytes"
     return "confirmation" if peer in current.announced else "announcement"

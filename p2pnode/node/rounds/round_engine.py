@@ -1,4 +1,8 @@
-"""The `Engine` of `consensus`: it joins the rounds with the node's links, proofs and status. Pure."""
+"""Implements the `Engine` of the recipe `consensus`, which connects the protocol of rounds to a node's core.
+
+It passes the events of links to the protocol, spreads proofs of equivocation, and reports the protocol's progress for
+the status page. It does no I/O, and reads no clock.
+"""
 
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
@@ -40,7 +44,11 @@ from p2pnode.storage.vector_store import Admission
 
 
 class RoundHandler(Protocol):
-    """`Rounds`, or what a Byzantine node puts around them."""
+    """The interface of the object that takes the events of the rounds and returns their effects.
+
+    In an honest node that object is `Rounds` itself. A Byzantine node of the testbed uses a wrapper that tampers with
+    it.
+    """
 
     def take(self, event: RoundEvent, now: float) -> None: ...
 
@@ -48,15 +56,21 @@ class RoundHandler(Protocol):
 
 
 class RoundEngine:
-    """One node's rounds.
+    """The `Engine` of `consensus`: it passes a node's events to the protocol of rounds, and returns its actions.
+
+    `Engine` documents the methods and properties that have no docstring here.
 
     Args:
-        partials: the updates and states of which only the beginning is here. None if another engine prunes them.
-        proofs: of equivocation. None in a Byzantine node, which spreads none and convicts no colluder.
-        succession: tells what a decided change leads to; None if the network cannot change.
+        rounds: the protocol that takes this member through all rounds.
+        partials: the updates and states of which only the beginning has arrived. This engine drops those that the node
+            no longer needs. It is None if another engine does that.
+        proofs: the pool of proofs that members have equivocated. It is None in a Byzantine node, which spreads no
+            proofs and convicts no colluder.
+        succession: a function that returns what a decided change of the network leads to, or None if the network cannot
+            change.
 
     Attributes:
-        handler: takes the events of the rounds. A Byzantine node replaces it.
+        handler: the object that takes the events of the rounds. It is `rounds`, unless a Byzantine node replaces it.
     """
 
     def __init__(
@@ -73,9 +87,9 @@ class RoundEngine:
         self._succession = succession
         self._delays = DelayEstimator(rounds.party.me, rounds.party.committee)
         self._timed: Slot | None = None
-        """The round whose delays are being measured."""
+        """The round in which the engine is measuring the delays of the peers' updates, or None before the first."""
         self._reported: set[PeerId] = set()
-        """The peers that were late when the last round ended."""
+        """The peers that were late at the last check of a decided round. The log does not report them again."""
         self._out_of_turn: set[PeerId] = set()
 
     def arrange(self, events: Sequence[Event]) -> Iterable[Event]:
@@ -93,7 +107,9 @@ class RoundEngine:
             case Connected(peer):
                 rounds.connected(peer)
                 proofs = [] if self._proofs is None else self._proofs.retransmit(peer)
-                return [SendTransfer(peer, Have()), *_of_proofs(proofs)]  # every link opens with `Have`
+                # The wire format opens every link with `Have`. It is empty here, because in rounds a node receives only
+                # the bytes that it requests.
+                return [SendTransfer(peer, Have()), *_of_proofs(proofs)]
             case Disconnected(peer):
                 rounds.disconnected(peer)
             case VectorIncomplete(sender, digest):
@@ -104,13 +120,16 @@ class RoundEngine:
                 rounds.handover.next = self._succession(change)
             case Received(sender, Evidence() as evidence):
                 return [] if self._proofs is None else _of_proofs(self._proofs.handle(sender, evidence))
-            case Received(sender) if sender not in self._out_of_turn:  # a message of the asynchronous recipes
+            # Any other `Received` holds a message of the asynchronous recipes, which no honest member sends in rounds.
+            # The engine reports each such sender once.
+            case Received(sender) if sender not in self._out_of_turn:
                 self._out_of_turn.add(sender)
                 return [ReportFault(sender, Fault.OUT_OF_TURN)]
         return []
 
     def proceed(self, now: float) -> list[Action]:
         if self._proofs is not None:
+            # A member that has provably equivocated is Byzantine, so no round waits for its update.
             self.rounds.attendance.convicted.update(self._proofs.held)
         actions = [action for effect in self.handler.proceed(now) for action in self._translate(effect)]
         if self._partials is not None:
@@ -118,13 +137,14 @@ class RoundEngine:
         return actions + self._time_peers(now)
 
     def admit(self, peer: PeerId, slot: Slot, digest: Digest, nbytes: int) -> Admission:
-        """The node takes only what it asked this peer for."""
+        """Returns `TAKE` if the node has requested exactly this vector from this peer, and `DISCARD` otherwise."""
         asked = self.rounds.downloads.admits(Source(peer, slot, digest, nbytes))
         return Admission.TAKE if asked else Admission.DISCARD
 
     @property
     def revision(self) -> int:
-        return 0  # no vector waits
+        # The counter never changes, because `admit` never postpones a vector.
+        return 0
 
     @property
     def position(self) -> Slot:
@@ -161,7 +181,11 @@ class RoundEngine:
         return Waiting(received, committee.gather_quorum, deadline, parts, rounds.loading.deadline)
 
     def late(self, now: float) -> Sequence[Straggler]:
-        """A peer is late from the first round that lacked its update, until a round has one again."""
+        """Returns the peers that the status and the log call late, or none once the rounds have finished.
+
+        A peer is late once its oldest missing update is past the deadline, and until an update of that round or a later
+        one arrives. The result has no effect on which peers a round waits for.
+        """
         if self.rounds.finished:
             return ()
         return [replace(one, slot=Slot(one.slot.step)) for one in self._delays.late(now)]
@@ -172,6 +196,8 @@ class RoundEngine:
     def has_finisher(self, done: Collection[PeerId]) -> bool:
         if not done:
             return False
+        # A peer is also done after an early stop, so it counts only if it has vouched for a final state. Among f+1 such
+        # peers, at least one is honest.
         there = self.rounds.vouches.states(self.rounds.plan.final)
         return sum(peer in there for peer in done) >= one_honest_quorum(self.rounds.party.committee.f)
 
@@ -184,6 +210,7 @@ class RoundEngine:
         return self.rounds.held
 
     def _translate(self, effect: RoundEffect) -> list[Action]:
+        """Returns the actions that carry out one effect of the protocol of rounds. Most effects are actions already."""
         match effect:
             case After(timer, seconds):
                 return [SetTimer(timer, seconds)]
@@ -197,7 +224,11 @@ class RoundEngine:
                 return [effect]
 
     def _time_peers(self, now: float) -> list[Action]:
-        """Measure the peers' delays from the node's own update on. Once a round is decided, report the newly late."""
+        """Measures the delays of the peers' updates in the present round, and returns log entries for late peers.
+
+        A delay counts from the node's own update. It returns entries only once the round is decided, and only for peers
+        that were not late at the previous check.
+        """
         current = self.rounds.round
         if current is None or not (current.proposed or current.choice is not None):
             return []
@@ -213,4 +244,5 @@ class RoundEngine:
 
 
 def _of_proofs(effects: Iterable[Effect]) -> list[Action]:
+    """Returns those effects of the pool of proofs that the runtime performs: messages, and reports of faults."""
     return [effect for effect in effects if isinstance(effect, Send | SendAll | ReportFault)]
