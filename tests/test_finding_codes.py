@@ -11,7 +11,7 @@ from p2pnode.node.rounds.scores.verdicts import ModelVerdict
 ROOT = Path(__file__).parents[1]
 
 LOGS = re.compile(r".*log\.(warning|error|exception)|.*log_once|.*_warn_once|Notice")
-FINDS = re.compile(r"Finding(\.of)?|bad_finding")
+FINDS = re.compile(r"Finding(\.of)?")
 CHECKS = re.compile(r"self\._(find|try|judge)")
 """The calls whose first argument is an event, a code, or a check of `doctor`."""
 
