@@ -30,7 +30,7 @@ from p2pnode.node.runtime.build import build_node, open_run
 from p2pnode.node.runtime.status import Result
 from p2pnode.node.runtime.stop_signals import StopSignals
 from p2pnode.node.runtime.task_setup import load_start, start_replaces_trained
-from p2pnode.node.steps.step_worker import OnStep
+from p2pnode.node.runtime.worker import OnStep
 from p2pnode.sitedata.site import scaler_of
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.training import notices

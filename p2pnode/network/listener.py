@@ -20,7 +20,7 @@ from contextlib import suppress
 from email.utils import formatdate
 from functools import partial
 from http import HTTPStatus
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.relay_url import RelayUrl
@@ -43,10 +43,12 @@ from p2pnode.network.link import (
 from p2pnode.network.rate_limits import ConnectionLimiter
 from p2pnode.network.relay.client import listen_at
 from p2pnode.network.relay.failures import Failure
-from p2pnode.network.relay.server import Relay
 from p2pnode.network.routes import Routes
 from p2pnode.network.versions import WireVersions, announced_versions
 from p2pnode.protocols.header import PeerId
+
+if TYPE_CHECKING:
+    from p2pnode.network.relay.server import Relay
 
 _TLS_HANDSHAKE = b"\x16"
 """First byte of a TLS connection (RFC 8446, 5.1). A pair's secret never begins with it."""
@@ -112,7 +114,7 @@ class Listener:
         spawn: Callable[[Coroutine[Any, Any, None]], "asyncio.Task[None]"],
         versions: WireVersions,
         routes: Routes,
-        served: Relay | None = None,
+        served: "Relay | None" = None,
     ) -> None:
         self._routes = routes
         self._served = served

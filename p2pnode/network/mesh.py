@@ -9,7 +9,7 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Collection, Coroutine
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from p2pnode.arrays.vectors import WireVector
 from p2pnode.config.genesis import Genesis
@@ -28,7 +28,6 @@ from p2pnode.network.link import CHANNELS, Delegate, Link, LinkCallbacks
 from p2pnode.network.listener import Listener
 from p2pnode.network.rate_limits import PeerRateLimiter, allowance
 from p2pnode.network.relay.failures import Cause, Unreachable
-from p2pnode.network.relay.server import Relay, connections_for, member_token, relay_context
 from p2pnode.network.request import certificate_of
 from p2pnode.network.routes import Routes
 from p2pnode.network.tls import client_context, server_context
@@ -36,6 +35,9 @@ from p2pnode.network.versions import WIRE_VERSIONS
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.proposals import approved_document
+
+if TYPE_CHECKING:
+    from p2pnode.network.relay.server import Relay
 
 TRAFFIC = tuple(f"{channel}_{direction}" for channel in CHANNELS for direction in ("sent", "received"))
 """Keys of `Mesh.traffic`."""
@@ -326,7 +328,7 @@ class Mesh:
         return task
 
 
-def own_relay(home: Home, genesis: Genesis, config: NodeConfig, identity: NodeKey) -> Relay | None:
+def own_relay(home: Home, genesis: Genesis, config: NodeConfig, identity: NodeKey) -> "Relay | None":
     """The relay that a member serves by `relay = true`.
 
     Raises:
@@ -334,6 +336,9 @@ def own_relay(home: Home, genesis: Genesis, config: NodeConfig, identity: NodeKe
     """
     if not config.relay:
         return None
+    # Only a member that serves a relay loads the server.
+    from p2pnode.network.relay.server import Relay, connections_for, member_token, relay_context
+
     if genesis.vectors == "plain":
         raise ConfigError(
             'relay = true: vectors = "plain" are never relayed',

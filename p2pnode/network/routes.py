@@ -16,7 +16,6 @@ from p2pnode.config.settings import split_address
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.network.relay.connect import Route
 from p2pnode.network.relay.failures import Way
-from p2pnode.network.relay.server import member_token
 from p2pnode.protocols.header import PeerId
 
 _OFFER = re.compile(rf"(wss?) ({TOKEN})".encode())
@@ -49,7 +48,11 @@ class Routes:
         self._me = me
         self._genesis = genesis
         self._config = config
-        self._own_token = member_token(identity) if config.relay else None
+        self._own_token: str | None = None
+        if config.relay:
+            from p2pnode.network.relay.server import member_token  # Only a member that serves a relay loads the server.
+
+            self._own_token = member_token(identity)
         self._offered: dict[PeerId, RelayUrl] = {}
         self._avoided: dict[PeerId, list[RelayUrl]] = {}
 

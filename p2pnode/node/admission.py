@@ -75,6 +75,11 @@ def weakened_by_change(
             yield note
 
 
+def keeps_privacy_ledger(home: Home, genesis: Genesis) -> bool:
+    """Returns whether the home has a privacy budget to account for, of this network or of an earlier private one."""
+    return genesis.training.privacy is not None or home.privacy.exists()
+
+
 def _of_own_settings(config: NodeConfig, genesis: Genesis) -> Iterator[Finding]:
     if config.local_steps is not None:
         try:
@@ -88,7 +93,7 @@ def _of_history(runs: Runs, config: NodeConfig, genesis: Genesis) -> Iterator[Fi
     key, used_steps = signed_steps(home.journal)
     # The node follows a change that it knows of, and enters the next network instead.
     is_over = run is not None and (run.files.changes / genesis.network.hex()).exists()
-    if not is_over and (genesis.training.privacy is not None or home.privacy.exists()):
+    if not is_over and keeps_privacy_ledger(home, genesis):
         from p2pnode.node.runtime.private_run import conflicts  # it loads torch
 
         yield from conflicts(home, genesis, key, used_steps)

@@ -10,7 +10,6 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.class_counts import CommonCounts
 from p2pnode.sitedata.site_task import SiteTask
-from p2pnode.training.balance import classes_in, counts_of, require_classes
 from p2pnode.training.datasets.samples import Samples
 from p2pnode.training.opening import joined
 
@@ -37,6 +36,8 @@ def with_balance(task: SiteTask) -> SiteTask:
         task.site.notes += skew_notes(task.site.genesis, task.train, len(task.classes))
     if not training.balance:
         return task
+    from p2pnode.training.balance import counts_of, require_classes
+
     classes = require_classes(task.train)[task.rows]
     if training.class_shares is None and not task.shared:
         task.site.notes.append(EQUAL_SHARES)
@@ -57,6 +58,8 @@ def skew_notes(genesis: Genesis, samples: Samples, classes: int = 0, *, script: 
     """
     if genesis.training.balance or genesis.training.privacy is not None or not genesis.f:
         return []
+    from p2pnode.training.balance import classes_in, counts_of
+
     found = None if (labels := _known_labels(samples)) is None else classes_in(labels)
     if found is None:
         return []

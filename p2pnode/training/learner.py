@@ -2,13 +2,15 @@
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from torch import Tensor, nn
 
-from p2pnode.training.differential_privacy.private_gradients import PrivateSums
 from p2pnode.training.evaluation.scoring import Evaluation
 from p2pnode.training.overlap import Overlap
+
+if TYPE_CHECKING:
+    from p2pnode.training.differential_privacy.private_gradients import PrivateSums
 
 
 class ScriptEntry(Protocol):
@@ -73,7 +75,7 @@ class Learner(Protocol):
         """The number of this node's training samples; None if unknown."""
 
     @property
-    def private(self) -> PrivateSums | None:
+    def private(self) -> "PrivateSums | None":
         """The privacy budget and its draws; None without privacy."""
 
     @property

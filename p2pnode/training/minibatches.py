@@ -6,6 +6,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -14,13 +15,15 @@ from p2pnode.config.class_shares import EQUAL
 from p2pnode.config.genesis import Training
 from p2pnode.config.settings.table import choose, require_compatible
 from p2pnode.errors import ConfigError
-from p2pnode.training.balance import Balance, Shares, counts_of, require_classes
 from p2pnode.training.datasets.batches import Batch, channels_last, moved
 from p2pnode.training.datasets.partition import Stream, batch, cumulative, growing_batch_size, weighted_batch
 from p2pnode.training.datasets.randomness import Seeder
-from p2pnode.training.datasets.read_ahead import ReadAhead
-from p2pnode.training.differential_privacy.private_gradients import PrivateSums
 from p2pnode.training.tasks.task import Task
+
+if TYPE_CHECKING:
+    from p2pnode.training.balance import Shares
+    from p2pnode.training.datasets.read_ahead import ReadAhead
+    from p2pnode.training.differential_privacy.private_gradients import PrivateSums
 
 
 def require_batch(schedule: Training, samples: int) -> None:
@@ -70,6 +73,8 @@ class MiniBatches:
         self._balance, self.loss = None, task.loss
         """The loss in training."""
         if schedule.balance and task.may_balance:
+            from p2pnode.training.balance import Balance, require_classes  # Only a network that balances loads it.
+
             require_compatible(choose(recipe="consensus", balance=True, privacy=schedule.privacy))
             classes = require_classes(task.train)[indices]
             self._balance = Balance(classes, _shares(task, schedule), weights, schedule.balance_floor)
@@ -97,6 +102,10 @@ class MiniBatches:
     def start_workers(self, home: Path | None, warn: Callable[[str], None]) -> None:
         """From now until `close`, read in the workers that the user's loaders ask for."""
         train, test = self._task.train, self._task.test
+        if not (train.workers or test.workers):
+            return
+        from p2pnode.training.datasets.read_ahead import ReadAhead
+
         noise = replace(self._noise, device=torch.device("cpu"))
         if train.workers and self._apart:
             warn("data: the workers of its DataLoader are not used, because each sample is read and clipped by itself")
@@ -125,7 +134,7 @@ class MiniBatches:
         with self._noise(Stream.SAMPLES, t) if self._open.draws else nullcontext():
             return [self._placed(each) for each in self._open.take_apart(self._numbers(t))]
 
-    def private(self, t: int, private: PrivateSums) -> tuple[list[tuple[Batch, Batch]], list[int]]:
+    def private(self, t: int, private: "PrivateSums") -> tuple[list[tuple[Batch, Batch]], list[int]]:
         """The secret samples of gradient t, maybe none, as in `apart`; and the seed of each."""
         train, numbers = self._task.train, self._indices[private.sample(t, len(self._indices))]
         seeds = [private.seed_of(t, index) for index in numbers.tolist()]
@@ -168,7 +177,7 @@ class MiniBatches:
         return self.features(taken[0]), moved(taken[1], self._device)
 
 
-def _shares(task: Task, schedule: Training) -> Shares:
+def _shares(task: Task, schedule: Training) -> "Shares":
     """See `Training.class_shares`. A simulation has no opening round, but all its nodes share the data."""
     if isinstance(schedule.class_shares, tuple):
         return schedule.class_shares
@@ -176,5 +185,7 @@ def _shares(task: Task, schedule: Training) -> Shares:
         return None
     if task.class_shares is not None or not task.shared:
         return task.class_shares
+    from p2pnode.training.balance import counts_of, require_classes
+
     whole = tuple(counts_of(require_classes(task.train)).tolist())
     return lambda: whole

@@ -17,7 +17,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from p2pnode.config.recipe import Recipe, require_preconditioner
+from p2pnode.config.recipe import require_preconditioner
 from p2pnode.config.settings.table import choose, require_compatible
 from p2pnode.errors import ConfigError
 from p2pnode.training.parameters.flat_model import require_finite
@@ -137,8 +137,3 @@ def _jacobian(vector: Tensor, parameters: Sequence[Tensor]) -> Tensor:
             return found
     # PyTorch 2.13 differentiates GroupNorm rightly along one direction only; along several it fails, or is wrong.
     return torch.stack([along(unit) for unit in units])
-
-
-def trainer_class(recipe: Recipe) -> type[Trainer]:
-    """The class that trains by this recipe."""
-    return PreconditionedTrainer if recipe.preconditioned else Trainer

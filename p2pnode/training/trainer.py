@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from itertools import chain
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
@@ -23,11 +23,9 @@ from p2pnode.training.datasets.partition import Stream, seed_sequence
 from p2pnode.training.datasets.randomness import Seeder, held_generators, seeded
 from p2pnode.training.devices import resolve_devices, stay_on
 from p2pnode.training.differential_privacy.isolation import withheld_errors
-from p2pnode.training.differential_privacy.private_gradients import PrivateSums, require_private
-from p2pnode.training.differential_privacy.sample_gradients import SampleGradients
 from p2pnode.training.evaluation.scoring import Evaluation, Scorer, vocabulary
 from p2pnode.training.minibatches import MiniBatches
-from p2pnode.training.optimizers.descent import LocalOptimiser, OwnOptimiser, PolyakMomentum
+from p2pnode.training.optimizers.descent import LocalOptimiser, PolyakMomentum
 from p2pnode.training.overlap import RUNNING, Overlap, Phase
 from p2pnode.training.parameters.flat_model import (
     FlatModel,
@@ -48,6 +46,10 @@ from p2pnode.training.parameters.transfers import Transfers
 from p2pnode.training.run_ahead import RunAhead
 from p2pnode.training.tasks.registry import TASKS
 from p2pnode.training.tasks.task import Task
+
+if TYPE_CHECKING:
+    from p2pnode.training.differential_privacy.private_gradients import PrivateSums
+    from p2pnode.training.differential_privacy.sample_gradients import SampleGradients
 
 # Larger batches leave the caches: 1,000 samples at a time took 1.5 times as long.
 EVALUATION_BATCH = 200
@@ -90,7 +92,7 @@ class Trainer:
         *,
         autocast: bool = False,
         micro_batches: int = 1,
-        private: PrivateSums | None = None,
+        private: "PrivateSums | None" = None,
         home: Path | None = None,
     ) -> None:
         """Start from the common initial model.
@@ -151,6 +153,8 @@ class Trainer:
         self.notices.add(*self._unused(module))
         self.private = private
         if private is not None:
+            from p2pnode.training.differential_privacy.private_gradients import require_private
+
             require_private(task, self._model, recipe)
             private.adds_noise = task.adds_noise
             self.notices.add(*private.budget.shortfall(len(indices)))
@@ -182,10 +186,12 @@ class Trainer:
         """End the workers. The trainer then reads by itself."""
         self._batches.close()
 
-    def _make_sample_gradients(self) -> SampleGradients | None:
+    def _make_sample_gradients(self) -> "SampleGradients | None":
         norm = self._schedule.clip_samples
         if norm is None:
             return None
+        from p2pnode.training.differential_privacy.sample_gradients import SampleGradients
+
         if self._copies:
             raise ConfigError(
                 "device: clip_samples computes gradients on one device",
@@ -213,6 +219,8 @@ class Trainer:
     def _make_optimiser(self) -> LocalOptimiser:
         if self._task.optimiser is None:
             return PolyakMomentum(self._schedule, self._recipe, self._model.gradient)
+        from p2pnode.training.optimizers.own_optimiser import OwnOptimiser
+
         require_own_steps(self._recipe.name, "optimiser")
         steps, epoch = self._schedule.steps * self._recipe.local_steps, -(-self.samples // self._schedule.local_batch)
         private, warn = self.private is not None, self.notices.add

@@ -66,8 +66,9 @@ def serving(*modules):
 def _preload():
     gc.disable()
     from p2pnode.cli.lazy_commands import MODULES
+    from p2pnode.testbed.testnet.fork_server import FEATURES
 
-    for module in (*MODULES.values(), *PRELOADED, *sys.argv[2:]):
+    for module in (*MODULES.values(), *FEATURES, *PRELOADED, *sys.argv[2:]):
         import_module(module)
     gc.freeze()
     gc.enable()

@@ -40,9 +40,10 @@ from p2pnode.monitoring.activity import reminding
 from p2pnode.monitoring.levels import Console
 from p2pnode.monitoring.log import NOT_AS_SET_UP, open_log
 from p2pnode.network.buffer_pool import BUFFERS
+from p2pnode.node.assembly import ByzantineWrapper
 from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.rounds.scores.scoreboard import Scoreboard
-from p2pnode.node.runtime.build import ByzantineWrapper, build_node, open_run
+from p2pnode.node.runtime.build import build_node, open_run
 from p2pnode.node.runtime.event_loop import NodeRuntime
 from p2pnode.node.runtime.process import write_metrics
 from p2pnode.node.runtime.task_setup import load_start, start_replaces_trained

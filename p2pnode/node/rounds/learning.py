@@ -1,7 +1,7 @@
 """A learner's part in the rounds of `consensus`. Real and simulated nodes both run this code."""
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -13,8 +13,6 @@ from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
 from p2pnode.errors import NonFinite, ShapeMismatch
 from p2pnode.node.rounds.first_model import first_model
-from p2pnode.node.rounds.masked.member import MaskingMember
-from p2pnode.node.rounds.masked.updates import NoisyUpdates, masked_updates
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.node.rounds.scores.best import BEST_MODEL
 from p2pnode.node.rounds.scores.scoreboard import Scoreboard
@@ -28,6 +26,9 @@ from p2pnode.training.opening import Opening
 from p2pnode.training.trainer import Trainer
 from p2pnode.updates.common_model import Contribution
 from p2pnode.updates.payload import Claim
+
+if TYPE_CHECKING:
+    from p2pnode.node.rounds.masked.updates import MaskedUpdates
 
 OUTER_MOMENTUM, BOUND, ROUND = "outer_momentum", "bound", "round"
 RESULTS = {OPENING: "opening", CLOSING: "closing"}
@@ -53,7 +54,7 @@ class LearningReplica:
         network, first_step: the network's hash, and the step with which it begins.
         opening, closing: the node's part in the rounds before and after training; None if there is no such round.
         scores: adds the sites' scores of the common model to the rounds; None has none.
-        masking: the node's keys for secure aggregation; None sends updates in the clear.
+        masked: masks the node's updates for secure aggregation; None sends them in the clear.
         local_steps: this node's own limit, if it takes fewer than the recipe.
         log_bytes: as in `Plan`; by default its `default_log_bytes`.
         store: makes a checkpoint durable. Its arrays are valid during the call only.
@@ -77,7 +78,7 @@ class LearningReplica:
         opening: Opening | None = None,
         closing: Opening | None = None,
         scores: Scoreboard | None = None,
-        masking: MaskingMember | None = None,
+        masked: "MaskedUpdates | None" = None,
         local_steps: int | None = None,
         log_bytes: int | None = None,
         store: Callable[[Checkpoint], None] = lambda _: None,
@@ -86,8 +87,8 @@ class LearningReplica:
     ) -> None:
         self.learner = learner
         self.model = first_model(learner.vector.numpy(), recipe, training, f)
-        self.masked = None if masking is None else masked_updates(masking, training)
-        self._shares_noise = isinstance(self.masked, NoisyUpdates)
+        self.masked = masked
+        self._shares_noise = masked is not None and masked.shares_noise
         assert self._shares_noise == (learner.private is not None and learner.private.budget.is_shared)
         self._format = self.masked or self.model.format
         self.contributions: dict[PeerId, Contribution] = {}

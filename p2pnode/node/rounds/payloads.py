@@ -18,7 +18,6 @@ from p2pnode.errors import WireError
 from p2pnode.network.buffer_pool import BUFFERS
 from p2pnode.network.codec import decode_kept, encode_kept
 from p2pnode.node.events import VectorSend
-from p2pnode.node.rounds.masked.record import pieces_in, toss_in
 from p2pnode.node.rounds.replica import Payload, Replica
 from p2pnode.node.rounds.round_engine import RoundHandler
 from p2pnode.protocols.header import Digest, Slot
@@ -206,6 +205,8 @@ def recover(log: Records) -> Kept:
         if kind == PIECE:
             pieces[slot] = (*pieces.get(slot, ()), digest)
         elif kind == SUMMED:
+            from p2pnode.node.rounds.masked.record import pieces_in, toss_in  # Only masked rounds leave this record.
+
             summed[slot] = MasksSummed(slot, pieces_in(data), record=digest, shares=toss_in(data).shares)
         elif kind != VOTES:
             updates.setdefault(slot, {})[digest] = data[:PREFIX_BYTES].tobytes()

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
+from typing import TYPE_CHECKING
 
 import torch
 
@@ -18,7 +19,6 @@ from p2pnode.monitoring.log import Log, code_of
 from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.node.rounds.certified.final_model import FinalModel
 from p2pnode.node.rounds.learning import LearningReplica
-from p2pnode.node.rounds.masked.member import MaskingMember
 from p2pnode.node.rounds.own_weight import OwnWeight
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.node.rounds.scores.claims import Score
@@ -37,6 +37,9 @@ from p2pnode.training.learner import Learner
 from p2pnode.training.opening import Opening
 from p2pnode.training.overlap import Overlap
 from p2pnode.training.parameters.weights import tensor_digest
+
+if TYPE_CHECKING:
+    from p2pnode.node.rounds.masked.updates import MaskedUpdates
 
 _HURRIED_ROUNDS = 5
 """Rounds in a row with fewer local steps after which the node warns. Single ones happen on any busy machine."""
@@ -59,7 +62,7 @@ class RoundWorker(Worker, LearningReplica):
         *,
         opening: Opening | None = None,
         examiner: Examiner | None = None,
-        masking: MaskingMember | None = None,
+        masked: "MaskedUpdates | None" = None,
     ) -> None:
         Worker.__init__(self, home, genesis, config, learner, phases, history, log, on_step, stopped)
         self.final: FinalModel = FinalModel(home, genesis, learner, log)
@@ -83,7 +86,7 @@ class RoundWorker(Worker, LearningReplica):
             genesis.network,
             genesis.first_step,
             opening=opening,
-            masking=masking,
+            masked=masked,
             closing=self.final if self.final.needs_round else None,
             scores=self.scores,
             local_steps=config.local_steps,

@@ -1,4 +1,8 @@
-"""Builds a node from its home, and resumes where it stopped."""
+"""Builds a node from its home, and resumes where it stopped.
+
+A node loads only the features that its network or its site uses: the asynchronous engine, masks, differential privacy
+and recording. So `build_node` imports each of them in the branch that needs it, before the first step begins.
+"""
 
 import asyncio
 import time
@@ -7,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Protocol, TypeAlias, runtime_checkable
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, runtime_checkable
 
 import torch
 
@@ -27,26 +31,21 @@ from p2pnode.monitoring.history import History
 from p2pnode.monitoring.log import Log
 from p2pnode.monitoring.phase_timer import PhaseTimer, TimedSigner, timed
 from p2pnode.monitoring.run_warnings import OPENED
-from p2pnode.node.admission import admit
-from p2pnode.node.assembly import CoreStart, RoundsStart, assemble
+from p2pnode.node.admission import admit, keeps_privacy_ledger
+from p2pnode.node.assembly import ByzantineWrapper, assemble
+from p2pnode.node.core_start import CoreStart, RoundsStart
 from p2pnode.node.events import Action
 from p2pnode.node.membership.decisions import latest_genesis, load_memory
 from p2pnode.node.rounds.learning import COPIED
-from p2pnode.node.rounds.masked.member import MaskingMember
 from p2pnode.node.rounds.payloads import CorruptsRounds, counts, recover
 from p2pnode.node.rounds.round_worker import RoundWorker
 from p2pnode.node.rounds.scores.examiner import Examiner
 from p2pnode.node.runtime.driver import Driver, Shell
 from p2pnode.node.runtime.event_loop import PHASES, NodeRuntime
 from p2pnode.node.runtime.fault_log import FaultLog
-from p2pnode.node.runtime.private_run import private_sums, record_rows
-from p2pnode.node.runtime.recording import record
-from p2pnode.node.runtime.resume import Resumed, resume_rounds, resume_steps
+from p2pnode.node.runtime.resume import Resumed, Watchers, resume_rounds
 from p2pnode.node.runtime.task_setup import build_trainer, site_task
-from p2pnode.node.steps.own_proposals import ProposalStore
-from p2pnode.node.steps.step_engine import EventHandler
-from p2pnode.node.steps.step_protocol import StepProtocol
-from p2pnode.node.steps.step_worker import ComputeWorker, OnStep
+from p2pnode.node.runtime.worker import OnStep
 from p2pnode.protocols.header import PeerId, SigningRequest
 from p2pnode.protocols.reconfiguration import Memory
 from p2pnode.protocols.rounds.effects import Kept
@@ -60,12 +59,14 @@ from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.spill_file import SpillFile
 from p2pnode.storage.vector_store import VectorStore
 from p2pnode.training.devices import resolve_devices, stay_on
-from p2pnode.training.differential_privacy.private_gradients import PrivateSums
 from p2pnode.training.learner import Learner
 from p2pnode.training.opening import Opening, joined
 from p2pnode.training.rehearsal import rehearse
 from p2pnode.training.tasks.task import Task
 from p2pnode.training.trainer import Trainer
+
+if TYPE_CHECKING:
+    from p2pnode.training.differential_privacy.private_gradients import PrivateSums
 
 _CACHED_SIGNATURES_MAX = 4096
 """Valid signatures kept in the cache: about 3 MiB. A step of 32 members has 682."""
@@ -77,9 +78,6 @@ everyone's. If the node's own of `Recipe.retained_steps` do not fit, it reads th
 _SPARE_BYTES = 32 * 2**20
 """Memory for peers' vectors of finished slots. Above this limit each new vector evicts the oldest one; of a total
 broadcast, where a slow peer may need anyone's, to disk."""
-
-ByzantineWrapper: TypeAlias = Callable[[StepProtocol, VectorStore, Genesis], EventHandler]
-"""Makes a Byzantine node of an honest one."""
 
 TaskTransform: TypeAlias = Callable[[Task], Task]
 """Changes the task that the genesis names."""
@@ -139,7 +137,12 @@ def build_node(
     signer = DurableSigner(key, home.journal, genesis.network)
     signer.paused = paused_networks(home)
     used_steps = _used_steps(signer, outbox, kept, genesis.network)
-    private = partial(private_sums, home, genesis, key, used_steps)
+    private = record_rows = None
+    if keeps_privacy_ledger(home, genesis):
+        from p2pnode.node.runtime import private_run
+
+        private = partial(private_run.private_sums, home, genesis, key, used_steps)
+        record_rows = partial(private_run.record_rows, home, genesis, key.public_key, used_steps)
 
     stopped = asyncio.Event()
     stages = ["loads its task"]
@@ -156,8 +159,8 @@ def build_node(
         with reminding(lambda seconds: log.info("starting", doing=stages[-1], seconds=seconds)):
             trainer, site, opening = worker_thread.submit(build_and_rehearse).result()
         keep_inputs(home, genesis)
-        if isinstance(trainer, Trainer) and isinstance(trainer.task, SiteTask):
-            note = record_rows(home, genesis, key.public_key, used_steps, trainer.task)
+        if record_rows is not None and isinstance(trainer, Trainer) and isinstance(trainer.task, SiteTask):
+            note = record_rows(trainer.task)
             if note is not None and genesis.score_every and config.share_scores:
                 log.warning("scores kept", code=note.code, reason=note.message)
                 config = config.model_copy(update={"share_scores": False})
@@ -172,17 +175,22 @@ def build_node(
     names = [member.name for member in genesis.members]
     history = History(names, me, recipe, genesis.f, length, time_share=config.monitoring_time_share)
     checkpoint = load_checkpoint(home.checkpoint, genesis.first_network, report, COPIED if recipe.consensus else ())
-    watchers = phases, history, log, on_step, stopped.is_set
+    watchers = Watchers(phases, history, log, on_step, stopped.is_set)
+    round_worker = partial(RoundWorker, home, genesis, config, trainer, *watchers, opening=opening, examiner=examiner)
     if recipe.consensus is None:
-        proposals = ProposalStore(outbox, vectors, signer.is_reserved, recipe.dtype, phases, log)
-        of_steps = ComputeWorker(home, genesis, config, me, trainer, proposals, *watchers)
-        resumed = resume_steps(of_steps, checkpoint, home, genesis, round_log, signer.min_step, log)
-    else:
-        masking = MaskingMember.of(genesis, me, key, trainer.length)
-        of_rounds = RoundWorker(
-            home, genesis, config, trainer, *watchers, opening=opening, examiner=examiner, masking=masking
+        from p2pnode.node.steps.resume import resume_steps
+
+        resumed = resume_steps(
+            home, genesis, config, me, trainer, watchers, checkpoint, round_log, outbox, vectors, signer
         )
-        resumed = resume_rounds(of_rounds, checkpoint, home, genesis, round_log, kept)
+    elif recipe.collusion or recipe.shares_noise:
+        from p2pnode.node.rounds.masked.resume import resume_masked_rounds
+
+        resumed = resume_masked_rounds(
+            round_worker, checkpoint, home, genesis, round_log, kept, me, key, trainer.length
+        )
+    else:
+        resumed = resume_rounds(round_worker(), checkpoint, home, genesis, round_log)
     worker, rounds = resumed.worker, resumed.rounds
     reached = max(genesis.first_step, worker.model_step, outbox.next_step - 1)
     worker.work.resume(reached, trained=worker.model_step > 0)
@@ -205,6 +213,8 @@ def build_node(
         sealing = engines.rounds.rounds.sealing
         worker.final.signed = lambda: sealing.certificate
     if config.record and tamper is None:
+        from p2pnode.node.runtime.recording import record
+
         record(engines.core, vectors, timed_signer, start, genesis, home.new_recording())
     node = NodeRuntime(
         home,
@@ -270,7 +280,7 @@ def _built_in_learner(
     me: PeerId,
     task: Task | Callable[[], Task] | None,
     prepare: TaskTransform | None,
-    private: Callable[[int, int], PrivateSums | None],
+    private: "Callable[[int, int], PrivateSums | None] | None",
     stopped: Callable[[], bool],
     begins: Callable[[str], None],
     log: Log,

@@ -24,7 +24,8 @@ from p2pnode.monitoring.home_server import HomeServer
 from p2pnode.monitoring.levels import Console, Level
 from p2pnode.monitoring.log import Log, open_log
 from p2pnode.monitoring.tensorboard import Scalars
-from p2pnode.node.runtime.build import ByzantineWrapper, TaskTransform, build_node
+from p2pnode.node.assembly import ByzantineWrapper
+from p2pnode.node.runtime.build import TaskTransform, build_node
 from p2pnode.node.runtime.event_loop import NodeRuntime
 from p2pnode.node.runtime.stop_signals import StopSignals
 from p2pnode.training.tasks.user_task import built_own

@@ -25,8 +25,9 @@ from p2pnode.errors import ConfigError
 from p2pnode.network import codec
 from p2pnode.network.peer_scores import PeerScores
 from p2pnode.node import events
-from p2pnode.node.assembly import CoreStart, RoundsStart, assemble, bans_max
+from p2pnode.node.assembly import assemble, bans_max
 from p2pnode.node.core import NodeCore
+from p2pnode.node.core_start import CoreStart, RoundsStart
 from p2pnode.protocols import effects, faults, header
 from p2pnode.protocols.header import Digest, Slot
 from p2pnode.protocols.rounds import effects as round_effects

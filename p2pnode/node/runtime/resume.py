@@ -1,100 +1,92 @@
-"""Resumes the worker of a recipe from the home, and names the drivers that it needs."""
+"""Describes a worker that has resumed from its home, and resumes that of `consensus` without masks.
 
-from collections.abc import Callable
+The modules `p2pnode.node.steps.resume` and `p2pnode.node.rounds.masked.resume` resume the other workers.
+"""
+
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-
-import torch
+from typing import NamedTuple, TypeAlias, TypeVar
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.identity.keys import VerificationCache
 from p2pnode.config.site.home import Home
+from p2pnode.monitoring.history import History
 from p2pnode.monitoring.log import Log
+from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.node.assembly import Assembly
-from p2pnode.node.rounds.certified.closing import ClosingReplica
-from p2pnode.node.rounds.certified.final_model import FinalModel
-from p2pnode.node.rounds.masked.driver import MaskedDriver
-from p2pnode.node.rounds.masked.work import MaskedWork
 from p2pnode.node.rounds.payloads import RoundWork
-from p2pnode.node.rounds.round_driver import ConsensusDriver, RoundDriver
+from p2pnode.node.rounds.round_driver import ConsensusDriver
+from p2pnode.node.rounds.round_engine import RoundEngine
 from p2pnode.node.rounds.round_worker import RoundWorker
 from p2pnode.node.runtime.driver import Driver, Shell
-from p2pnode.node.runtime.worker import Worker
-from p2pnode.node.steps.step_driver import StepDriver
-from p2pnode.node.steps.step_worker import ComputeWorker
+from p2pnode.node.runtime.worker import OnStep, Worker
 from p2pnode.protocols.header import Digest, Slot
-from p2pnode.protocols.rounds.effects import Kept
 from p2pnode.storage.checkpoint import Checkpoint
 from p2pnode.storage.round_log import RoundLog
+
+DriverFactory: TypeAlias = Callable[[Assembly, VerificationCache, Shell], Driver]
+"""A function that makes the driver of one engine, once the node's engines and its event loop exist."""
+
+_Work = TypeVar("_Work", bound=RoundWork)
+
+
+class Watchers(NamedTuple):
+    """The objects to which every worker reports, and the function that tells it to stop, in the order it takes them."""
+
+    phases: PhaseTimer
+    history: History
+    log: Log
+    on_step: OnStep | None
+    stopped: Callable[[], bool]
 
 
 @dataclass(frozen=True, slots=True)
 class Resumed:
-    """All in which nodes of different recipes differ.
+    """A resumed worker, with everything else in which nodes of different recipes differ.
 
     Args:
-        first_step, proposed: as in `CoreStart`.
+        first_step: the step with which the node begins.
         rounds: handles the bytes of rounds, if the recipe has any.
+        factories: make one driver for each engine of the node.
+        proposed: the digests of the node's latest vectors, by slot.
     """
 
     worker: Worker
     first_step: int
     rounds: RoundWork | None
+    factories: Sequence[DriverFactory]
     proposed: dict[Slot, Digest] = field(default_factory=dict)
 
     def drivers(self, engines: Assembly, keys: VerificationCache) -> list[Callable[[Shell], Driver]]:
-        """One for each engine of the node."""
-        drivers: list[Callable[[Shell], Driver]] = []
-        if engines.rounds is not None and isinstance(self.rounds, MaskedWork):
-            drivers.append(partial(MaskedDriver, self.rounds, engines.rounds))
-        elif engines.rounds is not None:
-            assert self.rounds is not None
-            drivers.append(partial(RoundDriver if engines.steps else ConsensusDriver, self.rounds, engines.rounds))
-        if engines.steps is not None:
-            assert isinstance(self.worker, ComputeWorker)
-            drivers.append(partial(StepDriver, self.worker, engines.steps, keys))
-        return drivers
+        """Returns, for each engine of the node, the function by which the event loop makes its driver."""
+        return [partial(factory, engines, keys) for factory in self.factories]
+
+
+def driving(driver: Callable[[_Work, RoundEngine, Shell], Driver], work: _Work) -> DriverFactory:
+    """Returns the factory of a driver of this class, which performs the jobs of the node's rounds by `work`."""
+
+    def make(engines: Assembly, _keys: VerificationCache, shell: Shell) -> Driver:
+        assert engines.rounds is not None
+        return driver(work, engines.rounds, shell)
+
+    return make
+
+
+def restore(worker: RoundWorker, checkpoint: Checkpoint | None, genesis: Genesis) -> int:
+    """Restores a worker of `consensus`, and returns the step with which the node begins.
+
+    The checkpoint is of this network, or of one that it continues.
+    """
+    if checkpoint is not None:
+        worker.restore(checkpoint)
+    return max(genesis.first_step, worker.model_step)
 
 
 def resume_rounds(
-    worker: RoundWorker, checkpoint: Checkpoint | None, home: Home, genesis: Genesis, round_log: RoundLog, kept: Kept
+    worker: RoundWorker, checkpoint: Checkpoint | None, home: Home, genesis: Genesis, round_log: RoundLog
 ) -> Resumed:
-    """Of `consensus`. The checkpoint is of this network, or of one that it continues."""
-    if checkpoint is not None:
-        worker.restore(checkpoint)
-    if (masked := worker.masked) is None:
-        rounds = RoundWork(worker, round_log, genesis.network, home.path)
-    else:
-        rounds = MaskedWork(worker, round_log, masked, kept, home.path)
-    return Resumed(worker, max(genesis.first_step, worker.model_step), rounds)
-
-
-def resume_steps(
-    worker: ComputeWorker,
-    checkpoint: Checkpoint | None,
-    home: Home,
-    genesis: Genesis,
-    round_log: RoundLog,
-    min_step: int,
-    log: Log,
-) -> Resumed:
-    """Of an asynchronous recipe.
-
-    It resumes in the last step in which the node proposed, the checkpoint's, or `min_step`, the first in which the
-    signer may sign: whichever is latest. An older checkpoint gives a stale model, which the step's exchanges replace.
-    """
-    # Peers must not wait for a proposal that the signer refuses to sign again.
-    proposed = {slot: digest for slot, digest in worker.proposals.recover().items() if slot.step >= min_step}
-    last_proposed = max((slot.step for slot in proposed if slot == Slot(slot.step)), default=genesis.first_step)
-    if checkpoint is not None:
-        worker.stepper.restore({name: torch.from_numpy(array) for name, array in checkpoint.tensors.items()})
-        worker.model_step = worker.saved_step = checkpoint.step
-    first_step = max(last_proposed, min_step, worker.model_step)
-    if not genesis.certify:
-        return Resumed(worker, first_step, None, proposed)
-    worker.final = FinalModel(home, genesis, worker.trainer, log)
-    worker.replica = closing = ClosingReplica(worker, worker.final, genesis)
-    if checkpoint is not None:
-        closing.restore(checkpoint)
-    rounds = RoundWork(closing, round_log, genesis.network, home.path)
-    return Resumed(worker, first_step, rounds, proposed)
+    """Resumes the worker of a `consensus` network whose members send their updates without masks."""
+    first_step = restore(worker, checkpoint, genesis)
+    rounds = RoundWork(worker, round_log, genesis.network, home.path)
+    return Resumed(worker, first_step, rounds, [driving(ConsensusDriver, rounds)])

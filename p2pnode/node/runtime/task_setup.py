@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from copy import deepcopy
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import nn
@@ -28,17 +28,19 @@ from p2pnode.sitedata.label_skew import with_balance
 from p2pnode.sitedata.own_data import at_site, schema_of
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.storage.start_file import StartFile
-from p2pnode.training.differential_privacy.private_gradients import PrivateSums, require_small_delta
 from p2pnode.training.minibatches import require_batch
 from p2pnode.training.notices import seem_trained
 from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.model_settings import require_same_meaning
 from p2pnode.training.parameters.start_weights import Start, start_parts
-from p2pnode.training.preconditioning import trainer_class
 from p2pnode.training.tasks.registry import TaskDefaults
 from p2pnode.training.tasks.task import Task, build, initial
 from p2pnode.training.tasks.user_task import built_own, defaults_of, load_task, own, same_task
 from p2pnode.training.trainer import Trainer
+from p2pnode.training.trainer_class import trainer_class
+
+if TYPE_CHECKING:
+    from p2pnode.training.differential_privacy.private_gradients import PrivateSums
 
 
 @dataclass(frozen=True)
@@ -232,7 +234,7 @@ def build_trainer(
     me: int,
     given: Task | None = None,
     prepare: Callable[[Task], Task] | None = None,
-    private: Callable[[int, int], PrivateSums | None] | None = None,
+    private: "Callable[[int, int], PrivateSums | None] | None" = None,
 ) -> Trainer:
     """Create the trainer of a node.
 
@@ -279,7 +281,10 @@ def require_trainable(genesis: Genesis, config: NodeConfig, task: SiteTask) -> S
     """The task, if its number of samples suits the network. Raises the `ConfigError` that its trainer would."""
     training = _own_training(genesis, config, task)
     require_batch(training, len(task.rows))
-    require_small_delta(training, len(task.rows))
+    if training.delta is not None:
+        from p2pnode.training.differential_privacy.private_gradients import require_small_delta
+
+        require_small_delta(training, len(task.rows))
     return task
 
 

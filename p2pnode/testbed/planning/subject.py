@@ -11,8 +11,8 @@ from p2pnode.extensions.user_code import user_code_errors
 from p2pnode.loop.probing.description import Description
 from p2pnode.monitoring.memory import peak_bytes
 from p2pnode.training.differential_privacy.private_gradients import seeded_sums
-from p2pnode.training.preconditioning import trainer_class
 from p2pnode.training.tasks.task import Task
+from p2pnode.training.trainer_class import trainer_class
 
 _EVALUATED: int = NodeConfig.model_fields["evaluate_samples"].default
 

@@ -17,9 +17,9 @@ from p2pnode.testbed.attacks.label_flipping import attackers_task
 from p2pnode.training.batched_gradients import BatchedGradients
 from p2pnode.training.differential_privacy.private_gradients import seeded_sums
 from p2pnode.training.local_step import LocalStep, Mixer, aggregate_received, median_of_peers
-from p2pnode.training.preconditioning import trainer_class
 from p2pnode.training.tasks.user_task import load_task
 from p2pnode.training.trainer import Trainer
+from p2pnode.training.trainer_class import trainer_class
 
 LENGTH = 3
 """Elements of a random vector."""

@@ -36,6 +36,21 @@ if TYPE_CHECKING:
 STOP_S = 120.0
 """A node ends its gradient and saves its state after SIGTERM; after this time it gets SIGKILL."""
 
+FEATURES = (
+    "p2pnode.network.relay.server",
+    "p2pnode.node.rounds.masked.resume",
+    "p2pnode.node.runtime.private_run",
+    "p2pnode.node.runtime.recording",
+    "p2pnode.node.steps.assembly",
+    "p2pnode.node.steps.resume",
+    "p2pnode.training.balance",
+    "p2pnode.training.datasets.read_ahead",
+    "p2pnode.training.differential_privacy.sample_gradients",
+    "p2pnode.training.optimizers.own_optimiser",
+    "p2pnode.training.preconditioning",
+)
+"""The modules that a node imports only if it uses their feature. The server imports them, so that forks share them."""
+
 _STOP_AGAIN_S = 1.0
 """A container misses a signal that comes before its node handles any. So the commands that stop it are repeated."""
 
@@ -101,6 +116,8 @@ def _load(order: dict[str, Any]) -> None:
     from p2pnode.testbed.testnet import netns  # noqa: F401
     from p2pnode.training.tasks.registry import TASKS
 
+    for name in FEATURES:
+        import_module(name)
     built_in = order["source"] is None and order["task"] in TASKS
     if order["source"] is None and order["task"] == TABLE_TASK:  # each node reads its own; Arrow loads pandas
         found: dict[str, Any] = {"loaded": True, "libraries": ["p2pnode.sitedata.tables.task", "pandas"]}
@@ -125,7 +142,7 @@ def _try_task(order: dict[str, Any]) -> dict[str, Any]:
     from p2pnode.extensions.user_code import describe_error, user_code_errors
     from p2pnode.training.datasets.partition import Stream, seed_sequence
     from p2pnode.training.datasets.randomness import seeded
-    from p2pnode.training.optimizers.descent import OwnOptimiser
+    from p2pnode.training.optimizers.own_optimiser import OwnOptimiser
     from p2pnode.training.parameters.flat_model import FlatModel
 
     try:

@@ -2,18 +2,28 @@
 
 import subprocess
 import sys
+from importlib.util import find_spec
+from pathlib import Path
 
 import pytest
 import typer
 
 from p2pnode.cli import app, lazy_commands
 from p2pnode.cli.lazy_commands import MODULES, commands_of
+from p2pnode.testbed.testnet.fork_server import FEATURES
 from p2pnode.testbed.testnet.provider import free_ports
 
 LIST_MODULES_AT_THE_END = "import sys\nfrom p2pnode.__main__ import main\ntry: main()\nfinally: print(*sys.modules)"
 
 
-def test_honest_run_loads_no_attack_and_no_other_command(call, tmp_path):
+LOADED_LINES_MAX = 50_000
+"""The most lines of p2pnode's source that an honest node of `consensus` may load."""
+
+ASYNCHRONOUS_ENGINE = ("p2pnode.node.steps", "p2pnode.protocols.averaging", "p2pnode.training.local_step")
+MASKS = ("p2pnode.masking", "p2pnode.node.rounds.masked")
+
+
+def test_honest_run_loads_no_attack_no_other_command_and_no_unused_feature(call, tmp_path):
     address = f"a=127.0.0.1:{free_ports(1)[0]}"
     assert call("init", tmp_path / "net", "--address", address, "--recipe", "consensus", "--steps", 1)[0] == 0
     command = [sys.executable, "-c", LIST_MODULES_AT_THE_END, "run", tmp_path / "net/a"]
@@ -21,6 +31,9 @@ def test_honest_run_loads_no_attack_and_no_other_command(call, tmp_path):
     assert (tmp_path / "net/a/result.json").exists()
     assert [name for name in loaded if name.startswith(("p2pnode.testbed", "p2pnode.taggants"))] == []
     assert loaded & set(MODULES.values()) == {MODULES["run"]}
+    assert [name for name in loaded if name.startswith((*ASYNCHRONOUS_ENGINE, *MASKS, *FEATURES))] == []
+    files = {find_spec(name).origin for name in loaded if name.partition(".")[0] == "p2pnode"}
+    assert sum(Path(file).read_bytes().count(b"\n") for file in files) <= LOADED_LINES_MAX
 
 
 def test_table_names_the_module_of_every_command():

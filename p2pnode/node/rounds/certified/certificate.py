@@ -16,7 +16,6 @@ from p2pnode.config.settings import Settings, check
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError, P2PNodeError, WireError, disk_errors
 from p2pnode.node.membership.decisions import decision_of, successor
-from p2pnode.node.rounds.certified import folders
 from p2pnode.node.rounds.certified.manifest import Manifest
 from p2pnode.protocols.header import PeerId
 from p2pnode.protocols.rounds.messages import ModelCertificate
@@ -174,6 +173,8 @@ def verify_model(model: Path, genesis: Genesis, certificate: Path | None = None)
         ConfigError: if a file is missing or unreadable.
         NotCertified: if the certificate does not prove it.
     """
+    from p2pnode.node.rounds.certified import folders  # A running node writes certificates, but verifies no file.
+
     file = folders.weights_file(model) if model.is_dir() else model
     tensors, metadata = weights.read(file, as_stored=True)
     proof = Certificate.load(certificate or beside(model))

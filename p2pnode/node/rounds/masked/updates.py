@@ -39,6 +39,9 @@ class MaskedUpdates:
         kept: the share of this member's weighted update that the bound left in the last round; None if it had none.
     """
 
+    shares_noise = False
+    """It is true if the members also add the noise of differential privacy together, under their masks."""
+
     def __init__(self, member: MaskingMember, average_samples: float | None = None) -> None:
         self.member = member
         self.nbytes = member.scheme.nbytes
@@ -92,6 +95,8 @@ class MaskedUpdates:
 
 class NoisyUpdates(MaskedUpdates):
     """With shared noise, an update is a `Trainer.descent`, and the members apply the learning rate. β is constant."""
+
+    shares_noise = True
 
     def __init__(self, member: MaskingMember, training: Training) -> None:
         assert isinstance(member.scheme, NoisyScheme)

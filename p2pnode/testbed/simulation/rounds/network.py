@@ -17,7 +17,7 @@ from p2pnode.node.core import NodeCore
 from p2pnode.node.events import Action, VectorSend
 from p2pnode.node.rounds.learning import LearningReplica
 from p2pnode.node.rounds.masked.member import scheme_of
-from p2pnode.node.rounds.masked.updates import MaskedUpdates
+from p2pnode.node.rounds.masked.updates import MaskedUpdates, masked_updates
 from p2pnode.node.rounds.masked.work import MaskedWork
 from p2pnode.node.rounds.payloads import Outcome, RoundWork, recover
 from p2pnode.node.rounds.replica import Replica
@@ -268,14 +268,14 @@ class RoundNetwork(PacedNetwork):
             disk.checkpoint = checkpoint.step, _copied(checkpoint)
 
         assert isinstance(learner, SimulatedTrainer)
-        masking = None if self.mask_checks is None else self.mask_checks.members[member]
+        masked = None if self.mask_checks is None else masked_updates(self.mask_checks.members[member], scenario.train)
         replica = LearningReplica(
             learner.trainer,
             scenario.recipe,
             scenario.train,
             scenario.f,
             self._network,
-            masking=masking,
+            masked=masked,
             store=store,
             scores=scoreboard(scenario, member, learner.trainer),
         )

@@ -1,0 +1,240 @@
+"""Takes local steps with a user's own torch optimizer and schedules. Only a task that has one loads this module."""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import blake3
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
+
+from p2pnode.errors import ConfigError
+from p2pnode.training import notices
+from p2pnode.training.evaluation.scoring import Evaluation
+from p2pnode.training.optimizers import schedules
+from p2pnode.training.optimizers.descent import MakeOptimiser
+from p2pnode.training.optimizers.rollback import SavedState, State, pack, unpack
+from p2pnode.training.parameters.flat_model import FlatModel, trainable_parameters
+
+
+class OwnOptimiser:
+    """This local optimizer wraps the user's torch optimizer and schedules, so that steps can be undone and saved.
+
+    It computes in float32 for all parameters. The schedules also advance past the steps that the node missed. Between
+    the network's steps, the user's own objects hold the state, so a change of the learning rate takes effect. During a
+    step there is one saved copy of the state, to which `reset` returns.
+
+    Args:
+        make: the user's function that creates the optimizer, and any schedules, for a module.
+        steps: the number of local steps in the whole run, at least 1.
+        epoch: the number of local steps in an epoch, at least 1.
+        evaluate: a function that tests the present model, for schedules that need results, such as `ReduceLROnPlateau`.
+        folder: the folder for a temporary file that holds a large saved state; see `SavedState`.
+        private: true if it must stay secret which parameters took part in a gradient.
+        warn: a function that receives warnings about behaviour that the user would not expect.
+
+    Raises:
+        ConfigError: if the optimizer does not train exactly the model's parameters, fails in a trial, or takes steps
+            that a restarted node could not repeat.
+    """
+
+    def __init__(
+        self,
+        make: MakeOptimiser,
+        model: FlatModel,
+        steps: int,
+        epoch: int = 1,
+        evaluate: Callable[[], Evaluation] | None = None,
+        folder: Path | None = None,
+        *,
+        private: bool = False,
+        warn: Callable[[str], None] = lambda _: None,
+    ) -> None:
+        if not callable(make):
+            raise schedules.not_a_function(make)
+        self._optimiser, self._schedules = schedules.parse(make(model.module), epoch)
+        _require_all_parameters(self._optimiser, model.module)
+        self._model, self._folder, self._private, self._warn = model, folder, private, warn
+        self._parameters = list(trainable_parameters(model.module).values())
+        self._used = set(self._parameters)
+        self._watches: list[RemovableHandle] = []
+        names = " ".join(type(each.scheduler).__name__ for each in self._schedules)
+        self._settings = f"{self._optimiser!r} {names or 'NoneType'}"
+        self._number = 0
+        self._fresh = SavedState(self._live(), folder)
+        self._adopted: SavedState | None = None
+        """This is a copy of the committed state during a step, and None while the live state is committed."""
+        self._evaluate: Callable[[], Evaluation] | None = None
+        self._try_out(steps)
+        self._evaluate = evaluate
+
+    def step(self, vector: Tensor, gradient: Tensor, number: int) -> None:
+        if self._adopted is None:
+            self._adopted = SavedState(self._live(), self._folder)
+        self._advance_schedules(number)
+        with self._model.parameters_in(vector, gradient):
+            self._leave_out_unused()
+            self._optimiser.step()
+
+    def reset(self) -> None:
+        if self._adopted is not None:
+            self._load(self._adopted.read)
+
+    def adopt(self) -> None:
+        self._adopted = None
+
+    def spare_gradient(self) -> None:
+        """Begins to record which parameters take part in the next gradient, so that the step can skip the others.
+
+        In private training it records nothing, because that information would reveal something about the samples.
+        """
+        if self._private:
+            return
+        self._end_watch()
+        self._used = set()
+        watch: Any = nn.Parameter.register_post_accumulate_grad_hook
+        self._watches = [watch(each, self._used.add) for each in self._parameters if each.requires_grad]
+
+    def _end_watch(self) -> None:
+        for watch in self._watches:
+            watch.remove()
+        self._watches = []
+
+    def _leave_out_unused(self) -> None:
+        """Sets the gradient to None for each parameter that took no part in the last backward pass.
+
+        Torch's optimizers skip a parameter without a gradient, but they may move one whose gradient is zero.
+        """
+        self._end_watch()
+        for parameter in self._parameters:
+            if parameter not in self._used and parameter.grad is not None and not parameter.grad.any():
+                parameter.grad = None
+
+    def state(self) -> dict[str, Tensor]:
+        return pack(self._settings, self._live() if self._adopted is None else self._adopted.read())
+
+    def restore(self, state: dict[str, Tensor]) -> None:
+        settings, saved = unpack(state) if "optimiser" in state else (None, None)
+        if settings not in (None, self._settings):
+            self._warn("optimizer: its settings are not those of the checkpoint, so its state starts afresh")
+        self._load((lambda: saved) if settings == self._settings else self._fresh.read)
+
+    def _advance_schedules(self, number: int) -> None:
+        for schedule in self._schedules:
+            schedule.advance(self._number, number, self._evaluate)
+        self._number = number
+
+    def _live(self) -> State:
+        """Returns the uncopied present state of the optimizer and its schedules, with the last step's number."""
+        of_schedules = [each.scheduler.state_dict() for each in self._schedules]
+        return {"number": self._number, "optimiser": self._optimiser.state_dict(), "schedules": of_schedules}
+
+    def _load(self, read: Callable[[], State]) -> None:
+        """Loads the state that `read` returns into the optimizer and its schedules, and makes it the committed state.
+
+        The present state is freed before `read` is called, so that both are never in memory together.
+        """
+        self._optimiser.state.clear()
+        state, groups = read(), self._optimiser.param_groups
+        # Torch casts a loaded state to the dtype of the parameters, so these must be float32 here.
+        with self._model.parameters_in(self._model.vector, self._model.gradient):
+            self._optimiser.load_state_dict(state["optimiser"])
+        for group, loaded in zip(groups, [dict(each) for each in self._optimiser.param_groups], strict=True):
+            # Each group stays the same dict, because the user may hold it to change its learning rate.
+            group.clear()
+            group.update(loaded)
+        self._optimiser.param_groups = groups
+        # Version 1 of the format stored a single schedule.
+        saved = state["schedules"] if "schedules" in state else [state["schedule"]]
+        for schedule, of_schedule in zip(self._schedules, saved, strict=False):
+            schedule.scheduler.load_state_dict(of_schedule)
+        self._number, self._adopted = state["number"], None
+
+    def _try_out(self, steps: int) -> None:
+        """Tests on a copy of the parameters that the optimizer lasts for `steps` local steps and can resume.
+
+        The trial takes two steps, repeats the second as a restarted node would, and takes the last step of the run. It
+        then resets the optimizer, and warns of schedules that do not seem to fit the run.
+
+        Raises:
+            ConfigError: if a step or the saving of the state fails, or the repeated step gives another result.
+        """
+        name, vector = type(self._optimiser).__name__, torch.empty_like(self._model.vector)
+
+        def digest_after(number: int) -> bytes:
+            self.step(vector.copy_(self._model.vector), self._model.gradient.fill_(1), number)
+            return blake3.blake3(vector.cpu().view(torch.uint8).numpy().data).digest()
+
+        def rate_in(number: int) -> float:
+            self._advance_schedules(number)
+            return max(float(group.get("lr") or 0) for group in self._optimiser.param_groups)
+
+        try:
+            with _without_hooks(self._optimiser):
+                self._load(self._fresh.read)
+                rates = [rate_in(0)]
+                digest_after(0)
+                copies = list(notices.of_optimizer(self._optimiser))
+                self.adopt()
+                self._adopted = SavedState(unpack(self.state(), copied=False)[1], self._folder)
+                stepped = digest_after(1)
+                self.reset()
+                repeated = digest_after(1)
+                rates += map(rate_in, range(1, steps) if self._schedules else ())
+                digest_after(steps - 1)
+        except Exception as error:  # The user's optimizer may raise anything.
+            why = str(error).partition("\n")[0]
+            raise ConfigError(
+                f"optimiser: {name} cannot take {steps} gradient steps here, or its state cannot be saved ({why})",
+                remedy="choose an optimiser and a schedule that last for the run, whose step() needs no argument, "
+                "and whose state_dict() holds plain values",
+                code="optimizer.trial-failed",
+            ) from error
+        if stepped != repeated:
+            raise ConfigError(
+                f"optimiser: {name} draws random numbers, or its state_dict() lacks a part of its state, so a "
+                "restarted node would step elsewhere",
+                remedy="choose another, or complete its state_dict()",
+                code="optimizer.not-reproducible",
+            )
+        self._load(self._fresh.read)
+        for text in (*copies, *schedules.surprises(self._schedules, rates)):
+            self._warn(text)
+
+
+@contextmanager
+def _without_hooks(optimiser: Optimizer) -> Iterator[None]:
+    """Removes the optimizer's step hooks inside the block, so that the user's hooks do not see the trial steps.
+
+    Such hooks may count steps or average the weights.
+    """
+    kinds = [getattr(optimiser, f"_optimizer_step_{when}_hooks", {}) for when in ("pre", "post")]
+    kept = [dict(hooks) for hooks in kinds]
+    for hooks in kinds:
+        hooks.clear()
+    try:
+        yield
+    finally:
+        for hooks, own in zip(kinds, kept, strict=True):
+            hooks.update(own)
+
+
+def _require_all_parameters(optimiser: Optimizer, module: nn.Module) -> None:
+    """Raises ConfigError unless the optimizer holds all the module's trainable parameters, and no foreign ones."""
+    held = {id(parameter) for group in optimiser.param_groups for parameter in group["params"]}
+    if held - {id(parameter) for parameter in module.parameters()}:
+        raise ConfigError(
+            "optimiser: it holds parameters that are not the module's",
+            remedy="take them from the module that your function is given",
+            code="optimizer.foreign-parameters",
+        )
+    left_out = [name for name, parameter in trainable_parameters(module).items() if id(parameter) not in held]
+    if left_out:
+        raise ConfigError(
+            f"optimiser: it leaves out {len(left_out)} trainable parameters, such as {left_out[0]}",
+            remedy="give it these too, or freeze them by requires_grad_(False), so that nodes do not exchange them",
+            code="optimizer.missing-parameters",
+        )
