@@ -36,7 +36,7 @@ from p2pnode.protocols.votes import Renewal, commit, prepare
 BALLOT_S = 2.0
 """The timeout, in seconds, of each of a round's first f+1 ballots that run. A leader that stalls costs this time.
 
-One of those leaders is honest. So if they all fail, messages are slow, and each further ballot takes as much longer.
+One of those leaders is honest. So if they all fail, messages are slow, and each further timeout grows by this much.
 """
 
 _CHECKED_BALLOTS = 1024

@@ -24,8 +24,8 @@ from p2pnode.aggregation.kernels.sorting_network import comparators
 from p2pnode.aggregation.rows import Rows, each, stack_rows
 
 SORTED_MAX, SORTED_PER_ROW = 256, 8
-"""The fallback uses torch.sort for n vectors of length d if d ≤ `SORTED_MAX`, or if d/n ≤ `SORTED_PER_ROW`. For such
-short vectors, the n·log²n operations of a sorting network take up to thirty times as long.
+"""The fallback uses torch.sort for n vectors of length d if d ≤ `SORTED_MAX`, or if d/n ≤ `SORTED_PER_ROW`, unless they
+are float64. For such short vectors, the n·log²n operations of a sorting network take up to thirty times as long.
 """
 
 BLOCK_PER_THREAD = 65_536

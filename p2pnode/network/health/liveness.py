@@ -15,7 +15,9 @@ does not delay it.
 """
 
 SILENCE_S = 30.0
-"""A link counts as dead after this many seconds in which neither of its two channels has received a byte."""
+"""A link counts as dead after this many seconds in which neither of its two channels has received a byte. The count
+begins anew while the node itself has stopped reading from the link.
+"""
 
 _KEEPALIVE = {"TCP_KEEPIDLE": 15, "TCP_KEEPALIVE": 15, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 4}
 """These socket options make TCP probe a connection after 15 idle seconds, and drop it after 4 unanswered probes that

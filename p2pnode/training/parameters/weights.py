@@ -655,10 +655,17 @@ def _weights(module: nn.Module) -> dict[str, Tensor]:
 
 
 def _unsaved(module: nn.Module) -> dict[str, Tensor]:
-    """Returns the tensors and NumPy arrays that the layers hold outside the `state_dict`, by their names in a file.
+    """Returns the tensors that a model's layers hold outside its `state_dict`, by the names that they get in a weights
+    file.
 
-    The returned tensors share their memory with the originals. Tensors that are not dense stay at their site, as do
-    tensors inside other state. The result has only digests of those, under names that contain `KEPT`.
+    These are non-persistent buffers, tensor attributes, and writeable NumPy arrays of booleans, signed integers or
+    floats.
+    The returned tensors share their memory with the originals.
+
+    Some values cannot be written back in place: tensors that are not dense, arrays with negative strides, and tensors
+    in a
+    layer's extra state. Each site keeps its own, and the result has only their digests, under names that contain
+    `KEPT`.
     """
     found = {}
     kept = {name: each for name, each in module.state_dict(keep_vars=True).items() if not isinstance(each, Tensor)}

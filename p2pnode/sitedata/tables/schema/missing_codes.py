@@ -1,4 +1,4 @@
-"""Finds the numbers and words that people write for a missing value, such as -999 and "not done"."""
+"""Finds the numbers that people write for a missing value, such as -999, and lists such words, as "not done"."""
 
 from collections.abc import Sequence
 from itertools import chain
