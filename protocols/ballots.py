@@ -121,7 +121,7 @@ class Ballots(ABC, Generic[C, N]):
         party: The member that this instance acts as.
         name: 32 bytes that identify this consensus instance. Every vote signs them, so it counts in no other instance.
         votes: The voting state that the member stored last.
-        ballot_s: The timeout of the first ballot, in seconds. Ballot k waits k times as long.
+        ballot_s: The timeout of the first ballot, in seconds. The second waits twice as long, and so on.
         prompt: The number of first ballots whose leaders offer at once, without waiting to learn the others' locks.
             Only progress needs that wait.
     """

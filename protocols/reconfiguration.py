@@ -78,7 +78,7 @@ The limit bounds the work that a peer can cause: checking a new document takes s
 """
 
 BALLOT_S = 4.0
-"""The timeout of a reconfiguration's first ballot, in seconds. Ballot k waits k times as long."""
+"""The timeout of a reconfiguration's first ballot, in seconds. The second waits twice as long, and so on."""
 
 
 @dataclass(frozen=True, slots=True)

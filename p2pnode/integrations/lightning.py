@@ -128,7 +128,7 @@ class P2PNodeCallback(Callback):
             # At its start, `attach` could not foresee that the trainer would go on for longer than the network.
             rounds = self.network.rounds
             text = f"the network has finished its {rounds} rounds, and asks the trainer to stop before its own end"
-            self.network._warn(Finding("attach.trainer-stopped", "note", text, remedy="give the network more --steps"))
+            self.network.warn(Finding("attach.trainer-stopped", "note", text, remedy="give the network more --steps"))
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self.on_train_epoch_end(trainer, pl_module)

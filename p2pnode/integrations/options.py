@@ -180,7 +180,7 @@ class Run:
         ).items():
             if isinstance(reason, Finding) and option not in self.named:
                 self.named.add(option)
-                self.network._warn(replace(reason, text=f"{option}: {reason.text}"))
+                self.network.warn(replace(reason, text=f"{option}: {reason.text}"))
 
     def show_common(self) -> None:
         """The model is the common one until `show_own`."""
@@ -205,7 +205,7 @@ class Run:
             metrics = measure()
         except Exception as error:  # the script itself may never evaluate, or only a trained model
             text = f"the evaluation for a score of the network failed: {error!r}"
-            self.network._warn(Finding("attach.evaluation-failed", "note", text, remedy="let it run at any time"))
+            self.network.warn(Finding("attach.evaluation-failed", "note", text, remedy="let it run at any time"))
             metrics = {}
         judges = (BestModelOption("", "loss", higher=False), *self._criteria)
         self._judge = judge = next((each for each in judges if each.metric in metrics), None)
@@ -215,7 +215,7 @@ class Run:
         if judge.metric != "loss":
             shown = f"-{judge.metric}" if judge.higher else judge.metric
             text = f'the validation has no loss, so the network judges by {shown}, and calls that "loss"'
-            self.network._warn(Finding("attach.validation-without-loss", "note", text))
+            self.network.warn(Finding("attach.validation-without-loss", "note", text))
         return {**metrics, "loss": float(metrics[judge.metric]) * (-1 if judge.higher else 1)}
 
 

@@ -294,12 +294,12 @@ class Network:
         """
         return self._exchange.common_model() if self._exchange.inside and self._evaluated is None else nullcontext()
 
-    def warn(self, text: str) -> None:
+    def warn(self, text: str | Finding) -> None:
         """Warns once, in the node's log and on the terminal, that the run is not as the script set it up.
 
-        The warning has the code `run.not-as-set-up`.
+        A plain text gets the code `run.not-as-set-up`, and a finding keeps its own.
         """
-        self._warn(Finding(NOT_AS_SET_UP, "note", text))
+        self._exchange.backend.warn(text if isinstance(text, Finding) else Finding(NOT_AS_SET_UP, "note", text))
 
     def report(self, **metrics: SupportsFloat) -> None:
         """Shows your own metrics, such as `accuracy=` and `loss=`, in the node's status. They stay at this site.
@@ -313,7 +313,7 @@ class Network:
         if self._position.state == State.FINISHED and self._exchange.changes.changed:
             text = "the model is no longer the network's final one, so its metrics are not in the result"
             remedy = "report before you load other weights, cast them, or train on"
-            self._warn(Finding("attach.metrics-not-of-final-model", "note", text, remedy))
+            self.warn(Finding("attach.metrics-not-of-final-model", "note", text, remedy))
         else:
             plain = {name: value.detach() if isinstance(value, Tensor) else value for name, value in metrics.items()}
             self._exchange.backend.report({name: float(value) for name, value in plain.items()})
@@ -335,10 +335,6 @@ class Network:
         if self._evaluated is None:
             self.report(loss=score.loss, **score.metrics)
         return common
-
-    def _warn(self, warning: Finding) -> None:
-        """Logs one of p2pnode's own warnings once, with its code. The callbacks of trainers use this too."""
-        self._exchange.backend.warn(warning)
 
     def _serve_callback(self, entry: EntryPoint, stopping: StoppingOptions, optimizers: Sequence[object]) -> None:
         """Prepares this network for use by a trainer's callback, before the callback enters it.
@@ -373,7 +369,7 @@ class Network:
         # Only a weak reference stays, so the checks can see when the script drops its optimizer for another.
         self._optimizer = None
         for warning in self._stopping.unmet(keeps_best=self.keeps_best, stops_early=self.stops_early):
-            self._warn(warning)
+            self.warn(warning)
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None = None, *_: object) -> None:
