@@ -1,4 +1,6 @@
-"""What a script may do to its own harm. A check warns or refuses, and changes nothing."""
+"""Checks what a script may do to its own harm. A check warns or refuses, and changes nothing. `CHECKS` lists them
+all.
+"""
 
 from p2pnode.loop.checks.constants import ChangedConstants
 from p2pnode.loop.checks.first_round import FirstRound

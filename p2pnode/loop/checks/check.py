@@ -15,7 +15,10 @@ from p2pnode.loop.weights.live_model import LiveModel
 
 @dataclass(eq=False)
 class Check:
-    """It lives as long as the with block, at every rank. Each has its own `hooks`, which end with the block."""
+    """The base of all checks. A check lives as long as the with block, at every rank.
+
+    Its `hooks` end with the block. Its `warn` logs each message only once, however often the check calls it.
+    """
 
     model: LiveModel
     attached: Attached
@@ -28,7 +31,9 @@ class Check:
         """Another optimizer than the counted one is about to step."""
 
     def before_round(self, optimizers: Sequence[Optimizer]) -> None:
-        """The model has the site's own weights, and the node is about to take or change them."""
+        """Runs after a round's last local step. The model has the site's own weights, which the node is about to take
+        or change.
+        """
 
     def after_round(self) -> None:
         """The model has the network's weights: on entering the block, and after each round."""
