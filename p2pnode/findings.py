@@ -37,10 +37,13 @@ class Finding:
         """Returns the finding for one of our errors, or for a note that is held as one text with its remedy last.
 
         An error has its cause and remedy as fields. The log and `result.json` hold a note as one text, so this is the
-        one place that splits a text.
+        one place that splits a text. It also splits an error that has a line for each of several faults, since the
+        finding's `text` is only the first cause, and an error that words its message in a way of its own.
         """
-        if isinstance(message, P2PNodeError) and message.remedy and not isinstance(message, Refusal):
-            return cls(code, verdict, message.text, message.remedy, about)
+        if isinstance(message, P2PNodeError) and message.remedy and "\n" not in message.text:
+            found = cls(code, verdict, message.text, message.remedy, about)
+            if found.message == str(message):
+                return found
         text, _, remedy = str(message).partition(_REMEDY)
         return cls(code, verdict, text, remedy, about)
 

@@ -9,6 +9,7 @@ import pytest
 from p2pnode import errors
 from p2pnode.errors import ConfigError, DiskError
 from p2pnode.findings import Finding, Refusal
+from p2pnode.sitedata.tables.schema.outcome_columns import _AmbiguousEvent
 from tests.test_architecture import ROOT, sources
 
 CLASSES = {name for name, value in vars(errors).items() if isinstance(value, type) and issubclass(value, Exception)}
@@ -70,6 +71,16 @@ def test_fields_make_the_message_and_survive_rewording_and_the_way_between_proce
 def test_finding_takes_the_fields_of_an_error_whatever_its_text_quotes():
     found = Finding.of("data", "bad", ConfigError("the cell 'a. Remedy: b' is no number", remedy="correct it"))
     assert (found.text, found.remedy) == ("the cell 'a. Remedy: b' is no number", "correct it")
+
+
+def test_finding_of_several_faults_has_the_first_cause_as_its_text():
+    found = Finding.of("data", "bad", ConfigError("first. Remedy: one\nsecond", remedy="two"))
+    assert (found.text, found.remedy) == ("first", "one\nsecond. Remedy: two")
+
+
+def test_finding_keeps_the_message_of_an_error_that_asks_a_question():
+    error = _AmbiguousEvent("which is the event?", remedy="name it")
+    assert Finding.of("data", "bad", error).message == "which is the event? Remedy: name it"
 
 
 def test_refusal_has_the_fields_of_its_last_finding():
