@@ -38,6 +38,9 @@ LINTERS = ["lint-imports", "mypy", "ruff check", "ruff format --check"]
     [
         ("", [*LINTERS, "python -m pytest"]),
         ("-k tests/none", [*LINTERS, "python -m pytest -k tests/none"]),
+        ("tests/", [*LINTERS, "python -m pytest tests/"]),
+        ("--ignore tests/test_a.py", [*LINTERS, "python -m pytest --ignore tests/test_a.py"]),
+        ("--deselect tests/test_a.py::test_b", [*LINTERS, "python -m pytest --deselect tests/test_a.py::test_b"]),
         ("--quick", [*LINTERS, "python -m pytest --numprocesses=2 --quick"]),
         ("-x tests/test_a.py::test_b", ["python -m pytest --numprocesses=0 -x tests/test_a.py::test_b"]),
         ("./tests/test_a.py --quick", ["python -m pytest --numprocesses=0 ./tests/test_a.py --quick"]),
