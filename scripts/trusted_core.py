@@ -13,7 +13,11 @@ from importlinter import Contract, ContractCheck, fields, output
 
 ROOT = Path(__file__).parents[1]
 
-CAN_RUN_OTHER_CODE = {"importlib", "marshal", "multiprocessing", "pickle", "pkgutil", "runpy", "shelve", "subprocess"}
+CAN_RUN_OTHER_CODE = {
+    *("builtins", "code", "imp", "importlib", "pkgutil", "pydoc", "runpy", "zipimport"),
+    *("_pickle", "marshal", "pickle", "shelve"),
+    *("multiprocessing", "subprocess"),
+}
 """These parts of the standard library would let the core run code that no import statement names."""
 
 

@@ -1,5 +1,6 @@
 """The trusted core is closed, and SECURITY.md names all of it."""
 
+import ast
 import re
 import subprocess
 import sys
@@ -40,6 +41,18 @@ def test_core_loads_no_other_module_through_its_packages():
     packages = {name[:end] for name in files() for end, character in enumerate(name) if character == "."}
     others = {name for name in loaded if name.startswith("p2pnode")} - files().keys() - packages
     assert others == {"p2pnode.compat", "p2pnode.compat.modules", "p2pnode.compat.moved"}
+
+
+def test_core_calls_nothing_that_runs_other_code():
+    """These calls need no import that the contract forbids."""
+    forbidden = re.compile(r"__import__|eval|exec|os\.(system|popen|exec\w+|\w*spawn\w*)|(torch|np)\.load")
+    calls = [
+        f"{name}:{node.lineno}"
+        for name, file in files().items()
+        for node in ast.walk(ast.parse(file.read_bytes()))
+        if isinstance(node, ast.Call) and forbidden.fullmatch(ast.unparse(node.func))
+    ]
+    assert calls == []
 
 
 def named_in(text):
