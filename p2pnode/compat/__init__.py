@@ -34,6 +34,10 @@ EXPORTS = {
         "Mixture": "p2pnode.aggregation:AggregationResult",
     },
     "p2pnode.byzantine.vectors": {"Situation": "p2pnode.testbed.attacks.vector_attacks:AttackContext"},
+    "p2pnode.cli.operate.node": {
+        "LOG_FORMATS": "p2pnode.cli.operate.run:LOG_FORMATS",
+        "run_home": "p2pnode.cli.operate.run:run_home",
+    },
     "p2pnode.net.budget": {
         "KNOCKS_PER_S": "p2pnode.network.rate_limits:CONNECTIONS_PER_S",
         "KNOCKS_SAVED": "p2pnode.network.rate_limits:CONNECTION_BURST",
@@ -44,6 +48,9 @@ EXPORTS = {
         "RETAINED_STEPS_MAX": "p2pnode.config.recipe:RETAINED_STEPS_MAX",
         "RETAINED_STEPS_MIN": "p2pnode.config.recipe:RETAINED_STEPS_MIN",
     },
+    "p2pnode.node.assembly": {"RoundsStart": "p2pnode.node.core_start:RoundsStart"},
+    "p2pnode.training.optimisers": {"OwnOptimiser": "p2pnode.training.optimizers.own_optimiser:OwnOptimiser"},
+    "p2pnode.training.preconditioning": {"trainer_class": "p2pnode.training.trainer_class:trainer_class"},
 }
 
 METRICS = {

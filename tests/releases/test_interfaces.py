@@ -144,6 +144,12 @@ def test_moved_module_has_its_names_under_its_former_path(former):
     assert [name for name in names if getattr(old, name) is not getattr(present, name)] == []
 
 
+@pytest.mark.parametrize("module", compat.EXPORTS)
+def test_moved_name_is_still_in_its_former_module(module):
+    for former, present in compat.EXPORTS[module].items():
+        assert getattr(import_module(module), former) is pkgutil.resolve_name(present)
+
+
 def test_setting_an_attribute_under_a_former_path_takes_effect(monkeypatch):
     monkeypatch.setattr("p2pnode.training.transfers.CHUNK", 7)
     assert import_module("p2pnode.training.parameters.transfers").CHUNK == 7

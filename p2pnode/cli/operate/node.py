@@ -18,6 +18,8 @@ from p2pnode.errors import EXIT_FAILED
 from p2pnode.monitoring.client import query_node
 from p2pnode.system.json_text import dump_json
 
+__getattr__ = compat.former_exports(__name__)
+
 PROBES = {"live": "/healthz", "ready": "/readyz"}
 
 commands = typer.Typer()
