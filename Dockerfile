@@ -61,7 +61,8 @@ COPY protocols protocols
 COPY p2pnode p2pnode
 RUN pip install --no-compile --no-deps . \
     && cd / && /opt/p2pnode/bin/python -m p2pnode --help > /dev/null \
-    && /opt/p2pnode/bin/python -c "import p2pnode.node.runtime.process, p2pnode.testbed.attacks.byzantine_node"
+    && /opt/p2pnode/bin/python -c "import p2pnode.node.runtime.process, p2pnode.testbed.attacks.byzantine_node" \
+    && /opt/p2pnode/bin/python -m compileall -q /opt/p2pnode/lib/python*/site-packages/p2pnode
 
 FROM runtime AS node
 COPY --from=build /opt/p2pnode /opt/p2pnode

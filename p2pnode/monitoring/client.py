@@ -24,7 +24,7 @@ def query_node(home: Home, path: str, timeout_s: float = TIMEOUT_S) -> dict[str,
     """
     if not home.path.is_dir():
         raise P2PNodeError(
-            f"no node answers for {home.path}: no such folder", remedy="name the home of a node", code="home.missing"
+            f"no node answers for {home.path}: no such folder", remedy="name the home of a node", code="home.not-found"
         )
     remedy = f"unless `p2pnode runs {home.path}` says that it has finished, start it with `p2pnode run {home.path}`"
     try:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import uvloop
 
-from p2pnode.errors import ConfigError, DiskError, JournalCorrupt, JournalMissing
+from p2pnode.errors import DiskError, JournalCorrupt, JournalMissing
 from p2pnode.network.mesh import Mesh
 from p2pnode.node.runtime import build
 from p2pnode.node.runtime import event_loop as runtime
@@ -19,6 +19,7 @@ from p2pnode.protocols.effects import Certificate, Echo, Proposal
 from p2pnode.storage.checkpoint import OUTBOX_STEPS
 from p2pnode.storage.signer import DurableSigner
 from tests.loopback import found_network, until
+from tests.raising import raises
 from tests.running_nodes import RUN_S, make, run_homes
 
 
@@ -165,7 +166,11 @@ def test_missing_journal_stops_the_node_and_is_not_recreated(tmp_path):
             uvloop.run(run_homes([home]))
         home.journal.unlink()
         for _ in range(2):
-            with pytest.raises(JournalMissing, match=f"{home.journal}: there is none.*must not sign.*Remedy: give it"):
+            with raises(
+                "journal.missing",
+                JournalMissing,
+                match=f"{home.journal}: there is none.*must not sign.*Remedy: give it",
+            ):
                 make(home)
             assert not home.journal.exists()
 
@@ -225,7 +230,9 @@ def test_unreadable_checkpoint_is_rejected_with_a_remedy(tmp_path, monkeypatch):
         return opens(path, *given, **named)
 
     monkeypatch.setattr(Path, "open", forbidden)
-    with pytest.raises(ConfigError, match=f"{home.checkpoint}: Permission denied. Remedy: let this user read"):
+    with raises(
+        "home.checkpoint-unreadable", match=f"{home.checkpoint}: Permission denied. Remedy: let this user read"
+    ):
         make(home)
 
 

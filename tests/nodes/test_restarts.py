@@ -13,7 +13,6 @@ from safetensors.numpy import load_file
 from p2pnode.arrays.vectors import digest_of
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.recipe import RETAINED_STEPS_MIN
-from p2pnode.errors import ConfigError
 from p2pnode.node.events import CommitModel
 from p2pnode.node.runtime import build, worker
 from p2pnode.protocols.effects import Certificate, Proposal
@@ -21,6 +20,7 @@ from p2pnode.protocols.header import Slot
 from p2pnode.storage.checkpoint import load_checkpoint, save_checkpoint
 from p2pnode.storage.signer import DurableSigner
 from tests.loopback import found_network, until
+from tests.raising import raises
 from tests.running_nodes import RUN_S, make, model, run_all, run_homes
 
 
@@ -118,7 +118,7 @@ def test_private_run_spends_nothing_twice_and_its_home_has_one_budget(tmp_path):
 
     uvloop.run(work())
     genesis.model_copy(update={"seed": 1}).save(home.genesis)
-    with pytest.raises(ConfigError, match=r"privacy = 4: earlier runs on this node's data have spent"):
+    with raises("privacy.spent", match=r"privacy = 4: earlier runs on this node's data have spent"):
         make(home)
 
 

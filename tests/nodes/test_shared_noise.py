@@ -9,7 +9,7 @@ import torch
 import uvloop
 
 from p2pnode.config.changes import ChangeDocument, next_genesis
-from p2pnode.errors import ConfigError, DiskError
+from p2pnode.errors import DiskError
 from p2pnode.node.rounds.masked.work import MaskedWork
 from p2pnode.node.runtime.build import build_node
 from p2pnode.testbed.attacks.byzantine_node import byzantine
@@ -18,6 +18,7 @@ from tests.loopback import LogBook, found_network
 from tests.nodes.test_reconfiguration import Member, change
 from tests.nodes.test_rounds import assert_one_certified_model, run_beside
 from tests.nodes.test_secure_aggregation import until_a_disk_fails
+from tests.raising import raises
 from tests.running_nodes import RUN_S, make, run_all, run_homes
 
 SHARED = {"name": "consensus", "patience": 30.0, "secure_aggregation": True, "shared_noise": True}
@@ -98,7 +99,7 @@ def test_shares_grow_when_a_member_leaves_and_no_key_can_join(tmp_path):
     assert share.deviation / share.sample == pytest.approx(2.0 / (5 - 2 - 1) ** 0.5, rel=0.02)
     assert [bool(run["shared"]) for run in runs_of(homes[1]) if "key" in run] == [True, True]
     for refused, cause in (({"add": genesis.members[:1]}, "a new key"), ({"f": 0}, "with f = 0")):
-        with pytest.raises(ConfigError, match=f"share their noise, and {cause}"):
+        with raises("change.needs-consent", match=f"share their noise, and {cause}"):
             next_genesis(smaller, ChangeDocument(network=smaller.network.hex(), **refused), smaller.first_step)
 
 

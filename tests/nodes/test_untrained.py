@@ -1,11 +1,10 @@
 """A change of the network does not hide that nobody has trained its model."""
 
-import pytest
-
 from p2pnode.config.changes import ChangeDocument, next_genesis
 from p2pnode.config.genesis import Genesis
 from p2pnode.errors import RunFailed
 from tests.loops import Loop, a_model, homes_for
+from tests.raising import raises
 
 
 def idle(model, home):
@@ -22,10 +21,10 @@ def add_steps(home):
 
 def test_untrained_run_fails_again_after_more_steps(tmp_path):
     (home,) = homes_for(model := a_model(), tmp_path)
-    with pytest.raises(RunFailed, match="trained"):
+    with raises("run.failed", RunFailed, match="trained"):
         idle(model, home)
     add_steps(home)
-    with pytest.raises(RunFailed, match="trained"):
+    with raises("run.failed", RunFailed, match="trained"):
         idle(model, home)
 
 

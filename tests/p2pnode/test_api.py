@@ -17,13 +17,14 @@ from p2pnode.api import fit, fit_async
 from p2pnode.cli.operate.doctor import examine
 from p2pnode.config.changes import ChangeDocument
 from p2pnode.config.genesis import Genesis
-from p2pnode.errors import ConfigError, UserCodeError
+from p2pnode.errors import UserCodeError
 from p2pnode.export.trained_model import export_from_home, load_from_home
 from p2pnode.network.buffer_pool import BUFFERS, RECYCLED_BYTES_MIN
 from p2pnode.storage.checkpoint import load_checkpoint
 from p2pnode.storage.proposals import approve
 from p2pnode.training.datasets.partition import batch
 from tests.own_code import found_own, written
+from tests.raising import raises
 
 LOSS = nn.CrossEntropyLoss()
 
@@ -125,8 +126,8 @@ def test_model_that_differs_from_the_genesis_is_rejected_unchanged(homes):
     (home,) = homes(1)
     model = net(width=9)
     before = [parameter.clone() for parameter in model.parameters()]
-    with pytest.raises(
-        ConfigError, match=r"model: it is another than the genesis': 65 parameters are exchanged, .* 58"
+    with raises(
+        "model.other-layout", match=r"model: it is another than the genesis': 65 parameters are exchanged, .* 58"
     ):
         fit(model, data(), LOSS, home.path)
     assert all(torch.equal(*pair) for pair in zip(before, model.parameters(), strict=True))
@@ -171,7 +172,9 @@ def test_exception_that_python_takes_for_a_signal_ends_the_fit_with_its_line(hom
         if step.step == 3:
             raise error("enough")
 
-    with pytest.raises(UserCodeError, match=rf"{error.__name__}: enough, raised in .*test_api.py, line \d+"):
+    with raises(
+        "user-code.raised", UserCodeError, match=rf"{error.__name__}: enough, raised in .*test_api.py, line \d+"
+    ):
         fit(net(), data(), LOSS, home.path, on_step=unhappy)
     assert load_checkpoint(home.checkpoint, Genesis.load(home.genesis).network, pytest.fail).step >= 3
     assert fit(net(), data(), LOSS, home.path).finished
@@ -196,7 +199,7 @@ def test_stop_iteration_in_any_user_code_ends_the_fit(homes, part):
         DataLoader(Short(*data().tensors), collate_fn=lambda rows: default_collate(rows)) if part == "data" else data()
     )
     loss = last if part == "loss" else LOSS
-    with pytest.raises(UserCodeError, match=r"StopIteration, raised in .*test_api.py"):
+    with raises("user-code.raised", UserCodeError, match=r"StopIteration, raised in .*test_api.py"):
         fit(net(), given, loss, home.path, metric=lambda *_: 0, test=data(), on_step=steps.append)
     assert home.checkpoint.exists()
 
@@ -255,7 +258,7 @@ def test_home_of_a_finished_fit_works_without_options(homes, tmp_path):
     fitted = fit(model := net(), data(), LOSS, home.path)
     assert export_from_home(home, tmp_path / "w")["step"] == 12
     assert all(torch.equal(load_file(tmp_path / "w")[name], one) for name, one in model.state_dict().items())
-    with pytest.raises(ConfigError, match=r"add --task FILE.py:NAME.* NAME is a p2pnode.task\(model, data, loss\)"):
+    with raises("task.code-not-given", match=r"add --task FILE.py:NAME.* NAME is a p2pnode.task\(model, data, loss\)"):
         load_from_home(home)
     assert fitted.finished
 
@@ -357,7 +360,7 @@ def test_cancelling_stops_the_node_cleanly(homes):
     (home, _) = homes(2)
 
     async def cancelled():
-        with pytest.raises(ConfigError, match=r"Remedy: await p2pnode.fit_async"):
+        with raises("fit.event-loop-running", match=r"Remedy: await p2pnode.fit_async"):
             fit(net(), data(), LOSS, home.path)
         running = asyncio.create_task(fit_async(net(), data(), LOSS, home.path))
         while not home.admin.exists():

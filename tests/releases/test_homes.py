@@ -20,6 +20,7 @@ from p2pnode.storage.journal import frame
 from p2pnode.storage.proposals import approved
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.system.formats import NewerFormat
+from tests.raising import raises
 from tests.running_nodes import make, run_all
 
 LOSS = 0.104
@@ -123,7 +124,7 @@ def test_node_refuses_a_newer_file_by_name(frozen, name):
     file = frozen / "a" / name.replace("NETWORK", Genesis.load(frozen / "genesis.json").network.hex())
     file.parent.mkdir(exist_ok=True)
     file.write_bytes(NEWER[name])
-    with pytest.raises(NewerFormat, match=f"{file.name}: .* format 99 is from a later release"):
+    with raises("file.newer-format", NewerFormat, match=f"{file.name}: .* format 99 is from a later release"):
         make(Home(frozen / "a"))
     assert file.read_bytes() == NEWER[name]
 

@@ -127,7 +127,7 @@ def data_folder(task: str, data_dir: Path | None) -> str | None:
     """
     if data_dir is None and not is_code_reference(task) and (found := registry.find(task)).needs_data_dir:
         raise ConfigError(
-            f"--data-dir is missing: task {task} needs data files", remedy=found.remedy, code="data.files-missing"
+            f"--data-dir is missing: task {task} needs data files", remedy=found.remedy, code="data.folder-not-given"
         )
     return None if data_dir is None else str(data_dir.resolve())
 

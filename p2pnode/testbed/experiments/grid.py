@@ -175,7 +175,7 @@ class TrialSettings(_Shared):
             raise ConfigError(
                 f"data_dir is missing: {task.name} reads files from a folder",
                 remedy=task.remedy,
-                code="experiment.no-data-dir",
+                code="data.folder-not-given",
             )
         options = self.options.model_dump(exclude_unset=True)
         shared = {name: getattr(self, name) for name in _Shared.model_fields}

@@ -60,7 +60,7 @@ def load(task_name: str, data_dir: Path | None) -> tuple[Samples, Samples]:
     remedy = TASKS[task_name].remedy
     if data_dir is None:
         raise ConfigError(
-            f"data_dir: task {task_name} reads its images from files", remedy=remedy, code="data.files-missing"
+            f"data_dir: task {task_name} reads its images from files", remedy=remedy, code="data.folder-not-given"
         )
     if not data_dir.is_dir():
         raise ConfigError(

@@ -13,6 +13,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.extensions.user_code import absolute_reference
 from tests.loopback import found_network
 from tests.own_code import modules_as_before  # noqa: F401  a fixture
+from tests.raising import raises
 
 pytestmark = pytest.mark.usefixtures("modules_as_before")
 
@@ -75,12 +76,12 @@ def test_genesis_names_the_content_of_the_rule_and_each_home_its_place(tmp_path,
     another_process()
     (tmp_path / "other.py").write_text(RULE.replace("+", "-"))
     home.config.write_text(home.config.read_text().replace("mine.py", "other.py"))
-    with pytest.raises(ConfigError, match=r"other.py:Second_Least is another version of it. Remedy: copy the file"):
+    with raises("rule.code-missing", match=r"other.py:Second_Least is another version of it. Remedy: copy the file"):
         load_genesis(home, NodeConfig.load(home.config))
 
     another_process()
     home.config.write_text(home.config.read_text().replace("rule =", "task ="))
-    with pytest.raises(ConfigError, match=r'does not know its code.*in node.toml, as rule = "FILE.py:NAME"'):
+    with raises("rule.code-missing", match=r'does not know its code.*in node.toml, as rule = "FILE.py:NAME"'):
         load_genesis(home, NodeConfig.load(home.config))
 
 

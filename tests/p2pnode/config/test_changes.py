@@ -10,6 +10,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError
 from tests.p2pnode.config.test_genesis import GENESIS, VALUES, changed, member
+from tests.raising import raises
 
 NETWORK = GENESIS.network.hex()
 
@@ -127,7 +128,7 @@ def test_bytes_of_a_byzantine_member_apply_to_nothing():
 
 def test_change_of_another_network_is_refused():
     other = Genesis.checked(changed("seed", 8), "test")
-    with pytest.raises(ConfigError, match=r"another change came first, so propose this one again"):
+    with raises("change.other-network"):
         next_genesis(GENESIS, change(other, lr=0.5), 10)
 
 
@@ -157,7 +158,7 @@ def test_change_has_one_encoding():
         one.encoded.replace(b'"f":0', b'"f":0,"f":0'),
         json.dumps({**values, "steps": None}, sort_keys=True, separators=(",", ":")).encode(),
     ):
-        with pytest.raises(ConfigError, match=r"another encoding than p2pnode's"):
+        with raises("change.damaged", match=r"another encoding than p2pnode's"):
             ChangeDocument.decode(other, "test")
 
 
@@ -181,7 +182,7 @@ def test_size_is_bounded_before_anything_is_parsed(monkeypatch):
     with pytest.raises(ConfigError, match=r"it takes \d+ bytes, and \d+ are allowed"):
         change(remove=["n1", "n2"])
     monkeypatch.setattr(changes.json, "loads", None)
-    with pytest.raises(ConfigError, match=r"test: \d+ bytes, and \d+ are allowed"):
+    with raises("change.damaged", match=r"test: \d+ bytes, and \d+ are allowed"):
         ChangeDocument.decode(one.encoded + b" ", "test")
 
 
@@ -193,13 +194,13 @@ def test_digest_is_the_same_in_every_release():
 
 
 def test_proposer_is_warned_of_addresses_that_cannot_work():
-    with pytest.raises(ConfigError, match=r"n1: it has this card"):
+    with raises("card.unchanged", match=r"n1: it has this card"):
         require_new_addresses(GENESIS, change(replace=[VALUES["members"][1]]))
     there = VALUES["members"][2]["address"]
-    with pytest.raises(ConfigError, match=r"n5: n2 has its address 10.0.0.2:7000. Remedy: edit it in the card"):
+    with raises("card.address-taken", match=r"n5: n2 has its address 10.0.0.2:7000. Remedy: edit it in the card"):
         require_new_addresses(GENESIS, change(add=[member(5, address=there)]))
     require_new_addresses(GENESIS, change(add=[member(5, address=there)], remove=["n2"]))
-    with pytest.raises(ConfigError, match=r"n6: n5 has its address"):
+    with raises("card.address-taken", match=r"n6: n5 has its address"):
         require_new_addresses(GENESIS, change(add=[member(5, address="h:1"), member(6, address="h:1")]))
 
 

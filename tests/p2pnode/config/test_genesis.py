@@ -19,6 +19,7 @@ from p2pnode.config.identity.keys import NodeKey, certificate_der
 from p2pnode.config.recipe_templates import BROADCASTS, RECIPES
 from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError
+from tests.raising import raises
 
 KEYS = [NodeKey.generate() for _ in range(10)]
 
@@ -308,10 +309,10 @@ def test_file_without_a_json_object_is_rejected(tmp_path, text):
 
 def test_unreadable_file_is_rejected(tmp_path):
     path = tmp_path / "genesis.json"
-    with pytest.raises(ConfigError, match=r"No such file or directory\. Remedy: make one with `p2pnode init`"):
+    with raises("file.unreadable", match=r"No such file or directory\. Remedy: make one with `p2pnode init`"):
         Genesis.load(path)
     path.write_bytes(b"\xff\xfe\xfd")
-    with pytest.raises(ConfigError, match="not JSON"):
+    with raises("file.not-json"):
         Genesis.load(path)
-    with pytest.raises(ConfigError, match="Is a directory"):
+    with raises("file.unreadable", match="Is a directory"):
         Genesis.load(tmp_path)

@@ -9,6 +9,7 @@ from p2pnode.config.recipe import PRECISION_MAX, Exchange, Recipe, build_recipe,
 from p2pnode.config.recipe_templates import BROADCASTS, RECIPES, SLICES_MAX
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
+from tests.raising import raises
 
 MODEL_RULES = [name for name, rule in RULES.items() if not rule.wants_centre]
 
@@ -355,7 +356,7 @@ def test_any_r_steps_in_a_row_exchange_the_whole_model_in_equal_slices():
 def test_last_r_steps_take_no_gradient():
     whole, sliced = (build_recipe("dsgd", Committee(2, 0), slices=slices) for slices in (1, 4))
     assert (whole.gradient_steps(4), sliced.gradient_steps(5)) == (4, 1)
-    with pytest.raises(ConfigError, match="so a run of 4 learns nothing"):
+    with raises("recipe.more-slices-than-steps", match="so a run of 4 learns nothing"):
         sliced.gradient_steps(4)
 
 
@@ -369,7 +370,7 @@ def test_model_is_also_saved_before_the_last_pass():
 def test_model_has_at_least_one_parameter_a_slice():
     sliced = build_recipe("dsgd", Committee(2, 0), slices=3)
     assert sliced.vector_length(3) == 1
-    with pytest.raises(ConfigError, match="the model has 2 parameters"):
+    with raises("recipe.more-slices-than-parameters", match="the model has 2 parameters"):
         sliced.vector_length(2)
 
 

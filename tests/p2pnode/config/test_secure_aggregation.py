@@ -13,6 +13,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.masking.scheme import Scheme
 from p2pnode.protocols.committee import Committee
 from tests.loopback import found_network
+from tests.raising import raises
 
 MASKED = {"name": "consensus", "secure_aggregation": True}
 
@@ -65,7 +66,7 @@ def test_change_of_members_never_lowers_the_collusion(tmp_path, stated):
     assert genesis.recipe.collusion == 2
     if not stated:
         genesis = genesis.model_copy(update={"recipe": genesis.recipe.model_copy(update={"collusion": None})})
-    with pytest.raises(ConfigError, match="from 2 members at f = 2"):
+    with raises("conflict.secure-aggregation.members", match="from 2 members at f = 2"):
         next_genesis(genesis, ChangeDocument(network=genesis.network.hex(), remove=("node0",)), 1)
     assert next_genesis(genesis, expulsion(genesis, "node0"), 1).resolved_recipe.collusion == 2
 

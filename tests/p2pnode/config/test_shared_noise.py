@@ -5,7 +5,7 @@ import pytest
 
 from p2pnode.config.genesis import Training
 from p2pnode.config.shared_noise import Noise, Shares, require_sound, round_failure
-from p2pnode.errors import ConfigError
+from tests.raising import raises
 
 DELTA, ROUNDS = 1e-5, 100
 FAILURE = round_failure(DELTA, ROUNDS)
@@ -34,7 +34,7 @@ def test_sizes_follow_the_table_of_symbols():
         shares, expected = Shares(*committee, d, Noise(sigma, reach, FAILURE)), specified(*committee, d, sigma, reach)
         seen.add(expected and expected[0])
         if expected is None:
-            with pytest.raises(ConfigError, match="too many for its integers and masks"):
+            with raises("conflict.shared-noise.size", match="too many for its integers and masks"):
                 shares.require_unit()
         else:
             assert (shares.sample / math.ceil(math.sqrt(d)), shares.deviation, *shares.radii) == expected
@@ -49,14 +49,14 @@ def test_terms_follow_from_the_genesis():
 
 def test_attackers_must_be_among_the_colluders():
     require_sound(9, 2, 2, 1.0, Noise(2.0, 4.0, FAILURE))
-    with pytest.raises(ConfigError, match="--collusion 2"):
+    with raises("conflict.shared-noise.collusion", match="--collusion 2"):
         require_sound(9, 2, 1, 1.0, Noise(2.0, 4.0, FAILURE))
 
 
 def test_epsilon_is_refused_before_a_second_draw_takes_more_than_its_part_of_delta():
     require_sound(5, 1, 1, 25.2, Noise(2.0, 4.0, FAILURE))
     assert (1 + math.exp(25.3)) * 5 * math.exp(-49) <= DELTA / (200 * ROUNDS)
-    with pytest.raises(ConfigError, match="choose --privacy 25 or less"):
+    with raises("conflict.shared-noise.epsilon", match="choose --privacy 25 or less"):
         require_sound(5, 1, 1, 25.3, Noise(2.0, 4.0, FAILURE))
 
 
@@ -64,5 +64,5 @@ def test_epsilon_is_refused_before_a_second_draw_takes_more_than_its_part_of_del
 def test_clip_that_no_integer_can_express_is_refused(clip, clip_samples):
     values = {"steps": ROUNDS, "local_batch": 40, "momentum": 0.0, "lr": 0.1, "privacy": 1.0}
     training = Training(**values, noise_multiplier=7.0, clip=clip, clip_samples=clip_samples)
-    with pytest.raises(ConfigError, match="--clip"):
+    with raises("conflict.shared-noise.clip", match="--clip"):
         require_sound(5, 1, 1, 1.0, training.noise)

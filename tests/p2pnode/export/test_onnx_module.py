@@ -1,15 +1,14 @@
 """A module is converted with its scaling and its named inputs, or refused."""
 
 import numpy as np
-import pytest
 import torch
 from torch import nn
 
-from p2pnode.errors import ConfigError
 from p2pnode.export.onnx_file import run, write_checked
 from p2pnode.export.onnx_module import convert_module
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.training.datasets.samples import Samples
+from tests.raising import raises
 
 FEATURES = torch.randn(5, 2, generator=torch.Generator().manual_seed(0))
 SAMPLES = Samples((FEATURES, torch.zeros(5)))
@@ -28,6 +27,8 @@ class Branching(nn.Module):
 
 
 def test_module_that_torch_cannot_trace_is_refused_with_the_way(capsys):
-    with pytest.raises(ConfigError, match=r"torch cannot convert this model .* Remedy: export without --format"):
+    with raises(
+        "export.onnx-conversion-failed", match=r"torch cannot convert this model .* Remedy: export without --format"
+    ):
         convert_module(Branching(), SAMPLES, Scaler((), ()))
     assert capsys.readouterr() == ("", "")

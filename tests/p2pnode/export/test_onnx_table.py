@@ -8,12 +8,12 @@ import onnx
 import pytest
 
 from p2pnode.config.data_schema import Column, DataSchema
-from p2pnode.errors import ConfigError
 from p2pnode.export.onnx_file import run, write_checked
 from p2pnode.export.onnx_table import convert_table
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.sitedata.tables.model import TableModel
 from p2pnode.sitedata.tables.predictions import predict
+from tests.raising import raises
 from tests.random_tables import pick, random_cells, random_model, unrounded_predictions
 
 
@@ -99,7 +99,7 @@ def test_batch_that_spells_all_categories_differently_is_refused_as_by_predict(c
     assert np.isnan(outputs_of(model, {"x": cells}, tmp_path)[0]).all(1).tolist() == [refused] * len(cells)
     (table := tmp_path / "new.csv").write_text("\n".join(["x", *cells]))
     if refused:
-        with pytest.raises(ConfigError, match="but none of"):
+        with raises("table.no-known-category"):
             predict(model, table)
     else:
         assert len(predict(model, table).table) == len(cells)
@@ -107,6 +107,6 @@ def test_batch_that_spells_all_categories_differently_is_refused_as_by_predict(c
 
 def test_graph_that_differs_from_its_model_is_not_written(tmp_path, monkeypatch):
     monkeypatch.setattr("p2pnode.export.onnx_table.SCALED_MAX", 100.0)
-    with pytest.raises(ConfigError, match=re.escape("output 'probabilities' differs")):
+    with raises("export.onnx-outputs-differ", match=re.escape("output 'probabilities' differs")):
         write_checked(tmp_path / "model.onnx", convert_table(model_of(Column(name="x"))), {})
     assert not list(tmp_path.iterdir())

@@ -9,7 +9,7 @@ from torch.nn import functional
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.node_config import NodeConfig
-from p2pnode.errors import ConfigError, P2PNodeError
+from p2pnode.errors import P2PNodeError
 from p2pnode.export.trained_model import TrainedModel, load_from_file, load_from_home
 from p2pnode.node.runtime.process import run_node
 from p2pnode.node.runtime.task_setup import build_trainer
@@ -17,6 +17,7 @@ from p2pnode.training.tasks.task import build
 from p2pnode.training.tasks.user_task import built_own
 from tests.loopback import found_network
 from tests.own_code import found_own, written
+from tests.raising import raises
 
 
 @pytest.fixture(scope="module")
@@ -102,32 +103,34 @@ def test_built_in_task_is_found_by_the_name_in_the_file(tmp_path):
 
 def test_weights_file_cannot_run_code(home, tmp_path, code):
     load_from_home(home).export(tmp_path / "w")
-    with pytest.raises(ConfigError, match=r"w: no such task as 'net'.*name its task by --task"):
+    with raises("model.task-not-installed", match=r"w: no such task as 'net'.*name its task by --task"):
         load_from_file(tmp_path / "w", None, None, "cpu")
     from p2pnode.training.parameters import weights
 
     weights.write(tmp_path / "trap", built_own(code, None).factory(), {"task": f"{tmp_path}/trap.py:task"})
     (tmp_path / "trap.py").write_text("raise SystemExit('it ran')\n")
-    with pytest.raises(ConfigError, match="no such task"):
+    with raises("model.task-not-installed"):
         load_from_file(tmp_path / "trap", None, None, "cpu")
     weights.write(tmp_path / "mute", build("digits", None).model(0), {})
-    with pytest.raises(ConfigError, match=r"mute: does not say of what task it is. Remedy: add --task"):
+    with raises("model.task-not-named", match=r"mute: does not say of what task it is. Remedy: add --task"):
         load_from_file(tmp_path / "mute", None, None, "cpu")
     assert load_from_file(tmp_path / "mute", "digits", None, "cpu").step is None
 
 
 def test_home_without_a_usable_checkpoint_is_rejected(code, tmp_path):
     _, (home,) = found_own(tmp_path / "net", 1, code)
-    with pytest.raises(P2PNodeError, match=r"checkpoint.safetensors: it is not there. Remedy: run the node"):
+    with raises(
+        "home.no-checkpoint", P2PNodeError, match=r"checkpoint.safetensors: it is not there. Remedy: run the node"
+    ):
         load_from_home(home)
     home.checkpoint.write_bytes(b"damaged")
-    with pytest.raises(P2PNodeError, match=r"checkpoint.safetensors: it is damaged.* Remedy: "):
+    with raises("home.no-checkpoint", P2PNodeError, match=r"checkpoint.safetensors: it is damaged.* Remedy: "):
         load_from_home(home)
 
 
 def test_task_code_can_be_given_for_a_home_without_it(home, code, monkeypatch):
     config = NodeConfig.load(home.config).model_copy(update={"task": None})
     monkeypatch.setattr(NodeConfig, "load", lambda _: config)
-    with pytest.raises(ConfigError, match="names a task of somebody's own"):
+    with raises("task.code-not-given", match="names a task of somebody's own"):
         load_from_home(home)
     assert torch.equal(load_from_home(home, code).trainer.vector, load_from_home(home, code).trainer.vector)

@@ -14,6 +14,7 @@ from p2pnode.extensions.user_code import (
     user_code_errors,
 )
 from tests.own_code import modules_as_before  # noqa: F401  a fixture
+from tests.raising import raises
 
 pytestmark = pytest.mark.usefixtures("modules_as_before")
 
@@ -71,7 +72,7 @@ def test_invalid_reference_is_rejected(text, reason):
 
 def test_failing_file_is_reported_and_not_kept(tmp_path):
     (tmp_path / "broken_of_mine.py").write_text("1 / 0\n")
-    with pytest.raises(ConfigError, match=r"broken_of_mine.py fails: ZeroDivisionError"):
+    with raises("user-code.import-failed", match=r"broken_of_mine.py fails: ZeroDivisionError"):
         import_object(f"{tmp_path / 'broken_of_mine.py'}:x")
     assert "broken_of_mine" not in sys.modules
 
@@ -80,7 +81,9 @@ def test_failing_file_is_reported_and_not_kept(tmp_path):
 def test_file_that_ends_the_program_is_reported_as_an_error(tmp_path, error):
     (tmp_path / "ends.py").write_text(f"\nraise {error}\n")
     name = error.partition("(")[0]
-    with pytest.raises(ConfigError, match=rf"ends.py fails: {name}: 0, raised in .*ends.py, line 2. Remedy: fix it$"):
+    with raises(
+        "user-code.import-failed", match=rf"ends.py fails: {name}: 0, raised in .*ends.py, line 2. Remedy: fix it$"
+    ):
         import_object(f"{tmp_path / 'ends.py'}:x")
 
 
@@ -135,5 +138,5 @@ def test_file_that_parses_its_command_line_gets_its_defaults(tmp_path, monkeypat
 def test_file_above_the_limit_is_refused_unread(tmp_path):
     with (tmp_path / "huge.py").open("wb") as file:
         file.truncate(2**24 + 1)
-    with pytest.raises(ConfigError, match="larger than the limit of 16,777,216 bytes"):
+    with raises("file.too-large", match="larger than the limit of 16,777,216 bytes"):
         import_object(f"{file.name}:task")

@@ -11,8 +11,8 @@ import torch
 from safetensors.torch import load_file
 from torch.utils.data import DataLoader
 
-from p2pnode.errors import ConfigError
 from tests.loops import EXACT, a_model, codes_of, homes_for, vector, warnings_of
+from tests.raising import raises
 
 NAMES = ("lightning.pytorch", "pytorch_lightning")
 
@@ -50,7 +50,7 @@ def test_parameters_outside_the_module_are_refused_with_a_remedy_that_works(tmp_
         trainer.fit(module, DataLoader(torch.randn(4, 4)))
         return callback.network
 
-    with pytest.raises(ConfigError, match="Remedy: in the __init__ of your LightningModule"):
+    with raises("optimizer.parameters-outside-model", match="Remedy: in the __init__ of your LightningModule"):
         fit(module := Headless(), "outside")
     module.head = head
     assert fit(module, "inside").finished
@@ -161,9 +161,9 @@ def test_trainer_joins_by_its_callback(tmp_path):
             return torch.optim.SGD([*self.parameters(), torch.ones(1, requires_grad=True)])
 
     [home] = homes_for(first, tmp_path / "refused")
-    with pytest.raises(ConfigError, match="not in the model"):
+    with raises("optimizer.parameters-outside-model"):
         lightning.Trainer(callbacks=[P2PNodeCallback(home.path)], **options).fit(Outside(), DataLoader(data, 4))
-    with pytest.raises(ConfigError, match="Smooth: it keeps weights"):
+    with raises("trainer.keeps-own-weights", match="Smooth: it keeps weights"):
         fit(P2PNodeCallback(home.path), type("Smooth", (StochasticWeightAveraging,), {})(0.1))
 
     # An exception frees the home, and the next fit continues.

@@ -10,6 +10,7 @@ from torch.utils.data import DataLoader
 
 from p2pnode.errors import ConfigError
 from tests.loops import EXACT, a_model, codes_of, homes_for, vector, warnings_of
+from tests.raising import raises
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 
@@ -125,7 +126,7 @@ def test_options_of_trainer_that_the_network_does_not_honour_are_named_once(tmp_
     assert named(home) == ["load_best_model_at_end", "EarlyStoppingCallback", "lr_scheduler_type"]
 
     trainer.state.is_hyper_param_search = True
-    with pytest.raises(ConfigError, match="hyperparameter_search: each trial"):
+    with raises("trainer.searches-hyperparameters", match="hyperparameter_search: each trial"):
         callback.on_train_begin(trainer.args, trainer.state, trainer.control)
     for option, refusal in (("fsdp", "fsdp: .* FSDP 1 .* version 2"), ("deepspeed_plugin", "deepspeed: .* Remedy: ")):
         setattr(trainer.args, option, True)  # `accelerate launch` sets only the plugin
@@ -140,9 +141,9 @@ def test_options_of_lightning_that_the_network_does_not_honour_are_named_once(tm
     from p2pnode.integrations.lightning import P2PNodeCallback
 
     [home] = homes_for(module := a_module(), tmp_path, scoring=BEST | {"stop_after": 9})
-    with pytest.raises(ConfigError, match="ModelPruning: it changes the layers"):
+    with raises("trainer.prunes", match="ModelPruning: it changes the layers"):
         fit(tmp_path, module, P2PNodeCallback(home.path), ModelPruning("l1_unstructured"))
-    with pytest.raises(ConfigError, match=r"FSDPStrategy: .* FSDP 1 .* ModelParallelStrategy"):
+    with raises("model.other-sharding-library", match=r"FSDPStrategy: .* FSDP 1 .* ModelParallelStrategy"):
         P2PNodeCallback(home.path).on_train_start(SimpleNamespace(strategy=FSDPStrategy()), module)
     keepers = [ModelCheckpoint(monitor=name, every_n_epochs=3) for name in ("train_loss", "val_acc", "val_loss")]
     stopper = EarlyStopping("val_loss", min_delta=0.1)

@@ -7,8 +7,8 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from p2pnode.errors import ConfigError
 from tests.loops import EXACT, a_model, codes_of, homes_for, vector, warnings_of
+from tests.raising import raises
 
 
 def test_trainer_joins_by_its_callback(tmp_path):
@@ -71,7 +71,9 @@ def test_language_model_has_a_perplexity_and_its_optimizer_is_checked(tmp_path):
     callback = P2PNodeCallback(homes_for(model, tmp_path / "outside", rounds=1)[0].path)
     optimizer = torch.optim.SGD([*model.parameters(), torch.ones(1, requires_grad=True)])
     trainer = Trainer(model, arguments, None, data, callbacks=[callback], optimizers=(optimizer, None))
-    with pytest.raises(ConfigError, match=r"not in the model.*Remedy: before you create the trainer") as refused:
+    with raises(
+        "optimizer.parameters-outside-model", match=r"not in the model.*Remedy: before you create the trainer"
+    ) as refused:
         trainer.train()
     assert (trainer.state.global_step, "attach" in str(refused.value)) == (0, False)
 

@@ -34,6 +34,7 @@ from p2pnode.storage.proposals import approve
 from p2pnode.testbed.testnet.provider import free_ports
 from tests.loopback import PATIENCE_S, SETTINGS, until
 from tests.loops import EXACT, Loop, a_model, codes_of, homes_for, results, started, vector, warnings_of
+from tests.raising import raises
 
 
 @pytest.fixture
@@ -216,7 +217,7 @@ def test_loop_that_diverges_fails_and_keeps_a_finite_model(tmp_path, model):
     [home] = homes_for(model, tmp_path)
     loop = Loop(model)
     loop.optimizer.param_groups[0]["lr"] = 1e30
-    with pytest.raises(RunFailed, match="discarded 3 of 3"):
+    with raises("run.failed", RunFailed, match="discarded 3 of 3"):
         loop.run(home)
     assert torch.equal(loop.vector, vector(model))
 
@@ -249,9 +250,9 @@ def test_unfreezing_that_the_genesis_does_not_plan_is_refused(tmp_path, model):
     loop = Loop(model)
     network = loop.attach(home).__enter__()
     loop.model.requires_grad_(True)
-    with pytest.raises(ConfigError, match=r"0\.weight was unfrozen.* unfreeze=True"):
+    with raises("model.new-trainable-parameter", match=r"0\.weight was unfrozen.* unfreeze=True"):
         loop.train(4)
-    with pytest.raises(P2PNodeError, match="does not run"):
+    with raises("attach.node-not-running", P2PNodeError):
         assert not network.finished, "a loop that skips failed batches would never end"
     network.__exit__(P2PNodeError)  # else it would go on watching the optimizers of later tests
 

@@ -11,6 +11,7 @@ import p2pnode
 from p2pnode.errors import ConfigError
 from p2pnode.loop import balancing
 from tests.loops import codes_of, homes_for, results, started, warnings_of
+from tests.raising import raises
 
 AGREED = {"balance": True, "class_shares": "agreed"}
 
@@ -53,7 +54,7 @@ def test_unknown_shares_and_an_unused_loss_are_reported(tmp_path):
 def test_balanced_network_refuses_a_script_that_does_not_balance(tmp_path):
     model = nn.Linear(1, 1)
     [home] = homes_for(model, tmp_path, training=AGREED)
-    with pytest.raises(ConfigError, match=r"p2pnode\.balance\(labels\)"):
+    with raises("balance.not-called", match=r"p2pnode\.balance\(labels\)"):
         results([started(p2pnode.attach(model, None, home.path).__enter__)])
 
 

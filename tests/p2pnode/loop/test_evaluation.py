@@ -11,6 +11,7 @@ from torch import nn
 from p2pnode.errors import ConfigError, RunFailed
 from p2pnode.loop.evaluation import measure
 from tests.loops import EXACT, Loop, a_model, codes_of, homes_for, results, started, vector, warnings_of
+from tests.raising import raises
 
 HELD_OUT = torch.randn(64, 4, generator=torch.Generator().manual_seed(9))
 
@@ -158,7 +159,7 @@ def test_keep_best_by_handed_in_scores_says_that_the_last_model_had_none(tmp_pat
 
 def test_loss_that_is_never_finite_is_named_before_the_training_and_fails_the_run(tmp_path):
     [home], loop = homes_for(model := a_model(), tmp_path), Loop(model)
-    with pytest.raises(RunFailed, match="loss is nan"):
+    with raises("run.failed", RunFailed, match="loss is nan"):
         loop.run(home, evaluate=lambda module: error(module, HELD_OUT[:0]))
     assert codes_of(home)[0] == "attach.initial-loss-not-finite"
 

@@ -3,12 +3,13 @@ import asyncio
 import pytest
 import torch
 
-from p2pnode.errors import ConfigError, RunFailed
+from p2pnode.errors import RunFailed
 from p2pnode.loop import hooks
 from p2pnode.loop.background import learner
 from p2pnode.loop.steps import ALONE_STEPS, Steps, checked
 from tests.loopback import until
 from tests.loops import Loop, a_model, codes_of, homes_for, results, started, warnings_of
+from tests.raising import raises
 
 
 def following(loop, optimizer, count):
@@ -18,7 +19,7 @@ def following(loop, optimizer, count):
 def test_attach_without_a_block_is_refused_and_can_be_corrected(loop, home):
     network = loop.attach(home)
     for use in (loop.train, lambda: network.finished):
-        with pytest.raises(ConfigError, match="only inside a with block"):
+        with raises("attach.not-entered"):
             use()
     loop.train().attach(home)
     assert loop.run(home).finished
@@ -31,7 +32,7 @@ def test_loop_whose_steps_nothing_counts_is_reported(loop, home, monkeypatch):
         with loop.attach(home):
             asyncio.run(until(lambda: loop.model[0].bias.data.add_(1).any() and warnings_of(home)))
 
-    with pytest.raises(RunFailed, match="nobody trained"):
+    with raises("run.failed", RunFailed, match="nobody trained"):
         run()
     assert codes_of(home)[0] == "attach.loop-idle"
 
@@ -54,7 +55,7 @@ def test_optimizer_with_its_own_weights_is_reported(loop, home):
 def test_later_group_outside_the_model_is_refused(loop, home):
     network = loop.attach(home)
     loop.optimizer.add_param_group({"params": a_model().parameters()})
-    with pytest.raises(ConfigError, match="not in the model"), network:
+    with raises("optimizer.parameters-outside-model"), network:
         loop.train()
 
 
@@ -151,7 +152,7 @@ def test_steps_that_a_scaler_skips_count(loop):
 def test_site_whose_training_was_not_counted_fails_although_its_peer_learns(loop, tmp_path):
     own, other = homes_for(loop.model, tmp_path, 2)
     peer = started(Loop(loop.model).run, other)
-    with pytest.raises(RunFailed, match="no step was counted"), loop.attach(own):
+    with raises("run.failed", RunFailed, match="no step was counted"), loop.attach(own):
         loop.model[0].bias.data += 1
     assert results([peer])[0].result.failure is None
     assert "no step was counted" in own.result.read_text()

@@ -1,7 +1,8 @@
 import pytest
 
-from p2pnode.errors import ConfigError, DiskError
+from p2pnode.errors import DiskError
 from p2pnode.monitoring.tensorboard import Scalars
+from tests.raising import raises
 
 STATUS = {"step": 3, "accuracy": None, "loss": None, "phases": {"gradient": 0.5, "idle": 300.25}}
 
@@ -34,5 +35,5 @@ def test_unwritable_folder_and_missing_library_are_reported_with_a_remedy(tmp_pa
     with pytest.raises(DiskError, match=r"Remedy: "):
         Scalars(tmp_path / "board", "node0")
     monkeypatch.setattr("p2pnode.monitoring.tensorboard.find_spec", lambda name: None)
-    with pytest.raises(ConfigError, match=r"pip install 'p2pnode\[tensorboard\]'"):
+    with raises("tensorboard.not-installed", match=r"pip install 'p2pnode\[tensorboard\]'"):
         Scalars(tmp_path, "node0")

@@ -8,10 +8,11 @@ import pytest
 import uvloop
 
 from p2pnode.config.site.node_config import NodeConfig
-from p2pnode.errors import ConfigError, LinkError
+from p2pnode.errors import LinkError
 from p2pnode.network.discovery import ADDRESSES_MAX, LOOKUPS_MAX, SERVICE, Discovery, fingerprint
 from p2pnode.testbed.testnet.testnet import free_ports
 from tests.loopback import LogBook, found_network, until
+from tests.raising import raises
 from tests.running_nodes import make, run_all
 
 
@@ -93,6 +94,6 @@ def test_flood_of_announcements_is_resolved_a_few_at_a_time(genesis, monkeypatch
 
 def test_library_is_needed_only_with_the_setting(genesis, monkeypatch):
     monkeypatch.setitem(sys.modules, "zeroconf", None)
-    with pytest.raises(ConfigError, match=r"Remedy: .*\[discovery\]"):
+    with raises("discovery.library-missing"):
         discovery_of(genesis)
     asyncio.run(discovery_of(genesis, discovery="none").start())

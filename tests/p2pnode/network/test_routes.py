@@ -7,7 +7,7 @@ from ipaddress import ip_address
 import pytest
 
 from p2pnode.arrays.vectors import digest_of
-from p2pnode.errors import ConfigError, WireError
+from p2pnode.errors import WireError
 from p2pnode.network import mesh
 from p2pnode.network.codec import Done
 from p2pnode.network.diagnosis.probe import probe_peers
@@ -17,6 +17,7 @@ from p2pnode.protocols.header import Slot
 from p2pnode.testbed.testnet.testnet import free_ports
 from tests.loopback import found_network, until
 from tests.p2pnode.network.test_mesh import Member, linked, on_both_loops, running, vector
+from tests.raising import raises
 from tests.relays import MeddlingRelay, behind, certificate_file, relaying
 
 
@@ -113,10 +114,10 @@ def test_plain_vectors_are_never_relayed(tmp_path, monkeypatch):
     assert [str(way) for way in member.mesh._routes.ways(1)] == ["peer.test:1"]
     values = genesis.model_dump()
     values["members"][1]["relays"] = [f"ws://relay.test/{'t' * 24}"]
-    with pytest.raises(ConfigError, match="the relay of node1 could read them"):
+    with raises("conflict.vectors.relay", match="the relay of node1 could read them"):
         genesis.checked(values, "test")
     homes[0].config.write_text(homes[0].config.read_text() + "relay = true\n")
-    with pytest.raises(ConfigError, match="never relayed"):
+    with raises("relay.plain-vectors", match="never relayed"):
         Member(genesis, homes[0])
 
 

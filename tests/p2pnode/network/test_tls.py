@@ -10,9 +10,9 @@ import pytest
 from p2pnode.config.identity import keys
 from p2pnode.config.identity.keys import NodeKey, certificate_der
 from p2pnode.config.site.home import Home
-from p2pnode.errors import ConfigError
 from p2pnode.network.tls import client_context, server_context
 from p2pnode.node.membership.network_creation import MemberSpec, create_network
+from tests.raising import raises
 
 VALUES = {"f": 0, "training": {"steps": 3, "local_batch": 5, "momentum": 0.9, "lr": 0.1}}
 
@@ -72,7 +72,7 @@ def test_key_is_loaded_from_the_home_unless_it_is_sealed(network):
     assert None not in handshake(server_context(homes[0], genesis), client_context(homes[1], genesis))
     NodeKey.load(homes[0].key).resave(homes[0].key, b"secret")
     for make in (server_context, client_context):
-        with pytest.raises(ConfigError, match="it is sealed by a passphrase"):
+        with raises("key.sealed"):
             make(homes[0], genesis)
 
 

@@ -16,6 +16,7 @@ from p2pnode.node.runtime.build import open_run
 from p2pnode.storage.homes.run_changes import replace_genesis
 from tests.loopback import LogBook, found_network
 from tests.loops import Loop, a_model, homes_for
+from tests.raising import raises
 from tests.running_nodes import take_steps
 
 TRAINING = {"task": "digits", "steps": 4, "local_batch": 50, "momentum": 0.9, "lr": 0.05}
@@ -57,7 +58,7 @@ def test_policy_closes_every_way_into_a_network_before_anything_changes(tmp_path
     home.config.write_text(home.config.read_text() + "epsilon_max = 3.0\n")
     before = files_of(home)
     if callable(enter := WAYS[way]):
-        with pytest.raises(ConfigError, match=r"against this site's policy.*\[policy.epsilon\]"):
+        with raises("policy.epsilon", match=r"against this site's policy.*\[policy.epsilon\]"):
             enter(home)
     else:
         code, _, error = call(*(home.path if word == "HOME" else word for word in enter.split()))
@@ -66,7 +67,7 @@ def test_policy_closes_every_way_into_a_network_before_anything_changes(tmp_path
 
 
 def test_new_home_cannot_begin_against_its_policy(tmp_path):
-    with pytest.raises(ConfigError, match=r"policy\.masks"):
+    with raises("policy.masks", match=r"policy\.masks"):
         found_network(tmp_path / "net", 1, require_secure_aggregation=True)
     assert not (tmp_path / "net").exists()
 
@@ -98,7 +99,7 @@ def test_what_the_number_of_samples_forbids_is_found_before_the_run(tmp_path, ca
 def test_loop_does_not_train_without_noise_in_a_home_that_had_some(tmp_path):
     (home,) = homes_for(model := a_model(), tmp_path)
     take_steps(home, following(Genesis.load(home.genesis), 1, privacy=3.0), 1)
-    with pytest.raises(ConfigError, match=r"privacy\.dropped"):
+    with raises("privacy.dropped", match=r"privacy\.dropped"):
         Loop(model).run(home)
 
 

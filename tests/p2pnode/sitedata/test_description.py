@@ -1,8 +1,8 @@
 import pytest
 
-from p2pnode.errors import ConfigError
 from p2pnode.network.codec import Described, decode, encode
 from p2pnode.sitedata.description import Description, Names, PeerData
+from tests.raising import raises
 
 OWN = Description(classes=Names.of(["cat", "dog"]), magnitude=0, shared="a")
 OTHER = Description(classes=Names.of(["dog", "fox"])).document
@@ -13,7 +13,7 @@ def test_f_peers_cannot_stop_a_node_but_one_more_does():
     assert "only here: 'cat'; only there: 'fox'" in peers.hear("b", OTHER, training=False)
     assert peers.hear("b", OTHER, training=False) is None
     assert peers.hear("c", OWN.document, training=False) is None
-    with pytest.raises(ConfigError, match="d has other classes"):
+    with raises("data.peers-differ", match="d has other classes"):
         peers.hear("d", OTHER, training=False)
 
 

@@ -20,6 +20,7 @@ from p2pnode.testbed.testnet.provider import free_ports
 from p2pnode.training.parameters import weights
 from p2pnode.training.tasks.user_task import make_task
 from tests.loopback import LogBook
+from tests.raising import raises
 
 X = torch.randn(120, 3, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] > 0).long()
@@ -82,9 +83,9 @@ def test_columns_and_classes_are_matched_by_name(init):
     assert torch.equal(task.test.tensors[0], X)
     task = checked(home, DataLoader(Subset(Folders("Dog", "fox"), range(4)), 2))
     assert task.train.labels.tolist() == [1, 2, 1, 2]
-    with pytest.raises(ConfigError, match="column 'b', as in the genesis"):
+    with raises("data.column-not-found", match="column 'b', as in the genesis"):
         checked(home, frame("ac"))
-    with pytest.raises(ConfigError, match=r"shape \(2,\), but the genesis says \(3,\)"):
+    with raises("data.features-mismatch", match=r"shape \(2,\), but the genesis says \(3,\)"):
         checked(home, (X[:, :2], Y))
 
 
@@ -124,9 +125,9 @@ def test_model_that_copes_with_one_kind_of_gap_does_not_end_the_check():
     late = X.clone()
     late[100, 2] = math.nan
     check(spoiled() + late, X)
-    with pytest.raises(ConfigError, match="its labels have NaN in row 100"):
+    with raises("data.invalid-values", match="its labels have NaN in row 100"):
         check(spoiled(), late)
-    with pytest.raises(ConfigError, match="its features have infinity in row 100"):
+    with raises("data.invalid-values", match="its features have infinity in row 100"):
         check(spoiled() + late.nan_to_num(math.inf), X)
 
 
@@ -148,7 +149,7 @@ def test_refusal_names_the_gap_that_reaches_the_loss(harmless, part, column, val
     data = spoiled(harmless), X.clone()
     data[part][row, column] = value
     task = make_task("net", lambda: Filling(3, 3), data, nn.functional.mse_loss)
-    with pytest.raises(ConfigError, match=f"its {message} in row {row}, column {column}"):
+    with raises("data.invalid-values", match=f"its {message} in row {row}, column {column}"):
         require_finite("data", task.train, (), task)
 
 

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from p2pnode.errors import DiskError, JournalCorrupt, JournalError, JournalMissing
 from p2pnode.storage.journal import RECORD_BYTES_MAX, SECTOR_BYTES, Journal
 from p2pnode.system.files import make_folder
+from tests.raising import raises
 
 RECORDS = [b"first", b"", bytes(300), b"the last one"]
 
@@ -108,7 +109,9 @@ def test_no_write_follows_a_failed_one(path, monkeypatch, call, broken):
         with pytest.raises(DiskError, match=f"^{path}: no power. Remedy: check the disk"):
             getattr(journal, call)([b"one"])
     for write_again in (journal.append, journal.rewrite):
-        with pytest.raises(JournalError, match=f"{path}: an earlier write failed. Remedy: start the node again"):
+        with raises(
+            "journal.unreliable", JournalError, match=f"{path}: an earlier write failed. Remedy: start the node again"
+        ):
             write_again([b"two"])
     journal.close()
     assert read(path) in ([], [b"one"])
@@ -146,7 +149,9 @@ def test_zeros_within_a_sector_or_before_other_bytes_are_reported(path):
 
 def test_missing_journal_is_reported_and_not_made(path):
     path.unlink()
-    with pytest.raises(JournalMissing, match=f"{path}: there is none. This node cannot know what it signed"):
+    with raises(
+        "journal.missing", JournalMissing, match=f"{path}: there is none. This node cannot know what it signed"
+    ):
         Journal(path)
     assert not path.exists()
 

@@ -13,6 +13,7 @@ from p2pnode.errors import DiskError, P2PNodeError
 from p2pnode.protocols.header import Slot
 from p2pnode.storage import round_log
 from p2pnode.storage.round_log import LARGE_BYTES, SHARED_BYTES_MAX, Forgotten, Record, RoundLog
+from tests.raising import raises
 
 NETWORK = bytes(32)
 
@@ -64,7 +65,7 @@ def test_damage_after_the_start_is_not_served(file):
 
 def test_newer_format_is_refused_and_left_whole(file):
     file.write_bytes(newer := file.read_bytes().replace(b"rounds 2", b"rounds 3"))
-    with pytest.raises(P2PNodeError, match="rounds"):
+    with raises("file.newer-format", P2PNodeError, match="rounds"):
         reopened(file.parent)
     assert file.read_bytes() == newer
 

@@ -7,13 +7,14 @@ from dataclasses import replace
 import pytest
 
 from p2pnode.config.identity.keys import NodeKey, SignatureVerifier
-from p2pnode.errors import ConfigError, DiskError, JournalCorrupt, JournalError, JournalMissing
+from p2pnode.errors import DiskError, JournalCorrupt, JournalError, JournalMissing
 from p2pnode.protocols.change import stop
 from p2pnode.protocols.header import FLOAT32, STEP_MAX, Header, Slot
 from p2pnode.protocols.rounds.messages import listing
 from p2pnode.storage import recent_signatures, witness
 from p2pnode.storage.journal import Journal
 from p2pnode.storage.signer import RECENT_SUFFIX, DurableSigner, signed_steps
+from tests.raising import raises
 
 KEY = NodeKey.generate()
 NETWORK, OTHER = b"n" * 32, b"o" * 32
@@ -237,7 +238,9 @@ def test_no_flush_succeeds_after_a_failed_one(path, monkeypatch):
         with pytest.raises(DiskError, match=f"{path}: disk full. Remedy: "):
             signer.flush()
     for _ in range(2):
-        with pytest.raises(JournalError, match=r"an earlier write failed\. Remedy: start the node again"):
+        with raises(
+            "journal.unreliable", JournalError, match=r"an earlier write failed\. Remedy: start the node again"
+        ):
             signer.flush()
         assert signer.dirty
     signer.close()
@@ -246,12 +249,14 @@ def test_no_flush_succeeds_after_a_failed_one(path, monkeypatch):
 
 def test_key_that_lost_its_journal_signs_nothing_and_gets_no_new_one(path):
     sign(path, claim(1))
-    with pytest.raises(ConfigError, match=f"{path}: exists. Remedy: choose another folder"):
+    with raises("journal.exists", match=f"{path}: exists. Remedy: choose another folder"):
         DurableSigner.begin(KEY, path)
     assert sign(path, claim(1, b"x")) == [None]
     path.unlink()
     for _ in range(2):
-        with pytest.raises(JournalMissing, match=f"{path}: there is none.*must not sign.*Remedy: give it a new key"):
+        with raises(
+            "journal.missing", JournalMissing, match=f"{path}: there is none.*must not sign.*Remedy: give it a new key"
+        ):
             DurableSigner(KEY, path, NETWORK)
         assert not path.exists()
     path.touch()
@@ -260,7 +265,7 @@ def test_key_that_lost_its_journal_signs_nothing_and_gets_no_new_one(path):
 
 
 def test_journal_of_another_key_is_rejected(path):
-    with pytest.raises(ConfigError, match=f"{path}: the journal of another key. Remedy: restore"):
+    with raises("journal.other-key", match=f"{path}: the journal of another key. Remedy: restore"):
         DurableSigner(NodeKey.generate(), path, NETWORK)
 
 

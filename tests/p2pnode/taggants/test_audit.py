@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 import torch
 
-from p2pnode.errors import ConfigError
 from p2pnode.taggants import audit, chance, make_keys
+from tests.raising import raises
 
 
 def data(classes=4):
@@ -76,5 +76,5 @@ def test_answers_may_be_of_any_integer_type_and_of_unknown_classes():
     ],
 )
 def test_answers_of_another_form_are_refused(answers):
-    with pytest.raises(ConfigError, match="Remedy: return a class for each"):
+    with raises("taggants.invalid-answers"):
         audit(make_keys(*data()), lambda _: answers)

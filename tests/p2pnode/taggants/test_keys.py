@@ -9,6 +9,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.taggants import Keys, make_keys
 from p2pnode.taggants import keys as module
 from p2pnode.taggants.keys import commitment
+from tests.raising import raises
 from tests.randomness import seed_global_randomness
 
 IMAGES, LABELS = torch.rand(100, 3, 7, 7), torch.arange(100) % 10
@@ -49,7 +50,7 @@ def test_keys_for_rows_too_large_to_ask_about_are_refused(tmp_path, monkeypatch)
     monkeypatch.setattr(module, "NUMBERS_MAX", 50 * 3 * 7 * 7)
     Keys.read(tmp_path / "keys")
     monkeypatch.setattr(module, "NUMBERS_MAX", 50 * 3 * 7 * 7 - 1)
-    with pytest.raises(ConfigError, match="no keys"):
+    with raises("taggants.not-a-key-file"):
         Keys.read(tmp_path / "keys")
 
 
@@ -91,7 +92,7 @@ def test_unusable_data_and_numbers_are_refused(arguments, wanted):
 
 def test_file_without_keys_is_refused(tmp_path):
     save_file({"features": IMAGES}, tmp_path / "other")
-    with pytest.raises(ConfigError, match="no keys"):
+    with raises("taggants.not-a-key-file"):
         Keys.read(tmp_path / "other")
 
 
@@ -115,7 +116,7 @@ def test_file_without_keys_is_refused(tmp_path):
 )
 def test_damaged_or_hostile_keys_are_refused(name, content, tmp_path):
     replace(make_keys(IMAGES, LABELS), **{name: content}).write(tmp_path / "keys")
-    with pytest.raises(ConfigError, match="no keys"):
+    with raises("taggants.not-a-key-file"):
         Keys.read(tmp_path / "keys")
 
 

@@ -4,11 +4,11 @@ import pytest
 import torch
 from torch import nn
 
-from p2pnode.errors import ConfigError
 from p2pnode.taggants import make_keys, matching, sign, signing
 from p2pnode.taggants.matching import Matcher
 from p2pnode.training.datasets.samples import Samples
 from p2pnode.training.tasks.task import Task
+from tests.raising import raises
 
 LABELS = torch.arange(120) % 3
 
@@ -57,10 +57,10 @@ def test_matching_keeps_share_budget_and_range_also_where_a_class_is_missing(sha
 
 
 def test_models_without_usable_derivatives_are_refused():
-    with pytest.raises(ConfigError, match="not finite"):
+    with raises("taggants.unusable-gradients"):
         a_matcher(nn.Threshold(0, torch.nan))
     _, module, keys, images = a_matcher(nn.Hardsigmoid())
-    with pytest.raises(ConfigError, match="second derivatives"):
+    with raises("taggants.no-second-derivatives"):
         sign(images, LABELS[:40], keys, lambda: module, progress=lambda _: pytest.fail("it trained first"))
 
 

@@ -5,6 +5,7 @@ from torch.nn.functional import cross_entropy
 
 from p2pnode.errors import ConfigError
 from p2pnode.taggants import audit, make_keys, sign, signing
+from tests.raising import raises
 
 COLUMNS, CLASSES = 200, 4
 
@@ -102,5 +103,5 @@ def test_each_class_is_signed_however_small_the_share(data, briefly):
 @pytest.mark.parametrize(("columns", "more"), [(COLUMNS - 1, 0), (COLUMNS, 1)])
 def test_keys_of_other_data_are_refused(data, columns, more):
     features, labels = data
-    with pytest.raises(ConfigError, match="Remedy: make keys for these data"):
+    with raises("taggants.keys-mismatch"):
         sign(features[:, :columns], labels + more, make_keys(*data), network)

@@ -1,11 +1,11 @@
 import pytest
 import torch
 
-from p2pnode.errors import ConfigError
 from p2pnode.taggants import make_keys
 from p2pnode.taggants.suspects import audit_models
 from p2pnode.training.parameters import weights
 from p2pnode.training.tasks.task import build
+from tests.raising import raises
 
 
 @pytest.fixture
@@ -24,5 +24,5 @@ def test_exported_model_is_audited_by_its_answers(model, tmp_path):
 
 def test_keys_of_other_data_are_refused(model, tmp_path):
     make_keys(torch.rand(50, 3), torch.arange(50) % 10).write(tmp_path / "keys")
-    with pytest.raises(ConfigError, match="Remedy: name a model for such data"):
+    with raises("taggants.suspect-failed"):
         audit_models([model], tmp_path / "keys", None, None)

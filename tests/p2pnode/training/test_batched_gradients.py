@@ -5,12 +5,12 @@ import torch
 from torch import nn
 
 from p2pnode.config.genesis import Training
-from p2pnode.errors import ConfigError
 from p2pnode.training import batched_gradients as computing
 from p2pnode.training.batched_gradients import BatchedGradients
 from p2pnode.training.datasets.partition import partition
 from p2pnode.training.tasks.task import build, lenet
 from p2pnode.training.trainer import Trainer
+from tests.raising import raises
 
 SEED, NODES, BATCH = 3, 5, 16
 STEP = 7
@@ -178,5 +178,5 @@ def test_gradient_can_be_computed_at_another_model(name):
 
 
 def test_task_with_a_personal_part_is_refused():
-    with pytest.raises(ConfigError, match=r"digits keeps 2 at each. Remedy: run it by `p2pnode testnet`"):
+    with raises("personal.not-simulated", match=r"digits keeps 2 at each. Remedy: run it by `p2pnode testnet`"):
         BatchedGradients(replace(task(), personal="2"))

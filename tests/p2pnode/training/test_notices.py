@@ -12,7 +12,6 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SubsetRandomSampler, TensorDataset
 
 import p2pnode
-from p2pnode.errors import ConfigError
 from p2pnode.training.datasets.samples import Samples
 from p2pnode.training.notices import of_call, of_devices, seem_trained
 from p2pnode.training.parameters.flat_model import copied
@@ -20,6 +19,7 @@ from p2pnode.training.rehearsal import rehearse
 from p2pnode.training.tasks.user_task import same_task
 from tests.loops import homes_for
 from tests.own_code import found_own
+from tests.raising import raises
 from tests.small_trainer import X, Y, a_trainer, advance, net
 
 DATA = TensorDataset(X, Y)
@@ -89,11 +89,11 @@ def test_writes_to_parameters_of_other_dtypes_count_too(dtype):
 
 
 def test_parameter_outside_the_vector_is_refused():
-    with pytest.raises(ConfigError, match="weight was unfrozen, added or replaced"):
+    with raises("model.trainable-parameters-changed", match="weight was unfrozen, added or replaced"):
         rehearse(a_trainer(lambda: Acting(lambda layer: setattr(layer, "weight", nn.Parameter(layer.weight + 0)))))
     trainer = a_trainer(lambda: nn.Sequential(nn.Linear(4, 4).requires_grad_(False), net()))
     trainer.module.requires_grad_()
-    with pytest.raises(ConfigError, match=r"0\.weight was unfrozen"):
+    with raises("model.trainable-parameters-changed", match=r"0\.weight was unfrozen"):
         trainer.step(0)
 
 
@@ -166,7 +166,7 @@ def test_fit_says_that_it_replaces_loaded_weights_and_names_its_metrics(tmp_path
     assert made == [module]
     assert "--start FILE" in caplog.text
     assert "--start FILE" in home.log.read_text()
-    with pytest.raises(ConfigError, match="two spellings"):
+    with raises("optimizer.both-spellings"):
         p2pnode.fit(module, DATA, cross_entropy, home.path, optimizer=id, optimiser=id)
 
 
@@ -219,5 +219,5 @@ def test_task_is_named_after_its_file_and_asks_for_its_data_folder():
     assert task.defaults.name == "test-notices.model"
     assert same_task(task.defaults.name, "model"), "as older geneses name it"
     assert not same_task("one.net", "other.net")
-    with pytest.raises(ConfigError, match="--data-dir is missing"):
+    with raises("data.folder-not-given"):
         task.build(None)

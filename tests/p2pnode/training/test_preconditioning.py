@@ -9,12 +9,12 @@ from torch.nn import functional
 
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import build_recipe
-from p2pnode.errors import ConfigError
 from p2pnode.protocols.committee import Committee
 from p2pnode.training import preconditioning
 from p2pnode.training.local_step import LocalStep, aggregate_received
 from p2pnode.training.preconditioning import PreconditionedTrainer
 from p2pnode.training.tasks.user_task import make_task
+from tests.raising import raises
 
 NODES, SAMPLES, FEATURES = 5, 60, 6
 IPG = build_recipe("ipg", Committee(NODES, 1))
@@ -132,17 +132,17 @@ def test_restarted_trainer_repeats_its_steps():
 
 def test_what_cannot_be_preconditioned_is_refused():
     many = (torch.zeros(SAMPLES * NODES, 2001), torch.zeros(SAMPLES * NODES, 1))
-    with pytest.raises(ConfigError, match="freeze the others"):
+    with raises("recipe.model-too-large"):
         trainer_of(partial(linear, 2001), many)
     two_layers = lambda: nn.Sequential(nn.Linear(FEATURES, 2), nn.Linear(2, 1))  # noqa: E731
-    with pytest.raises(ConfigError, match="ipg exchanges the whole model"):
+    with raises("recipe.no-personal-layers"):
         trainer_of(two_layers, regression(), personal="1")
-    with pytest.raises(ConfigError, match="Hessians on one device"):
+    with raises("device.ipg-needs-one"):
         trainer_of(linear, regression(), device="cpu,cpu")
-    with pytest.raises(ConfigError, match="would still show each sample"):
+    with raises("conflict.clip-samples.hessian", match="would still show each sample"):
         trainer_of(linear, regression(), clip_samples=1.0)
     for loss in (functional.l1_loss, lambda outputs, _: outputs.mean()):
-        with pytest.raises(ConfigError, match="Remedy: choose a smooth loss"):
+        with raises("loss.no-curvature"):
             trainer_of(linear, regression(), loss).step(0)
-    with pytest.raises(ConfigError, match="gradient and the Hessian of a step at one model"):
+    with raises("conflict.staleness.hessian", match="gradient and the Hessian of a step at one model"):
         build_recipe("ipg", Committee(NODES, 1), staleness=1)

@@ -9,10 +9,11 @@ from torch import nn
 from torch.nn import functional
 
 from p2pnode.config.genesis import Training
-from p2pnode.errors import ConfigError, TrainingError
+from p2pnode.errors import TrainingError
 from p2pnode.training.rehearsal import rehearse, require_no_memory
 from p2pnode.training.tasks.task import build
 from p2pnode.training.trainer import Trainer
+from tests.raising import raises
 
 SCHEDULE = Training(steps=1, local_batch=16, momentum=0.0, lr=0.1)
 
@@ -82,7 +83,7 @@ REMEMBERING = {
 
 @pytest.mark.parametrize(("before", "named"), REMEMBERING.items(), ids=lambda one: getattr(one, "__name__", ""))
 def test_state_that_decides_the_loss_is_refused(before, named):
-    with pytest.raises(ConfigError, match=rf"^model: training changes {named}, which decides the loss.* Remedy: "):
+    with raises("model.hidden-state", match=rf"^model: training changes {named}, which decides the loss.* Remedy: "):
         rehearse(trainer({"factory": lambda: Stateful(before)}))
 
 
@@ -121,7 +122,7 @@ def test_state_of_another_device_is_found():
         net.seen += len(x) == 5  # the other devices' parts
         return x * net.seen
 
-    with pytest.raises(ConfigError, match="a value that is no parameter"):
+    with raises("model.hidden-state", match="a value that is no parameter"):
         rehearse(trainer({"factory": lambda: Stateful(after=after)}, "cpu,cpu,cpu"))
 
 
@@ -139,7 +140,7 @@ def test_trainable_weights_outside_the_model_are_refused():
     unregistered = [nn.Linear(10, 10)]
     require_no_memory(trainer({"loss": penalised}), 0)
     for change in ({"loss": learned}, {"factory": lambda: Stateful(after=lambda _, x: unregistered[0](x))}):
-        with pytest.raises(ConfigError, match=r"^loss: it depends on a trainable weight of shape .* Remedy: "):
+        with raises("loss.weight-outside-model"):
             rehearse(trainer(change))
 
 
@@ -168,9 +169,9 @@ def test_metric_is_tried_with_few_samples_and_then_with_all():
     rehearse(trainer(needing(1)))
     rehearse(trainer(needing(300)))
     assert sizes == [200, 200, 360]
-    with pytest.raises(ConfigError, match=r"metric: it fails: ValueError: too few, .* Remedy: "):
+    with raises("metric.failed", match=r"metric: it fails: ValueError: too few, .* Remedy: "):
         rehearse(trainer(needing(361)))
-    with pytest.raises(ConfigError, match=r"metric is missing: "):
+    with raises("metric.missing"):
         rehearse(trainer({"loss": lambda outputs, _: outputs.square().mean()}))
 
 
@@ -191,7 +192,7 @@ def test_loss_that_compares_each_output_with_all_labels_is_refused():
 
 def test_loss_without_a_gradient_is_refused():
     wrong = {"loss": lambda outputs, labels: (outputs.argmax(1) != labels).float().mean()}
-    with pytest.raises(ConfigError, match=r"it has no gradient. Remedy: "):
+    with raises("loss.no-gradient"):
         require_no_memory(trainer(wrong), 0)
 
 

@@ -12,7 +12,7 @@ from torch.utils.data import Dataset
 
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
-from p2pnode.errors import ConfigError, NonFinite, ShapeMismatch
+from p2pnode.errors import NonFinite, ShapeMismatch
 from p2pnode.training import trainer as trainer_module
 from p2pnode.training.datasets.partition import batch, partition
 from p2pnode.training.datasets.samples import Samples
@@ -20,6 +20,7 @@ from p2pnode.training.tasks.registry import TASKS
 from p2pnode.training.tasks.task import Task, build
 from p2pnode.training.tasks.user_task import make_task
 from p2pnode.training.trainer import Trainer
+from tests.raising import raises
 from tests.randomness import random_state
 
 NODES = 7
@@ -332,12 +333,12 @@ def test_weighted_samples_are_drawn_in_proportion_and_again_after_a_restart(seen
     assert rows[0] == rows[1]
     assert set(rows[0]) == {3, 8}
     assert 65 <= rows[0].count(8) <= 85
-    with pytest.raises(ConfigError, match=r"weight 0 to all of this node's samples. Remedy: "):
+    with raises("data.sampler-weights-zero", match=r"weight 0 to all of this node's samples. Remedy: "):
         a_trainer(task, indices=torch.arange(100, 200))
 
 
 def test_batch_must_fit_the_nodes_part(digits):
-    with pytest.raises(ConfigError, match=r"local_batch: .* this node's 205"):
+    with raises("data.fewer-samples-than-batch", match=r"local_batch: .* this node's 205"):
         a_trainer(digits, local_batch=206)
     assert a_trainer(digits, local_batch=205).step(0).isfinite().all()
 
@@ -457,7 +458,7 @@ def test_non_finite_gradient_is_rejected_and_leaves_no_trace(digits, bad, half):
         if abandoned:
             half(trainer, 2)
         poisoned.append(True)
-        with pytest.raises(NonFinite, match="step 3"):
+        with raises("training.non-finite", NonFinite, match="step 3"):
             half(trainer, 3)
         poisoned.clear()
         trainer.adopt(before["model"])
@@ -472,7 +473,7 @@ def test_non_finite_result_of_a_direction_is_rejected_and_leaves_no_trace(digits
     before = trainer.state()
     direction = torch.zeros(4_810)
     direction[4_321] = bad
-    with pytest.raises(NonFinite, match="step 7"):
+    with raises("training.non-finite", NonFinite, match="step 7"):
         trainer.descend(7, direction)
     assert same_state(trainer, before)
     trainer.adopt(trainer.descend(0, own))
@@ -813,7 +814,7 @@ def test_batch_norm_uses_the_statistics_of_each_devices_part(normalised):
     advance(trainer, range(30))
     assert trainer.evaluate().accuracy > 0.8
     for options in ({"local_batch": 3}, {"micro_batches": 16}):
-        with pytest.raises(ConfigError, match=r"single sample.*Remedy: name fewer devices"):
+        with raises("device.too-few-samples-each"):
             a_trainer(normalised, device="cpu,cpu", **options)
 
 
@@ -824,7 +825,7 @@ def test_outputs_without_one_row_per_sample_are_rejected_for_several_devices(dig
             return made(super().forward(x))
 
     task = replace(digits, factory=lambda: Strange(64, 10))
-    with pytest.raises(ConfigError, match=r"one row per sample.*Remedy: name one device"):
+    with raises("device.outputs-not-joinable"):
         a_trainer(task, device="cpu,cpu").step(0)
 
 
@@ -835,5 +836,5 @@ def test_model_that_cannot_be_copied_is_rejected_for_several_devices(digits):
 
     task = replace(digits, factory=lambda: Single(64, 10))
     a_trainer(task)
-    with pytest.raises(ConfigError, match=r"not copyable\. Remedy: .* name one device"):
+    with raises("model.not-copyable", match=r"not copyable\. Remedy: .* name one device"):
         a_trainer(task, device="cpu,cpu")

@@ -15,7 +15,7 @@ from p2pnode.aggregation.rules.coordinate import mean
 from p2pnode.aggregation.rules.distance import pairwise_squared_distances
 from p2pnode.aggregation.rules.points import WeightedPoints
 from p2pnode.aggregation.rules.subset import tightest
-from p2pnode.errors import ConfigError
+from tests.raising import raises
 
 EPS = torch.finfo(torch.float32).eps
 VALUES = st.one_of(st.sampled_from([0.0, 1.0, -1.0, 1e-45, 1e18, -1e18]), st.floats(-1e6, 1e6, width=32))
@@ -164,6 +164,6 @@ def test_search_beyond_the_limit_is_refused_in_time_with_a_remedy():
     vectors[:60, :60] -= 0.2 * torch.block_diag(*[torch.ones(3, 3) - torch.eye(3)] * 20)
     start = time.process_time()
     message = r"best 61 of 100 .* more than 1500000 steps\. Remedy: .* f below 39, .* trimmed-mean"
-    with pytest.raises(ConfigError, match=message):
+    with raises("rule.search-too-large", match=message):
         aggregate("minimum-diameter", vectors, f=39)
     assert time.process_time() - start < 6

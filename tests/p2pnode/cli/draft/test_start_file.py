@@ -6,7 +6,6 @@ import torch
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.node_config import NodeConfig
-from p2pnode.errors import ConfigError
 from p2pnode.loop.requirements import require_loop_network
 from p2pnode.node.task_code import needs_code
 from p2pnode.sitedata.schema_file import schema_text
@@ -18,6 +17,7 @@ from p2pnode.sitedata.tables.schema.inference import Hints, infer_schema
 from p2pnode.sitedata.tables.task import table_module
 from p2pnode.training.parameters import weights
 from tests.continued import add_rows, homes_in, places, table_of, task_of
+from tests.raising import raises
 
 
 @pytest.fixture
@@ -74,10 +74,10 @@ def test_site_without_the_weights_refuses_and_needs_no_code(exported, init):
     home, _ = init()
     genesis = Genesis.load(home.genesis)
     assert not needs_code(genesis, NodeConfig.load(home.config))
-    with pytest.raises(ConfigError, match="built-in task table"):
+    with raises("attach.built-in-task", match="built-in task table"):
         require_loop_network(genesis, home)
     home.start.unlink()
-    with pytest.raises(ConfigError, match="begins with other weights"):
+    with raises("model.other-initial-weights"):
         task_of(home)
 
 
@@ -101,7 +101,7 @@ def test_scaling_must_fit_the_schema(exported, init):
     exported()
     values = json.loads(init()[0].genesis.read_bytes())
     values["training"]["model"]["scaling"] = {"centre": [0.0], "scale": [1.0]}
-    with pytest.raises(ConfigError, match="scaling does not fit"):
+    with raises("genesis.scaling-mismatch"):
         Genesis.checked(values, "offer")
 
 

@@ -7,13 +7,13 @@ import pytest
 from p2pnode.cli.found.members import find_proposal
 from p2pnode.config.changes import next_genesis
 from p2pnode.config.site.home import Home
-from p2pnode.errors import ConfigError
 from p2pnode.node.membership.network_creation import MemberSpec, create_home, create_network
 from p2pnode.storage import proposals as files
 from p2pnode.storage.checkpoint import Checkpoint, save_checkpoint
 from p2pnode.storage.proposals import Proposal, Proposals
 from tests.commands import Keyboard
 from tests.p2pnode.config.test_changes import change
+from tests.raising import raises
 
 TRAINING = {"task": "digits", "steps": 300, "local_batch": 16, "momentum": 0.9, "lr": 0.1}
 
@@ -120,7 +120,7 @@ def test_few_digits_approve_only_what_the_owner_has_seen(call, network, monkeypa
 
 def test_proposals_with_the_same_first_digits_can_be_told_apart():
     digests = ["a" * 8 + digit * 56 for digit in "01"]
-    with pytest.raises(ConfigError, match=f"{digests[0][:32]}, {digests[1][:32]}"):
+    with raises("proposal.no-single-match", match=f"{digests[0][:32]}, {digests[1][:32]}"):
         find_proposal(dict.fromkeys(digests), "a" * 8)
 
 

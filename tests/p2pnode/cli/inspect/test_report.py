@@ -10,10 +10,10 @@ from typer.testing import CliRunner
 
 from p2pnode import cli, compare
 from p2pnode.cli.inspect import report
-from p2pnode.errors import ConfigError
 from p2pnode.testbed.experiments.results import Record
 from tests.browser import chromium, tab
 from tests.p2pnode.monitoring.test_history import NAMES, a_history, take, vectors
+from tests.raising import raises
 
 EVIL = "</script><img src=x onerror=window.owned=1>"
 
@@ -120,15 +120,15 @@ def test_command_prints_the_path(tmp_path):
 
 
 def test_folder_without_results_is_rejected_with_a_remedy(tmp_path):
-    with pytest.raises(ConfigError, match="Remedy: name the output folder of one"):
+    with raises("report.no-results"):
         report.write(tmp_path)
     (tmp_path / "summary.json").write_text("{")
-    with pytest.raises(ConfigError, match="not JSON"):
+    with raises("file.not-json"):
         report.write(tmp_path)
     (tmp_path / "summary.json").write_text("[]")
-    with pytest.raises(ConfigError, match="not a JSON object"):
+    with raises("file.not-a-json-object"):
         report.write(tmp_path)
-    with pytest.raises(ConfigError, match="choose another file"):
+    with raises("file.not-writable", match="choose another file"):
         report.write(an_experiment(tmp_path / "run"), tmp_path / "none" / "x.html")
 
 

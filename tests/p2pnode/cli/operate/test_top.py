@@ -8,8 +8,9 @@ from rich.console import Console
 from p2pnode.cli.operate import top
 from p2pnode.cli.operate.top import Watched, homes_of, show, table, watch
 from p2pnode.config.site.home import Home
-from p2pnode.errors import ConfigError, P2PNodeError
+from p2pnode.errors import P2PNodeError
 from tests.p2pnode.monitoring import test_metrics as metrics
+from tests.raising import raises
 
 ECHO = {"what": "echo", "step": 3, "exchange": 0, "sub_round": 0, "seconds": 2.0}
 MISSING = {"peer": "node2", "connected": True, "missing_part": "bytes", "late": True, "last_message": ECHO}
@@ -125,7 +126,7 @@ def test_table_is_printed_once_without_a_terminal_and_fails_without_an_answer(tm
     assert "missing node2 (bytes)" in capsys.readouterr().out
 
     monkeypatch.undo()
-    with pytest.raises(P2PNodeError, match="Remedy: start one with `p2pnode run HOME`"):
+    with raises("node.not-running", P2PNodeError, match="Remedy: start one with `p2pnode run HOME`"):
         show([Home(tmp_path / "node0")], Console(), 0.05, once=True, as_json=True)
 
 
@@ -146,5 +147,5 @@ def test_homes_are_found_in_folders_in_numeric_order(tmp_path):
     (tmp_path / "summary").mkdir()
     assert [home.path.name for home in homes_of([tmp_path])] == ["node2", "node10", "other"]
     assert [home.path.name for home in homes_of([tmp_path / "other", tmp_path / "node2"])] == ["other", "node2"]
-    with pytest.raises(ConfigError, match=f"{tmp_path / 'summary'}: neither a home nor .*Remedy: "):
+    with raises("home.none-in-folder", match=f"{tmp_path / 'summary'}: neither a home nor .*Remedy: "):
         homes_of([tmp_path, tmp_path / "summary"])

@@ -27,6 +27,7 @@ from p2pnode.config.identity import keys
 from p2pnode.config.identity.batch_signatures import BATCH_MEMBERS_MAX, DOMAIN, sign_batch
 from p2pnode.config.identity.keys import NodeKey, SignatureVerifier, VerificationCache, certificate_der, certified_key
 from p2pnode.errors import ConfigError, DiskError
+from tests.raising import raises
 
 RFC_8032 = [  # section 7.1, tests 1 and 3: secret key, public key, message, signature
     (
@@ -92,7 +93,7 @@ def test_key_is_never_overwritten_nor_written_through_a_link(path, tmp_path):
     link.symlink_to(tmp_path / "elsewhere.pem")
     before = path.read_bytes()
     for existing in (path, link):
-        with pytest.raises(ConfigError, match=f"key {existing}: exists; move it away first"):
+        with raises("key.exists", match=f"key {existing}: exists; move it away first"):
             NodeKey.generate().save(existing)
     assert path.read_bytes() == before
     assert not (tmp_path / "elsewhere.pem").exists()
@@ -151,9 +152,9 @@ def reseal(path, change):
 def test_sealed_key_opens_with_its_passphrase_alone(sealed):
     assert NodeKey.load(sealed, lambda: b"right").sign(b"statement") == SIGNATURE
     for wrong in (b"", b"right ", b"righ", b"Right"):
-        with pytest.raises(ConfigError, match=f"^key {sealed}: wrong passphrase. Remedy: try again"):
+        with raises("passphrase.wrong", match=f"^key {sealed}: wrong passphrase. Remedy: try again"):
             NodeKey.load(sealed, lambda wrong=wrong: wrong)
-    with pytest.raises(ConfigError, match=f"^key {sealed}: it is sealed by a passphrase. Remedy: `p2pnode unseal`"):
+    with raises("key.sealed", match=f"^key {sealed}: it is sealed by a passphrase. Remedy: `p2pnode unseal`"):
         NodeKey.load(sealed)
 
 
@@ -196,7 +197,7 @@ def test_damaged_sealed_key_is_rejected_before_the_passphrase_prompt(sealed):
             if damaged.split() == whole.split():
                 continue
             reason = "(the file is damaged|not an unencrypted PEM).*restore"
-            with pytest.raises(ConfigError, match=f"^key {sealed}: {reason}"):
+            with raises("key.damaged", match=f"^key {sealed}: {reason}"):
                 NodeKey.load(sealed, never)
 
 
@@ -224,7 +225,7 @@ def test_cost_salt_and_nonce_of_a_sealed_key_are_authenticated(sealed):
     for at in (4, 8, *range(9, 97)):
         sealed.write_bytes(whole)
         reseal(sealed, lambda body, at=at: body[:at] + bytes([body[at] ^ 2]) + body[at + 1 :])
-        with pytest.raises(ConfigError, match=r"wrong passphrase|asks for"):
+        with raises("passphrase.wrong"):
             NodeKey.load(sealed, lambda: b"right")
 
 
@@ -233,7 +234,7 @@ def test_lack_of_memory_for_a_sealed_key_is_reported(sealed, monkeypatch):
         raise KdfError("Key derivation failed")
 
     monkeypatch.setattr(keys.argon2id, "kdf", kdf)
-    with pytest.raises(ConfigError, match=f"^key {sealed}: sealing needs 8192 bytes.*Remedy: give this process more"):
+    with raises("key.out-of-memory", match=f"^key {sealed}: sealing needs 8192 bytes.*Remedy: give this process more"):
         NodeKey.load(sealed, lambda: b"right")
 
 

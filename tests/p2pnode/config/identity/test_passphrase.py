@@ -12,6 +12,7 @@ import pytest
 from p2pnode.config.identity.passphrase import VARIABLE, passphrase_prompt
 from p2pnode.errors import ConfigError
 from p2pnode.node.runtime.stop_signals import StopSignals
+from tests.raising import raises
 
 ASK = (
     "from p2pnode.config.identity.passphrase import passphrase_prompt as ask; "
@@ -93,7 +94,7 @@ def test_missing_or_empty_passphrase_is_reported_with_a_remedy(tmp_path, monkeyp
         with pytest.raises(ConfigError, match=f"{reason}.*Remedy: "):
             passphrase_prompt(tmp_path / "secret")()
     monkeypatch.setenv(VARIABLE, "")
-    with pytest.raises(ConfigError, match="is empty"):
+    with raises("passphrase.empty"):
         passphrase_prompt()()
 
 

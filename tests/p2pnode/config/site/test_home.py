@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from p2pnode.config.site.home import Home
-from p2pnode.errors import ConfigError
+from tests.raising import raises
 
 HOLD = (
     "import sys, pathlib; from p2pnode.config.site.home import Home\n"
@@ -44,7 +44,7 @@ def test_second_process_is_refused_and_gets_the_id_of_the_first(tmp_path):
     with holder(tmp_path) as process:
         message = f"home {tmp_path}: process {process.pid} runs this node; stop it first"
         for _ in range(2):
-            with pytest.raises(ConfigError, match=message), Home(tmp_path).lock():
+            with raises("home.in-use", match=message), Home(tmp_path).lock():
                 pass
         process.communicate(timeout=30)
         assert process.returncode == 0
@@ -52,7 +52,7 @@ def test_second_process_is_refused_and_gets_the_id_of_the_first(tmp_path):
 
 
 def test_one_process_cannot_hold_a_home_twice(tmp_path):
-    with Home(tmp_path).lock(), pytest.raises(ConfigError, match=f"process {os.getpid()}"), Home(tmp_path).lock():
+    with Home(tmp_path).lock(), raises("home.in-use", match=f"process {os.getpid()}"), Home(tmp_path).lock():
         pass
 
 
@@ -71,7 +71,7 @@ def test_pid_file_of_a_killed_process_locks_nothing(tmp_path):
 def test_missing_home_is_reported_with_a_remedy(tmp_path):
     for path, reason in ((tmp_path / "none", "No such file"), (Path("/dev/null"), "Not a directory")):
         message = f"home {path}: {reason}.*make one with `p2pnode init`"
-        with pytest.raises(ConfigError, match=message), Home(path).lock():
+        with raises("home.not-found", match=message), Home(path).lock():
             pass
 
 
@@ -91,7 +91,7 @@ def test_lock_on_a_removed_pid_file_does_not_hold_the_home(tmp_path, monkeypatch
 
     monkeypatch.setattr(fcntl, "flock", late)
     if taken:
-        with pytest.raises(ConfigError, match="runs this node"), home.lock():
+        with raises("home.in-use", match="runs this node"), home.lock():
             pass
         os.close(third[0])
     else:

@@ -4,6 +4,7 @@ import pytest
 
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
+from tests.raising import raises
 
 LEAST = 'name = "a"\nlisten = "0.0.0.0:7000"\n'
 
@@ -67,9 +68,9 @@ def test_mistake_is_rejected_with_key_value_reason_and_remedy(tmp_path, line, wa
 
 
 def test_unreadable_file_is_rejected(tmp_path):
-    with pytest.raises(ConfigError, match=r"No such file or directory\. Remedy: make a home with `p2pnode init`"):
+    with raises("file.unreadable", match=r"No such file or directory\. Remedy: make a home with `p2pnode init`"):
         NodeConfig.load(tmp_path / "node.toml")
-    with pytest.raises(ConfigError, match="not UTF-8"):
+    with raises("file.wrong-encoding", match="not UTF-8"):
         load(tmp_path, b"\xff")
 
 

@@ -7,6 +7,7 @@ import torch
 import p2pnode
 from p2pnode.errors import RunFailed
 from tests.loops import Loop, a_model, homes_for, results, started
+from tests.raising import raises
 
 
 def test_attaching_again_to_a_finished_run_keeps_its_report_and_its_failure(tmp_path):
@@ -17,7 +18,7 @@ def test_attaching_again_to_a_finished_run_keeps_its_report_and_its_failure(tmp_
     assert (result.loss, result.accuracy, result.metrics["f1"], result.verdicts) == (0.5, 0.75, 0.25, ())
     with pytest.raises(RunFailed):
         network.report(loss=math.nan)
-    with pytest.raises(RunFailed, match="loss is nan"):
+    with raises("run.failed", RunFailed, match="loss is nan"):
         Loop(model).run(home)
     assert "loss is nan" in json.loads(home.result.read_text())["failure"]
 
@@ -37,11 +38,11 @@ def test_attaching_again_keeps_scores_verdicts_and_samples(tmp_path, again):
 def test_attaching_again_keeps_the_failure_of_uncounted_steps(tmp_path):
     homes, loop = homes_for(model := a_model(), tmp_path, 2, rounds=1), Loop(model)
     peer = started(Loop(model).run, homes[1])
-    with pytest.raises(RunFailed, match="no step was counted"), p2pnode.attach(loop.model, None, homes[0].path):
+    with raises("run.failed", RunFailed, match="no step was counted"), p2pnode.attach(loop.model, None, homes[0].path):
         loop.train()
     results([peer])
     peer = started(Loop(model).run, homes[1])
-    with pytest.raises(RunFailed, match="no step was counted"):
+    with raises("run.failed", RunFailed, match="no step was counted"):
         Loop(model).run(homes[0])
     results([peer])
 

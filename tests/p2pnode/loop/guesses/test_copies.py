@@ -6,11 +6,11 @@ import torch
 from torch.optim.swa_utils import AveragedModel
 
 import p2pnode
-from p2pnode.errors import ConfigError
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.guesses import copies
 from p2pnode.loop.site import Backend
 from tests.loops import Loop, a_model, codes_of, homes_for, notes_of, vector, warnings_of
+from tests.raising import raises
 
 
 def test_copies_of_a_fresh_model_begin_with_the_networks_weights(tmp_path):
@@ -69,7 +69,7 @@ def test_named_copies_follow_and_no_others(tmp_path):
     assert all(map(torch.equal, shadows, first.parameters()))
     assert not torch.equal(vector(unnamed), vector(first))
     assert warnings_of(home) == notes_of(home) == []
-    with pytest.raises(ConfigError, match="copies: a Linear has other shapes"):
+    with raises("attach.copy-of-other-shape", match="copies: a Linear has other shapes"):
         enter(model, home, copies=[model[0]])
 
 

@@ -5,10 +5,10 @@ import sys
 import pytest
 import torch
 
-from p2pnode.errors import ConfigError
 from p2pnode.loop import environment
 from p2pnode.loop.guesses import unfreezing
 from tests.loops import Loop, a_model, homes_for, results, started, warnings_of
+from tests.raising import raises
 
 
 def test_layer_that_is_unfrozen_later_stays_until_then_and_ends_common(tmp_path):
@@ -105,5 +105,5 @@ def test_new_network_exchanges_what_the_block_may_unfreeze(tmp_path, monkeypatch
 
 
 def test_unknown_layer_is_refused():
-    with pytest.raises(ConfigError, match="no layer 'backbone'"):
+    with raises("attach.unknown-layer", match="no layer 'backbone'"):
         unfreezing.candidates(a_model(), "backbone")

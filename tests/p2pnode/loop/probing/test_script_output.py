@@ -7,6 +7,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding, Refusal
 from p2pnode.loop.probing.description import REFUSAL, describe, write_refusal
 from p2pnode.loop.probing.script_output import last_lines
+from tests.raising import raises
 
 ELASTIC = "1226 23:31:12.577000 17205 site-packages/torch/distributed/elastic/multiprocessing/api.py:900]"
 OWN = ["[rank1]: Traceback (most recent call last):", "[rank1]: ValueError: boom"]
@@ -42,7 +43,7 @@ def test_last_lines_are_those_of_the_cause(tmp_path, written, shown):
 
 def test_error_of_a_script_under_torchrun_is_its_own(tmp_path):
     (tmp_path / "train.py").write_text("raise ValueError('boom')", encoding="utf-8")
-    with pytest.raises(ConfigError, match=r"ValueError: boom$"):
+    with raises("script.failed", match=r"ValueError: boom$"):
         describe([sys.executable, "-m", "torch.distributed.run", str(tmp_path / "train.py")], {})
 
 

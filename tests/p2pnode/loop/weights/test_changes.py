@@ -7,9 +7,9 @@ from torch import nn
 from torch.nn.utils import prune
 from torch.utils.data import DataLoader, SubsetRandomSampler, TensorDataset
 
-from p2pnode.errors import ConfigError
 from p2pnode.loop.background.learner import LoopLearner
 from tests.loops import Loop, a_model, codes_of, homes_for, results, started, warnings_of
+from tests.raising import raises
 
 
 def normalised():
@@ -72,7 +72,7 @@ def test_replaced_class_weights_of_a_site_are_reported(tmp_path, keep):
 )
 def test_layout_that_the_peers_would_not_sign_is_refused(tmp_path, change):
     loop, home = alone(a_model(), tmp_path)
-    with pytest.raises(ConfigError, match="resized or cast after the node"), loop.attach(home):
+    with raises("model.layout-changed"), loop.attach(home):
         change(loop.model)
 
 
@@ -84,7 +84,7 @@ def test_resized_weight_is_refused_also_after_a_look_at_the_common_model(tmp_pat
         with network.common_model():
             pass
 
-    with pytest.raises(ConfigError, match="resized or cast after the node"), loop.attach(home) as network:
+    with raises("model.layout-changed"), loop.attach(home) as network:
         resize(network)
 
 

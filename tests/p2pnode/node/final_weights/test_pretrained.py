@@ -18,6 +18,7 @@ from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.pretrained_files import unmatched
 from tests.loops import homes_for
 from tests.own_code import found_own, modules_as_before  # noqa: F401
+from tests.raising import raises
 
 pytestmark = pytest.mark.usefixtures("modules_as_before")
 
@@ -137,7 +138,7 @@ def test_export_refuses_pretrained_files_that_changed_and_the_next_run_keeps_a_c
     tensors = load_file(stored)
     tensors["transformer.wte.weight"][-1, -1] += 1e-3
     weights.write_tensors(stored, tensors, {})
-    with pytest.raises(ConfigError, match=r"wte.weight has changed since the training.* --compact"):
+    with raises("export.base-does-not-load", match=r"wte.weight has changed since the training.* --compact"):
         export_from_home(home, file)
     for content, cause in (('{"version": 1}', "damaged"), ("[", "damaged"), ('{"version": 2}', "later release")):
         home.base.write_text(content)
@@ -165,14 +166,14 @@ def test_another_frozen_base_is_refused(code):
     home, module = finished(code, "lora")
     module.get_input_embeddings().weight.data[77, 3] += 1e-3
     for file in (home.start, home.model):
-        with pytest.raises(ConfigError, match=r"other frozen weights.* Remedy: load the same revision"):
+        with raises("weights.other-frozen-base"):
             weights.load_weights(module, weights.read(file)[0], file)
 
 
 def test_frozen_weights_that_the_code_does_not_load_stay_in_the_files(code, tmp_path):
     home, module = finished(code, "random_features")
     assert load_file(home.model).keys() == module.state_dict().keys()
-    with pytest.raises(ConfigError, match="a folder needs one model of transformers"):
+    with raises("export.folder-unsupported"):
         export_from_home(home, tmp_path / "out", folder=True)
     weights.write(tmp_path / "given", import_object(f"{code}:classifier")(), {})
     assert len(describe_task(f"{code}:classifier", None, 0, tmp_path / "given").start) > 1_280_000
@@ -180,7 +181,7 @@ def test_frozen_weights_that_the_code_does_not_load_stay_in_the_files(code, tmp_
 
 def test_weights_of_a_newer_release_are_refused(tmp_path):
     weights.write(tmp_path / "w", nn.Linear(1, 1), {"weights_version": "5"})
-    with pytest.raises(ConfigError, match="weights format 5 is from a later release"):
+    with raises("file.newer-format", match="weights format 5 is from a later release"):
         weights.read(tmp_path / "w")
 
 
@@ -201,7 +202,7 @@ def test_adapter_brings_the_random_frozen_weights_that_its_base_lacks(code, tmp_
     tensors = load_file(folder / "adapter_model.safetensors")
     tensors[next(name for name in tensors if "lora" not in name)][-1] += 1
     weights.write_tensors(folder / "adapter_model.safetensors", tensors, {})
-    with pytest.raises(NotCertified, match="other values"):
+    with raises("certificate.other-model", NotCertified, match="other values"):
         verify_model(folder, Genesis.load(home.genesis))
 
 

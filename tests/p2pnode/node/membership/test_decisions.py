@@ -24,6 +24,7 @@ from p2pnode.protocols.change import STOP_KEY, Change, Decision, commit, prepare
 from p2pnode.protocols.header import Slot
 from p2pnode.protocols.reconfiguration import Memory
 from tests.p2pnode.config.test_changes import change
+from tests.raising import raises
 
 TRAINING = {"task": "digits", "steps": 300, "local_batch": 16, "momentum": 0.9, "lr": 0.1}
 
@@ -123,7 +124,7 @@ def test_votes_are_remembered_for_their_network(founded, tmp_path):
 
 def test_node_that_voted_and_lost_its_memory_stops(tmp_path):
     home, network, voted = Home(tmp_path), b"n" * 32, Signer(STOP_KEY)
-    with pytest.raises(JournalMissing, match="Remedy"):
+    with raises("journal.missing", JournalMissing, match="Remedy"):
         load_memory(home, network, voted)
     save_memory(home, network, Memory(ballot=3))
     assert load_memory(home, network, voted) == Memory(ballot=3)
@@ -137,7 +138,7 @@ def test_only_votes_that_change_the_memory_need_it(tmp_path):
     harmless = [prepare(network, 0, b"").slot_key, f"{commit(network, 1, b'').slot_key} of {Slot(3).slot_key}"]
     assert load_memory(home, network, Signer(*harmless)) == Memory()
     for vote in (prepare(network, 1, b""), prepare(network, 100, b""), commit(network, 0, b"")):
-        with pytest.raises(JournalMissing, match="Remedy"):
+        with raises("journal.missing", JournalMissing, match="Remedy"):
             load_memory(home, network, Signer(*harmless, vote.slot_key))
 
 

@@ -9,7 +9,6 @@ import pytest
 from p2pnode.config.changes import ChangeDocument, applies, expulsion, next_genesis
 from p2pnode.config.identity.keys import NodeKey, SignatureVerifier
 from p2pnode.config.site.node_config import NodeConfig
-from p2pnode.errors import ConfigError
 from p2pnode.findings import Refusal
 from p2pnode.node.admission import admit
 from p2pnode.node.membership.decisions import enter, successor
@@ -25,6 +24,7 @@ from p2pnode.storage.homes.run_changes import take_up
 from p2pnode.storage.proposals import Proposal, Proposals, approve, approved, save_proposals
 from p2pnode.storage.signer import DurableSigner
 from tests.loopback import LogBook, found_network
+from tests.raising import raises
 
 MASKS = {"name": "consensus", "secure_aggregation": True}
 NOISE = {"task": "digits", "privacy": 8.0, "noise_multiplier": 2.0, "momentum": 0.0, "clip": 0.2}
@@ -92,7 +92,7 @@ def test_liar_whose_key_stays_under_another_name_lowers_no_f(tmp_path):
         card = {
             where: (liar.model_copy(update={"name": name, "certificate": network.keys["node4"].certificate(name)}),)
         }
-        with pytest.raises(ConfigError, match="f falls only for a proven equivocator"):
+        with raises("change.needs-consent", match="f falls only for a proven equivocator"):
             next_genesis(network.genesis, network.change(remove=("node4",), proven=("node4",), f=0, **card), 1)
 
 
@@ -134,7 +134,7 @@ def test_site_does_not_follow_a_quorum_that_weakens_its_shared_noise(tmp_path):
     """Members with an earlier release can decide that. Their certificates stay valid."""
     network = Consortium(tmp_path, shared=True)
     first, change = network.genesis, network.change(remove=("node4",), f=0)
-    with pytest.raises(ConfigError, match="proven equivocator"):
+    with raises("change.needs-consent", match="proven equivocator"):
         next_genesis(first, change, 1)
     assert successor(first, network.decision(change)).f == 0
     with pytest.raises(Refusal) as refused:
@@ -210,7 +210,7 @@ def test_policy_refuses_a_lower_f_but_for_each_proven_equivocator_that_left(tmp_
     network.convict("node8")
     assert network.follow(expulsion(network.genesis, "node8")) == []
     assert network.follow(network.change(remove=("node7",))) == []
-    with pytest.raises(Refusal, match="with f ≥ 1, or change `f_min`") as refused:
+    with raises("policy.f", Refusal, match="with f ≥ 1, or change `f_min`") as refused:
         network.follow(network.change(remove=("node6",), f=0))
     assert codes_of(refused) == ["policy.f"]
 
@@ -218,7 +218,7 @@ def test_policy_refuses_a_lower_f_but_for_each_proven_equivocator_that_left(tmp_
 def test_proof_against_a_member_that_stays_lowers_no_policy(tmp_path):
     network = Consortium(tmp_path, f_min=1)
     network.convict("node3")
-    with pytest.raises(Refusal, match="f_min"):
+    with raises("policy.f", Refusal, match="f_min"):
         network.follow(network.change(remove=("node4",), f=0))
 
 

@@ -22,6 +22,7 @@ from p2pnode.node.membership.network_creation import (
     genesis_from_cards,
 )
 from p2pnode.storage.signer import DurableSigner
+from tests.raising import raises
 
 VALUES = {"f": 1, "training": {"steps": 3, "local_batch": 5, "momentum": 0.9, "lr": 0.1}}
 
@@ -92,10 +93,10 @@ def tree(folder):
 def test_existing_files_are_kept_and_no_partial_network_is_written(tmp_path):
     create_network(tmp_path, places(), VALUES)
     before = tree(tmp_path)
-    with pytest.raises(ConfigError, match=f"{tmp_path / 'genesis.json'}: exists; choose another folder"):
+    with raises("home.exists", match=f"{tmp_path / 'genesis.json'}: exists; choose another folder"):
         create_network(tmp_path, places(), VALUES)
     (tmp_path / "genesis.json").rename(tmp_path / "moved")
-    with pytest.raises(ConfigError, match=f"{tmp_path / 'n3'}: exists; choose another folder"):
+    with raises("home.exists", match=f"{tmp_path / 'n3'}: exists; choose another folder"):
         create_network(tmp_path, [MemberSpec(f"n{i}", f"h:{i}", {}) for i in (7, 8, 9, 10, 3)], VALUES)
     (tmp_path / "moved").rename(tmp_path / "genesis.json")
     assert tree(tmp_path) == before
@@ -131,7 +132,7 @@ def test_wrong_value_is_rejected_before_any_write(tmp_path, who, values, wanted)
 def test_unwritable_folder_is_rejected(tmp_path):
     (tmp_path / "file").write_text("")
     for folder in (tmp_path / "file" / "net", tmp_path / "file", Path("/proc/net-of-mine")):
-        with pytest.raises(ConfigError, match="choose another folder"):
+        with raises("home.not-writable", match="choose another folder"):
             create_network(folder, places(), VALUES)
 
 
@@ -172,12 +173,12 @@ def test_invalid_set_of_cards_is_rejected(tmp_path):
     files = cards(tmp_path)
     with pytest.raises(ConfigError, match="2 members share the name a"):
         genesis_from_cards([*files, files[-1]], VALUES)
-    with pytest.raises(ConfigError, match="n ≥ 4f"):
+    with raises("recipe.f-too-large", match="n ≥ 4f"):
         genesis_from_cards(files[:4], VALUES)
     files[0].write_text("{}")
     with pytest.raises(ConfigError, match=r"e/card.json: name.*missing|required"):
         genesis_from_cards(files, VALUES)
-    with pytest.raises(ConfigError, match=r"No such file.*p2pnode keygen"):
+    with raises("file.unreadable", match=r"No such file.*p2pnode keygen"):
         genesis_from_cards([tmp_path / "nobody.json"], VALUES)
 
 
@@ -191,6 +192,6 @@ def test_invalid_member_gets_no_home(tmp_path, name, address):
 def test_existing_home_is_not_overwritten(tmp_path):
     cards(tmp_path, "a")
     before = tree(tmp_path)
-    with pytest.raises(ConfigError, match="exists"):
+    with raises("key.exists"):
         cards(tmp_path, "a")
     assert tree(tmp_path) == before

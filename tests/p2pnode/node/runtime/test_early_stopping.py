@@ -4,10 +4,10 @@ import pytest
 from torch import nn
 
 from p2pnode.api import fit
-from p2pnode.errors import ConfigError
 from p2pnode.node.runtime.early_stopping import EarlyStopping
 from p2pnode.node.steps.step_worker import Step
 from tests.own_code import found_own
+from tests.raising import raises
 
 ROOT = Path(__file__).parents[4]
 
@@ -56,7 +56,7 @@ def test_steps_without_an_evaluation_do_not_count():
 
 
 def test_patience_of_no_evaluation_is_refused():
-    with pytest.raises(ConfigError, match="Remedy: choose 1 or more"):
+    with raises("option.invalid-patience", match="Remedy: choose 1 or more"):
         Run(patience=0)
 
 

@@ -16,6 +16,7 @@ from p2pnode.node.runtime.model_checks import InitialModel
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import Slot
 from tests.loops import Loop, a_model, homes_for, results, started
+from tests.raising import raises
 
 RECIPES = pytest.mark.parametrize("name", ["consensus", "trimmed"])
 
@@ -39,11 +40,11 @@ def test_warm_up_that_diverges_late_fails_at_every_site(tmp_path, name):
         started(with_rates, Loop(model), home, lambda at: 0.02 if at < 5 else 10.0 ** (4 * at - 18)) for home in homes
     ]
     for site, home in zip(sites, homes, strict=True):
-        with pytest.raises(RunFailed, match="training diverged"):
+        with raises("run.failed", RunFailed, match="training diverged"):
             results([site])
         assert "training diverged" in failure(home)
     for restarted in [started(Loop(model).run, home) for home in homes]:
-        with pytest.raises(RunFailed, match="training diverged"):
+        with raises("run.failed", RunFailed, match="training diverged"):
             results([restarted])
 
 
@@ -68,7 +69,7 @@ def test_loops_that_never_call_the_attached_step_fail_unless_a_peer_trained(tmp_
 
     model = a_model()
     for site in [started(uncounted, home, 0.1) for home in homes_for(model, tmp_path / "none", 2, name=name)]:
-        with pytest.raises(RunFailed, match="nobody trained"):
+        with raises("run.failed", RunFailed, match="nobody trained"):
             results([site])
     idle, busy = homes_for(model, tmp_path / "one", 2, name=name)
     results([started(uncounted, idle, 0.0), started(Loop(model).run, busy)])
@@ -79,7 +80,7 @@ def test_reported_loss_that_is_not_finite_fails_the_run(tmp_path):
     network = Loop(model).run(home)
     network.report(accuracy=math.nan)
     assert failure(home) is None
-    with pytest.raises(RunFailed, match="test loss is inf"):
+    with raises("run.failed", RunFailed, match="test loss is inf"):
         network.report(loss=math.inf)
     assert "test loss is inf" in failure(home)
 
@@ -89,7 +90,7 @@ def test_fit_fails_with_finite_weights_whose_test_loss_is_not(tmp_path, name):
     (home,) = homes_for(model := nn.Linear(4, 1), tmp_path, name=name, training={"lr": 0.01})
     x = torch.randn(64, 4, generator=torch.Generator().manual_seed(0))
     y = x.sum(1, keepdim=True)
-    with pytest.raises(RunFailed, match="test loss is inf"):
+    with raises("run.failed", RunFailed, match="test loss is inf"):
         p2pnode.fit(model, (x, y), nn.MSELoss(), home.path, test=(1e30 * x, y), metric=lambda *_: 0.0)
 
 
@@ -119,7 +120,7 @@ def test_fit_succeeds_with_a_metric_and_nan_for_no_loss(tmp_path, name, caplog):
 
 
 def test_nan_for_no_loss_does_not_excuse_outputs_that_are_not_finite(tmp_path):
-    with pytest.raises(RunFailed, match="test loss is nan"):
+    with raises("run.failed", RunFailed, match="test loss is nan"):
         fit_detector(tmp_path, "consensus", 3e38)
 
 
@@ -130,7 +131,7 @@ def test_running_statistics_that_are_not_finite_fail_but_a_mask_does_not(tmp_pat
     Loop(model).run(homes_for(model, tmp_path / "sound", name=name)[0])
     loop = Loop(model)
     loop.model.register_forward_hook(lambda net, *_: (net[0].running_var.data.fill_(math.nan), None)[1])
-    with pytest.raises(RunFailed, match=r"NaN or infinity in 0\.running"):
+    with raises("run.failed", RunFailed, match=r"NaN or infinity in 0\.running"):
         loop.run(homes_for(model, tmp_path / "spoiled", name=name)[0])
 
 

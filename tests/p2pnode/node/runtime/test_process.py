@@ -30,6 +30,7 @@ from p2pnode.training.tasks.user_task import built_own
 from tests.loopback import found_network
 from tests.own_code import found_own
 from tests.p2pnode.monitoring.test_tensorboard import series
+from tests.raising import raises
 
 OWN_TASK = """
 import p2pnode, torch
@@ -252,8 +253,8 @@ def test_missing_journal_is_logged_and_exits_with_failure(home):
 @pytest.mark.parametrize("number", [errno.EROFS, errno.EACCES])
 def test_read_only_home_is_a_configuration_error(home, monkeypatch, number):
     refuse(monkeypatch, "open", number)
-    with pytest.raises(
-        ConfigError, match=f"home {home.path}: {os.strerror(number)}. Remedy: let this user write there"
+    with raises(
+        "home.not-writable", match=f"home {home.path}: {os.strerror(number)}. Remedy: let this user write there"
     ):
         run_node(home)
     assert not home.pid.exists()

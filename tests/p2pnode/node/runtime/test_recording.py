@@ -7,11 +7,11 @@ import signal
 import pytest
 import uvloop
 
-from p2pnode.errors import ConfigError
 from p2pnode.node.runtime.build import build_node
 from p2pnode.node.runtime.recording import replay
 from p2pnode.testbed.attacks.byzantine_node import byzantine
 from tests.loopback import LogBook, found_network, until
+from tests.raising import raises
 
 
 def test_recording_of_a_killed_node_under_attack_replays_to_the_same_actions(tmp_path, forks):
@@ -56,5 +56,5 @@ def test_changed_decision_is_reported_with_its_line(tmp_path):
 @pytest.mark.parametrize("text", ["", "{}\n", '["p2pnode recording 1"]\n', "nonsense\n"])
 def test_file_that_is_no_recording_is_rejected(tmp_path, text):
     (tmp_path / "file").write_text(text)
-    with pytest.raises(ConfigError, match="no recording of a node"):
+    with raises("recording.invalid", match="no recording of a node"):
         replay(tmp_path / "file")

@@ -18,6 +18,7 @@ from p2pnode.training.tasks.task import build
 from p2pnode.training.tasks.user_task import built_own, make_task
 from tests.loopback import found_network
 from tests.own_code import found_own, modules_as_before, written  # noqa: F401  one is a fixture
+from tests.raising import raises
 
 pytestmark = pytest.mark.usefixtures("modules_as_before")
 
@@ -53,8 +54,9 @@ def test_weights_in_the_home_replace_those_of_the_code(of_code, code):
     assert resolve_task(home, genesis, config, other).model(0).layers[0].weight.any()
     home.start.unlink()
     assert resolve_task(home, genesis, config).model(0).layers[0].weight.any(), "the seed draws the same again"
-    with pytest.raises(
-        ConfigError, match=rf"begins with other weights .* Remedy: copy start.safetensors .*{home.start}"
+    with raises(
+        "model.other-initial-weights",
+        match=rf"begins with other weights .* Remedy: copy start.safetensors .*{home.start}",
     ):
         resolve_task(home, genesis, config, other)
 
@@ -71,7 +73,7 @@ def test_changed_initial_weights_are_rejected(of_code):
     tensors["layers.0.bias"] += 1e-3
     module = resolve_task(home, genesis, config).model(0)
     weights.write(home.start, weights.load_weights(module, tensors, "test"), about)
-    with pytest.raises(ConfigError, match="begins with other weights"):
+    with raises("model.other-initial-weights"):
         resolve_task(home, genesis, config)
 
 
@@ -109,8 +111,9 @@ def test_node_settings_reach_the_trainer(of_code):
 def test_node_with_few_samples_can_have_a_smaller_batch(of_code, code):
     genesis, home, config = of_code
     few = make_task("net", built_own(code, None).factory, (torch.randn(9, 4), torch.arange(9) % 2), cross_entropy)
-    with pytest.raises(
-        ConfigError, match=r"local_batch: .* this node's 9\. Remedy: choose 9 or fewer; local_batch in "
+    with raises(
+        "data.fewer-samples-than-batch",
+        match=r"local_batch: .* this node's 9\. Remedy: choose 9 or fewer; local_batch in ",
     ):
         build_trainer(home, genesis, config, 0, few)
     trainer = build_trainer(home, genesis, config.model_copy(update={"local_batch": 9}), 0, few)
@@ -137,8 +140,8 @@ def test_genesis_cannot_run_code(of_code, tmp_path):
 
 def test_unknown_task_asks_the_owner_for_its_code(of_code):
     genesis, home, config = of_code
-    with pytest.raises(
-        ConfigError,
+    with raises(
+        "task.code-not-given",
         match=r"task = 'net': .* names a task of somebody's own.* Remedy: add --task FILE.py:NAME, or task = ",
     ):
         resolve_task(home, genesis, config.model_copy(update={"task": None}))
@@ -146,9 +149,9 @@ def test_unknown_task_asks_the_owner_for_its_code(of_code):
 
 def test_code_of_a_different_task_is_rejected(of_code):
     genesis, home, config = of_code
-    with pytest.raises(ConfigError, match=r"task = 'net': .*genesis.json is of 'digits'. Remedy: "):
+    with raises("task.other-than-genesis", match=r"task = 'net': .*genesis.json is of 'digits'. Remedy: "):
         resolve_task(home, rewritten(genesis, task="digits"), config)
-    with pytest.raises(ConfigError, match=r"task = 'digits': .*genesis.json is of 'net'. Remedy: "):
+    with raises("task.other-than-genesis", match=r"task = 'digits': .*genesis.json is of 'net'. Remedy: "):
         resolve_task(home, genesis, config, build("digits", None))
 
 
@@ -163,7 +166,7 @@ def test_network_can_start_with_given_weights(code, tmp_path):
     )
     digits = describe_task("digits", None, 0, None)
     assert (digits.source, digits.model["parameters"]) == (None, 4810)
-    with pytest.raises(ConfigError, match=r"missing 0.weight"):
+    with raises("weights.do-not-fit", match=r"missing 0.weight"):
         describe_task("digits", None, 0, tmp_path / "w")
 
 

@@ -33,6 +33,7 @@ from p2pnode.testbed.attacks.label_flipping import flipped
 from p2pnode.updates.payload import Claim
 from tests.clinical_tables import counts, partial_likelihood, survival
 from tests.continued import homes_in, places, table_of, task_of
+from tests.raising import raises
 
 COX, POISSON = ("--target=died", "--time=months"), ("--target=falls", "--exposure=years")
 
@@ -150,7 +151,7 @@ def test_site_without_an_event_trains_and_is_told_why_it_has_no_c_index(init):
     assert tasks[1].coefficients(trainers[1].module)[2].hazard_ratio < 1
     shared = [TrainerExaminer(trainer, 20, lambda: False).score(2) for trainer in trainers]
     assert [(score.samples, list(score.metrics)) for score in shared] == [(20, ["C-index"]), (20, [])]
-    with pytest.raises(ConfigError, match="no C-index"):
+    with raises("table.no-comparable-pairs"):
         tasks[1].compare(trainers[1].module, NodeConfig.load(homes[1].config), lambda: False)
 
 
@@ -196,14 +197,14 @@ def test_no_network_claims_to_bound_a_row_under_coxs_loss(init, call, option):
     genesis = json.loads(file.read_text())
     genesis["training"]["clip_samples"] = 1.0
     file.write_text(json.dumps(genesis))
-    with pytest.raises(ConfigError, match="compares patients"):
+    with raises("conflict.clip-samples.cox", match="compares patients"):
         Genesis.load(file)
 
 
 def test_cox_refuses_to_part_its_batch(init):
     home = init([survival(0), survival(1)], *COX)[0]
     home.config.write_text("micro_batches = 2\n" + home.config.read_text())
-    with pytest.raises(ConfigError, match="micro_batches would part"):
+    with raises("table.micro-batches-with-cox"):
         task_of(home)
 
 

@@ -13,6 +13,7 @@ from p2pnode.sitedata.site import data_metadata
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.sitedata.tables.model import TableModel
 from p2pnode.sitedata.tables.predictions import calibrated, predict
+from tests.raising import raises
 
 SCHEMA = DataSchema(columns=(Column(name="x"),), target=Column(name="y", categories=("low", "=1+1")))
 WEIGHTS = {"0.weight": np.array([[0], [1]], np.float32), "0.bias": np.zeros(2, np.float32)}
@@ -104,5 +105,5 @@ def test_calibration_makes_the_mean_risk_that_of_a_site(inputs):
     assert np.mean(predict(model, inputs[1]).table["probability of =1+1"]) == pytest.approx(0.1, abs=1e-3)
     assert "from 50.0% to 10.0%" in note
     inputs[1].write_text("x,y\n" + "1,low\n" * 9)
-    with pytest.raises(ConfigError, match="0 rows with the class"):
+    with raises("predict.too-few-calibration-rows", match="0 rows with the class"):
         calibrated(model, inputs[1])

@@ -10,6 +10,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.sitedata.tables.reading import files
 from p2pnode.sitedata.tables.rows import features, load_table, matrix, open_table
+from tests.raising import raises
 
 SCHEMA = DataSchema(
     columns=(
@@ -76,7 +77,7 @@ def test_workbook_keeps_numbers_apart_from_typed_text_and_refuses_two_tables(tmp
     assert read(tmp_path / "a.xlsx").tolist() == [[1.234, 3.5, 0, 1]]
     book.copy_worksheet(book.active)
     book.save(tmp_path / "a.xlsx")
-    with pytest.raises(ConfigError, match="'Sheet', 'Sheet Copy' could be the table"):
+    with raises("table.ambiguous-sheet", match="'Sheet', 'Sheet Copy' could be the table"):
         read(tmp_path / "a.xlsx")
 
 
@@ -116,7 +117,9 @@ def test_workbook_cells_that_only_seem_empty_are_refused(tmp_path):
 
 
 def test_number_that_fits_both_decimal_marks_is_not_guessed(tmp_path):
-    with pytest.raises(ConfigError, match=r"row 2, column 'body_mass': '3.750' may have decimals or thousands"):
+    with raises(
+        "table.ambiguous-decimal-mark", match=r"row 2, column 'body_mass': '3.750' may have decimals or thousands"
+    ):
         read(tmp_path / "a.csv", HEADER.replace(",", ";") + "1;3.750;Bern;0\n")
     assert [read(tmp_path / "a.csv", decimal=mark)[0, 1] for mark in ("point", "comma")] == [3.75, 3750]
 
@@ -144,7 +147,7 @@ def test_numbers_of_any_locale_are_right_or_refused_as_ambiguous(tmp_path_factor
 def test_too_large_table_is_refused_before_it_is_parsed(tmp_path, monkeypatch, limit):
     monkeypatch.setattr(files, limit, 3)
     monkeypatch.delattr(files.pyarrow.csv, "read_csv")
-    with pytest.raises(ConfigError, match="the limit is 3"):
+    with raises("table.too-large", match="the limit is 3"):
         read(tmp_path / "a.csv", CLEAN)
 
 
@@ -179,7 +182,7 @@ def test_numbers_of_a_workbook_say_nothing_of_the_decimal_mark_of_its_texts(tmp_
     for row in (SCHEMA.header, *([1.5, mass, "Bern", 1] for mass in masses)):
         book.active.append(row)
     book.save(path := tmp_path / "a.xlsx")
-    with pytest.raises(ConfigError, match=r"row 2, column 'body_mass'.*decimals or thousands"):
+    with raises("table.ambiguous-decimal-mark", match=r"row 2, column 'body_mass'.*decimals or thousands"):
         read(path)
     if right:
         assert read(path, decimal="comma").tolist() == [[1.5, right, 0, 1]]

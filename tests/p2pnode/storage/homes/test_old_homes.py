@@ -3,11 +3,11 @@
 import pytest
 
 from p2pnode.config.changes import ChangeDocument, next_genesis
-from p2pnode.errors import ConfigError
 from p2pnode.storage.homes import run_changes
 from p2pnode.storage.homes.runs import Runs
 from tests.loopback import found_network
 from tests.old_homes import FINAL, at_top, contents, leave_files, only, variant
+from tests.raising import raises
 
 
 @pytest.fixture
@@ -33,7 +33,7 @@ def test_remains_of_two_runs_are_told_apart(site, earlier, later, left, given):
     wanted[2] = leave_files(home, variant(genesis, 2), **later)
     variant(genesis, given).save(home.genesis)
     assert contents(home) == wanted
-    with pytest.raises(ConfigError, match=r"a later run has overwritten its checkpoint. Remedy: "):
+    with raises("home.run-not-resumable", match=r"a later run has overwritten its checkpoint. Remedy: "):
         run_changes.take_up(home, variant(genesis, 1))
     run_changes.take_up(home, variant(genesis, 2))
     assert (contents(home), at_top(home)) == (wanted, wanted[2])
@@ -43,7 +43,7 @@ def test_run_of_which_nothing_is_left_is_refused_until_the_owner_rejoins_it(site
     first, home = site
     leave_files(home, first)
     later = leave_files(home, variant(first, 2))
-    with pytest.raises(ConfigError, match="--rejoin"):
+    with raises("home.run-not-resumable"):
         run_changes.take_up(home, first)
     assert call("runs", home.path, "--rejoin")[0] == 0
     run_changes.take_up(home, first)
@@ -71,7 +71,7 @@ def test_lost_index_is_made_again_with_the_same_numbers(site):
     run_changes.delete(home, 1)
     before = contents(home)
     home.run_index.write_text('{"present": 7}')
-    with pytest.raises(ConfigError, match=r"runs.json: damaged. Remedy: delete it"):
+    with raises("home.run-index-damaged", match=r"runs.json: damaged. Remedy: delete it"):
         Runs(home)
     home.run_index.unlink()
     assert contents(home) == before
@@ -84,5 +84,5 @@ def test_earlier_release_that_runs_a_migrated_home_adds_a_run(site):
     wanted = {1: only(leave_files(home, first), FINAL), 2: leave_files(home, variant(first, 2), step=2)}
     run_changes.take_up(home, variant(first, 2))
     assert (contents(home), at_top(home)) == (wanted, wanted[2])
-    with pytest.raises(ConfigError, match="overwritten"):
+    with raises("home.run-not-resumable", match="overwritten"):
         run_changes.take_up(home, first)

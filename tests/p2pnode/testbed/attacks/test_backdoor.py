@@ -1,11 +1,11 @@
 import pytest
 import torch
 
-from p2pnode.errors import ConfigError
 from p2pnode.testbed.attacks.backdoor import triggered, with_backdoor
 from p2pnode.testbed.experiments.results import Record
 from p2pnode.testbed.simulation.trial import Trial, perform
 from p2pnode.training.tasks.task import build
+from tests.raising import raises
 
 
 @pytest.mark.parametrize(("shape", "changed"), [((2, 20), 3), ((2, 8, 8), 9), ((2, 3, 8, 8), 27)])
@@ -16,7 +16,7 @@ def test_trigger_is_a_small_corner_within_the_range_of_its_sample(shape, changed
 
 
 def test_task_without_classes_is_refused():
-    with pytest.raises(ConfigError, match="one class"):
+    with raises("attack.needs-labelled-tensors", match="one class"):
         with_backdoor(build("regression", None))
 
 

@@ -8,13 +8,13 @@ from torch import nn
 from torch.nn.functional import cosine_similarity, cross_entropy
 
 from p2pnode.config.genesis import Training
-from p2pnode.errors import ConfigError
 from p2pnode.testbed.attacks.gradient_inversion import Poisoner
 from p2pnode.testbed.attacks.label_flipping import poisoned
 from p2pnode.training.batched_gradients import BatchedGradients
 from p2pnode.training.datasets.samples import Samples
 from p2pnode.training.tasks.task import build
 from p2pnode.training.trainer import Trainer
+from tests.raising import raises
 
 BATCH = 50
 
@@ -181,5 +181,5 @@ def test_simulated_nodes_train_on_poisons_as_real_ones_do(digits):
     ],
 )
 def test_other_tasks_are_refused_with_a_remedy(features, labels, module):
-    with pytest.raises(ConfigError, match="Remedy"):
+    with raises("attack.needs-float-classifier"):
         Poisoner(1)(module, features, labels)

@@ -23,6 +23,7 @@ from p2pnode.testbed.attacks.registry import (
 from p2pnode.testbed.attacks.strategies import VECTOR_ATTACKS, strategy_of
 from p2pnode.testbed.attacks.vector_attacks import AttackContext, paper_z
 from tests.own_code import modules_as_before  # noqa: F401  a fixture
+from tests.raising import raises
 
 HONEST = torch.tensor([[1.0, 0.0], [3.0, 4.0]])
 MEAN = torch.tensor([2.0, 2.0])
@@ -190,9 +191,9 @@ def test_plug_in_adds_an_attack_but_replaces_none():
     assert compute("alie").tolist() == pytest.approx([0.5, -1.0])
     assert known_attacks()["twice"] == "a plug-in of jester 1.0"
     assert list(known_attacks())[-1] == list(ATTACKS)[-1]
-    with pytest.raises(ConfigError, match=r"did you mean 'twice'\?.*; twice, a plug-in of jester 1.0"):
+    with raises("attack.unknown", match=r"did you mean 'twice'\?.*; twice, a plug-in of jester 1.0"):
         parse("twic")
-    with pytest.raises(ConfigError, match="twice takes no parameter"):
+    with raises("attack.unexpected-parameter", match="twice takes no parameter"):
         parse("twice=2")
 
 
@@ -237,7 +238,7 @@ def test_own_code_is_an_attack(own_code):
 def test_parsing_does_not_run_own_code(tmp_path):
     (tmp_path / "bomb.py").write_text("1 / 0\n")
     assert parse(f"{tmp_path}/bomb.py:x") == Attack(f"{tmp_path}/bomb.py:x")
-    with pytest.raises(ConfigError, match=r"attack = .*bomb.py fails: ZeroDivisionError.* Remedy: "):
+    with raises("user-code.import-failed", match=r"attack = .*bomb.py fails: ZeroDivisionError.* Remedy: "):
         check_attacks([f"{tmp_path}/bomb.py:x"])
 
 
@@ -257,7 +258,7 @@ def test_unusable_own_code_is_refused(own_code, name, cause):
 
 @pytest.mark.usefixtures("modules_as_before")
 def test_wrong_result_of_own_code_is_reported(own_code):
-    with pytest.raises(
-        ConfigError, match=r"it returned torch.float32, \(1,\), not torch.float32, \(2,\). Remedy: mend it"
+    with raises(
+        "attack.invalid-result", match=r"it returned torch.float32, \(1,\), not torch.float32, \(2,\). Remedy: mend it"
     ):
         compute(f"{own_code}:short")

@@ -7,6 +7,7 @@ import pytest
 
 from p2pnode.errors import ConfigError
 from p2pnode.testbed.experiments.grid import TRIALS_MAX, canonical, key_of, read
+from tests.raising import raises
 from tests.trials import RULES, experiment
 
 EXAMPLES = Path(__file__).parents[4] / "examples" / "experiments"
@@ -183,7 +184,7 @@ def test_a_huge_grid_is_refused_before_it_is_built(tmp_path):
         tmp_path, f'name = "x"\n[grid]\n{lists}'
     )
 
-    with pytest.raises(ConfigError, match=r"gone.toml: No such file.*Remedy: "):
+    with raises("file.unreadable", match=r"gone.toml: No such file.*Remedy: "):
         read(tmp_path / "gone.toml")
 
 

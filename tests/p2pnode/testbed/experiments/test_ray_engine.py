@@ -5,15 +5,17 @@ import sys
 
 import pytest
 
-from p2pnode.errors import ConfigError
 from p2pnode.testbed.experiments.ray_engine import on_ray
 from tests.machines import needs_hosts
+from tests.raising import raises
 from tests.trials import experiment, learned
 
 
 def test_missing_ray_is_reported_with_a_remedy(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "ray", None)
-    with pytest.raises(ConfigError, match=r"Ray is not installed. Remedy: install p2pnode\[ray\], or .*local"):
+    with raises(
+        "experiment.ray-not-installed", match=r"Ray is not installed. Remedy: install p2pnode\[ray\], or .*local"
+    ):
         next(on_ray(experiment(tmp_path).trials, learned))
 
 

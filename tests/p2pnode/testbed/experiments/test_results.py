@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from p2pnode.errors import ConfigError
 from p2pnode.testbed.experiments.grid import canonical, key_of
 from p2pnode.testbed.experiments.results import Record, Store
+from tests.raising import raises
 from tests.trials import experiment, learned
 
 
@@ -68,19 +68,19 @@ def test_append_flushes_each_record_to_disk(tmp_path, trials, monkeypatch):
 
 def test_a_full_disk_is_reported(tmp_path, trials, monkeypatch):
     monkeypatch.setattr(os, "write", lambda file, line: len(line) - 1)
-    with pytest.raises(ConfigError, match=r"results.jsonl: incomplete write. Remedy: free some space"):
+    with raises("experiment.write-failed", match=r"results.jsonl: incomplete write. Remedy: free some space"):
         stored(tmp_path, trials[:1])
 
 
 def test_only_one_process_can_open_a_store(tmp_path):
-    with Store(tmp_path), pytest.raises(ConfigError, match=r"another experiment writes.*Remedy: "):
+    with Store(tmp_path), raises("experiment.folder-in-use"):
         Store(tmp_path)
     Store(tmp_path).__exit__(None, None, None)
 
 
 def test_an_impossible_folder_is_refused(tmp_path):
     (tmp_path / "file").write_text("")
-    with pytest.raises(ConfigError, match=r"file.*Remedy: choose another folder"):
+    with raises("experiment.unusable-folder", match=r"file.*Remedy: choose another folder"):
         Store(tmp_path / "file")
 
 

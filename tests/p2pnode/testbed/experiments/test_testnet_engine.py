@@ -4,12 +4,12 @@ from dataclasses import replace
 
 import pytest
 
-from p2pnode.errors import ConfigError
 from p2pnode.node.runtime.task_setup import describe_task
 from p2pnode.testbed.experiments.engine import TrialFinished, TrialProgress, TrialStarted
 from p2pnode.testbed.experiments.testnet_engine import _plan, on_testnet, on_testnets
 from p2pnode.testbed.simulation.trial import Trial, perform
 from tests.own_code import modules_as_before, written  # noqa: F401  one is a fixture
+from tests.raising import raises
 
 TRIAL = Trial("digits", "dsgd", nodes=3, byzantine=0, f=0, steps=6, seed=4, local_batch=16, lr=0.3, momentum=0.5)
 
@@ -35,7 +35,7 @@ def test_real_nodes_get_the_code_and_the_model_of_an_own_task(tmp_path):
 
 
 def test_settings_without_a_theorem_are_refused_before_the_start():
-    with pytest.raises(ConfigError, match="real nodes refuse settings beyond the bound"):
+    with raises("experiment.testnet-beyond-bound"):
         on_testnet(Trial("digits", "monna", nodes=3, byzantine=1, f=1, attack=("alie",), beyond_the_bound=True))
-    with pytest.raises(ConfigError, match=r"needs n ≥ 5f\+1"):
+    with raises("recipe.f-too-large", match=r"needs n ≥ 5f\+1"):
         on_testnet(Trial("digits", "monna", nodes=3, byzantine=1, f=1, attack=("alie",)))

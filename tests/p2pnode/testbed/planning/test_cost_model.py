@@ -5,7 +5,6 @@ from dataclasses import replace
 import pytest
 
 from p2pnode.config.recipe import build_recipe
-from p2pnode.errors import ConfigError
 from p2pnode.protocols.committee import Committee
 from p2pnode.testbed.planning.cost_model import (
     CARRYING,
@@ -25,6 +24,7 @@ from p2pnode.testbed.planning.cost_model import (
 )
 from p2pnode.testbed.simulation.cost import of_step
 from p2pnode.testbed.simulation.scenario import Scenario
+from tests.raising import raises
 
 FREE = Calibration(
     gradient=0.0,
@@ -134,7 +134,7 @@ def test_bandwidths_are_parsed():
     assert bits_per_second("1Gbit") == 1e9
     assert bits_per_second("2.5Mbit") == 2.5e6
     for wrong in ("1", "0Mbit", "1GB", "-1Mbit"):
-        with pytest.raises(ConfigError, match="Remedy: write 100Mbit or 1Gbit"):
+        with raises("plan.invalid-bandwidth", match="Remedy: write 100Mbit or 1Gbit"):
             bits_per_second(wrong)
 
 

@@ -9,10 +9,10 @@ import sys
 import pytest
 
 from p2pnode.config.site.home import Home
-from p2pnode.errors import ConfigError
 from p2pnode.testbed.testnet import containers
 from p2pnode.testbed.testnet.containers import ContainerProvider
 from p2pnode.testbed.testnet.provider import NodeView, TestnetFailed
+from tests.raising import raises
 
 ENGINE = """#!/bin/sh
 echo "$(basename "$0") $*" >> "{log}"
@@ -53,10 +53,12 @@ def started(folder, attacks=(), data_dir=None):
 
 
 def test_missing_engine_is_refused_with_its_cause_and_remedy(engine):
-    with pytest.raises(ConfigError, match=r"one is not installed; other is not installed. Remedy: install one or"):
+    with raises(
+        "testnet.no-container-engine", match=r"one is not installed; other is not installed. Remedy: install one or"
+    ):
         ContainerProvider()
     engine("one", version="echo 'Is the daemon running?' >&2; exit 1")
-    with pytest.raises(ConfigError, match=r"containers: Is the daemon running\?; other is not installed"):
+    with raises("testnet.no-container-engine", match=r"containers: Is the daemon running\?; other is not installed"):
         ContainerProvider()
 
 
@@ -70,7 +72,7 @@ def test_first_engine_that_answers_is_used(engine):
 
 def test_missing_image_is_refused_and_never_downloaded(engine, tmp_path):
     engine()
-    with pytest.raises(ConfigError, match=r"--image other: one has no such.*Remedy: one build -t other FOLDER"):
+    with raises("testnet.no-image", match=r"--image other: one has no such.*Remedy: one build -t other FOLDER"):
         ContainerProvider("other")
     assert "--pull=never" in started(tmp_path)[2]
 
@@ -162,5 +164,8 @@ def test_only_containers_of_dead_testnets_are_removed_at_the_start(engine, tmp_p
 
 def test_error_of_the_engine_is_shown(engine):
     engine(create="echo 'no subnet is left' >&2; exit 125")
-    with pytest.raises(TestnetFailed, match=r"network create .*: no subnet is left"), ContainerProvider():
+    with (
+        raises("testnet.tool-failed", TestnetFailed, match=r"network create .*: no subnet is left"),
+        ContainerProvider(),
+    ):
         pass

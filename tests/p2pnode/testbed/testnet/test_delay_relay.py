@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pnode.errors import ConfigError
 from p2pnode.testbed.testnet import delay_relay
 from p2pnode.testbed.testnet.delay_relay import FASTEST_BYTES_PER_S, Lines, line_bytes, open_tap, start_relay
+from tests.raising import raises
 
 DELAY_S = 0.25
 """Exact in binary, so that times can be compared."""
@@ -110,5 +110,5 @@ def test_missing_tun_device_is_refused_with_a_remedy(monkeypatch):
         raise PermissionError(1, "Operation not permitted")
 
     monkeypatch.setattr(os, "open", refuse)
-    with pytest.raises(ConfigError, match=r"Operation not permitted. Remedy: load the module tun or sch_netem"):
+    with raises("testnet.no-delay-support", match=r"Operation not permitted. Remedy: load the module tun or sch_netem"):
         open_tap("p2pn-test")

@@ -17,6 +17,7 @@ from p2pnode.testbed.testnet import netns
 from p2pnode.testbed.testnet.netns import NetnsProvider
 from p2pnode.testbed.testnet.provider import TestnetFailed
 from tests.machines import needs_hosts
+from tests.raising import raises
 
 BULK = 4_000_000
 AT_40_MBIT_S = BULK * 8 / 40e6
@@ -189,7 +190,7 @@ def test_nothing_remains_even_of_a_killed_process(delay_s):
 @needs_hosts
 def test_error_of_the_system_is_shown_and_nothing_remains(monkeypatch):
     monkeypatch.setattr(NetnsProvider, "address", lambda self, host: "no.address")
-    with pytest.raises(TestnetFailed, match=r"no\.address"), NetnsProvider(2):
+    with raises("testnet.tool-failed", TestnetFailed, match=r"no\.address"), NetnsProvider(2):
         pass
     assert remains(os.getpid()) == []
 
@@ -201,5 +202,5 @@ def test_impossible_hosts_are_refused_with_a_remedy(monkeypatch):
         with pytest.raises(ConfigError, match=remedy):
             NetnsProvider(*arguments)
     monkeypatch.setattr(netns.shutil, "which", lambda name: None)
-    with pytest.raises(ConfigError, match="install it"):
+    with raises("testnet.no-iproute2"):
         NetnsProvider(2)

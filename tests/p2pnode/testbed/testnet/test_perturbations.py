@@ -23,6 +23,7 @@ from p2pnode.testbed.testnet.perturbations import (
     verdict,
 )
 from p2pnode.testbed.testnet.processes import ProcessProvider
+from tests.raising import raises
 
 HONEST = ("node0", "node1", "node2", "node3", "node4", "node5")
 NET = TestnetTopology(HONEST, ("node6",), f=2, steps=100, engine="netns", faults=NetnsProvider.faults)
@@ -116,7 +117,7 @@ def test_mistake_is_refused_with_key_cause_and_remedy(tmp_path, text, message):
 
 
 def test_missing_file_is_refused(tmp_path):
-    with pytest.raises(ConfigError, match=r"perturb = .*none.toml': No such file.*Remedy: name a file, or random"):
+    with raises("file.unreadable", match=r"perturb = .*none.toml': No such file.*Remedy: name a file, or random"):
         Perturbations.load(tmp_path / "none.toml")
 
 
@@ -124,7 +125,9 @@ def test_missing_file_is_refused(tmp_path):
 def test_engine_that_cannot_inject_a_fault_names_one_that_can(tmp_path, kind):
     text = table(KILL + ("\nmegabits = 1" if kind == "slow" else ""), ("kill", kind))
     assert load(tmp_path, text).checked(NET, "p")
-    with pytest.raises(ConfigError, match=rf"0.kind: --engine processes cannot inject {kind}. Remedy: .*netns"):
+    with raises(
+        "perturbation.unsupported-by-engine", match=rf"0.kind: --engine processes cannot inject {kind}. Remedy: .*netns"
+    ):
         load(tmp_path, text).checked(LOOPBACK, "p")
 
 

@@ -7,10 +7,10 @@ import sys
 import pytest
 from typer.testing import CliRunner
 
-from p2pnode.errors import ConfigError
 from p2pnode.testbed.testnet import soak
 from p2pnode.testbed.testnet.provider import TestnetFailed
 from p2pnode.testbed.testnet.soak import Memory, Network, SoakReport
+from tests.raising import raises
 
 
 def summary(accuracy=0.95, failures=(), byzantine=0, evidence=(), finished=True, attack="equivocate", **seconds):
@@ -121,9 +121,9 @@ def test_summary_of_a_testnet_counts_even_if_it_found_failures(monkeypatch, tmp_
 
 
 def test_testnet_without_a_summary_has_failed_or_refused(monkeypatch, tmp_path):
-    with pytest.raises(TestnetFailed, match=r"^it stalled$"):
+    with raises("soak.no-summary", TestnetFailed, match=r"^it stalled$"):
         run_as_testnet(monkeypatch, tmp_path, "sys.exit('a note\\nit stalled')")
-    with pytest.raises(ConfigError, match="refused the options"):
+    with raises("soak.options-refused"):
         run_as_testnet(monkeypatch, tmp_path, "sys.exit(2)")
 
 

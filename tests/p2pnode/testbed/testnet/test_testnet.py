@@ -16,6 +16,7 @@ from p2pnode.monitoring.server import AdminServer
 from p2pnode.testbed.testnet import provider, testnet
 from p2pnode.testbed.testnet.testnet import NodeView, TestnetConfig, archive_previous_run, disagreement, free_ports
 from tests.loopback import PATIENCE_S
+from tests.raising import raises
 
 TRAINING = {"task": "digits", "steps": 10, "local_batch": 4, "momentum": 0.9, "lr": 0.1}
 
@@ -90,7 +91,7 @@ def test_unsafe_network_is_refused_before_a_process_starts_or_a_run_is_moved(tmp
     out = tmp_path / "net"
     out.mkdir()
     (out / "genesis.json").write_text("an earlier run")
-    with pytest.raises(ConfigError, match="n ≥ 5"):
+    with raises("recipe.f-too-large", match="n ≥ 5"):
         asyncio.run(a_testnet(out, nodes=4).run())
     assert tree(tmp_path) == {"net": False, "net/genesis.json": "an earlier run"}
 
@@ -155,7 +156,9 @@ def test_too_few_ports_are_reported(monkeypatch):
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         monkeypatch.setattr(provider, "PORTS", range(port, port + 1))
-        with pytest.raises(testnet.TestnetFailed, match=f"fewer than 1 free ports between {port} and"):
+        with raises(
+            "testnet.no-free-ports", testnet.TestnetFailed, match=f"fewer than 1 free ports between {port} and"
+        ):
             free_ports(1)
 
 
@@ -250,7 +253,7 @@ def test_busy_node_is_no_stall_until_it_seems_to_hang(tmp_path, status, work):
     net._busy_at -= 6
     net._check()
     net._moved = (net._moved[0], time.monotonic() - 301)
-    with pytest.raises(testnet.TestnetFailed, match=f"no step in 300 s: node0 {work}"):
+    with raises("testnet.stalled", testnet.TestnetFailed, match=f"no step in 300 s: node0 {work}"):
         net._check()
 
 
@@ -269,7 +272,7 @@ def test_failed_honest_node_ends_the_run_with_its_reason(tmp_path):
     ):
         if file is not None:
             file.write_text(text)
-        with pytest.raises(testnet.TestnetFailed, match=f"node1 failed with exit code 1: .*{message}"):
+        with raises("testnet.node-failed", testnet.TestnetFailed, match=f"node1 failed with exit code 1: .*{message}"):
             net._check()
 
 
@@ -278,9 +281,11 @@ def test_killed_node_is_tolerated_and_killed_network_or_fork_server_is_not(tmp_p
     net.nodes[0].exit = -9
     net._check()
     net._fork_server.returncode = -9
-    with pytest.raises(testnet.TestnetFailed, match="the process that starts the nodes was killed"):
+    with raises(
+        "testnet.fork-server-ended", testnet.TestnetFailed, match="the process that starts the nodes was killed"
+    ):
         net._check()
     for node in net.honest:
         node.exit = -9
-    with pytest.raises(testnet.TestnetFailed, match="every honest node was killed"):
+    with raises("testnet.all-nodes-killed", testnet.TestnetFailed):
         net._check()

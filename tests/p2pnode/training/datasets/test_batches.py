@@ -9,11 +9,11 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 
 from p2pnode.config.genesis import Training
-from p2pnode.errors import ConfigError
 from p2pnode.training.datasets.partition import Stream, batch, seed_sequence
 from p2pnode.training.datasets.randomness import seeded
 from p2pnode.training.tasks.user_task import make_task
 from p2pnode.training.trainer import Trainer
+from tests.raising import raises
 
 GENERATOR = torch.default_generator  # a library's file may name it, too
 SCHEDULE = Training(steps=5, local_batch=8, momentum=0.9, lr=0.1)
@@ -132,7 +132,7 @@ def test_only_batches_with_a_row_per_sample_are_split():
     factory, data, loss = FORMS["ragged"]
     task = make_task("words", factory, data, loss)
     split = Trainer(task, torch.arange(40), 3, 0, SCHEDULE, device="cpu", micro_batches=2)
-    with pytest.raises(ConfigError, match=r"micro_batches, device: a batch cannot be split.* Remedy: "):
+    with raises("data.batch-not-splittable"):
         split.step(0)
 
 

@@ -4,8 +4,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pnode.errors import ConfigError
 from p2pnode.training.datasets.partition import Stream, batch, growing_batch_size, partition, seed_sequence
+from tests.raising import raises
 
 LABELS = torch.arange(1003) % 10
 
@@ -78,13 +78,13 @@ def test_extreme_alpha_gives_a_full_part(alpha):
 
 def test_invalid_numbers_are_rejected():
     for alpha in (0.0, -1.0, float("nan"), float("inf")):
-        with pytest.raises(ConfigError, match="alpha"):
+        with raises("option.alpha-out-of-range"):
             partition(LABELS, 0, 5, 1, alpha)
     for nodes in (0, -1, 1004):
-        with pytest.raises(ConfigError, match="use 1 to 1003 nodes"):
+        with raises("data.fewer-samples-than-nodes", match="use 1 to 1003 nodes"):
             partition(LABELS, 0, nodes, 1, None)
     for node in (-1, 5):
-        with pytest.raises(ConfigError, match="not an index among 5 nodes"):
+        with raises("node.index-out-of-range", match="not an index among 5 nodes"):
             partition(LABELS, node, 5, 1, None)
 
 

@@ -13,6 +13,7 @@ from torch.utils.data import (
 
 from p2pnode.errors import ConfigError
 from p2pnode.training.datasets.samples import Samples
+from tests.raising import raises
 
 X, Y = torch.arange(12.0).view(6, 2), torch.tensor([0, 1, 2, 0, 1, 2])
 ROWS = torch.tensor([4, 0])
@@ -173,7 +174,7 @@ def test_batches_keep_the_form_that_people_gave_them(given, features, labels):
 def test_labels_are_needed_only_to_split_by_them():
     samples = Samples([{"x": x, "label": y} for x, y in zip(X, Y, strict=True)])
     assert torch.equal(samples.take(ROWS)[1]["label"], Y[ROWS])
-    with pytest.raises(ConfigError, match=r"labels in a dict are not known, but alpha .* Remedy: "):
+    with raises("data.labels-not-found", match=r"labels in a dict are not known, but alpha .* Remedy: "):
         _ = samples.labels
 
 

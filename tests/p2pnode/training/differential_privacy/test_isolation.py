@@ -17,6 +17,7 @@ from p2pnode.training.differential_privacy.private_gradients import Budget, Priv
 from p2pnode.training.rehearsal import rehearse
 from p2pnode.training.tasks.user_task import make_task
 from p2pnode.training.trainer import Trainer
+from tests.raising import raises
 from tests.small_trainer import X, Y, net
 
 NORM, LR = 0.1, 1.0
@@ -90,7 +91,7 @@ def test_one_sample_moves_what_leaves_the_node_by_one_clip_norm_at_most(name):
 def test_change_of_a_buffer_without_a_copy_ends_the_step(monkeypatch):
     monkeypatch.setattr(isolation, "COPIED_BYTES_MAX", 0)
     trainer = private(lambda: Reacting(lambda m, x: m.shift.add_(x)))
-    with pytest.raises(ConfigError, match="privacy: training changes a large buffer"):
+    with raises("privacy.large-tensor-changed"):
         trainer.step(0)
 
 
@@ -138,7 +139,9 @@ class Broken(TensorDataset):
 
 def test_rehearsal_reads_no_private_sample_and_an_error_quotes_none():
     trainer = private(data=Broken(X, Y))
-    with pytest.raises(UserCodeError, match=r"ValueError, raised in .*test_isolation\.py") as raised:
+    with raises(
+        "user-code.failed-on-private-data", UserCodeError, match=r"ValueError, raised in .*test_isolation\.py"
+    ) as raised:
         trainer.step(0)
     assert RECORD not in "".join(traceback.format_exception(raised.value))
 

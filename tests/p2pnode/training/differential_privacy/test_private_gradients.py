@@ -18,6 +18,7 @@ from p2pnode.training.differential_privacy.private_gradients import Budget, Priv
 from p2pnode.training.rehearsal import rehearse
 from p2pnode.training.tasks.user_task import make_task
 from p2pnode.training.trainer import Trainer
+from tests.raising import raises
 
 DELTA = 1e-5
 BUDGET = Budget(50.0, DELTA, Spending(0.25, 2.0, 100), batch=10)
@@ -203,7 +204,7 @@ def test_budget_gives_the_noise_and_counts_up_to_it():
     private.add_noise(0, torch.zeros(3), 1.0)
     private.add_noise(99, torch.zeros(3), 1.0)
     assert private.spent == budget.spent(100)
-    with pytest.raises(ConfigError, match=r"delta = 0.05: it allows to publish one of this node's 40 samples"):
+    with raises("privacy.delta-too-large", match=r"delta = 0.05: it allows to publish one of this node's 40 samples"):
         plan_budget(SCHEDULE.model_copy(update={"delta": 0.05}), 100, 40)
 
 
@@ -267,7 +268,7 @@ def test_with_shared_noise_a_site_draws_fewer_samples_to_keep_its_budget():
     assert small.each.sample_rate == pytest.approx(0.251, abs=1e-3)
     assert 0.99 < small.spent(25) <= 1
     assert plan_budget(sharing(), 25, 100, [Spending(1.0, 20.0, 10)]).each.sample_rate < 0.22
-    with pytest.raises(ConfigError, match="could not draw one sample"):
+    with raises("privacy.noise-too-low"):
         plan_budget(sharing(noise_multiplier=0.8), 25, 4)
 
 
@@ -328,7 +329,7 @@ def test_one_sample_moves_a_descent_by_one_at_most_where_the_squares_of_the_mean
 
 
 def test_norm_too_small_for_float32_is_refused():
-    with pytest.raises(ConfigError, match=r"clip_samples = 1e-44: .* Remedy"):
+    with raises("clipping.norm-too-small", match=r"clip_samples = 1e-44: .* Remedy"):
         site(torch.ones(2, 3), clip_samples=1e-44)
 
 
@@ -343,7 +344,7 @@ def test_descent_is_taken_at_the_common_model_and_leaves_no_state():
 
 
 def test_shared_noise_refuses_autocast():
-    with pytest.raises(ConfigError, match="autocast: in bfloat16"):
+    with raises("privacy.autocast-with-shared-noise", match="autocast: in bfloat16"):
         site(torch.ones(2, 3), autocast=True)
 
 

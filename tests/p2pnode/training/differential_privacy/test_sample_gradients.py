@@ -8,7 +8,6 @@ from torch.nn import functional
 from torch.nn.utils import parameters_to_vector
 
 from p2pnode.config.genesis import Training
-from p2pnode.errors import ConfigError
 from p2pnode.training.differential_privacy import sample_gradients
 from p2pnode.training.differential_privacy.sample_gradients import SampleGradients
 from p2pnode.training.parameters.flat_model import FlatModel
@@ -16,6 +15,7 @@ from p2pnode.training.rehearsal import rehearse
 from p2pnode.training.tasks.task import build
 from p2pnode.training.tasks.user_task import make_task
 from p2pnode.training.trainer import Trainer
+from tests.raising import raises
 
 SAMPLES = 12
 
@@ -182,7 +182,7 @@ def weighted(outputs, labels):
 )
 def test_loss_that_is_no_mean_over_samples_is_refused(loss, remedy):
     task = make_task("own", MODELS["perceptron"], a_batch(0), loss)
-    with pytest.raises(ConfigError, match=f"clip_samples: the loss of a batch is .*{remedy}"):
+    with raises("clipping.loss-not-a-mean", match=f"clip_samples: the loss of a batch is .*{remedy}"):
         rehearse(a_trainer(task))
     rehearse(a_trainer(replace(task, loss=functional.cross_entropy)))
 
@@ -192,12 +192,12 @@ def test_layer_that_mixes_samples_is_refused():
         return nn.Sequential(nn.Linear(6, 4), nn.BatchNorm1d(4, track_running_stats=False), nn.Linear(4, 3))
 
     task = make_task("own", factory, a_batch(0), functional.cross_entropy)
-    with pytest.raises(ConfigError, match=r"clip_samples: layer 1 normalises .* Remedy: use GroupNorm"):
+    with raises("clipping.batch-norm", match=r"clip_samples: layer 1 normalises .* Remedy: use GroupNorm"):
         a_trainer(task)
 
 
 def test_several_devices_are_refused():
-    with pytest.raises(ConfigError, match=r"clip_samples .* Remedy: name a single one"):
+    with raises("device.clipping-needs-one"):
         Trainer(
             build("digits", None),
             torch.arange(50),

@@ -12,6 +12,7 @@ from p2pnode.protocols.committee import Committee
 from p2pnode.training.optimizers.descent import PolyakMomentum
 from p2pnode.training.tasks.user_task import make_task
 from p2pnode.training.trainer import CALIBRATION_BATCHES, Trainer
+from tests.raising import raises
 
 X = torch.randn(120, 4, generator=torch.Generator().manual_seed(0))
 SCHEDULE = Training(steps=50, local_batch=10, momentum=0.9, lr=0.05)
@@ -211,7 +212,7 @@ def test_frozen_parameters_may_be_among_those_of_the_optimiser():
 def test_recipes_that_agree_on_gradients_refuse_an_own_optimiser(name):
     recipe = build_recipe(name, Committee(3, 0))
     a_trainer(None, recipe=recipe)
-    with pytest.raises(ConfigError, match=rf"nodes of {name} agree on gradients.*\(dsgd, trimmed, "):
+    with raises("recipe.no-local-steps", match=rf"nodes of {name} agree on gradients.*\(dsgd, trimmed, "):
         a_trainer(recipe=recipe)
 
 

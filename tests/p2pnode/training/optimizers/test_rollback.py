@@ -7,6 +7,7 @@ from torch.optim.lr_scheduler import StepLR
 
 from p2pnode.system.formats import NewerFormat
 from p2pnode.training.optimizers import rollback
+from tests.raising import raises
 from tests.small_trainer import a_trainer, advance
 
 
@@ -48,7 +49,7 @@ def test_first_version_resumes_and_a_newer_one_is_refused():
 
     restarted.restore(checkpoint())
     assert restarted.step(6).equal(trainer.step(6))
-    with pytest.raises(NewerFormat, match="optimizer state format 3"):
+    with raises("file.newer-format", NewerFormat, match="optimizer state format 3"):
         restarted.restore(checkpoint(version=3))
 
 

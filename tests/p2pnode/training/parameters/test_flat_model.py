@@ -6,6 +6,7 @@ from torch.nn.utils import prune
 
 from p2pnode.errors import ConfigError, ShapeMismatch, TrainingError
 from p2pnode.training.parameters.flat_model import FlatModel, copied, unflatten
+from tests.raising import raises
 
 CPU = torch.device("cpu")
 
@@ -105,7 +106,7 @@ def test_load_copies_the_vector_into_the_parameters():
 def test_vector_of_wrong_shape_or_dtype_is_rejected(change):
     model = FlatModel(network(), CPU)
     before = model.vector.clone()
-    with pytest.raises(ShapeMismatch, match="a vector has shape"):
+    with raises("training.shape-mismatch", ShapeMismatch, match="a vector has shape"):
         model.load(change(torch.ones_like(model.vector)))
     assert torch.equal(model.vector, before)
 

@@ -6,10 +6,10 @@ import torch
 from torch import nn
 
 import p2pnode
-from p2pnode.errors import ConfigError
 from p2pnode.training.parameters.model_settings import meaning, require_same_meaning
 from p2pnode.training.parameters.weights import fingerprint
 from tests.loops import Loop, a_model, homes_for
+from tests.raising import raises
 
 SETTINGS = {"id2label": {0: "ill", 1: "well"}, "hidden_act": "gelu", "rope_theta": 100, "dropout": 0.1}
 
@@ -36,7 +36,7 @@ def configured(alpha=8, **changes):
 )
 def test_site_whose_outputs_mean_something_else_is_refused_before_it_trains(tmp_path, changes):
     [home] = homes_for(configured(), tmp_path)
-    with pytest.raises(ConfigError, match=r"would mean something else.* here, and .* in the genesis"):
+    with raises("model.other-settings"):
         p2pnode.attach(configured(**changes), None, home.path).__enter__()
 
 
@@ -52,7 +52,7 @@ def test_long_lists_of_a_plain_module_differ_in_their_last_names():
     other.class_to_idx = {name: number for number, name in enumerate(one.classes)}
     require_same_meaning(meaning(one), meaning(other))
     one.classes[-2:] = one.classes[:-3:-1]
-    with pytest.raises(ConfigError, match="one list for all sites"):
+    with raises("model.other-settings", match="one list for all sites"):
         require_same_meaning(meaning(one), meaning(other))
 
 
@@ -71,7 +71,7 @@ def test_vocabulary_that_the_model_carries_is_compared_and_not_shown():
     assert "fever" not in str(meaning(one))
     require_same_meaning(meaning(other), meaning(one))
     other.stoi |= {"fever": 1, "cough": 0}
-    with pytest.raises(ConfigError, match="one file with the vocabulary"):
+    with raises("model.other-settings", match="one file with the vocabulary"):
         require_same_meaning(meaning(other), meaning(one))
 
 

@@ -15,13 +15,13 @@ import transformers
 from safetensors.torch import load_file
 
 import p2pnode
-from p2pnode.errors import ConfigError
 from p2pnode.loop.probing import description
 from p2pnode.node.final_weights import base_files, pretrained
 from p2pnode.storage.start_file import write_parts
 from p2pnode.training.parameters import pretrained_files, weights
 from p2pnode.training.parameters.pretrained_files import matching_folders, unmatched
 from p2pnode.training.parameters.start_weights import start_parts
+from tests.raising import raises
 
 PINNED, LATER = "b" * 40, "a" * 40
 POOLER = {"bert.pooler.dense.weight"}
@@ -261,7 +261,7 @@ def test_export_of_a_folder_says_how_to_find_a_base_in_another_cache(files, tmp_
     model = classifier("cache_dir")
     weights.write(start := tmp_path / "start", model, {}, weights.frozen_digests(model).keys() - POOLER)
     export = partial(pretrained.write_folder, tmp_path, pretrained.describe(model, start), weights.read(start)[0])
-    with pytest.raises(ConfigError, match="set HF_HUB_CACHE to that folder"):
+    with raises("export.pretrained-model-does-not-load"):
         export()
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_CACHE", str(files / "other-cache"))
     export()

@@ -14,7 +14,6 @@ import p2pnode
 from p2pnode.cli.draft.continuation import certified_models
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
-from p2pnode.errors import ConfigError
 from p2pnode.export.trained_model import export_from_home, final_content
 from p2pnode.node.runtime.task_setup import load_start
 from p2pnode.storage.start_file import StartFile, write_parts
@@ -23,6 +22,7 @@ from p2pnode.training.parameters.start_weights import Start, start_parts
 from tests.loopback import found_network
 from tests.loops import results, started, warnings_of
 from tests.own_code import modules_as_before  # noqa: F401
+from tests.raising import raises
 
 TOKENS = torch.arange(8)[None]
 EMBEDDING = "transformer.wte.weight"
@@ -103,7 +103,7 @@ def test_other_revision_is_refused(base, tmp_path, frozen):
     for model in (ours, other):
         model.transformer.wte.requires_grad_(not frozen)
     (home,) = found(tmp_path / "net", ours)
-    with pytest.raises(ConfigError, match=r"not those of the folder base, .*Remedy: load that model"):
+    with raises("weights.other-pretrained-model", match=r"not those of the folder base, .*Remedy: load that model"):
         train(other, home)
     assert not home.pretrained.exists()
 
@@ -146,7 +146,7 @@ def test_copy_in_the_home_is_used_only_if_it_is_sound_and_of_this_network(base, 
         Start(home).keep(load(home, classifier(base)))
         assert weights.start_digest(load(home, classifier(tmp_path / "other"))) == weights.start_digest(model)
     home.pretrained.write_bytes(home.pretrained.read_bytes()[:-4] + bytes(4))
-    with pytest.raises(ConfigError, match=r"pretrained\.safetensors: damaged\. Remedy: delete it"):
+    with raises("weights.damaged-public-copy", match=r"pretrained\.safetensors: damaged\. Remedy: delete it"):
         load(home, classifier(base))
 
 

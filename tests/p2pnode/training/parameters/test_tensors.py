@@ -16,6 +16,7 @@ from p2pnode.node.rounds.certified.certificate import verify_model
 from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.tensors import joined, split
 from tests.loops import a_model, homes_for, warnings_of
+from tests.raising import raises
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 
@@ -169,7 +170,7 @@ def test_file_with_invalid_parts_is_rejected(tmp_path, change):
     save_file(
         {name: torch.tensor(values) for name, values in stored.items()}, tmp_path / "file", {"weights_version": "3"}
     )
-    with pytest.raises(ConfigError, match="'a'"):
+    with raises("weights.not-safetensors", match="'a'"):
         weights.read(tmp_path / "file")
 
 
@@ -223,7 +224,7 @@ def test_damaged_parts_are_rejected_or_load_into_any_kind_of_tensor():
 def test_initial_weights_of_another_layout_are_refused_before_copies_are_searched(tmp_path):
     (first := a_model())[0].weight = nn.Parameter(torch.rand(8, 4).to_sparse(), requires_grad=False)
     [home] = homes_for(first, tmp_path)
-    with pytest.raises(ConfigError, match="another than the genesis"):
+    with raises("model.other-layout", match="another than the genesis"):
         train(a_model(), home)
 
 

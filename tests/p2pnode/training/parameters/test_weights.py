@@ -7,6 +7,7 @@ from torch import nn
 from p2pnode.errors import ConfigError
 from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.weights import fingerprint, load_weights, read, to_safetensors, write
+from tests.raising import raises
 
 
 class Net(nn.Module):
@@ -108,7 +109,7 @@ def test_loading_converts_dtypes_and_accepts_any_name_of_tied_weights(tmp_path):
 def test_weights_of_another_model_change_nothing(edit, reason):
     module, given = Net(seed=2), dict(Net(seed=1).state_dict())
     edit(given)
-    with pytest.raises(ConfigError, match=reason):
+    with raises("weights.do-not-fit", match=reason):
         load_weights(module, given, "w")
     assert fingerprint(module) == fingerprint(Net(seed=2))
 
@@ -119,7 +120,7 @@ def test_invalid_weights_file_is_rejected(tmp_path):
         with pytest.raises(ConfigError, match=f"{reason}.* Remedy: "):
             read(tmp_path / name)
     (tmp_path / "w").write_bytes(to_safetensors(nn.Linear(1, 1), {})[:-1])
-    with pytest.raises(ConfigError, match=r"not a safetensors file.*save_model"):
+    with raises("weights.not-safetensors"):
         weights.read(tmp_path / "w")
 
 

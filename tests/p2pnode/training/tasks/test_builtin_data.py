@@ -10,6 +10,7 @@ import torch
 from p2pnode.errors import ConfigError
 from p2pnode.training.tasks import builtin_data as data
 from p2pnode.training.tasks.builtin_data import load
+from tests.raising import raises
 
 TRAIN_IMAGES, TRAIN_LABELS = "train-images-idx3-ubyte", "train-labels-idx1-ubyte"
 TEST_IMAGES, TEST_LABELS = "t10k-images-idx3-ubyte", "t10k-labels-idx1-ubyte"
@@ -88,7 +89,7 @@ def test_published_mnist_files_are_read_completely():
 
 
 def test_missing_data_is_rejected_with_a_remedy(folder):
-    with pytest.raises(ConfigError, match="'imagenet'; choose one of digits, mnist, fashion-mnist"):
+    with raises("task.unknown", match="'imagenet'; choose one of digits, mnist, fashion-mnist"):
         load("imagenet", None)
     assert_rejected(None, "data_dir", "mnist", "name their folder by --data-dir")
     assert_rejected(folder / "absent", "data_dir", "absent", "not a folder")

@@ -4,11 +4,11 @@ import numpy as np
 import pytest
 import torch
 
-from p2pnode.errors import ConfigError
 from p2pnode.testbed.simulation.scenario import training_settings
 from p2pnode.training.tasks.regression import EPSILON
 from p2pnode.training.tasks.task import build
 from p2pnode.training.trainer import Trainer
+from tests.raising import raises
 
 HONEST = 5
 
@@ -38,9 +38,9 @@ def test_minimiser_and_epsilon_match_the_benchmark(task):
 def test_each_node_has_its_own_observation(task):
     for seed in (0, 1):
         assert [task.part(node, 6, seed, None).tolist() for node in range(6)] == [[node] for node in range(6)]
-    with pytest.raises(ConfigError, match=r"without labels\. Remedy: leave it out"):
+    with raises("task.alpha-not-applicable"):
         task.part(0, 6, 0, 1.0)
-    with pytest.raises(ConfigError, match="cannot share 6 training samples"):
+    with raises("data.fewer-samples-than-nodes", match="cannot share 6 training samples"):
         task.part(0, 7, 0, None)
 
 

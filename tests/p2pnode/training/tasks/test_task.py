@@ -13,12 +13,12 @@ from torch import nn
 from torch.nn import functional
 
 from p2pnode.config.genesis import Training
-from p2pnode.errors import ConfigError
 from p2pnode.training.datasets.partition import partition
 from p2pnode.training.datasets.randomness import seeded
 from p2pnode.training.tasks.registry import TASKS
 from p2pnode.training.tasks.task import BUILDERS, build, lenet
 from p2pnode.training.trainer import Trainer
+from tests.raising import raises
 from tests.randomness import random_state
 
 CPU = torch.device("cpu")
@@ -52,11 +52,12 @@ def digest():
 
 def test_every_registered_task_has_a_builder():
     assert list(BUILDERS) == list(TASKS)
-    with pytest.raises(ConfigError, match=r"task = 'imagenet': no such task\. Remedy: choose one of digits, mnist"):
+    with raises("task.unknown", match=r"task = 'imagenet': no such task\. Remedy: choose one of digits, mnist"):
         build("imagenet", None)
     for name in ("mnist", "mnist-mlp", "fashion-mnist", "cifar10"):
-        with pytest.raises(
-            ConfigError, match=rf"data_dir: .* download them from {re.escape(TASKS[name].download)}, and name"
+        with raises(
+            "data.folder-not-given",
+            match=rf"data_dir: .* download them from {re.escape(TASKS[name].download)}, and name",
         ):
             build(name, None)
 

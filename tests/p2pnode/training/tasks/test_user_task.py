@@ -5,12 +5,12 @@ from torch.nn import functional
 from torch.utils.data import TensorDataset, random_split
 
 from p2pnode.config.genesis import Training
-from p2pnode.errors import ConfigError
 from p2pnode.training.parameters.weights import fingerprint, load_weights
 from p2pnode.training.tasks import user_task
 from p2pnode.training.tasks.task import initial
 from p2pnode.training.tasks.user_task import built_own, make_task, task
 from p2pnode.training.trainer import Trainer
+from tests.raising import raises
 
 X, Y = torch.arange(12.0).view(6, 2), torch.tensor([0, 1, 2, 0, 1, 2])
 
@@ -21,7 +21,7 @@ def test_data_is_partitioned_only_if_shared():
     assert alone.part(1, 3, 0, None).tolist() == [0, 1, 2, 3, 4, 5]
     parts = torch.cat([together.part(node, 3, 0, None) for node in range(3)])
     assert sorted(parts.tolist()) == [0, 1, 2, 3, 4, 5]
-    with pytest.raises(ConfigError, match="alpha: mine"):
+    with raises("task.alpha-not-applicable", match="alpha: mine"):
         alone.part(1, 3, 0, 0.5)
 
 
@@ -29,7 +29,7 @@ def test_data_is_partitioned_only_if_shared():
 def test_alpha_needs_class_labels(labels):
     of = make_task("mine", nn.Identity, (X, labels), functional.mse_loss, metric=functional.mse_loss, shared=True)
     assert len(of.part(1, 3, 0, None)) == 2
-    with pytest.raises(ConfigError, match=r"alpha: the labels are not classes"):
+    with raises("data.labels-not-classes"):
         of.part(1, 3, 0, 0.5)
 
 
@@ -85,25 +85,25 @@ def test_model_alone_has_a_name_but_cannot_be_built(mine, name):
     found = user_task.own(f"{mine}:{name}")
     assert found.defaults.name == "little-net"
     assert found.factory() is not found.factory()
-    with pytest.raises(ConfigError, match=r"little-net: a model without data and loss. Remedy: .*p2pnode.fit"):
+    with raises("task.model-only", match=r"little-net: a model without data and loss. Remedy: .*p2pnode.fit"):
         found.build(None)
 
 
 def test_other_objects_are_rejected(mine):
-    with pytest.raises(ConfigError, match=r"a int. Remedy: name a p2pnode.task"):
+    with raises("task.not-a-task", match=r"a int. Remedy: name a p2pnode.task"):
         user_task.own(f"{mine}:number")
-    with pytest.raises(ConfigError, match=r"returns a int. Remedy: return a torch.nn.Module"):
+    with raises("model.not-a-module", match=r"returns a int. Remedy: return a torch.nn.Module"):
         user_task.own(f"{mine}:wrong").factory()
 
 
 @pytest.mark.parametrize("name", ["digits", "x.py:y", "", "a b"])
 def test_invalid_task_name_is_rejected(name):
-    with pytest.raises(ConfigError, match=r"built in, or invalid. Remedy: "):
+    with raises("task.invalid-name"):
         task(nn.Identity, (X, Y), functional.cross_entropy, name=name)
 
 
 def test_learning_rate_beside_an_own_optimiser_is_refused():
-    with pytest.raises(ConfigError, match=r"^lr: the task has an optimiser of its own. Remedy: "):
+    with raises("optimizer.settings-given-twice"):
         task(nn.Identity, (X, Y), functional.cross_entropy, optimiser=lambda _: None, lr=0.1)
 
 
@@ -142,7 +142,7 @@ def test_private_model_is_refused():
     for parameter in module.parameters():
         parameter.grad_sample = None  # as Opacus does
     for model in (module, lambda: nn.Sequential(module)):
-        with pytest.raises(ConfigError, match=r"^model: Opacus made it private.* Remedy: "):
+        with raises("model.wrapped-by-opacus"):
             task(model, (X, Y), functional.cross_entropy, name="private").factory()
 
 
@@ -155,5 +155,5 @@ def test_functions_that_split_the_same_data_share_no_sample():
 
 
 def test_class_of_a_loss_is_refused():
-    with pytest.raises(ConfigError, match=r"Remedy: write CrossEntropyLoss\(\)"):
+    with raises("loss.is-a-class", match=r"Remedy: write CrossEntropyLoss\(\)"):
         make_task("mine", nn.Identity, (X, Y), nn.CrossEntropyLoss)

@@ -7,7 +7,6 @@ import pytest
 from p2pnode.cli.found import founding
 from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.site.home import Home
-from p2pnode.errors import ConfigError
 from p2pnode.node.membership.founding.draw import deal_of
 from p2pnode.node.membership.founding.guest import Guest, Refused
 from p2pnode.node.membership.founding.homes import Applicant
@@ -16,6 +15,7 @@ from p2pnode.node.membership.founding.roll import Memory, Roll
 from p2pnode.node.membership.founding.terms import Terms
 from p2pnode.node.membership.network_creation import genesis_of
 from tests.p2pnode.node.membership.founding.test_roll import TERMS, founder
+from tests.raising import raises
 
 KEYS = {name: NodeKey.of_seed(name.encode() * 32) for name in "abcdefghij"}
 FOUNDER = KEYS["a"].public_key
@@ -73,7 +73,7 @@ def test_sites_draw_one_deal_and_get_it_again_after_a_restart(tmp_path):
 
 def test_sites_report_a_founder_that_draws_again(tmp_path):
     drawn(tmp_path, roll_of())
-    with pytest.raises(ConfigError, match="began anew"):
+    with raises("invitation.circles-redrawn", match="began anew"):
         drawn(tmp_path, roll_of())
 
 
@@ -104,7 +104,7 @@ def another_own_key(reply):
 
 @pytest.mark.parametrize("forge", [another_deal, another_own_share, another_own_key])
 def test_founder_can_change_nothing_once_it_knows_the_shares(tmp_path, forge):
-    with pytest.raises(ConfigError, match="not drawn by all sites"):
+    with raises("genesis.circles-not-drawn"):
         drawn(tmp_path, roll_of(), forge)
 
 

@@ -23,6 +23,7 @@ from p2pnode.node.membership.founding.messages import Reply
 from p2pnode.node.membership.founding.roll import Memory, Roll
 from p2pnode.node.membership.founding.terms import START_BYTES_MAX, Terms, file_digest
 from tests.loopback import found_network
+from tests.raising import raises
 
 MODEL = {"parameters": 1, "layout": "a" * 64, "start": "b" * 64}
 
@@ -60,7 +61,7 @@ def founder(tmp_path):
 def test_secret_is_never_sent_to_another_key(founder):
     requests = []
     founder.roll.seat_of = lambda request, _: requests.append(request)
-    with pytest.raises(NoAnswer, match="another key"):
+    with raises("invitation.no-answer", NoAnswer, match="another key"):
         founder.asked(lambda guest: guest.offer(0), NodeKey.generate().public_key)
     assert requests == []
 
@@ -97,10 +98,10 @@ def test_initial_weights_arrive_whole_and_must_be_the_offered_ones(founder, tmp_
     founder.asked(fetch)
     assert (tmp_path / "start").read_bytes() == founder.home.start.read_bytes()
     founder.home.start.write_bytes(b"x" * 2 * 10**6)
-    with pytest.raises(ConfigError, match="not the offered ones"):
+    with raises("invitation.other-initial-weights"):
         founder.asked(fetch)
     assert (tmp_path / "start").stat().st_size == 10**6
-    with pytest.raises(ConfigError, match="free disk space"):
+    with raises("disk.no-room-for-weights"):
         founder.asked(
             lambda guest: guest.fetch_start(replace(founder.terms, start_bytes=2**60), tmp_path / "s", 0, print)
         )
@@ -127,7 +128,7 @@ def test_idle_and_garbled_connections_are_dropped_and_keep_no_site_out(founder, 
 
 def test_other_release_is_named(founder):
     founder.roll.answer = lambda *_: Reply(version=messages.VERSION + 1)
-    with pytest.raises(ConfigError, match="another release"):
+    with raises("invitation.other-release", match="another release"):
         founder.asked(lambda guest: guest.offer(0))
 
 

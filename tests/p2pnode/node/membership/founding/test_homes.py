@@ -3,15 +3,15 @@
 import pytest
 
 from p2pnode.config.changes import ChangeDocument, next_genesis
-from p2pnode.errors import ConfigError
 from p2pnode.node.membership.founding.homes import Applicant
 from tests.loopback import found_network
+from tests.raising import raises
 
 
 def test_inviter_cannot_skip_the_approvals_by_naming_the_site_as_a_member(tmp_path):
     genesis, (home, *_) = found_network(tmp_path, 3)
     forged = genesis.model_copy(update={"members": genesis.members[:2]})
-    with pytest.raises(ConfigError, match="has this home's key already"):
+    with raises("member.key-exists"):
         Applicant(home, "node0", pytest.fail).trusted(forged)
 
 

@@ -9,6 +9,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.node.membership.founding.regrouping import Regrouping, with_known_cards
 from p2pnode.node.membership.founding.terms import Terms
 from tests.p2pnode.node.membership.founding.test_roll import CARDS, card, founder, terms_of
+from tests.raising import raises
 
 PRESENT = (*CARDS.values(), card("x"), card("y"))
 RELAY = f"ws://127.0.0.1:1/{'a' * 32}"
@@ -20,7 +21,7 @@ def as_b_sees(terms):
 
 def test_new_key_of_a_member_must_be_named_in_the_terms():
     terms = terms_of((*PRESENT[:4], card("y", "z")))
-    with pytest.raises(ConfigError, match="another key for y"):
+    with raises("proposal.undeclared-key-change", match="another key for y"):
         as_b_sees(terms)
     named = replace(terms, renewed=("y",))
     assert as_b_sees(named) == terms.draft.members
@@ -60,7 +61,7 @@ def test_proposer_cannot_leave_a_member_with_a_genesis_that_does_not_load():
     with pytest.raises(ConfigError, match="share the address b:1"):
         as_b_sees(hiding)
     plain = Terms(terms_of(PRESENT).draft.model_copy(update={"vectors": "plain"}), relays=(RELAY,))
-    with pytest.raises(ConfigError, match="plain vectors"):
+    with raises("relay.plain-vectors", match="plain vectors"):
         as_b_sees(plain)
 
 

@@ -4,11 +4,11 @@ import pytest
 
 from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.identity.keys import NodeKey
-from p2pnode.errors import ConfigError
 from p2pnode.node.membership.founding.messages import MEMBERS_SECRET, Request
 from p2pnode.node.membership.founding.roll import Memory, Roll
 from p2pnode.node.membership.founding.terms import Terms, changes
 from p2pnode.node.membership.network_creation import genesis_of
+from tests.raising import raises
 
 KEYS = {name: NodeKey.of_seed(name.encode() * 32) for name in "abcxyz"}
 FOUNDER = KEYS["a"].public_key
@@ -120,11 +120,11 @@ def test_proposal_is_open_to_the_members_keys_only():
 
 
 def test_genesis_that_departs_from_the_terms_or_replaces_a_card_is_refused():
-    with pytest.raises(ConfigError, match=r"training\.steps: 5 → 6"):
+    with raises("genesis.not-as-agreed", match=r"training\.steps: 5 → 6"):
         TERMS.require_kept(terms_of(steps=6).draft)
-    with pytest.raises(ConfigError, match=r"members: \+x"):
+    with raises("genesis.not-as-agreed", match=r"members: \+x"):
         TERMS.require_kept(terms_of([*PLACEHOLDERS, card("x")]).draft)
-    with pytest.raises(ConfigError, match="b's card"):
+    with raises("genesis.not-as-agreed", match="b's card"):
         TERMS.require_kept(TERMS.draft, CARDS["b"])
 
 

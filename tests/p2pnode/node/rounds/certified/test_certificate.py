@@ -10,12 +10,12 @@ from p2pnode.cli import app
 from p2pnode.config.changes import ChangeDocument, next_genesis
 from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.identity.keys import NodeKey
-from p2pnode.errors import ConfigError
 from p2pnode.node.rounds.certified.certificate import Certificate, NotCertified, beside, verify_model
 from p2pnode.node.rounds.certified.manifest import Manifest, outline
 from p2pnode.protocols.rounds.messages import seal
 from p2pnode.system.formats import NewerFormat
 from p2pnode.training.parameters import weights
+from tests.raising import raises
 
 KEYS = {name: NodeKey.of_seed(name.encode() * 32) for name in "abcd"}
 GENESIS = Genesis.checked(
@@ -67,7 +67,7 @@ def test_command_names_the_signers_and_what_they_did_not_sign(file):
 )
 def test_any_change_of_the_file_fails(file, tensors, metadata):
     weights.write_tensors(file, tensors, metadata)
-    with pytest.raises(NotCertified, match="the members signed"):
+    with raises("certificate.other-model", NotCertified, match="the members signed"):
         verify_model(file, GENESIS)
 
 
@@ -97,16 +97,16 @@ def test_newest_genesis_rejects_a_quorum_of_replaced_keys(file):
             name=name, public_key=key.public_key.hex(), certificate=key.certificate(name), address=f"{name}:1"
         )
         genesis = next_genesis(genesis, ChangeDocument(network=genesis.network.hex(), replace=(card,)), 1)
-    with pytest.raises(NotCertified, match="no way there"):
+    with raises("certificate.other-network", NotCertified):
         verify_model(file, genesis)
     forged = {name: KEYS[name].sign(seal(genesis.network, 3, MANIFEST.digest).statement).hex() for name in SIGNED}
     CERTIFICATE.model_copy(update={"network": genesis.network.hex(), "signatures": forged}).save(beside(file))
-    with pytest.raises(NotCertified, match="false signature"):
+    with raises("certificate.invalid-signatures", NotCertified):
         verify_model(file, genesis)
 
 
 def test_missing_and_newer_certificates_are_refused(file):
-    with pytest.raises(ConfigError, match="copy it with the model"):
+    with raises("file.unreadable", match="copy it with the model"):
         verify_model(file, GENESIS, file.with_name("none"))
     beside(file).write_text('{"version": 2}')
     with pytest.raises(NewerFormat):

@@ -9,7 +9,7 @@ import uvloop
 
 from p2pnode.config.changes import ChangeDocument
 from p2pnode.config.genesis import Genesis
-from p2pnode.errors import ConfigError, RunFailed
+from p2pnode.errors import RunFailed
 from p2pnode.node.rounds.certified.closing import ClosingReplica
 from p2pnode.node.runtime.recording import replay
 from p2pnode.storage.proposals import approve
@@ -17,6 +17,7 @@ from tests.loopback import found_network, until
 from tests.loops import Loop, homes_for, results, started
 from tests.nodes.test_reconfiguration import Member
 from tests.p2pnode.node.rounds.certified.test_final_model import normed, one_export
+from tests.raising import raises
 from tests.running_nodes import make, model, run_all, run_homes
 
 
@@ -59,7 +60,7 @@ def test_untrained_models_are_never_certified(tmp_path):
             replica.propose = lambda *job, true=replica.propose: true(*job) * 0
         for result in await run_all(*nodes):
             assert result.certified is False
-            with pytest.raises(RunFailed, match="not certified: fewer than 3"):
+            with raises("run.failed", RunFailed, match="not certified: fewer than 3"):
                 result.require_success()
 
     uvloop.run(work())
@@ -133,5 +134,5 @@ def test_first_genesis_verifies_the_model_of_a_changed_network(tmp_path, recipe)
 
 def test_too_many_members_are_refused(tmp_path):
     _, homes = found_network(tmp_path, 129, 1)
-    with pytest.raises(ConfigError, match=r"certify: .* 3f\+1 to 128"):
+    with raises("conflict.certify.members", match=r"certify: .* 3f\+1 to 128"):
         certifying(homes)

@@ -23,6 +23,7 @@ from p2pnode.training.parameters import weights
 from tests.loopback import found_network
 from tests.loops import Loop, a_model, homes_for, results, started
 from tests.own_code import modules_as_before  # noqa: F401
+from tests.raising import raises
 from tests.running_nodes import make, run_all, run_homes
 
 CODE = """
@@ -106,7 +107,7 @@ def test_loops_certify_the_frozen_base_that_their_files_leave_out(tmp_path):
     tensors, metadata = weights.read(file := one_export(homes), as_stored=True)
     assert "base" not in tensors
     weights.write_tensors(file, tensors, metadata | {weights.BASE: "00" * 32})
-    with pytest.raises(NotCertified, match="metadata"):
+    with raises("certificate.other-model", NotCertified, match="metadata"):
         verify_model(file, Genesis.load(homes[0].genesis))
 
 
@@ -132,7 +133,7 @@ def test_site_whose_buffer_was_outvoted_does_not_call_its_model_certified(tmp_pa
     loops[0].model.register_forward_pre_hook(lambda net, inputs: (net.seen.add_(1), inputs)[1])
     outvoted, *others = [started(loop.run, home) for loop, home in zip(loops, homes, strict=True)]
     results(others)
-    with pytest.raises(RunFailed, match="'seen' has other values"):
+    with raises("run.failed", RunFailed, match="'seen' has other values"):
         results([outvoted])
     assert [json.loads(home.result.read_text())["certified"] for home in homes] == [False, True, True, True]
 

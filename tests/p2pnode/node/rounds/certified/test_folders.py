@@ -10,11 +10,11 @@ from torch import nn
 
 import p2pnode
 from p2pnode.config.genesis import Genesis
-from p2pnode.errors import ConfigError
 from p2pnode.export.trained_model import export_from_home
 from p2pnode.node.rounds.certified.certificate import NotCertified, verify_model
 from p2pnode.training.parameters import weights
 from tests.loops import homes_for
+from tests.raising import raises
 
 
 def gpt(kind=transformers.GPT2LMHeadModel):
@@ -80,14 +80,14 @@ def test_exported_folder_is_valid_until_a_weight_is_changed_swapped_dropped_or_a
         ({}, "names"),
     ]:
         weights.write_tensors(file, false, metadata)
-        with pytest.raises(NotCertified, match=why):
+        with raises("certificate.other-model", NotCertified, match=why):
             verify_model(folder, genesis)
     for name in ("pytorch_model.bin", "named_in_the_config.safetensors", "two\nlines.safetensors", "A.SAFETENSORS"):
         (folder / name).touch()
-        with pytest.raises(ConfigError, match=name):
+        with raises("model.no-single-weights-file", match=name):
             verify_model(folder, genesis)
     (folder / "linked").symlink_to(tmp_path, target_is_directory=True)
-    with pytest.raises(ConfigError, match="linked"):
+    with raises("model.no-single-weights-file", match="linked"):
         verify_model(folder, genesis)
     assert verified.adapter == (make not in (gpt, with_compiled_block))
 
@@ -101,7 +101,7 @@ def test_adapter_without_a_trained_bias_is_refused(tmp_path, bias):
     biases = [name for name in true if name.endswith("bias")]
     for dropped in (biases, biases[:1]):
         weights.write_tensors(file, {name: true[name] for name in true if name not in dropped}, metadata)
-        with pytest.raises(NotCertified, match="lacks trained weights"):
+        with raises("certificate.other-model", NotCertified, match="lacks trained weights"):
             verify_model(folder, genesis)
 
 

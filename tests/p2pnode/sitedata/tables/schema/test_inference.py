@@ -2,9 +2,9 @@ import pandas as pd
 import pytest
 
 from p2pnode.config.data_schema import Column
-from p2pnode.errors import ConfigError
 from p2pnode.sitedata.schema_file import load_schema, schema_text
 from p2pnode.sitedata.tables.schema.inference import Hints, infer_schema
+from tests.raising import raises
 
 ROWS = range(30)
 
@@ -46,7 +46,7 @@ def test_target_has_classes_or_is_a_number(infer, target, classes):
 
 
 def test_column_that_one_site_lacks_is_refused_unless_ignored(infer):
-    with pytest.raises(ConfigError, match=r"0.csv: no column 'z', which .*1.csv has"):
+    with raises("schema.column-not-in-all-tables", match=r"0.csv: no column 'z', which .*1.csv has"):
         infer({}, {"z": ROWS})
     assert len(infer({}, {"z": ROWS}, ignore=["z"])[0].columns) == 1
 

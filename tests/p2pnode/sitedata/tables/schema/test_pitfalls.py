@@ -5,13 +5,13 @@ import pandas as pd
 import pytest
 
 from p2pnode.config.data_schema import Column, DataSchema
-from p2pnode.errors import ConfigError
 from p2pnode.sitedata.schema_file import load_schema, schema_text
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.sitedata.tables.rows import features, load_table, matrix, open_table
 from p2pnode.sitedata.tables.schema.inference import Hints, infer_schema
 from p2pnode.sitedata.tables.schema.missing_codes import find_codes
 from p2pnode.sitedata.tables.schema.sharing import exceptions
+from tests.raising import raises
 
 N = 200
 rng = np.random.default_rng(0)
@@ -105,7 +105,7 @@ def test_free_text_and_names_are_left_out(tables, name, cells):
 def test_value_counts_by_patients_and_not_by_rows(tables):
     visits = {"patient": np.arange(N) // 10, "job": among(["clerk", "baker"], *["mayor"] * 10)}
     assert tables.infer(visits).columns["job"].classes == ("baker", "clerk", "(other)")
-    with pytest.raises(ConfigError, match="column 'patient': no value may enter the schema"):
+    with raises("schema.no-shareable-values", match="column 'patient': no value may enter the schema"):
         tables.infer(visits | {"patient": [f"p{i // 10}" for i in range(N)]}, categories=["patient"])
 
 
@@ -119,7 +119,7 @@ def test_given_schema_that_shows_a_rare_value_gets_a_note(tables):
 def test_other_takes_rare_values_but_not_another_spelling_of_all(tables):
     found = tables.infer({"sex": among(["female", "male"], "mael")})
     assert found.read("sex")[:3].tolist() == [2, 1, 0]
-    with pytest.raises(ConfigError, match="column 'sex': it has 'w', 'm', but none of"):
+    with raises("table.no-known-category", match="column 'sex': it has 'w', 'm', but none of"):
         found.load(tables.write("b.csv", {"sex": among(["w", "m"])}))
 
 
@@ -260,7 +260,7 @@ def test_none_among_measurements_is_missing(tables):
 
 def test_codes_with_letters_are_categories(tables):
     assert tables.infer({"stage": among([1, 2, 3, 4, "4a"])}).columns["stage"].categories == ("1", "2", "3", "4", "4a")
-    with pytest.raises(ConfigError, match="--categories 'stage'"):
+    with raises("table.not-a-number", match="--categories 'stage'"):
         tables.infer({"stage": among([1, 2, 3, 4], "4a")})
 
 
@@ -287,8 +287,8 @@ def test_site_that_joins_later_learns_of_other_codes_and_of_all_misfits(tables):
     found = tables.infer({"smokes": COIN, "city": among(["Bern", "Chur"]), "mass": MASS})
     later = tables.write("b.csv", {"smokes": COIN + 1, "city": among(["Bern"]), "mass": MASS})
     assert "has '1', '2', but the schema knows the codes '0', '1'" in found.load(later).notes[0]
-    with pytest.raises(
-        ConfigError, match=r"no column 'smokes'.*\n.*'Genf' is none.*nor are 'Sion'.*\n.*no column 'mass'"
+    with raises(
+        "table.missing-column", match=r"no column 'smokes'.*\n.*'Genf' is none.*nor are 'Sion'.*\n.*no column 'mass'"
     ):
         found.load(tables.write("c.csv", {"city": among(["Genf", "Sion"])}))
 
@@ -356,14 +356,16 @@ def test_schema_of_the_first_version_keeps_its_mlp(tmp_path):
 
 @pytest.mark.parametrize("limit", ["<0.5", ">= 200", "≤.1"])
 def test_limit_of_measurement_is_not_advised_to_be_missing(tables, limit):
-    with pytest.raises(ConfigError, match=f"row 2, column 'x'.*replace a limit such as '{limit}'") as error:
+    with raises("table.not-a-number", match=f"row 2, column 'x'.*replace a limit such as '{limit}'") as error:
         tables.infer({"x": among(MASS, limit, "n.b.")})
     assert "`missing`" not in str(error.value)
     assert "n.b." not in str(error.value)
 
 
 def test_refusal_names_the_other_texts_among_numbers(tables):
-    with pytest.raises(ConfigError, match=r"'clotted' is not a number.*nor are '<0\.5', 'lost'.*empty the other cells"):
+    with raises(
+        "table.not-a-number", match=r"'clotted' is not a number.*nor are '<0\.5', 'lost'.*empty the other cells"
+    ):
         tables.infer({"x": among(MASS, "clotted", "<0.5", "lost")})
 
 
