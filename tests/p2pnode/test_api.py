@@ -126,9 +126,7 @@ def test_model_that_differs_from_the_genesis_is_rejected_unchanged(homes):
     (home,) = homes(1)
     model = net(width=9)
     before = [parameter.clone() for parameter in model.parameters()]
-    with raises(
-        "model.other-layout", match=r"model: it is another than the genesis': 65 parameters are exchanged, .* 58"
-    ):
+    with raises("model.other-layout", match="65 parameters.* 58"):
         fit(model, data(), LOSS, home.path)
     assert all(torch.equal(*pair) for pair in zip(before, model.parameters(), strict=True))
     assert not home.pid.exists()
@@ -172,9 +170,7 @@ def test_exception_that_python_takes_for_a_signal_ends_the_fit_with_its_line(hom
         if step.step == 3:
             raise error("enough")
 
-    with raises(
-        "user-code.raised", UserCodeError, match=rf"{error.__name__}: enough, raised in .*test_api.py, line \d+"
-    ):
+    with raises("user-code.raised", UserCodeError, match=rf"{error.__name__}: enough.*test_api.py, line \d+"):
         fit(net(), data(), LOSS, home.path, on_step=unhappy)
     assert load_checkpoint(home.checkpoint, Genesis.load(home.genesis).network, pytest.fail).step >= 3
     assert fit(net(), data(), LOSS, home.path).finished
@@ -199,7 +195,7 @@ def test_stop_iteration_in_any_user_code_ends_the_fit(homes, part):
         DataLoader(Short(*data().tensors), collate_fn=lambda rows: default_collate(rows)) if part == "data" else data()
     )
     loss = last if part == "loss" else LOSS
-    with raises("user-code.raised", UserCodeError, match=r"StopIteration, raised in .*test_api.py"):
+    with raises("user-code.raised", UserCodeError, match="StopIteration.*test_api.py"):
         fit(net(), given, loss, home.path, metric=lambda *_: 0, test=data(), on_step=steps.append)
     assert home.checkpoint.exists()
 
@@ -258,7 +254,7 @@ def test_home_of_a_finished_fit_works_without_options(homes, tmp_path):
     fitted = fit(model := net(), data(), LOSS, home.path)
     assert export_from_home(home, tmp_path / "w")["step"] == 12
     assert all(torch.equal(load_file(tmp_path / "w")[name], one) for name, one in model.state_dict().items())
-    with raises("task.code-not-given", match=r"add --task FILE.py:NAME.* NAME is a p2pnode.task\(model, data, loss\)"):
+    with raises("task.code-not-given", match=r"--task FILE.py:NAME.*p2pnode.task\(model, data, loss\)"):
         load_from_home(home)
     assert fitted.finished
 
@@ -360,7 +356,7 @@ def test_cancelling_stops_the_node_cleanly(homes):
     (home, _) = homes(2)
 
     async def cancelled():
-        with raises("fit.event-loop-running", match=r"Remedy: await p2pnode.fit_async"):
+        with raises("fit.event-loop-running", match="p2pnode.fit_async"):
             fit(net(), data(), LOSS, home.path)
         running = asyncio.create_task(fit_async(net(), data(), LOSS, home.path))
         while not home.admin.exists():

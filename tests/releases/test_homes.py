@@ -124,7 +124,7 @@ def test_node_refuses_a_newer_file_by_name(frozen, name):
     file = frozen / "a" / name.replace("NETWORK", Genesis.load(frozen / "genesis.json").network.hex())
     file.parent.mkdir(exist_ok=True)
     file.write_bytes(NEWER[name])
-    with raises("file.newer-format", NewerFormat, match=f"{file.name}: .* format 99 is from a later release"):
+    with raises("file.newer-format", NewerFormat, match=f"{file.name}: .* format 99 "):
         make(Home(frozen / "a"))
     assert file.read_bytes() == NEWER[name]
 

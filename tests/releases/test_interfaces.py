@@ -22,8 +22,8 @@ from p2pnode.compat.moved import MOVED
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.settings import _inner, check
 from p2pnode.config.site.node_config import NodeConfig
-from p2pnode.errors import ConfigError
 from tests.own_code import modules_as_before  # noqa: F401  a fixture
+from tests.raising import raises
 
 OTHER_DEFAULT = {("ed30eb0", "p2pnode testnet --attack"), ("ed30eb0", "p2pnode.task lr")}
 """Where a later release contradicts this one. The upgrade page names each."""
@@ -79,7 +79,7 @@ def test_settings_keep_their_defaults(facts):
 
 def test_former_setting_takes_effect_and_contradictions_are_refused():
     assert NodeConfig(**NODE, pieces=3, linger_s=2.0) == NodeConfig(**NODE, micro_batches=3, shutdown_grace_s=2.0)
-    with pytest.raises(ConfigError, match="keep only one"):
+    with raises("settings.invalid", match="pieces .*micro_batches"):
         check(NodeConfig, NODE | {"pieces": 2, "micro_batches": 3}, "test")
 
 

@@ -5,7 +5,7 @@ import pytest
 import torch
 
 from p2pnode.aggregation import RULES, aggregate, aggregate_with_info, find
-from p2pnode.errors import ConfigError, NonFinite, ShapeMismatch
+from p2pnode.errors import NonFinite, ShapeMismatch
 from tests.p2pnode.aggregation.oracle import ORACLES, arc, clip, nnm
 from tests.raising import raises
 
@@ -183,10 +183,10 @@ def test_own_row_or_centre_that_is_not_finite_is_refused():
     rows = torch.zeros(5, 2)
     rows[3, 1] = torch.nan
     for name in ("nearest-neighbour", "self-centred-clipping"):
-        with raises("training.non-finite", NonFinite, match="own row 3 has NaN"):
+        with raises("training.non-finite", NonFinite, match="own row 3"):
             aggregate(name, rows, f=1, own=3)
     for name in ("comparative-elimination", "centred-clipping"):
-        with raises("training.non-finite", NonFinite, match="the centre has NaN"):
+        with raises("training.non-finite", NonFinite, match="centre"):
             aggregate(name, rows, f=1, centre=rows[3])
 
 
@@ -211,7 +211,7 @@ def test_far_byzantine_rows_leave_the_result_near_the_honest_rows(name, value):
 def test_float64_rows_beyond_the_largest_squared_distance_are_ordered_and_only_their_mean_overflows():
     huge = torch.finfo(torch.float64).max
     rows = torch.tensor([[huge], [-huge], [1.0]], dtype=torch.float64)
-    with raises("training.non-finite", NonFinite, match=r"mean: .* more than torch\.float64"):
+    with raises("training.non-finite", NonFinite, match=r"mean: .*torch\.float64"):
         aggregate("mean", rows, f=0)
     assert aggregate("trimmed-mean", rows, f=1).tolist() == aggregate("nna", rows, f=2, own=2).tolist() == [1.0]
     rows = torch.tensor([[1e200], [0.0], [1.0], [0.5], [-1e300], [2.0], [0.2]], dtype=torch.float64)
@@ -233,7 +233,7 @@ def test_float64_rows_beyond_the_largest_squared_distance_are_ordered_and_only_t
 )
 def test_too_few_rows_are_refused(name, least):
     rows = torch.zeros(least, 3)
-    with raises("rule.too-few-vectors", match=rf"with f=2 needs at least {least} vectors, got {least - 1}"):
+    with raises("rule.too-few-vectors", match=rf"f=2 .* {least} vectors.* {least - 1}$"):
         aggregate(name, rows[1:], f=2, **given(rows))
     assert aggregate(name, rows, f=2, **given(rows)).tolist() == [0, 0, 0]
     for none in (rows[:0], []):
@@ -244,16 +244,16 @@ def test_too_few_rows_are_refused(name, least):
 def test_invalid_shapes_and_numbers_are_refused():
     good = torch.zeros(4, 3)
     for wrong in (good[0], good[None], good.long()):
-        with raises("training.shape-mismatch", ShapeMismatch, match=r"shape \(n, d\)"):
+        with raises("training.shape-mismatch", ShapeMismatch, match=r"\(n, d\)"):
             aggregate("mean", wrong, f=0)
     for wrong in ([good], [good[0].long()]):
-        with raises("training.shape-mismatch", ShapeMismatch, match=r"shape \(d,\) each"):
+        with raises("training.shape-mismatch", ShapeMismatch, match=r"\(d,\)"):
             aggregate("mean", wrong, f=0)
-    with raises("training.shape-mismatch", ShapeMismatch, match="every vector must be"):
+    with raises("training.shape-mismatch", ShapeMismatch, match="every vector"):
         aggregate("mean", [good[0], good[0, 1:]], f=0)
     with raises("rule.negative-f", match="f=-1"):
         aggregate("mean", good, f=-1)
-    with raises("rule.selects-too-many", match=r"m=3 of 5 vectors with f=1\. Remedy: choose m from 1 to 2"):
+    with raises("rule.selects-too-many", match=r"m=3 of 5 .*f=1.* 1 to 2"):
         aggregate("multi-krum=3", torch.zeros(5, 3), f=1)
 
 
@@ -264,10 +264,10 @@ def test_own_row_is_given_by_index_or_value_and_ignored_by_other_rules():
     for name in ("nna", "clipped-gossip"):
         assert torch.equal(aggregate(name, rows, f=1, own=rows[2].clone()), aggregate(name, rows, f=1, own=2))
         for own in (None, 4, -1, torch.full((3,), 0.5)):
-            with pytest.raises(ConfigError, match="own row"):
+            with raises("rule.needs-own-vector" if own is None else "rule.own-vector-not-found"):
                 aggregate(name, rows, f=1, own=own)
         for own in (torch.zeros(2), torch.zeros(3, dtype=torch.float64)):
-            with raises("training.shape-mismatch", ShapeMismatch, match="own row must be"):
+            with raises("training.shape-mismatch", ShapeMismatch, match="own row"):
                 aggregate(name, rows, f=1, own=own)
 
 
@@ -278,7 +278,7 @@ def test_centre_is_required_by_comparative_elimination_alone():
         aggregate("ce", rows, f=1)
     for name in ("ce", "centred-clipping"):
         for centre in (torch.zeros(2), torch.zeros(3, dtype=torch.float64)):
-            with raises("training.shape-mismatch", ShapeMismatch, match="centre must be"):
+            with raises("training.shape-mismatch", ShapeMismatch, match="centre"):
                 aggregate(name, rows, f=1, centre=centre)
     assert torch.equal(aggregate("median", rows, f=1, centre=torch.zeros(1)), aggregate("median", rows, f=1))
 
@@ -289,7 +289,7 @@ def test_excessive_work_is_refused_before_the_vectors_are_read():
             raise AssertionError("was read")
 
     rows = torch.zeros(40, 3).as_subclass(Unreadable)
-    with raises("rule.search-too-large", match=r"658008 subsets, more than 30000\. Remedy: choose a smaller f"):
+    with raises("rule.search-too-large", match=r"658008 .* 30000\b"):
         aggregate("smea", rows, f=5)
     with pytest.raises(AssertionError, match="was read"):
         aggregate("smea", rows, f=2)

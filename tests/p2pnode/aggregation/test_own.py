@@ -9,7 +9,6 @@ from p2pnode.config.genesis import RecipeSettings
 from p2pnode.config.settings import check
 from p2pnode.config.site.home import load_genesis
 from p2pnode.config.site.node_config import NodeConfig
-from p2pnode.errors import ConfigError
 from p2pnode.extensions.user_code import absolute_reference
 from tests.loopback import found_network
 from tests.own_code import modules_as_before  # noqa: F401  a fixture
@@ -51,17 +50,17 @@ def test_it_is_unknown_which_vectors_an_own_rule_left_out(rule):
 
 
 @pytest.mark.parametrize(
-    ("code", "wanted"),
+    ("source", "code", "named"),
     [
-        ("rule = 3", "no function that p2pnode can call"),
-        ("def rule(vectors, strength): ...", "of these arguments what you need: f, own, centre, seed, keep"),
-        ("def rule(vectors): return vectors", r"it returned torch.Size\(\[3, 2\]\). Remedy: return a \(2,\) tensor"),
-        ("raise OSError('no')", "fails: OSError: no"),
+        ("rule = 3", "rule.not-callable", None),
+        ("def rule(vectors, strength): ...", "rule.not-callable", "f, own, centre, seed, keep"),
+        ("def rule(vectors): return vectors", "rule.wrong-shape", r"torch.Size\(\[3, 2\]\).*\(2,\)"),
+        ("raise OSError('no')", "user-code.import-failed", "OSError: no"),
     ],
 )
-def test_code_that_is_no_rule_is_refused(tmp_path, code, wanted):
-    (tmp_path / "wrong.py").write_text(code)
-    with pytest.raises(ConfigError, match=wanted):
+def test_code_that_is_no_rule_is_refused(tmp_path, source, code, named):
+    (tmp_path / "wrong.py").write_text(source)
+    with raises(code, match=named):
         aggregate(f"{tmp_path}/wrong.py:rule", ROWS, f=1)
 
 
@@ -76,15 +75,15 @@ def test_genesis_names_the_content_of_the_rule_and_each_home_its_place(tmp_path,
     another_process()
     (tmp_path / "other.py").write_text(RULE.replace("+", "-"))
     home.config.write_text(home.config.read_text().replace("mine.py", "other.py"))
-    with raises("rule.code-missing", match=r"other.py:Second_Least is another version of it. Remedy: copy the file"):
+    with raises("rule.code-missing", match="other.py:Second_Least is another version"):
         load_genesis(home, NodeConfig.load(home.config))
 
     another_process()
     home.config.write_text(home.config.read_text().replace("rule =", "task ="))
-    with raises("rule.code-missing", match=r'does not know its code.*in node.toml, as rule = "FILE.py:NAME"'):
+    with raises("rule.code-missing", match='not know its code.*node.toml.*rule = "FILE.py:NAME"'):
         load_genesis(home, NodeConfig.load(home.config))
 
 
 def test_genesis_cannot_name_code(rule):
-    with pytest.raises(ConfigError, match="rule"):
+    with raises("settings.invalid", match="rule"):
         check(RecipeSettings, {"rule": rule}, "genesis")

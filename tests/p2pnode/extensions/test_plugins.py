@@ -46,7 +46,7 @@ def test_first_plug_in_on_the_path_counts(tmp_path, monkeypatch):
 
 def test_missing_plug_in_is_reported():
     assert discover("p2pnode.nothing") == {}
-    with raises("plugin.not-installed", match=r"p2pnode.nothing: no plug-in 'x'. Remedy: .*none is installed"):
+    with raises("plugin.not-installed", match="p2pnode.nothing: .*'x'.*none is installed"):
         load("p2pnode.nothing", "x")
 
 
@@ -58,7 +58,5 @@ def test_broken_plug_in_is_reported_with_its_distribution(tmp_path, monkeypatch,
     installed(tmp_path, "broken_jester", "3", [f"bad = {target}"], "1 / 0\n")
     monkeypatch.syspath_prepend(tmp_path)
     assert "bad" in discover(GROUP)
-    with raises(
-        "plugin.import-failed", match=rf"'bad' \({target}, of broken_jester 3\).*{cause}.*Remedy: .*broken_jester"
-    ):
+    with raises("plugin.import-failed", match=rf"'bad' .*{target}.*broken_jester 3.*{cause}.*Remedy: .*broken_jester"):
         load(GROUP, "bad")

@@ -5,7 +5,7 @@ import sys
 import pytest
 import torch
 
-from p2pnode.errors import ConfigError, UserCodeError
+from p2pnode.errors import UserCodeError
 from p2pnode.extensions.user_code import (
     absolute_reference,
     describe_error,
@@ -55,24 +55,24 @@ def test_module_reference_needs_no_file():
 
 
 @pytest.mark.parametrize(
-    ("text", "reason"),
+    ("text", "code", "named"),
     [
-        ("nowhere/at_all.py:x", r"nowhere/at_all.py fails: FileNotFoundError.* Remedy: "),
-        ("no_such_module_here:x", r"no_such_module_here fails: ModuleNotFoundError.* Remedy: "),
-        ("collections:nothing", r"collections has no nothing. Remedy: "),
-        ("collections:", r"not a code reference. Remedy: write FILE.py:NAME or MODULE:NAME"),
-        (":name", r"not a code reference"),
-        ("a.py:b()", r"not a code reference"),
+        ("nowhere/at_all.py:x", "user-code.import-failed", "nowhere/at_all.py .*FileNotFoundError"),
+        ("no_such_module_here:x", "user-code.import-failed", "no_such_module_here .*ModuleNotFoundError"),
+        ("collections:nothing", "user-code.name-not-found", "collections .*nothing"),
+        ("collections:", "user-code.invalid-reference", "FILE.py:NAME.*MODULE:NAME"),
+        (":name", "user-code.invalid-reference", None),
+        ("a.py:b()", "user-code.invalid-reference", None),
     ],
 )
-def test_invalid_reference_is_rejected(text, reason):
-    with pytest.raises(ConfigError, match=reason):
+def test_invalid_reference_is_rejected(text, code, named):
+    with raises(code, match=named):
         import_object(text)
 
 
 def test_failing_file_is_reported_and_not_kept(tmp_path):
     (tmp_path / "broken_of_mine.py").write_text("1 / 0\n")
-    with raises("user-code.import-failed", match=r"broken_of_mine.py fails: ZeroDivisionError"):
+    with raises("user-code.import-failed", match="broken_of_mine.py .*ZeroDivisionError"):
         import_object(f"{tmp_path / 'broken_of_mine.py'}:x")
     assert "broken_of_mine" not in sys.modules
 
@@ -81,9 +81,7 @@ def test_failing_file_is_reported_and_not_kept(tmp_path):
 def test_file_that_ends_the_program_is_reported_as_an_error(tmp_path, error):
     (tmp_path / "ends.py").write_text(f"\nraise {error}\n")
     name = error.partition("(")[0]
-    with raises(
-        "user-code.import-failed", match=rf"ends.py fails: {name}: 0, raised in .*ends.py, line 2. Remedy: fix it$"
-    ):
+    with raises("user-code.import-failed", match=rf"ends.py .*{name}: 0.*ends.py, line 2\b"):
         import_object(f"{tmp_path / 'ends.py'}:x")
 
 
@@ -138,5 +136,5 @@ def test_file_that_parses_its_command_line_gets_its_defaults(tmp_path, monkeypat
 def test_file_above_the_limit_is_refused_unread(tmp_path):
     with (tmp_path / "huge.py").open("wb") as file:
         file.truncate(2**24 + 1)
-    with raises("file.too-large", match="larger than the limit of 16,777,216 bytes"):
+    with raises("file.too-large", match="16,777,216 bytes"):
         import_object(f"{file.name}:task")

@@ -50,7 +50,7 @@ def test_parameters_outside_the_module_are_refused_with_a_remedy_that_works(tmp_
         trainer.fit(module, DataLoader(torch.randn(4, 4)))
         return callback.network
 
-    with raises("optimizer.parameters-outside-model", match="Remedy: in the __init__ of your LightningModule"):
+    with raises("optimizer.parameters-outside-model", match="__init__ .*LightningModule"):
         fit(module := Headless(), "outside")
     module.head = head
     assert fit(module, "inside").finished
@@ -163,7 +163,7 @@ def test_trainer_joins_by_its_callback(tmp_path):
     [home] = homes_for(first, tmp_path / "refused")
     with raises("optimizer.parameters-outside-model"):
         lightning.Trainer(callbacks=[P2PNodeCallback(home.path)], **options).fit(Outside(), DataLoader(data, 4))
-    with raises("trainer.keeps-own-weights", match="Smooth: it keeps weights"):
+    with raises("trainer.keeps-own-weights", match="Smooth"):
         fit(P2PNodeCallback(home.path), type("Smooth", (StochasticWeightAveraging,), {})(0.1))
 
     # An exception frees the home, and the next fit continues.

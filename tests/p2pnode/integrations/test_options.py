@@ -8,7 +8,6 @@ import torch
 from safetensors.torch import load_file
 from torch.utils.data import DataLoader
 
-from p2pnode.errors import ConfigError
 from tests.loops import EXACT, a_model, codes_of, homes_for, vector, warnings_of
 from tests.raising import raises
 
@@ -126,11 +125,14 @@ def test_options_of_trainer_that_the_network_does_not_honour_are_named_once(tmp_
     assert named(home) == ["load_best_model_at_end", "EarlyStoppingCallback", "lr_scheduler_type"]
 
     trainer.state.is_hyper_param_search = True
-    with raises("trainer.searches-hyperparameters", match="hyperparameter_search: each trial"):
+    with raises("trainer.searches-hyperparameters", match="hyperparameter_search"):
         callback.on_train_begin(trainer.args, trainer.state, trainer.control)
-    for option, refusal in (("fsdp", "fsdp: .* FSDP 1 .* version 2"), ("deepspeed_plugin", "deepspeed: .* Remedy: ")):
+    for option, code, pattern in (
+        ("fsdp", "trainer.no-fsdp2", "fsdp: .* FSDP 1 .* version 2"),
+        ("deepspeed_plugin", "model.other-sharding-library", "deepspeed: "),
+    ):
         setattr(trainer.args, option, True)  # `accelerate launch` sets only the plugin
-        with pytest.raises(ConfigError, match=refusal):
+        with raises(code, match=pattern):
             callback.on_train_begin(trainer.args, trainer.state, trainer.control, model=model)
 
 
@@ -141,7 +143,7 @@ def test_options_of_lightning_that_the_network_does_not_honour_are_named_once(tm
     from p2pnode.integrations.lightning import P2PNodeCallback
 
     [home] = homes_for(module := a_module(), tmp_path, scoring=BEST | {"stop_after": 9})
-    with raises("trainer.prunes", match="ModelPruning: it changes the layers"):
+    with raises("trainer.prunes", match="ModelPruning"):
         fit(tmp_path, module, P2PNodeCallback(home.path), ModelPruning("l1_unstructured"))
     with raises("model.other-sharding-library", match=r"FSDPStrategy: .* FSDP 1 .* ModelParallelStrategy"):
         P2PNodeCallback(home.path).on_train_start(SimpleNamespace(strategy=FSDPStrategy()), module)

@@ -71,9 +71,7 @@ def test_language_model_has_a_perplexity_and_its_optimizer_is_checked(tmp_path):
     callback = P2PNodeCallback(homes_for(model, tmp_path / "outside", rounds=1)[0].path)
     optimizer = torch.optim.SGD([*model.parameters(), torch.ones(1, requires_grad=True)])
     trainer = Trainer(model, arguments, None, data, callbacks=[callback], optimizers=(optimizer, None))
-    with raises(
-        "optimizer.parameters-outside-model", match=r"not in the model.*Remedy: before you create the trainer"
-    ) as refused:
+    with raises("optimizer.parameters-outside-model", match="before you create the trainer") as refused:
         trainer.train()
     assert (trainer.state.global_step, "attach" in str(refused.value)) == (0, False)
 

@@ -208,7 +208,7 @@ def test_failure_of_the_node_is_raised_in_the_loop_and_cannot_be_swallowed(tmp_p
     [home] = homes_for(model, tmp_path)
     monkeypatch.setattr("p2pnode.node.runtime.worker.save_checkpoint", full)
     loop = Loop(model)
-    with pytest.raises(P2PNodeError, match="does not run"), loop.attach(home), pytest.raises(DiskError):
+    with raises("attach.node-not-running", P2PNodeError), loop.attach(home), pytest.raises(DiskError):
         loop.train(12)
     assert home.lock_owner_pid() is None
 
@@ -250,7 +250,7 @@ def test_unfreezing_that_the_genesis_does_not_plan_is_refused(tmp_path, model):
     loop = Loop(model)
     network = loop.attach(home).__enter__()
     loop.model.requires_grad_(True)
-    with raises("model.new-trainable-parameter", match=r"0\.weight was unfrozen.* unfreeze=True"):
+    with raises("model.new-trainable-parameter", match=r"0\.weight .*unfreeze=True"):
         loop.train(4)
     with raises("attach.node-not-running", P2PNodeError):
         assert not network.finished, "a loop that skips failed batches would never end"
@@ -273,31 +273,31 @@ def test_only_reports_on_the_final_model_reach_the_result(tmp_path, model, monke
 
 
 @pytest.mark.parametrize(
-    ("options", "words"),
+    ("options", "code", "named"),
     [
-        ({"training": {"privacy": 8.0}}, "--privacy 8: .* cannot see the gradients"),
-        ({"training": {"clip": 1.0}}, "--clip 1: "),
-        ({"training": {"task": "digits", "model": None}}, "built-in task"),
-        ({"name": "resam", "local_steps": None}, "--recipe resam"),
-        ({"personal": "2"}, "another than the genesis"),
+        ({"training": {"privacy": 8.0}}, "conflict.privacy.loop", "--privacy 8: "),
+        ({"training": {"clip": 1.0}}, "conflict.clip.loop", "--clip 1: "),
+        ({"training": {"task": "digits", "model": None}}, "attach.built-in-task", None),
+        ({"name": "resam", "local_steps": None}, "conflict.recipe.loop", "--recipe resam"),
+        ({"personal": "2"}, "model.other-layout", None),
     ],
 )
-def test_network_that_the_loop_cannot_serve_is_refused(tmp_path, model, options, words):
+def test_network_that_the_loop_cannot_serve_is_refused(tmp_path, model, options, code, named):
     [home] = homes_for(model, tmp_path, **options)
-    with pytest.raises(ConfigError, match=words):
+    with raises(code, match=named):
         Loop(model).run(home)
     assert home.lock_owner_pid() is None
 
 
 def test_wrong_arguments_are_refused(tmp_path, model):
     loop = Loop(model)
-    for arguments, words in [
-        ((loop.model, loop.optimizer), "P2PNODE_HOME"),
-        ((model, loop.optimizer, tmp_path), "4 of its 4 parameters are not in the model"),
-        ((loop.model, [loop.optimizer], tmp_path), "steps last"),
-        ((loop.optimizer, loop.model, tmp_path), "model: a SGD"),
+    for arguments, code, named in [
+        ((loop.model, loop.optimizer), "attach.no-home", "P2PNODE_HOME"),
+        ((model, loop.optimizer, tmp_path), "optimizer.parameters-outside-model", "4 of its 4"),
+        ((loop.model, [loop.optimizer], tmp_path), "optimizer.not-an-optimizer", None),
+        ((loop.optimizer, loop.model, tmp_path), "model.not-a-module", "model: .*SGD"),
     ]:
-        with pytest.raises(ConfigError, match=words):
+        with raises(code, match=named):
             p2pnode.attach(*arguments)
 
 

@@ -8,7 +8,6 @@ from torch import nn
 from torch.nn import functional
 
 import p2pnode
-from p2pnode.errors import ConfigError
 from p2pnode.loop import balancing
 from tests.loops import codes_of, homes_for, results, started, warnings_of
 from tests.raising import raises
@@ -73,10 +72,19 @@ def test_ranks_draw_different_samples(monkeypatch):
     assert list(p2pnode.balance([0, 1] * 50).sampler) != first
 
 
-@pytest.mark.parametrize("labels", [["cat", "dog"], [], [0.5], [[1, 1], [0, 0]]])
-def test_labels_must_be_numbered_classes(labels):
-    with pytest.raises(ConfigError, match="Remedy"):
+@pytest.mark.parametrize(
+    ("labels", "code"),
+    [
+        (["cat", "dog"], "balance.labels-not-numbers"),
+        ([], "balance.labels-not-classes"),
+        ([0.5], "balance.labels-not-classes"),
+        ([[1, 1], [0, 0]], "balance.labels-not-classes"),
+    ],
+)
+def test_labels_must_be_numbered_classes(labels, code):
+    with raises(code) as refusal:
         p2pnode.balance(labels)
+    assert refusal.value.remedy
 
 
 def test_other_ranks_take_the_shares_of_rank_0():

@@ -8,7 +8,7 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
-from p2pnode.errors import ConfigError, RunFailed
+from p2pnode.errors import RunFailed
 from p2pnode.loop.evaluation import measure
 from tests.loops import EXACT, Loop, a_model, codes_of, homes_for, results, started, vector, warnings_of
 from tests.raising import raises
@@ -66,11 +66,19 @@ def test_function_changes_neither_modes_nor_buffers_nor_randomness():
     assert not model[1].running_mean.any()
 
 
-@pytest.mark.parametrize("function", [lambda _: 1 / 0, lambda _: 0.3, lambda _: {"val_loss": 0.3}])
-def test_function_that_never_works_is_refused_at_the_first_step(tmp_path, function):
+@pytest.mark.parametrize(
+    ("function", "code"),
+    [
+        (lambda _: 1 / 0, "evaluate.failed"),
+        (lambda _: 0.3, "evaluate.no-loss"),
+        (lambda _: {"val_loss": 0.3}, "evaluate.no-loss"),
+    ],
+)
+def test_function_that_never_works_is_refused_at_the_first_step(tmp_path, function, code):
     [home], loop = homes_for(model := a_model(), tmp_path), Loop(model)
-    with pytest.raises(ConfigError, match=r"evaluate: .* Remedy"), loop.attach(home, evaluate=function):
+    with raises(code, match="evaluate: ") as refusal, loop.attach(home, evaluate=function):
         loop.train()
+    assert refusal.value.remedy
 
 
 def test_function_may_need_the_block_and_may_fail_later_without_changing_the_training(tmp_path):

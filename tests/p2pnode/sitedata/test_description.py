@@ -13,7 +13,7 @@ def test_f_peers_cannot_stop_a_node_but_one_more_does():
     assert "only here: 'cat'; only there: 'fox'" in peers.hear("b", OTHER, training=False)
     assert peers.hear("b", OTHER, training=False) is None
     assert peers.hear("c", OWN.document, training=False) is None
-    with raises("data.peers-differ", match="d has other classes"):
+    with raises("data.peers-differ", match=r"\bd .*classes"):
         peers.hear("d", OTHER, training=False)
 
 

@@ -1,13 +1,12 @@
 from concurrent.futures import ThreadPoolExecutor
 
-import pytest
 import torch
 from torch.nn.functional import cross_entropy
 
 import p2pnode
-from p2pnode.errors import ConfigError
 from tests.p2pnode.sitedata import test_own_data
 from tests.p2pnode.sitedata.test_own_data import Y, frame, net, spoiled
+from tests.raising import raises
 
 init = test_own_data.init
 
@@ -36,10 +35,10 @@ def test_loops_get_the_common_statistics_also_after_a_restart(init):
 
 def test_loop_whose_data_do_not_fit_is_refused(init):
     home, _ = init("--columns=a,b,c", "--recipe=consensus")
-    for data, message in (
-        (None, "data is missing"),
-        (frame("acb")[0], "number 1 is 'c' here and 'b' there"),
-        (frame(x=spoiled()), "NaN in row 20, column 'b'"),
+    for data, code, named in (
+        (None, "data.missing", None),
+        (frame("acb")[0], "data.names-mismatch", "number 1 .*'c' here.*'b' there"),
+        (frame(x=spoiled()), "data.non-finite", "NaN in row 20, column 'b'"),
     ):
-        with pytest.raises(ConfigError, match=message):
+        with raises(code, match=named):
             train(home, data, Y)

@@ -83,27 +83,37 @@ def test_columns_and_classes_are_matched_by_name(init):
     assert torch.equal(task.test.tensors[0], X)
     task = checked(home, DataLoader(Subset(Folders("Dog", "fox"), range(4)), 2))
     assert task.train.labels.tolist() == [1, 2, 1, 2]
-    with raises("data.column-not-found", match="column 'b', as in the genesis"):
+    with raises("data.column-not-found", match="column 'b'"):
         checked(home, frame("ac"))
-    with raises("data.features-mismatch", match=r"shape \(2,\), but the genesis says \(3,\)"):
+    with raises("data.features-mismatch", match=r"\(2,\).*genesis .*\(3,\)"):
         checked(home, (X[:, :2], Y))
 
 
 def test_data_that_would_spoil_training_are_refused(init):
     home, _ = init()
     standard, ranged = (X - X.mean(0)) / X.std(0), (X - X.amin(0)) / (X.amax(0) - X.amin(0))
-    for data, test, message in (
-        (frame(x=spoiled()), None, "data: its features have NaN in row 20, column 'b'"),
-        ((frame(x=spoiled())[0].convert_dtypes(), frame()[1]), None, "NaN in row 20, column 'b'"),
-        ((X, Y), list(zip(spoiled(math.inf), Y, strict=True)), "test: its features have infinity in row 20, column 1"),
-        ((frame()[0].assign(b="text"), frame()[1]), None, "column 'b' is not of numbers"),
-        (Folders("cat", "fox"), Folders("cat", "dog", "fox"), "test: it has the classes 'dog'"),
-        (ConcatDataset([Folders("cat", "fox"), Folders("fox")]), None, "a number means two classes"),
-        ((standard, Y), (X, Y), "mean 0 and deviation 1"),
-        ((standard[:90], Y[:90]), (standard[90:], Y[90:]), "mean 0 and deviation 1"),
-        ((ranged, Y), None, "minimum 0 and maximum 1"),
+    for data, test, code, named in (
+        (frame(x=spoiled()), None, "data.invalid-values", "data: .*features .*NaN in row 20, column 'b'"),
+        (
+            (frame(x=spoiled())[0].convert_dtypes(), frame()[1]),
+            None,
+            "data.invalid-values",
+            "NaN in row 20, column 'b'",
+        ),
+        (
+            (X, Y),
+            list(zip(spoiled(math.inf), Y, strict=True)),
+            "data.invalid-values",
+            "test: .*features .*infinity in row 20, column 1",
+        ),
+        ((frame()[0].assign(b="text"), frame()[1]), None, "data.not-numeric", "column 'b'"),
+        (Folders("cat", "fox"), Folders("cat", "dog", "fox"), "data.unknown-classes", "test: .*'dog'"),
+        (ConcatDataset([Folders("cat", "fox"), Folders("fox")]), None, "data.parts-differ-in-classes", None),
+        ((standard, Y), (X, Y), "data.scaled-by-site", "mean 0 and deviation 1"),
+        ((standard[:90], Y[:90]), (standard[90:], Y[90:]), "data.scaled-by-site", "mean 0 and deviation 1"),
+        ((ranged, Y), None, "data.scaled-by-site", "minimum 0 and maximum 1"),
     ):
-        with pytest.raises(ConfigError, match=message):
+        with raises(code, match=named):
             checked(home, data, test)
     for allowed in (
         checked(home, (standard, Y), own_scaling=True),
@@ -125,9 +135,9 @@ def test_model_that_copes_with_one_kind_of_gap_does_not_end_the_check():
     late = X.clone()
     late[100, 2] = math.nan
     check(spoiled() + late, X)
-    with raises("data.invalid-values", match="its labels have NaN in row 100"):
+    with raises("data.invalid-values", match="labels .*NaN in row 100"):
         check(spoiled(), late)
-    with raises("data.invalid-values", match="its features have infinity in row 100"):
+    with raises("data.invalid-values", match="features .*infinity in row 100"):
         check(spoiled() + late.nan_to_num(math.inf), X)
 
 

@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from p2pnode.errors import ConfigError
 from p2pnode.sitedata import picture_folders
 from p2pnode.sitedata.tables.reading.files import read_cells
 from tests.own_code import modules_as_before  # noqa: F401  a fixture
+from tests.raising import raises
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "pictures.py"
 INIT = ("init", "net", "--address=a=127.0.0.1:7001")
@@ -45,7 +45,7 @@ def test_pictures_that_nothing_would_read_are_refused(call, words):
 
 
 def test_single_picture_is_no_table():
-    with pytest.raises(ConfigError, match=r"0\.png: a picture, but a table is .* --task pictures\.py:task"):
+    with raises("command.pictures", match=r"0\.png: .* --task pictures\.py:task"):
         read_cells(Path("scans/benign/0.png"), ["class"])
 
 
@@ -53,7 +53,7 @@ def test_pictures_are_found_below_a_folder_for_each_of_many_patients():
     for patient in range(picture_folders.ENTRIES_MAX):
         Path("patients", str(patient)).mkdir(parents=True)
         Path("patients", str(patient), "scan.dcm").touch()
-    with pytest.raises(ConfigError, match="a folder of pictures"):
+    with raises("command.pictures", match="patients: a folder"):
         read_cells(Path("patients"), ["class"])
 
 

@@ -12,7 +12,6 @@ from torch import nn
 
 from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.site.node_config import NodeConfig
-from p2pnode.errors import ConfigError
 from p2pnode.node.membership.network_creation import genesis_of
 from p2pnode.node.rounds.scores.claims import decode
 from p2pnode.node.runtime.build import build_node
@@ -24,6 +23,7 @@ from p2pnode.storage.signer import DurableSigner
 from p2pnode.training.differential_privacy import private_gradients as privacy
 from p2pnode.training.tasks.user_task import make_task
 from tests.loopback import LogBook, found_network
+from tests.raising import raises
 
 ROWS = 600
 DRAW = np.random.default_rng(0)
@@ -216,8 +216,15 @@ def test_home_with_too_many_rows_to_remember_shares_scores_only_in_its_first_run
     assert not life.start()
 
 
-@pytest.mark.parametrize("rows", [[], {"trained": "AAAA"}, {"unseen": "?"}])
-def test_damaged_record_is_refused(life, rows):
+@pytest.mark.parametrize(
+    ("rows", "code"),
+    [
+        ([], "home.damaged-trained-rows"),
+        ({"trained": "AAAA"}, "settings.invalid"),
+        ({"unseen": "?"}, "settings.invalid"),
+    ],
+)
+def test_damaged_record_is_refused(life, rows, code):
     life.home.privacy.write_text(json.dumps({"version": 2, "rows": rows}), encoding="utf-8")
-    with pytest.raises(ConfigError, match=r"privacy\.json"):
+    with raises(code, match=r"privacy\.json"):
         trained_rows.read_privacy(life.home)

@@ -29,7 +29,7 @@ def test_encodings_and_line_ends_give_the_same_values(file, encoding, newline):
 
 def test_unknown_encoding_is_not_guessed(file):
     file.write_text('b = 1\na = "ü"', encoding="cp1252")
-    with raises("file.wrong-encoding", match="line 2 is not UTF-8"):
+    with raises("file.wrong-encoding", match="line 2 .*UTF-8"):
         read_toml(file, 100, "")
 
 
@@ -37,7 +37,7 @@ def test_limit_is_exact_and_holds_for_streams(file):
     file.write_bytes(b"abc")
     assert read_bytes(file, 3, "") == b"abc"
     for path in (file, Path("/dev/zero")):
-        with raises("file.too-large", match="limit of 2 bytes"):
+        with raises("file.too-large", match=" 2 bytes"):
             read_bytes(path, 2, "")
 
 
@@ -49,7 +49,7 @@ def test_dots_count_in_keys_and_nowhere_else(file, text, part, quotes):
     file.write_text(before + ".".join([part] * 16) + " = 1.5")
     assert read_toml(file, 10**5, "")["v"] == value
     file.write_text(before + ".".join([part] * 17) + " = 1.5")
-    with raises("file.key-too-long", match="more than 16 parts"):
+    with raises("file.key-too-long", match="16 parts"):
         read_toml(file, 10**5, "")
 
 

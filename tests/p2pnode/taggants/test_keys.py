@@ -5,7 +5,6 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from p2pnode.errors import ConfigError
 from p2pnode.taggants import Keys, make_keys
 from p2pnode.taggants import keys as module
 from p2pnode.taggants.keys import commitment
@@ -71,22 +70,22 @@ def test_labels_are_drawn_independently_and_uniformly():
 
 
 @pytest.mark.parametrize(
-    ("arguments", "wanted"),
+    ("arguments", "code", "named"),
     [
-        ((IMAGES, LABELS, 0), "choose 1 to 1000 keys"),
-        ((IMAGES, LABELS, 5, 1.5), "a budget in"),
-        ((IMAGES, LABELS.float()), "one class per row"),
-        ((IMAGES.long(), LABELS), "floating-point"),
-        ((IMAGES, LABELS[:50]), "one class per row"),
-        ((IMAGES[:0], LABELS[:0]), "one class per row"),
-        ((IMAGES / 0, LABELS), "no finite numbers"),
-        ((IMAGES, LABELS - 1), "labels are negative"),
-        ((IMAGES, 0 * LABELS), "have 2 to"),
-        ((IMAGES, 10**9 * LABELS), "have 2 to"),
+        ((IMAGES, LABELS, 0), "taggants.keys-out-of-range", "1 to 1000"),
+        ((IMAGES, LABELS, 5, 1.5), "taggants.keys-out-of-range", "budget = 1.5"),
+        ((IMAGES, LABELS.float()), "taggants.unsupported-data", None),
+        ((IMAGES.long(), LABELS), "taggants.unsupported-data", None),
+        ((IMAGES, LABELS[:50]), "taggants.unsupported-data", None),
+        ((IMAGES[:0], LABELS[:0]), "taggants.unsupported-data", None),
+        ((IMAGES / 0, LABELS), "taggants.invalid-values", None),
+        ((IMAGES, LABELS - 1), "taggants.invalid-values", None),
+        ((IMAGES, 0 * LABELS), "taggants.class-count", " 2 to "),
+        ((IMAGES, 10**9 * LABELS), "taggants.class-count", " 2 to "),
     ],
 )
-def test_unusable_data_and_numbers_are_refused(arguments, wanted):
-    with pytest.raises(ConfigError, match=wanted):
+def test_unusable_data_and_numbers_are_refused(arguments, code, named):
+    with raises(code, match=named):
         make_keys(*arguments)
 
 
@@ -134,9 +133,14 @@ def test_file_states_the_method_by_its_version(tmp_path):
     keys.write(path)
     assert Keys.read(path).patterns.equal(keys.patterns)
     assert not replace(keys, method="pattern").labels.equal(keys.labels)
-    for version, wanted in ((3, "keys format 3 is from a later"), (0, "no keys"), (2.0, "no keys"), ([2], "no keys")):
+    for version, code, named in (
+        (3, "file.newer-format", "keys format 3"),
+        (0, "taggants.not-a-key-file", None),
+        (2.0, "taggants.not-a-key-file", None),
+        ([2], "taggants.not-a-key-file", None),
+    ):
         save_file(load_file(path) | {"version": torch.tensor(version)}, tmp_path / "other")
-        with pytest.raises(ConfigError, match=wanted):
+        with raises(code, match=named):
             Keys.read(tmp_path / "other")
 
 

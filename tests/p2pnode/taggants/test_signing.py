@@ -3,7 +3,6 @@ import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
 
-from p2pnode.errors import ConfigError
 from p2pnode.taggants import audit, make_keys, sign, signing
 from tests.raising import raises
 
@@ -82,14 +81,14 @@ def test_signing_leaves_the_global_randomness_alone(data, briefly):
 
 
 @pytest.mark.parametrize(
-    ("model", "share", "wanted"),
+    ("model", "share", "code", "named"),
     [
-        (network, 0, "not in"),
-        (lambda: nn.Sequential(nn.Linear(COLUMNS, 1), nn.Flatten(0)), 0.1, "no score for each of 4 classes"),
+        (network, 0, "taggants.share-out-of-range", None),
+        (lambda: nn.Sequential(nn.Linear(COLUMNS, 1), nn.Flatten(0)), 0.1, "taggants.no-class-scores", "4 classes"),
     ],
 )
-def test_unusable_share_or_model_is_refused(data, model, share, wanted):
-    with pytest.raises(ConfigError, match=wanted):
+def test_unusable_share_or_model_is_refused(data, model, share, code, named):
+    with raises(code, match=named):
         sign(*data, make_keys(*data), model, share)
 
 

@@ -9,10 +9,10 @@ from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset, WeightedRandomSampler
 
 from p2pnode.config.genesis import Training
-from p2pnode.errors import ConfigError
 from p2pnode.training.balance import Balance, classes_in
 from p2pnode.training.tasks.user_task import make_task
 from p2pnode.training.trainer import Trainer
+from tests.raising import raises
 from tests.small_trainer import advance
 
 LABELS = torch.tensor([0] * 90 + [1] * 10)
@@ -113,19 +113,24 @@ def test_other_labels_are_no_classes(labels):
 
 
 @pytest.mark.parametrize(
-    ("parts", "settings", "error"),
+    ("parts", "settings", "code", "named"),
     [
-        ((one, (ONES, LABELS[:, None].float()), functional.mse_loss), {}, "does not show where the logits are"),
-        ((one, (ONES, ONES / 3), functional.mse_loss), {}, "not one class for each sample"),
-        ((two, FORMS["one-hot"][1], nn.BCEWithLogitsLoss()), {}, "each of several outputs"),
-        ((two, (ONES, 2 * LABELS), functional.cross_entropy), {}, "a label is 2"),
-        ((one, (ONES, 2 * LABELS - 1), nn.BCEWithLogitsLoss()), {}, "numbered from 0"),
-        ((two, (ONES, LABELS), nn.CrossEntropyLoss(torch.ones(2))), {}, "weights for the classes"),
-        ((*FORMS["one logit"][:2], nn.BCEWithLogitsLoss(pos_weight=torch.ones(1))), {}, "weights for the classes"),
-        (FORMS["logits"], {"class_shares": (1, 1, 1)}, "3 numbers, but the model has outputs for 2"),
-        (FORMS["logits"], {"privacy": 3.0}, "the noise of --privacy does not cover"),
+        ((one, (ONES, LABELS[:, None].float()), functional.mse_loss), {}, "balance.unknown-loss", None),
+        ((one, (ONES, ONES / 3), functional.mse_loss), {}, "balance.labels-not-classes", None),
+        ((two, FORMS["one-hot"][1], nn.BCEWithLogitsLoss()), {}, "balance.multi-label-loss", None),
+        ((two, (ONES, 2 * LABELS), functional.cross_entropy), {}, "balance.label-out-of-range", "label is 2"),
+        ((one, (ONES, 2 * LABELS - 1), nn.BCEWithLogitsLoss()), {}, "balance.labels-not-classes", None),
+        ((two, (ONES, LABELS), nn.CrossEntropyLoss(torch.ones(2))), {}, "balance.loss-has-class-weights", None),
+        (
+            (*FORMS["one logit"][:2], nn.BCEWithLogitsLoss(pos_weight=torch.ones(1))),
+            {},
+            "balance.loss-has-class-weights",
+            None,
+        ),
+        (FORMS["logits"], {"class_shares": (1, 1, 1)}, "balance.wrong-number-of-shares", "3 numbers.* 2 classes"),
+        (FORMS["logits"], {"privacy": 3.0}, "conflict.balance.privacy", "--privacy"),
     ],
 )
-def test_what_cannot_be_balanced_is_refused(parts, settings, error):
-    with pytest.raises(ConfigError, match=error):
+def test_what_cannot_be_balanced_is_refused(parts, settings, code, named):
+    with raises(code, match=named):
         trainer(*parts, **settings).step(0)

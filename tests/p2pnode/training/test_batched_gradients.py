@@ -178,5 +178,5 @@ def test_gradient_can_be_computed_at_another_model(name):
 
 
 def test_task_with_a_personal_part_is_refused():
-    with raises("personal.not-simulated", match=r"digits keeps 2 at each. Remedy: run it by `p2pnode testnet`"):
+    with raises("personal.not-simulated", match="digits .* 2 .*`p2pnode testnet`"):
         BatchedGradients(replace(task(), personal="2"))

@@ -9,11 +9,11 @@ import torch
 from torch.nn.functional import cross_entropy
 
 import p2pnode
-from p2pnode.errors import ConfigError
 from p2pnode.training.batched_gradients import BatchedGradients
 from p2pnode.training.devices import resolve_devices
 from p2pnode.training.tasks.task import build
 from tests.loops import homes_for, results, started
+from tests.raising import raises
 from tests.small_trainer import X, Y, net
 
 ROOT = Path(__file__).parents[3]
@@ -72,19 +72,19 @@ def test_device_names_are_resolved_in_order(monkeypatch, gpus, names, devices):
 
 
 @pytest.mark.parametrize(
-    ("gpus", "names", "reason"),
+    ("gpus", "names", "code", "named"),
     [
-        (0, "cuda", r"device: 'cuda' is not available here; choose one of auto, cpu"),
-        (0, "", r"choose one of auto, cpu"),
-        (2, "tpu", "'tpu' is not available here"),
-        (2, "cuda:0,cuda:2", "'cuda:2' is not available here"),
-        (2, "cuda,cuda:0", "Remedy: name each GPU once"),
-        (2, "cuda:1,cpu", "Remedy: name each GPU once"),
+        (0, "cuda", "device.unavailable", "device: 'cuda' .*auto, cpu"),
+        (0, "", "device.unavailable", "auto, cpu"),
+        (2, "tpu", "device.unavailable", "'tpu'"),
+        (2, "cuda:0,cuda:2", "device.unavailable", "'cuda:2'"),
+        (2, "cuda,cuda:0", "device.invalid-combination", None),
+        (2, "cuda:1,cpu", "device.invalid-combination", None),
     ],
 )
-def test_missing_or_repeated_device_is_rejected(monkeypatch, gpus, names, reason):
+def test_missing_or_repeated_device_is_rejected(monkeypatch, gpus, names, code, named):
     machine_with(monkeypatch, gpus)
-    with pytest.raises(ConfigError, match=reason):
+    with raises(code, match=named):
         resolve_devices(names)
 
 

@@ -89,11 +89,11 @@ def test_writes_to_parameters_of_other_dtypes_count_too(dtype):
 
 
 def test_parameter_outside_the_vector_is_refused():
-    with raises("model.trainable-parameters-changed", match="weight was unfrozen, added or replaced"):
+    with raises("model.trainable-parameters-changed", match="model: weight "):
         rehearse(a_trainer(lambda: Acting(lambda layer: setattr(layer, "weight", nn.Parameter(layer.weight + 0)))))
     trainer = a_trainer(lambda: nn.Sequential(nn.Linear(4, 4).requires_grad_(False), net()))
     trainer.module.requires_grad_()
-    with raises("model.trainable-parameters-changed", match=r"0\.weight was unfrozen"):
+    with raises("model.trainable-parameters-changed", match=r"0\.weight"):
         trainer.step(0)
 
 

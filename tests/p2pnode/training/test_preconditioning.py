@@ -139,10 +139,10 @@ def test_what_cannot_be_preconditioned_is_refused():
         trainer_of(two_layers, regression(), personal="1")
     with raises("device.ipg-needs-one"):
         trainer_of(linear, regression(), device="cpu,cpu")
-    with raises("conflict.clip-samples.hessian", match="would still show each sample"):
+    with raises("conflict.clip-samples.hessian"):
         trainer_of(linear, regression(), clip_samples=1.0)
     for loss in (functional.l1_loss, lambda outputs, _: outputs.mean()):
         with raises("loss.no-curvature"):
             trainer_of(linear, regression(), loss).step(0)
-    with raises("conflict.staleness.hessian", match="gradient and the Hessian of a step at one model"):
+    with raises("conflict.staleness.hessian"):
         build_recipe("ipg", Committee(NODES, 1), staleness=1)

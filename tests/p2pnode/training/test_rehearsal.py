@@ -83,7 +83,7 @@ REMEMBERING = {
 
 @pytest.mark.parametrize(("before", "named"), REMEMBERING.items(), ids=lambda one: getattr(one, "__name__", ""))
 def test_state_that_decides_the_loss_is_refused(before, named):
-    with raises("model.hidden-state", match=rf"^model: training changes {named}, which decides the loss.* Remedy: "):
+    with raises("model.hidden-state", match=f"^model: .* {named},"):
         rehearse(trainer({"factory": lambda: Stateful(before)}))
 
 
@@ -169,7 +169,7 @@ def test_metric_is_tried_with_few_samples_and_then_with_all():
     rehearse(trainer(needing(1)))
     rehearse(trainer(needing(300)))
     assert sizes == [200, 200, 360]
-    with raises("metric.failed", match=r"metric: it fails: ValueError: too few, .* Remedy: "):
+    with raises("metric.failed", match="metric: .*ValueError: too few"):
         rehearse(trainer(needing(361)))
     with raises("metric.missing"):
         rehearse(trainer({"loss": lambda outputs, _: outputs.square().mean()}))

@@ -8,13 +8,13 @@ import torch
 from safetensors.numpy import load_file
 
 from p2pnode.config.genesis import RecipeSettings
-from p2pnode.errors import ConfigError
 from p2pnode.loop.distributed import ranks
 from p2pnode.protocols.committee import Committee
 from p2pnode.training.overlap import Progress
 from p2pnode.training.run_ahead import RunAhead
 from tests.loopback import found_network, until
 from tests.loops import EXACT, Loop, a_model, homes_for, results, started, warnings_of
+from tests.raising import raises
 from tests.running_nodes import make, run_all, run_homes
 
 
@@ -155,10 +155,14 @@ def test_loop_that_ends_while_it_is_ahead_contributes_those_steps(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("settings", "why"), [({"name": "trimmed"}, "no rounds"), ({"name": "consensus", "local_steps": 1}, "no other")]
+    ("settings", "code"),
+    [
+        ({"name": "trimmed"}, "conflict.overlap.rounds"),
+        ({"name": "consensus", "local_steps": 1}, "conflict.overlap.local-steps"),
+    ],
 )
-def test_overlap_is_refused_where_nothing_could_run_ahead(settings, why):
-    with pytest.raises(ConfigError, match=why):
+def test_overlap_is_refused_where_nothing_could_run_ahead(settings, code):
+    with raises(code):
         RecipeSettings(overlap=True, **settings).recipe(Committee(4, 1))
 
 

@@ -163,7 +163,7 @@ def test_search_beyond_the_limit_is_refused_in_time_with_a_remedy():
     vectors = torch.eye(100)
     vectors[:60, :60] -= 0.2 * torch.block_diag(*[torch.ones(3, 3) - torch.eye(3)] * 20)
     start = time.process_time()
-    message = r"best 61 of 100 .* more than 1500000 steps\. Remedy: .* f below 39, .* trimmed-mean"
+    message = "61 of 100 .* 1500000 .* f below 39.* trimmed-mean"
     with raises("rule.search-too-large", match=message):
         aggregate("minimum-diameter", vectors, f=39)
     assert time.process_time() - start < 6

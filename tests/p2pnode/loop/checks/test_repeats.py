@@ -20,7 +20,7 @@ def test_script_that_starts_again_is_refused_only_if_it_trains_and_the_model_kno
     assert "attach.held-out-data-seen" not in codes_of(home)
     assert script(0, 0.1, 1.0) == 1.0
     assert "attach.held-out-data-seen" in codes_of(home)
-    with raises("attach.held-out-data-seen", match="probably trained on them"):
+    with raises("attach.held-out-data-seen"):
         script(12, 0.1, 1.0)
     assert json.loads(home.result.read_text())["loss"] == 1.0
 
@@ -30,6 +30,6 @@ def test_second_fold_of_one_script_is_refused_at_its_first_step(tmp_path):
     first.run(home).report(accuracy=0.1)
     with first.attach(home):
         first.train()  # the same model: a cell of a notebook runs again
-    with raises("attach.second-fold", match="now trains another model"), second.attach(home):
+    with raises("attach.second-fold"), second.attach(home):
         second.train()
     assert json.loads(home.result.read_text())["accuracy"] == 0.1

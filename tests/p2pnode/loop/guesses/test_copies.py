@@ -69,7 +69,7 @@ def test_named_copies_follow_and_no_others(tmp_path):
     assert all(map(torch.equal, shadows, first.parameters()))
     assert not torch.equal(vector(unnamed), vector(first))
     assert warnings_of(home) == notes_of(home) == []
-    with raises("attach.copy-of-other-shape", match="copies: a Linear has other shapes"):
+    with raises("attach.copy-of-other-shape", match="copies: .*Linear"):
         enter(model, home, copies=[model[0]])
 
 

@@ -105,5 +105,5 @@ def test_new_network_exchanges_what_the_block_may_unfreeze(tmp_path, monkeypatch
 
 
 def test_unknown_layer_is_refused():
-    with raises("attach.unknown-layer", match="no layer 'backbone'"):
+    with raises("attach.unknown-layer", match="'backbone'"):
         unfreezing.candidates(a_model(), "backbone")

@@ -5,11 +5,12 @@ import torch
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
-from p2pnode.errors import ConfigError, NonFinite
+from p2pnode.errors import NonFinite
 from p2pnode.loop.weights.live_model import LiveModel
 from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.flat_model import FlatModel
 from tests.loops import Loop, homes_for
+from tests.raising import raises
 
 
 @pytest.fixture
@@ -50,11 +51,14 @@ def test_infinite_parameter_leaves_the_residual_unchanged(module):
 
 
 @pytest.mark.parametrize(
-    ("layer", "words"),
-    [(nn.Linear(2, 2, device="meta"), "1.weight is offloaded"), (nn.LazyBatchNorm1d(affine=False), "no shape yet")],
+    ("layer", "code", "named"),
+    [
+        (nn.Linear(2, 2, device="meta"), "model.offloaded-weight", "1.weight"),
+        (nn.LazyBatchNorm1d(affine=False), "model.lazy-weight", None),
+    ],
 )
-def test_weights_without_values_are_refused(layer, words):
-    with pytest.raises(ConfigError, match=words):
+def test_weights_without_values_are_refused(layer, code, named):
+    with raises(code, match=named):
         LiveModel(nn.Sequential(nn.Linear(2, 2), layer))
 
 

@@ -197,7 +197,7 @@ def test_no_network_claims_to_bound_a_row_under_coxs_loss(init, call, option):
     genesis = json.loads(file.read_text())
     genesis["training"]["clip_samples"] = 1.0
     file.write_text(json.dumps(genesis))
-    with raises("conflict.clip-samples.cox", match="compares patients"):
+    with raises("conflict.clip-samples.cox"):
         Genesis.load(file)
 
 

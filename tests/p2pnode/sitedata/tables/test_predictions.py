@@ -8,7 +8,6 @@ import pytest
 from safetensors.numpy import save_file
 
 from p2pnode.config.data_schema import Column, DataSchema
-from p2pnode.errors import ConfigError
 from p2pnode.sitedata.site import data_metadata
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.sitedata.tables.model import TableModel
@@ -60,16 +59,16 @@ def test_text_stays_text_in_a_workbook(inputs, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("weights", "metadata", "message"),
+    ("weights", "metadata", "code"),
     [
-        (WEIGHTS, {}, "not trained by --table"),
-        (WEIGHTS, {"data": '{"version": 4}'}, "later release"),
-        (WEIGHTS | {"0.bias": np.zeros(1)}, METADATA, "do not fit"),
+        (WEIGHTS, {}, "model.not-for-tables"),
+        (WEIGHTS, {"data": '{"version": 4}'}, "file.newer-format"),
+        (WEIGHTS | {"0.bias": np.zeros(1)}, METADATA, "model.invalid-weights"),
     ],
 )
-def test_other_models_are_refused(tmp_path, weights, metadata, message):
+def test_other_models_are_refused(tmp_path, weights, metadata, code):
     save_file(weights, tmp_path / "model", metadata)
-    with pytest.raises(ConfigError, match=message):
+    with raises(code):
         TableModel.load(tmp_path / "model")
 
 
@@ -105,5 +104,5 @@ def test_calibration_makes_the_mean_risk_that_of_a_site(inputs):
     assert np.mean(predict(model, inputs[1]).table["probability of =1+1"]) == pytest.approx(0.1, abs=1e-3)
     assert "from 50.0% to 10.0%" in note
     inputs[1].write_text("x,y\n" + "1,low\n" * 9)
-    with raises("predict.too-few-calibration-rows", match="0 rows with the class"):
+    with raises("predict.too-few-calibration-rows", match="0 rows"):
         calibrated(model, inputs[1])

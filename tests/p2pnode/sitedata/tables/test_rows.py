@@ -77,30 +77,30 @@ def test_workbook_keeps_numbers_apart_from_typed_text_and_refuses_two_tables(tmp
     assert read(tmp_path / "a.xlsx").tolist() == [[1.234, 3.5, 0, 1]]
     book.copy_worksheet(book.active)
     book.save(tmp_path / "a.xlsx")
-    with raises("table.ambiguous-sheet", match="'Sheet', 'Sheet Copy' could be the table"):
+    with raises("table.ambiguous-sheet", match="'Sheet', 'Sheet Copy'"):
         read(tmp_path / "a.xlsx")
 
 
 @pytest.mark.parametrize(
-    ("content", "message"),
+    ("content", "code", "named"),
     [
-        ("A title\n" + CLEAN + "\n# later\n2 mg,1,Bern,0\n", "row 8, column 'dose': '2 mg' is not a number"),
-        (CLEAN + "1,1,Genf,0\n", "row 5, column 'city': 'Genf' is none of 'Bern', 'Zürich'"),
-        (CLEAN + "1e99,1,Bern,0\n", "row 5, column 'dose': '1e99' is beyond"),
-        (CLEAN + '"2,5",1,Bern,0\n', "row 5, column 'dose': '2,5' is not a number with a decimal point"),
-        (CLEAN + "2,5,1,Bern,0\n", "row 5: 5 cells"),
-        (CLEAN + "2; 1; Bern; 0\n", "row 5: 1 cells"),
-        (CLEAN + "Total,8830,,2\n", "row 5: 'Total' sums up"),
-        (CLEAN.replace("Bern,0", 'Bern,"0'), "row 2: a quotation mark"),
-        (CLEAN.replace("dose", "dosis"), "no column 'dose'.*rename 'dosis'"),
-        (CLEAN.replace("city", "Dose"), "2 columns are named 'dose'"),
-        (HEADER, "no rows"),
-        (b"PAR1 and no more", "damaged"),
-        (b"PK\x03\x04 and no more", "damaged"),
+        ("A title\n" + CLEAN + "\n# later\n2 mg,1,Bern,0\n", "table.not-a-number", "row 8, column 'dose': '2 mg'"),
+        (CLEAN + "1,1,Genf,0\n", "table.unknown-category", "row 5, column 'city': 'Genf' .*'Bern', 'Zürich'"),
+        (CLEAN + "1e99,1,Bern,0\n", "table.number-too-large", "row 5, column 'dose': '1e99'"),
+        (CLEAN + '"2,5",1,Bern,0\n', "table.not-a-number", "row 5, column 'dose': '2,5' .*decimal point"),
+        (CLEAN + "2,5,1,Bern,0\n", "table.wrong-cell-count", "row 5: 5 cells"),
+        (CLEAN + "2; 1; Bern; 0\n", "table.wrong-cell-count", "row 5: 1 cell"),
+        (CLEAN + "Total,8830,,2\n", "table.summary-row", "row 5: 'Total'"),
+        (CLEAN.replace("Bern,0", 'Bern,"0'), "table.unclosed-quote", "row 2:"),
+        (CLEAN.replace("dose", "dosis"), "table.missing-column", "column 'dose'.*rename 'dosis'"),
+        (CLEAN.replace("city", "Dose"), "table.missing-column", "2 columns .*'dose'"),
+        (HEADER, "table.no-rows", "no rows"),
+        (b"PAR1 and no more", "table.damaged", ""),
+        (b"PK\x03\x04 and no more", "table.damaged", ""),
     ],
 )
-def test_refusal_names_file_row_and_column(tmp_path, content, message):
-    with pytest.raises(ConfigError, match=f"a.csv.*{message}") as refusal:
+def test_refusal_names_file_row_and_column(tmp_path, content, code, named):
+    with raises(code, match=f"a.csv.*{named}") as refusal:
         read(tmp_path / "a.csv", content)
     assert "Remedy" in str(refusal.value)
 
@@ -109,17 +109,15 @@ def test_workbook_cells_that_only_seem_empty_are_refused(tmp_path):
     book = openpyxl.Workbook()
     for row in (SCHEMA.header, [1, 2, "Bern", 1], [1, "=B2+1", "Bern", 1]):
         book.active.append(row)
-    for message in ("formula in B3 has no result", "C2:C3 are merged"):
+    for code, cells in (("table.formula-without-result", "B3"), ("table.merged-cells", "C2:C3")):
         book.save(tmp_path / "a.xlsx")
-        with pytest.raises(ConfigError, match=message):
+        with raises(code, match=cells):
             read(tmp_path / "a.xlsx")
         book.active.merge_cells("C2:C3")
 
 
 def test_number_that_fits_both_decimal_marks_is_not_guessed(tmp_path):
-    with raises(
-        "table.ambiguous-decimal-mark", match=r"row 2, column 'body_mass': '3.750' may have decimals or thousands"
-    ):
+    with raises("table.ambiguous-decimal-mark", match="row 2, column 'body_mass': '3.750'"):
         read(tmp_path / "a.csv", HEADER.replace(",", ";") + "1;3.750;Bern;0\n")
     assert [read(tmp_path / "a.csv", decimal=mark)[0, 1] for mark in ("point", "comma")] == [3.75, 3750]
 
@@ -147,7 +145,7 @@ def test_numbers_of_any_locale_are_right_or_refused_as_ambiguous(tmp_path_factor
 def test_too_large_table_is_refused_before_it_is_parsed(tmp_path, monkeypatch, limit):
     monkeypatch.setattr(files, limit, 3)
     monkeypatch.delattr(files.pyarrow.csv, "read_csv")
-    with raises("table.too-large", match="the limit is 3"):
+    with raises("table.too-large", match=r"limit is 3\b"):
         read(tmp_path / "a.csv", CLEAN)
 
 
@@ -182,7 +180,7 @@ def test_numbers_of_a_workbook_say_nothing_of_the_decimal_mark_of_its_texts(tmp_
     for row in (SCHEMA.header, *([1.5, mass, "Bern", 1] for mass in masses)):
         book.active.append(row)
     book.save(path := tmp_path / "a.xlsx")
-    with raises("table.ambiguous-decimal-mark", match=r"row 2, column 'body_mass'.*decimals or thousands"):
+    with raises("table.ambiguous-decimal-mark", match="row 2, column 'body_mass'"):
         read(path)
     if right:
         assert read(path, decimal="comma").tolist() == [[1.5, right, 0, 1]]

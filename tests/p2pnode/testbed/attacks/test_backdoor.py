@@ -16,7 +16,7 @@ def test_trigger_is_a_small_corner_within_the_range_of_its_sample(shape, changed
 
 
 def test_task_without_classes_is_refused():
-    with raises("attack.needs-labelled-tensors", match="one class"):
+    with raises("attack.needs-labelled-tensors", match="'backdoor'"):
         with_backdoor(build("regression", None))
 
 

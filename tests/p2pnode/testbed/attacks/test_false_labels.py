@@ -4,10 +4,10 @@ import pytest
 import torch
 
 from p2pnode.config.genesis import Training
-from p2pnode.errors import ConfigError
 from p2pnode.testbed.attacks.label_flipping import poisoned
 from p2pnode.training.tasks.task import build
 from p2pnode.training.trainer import Trainer
+from tests.raising import raises
 from tests.small_trainer import advance
 
 
@@ -39,9 +39,12 @@ def test_attacker_does_not_balance_its_loss():
 
 
 @pytest.mark.parametrize(
-    ("task", "attack", "error"),
-    [("regression", "false-labels", "one tensor with one class"), ("digits", "erase-class=10", "no sample of class")],
+    ("task", "attack", "code", "named"),
+    [
+        ("regression", "false-labels", "attack.needs-labelled-tensors", "'false-labels'"),
+        ("digits", "erase-class=10", "attack.class-not-present", "class 10"),
+    ],
 )
-def test_attack_that_would_do_nothing_is_refused(task, attack, error):
-    with pytest.raises(ConfigError, match=error):
+def test_attack_that_would_do_nothing_is_refused(task, attack, code, named):
+    with raises(code, match=named):
         poisoned(build(task, None), [attack])

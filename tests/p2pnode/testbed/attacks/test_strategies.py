@@ -191,26 +191,26 @@ def test_plug_in_adds_an_attack_but_replaces_none():
     assert compute("alie").tolist() == pytest.approx([0.5, -1.0])
     assert known_attacks()["twice"] == "a plug-in of jester 1.0"
     assert list(known_attacks())[-1] == list(ATTACKS)[-1]
-    with raises("attack.unknown", match=r"did you mean 'twice'\?.*; twice, a plug-in of jester 1.0"):
+    with raises("attack.unknown", match=r"'twice'\?.*; twice.*jester 1.0"):
         parse("twic")
-    with raises("attack.unexpected-parameter", match="twice takes no parameter"):
+    with raises("attack.unexpected-parameter", match="twice"):
         parse("twice=2")
 
 
 @pytest.mark.usefixtures("jester")
 @pytest.mark.parametrize(
-    ("name", "cause"),
+    ("name", "code", "named"),
     [
-        ("gone", "does not load.*No module named 'jester_gone'"),
-        ("number", "no callable from an AttackContext"),
-        ("short", r"returned torch.float32, \(1,\), not torch.float32, \(2,\)"),
-        ("word", "returned str"),
+        ("gone", "plugin.import-failed", "No module named 'jester_gone'"),
+        ("number", "attack.invalid-plugin", "AttackContext"),
+        ("short", "attack.invalid-result", r"torch.float32, \(1,\).*torch.float32, \(2,\)"),
+        ("word", "attack.invalid-result", r"\bstr\b"),
     ],
 )
-def test_broken_plug_in_is_reported_when_it_is_used(name, cause):
+def test_broken_plug_in_is_reported_when_it_is_used(name, code, named):
     check_attacks([name, "alie"])
     assert math.isfinite(compute("alie").sum())
-    with pytest.raises(ConfigError, match=rf"{cause}.*Remedy: mend or uninstall jester 1.0"):
+    with raises(code, match=f"{named}.*Remedy: .*jester 1.0"):
         compute(name)
 
 
@@ -238,27 +238,25 @@ def test_own_code_is_an_attack(own_code):
 def test_parsing_does_not_run_own_code(tmp_path):
     (tmp_path / "bomb.py").write_text("1 / 0\n")
     assert parse(f"{tmp_path}/bomb.py:x") == Attack(f"{tmp_path}/bomb.py:x")
-    with raises("user-code.import-failed", match=r"attack = .*bomb.py fails: ZeroDivisionError.* Remedy: "):
+    with raises("user-code.import-failed", match="attack = .*bomb.py .*ZeroDivisionError"):
         check_attacks([f"{tmp_path}/bomb.py:x"])
 
 
 @pytest.mark.usefixtures("modules_as_before")
 @pytest.mark.parametrize(
-    ("name", "cause"),
+    ("name", "code", "named"),
     [
-        ("number", "7 is no function. Remedy: name a function of an AttackContext"),
-        ("nobody", "has no nobody.*Remedy: "),
-        ("twice=2", "not a code reference. Remedy: "),
+        ("number", "attack.not-callable", ": 7 .*AttackContext"),
+        ("nobody", "user-code.name-not-found", " nobody"),
+        ("twice=2", "user-code.invalid-reference", "twice=2"),
     ],
 )
-def test_unusable_own_code_is_refused(own_code, name, cause):
-    with pytest.raises(ConfigError, match=f"attack = .*{cause}"):
+def test_unusable_own_code_is_refused(own_code, name, code, named):
+    with raises(code, match=f"attack = .*{named}"):
         check_attacks([f"{own_code}:{name}"])
 
 
 @pytest.mark.usefixtures("modules_as_before")
 def test_wrong_result_of_own_code_is_reported(own_code):
-    with raises(
-        "attack.invalid-result", match=r"it returned torch.float32, \(1,\), not torch.float32, \(2,\). Remedy: mend it"
-    ):
+    with raises("attack.invalid-result", match=r"torch.float32, \(1,\).*torch.float32, \(2,\)"):
         compute(f"{own_code}:short")

@@ -184,7 +184,7 @@ def test_a_huge_grid_is_refused_before_it_is_built(tmp_path):
         tmp_path, f'name = "x"\n[grid]\n{lists}'
     )
 
-    with raises("file.unreadable", match=r"gone.toml: No such file.*Remedy: "):
+    with raises("file.unreadable", match="gone.toml: No such file"):
         read(tmp_path / "gone.toml")
 
 

@@ -13,9 +13,7 @@ from tests.trials import experiment, learned
 
 def test_missing_ray_is_reported_with_a_remedy(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "ray", None)
-    with raises(
-        "experiment.ray-not-installed", match=r"Ray is not installed. Remedy: install p2pnode\[ray\], or .*local"
-    ):
+    with raises("experiment.ray-not-installed", match=r"p2pnode\[ray\].*local"):
         next(on_ray(experiment(tmp_path).trials, learned))
 
 

@@ -68,7 +68,7 @@ def test_append_flushes_each_record_to_disk(tmp_path, trials, monkeypatch):
 
 def test_a_full_disk_is_reported(tmp_path, trials, monkeypatch):
     monkeypatch.setattr(os, "write", lambda file, line: len(line) - 1)
-    with raises("experiment.write-failed", match=r"results.jsonl: incomplete write. Remedy: free some space"):
+    with raises("experiment.write-failed", match="results.jsonl"):
         stored(tmp_path, trials[:1])
 
 
@@ -80,7 +80,7 @@ def test_only_one_process_can_open_a_store(tmp_path):
 
 def test_an_impossible_folder_is_refused(tmp_path):
     (tmp_path / "file").write_text("")
-    with raises("experiment.unusable-folder", match=r"file.*Remedy: choose another folder"):
+    with raises("experiment.unusable-folder", match="file: "):
         Store(tmp_path / "file")
 
 

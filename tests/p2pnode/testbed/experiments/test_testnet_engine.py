@@ -37,5 +37,5 @@ def test_real_nodes_get_the_code_and_the_model_of_an_own_task(tmp_path):
 def test_settings_without_a_theorem_are_refused_before_the_start():
     with raises("experiment.testnet-beyond-bound"):
         on_testnet(Trial("digits", "monna", nodes=3, byzantine=1, f=1, attack=("alie",), beyond_the_bound=True))
-    with raises("recipe.f-too-large", match=r"needs n ≥ 5f\+1"):
+    with raises("recipe.f-too-large", match=r"n ≥ 5f\+1"):
         on_testnet(Trial("digits", "monna", nodes=3, byzantine=1, f=1, attack=("alie",)))

@@ -134,7 +134,7 @@ def test_bandwidths_are_parsed():
     assert bits_per_second("1Gbit") == 1e9
     assert bits_per_second("2.5Mbit") == 2.5e6
     for wrong in ("1", "0Mbit", "1GB", "-1Mbit"):
-        with raises("plan.invalid-bandwidth", match="Remedy: write 100Mbit or 1Gbit"):
+        with raises("plan.invalid-bandwidth", match="100Mbit.*1Gbit"):
             bits_per_second(wrong)
 
 

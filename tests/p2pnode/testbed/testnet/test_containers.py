@@ -53,9 +53,7 @@ def started(folder, attacks=(), data_dir=None):
 
 
 def test_missing_engine_is_refused_with_its_cause_and_remedy(engine):
-    with raises(
-        "testnet.no-container-engine", match=r"one is not installed; other is not installed. Remedy: install one or"
-    ):
+    with raises("testnet.no-container-engine", match="one is not installed; other is not installed.*Remedy: .*one or"):
         ContainerProvider()
     engine("one", version="echo 'Is the daemon running?' >&2; exit 1")
     with raises("testnet.no-container-engine", match=r"containers: Is the daemon running\?; other is not installed"):
@@ -72,7 +70,7 @@ def test_first_engine_that_answers_is_used(engine):
 
 def test_missing_image_is_refused_and_never_downloaded(engine, tmp_path):
     engine()
-    with raises("testnet.no-image", match=r"--image other: one has no such.*Remedy: one build -t other FOLDER"):
+    with raises("testnet.no-image", match="--image other: one .*one build -t other FOLDER"):
         ContainerProvider("other")
     assert "--pull=never" in started(tmp_path)[2]
 

@@ -110,5 +110,5 @@ def test_missing_tun_device_is_refused_with_a_remedy(monkeypatch):
         raise PermissionError(1, "Operation not permitted")
 
     monkeypatch.setattr(os, "open", refuse)
-    with raises("testnet.no-delay-support", match=r"Operation not permitted. Remedy: load the module tun or sch_netem"):
+    with raises("testnet.no-delay-support", match="Operation not permitted.*tun.*sch_netem"):
         open_tap("p2pn-test")

@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from p2pnode.errors import ConfigError
 from p2pnode.testbed.testnet import netns
 from p2pnode.testbed.testnet.netns import NetnsProvider
 from p2pnode.testbed.testnet.provider import TestnetFailed
@@ -198,9 +197,14 @@ def test_error_of_the_system_is_shown_and_nothing_remains(monkeypatch):
 def test_impossible_hosts_are_refused_with_a_remedy(monkeypatch):
     monkeypatch.setattr(netns.os, "geteuid", lambda: 1000)
     monkeypatch.setattr(netns.shutil, "which", lambda name: f"/sbin/{name}")
-    for arguments, remedy in (((251,), "use fewer nodes"), ((2, None, 0.301), "maximum is 300 ms"), ((2,), "use sudo")):
-        with pytest.raises(ConfigError, match=remedy):
+    for arguments, code, named in (
+        ((251,), "testnet.too-many-hosts", None),
+        ((2, None, 0.301), "testnet.delay-too-long", "300 ms"),
+        ((2,), "testnet.needs-root", "sudo"),
+    ):
+        with raises(code, match=named) as refusal:
             NetnsProvider(*arguments)
+        assert refusal.value.remedy
     monkeypatch.setattr(netns.shutil, "which", lambda name: None)
     with raises("testnet.no-iproute2"):
         NetnsProvider(2)

@@ -8,7 +8,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2pnode.errors import ConfigError
 from p2pnode.testbed.testnet.netns import NetnsProvider
 from p2pnode.testbed.testnet.perturbations import (
     DRAWN,
@@ -84,40 +83,46 @@ ALL = ", ".join(f'"{name}"' for name in NET.names)
 
 
 @pytest.mark.parametrize(
-    ("text", "message"),
+    ("text", "code", "named"),
     [
-        ("", r"p.toml: perturbation: field required. Remedy: write a table \[\[perturbation\]\]"),
-        ("recover_s = 0\n" + table(KILL), r"recover_s = '0': .*Remedy: choose within how many seconds"),
-        (table(KILL) + "[", r"p.toml: not TOML \(.*Remedy"),
-        (table(KILL, ("kill", "krill")), r"perturbation.0.kind = 'krill': .*Remedy: choose one of kill, restart"),
-        (table(KILL + "\nforce = 3"), r"perturbation.0.force = '3': .*Remedy"),
-        (table(KILL, ('["node0"]', "[]")), r"perturbation.0.nodes.*Remedy: list the names of nodes"),
-        (table(KILL, ("10", "0")), r"at_step = '0'.*Remedy: choose the step at which it starts"),
-        (table(KILL, ("node0", "node7")), "0.nodes: no node is called 'node7'. Remedy: choose among"),
-        (table(KILL, ('"node0"', '"node0", "node0"')), "a name appears twice. Remedy: list each node once"),
-        (table(KILL + "\nat_s = 1"), "at_step: it needs one start. Remedy: write either"),
-        (table(KILL, ("at_step = 10", "")), "at_step: it needs one start"),
-        (table(KILL) + table(KILL, ("10", "100")), "1.at_step: 100 is not before the last step, 100. Remedy"),
-        (table(KILL, ("for_s = 1", "")), "for_s: it is missing. Remedy: choose how many seconds"),
-        (table(KILL + "\nmegabits = 1"), "megabits: only kind slow has a rate, and it needs one. Remedy"),
-        (table(KILL, ("kill", "slow")), "megabits: only kind slow has a rate"),
+        ("", "settings.invalid", r"p.toml: perturbation: .*\[\[perturbation\]\]"),
+        ("recover_s = 0\n" + table(KILL), "settings.invalid", "recover_s = '0': .*Remedy: .*seconds"),
+        (table(KILL) + "[", "file.not-toml", "p.toml: "),
+        (
+            table(KILL, ("kill", "krill")),
+            "settings.invalid",
+            "perturbation.0.kind = 'krill': .*Remedy: .*kill, restart",
+        ),
+        (table(KILL + "\nforce = 3"), "settings.invalid", "perturbation.0.force = '3': "),
+        (table(KILL, ('["node0"]', "[]")), "settings.invalid", "perturbation.0.nodes.*Remedy: .*names"),
+        (table(KILL, ("10", "0")), "settings.invalid", "at_step = '0'.*Remedy: .*step"),
+        (table(KILL, ("node0", "node7")), "perturbation.unknown-node", "0.nodes: .*'node7'"),
+        (table(KILL, ('"node0"', '"node0", "node0"')), "perturbation.repeated-node", None),
+        (table(KILL + "\nat_s = 1"), "perturbation.needs-one-start", "at_step: "),
+        (table(KILL, ("at_step = 10", "")), "perturbation.needs-one-start", "at_step: "),
+        (table(KILL) + table(KILL, ("10", "100")), "perturbation.starts-too-late", "1.at_step: 100 .* 100"),
+        (table(KILL, ("for_s = 1", "")), "perturbation.no-duration", "for_s: "),
+        (table(KILL + "\nmegabits = 1"), "perturbation.misplaced-rate", "megabits: .*slow"),
+        (table(KILL, ("kill", "slow")), "perturbation.misplaced-rate", "megabits: .*slow"),
         (
             table(KILL, ("kill", "partition"), ('"node0"', ALL)),
-            "the other side is empty. Remedy: list the nodes of one",
+            "perturbation.empty-side",
+            None,
         ),
-        (table(LIAR + "\nfor_s = 1"), "for_s: a Byzantine node stays one. Remedy: leave it out"),
-        (table(LIAR, ("node0", "node6")), "node6 is Byzantine already. Remedy: choose an honest node"),
-        (table(LIAR) + table(LIAR), "node0 is Byzantine already"),
-        (table(LIAR) + table(LIAR, ("0", "1")), r"nodes: 3 nodes would be Byzantine, and f = 2. Remedy"),
+        (table(LIAR + "\nfor_s = 1"), "perturbation.unexpected-duration", "for_s: "),
+        (table(LIAR, ("node0", "node6")), "perturbation.already-byzantine", "node6"),
+        (table(LIAR) + table(LIAR), "perturbation.already-byzantine", "node0"),
+        (table(LIAR) + table(LIAR, ("0", "1")), "perturbation.byzantine-above-f", "nodes: 3 .*f = 2"),
     ],
 )
-def test_mistake_is_refused_with_key_cause_and_remedy(tmp_path, text, message):
-    with pytest.raises(ConfigError, match=message):
+def test_mistake_is_refused_with_key_cause_and_remedy(tmp_path, text, code, named):
+    with raises(code, match=named) as refusal:
         load(tmp_path, text).checked(NET, "p")
+    assert refusal.value.remedy
 
 
 def test_missing_file_is_refused(tmp_path):
-    with raises("file.unreadable", match=r"perturb = .*none.toml': No such file.*Remedy: name a file, or random"):
+    with raises("file.unreadable", match="perturb = .*none.toml': No such file.*random"):
         Perturbations.load(tmp_path / "none.toml")
 
 
@@ -125,9 +130,7 @@ def test_missing_file_is_refused(tmp_path):
 def test_engine_that_cannot_inject_a_fault_names_one_that_can(tmp_path, kind):
     text = table(KILL + ("\nmegabits = 1" if kind == "slow" else ""), ("kill", kind))
     assert load(tmp_path, text).checked(NET, "p")
-    with raises(
-        "perturbation.unsupported-by-engine", match=rf"0.kind: --engine processes cannot inject {kind}. Remedy: .*netns"
-    ):
+    with raises("perturbation.unsupported-by-engine", match=f"0.kind: --engine processes .*{kind}.*netns"):
         load(tmp_path, text).checked(LOOPBACK, "p")
 
 

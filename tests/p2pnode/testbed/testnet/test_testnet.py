@@ -11,7 +11,6 @@ from safetensors.numpy import save_file
 
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
-from p2pnode.errors import ConfigError
 from p2pnode.monitoring.server import AdminServer
 from p2pnode.testbed.testnet import provider, testnet
 from p2pnode.testbed.testnet.testnet import NodeView, TestnetConfig, archive_previous_run, disagreement, free_ports
@@ -126,13 +125,13 @@ def test_folder_that_is_no_testnet_or_in_use_is_refused_and_left_alone(tmp_path)
     (running / "node0").mkdir()
     with Home(running / "node0").lock():
         before = tree(tmp_path)
-        for name, message in (
-            ("thesis", "it holds something else than a testnet. Remedy: choose another folder"),
-            ("file", "it holds something else than a testnet"),
-            ("n" * 256, "File name too long. Remedy: choose another folder"),
-            ("running", "runs this node; stop it first"),
+        for name, code, named in (
+            ("thesis", "testnet.folder-not-empty", None),
+            ("file", "testnet.folder-not-empty", None),
+            ("n" * 256, "testnet.unusable-folder", "File name too long"),
+            ("running", "home.in-use", "runs this node"),
         ):
-            with pytest.raises(ConfigError, match=message):
+            with raises(code, match=named):
                 archive_previous_run(tmp_path / name)
         assert tree(tmp_path) == before
 
@@ -156,9 +155,7 @@ def test_too_few_ports_are_reported(monkeypatch):
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         monkeypatch.setattr(provider, "PORTS", range(port, port + 1))
-        with raises(
-            "testnet.no-free-ports", testnet.TestnetFailed, match=f"fewer than 1 free ports between {port} and"
-        ):
+        with raises("testnet.no-free-ports", testnet.TestnetFailed, match=f" 1 .* {port} "):
             free_ports(1)
 
 
@@ -253,7 +250,7 @@ def test_busy_node_is_no_stall_until_it_seems_to_hang(tmp_path, status, work):
     net._busy_at -= 6
     net._check()
     net._moved = (net._moved[0], time.monotonic() - 301)
-    with raises("testnet.stalled", testnet.TestnetFailed, match=f"no step in 300 s: node0 {work}"):
+    with raises("testnet.stalled", testnet.TestnetFailed, match=f"300 s: node0 {work}"):
         net._check()
 
 
@@ -272,7 +269,7 @@ def test_failed_honest_node_ends_the_run_with_its_reason(tmp_path):
     ):
         if file is not None:
             file.write_text(text)
-        with raises("testnet.node-failed", testnet.TestnetFailed, match=f"node1 failed with exit code 1: .*{message}"):
+        with raises("testnet.node-failed", testnet.TestnetFailed, match=f"node1 .*code 1: .*{message}"):
             net._check()
 
 
@@ -281,9 +278,7 @@ def test_killed_node_is_tolerated_and_killed_network_or_fork_server_is_not(tmp_p
     net.nodes[0].exit = -9
     net._check()
     net._fork_server.returncode = -9
-    with raises(
-        "testnet.fork-server-ended", testnet.TestnetFailed, match="the process that starts the nodes was killed"
-    ):
+    with raises("testnet.fork-server-ended", testnet.TestnetFailed, match="was killed"):
         net._check()
     for node in net.honest:
         node.exit = -9

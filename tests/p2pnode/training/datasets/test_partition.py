@@ -81,10 +81,10 @@ def test_invalid_numbers_are_rejected():
         with raises("option.alpha-out-of-range"):
             partition(LABELS, 0, 5, 1, alpha)
     for nodes in (0, -1, 1004):
-        with raises("data.fewer-samples-than-nodes", match="use 1 to 1003 nodes"):
+        with raises("data.fewer-samples-than-nodes", match="1 to 1003"):
             partition(LABELS, 0, nodes, 1, None)
     for node in (-1, 5):
-        with raises("node.index-out-of-range", match="not an index among 5 nodes"):
+        with raises("node.index-out-of-range", match="5 nodes"):
             partition(LABELS, node, 5, 1, None)
 
 

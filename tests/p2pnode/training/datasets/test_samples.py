@@ -11,7 +11,6 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
-from p2pnode.errors import ConfigError
 from p2pnode.training.datasets.samples import Samples
 from tests.raising import raises
 
@@ -120,24 +119,37 @@ def test_mappings_are_features_and_labels_at_once():
 
 
 @pytest.mark.parametrize(
-    ("given", "reason"),
+    ("given", "code", "named"),
     [
-        (Endless(), "a Endless cannot be indexed"),
-        (DataLoader(Endless()), "a Endless cannot be indexed"),
-        (iter([1]), "cannot be indexed"),
-        (None, "a NoneType cannot be indexed"),
-        (DataLoader(Lazy(), sampler=WeightedRandomSampler([1.0] * 6, 6, False)), "DataLoader has a Weighted.*Sampler"),
-        (DataLoader(Lazy(), sampler=WeightedRandomSampler([1.0] * 5, 6)), "DataLoader has a WeightedRandomSampler"),
-        (DataLoader(Lazy(), sampler=DistributedSampler(Lazy(), 2, 0)), "DataLoader has a DistributedSampler"),
-        (TensorDataset(X[:0], Y[:0]), "no samples"),
-        ([], "no samples"),
-        (DataLoader(Lazy(), batch_size=None), "joins no samples, because of batch_size=None"),
-        ({"train": Lazy(), "test": Lazy()}, "a dict of train, test has no numbered samples"),
+        (Endless(), "data.not-indexable", "Endless"),
+        (DataLoader(Endless()), "data.not-indexable", "Endless"),
+        (iter([1]), "data.not-indexable", ""),
+        (None, "data.not-indexable", "NoneType"),
+        (
+            DataLoader(Lazy(), sampler=WeightedRandomSampler([1.0] * 6, 6, False)),
+            "data.unsupported-sampler",
+            "DataLoader has a WeightedRandomSampler",
+        ),
+        (
+            DataLoader(Lazy(), sampler=WeightedRandomSampler([1.0] * 5, 6)),
+            "data.unsupported-sampler",
+            "DataLoader has a WeightedRandomSampler",
+        ),
+        (
+            DataLoader(Lazy(), sampler=DistributedSampler(Lazy(), 2, 0)),
+            "data.unsupported-sampler",
+            "DistributedSampler",
+        ),
+        (TensorDataset(X[:0], Y[:0]), "data.empty", ""),
+        ([], "data.empty", ""),
+        (DataLoader(Lazy(), batch_size=None), "data.loader-without-batches", "batch_size=None"),
+        ({"train": Lazy(), "test": Lazy()}, "data.mapping-without-samples", "train, test"),
     ],
 )
-def test_unsuitable_data_is_rejected(given, reason):
-    with pytest.raises(ConfigError, match=rf"(?s)^mine: .*{reason}.* Remedy: "):
+def test_unsuitable_data_is_rejected(given, code, named):
+    with raises(code, match=f"^mine: .*{named}") as refusal:
         Samples(given, "mine")
+    assert refusal.value.remedy
 
 
 def joined(samples):
@@ -174,7 +186,7 @@ def test_batches_keep_the_form_that_people_gave_them(given, features, labels):
 def test_labels_are_needed_only_to_split_by_them():
     samples = Samples([{"x": x, "label": y} for x, y in zip(X, Y, strict=True)])
     assert torch.equal(samples.take(ROWS)[1]["label"], Y[ROWS])
-    with raises("data.labels-not-found", match=r"labels in a dict are not known, but alpha .* Remedy: "):
+    with raises("data.labels-not-found", match="dict .*alpha"):
         _ = samples.labels
 
 

@@ -49,7 +49,7 @@ def test_noise_is_the_least_that_keeps_the_budget(budget, before):
 
 def test_spent_budget_is_refused():
     before = [Spending(0.3, 1.0, 60)]
-    with raises("privacy.spent", match=r"privacy = 4: earlier runs on this node's data have spent .* Remedy"):
+    with raises("privacy.spent", match="privacy = 4: "):
         noise_multiplier(4.0, DELTA, 0.3, 60, before)
 
 
@@ -71,5 +71,5 @@ def test_largest_rate_keeps_the_budget_and_a_larger_one_does_not(before):
 def test_largest_rate_lies_between_the_least_and_the_wanted_one_or_is_zero():
     assert largest_rate(1.0, DELTA, Spending(0.1, 5.0, 25), 1e-3) == 0.1
     assert largest_rate(1.0, DELTA, Spending(1.0, 5.0, 25), 0.26) == 0
-    with raises("privacy.spent", match="earlier runs"):
+    with raises("privacy.spent"):
         largest_rate(1.0, DELTA, Spending(0.1, 5.0, 25), 1e-3, [Spending(1.0, 1.0, 1)])

@@ -9,7 +9,7 @@ from torch.utils.data import ConcatDataset, DataLoader, Subset, TensorDataset
 
 import p2pnode
 from p2pnode.config.genesis import Training
-from p2pnode.errors import ConfigError, UserCodeError
+from p2pnode.errors import UserCodeError
 from p2pnode.monitoring.log import open_log
 from p2pnode.training.differential_privacy import isolation
 from p2pnode.training.differential_privacy.accountant import Spending
@@ -99,21 +99,26 @@ WHOLE, LISTED, ARRAYS = Augmented(X, Y), list(zip(X, Y, strict=True)), (X.numpy(
 
 
 @pytest.mark.parametrize(
-    ("parts", "reason"),
+    ("parts", "code", "named"),
     [
-        ({"factory": lambda: nn.Embedding(5, 2, max_norm=1.0)}, "max_norm"),
-        ({"factory": lambda: Reacting(lambda m, _: m.weight.data.clamp_(max=0), -9)}, "changes trainable parameters"),
-        ({"data": ConcatDataset([WHOLE, WHOLE])}, "a sample several times"),
-        ({"data": LISTED + LISTED[:3]}, "a sample several times"),
-        ({"data": (X, Y), "test": (X[30:], Y[30:])}, "tested on the training data"),
-        ({"data": ARRAYS, "test": ARRAYS}, "tested on the training data"),
-        ({"data": LISTED, "test": LISTED[:5]}, "tested on the training data"),
-        ({"data": DataLoader(WHOLE), "test": Subset(WHOLE, [7])}, "tested on the training data"),
+        ({"factory": lambda: nn.Embedding(5, 2, max_norm=1.0)}, "privacy.embedding-max-norm", "max_norm"),
+        (
+            {"factory": lambda: Reacting(lambda m, _: m.weight.data.clamp_(max=0), -9)},
+            "privacy.state-without-noise",
+            "trainable parameters",
+        ),
+        ({"data": ConcatDataset([WHOLE, WHOLE])}, "privacy.repeated-sample", None),
+        ({"data": LISTED + LISTED[:3]}, "privacy.repeated-sample", None),
+        ({"data": (X, Y), "test": (X[30:], Y[30:])}, "privacy.tested-on-training-data", None),
+        ({"data": ARRAYS, "test": ARRAYS}, "privacy.tested-on-training-data", None),
+        ({"data": LISTED, "test": LISTED[:5]}, "privacy.tested-on-training-data", None),
+        ({"data": DataLoader(WHOLE), "test": Subset(WHOLE, [7])}, "privacy.tested-on-training-data", None),
     ],
 )
-def test_what_would_leave_without_noise_is_refused(parts, reason):
-    with pytest.raises(ConfigError, match=f"privacy: .*{reason}.* Remedy: "):
+def test_what_would_leave_without_noise_is_refused(parts, code, named):
+    with raises(code, match=named) as refusal:
         private(**parts)
+    assert refusal.value.remedy
 
 
 def test_disjoint_parts_of_one_data_set_are_accepted():
@@ -139,9 +144,7 @@ class Broken(TensorDataset):
 
 def test_rehearsal_reads_no_private_sample_and_an_error_quotes_none():
     trainer = private(data=Broken(X, Y))
-    with raises(
-        "user-code.failed-on-private-data", UserCodeError, match=r"ValueError, raised in .*test_isolation\.py"
-    ) as raised:
+    with raises("user-code.failed-on-private-data", UserCodeError, match=r"ValueError.*test_isolation\.py") as raised:
         trainer.step(0)
     assert RECORD not in "".join(traceback.format_exception(raised.value))
 

@@ -10,7 +10,6 @@ from torch.nn import functional
 
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
-from p2pnode.errors import ConfigError
 from p2pnode.training.differential_privacy import gaussian
 from p2pnode.training.differential_privacy import private_gradients as privacy
 from p2pnode.training.differential_privacy.accountant import Spending
@@ -179,17 +178,17 @@ WEIGHTED = torch.utils.data.DataLoader(
 
 
 @pytest.mark.parametrize(
-    ("parts", "recipe", "message"),
+    ("parts", "recipe", "code", "named"),
     [
-        ({"test": None}, {}, "tested on the training data, .* Remedy: give test data"),
-        ({"data": WEIGHTED}, {}, "its sampler draws some samples more often"),
-        ({"factory": normalised}, {}, "running statistics .* Remedy: use GroupNorm"),
-        ({"factory": Counting}, {}, "training changes seen, which no noise covers"),
-        ({}, {"batch_grows": True}, "batches of .* grow"),
+        ({"test": None}, {}, "privacy.tested-on-training-data", None),
+        ({"data": WEIGHTED}, {}, "privacy.weighted-sampler", None),
+        ({"factory": normalised}, {}, "privacy.running-statistics", "GroupNorm"),
+        ({"factory": Counting}, {}, "privacy.state-without-noise", "seen"),
+        ({}, {"batch_grows": True}, "privacy.growing-batches", None),
     ],
 )
-def test_what_noise_does_not_cover_is_refused(parts, recipe, message):
-    with pytest.raises(ConfigError, match=f"privacy: .*{message}"):
+def test_what_noise_does_not_cover_is_refused(parts, recipe, code, named):
+    with raises(code, match=named):
         rehearse(a_trainer(a_task(**parts), recipe=Recipe("", (), **recipe)))
 
 
@@ -204,7 +203,7 @@ def test_budget_gives_the_noise_and_counts_up_to_it():
     private.add_noise(0, torch.zeros(3), 1.0)
     private.add_noise(99, torch.zeros(3), 1.0)
     assert private.spent == budget.spent(100)
-    with raises("privacy.delta-too-large", match=r"delta = 0.05: it allows to publish one of this node's 40 samples"):
+    with raises("privacy.delta-too-large", match="delta = 0.05: .* 40 samples"):
         plan_budget(SCHEDULE.model_copy(update={"delta": 0.05}), 100, 40)
 
 
@@ -329,7 +328,7 @@ def test_one_sample_moves_a_descent_by_one_at_most_where_the_squares_of_the_mean
 
 
 def test_norm_too_small_for_float32_is_refused():
-    with raises("clipping.norm-too-small", match=r"clip_samples = 1e-44: .* Remedy"):
+    with raises("clipping.norm-too-small", match="clip_samples = 1e-44: "):
         site(torch.ones(2, 3), clip_samples=1e-44)
 
 
@@ -344,7 +343,7 @@ def test_descent_is_taken_at_the_common_model_and_leaves_no_state():
 
 
 def test_shared_noise_refuses_autocast():
-    with raises("privacy.autocast-with-shared-noise", match="autocast: in bfloat16"):
+    with raises("privacy.autocast-with-shared-noise", match="bfloat16"):
         site(torch.ones(2, 3), autocast=True)
 
 

@@ -182,7 +182,7 @@ def weighted(outputs, labels):
 )
 def test_loss_that_is_no_mean_over_samples_is_refused(loss, remedy):
     task = make_task("own", MODELS["perceptron"], a_batch(0), loss)
-    with raises("clipping.loss-not-a-mean", match=f"clip_samples: the loss of a batch is .*{remedy}"):
+    with raises("clipping.loss-not-a-mean", match=f"clip_samples: .*{remedy}"):
         rehearse(a_trainer(task))
     rehearse(a_trainer(replace(task, loss=functional.cross_entropy)))
 
@@ -192,7 +192,7 @@ def test_layer_that_mixes_samples_is_refused():
         return nn.Sequential(nn.Linear(6, 4), nn.BatchNorm1d(4, track_running_stats=False), nn.Linear(4, 3))
 
     task = make_task("own", factory, a_batch(0), functional.cross_entropy)
-    with raises("clipping.batch-norm", match=r"clip_samples: layer 1 normalises .* Remedy: use GroupNorm"):
+    with raises("clipping.batch-norm", match="clip_samples: layer 1 .*GroupNorm"):
         a_trainer(task)
 
 

@@ -7,7 +7,6 @@ from torch.optim.swa_utils import update_bn
 
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe, build_recipe
-from p2pnode.errors import ConfigError
 from p2pnode.protocols.committee import Committee
 from p2pnode.training.optimizers.descent import PolyakMomentum
 from p2pnode.training.tasks.user_task import make_task
@@ -179,21 +178,26 @@ class Forgetful(SGD):
 
 
 @pytest.mark.parametrize(
-    ("make", "reason"),
+    ("make", "code", "named"),
     [
-        (AdamW([nn.Parameter(X)]), "a AdamW, not a function"),
-        (lambda _: None, "a NoneType, not a function"),
-        (lambda _: AdamW([nn.Parameter(X)]), "it holds parameters that are not the module's"),
-        (lambda module: AdamW(module[2].parameters()), r"it leaves out 2 trainable parameters, such as 0\.weight"),
-        (lambda module: torch.optim.LBFGS(module.parameters()), "LBFGS cannot take 50 gradient.*closure"),
-        (lambda module: (one := SGD(module.parameters()), one), "there are several"),
-        (lambda module: (one := SGD(module.parameters()), lr_scheduler.OneCycleLR(one, 1, 48)), "SGD cannot.*is 48"),
-        (lambda module: Forgetful(module.parameters()), r"Forgetful .*its state_dict\(\) lacks a part"),
+        (AdamW([nn.Parameter(X)]), "optimizer.wrong-type", " AdamW"),
+        (lambda _: None, "optimizer.wrong-type", "NoneType"),
+        (lambda _: AdamW([nn.Parameter(X)]), "optimizer.foreign-parameters", ""),
+        (lambda module: AdamW(module[2].parameters()), "optimizer.missing-parameters", r" 2 .* 0\.weight"),
+        (lambda module: torch.optim.LBFGS(module.parameters()), "optimizer.trial-failed", "LBFGS .* 50 .*closure"),
+        (lambda module: (one := SGD(module.parameters()), one), "optimizer.more-than-one", ""),
+        (
+            lambda module: (one := SGD(module.parameters()), lr_scheduler.OneCycleLR(one, 1, 48)),
+            "optimizer.trial-failed",
+            "SGD .* 48",
+        ),
+        (lambda module: Forgetful(module.parameters()), "optimizer.not-reproducible", r"Forgetful .*state_dict\(\)"),
     ],
 )
-def test_unsuitable_optimiser_is_refused(make, reason):
-    with pytest.raises(ConfigError, match=rf"^optimiser: {reason}.* Remedy: "):
+def test_unsuitable_optimiser_is_refused(make, code, named):
+    with raises(code, match=f"^optimiser: .*{named}") as refusal:
         a_trainer(make)
+    assert refusal.value.remedy
 
 
 def test_frozen_parameters_may_be_among_those_of_the_optimiser():
@@ -212,7 +216,7 @@ def test_frozen_parameters_may_be_among_those_of_the_optimiser():
 def test_recipes_that_agree_on_gradients_refuse_an_own_optimiser(name):
     recipe = build_recipe(name, Committee(3, 0))
     a_trainer(None, recipe=recipe)
-    with raises("recipe.no-local-steps", match=rf"nodes of {name} agree on gradients.*\(dsgd, trimmed, "):
+    with raises("recipe.no-local-steps", match=rf"{name} .*\(dsgd, trimmed, "):
         a_trainer(recipe=recipe)
 
 

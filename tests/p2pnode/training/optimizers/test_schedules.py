@@ -2,7 +2,7 @@ import pytest
 from torch.optim import SGD
 from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, OneCycleLR, ReduceLROnPlateau, StepLR
 
-from p2pnode.errors import ConfigError
+from tests.raising import raises
 from tests.small_trainer import a_trainer, advance, net
 
 
@@ -81,13 +81,17 @@ def test_schedule_for_another_clock_is_reported(schedule, texts):
 
 
 @pytest.mark.parametrize(
-    ("form", "reason"),
+    ("form", "code", "named"),
     [
-        (lambda sgd: (sgd, halving(SGD(net().parameters()))), "no schedule of this optimizer"),
-        (lambda sgd: {"optimizer": sgd, "scheduler": halving(sgd)}, "unknown key 'scheduler'"),
-        (lambda sgd: (sgd, {"scheduler": halving(sgd), "interval": "day"}), "interval = 'day'"),
+        (lambda sgd: (sgd, halving(SGD(net().parameters()))), "optimizer.foreign-schedule", None),
+        (lambda sgd: {"optimizer": sgd, "scheduler": halving(sgd)}, "optimizer.unknown-key", "'scheduler'"),
+        (
+            lambda sgd: (sgd, {"scheduler": halving(sgd), "interval": "day"}),
+            "optimizer.invalid-interval",
+            "interval = 'day'",
+        ),
     ],
 )
-def test_schedule_without_effect_is_refused(form, reason):
-    with pytest.raises(ConfigError, match=reason):
+def test_schedule_without_effect_is_refused(form, code, named):
+    with raises(code, match=named):
         watched(form)

@@ -4,7 +4,7 @@ from torch import nn
 from torch.nn import functional
 from torch.nn.utils import prune
 
-from p2pnode.errors import ConfigError, ShapeMismatch, TrainingError
+from p2pnode.errors import ShapeMismatch, TrainingError
 from p2pnode.training.parameters.flat_model import FlatModel, copied, unflatten
 from tests.raising import raises
 
@@ -66,12 +66,12 @@ def test_personal_parameters_follow_the_exchanged_ones():
 def test_unsuitable_personal_part_is_refused():
     tied = nn.ModuleDict({name: nn.Linear(4, 4) for name in ("body", "head", "header")})
     tied["head"].weight = tied["body"].weight
-    for module, personal, reason in (
-        (tied, "head", "a parameter in it is tied to one outside, which is exchanged. Remedy: untie them"),
-        (tied, "he", "none of the trainable parameters are in it. Remedy: name a part of the model, such as header"),
-        (nn.Sequential(nn.Linear(4, 4)), "0", "all of the trainable parameters are in it"),
+    for module, personal, code, named in (
+        (tied, "head", "personal.tied-to-exchanged", ""),
+        (tied, "he", "personal.none-or-all", "none .* header"),
+        (nn.Sequential(nn.Linear(4, 4)), "0", "personal.none-or-all", "all "),
     ):
-        with pytest.raises(ConfigError, match=rf"^personal = '{personal}': {reason}"):
+        with raises(code, match=f"^personal = '{personal}': {named}"):
             FlatModel(module, CPU, personal)
     tied["head"].requires_grad_(False)
     assert len(FlatModel(tied, CPU, "header").exchanged) == 4
@@ -106,7 +106,7 @@ def test_load_copies_the_vector_into_the_parameters():
 def test_vector_of_wrong_shape_or_dtype_is_rejected(change):
     model = FlatModel(network(), CPU)
     before = model.vector.clone()
-    with raises("training.shape-mismatch", ShapeMismatch, match="a vector has shape"):
+    with raises("training.shape-mismatch", ShapeMismatch):
         model.load(change(torch.ones_like(model.vector)))
     assert torch.equal(model.vector, before)
 
@@ -182,15 +182,15 @@ def test_loss_may_have_one_dimension():
 
 
 @pytest.mark.parametrize(
-    ("module", "reason"),
+    ("module", "code", "named"),
     [
-        (nn.Linear(2, 2).requires_grad_(False), "no trainable parameter. Remedy: "),
-        (nn.LazyLinear(2), "weight has no shape yet. Remedy: run the model once"),
-        (nn.Linear(2, 2, dtype=torch.complex64), "weight is torch.complex64. Remedy: "),
+        (nn.Linear(2, 2).requires_grad_(False), "training.failed", "no trainable parameter"),
+        (nn.LazyLinear(2), "model.lazy-weight", "weight "),
+        (nn.Linear(2, 2, dtype=torch.complex64), "model.complex-parameter", "weight .*torch.complex64"),
     ],
 )
-def test_model_without_trainable_real_parameters_is_rejected(module, reason):
-    with pytest.raises(TrainingError, match=reason):
+def test_model_without_trainable_real_parameters_is_rejected(module, code, named):
+    with raises(code, TrainingError, match=named):
         FlatModel(module, CPU)
 
 

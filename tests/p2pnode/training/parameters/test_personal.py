@@ -5,11 +5,11 @@ import torch
 from torch import nn
 
 import p2pnode
-from p2pnode.errors import ConfigError
 from p2pnode.training.parameters.flat_model import exchanged_parameters
 from p2pnode.training.parameters.personal import frees_outputs, personal_part
 from p2pnode.training.parameters.weights import fingerprint
 from tests.loops import EXACT, homes_for, results, started
+from tests.raising import raises
 
 
 def net():
@@ -46,11 +46,16 @@ def test_names_may_come_from_the_state_dict_in_any_order():
 
 
 @pytest.mark.parametrize(
-    ("given", "cause"),
-    [(["1", "bn"], "'bn': none"), ([nn.ReLU()], "ReLU is no name"), (3, "no name"), (["1.running_mean"], "a part of")],
+    ("given", "code", "named"),
+    [
+        (["1", "bn"], "personal.none-or-all", "'bn': none"),
+        ([nn.ReLU()], "personal.not-a-name", "ReLU"),
+        (3, "personal.not-a-name", None),
+        (["1.running_mean"], "personal.splits-statistics", None),
+    ],
 )
-def test_mistakes_are_refused(given, cause):
-    with pytest.raises(ConfigError, match=cause):
+def test_mistakes_are_refused(given, code, named):
+    with raises(code, match=named):
         exchanged_parameters(net(), personal_part(given))
 
 

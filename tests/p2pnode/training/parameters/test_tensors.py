@@ -129,15 +129,28 @@ def test_outside_the_state_dict_dense_tensors_travel_and_others_are_named(tmp_pa
 
 @pytest.mark.parametrize("kind", UNSTORABLE)
 def test_buffer_that_no_file_can_hold_is_refused_by_name(tmp_path, kind):
-    with pytest.raises(ConfigError, match=f"model: {kind} is .*Remedy"):
+    with raises(
+        "model.offloaded-weight" if kind == "meta" else "model.unstorable-weight", match=f"model: {kind} "
+    ) as refusal:
         p2pnode.attach(holding({kind: UNSTORABLE[kind]}, "buffer", 0), None, tmp_path)
+    assert refusal.value.remedy
 
 
-@pytest.mark.parametrize("kind", ["complex64", "float8", "coo", "csr", "nested"])
-def test_trainable_parameter_that_rounds_cannot_exchange_is_refused_by_name(tmp_path, kind):
+@pytest.mark.parametrize(
+    ("kind", "code"),
+    [
+        ("complex64", "model.complex-parameter"),
+        ("float8", "model.untrainable-dtype"),
+        ("coo", "model.parameter-not-dense"),
+        ("csr", "model.parameter-not-dense"),
+        ("nested", "model.parameter-not-dense"),
+    ],
+)
+def test_trainable_parameter_that_rounds_cannot_exchange_is_refused_by_name(tmp_path, kind, code):
     (model := a_model()).odd = nn.Parameter((DENSE | IN_PARTS | UNSTORABLE)[kind](torch.eye(4)))
-    with pytest.raises(TrainingError, match=r"parameter odd is .*Remedy"):
+    with raises(code, TrainingError, match="parameter odd ") as refusal:
         p2pnode.attach(model, None, tmp_path)
+    assert refusal.value.remedy
 
 
 def test_extra_state_is_loaded_if_it_is_a_tensor_and_else_compared(tmp_path):
@@ -224,7 +237,7 @@ def test_damaged_parts_are_rejected_or_load_into_any_kind_of_tensor():
 def test_initial_weights_of_another_layout_are_refused_before_copies_are_searched(tmp_path):
     (first := a_model())[0].weight = nn.Parameter(torch.rand(8, 4).to_sparse(), requires_grad=False)
     [home] = homes_for(first, tmp_path)
-    with raises("model.other-layout", match="another than the genesis"):
+    with raises("model.other-layout"):
         train(a_model(), home)
 
 

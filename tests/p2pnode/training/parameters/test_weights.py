@@ -4,7 +4,6 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
-from p2pnode.errors import ConfigError
 from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.weights import fingerprint, load_weights, read, to_safetensors, write
 from tests.raising import raises
@@ -101,7 +100,7 @@ def test_loading_converts_dtypes_and_accepts_any_name_of_tied_weights(tmp_path):
 @pytest.mark.parametrize(
     ("edit", "reason"),
     [
-        (lambda given: given.pop("table"), "w: missing table. Remedy: "),
+        (lambda given: given.pop("table"), "w: missing table"),
         (lambda given: given.update(more=torch.ones(1), most=torch.ones(1)), "w: not in the model: more and 1 more"),
         (lambda given: given.update(table=torch.ones(4)), "w: of another shape: table"),
     ],
@@ -116,9 +115,14 @@ def test_weights_of_another_model_change_nothing(edit, reason):
 
 def test_invalid_weights_file_is_rejected(tmp_path):
     (tmp_path / "w").write_bytes(b"no weights")
-    for name, reason in (("w", "not a safetensors file"), ("none", "No such file"), (".", "Is a directory")):
-        with pytest.raises(ConfigError, match=f"{reason}.* Remedy: "):
+    for name, code, named in (
+        ("w", "weights.not-safetensors", None),
+        ("none", "weights.unreadable", "No such file"),
+        (".", "weights.unreadable", "Is a directory"),
+    ):
+        with raises(code, match=named) as refusal:
             read(tmp_path / name)
+        assert refusal.value.remedy
     (tmp_path / "w").write_bytes(to_safetensors(nn.Linear(1, 1), {})[:-1])
     with raises("weights.not-safetensors"):
         weights.read(tmp_path / "w")

@@ -89,7 +89,7 @@ def test_published_mnist_files_are_read_completely():
 
 
 def test_missing_data_is_rejected_with_a_remedy(folder):
-    with raises("task.unknown", match="'imagenet'; choose one of digits, mnist, fashion-mnist"):
+    with raises("task.unknown", match="'imagenet'.*digits, mnist, fashion-mnist"):
         load("imagenet", None)
     assert_rejected(None, "data_dir", "mnist", "name their folder by --data-dir")
     assert_rejected(folder / "absent", "data_dir", "absent", "not a folder")
@@ -180,18 +180,19 @@ def test_cifar_files_are_read_and_normalised(colours):
 
 
 @pytest.mark.parametrize(
-    ("content", "wanted"),
+    ("content", "code", "named"),
     [
         (
             None,
-            r"there is no .*batch_3.bin. Remedy: download them from https://www.cs.toronto.edu/~kriz/cifar-10-binary",
+            "data.files-missing",
+            "batch_3.bin.* https://www.cs.toronto.edu/~kriz/cifar-10-binary",
         ),
-        (bytes(3073), r"batch_3.bin: not 2 records of 3,073 bytes"),
-        (bytes([10]) + bytes(2 * 3073 - 1), "label 10 is not 0 to 9"),
+        (bytes(3073), "data.damaged-file", "batch_3.bin: .* 2 .* 3,073 bytes"),
+        (bytes([10]) + bytes(2 * 3073 - 1), "data.damaged-file", "label 10 .* 0 to 9"),
     ],
 )
-def test_missing_or_damaged_cifar_file_is_rejected(colours, content, wanted):
+def test_missing_or_damaged_cifar_file_is_rejected(colours, content, code, named):
     file = colours / "cifar-10-batches-bin" / "data_batch_3.bin"
     file.unlink() if content is None else file.write_bytes(content)
-    with pytest.raises(ConfigError, match=wanted):
+    with raises(code, match=named):
         load("cifar10", colours)

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from p2pnode.errors import ConfigError
 from p2pnode.extensions.plugins import discover
 from p2pnode.training.tasks.registry import TASKS, find
 from p2pnode.training.tasks.task import build
+from tests.raising import raises
 
 ROOT = Path(__file__).parents[4]
 
@@ -92,20 +92,21 @@ def test_command_line_knows_plugin_tasks_and_imports_neither_them_nor_torch(inst
 
 
 @pytest.mark.parametrize(
-    ("entry", "use", "wanted"),
+    ("entry", "use", "code", "named"),
     [
-        ("digits = draughtsman:line", find, "draughtsman 2 offers a task 'digits', which is built in"),
-        ("line = draughtsman:TaskDefaults", find, "the plug-in 'line' is not a task: it needs `defaults`"),
-        ("line = draughtsman:misnamed", find, "the plug-in 'line' calls its task 'other'"),
+        ("digits = draughtsman:line", find, "task.plugin-name-taken", "draughtsman 2 .*'digits'"),
+        ("line = draughtsman:TaskDefaults", find, "task.invalid-plugin", "'line' .*`defaults`"),
+        ("line = draughtsman:misnamed", find, "task.plugin-names-differ", "'line' .*'other'"),
         (
             "line = draughtsman:builds_nothing",
             lambda name: build(name, None),
-            "the plug-in 'line' built a NoneType, not a Task",
+            "task.invalid-plugin",
+            "'line' .*NoneType",
         ),
     ],
 )
-def test_faulty_plugin_is_reported_with_a_remedy(install, entry, use, wanted):
+def test_faulty_plugin_is_reported_with_a_remedy(install, entry, use, code, named):
     install(entry)
-    with pytest.raises(ConfigError, match=r"^p2pnode.tasks: .*Remedy: ") as refused:
+    with raises(code, match=f"^p2pnode.tasks: .*{named}") as refused:
         use("line")
-    assert wanted in str(refused.value)
+    assert refused.value.remedy

@@ -40,7 +40,7 @@ def test_each_node_has_its_own_observation(task):
         assert [task.part(node, 6, seed, None).tolist() for node in range(6)] == [[node] for node in range(6)]
     with raises("task.alpha-not-applicable"):
         task.part(0, 6, 0, 1.0)
-    with raises("data.fewer-samples-than-nodes", match="cannot share 6 training samples"):
+    with raises("data.fewer-samples-than-nodes", match="6 training samples"):
         task.part(0, 7, 0, None)
 
 

@@ -52,12 +52,12 @@ def digest():
 
 def test_every_registered_task_has_a_builder():
     assert list(BUILDERS) == list(TASKS)
-    with raises("task.unknown", match=r"task = 'imagenet': no such task\. Remedy: choose one of digits, mnist"):
+    with raises("task.unknown", match="task = 'imagenet'.*digits, mnist"):
         build("imagenet", None)
     for name in ("mnist", "mnist-mlp", "fashion-mnist", "cifar10"):
         with raises(
             "data.folder-not-given",
-            match=rf"data_dir: .* download them from {re.escape(TASKS[name].download)}, and name",
+            match=f"data_dir: .*{re.escape(TASKS[name].download)}",
         ):
             build(name, None)
 

@@ -85,14 +85,14 @@ def test_model_alone_has_a_name_but_cannot_be_built(mine, name):
     found = user_task.own(f"{mine}:{name}")
     assert found.defaults.name == "little-net"
     assert found.factory() is not found.factory()
-    with raises("task.model-only", match=r"little-net: a model without data and loss. Remedy: .*p2pnode.fit"):
+    with raises("task.model-only", match="little-net: .*p2pnode.fit"):
         found.build(None)
 
 
 def test_other_objects_are_rejected(mine):
-    with raises("task.not-a-task", match=r"a int. Remedy: name a p2pnode.task"):
+    with raises("task.not-a-task", match=r"\bint\b.*p2pnode.task"):
         user_task.own(f"{mine}:number")
-    with raises("model.not-a-module", match=r"returns a int. Remedy: return a torch.nn.Module"):
+    with raises("model.not-a-module", match=r"\bint\b.*torch.nn.Module"):
         user_task.own(f"{mine}:wrong").factory()
 
 

@@ -8,7 +8,6 @@ import pyarrow as pa
 import pytest
 from pyarrow import parquet
 
-from p2pnode.errors import ConfigError
 from p2pnode.sitedata.tables.reading import parquet_files
 from p2pnode.sitedata.tables.reading.files import read_cells
 from tests.raising import raises
@@ -42,7 +41,7 @@ def test_parquet_columns_of_other_types_spoil_no_other_one(tmp_path):
     assert (column(path, "a.b"), column(path, "price"), column(path, "half")) == (["7", "8"], *[[1.5, None]] * 2)
     assert len(set(column(path, "key"))) == 2
     for name in ("scan", "visits"):
-        with raises("table.unsupported-column-type", match=f"column '{name}': it holds"):
+        with raises("table.unsupported-column-type", match=f"column '{name}'"):
             column(path, name)
 
 
@@ -50,7 +49,7 @@ def test_parquet_columns_of_other_types_spoil_no_other_one(tmp_path):
 def test_parquet_text_that_unpacks_beyond_the_limit_is_refused(tmp_path, monkeypatch, options):
     parquet.write_table(pa.table({"note": ["x" * 1000] * 1000}), tmp_path / "a", **options)
     monkeypatch.setattr(parquet_files, "BYTES_MAX", 50_000)
-    with raises("table.too-large", match=r"at least [\d,]+ unpacked bytes"):
+    with raises("table.too-large", match=r"[\d,]+ unpacked bytes"):
         column(tmp_path / "a", "note")
 
 
@@ -76,7 +75,7 @@ def workbook(path, cell, *changes):
 def test_formula_without_result_is_refused_only_where_it_is_used(tmp_path, cell):
     path = workbook(tmp_path / "a.xlsx", "=A2", (b"><f>A2</f><v />", cell))
     assert column(path, "age") == ["20", "30"]
-    with raises("table.formula-without-result", match="column 'dose': the formula in B2 has no result"):
+    with raises("table.formula-without-result", match="column 'dose'.* B2"):
         column(path, "dose")
 
 
@@ -101,21 +100,27 @@ def test_other_formats_are_named_and_not_called_damaged(tmp_path):
         archive.writestr("content.xml", "")
     (tmp_path / "a.xls").write_bytes(b"\xd0\xcf\x11\xe0\0")
     for suffix in ("ods", "xls"):
-        with raises("table.unsupported-format", match=f"cannot read .*{suffix}"):
+        with raises("table.unsupported-format", match=f": .*{suffix}"):
             column(tmp_path / f"a.{suffix}", "x")
 
 
 @pytest.mark.parametrize(
-    ("encoding", "word"), [("cp1251", "пол"), ("gb18030", "性别"), ("shift_jis", "、性別"), ("utf-16-le", "sex")]
+    ("encoding", "word", "code"),
+    [
+        ("cp1251", "пол", "table.no-header"),
+        ("gb18030", "性别", "table.no-header"),
+        ("shift_jis", "、性別", "table.wrong-encoding"),
+        ("utf-16-le", "sex", "table.not-text"),
+    ],
 )
-def test_encoding_can_be_named_and_is_the_remedy(tmp_path, encoding, word):
+def test_encoding_can_be_named_and_is_the_remedy(tmp_path, encoding, word, code):
     text = f"age,{word}\n1,{word}\n"
     (tmp_path / "utf8").write_text(text, encoding="utf-8")
     (tmp_path / "a").write_text(text, encoding=encoding)
     assert (
         column(tmp_path / "a", word, encoding=encoding) == column(tmp_path / "utf8", word, encoding=encoding) == [word]
     )
-    with pytest.raises(ConfigError, match="--encoding"):
+    with raises(code, match="--encoding"):
         column(tmp_path / "a", word)
     with raises("table.unknown-encoding"):
         column(tmp_path / "a", word, encoding="rot13")
@@ -130,14 +135,14 @@ def test_note_of_several_lines_is_one_cell(tmp_path, note):
 @pytest.mark.parametrize("rows", ['1,"a,0\n2,b",1\n', '1, a,"0\n2, b, 1\n', '"1,a,0\n2,b,1\n3",c,1\n'])
 def test_stray_quotation_marks_swallow_no_rows(tmp_path, rows):
     (tmp_path / "a").write_text("age,kind,ill\n" + rows)
-    with raises("table.unclosed-quote", match="row 2: a quotation mark"):
+    with raises("table.unclosed-quote", match="row 2:"):
         column(tmp_path / "a", "age")
 
 
 @pytest.mark.parametrize("first", ["age,hiv,ill", "age,hiv,", "age,hiv,age", "Alter (J),HIV?,krank"])
 def test_schema_cannot_rename_the_columns_of_a_file_with_its_own_header(tmp_path, first):
     (tmp_path / "a.csv").write_text(f"{first}\n51,0,n\n?,1,y\n40.5,0,y\n")
-    with raises("table.no-header", match="no header names 'weekend'; row 1 has"):
+    with raises("table.no-header", match="'weekend'.* row 1"):
         column(tmp_path / "a.csv", "weekend", headers=[["years", "weekend", "outcome"]])
 
 

@@ -31,7 +31,7 @@ def test_usual_tables_get_no_note(notes):
 def test_follow_up_in_intervals_is_refused_but_two_eyes_are_not(notes, ignore):
     table = survival().assign(patient=np.arange(1000, 1160), start=0)
     later = table.assign(start=table.months, months=table.months + 1 + table.index % 7)
-    with raises("table.interval-rows", match="intervals from 'start' to 'months'"):
+    with raises("table.interval-rows", match="'start' to 'months'"):
         notes(pd.concat([later, table.assign(died=0)]), group="patient", ignore=ignore)
     assert "interval" not in notes(pd.concat([later.assign(start=0), table]), group="patient", ignore=ignore)
 

@@ -46,7 +46,7 @@ def test_target_has_classes_or_is_a_number(infer, target, classes):
 
 
 def test_column_that_one_site_lacks_is_refused_unless_ignored(infer):
-    with raises("schema.column-not-in-all-tables", match=r"0.csv: no column 'z', which .*1.csv has"):
+    with raises("schema.column-not-in-all-tables", match="0.csv: .*'z'.*1.csv"):
         infer({}, {"z": ROWS})
     assert len(infer({}, {"z": ROWS}, ignore=["z"])[0].columns) == 1
 

@@ -105,7 +105,7 @@ def test_free_text_and_names_are_left_out(tables, name, cells):
 def test_value_counts_by_patients_and_not_by_rows(tables):
     visits = {"patient": np.arange(N) // 10, "job": among(["clerk", "baker"], *["mayor"] * 10)}
     assert tables.infer(visits).columns["job"].classes == ("baker", "clerk", "(other)")
-    with raises("schema.no-shareable-values", match="column 'patient': no value may enter the schema"):
+    with raises("schema.no-shareable-values", match="column 'patient'"):
         tables.infer(visits | {"patient": [f"p{i // 10}" for i in range(N)]}, categories=["patient"])
 
 
@@ -119,7 +119,7 @@ def test_given_schema_that_shows_a_rare_value_gets_a_note(tables):
 def test_other_takes_rare_values_but_not_another_spelling_of_all(tables):
     found = tables.infer({"sex": among(["female", "male"], "mael")})
     assert found.read("sex")[:3].tolist() == [2, 1, 0]
-    with raises("table.no-known-category", match="column 'sex': it has 'w', 'm', but none of"):
+    with raises("table.no-known-category", match="column 'sex'.*'w', 'm'.*'female', 'male'"):
         found.load(tables.write("b.csv", {"sex": among(["w", "m"])}))
 
 
@@ -287,9 +287,7 @@ def test_site_that_joins_later_learns_of_other_codes_and_of_all_misfits(tables):
     found = tables.infer({"smokes": COIN, "city": among(["Bern", "Chur"]), "mass": MASS})
     later = tables.write("b.csv", {"smokes": COIN + 1, "city": among(["Bern"]), "mass": MASS})
     assert "has '1', '2', but the schema knows the codes '0', '1'" in found.load(later).notes[0]
-    with raises(
-        "table.missing-column", match=r"no column 'smokes'.*\n.*'Genf' is none.*nor are 'Sion'.*\n.*no column 'mass'"
-    ):
+    with raises("table.missing-column", match=r"column 'smokes'.*\n.*'Genf'.*'Sion'.*\n.*column 'mass'"):
         found.load(tables.write("c.csv", {"city": among(["Genf", "Sion"])}))
 
 
@@ -363,9 +361,7 @@ def test_limit_of_measurement_is_not_advised_to_be_missing(tables, limit):
 
 
 def test_refusal_names_the_other_texts_among_numbers(tables):
-    with raises(
-        "table.not-a-number", match=r"'clotted' is not a number.*nor are '<0\.5', 'lost'.*empty the other cells"
-    ):
+    with raises("table.not-a-number", match=r"'clotted'.*'<0\.5', 'lost'.*empty the other cells"):
         tables.infer({"x": among(MASS, "clotted", "<0.5", "lost")})
 
 
