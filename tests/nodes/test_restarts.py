@@ -118,7 +118,7 @@ def test_private_run_spends_nothing_twice_and_its_home_has_one_budget(tmp_path):
 
     uvloop.run(work())
     genesis.model_copy(update={"seed": 1}).save(home.genesis)
-    with raises("privacy.spent", match=r"privacy = 4: earlier runs on this node's data have spent"):
+    with raises("privacy.spent", match="privacy = 4: earlier runs"):
         make(home)
 
 

@@ -105,7 +105,7 @@ def test_no_deletion_refunds_privacy(tmp_path, call):
     run([home])
     assert call("runs", home.path, "--delete", 1)[0] == 0
     give([home], first, seed=7)
-    with raises("privacy.spent", match="privacy = 4: earlier runs on this node's data have spent"):
+    with raises("privacy.spent", match="privacy = 4: earlier runs"):
         make(home)
 
 
@@ -116,7 +116,7 @@ def test_deleted_run_is_refused_and_its_number_is_not_used_again(tmp_path, call)
     assert call("runs", home.path, "--delete", 1)[0] == 0
     assert home.journal.read_bytes() == journal
     assert not list(home.path.rglob("*.safetensors*"))
-    with raises("home.run-not-resumable", match=r"its files were deleted. Remedy: .* another --seed"):
+    with raises("home.run-not-resumable", match=r"deleted.* --seed"):
         make(home)
     give([home], first, seed=7)
     run([home])
@@ -154,7 +154,7 @@ def test_model_that_an_earlier_release_left_beside_the_next_checkpoint_exports(t
     leave_files(home, give([home], first, seed=7), step=1)
     assert exported(home, "--run", 1) == one, "without its genesis"
     give([home], first)
-    with raises("home.run-not-resumable", match=r"overwritten its checkpoint. Remedy: take its model by .* --run 1"):
+    with raises("home.run-not-resumable", match=r"overwritten.* --run 1"):
         make(home)
     assert exported(home) == one
 

@@ -99,7 +99,7 @@ def test_shares_grow_when_a_member_leaves_and_no_key_can_join(tmp_path):
     assert share.deviation / share.sample == pytest.approx(2.0 / (5 - 2 - 1) ** 0.5, rel=0.02)
     assert [bool(run["shared"]) for run in runs_of(homes[1]) if "key" in run] == [True, True]
     for refused, cause in (({"add": genesis.members[:1]}, "a new key"), ({"f": 0}, "with f = 0")):
-        with raises("change.needs-consent", match=f"share their noise, and {cause}"):
+        with raises("change.needs-consent", match=f"noise, and {cause}"):
             next_genesis(smaller, ChangeDocument(network=smaller.network.hex(), **refused), smaller.first_step)
 
 

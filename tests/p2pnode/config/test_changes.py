@@ -158,7 +158,7 @@ def test_change_has_one_encoding():
         one.encoded.replace(b'"f":0', b'"f":0,"f":0'),
         json.dumps({**values, "steps": None}, sort_keys=True, separators=(",", ":")).encode(),
     ):
-        with raises("change.damaged", match=r"another encoding than p2pnode's"):
+        with raises("change.damaged", match="encoding"):
             ChangeDocument.decode(other, "test")
 
 
@@ -169,9 +169,9 @@ def test_names_have_one_order_and_one_place():
         {"remove": ["n1", "n1"]},
         {"replace": [member(2), member(2)]},
     ):
-        with pytest.raises(ConfigError, match=r"the names in a list must ascend"):
+        with raises("settings.invalid", match="ascend"):
             change(**values)
-    with pytest.raises(ConfigError, match=r"n1 is in two lists; to give a member another key, replace it"):
+    with raises("settings.invalid", match=r"n1 .*two lists"):
         change(remove=["n1"], add=[member(6, name="n1")])
 
 
@@ -179,10 +179,10 @@ def test_size_is_bounded_before_anything_is_parsed(monkeypatch):
     one = change(remove=["n1"])
     monkeypatch.setattr(ChangeDocument, "bytes_max", len(one.encoded))
     assert ChangeDocument.decode(one.encoded, "test") == one
-    with pytest.raises(ConfigError, match=r"it takes \d+ bytes, and \d+ are allowed"):
+    with raises("settings.invalid", match=r"\d+ bytes, .*\d+"):
         change(remove=["n1", "n2"])
     monkeypatch.setattr(changes.json, "loads", None)
-    with raises("change.damaged", match=r"test: \d+ bytes, and \d+ are allowed"):
+    with raises("change.damaged", match=r"test: \d+ bytes, .*\d+"):
         ChangeDocument.decode(one.encoded + b" ", "test")
 
 
@@ -194,13 +194,13 @@ def test_digest_is_the_same_in_every_release():
 
 
 def test_proposer_is_warned_of_addresses_that_cannot_work():
-    with raises("card.unchanged", match=r"n1: it has this card"):
+    with raises("card.unchanged", match="n1: "):
         require_new_addresses(GENESIS, change(replace=[VALUES["members"][1]]))
     there = VALUES["members"][2]["address"]
-    with raises("card.address-taken", match=r"n5: n2 has its address 10.0.0.2:7000. Remedy: edit it in the card"):
+    with raises("card.address-taken", match=r"n5: n2 .* 10\.0\.0\.2:7000"):
         require_new_addresses(GENESIS, change(add=[member(5, address=there)]))
     require_new_addresses(GENESIS, change(add=[member(5, address=there)], remove=["n2"]))
-    with raises("card.address-taken", match=r"n6: n5 has its address"):
+    with raises("card.address-taken", match="n6: n5 "):
         require_new_addresses(GENESIS, change(add=[member(5, address="h:1"), member(6, address="h:1")]))
 
 

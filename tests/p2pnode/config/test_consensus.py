@@ -6,59 +6,78 @@ from p2pnode.config.consensus import collusion_risk
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.recipe import build_recipe, require_own_local_steps
 from p2pnode.config.recipe_templates import RECIPES
-from p2pnode.errors import ConfigError
 from p2pnode.protocols.committee import Committee
 from p2pnode.training.tasks.registry import TASKS
 from tests.loopback import found_network
+from tests.raising import raises
 
 
 @pytest.mark.parametrize(
-    "option",
+    ("option", "code"),
     [
-        {"broadcast": "plain"},
-        {"rounds": 2},
-        {"gather": "all"},
-        {"redundancy": 1},
-        {"placement": "update"},
-        {"wire": "int8"},
-        {"staleness": 1},
-        {"slices": 2},
-        {"circle": 4},
-        {"rule": "krum"},
-        {"rule": "bucketing+median"},
-        {"codec": "int3"},
-        {"patience_max": 4},
+        ({"broadcast": "plain"}, "conflict.broadcast.asynchronous"),
+        ({"rounds": 2}, "conflict.sub-rounds.asynchronous"),
+        ({"gather": "all"}, "conflict.gather.asynchronous"),
+        ({"redundancy": 1}, "conflict.redundancy.asynchronous"),
+        ({"placement": "update"}, "conflict.placement.asynchronous"),
+        ({"wire": "int8"}, "conflict.wire.asynchronous"),
+        ({"staleness": 1}, "conflict.staleness.asynchronous"),
+        ({"slices": 2}, "conflict.slices.asynchronous"),
+        ({"circle": 4}, "conflict.circle.asynchronous"),
+        ({"rule": "krum"}, "rule.not-reproducible"),
+        ({"rule": "bucketing+median"}, "rule.not-reproducible"),
+        ({"codec": "int3"}, "settings.unknown-name"),
+        ({"patience_max": 4}, "option.patience-max-too-short"),
     ],
 )
-def test_senseless_option_is_refused_by_name(option):
-    with pytest.raises(ConfigError, match=rf"{next(iter(option))}\b.*Remedy"):
+def test_senseless_option_is_refused_by_name(option, code):
+    with raises(code, match=rf"{next(iter(option))}\b"):
         build_recipe("consensus", Committee(7, 1), **option)
 
 
-@pytest.mark.parametrize("option", [{"codec": "int4"}, {"outer_lr": 1.0}, {"outer_momentum": 0.0}])
-def test_other_recipes_refuse_its_options(option):
-    with pytest.raises(ConfigError, match="choose --recipe consensus"):
+@pytest.mark.parametrize(
+    ("option", "code"),
+    [
+        ({"codec": "int4"}, "conflict.codec.rounds"),
+        ({"outer_lr": 1.0}, "conflict.outer-lr.rounds"),
+        ({"outer_momentum": 0.0}, "conflict.outer-momentum.rounds"),
+    ],
+)
+def test_other_recipes_refuse_its_options(option, code):
+    with raises(code, match="--recipe consensus"):
         build_recipe("trimmed", Committee(7, 1), **option)
 
 
-@pytest.mark.parametrize(("fits", "refused", "f"), [(4, 3, 1), (7, 6, 2), (128, 129, 0)])
-def test_sizes_of_a_network(fits, refused, f):
+@pytest.mark.parametrize(
+    ("fits", "refused", "f", "code"),
+    [(4, 3, 1, "recipe.f-too-large"), (7, 6, 2, "recipe.f-too-large"), (128, 129, 0, "recipe.too-many-members")],
+)
+def test_sizes_of_a_network(fits, refused, f, code):
     assert build_recipe("consensus", Committee(fits, f)).consensus is not None
-    with pytest.raises(ConfigError, match="Remedy"):
+    with raises(code):
         build_recipe("consensus", Committee(refused, f))
 
 
-@pytest.mark.parametrize(("recipe", "training"), [({"rule": "nnm+median"}, {}), ({}, {"privacy": 3.0})])
-def test_weights_are_refused_where_they_would_be_ignored_or_leak(tmp_path, recipe, training):
-    with pytest.raises(ConfigError, match="--average-samples"):
+@pytest.mark.parametrize(
+    ("recipe", "training", "code"),
+    [
+        ({"rule": "nnm+median"}, {}, "conflict.average-samples.rule"),
+        ({}, {"privacy": 3.0}, "conflict.average-samples.privacy"),
+    ],
+)
+def test_weights_are_refused_where_they_would_be_ignored_or_leak(tmp_path, recipe, training, code):
+    with raises(code, match="--average-samples"):
         found_network(
             tmp_path, 1, recipe={"name": "consensus", **recipe}, training={"average_samples": 9.0, **training}
         )
 
 
-@pytest.mark.parametrize(("recipe", "steps"), [("consensus", 11), ("ce", 2)])
-def test_own_local_steps_are_refused_where_they_would_be_ignored(recipe, steps):
-    with pytest.raises(ConfigError, match=f"local_steps = {steps}"):
+@pytest.mark.parametrize(
+    ("recipe", "steps", "code"),
+    [("consensus", 11, "recipe.too-many-local-steps"), ("ce", 2, "recipe.local-steps-fixed")],
+)
+def test_own_local_steps_are_refused_where_they_would_be_ignored(recipe, steps, code):
+    with raises(code, match=f"local_steps = {steps}"):
         require_own_local_steps(steps, build_recipe(recipe, Committee(4, 1)))
 
 
@@ -108,7 +127,7 @@ def test_only_a_new_genesis_with_rounds_states_the_revision(tmp_path):
     assert "revision" not in plain.text
     assert plain.recipe.for_new_network(certify=True).revision == 5
     values["recipe"]["revision"] = 6
-    with pytest.raises(ConfigError, match="upgrade p2pnode"):
+    with raises("settings.invalid", match="upgrade p2pnode"):
         Genesis.checked(values, "genesis")
 
 

@@ -175,7 +175,7 @@ def test_added_setting_changes_no_hash_until_it_is_used():
     for values in (VALUES, changed("version", 2)):
         assert check(Later, values, "test").network == network(values)
     used = changed("recipe.added", 4)
-    with pytest.raises(ConfigError, match="added needs version 2"):
+    with raises("settings.invalid", match=r"added .*version 2"):
         check(Later, used, "test")
     del used["version"]
     assert check(Later, used, "test").version == Later(**used).version == 2
@@ -309,7 +309,7 @@ def test_file_without_a_json_object_is_rejected(tmp_path, text):
 
 def test_unreadable_file_is_rejected(tmp_path):
     path = tmp_path / "genesis.json"
-    with raises("file.unreadable", match=r"No such file or directory\. Remedy: make one with `p2pnode init`"):
+    with raises("file.unreadable", match=r"No such file or directory.*`p2pnode init`"):
         Genesis.load(path)
     path.write_bytes(b"\xff\xfe\xfd")
     with raises("file.not-json"):

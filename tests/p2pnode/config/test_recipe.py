@@ -356,7 +356,7 @@ def test_any_r_steps_in_a_row_exchange_the_whole_model_in_equal_slices():
 def test_last_r_steps_take_no_gradient():
     whole, sliced = (build_recipe("dsgd", Committee(2, 0), slices=slices) for slices in (1, 4))
     assert (whole.gradient_steps(4), sliced.gradient_steps(5)) == (4, 1)
-    with raises("recipe.more-slices-than-steps", match="so a run of 4 learns nothing"):
+    with raises("recipe.more-slices-than-steps", match="run of 4"):
         sliced.gradient_steps(4)
 
 
@@ -370,7 +370,7 @@ def test_model_is_also_saved_before_the_last_pass():
 def test_model_has_at_least_one_parameter_a_slice():
     sliced = build_recipe("dsgd", Committee(2, 0), slices=3)
     assert sliced.vector_length(3) == 1
-    with raises("recipe.more-slices-than-parameters", match="the model has 2 parameters"):
+    with raises("recipe.more-slices-than-parameters", match="2 parameters"):
         sliced.vector_length(2)
 
 

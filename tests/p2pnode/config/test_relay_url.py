@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from p2pnode.config.changes import ChangeDocument, describe, next_genesis, without_known_tokens
 from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.relay_url import PATH_MAX, RelayUrl
-from p2pnode.errors import ConfigError
 from p2pnode.network.routes import sole_relays
 from tests.loopback import found_network
+from tests.raising import raises
 
 TOKEN = "secret-secret-secret-123"
 ONE, TWO = f"ws://one.test:7443/{TOKEN}", f"wss://two.test:443/{TOKEN}"
@@ -59,7 +59,7 @@ def test_relays_change_no_hash_and_no_file_without_them(genesis, tmp_path):
     assert genesis.members[0].card_text == genesis.members[0].model_dump_json(indent=2) + "\n"
     (card := tmp_path / "card").write_text(relayed.members[0].card_text)
     assert (Member.load(card), json.loads(card.read_text())["version"]) == (relayed.members[0], 2)
-    with pytest.raises(ConfigError, match="neither an address nor relays"):
+    with raises("settings.invalid", match=r"address .*relays"):
         with_routes(genesis, *[(None,)] * 4)
 
 

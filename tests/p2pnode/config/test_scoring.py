@@ -4,8 +4,8 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.scoring import SETTINGS
 from p2pnode.config.site.disclosure import disclosures
 from p2pnode.config.site.node_config import NodeConfig
-from p2pnode.errors import ConfigError
 from p2pnode.node.membership.network_creation import MemberSpec, build_genesis, genesis_of
+from tests.raising import raises
 
 
 def new(recipe="consensus", privacy=None, **scoring):
@@ -36,13 +36,13 @@ def test_genesis_without_the_settings_shares_nothing_and_does_not_mention_them()
 
 
 @pytest.mark.parametrize(
-    ("values", "remedy"),
+    ("values", "code", "remedy"),
     [
-        ({"recipe": "dsgd", "keep_best": True}, "--recipe consensus"),
-        ({"privacy": 2.0, "keep_best": True}, "add --score-every"),
-        ({"score_every": 0, "stop_after": 2}, "--score-every 1 or more"),
+        ({"recipe": "dsgd", "keep_best": True}, "conflict.keep-best.rounds", "--recipe consensus"),
+        ({"privacy": 2.0, "keep_best": True}, "conflict.keep-best.privacy", "--score-every"),
+        ({"score_every": 0, "stop_after": 2}, "conflict.stop-after.scores", "--score-every 1"),
     ],
 )
-def test_best_round_without_scores_is_refused(values, remedy):
-    with pytest.raises(ConfigError, match=remedy):
+def test_best_round_without_scores_is_refused(values, code, remedy):
+    with raises(code, match=remedy):
         new(**values)

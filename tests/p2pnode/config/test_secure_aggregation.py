@@ -9,7 +9,6 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.recipe import build_recipe
 from p2pnode.config.secure_aggregation import collusion_limit, collusion_note
 from p2pnode.config.site.disclosure import disclosures
-from p2pnode.errors import ConfigError
 from p2pnode.masking.scheme import Scheme
 from p2pnode.protocols.committee import Committee
 from tests.loopback import found_network
@@ -36,22 +35,40 @@ def test_settings_allow_exactly_what_the_scheme_covers():
 
 
 @pytest.mark.parametrize(
-    ("n", "f", "options", "words"),
+    ("n", "f", "options", "code", "words"),
     [
-        (2, 0, {}, "^--secure-aggregation: .* needs 3 members.*Remedy: add members, or leave --secure-agg"),
-        (3, 1, {}, "needs 5 members, and there are 3"),
-        (4, 1, {}, "needs 5 members, and there are 4. Remedy: add members, or choose f = 0"),
-        (7, 2, {"collusion": 2}, "or choose f = 1, or choose --collusion 1"),
-        (13, 3, {"collusion": 3}, "286 sets.*choose --collusion 2"),
-        (13, 4, {"collusion": 2}, "needs 14 members.*or choose f = 3, or choose --collusion 1"),
-        (5, 1, {"rule": "median"}, "must read each update.*Remedy"),
-        (5, 1, {"codec": "int8"}, "--codec int8: .*Remedy"),
-        (5, 1, {"secure_aggregation": False, "collusion": 1}, "no update is masked"),
-        (5, 1, {"name": "trimmed"}, "choose --recipe consensus"),
+        (
+            2,
+            0,
+            {},
+            "conflict.secure-aggregation.members",
+            "^--secure-aggregation: .* needs 3 members.*Remedy: add members, or leave --secure-agg",
+        ),
+        (3, 1, {}, "conflict.secure-aggregation.members", "needs 5 members, and there are 3"),
+        (
+            4,
+            1,
+            {},
+            "conflict.secure-aggregation.members",
+            "needs 5 members, and there are 4. Remedy: add members, or choose f = 0",
+        ),
+        (7, 2, {"collusion": 2}, "conflict.secure-aggregation.members", "or choose f = 1, or choose --collusion 1"),
+        (13, 3, {"collusion": 3}, "conflict.collusion.sets", "286 sets.*choose --collusion 2"),
+        (
+            13,
+            4,
+            {"collusion": 2},
+            "conflict.secure-aggregation.members",
+            "needs 14 members.*or choose f = 3, or choose --collusion 1",
+        ),
+        (5, 1, {"rule": "median"}, "conflict.rule.masks", "--rule median: .*Remedy"),
+        (5, 1, {"codec": "int8"}, "conflict.codec.masks", "--codec int8: .*Remedy"),
+        (5, 1, {"secure_aggregation": False, "collusion": 1}, "conflict.collusion.masks", "--collusion 1: .*Remedy"),
+        (5, 1, {"name": "trimmed"}, "conflict.secure-aggregation.rounds", "choose --recipe consensus"),
     ],
 )
-def test_refusal_names_the_remedy(n, f, options, words):
-    with pytest.raises(ConfigError, match=words):
+def test_refusal_names_the_remedy(n, f, options, code, words):
+    with raises(code, match=words):
         build_recipe(committee=Committee(n, f), **MASKED | options)
 
 
@@ -66,7 +83,7 @@ def test_change_of_members_never_lowers_the_collusion(tmp_path, stated):
     assert genesis.recipe.collusion == 2
     if not stated:
         genesis = genesis.model_copy(update={"recipe": genesis.recipe.model_copy(update={"collusion": None})})
-    with raises("conflict.secure-aggregation.members", match="from 2 members at f = 2"):
+    with raises("conflict.secure-aggregation.members", match=r"2 members .*f = 2"):
         next_genesis(genesis, ChangeDocument(network=genesis.network.hex(), remove=("node0",)), 1)
     assert next_genesis(genesis, expulsion(genesis, "node0"), 1).resolved_recipe.collusion == 2
 

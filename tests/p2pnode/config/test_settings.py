@@ -5,6 +5,7 @@ from pydantic import Field, field_validator
 
 from p2pnode.config.settings import Address, Settings, check, load, split_address
 from p2pnode.errors import ConfigError
+from tests.raising import raises
 
 
 class Leaf(Settings):
@@ -79,7 +80,7 @@ def test_missing_key_is_named_without_a_value():
     class Needs(Settings):
         name: str = Field(description="write a name")
 
-    with pytest.raises(ConfigError, match=r"^x: name: field required\. Remedy: write a name$"):
+    with raises("settings.invalid", match=r"^x: name: field required\. Remedy: write a name$"):
         check(Needs, {}, "x")
 
 

@@ -12,7 +12,6 @@ from p2pnode.cli import app
 from p2pnode.cli.inspect import report
 from p2pnode.config.changes import ChangeDocument, next_genesis
 from p2pnode.config.site.home import Home
-from p2pnode.errors import ConfigError
 from p2pnode.export import contribution_words
 from p2pnode.export.checked_contributions import contradiction
 from p2pnode.export.contributions import Contributions, contributions_of
@@ -24,6 +23,7 @@ from p2pnode.system.formats import NewerFormat
 from tests.loopback import LogBook
 from tests.p2pnode.node.rounds.certified.test_certificate import GENESIS, MANIFEST
 from tests.p2pnode.node.rounds.scores.test_scoreboard import homes_for, make, play, state, to_the_end
+from tests.raising import raises
 
 DIGEST = MANIFEST.digest.hex()
 PART = {"counted": 3, "eligible": 3, "weight": 1.0}
@@ -191,7 +191,7 @@ def test_member_cannot_count_after_its_removal():
 )
 def test_impossible_record_is_refused_without_control_characters(tmp_path, changed):
     (file := tmp_path / "record").write_text(json.dumps(RECORD | changed))
-    with pytest.raises(ConfigError, match="Remedy: get this file again") as refusal:
+    with raises("settings.invalid", match="Remedy: get this file again") as refusal:
         Contributions.load(file)
     assert all(line.isprintable() for line in str(refusal.value).split("\n"))
 

@@ -27,8 +27,6 @@ class Branching(nn.Module):
 
 
 def test_module_that_torch_cannot_trace_is_refused_with_the_way(capsys):
-    with raises(
-        "export.onnx-conversion-failed", match=r"torch cannot convert this model .* Remedy: export without --format"
-    ):
+    with raises("export.onnx-conversion-failed", match=r"Remedy: .*--format"):
         convert_module(Branching(), SAMPLES, Scaler((), ()))
     assert capsys.readouterr() == ("", "")

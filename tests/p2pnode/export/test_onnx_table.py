@@ -1,7 +1,6 @@
 """onnxruntime gives the predictions of `predict`, or NaN."""
 
 import json
-import re
 
 import numpy as np
 import onnx
@@ -107,6 +106,6 @@ def test_batch_that_spells_all_categories_differently_is_refused_as_by_predict(c
 
 def test_graph_that_differs_from_its_model_is_not_written(tmp_path, monkeypatch):
     monkeypatch.setattr("p2pnode.export.onnx_table.SCALED_MAX", 100.0)
-    with raises("export.onnx-outputs-differ", match=re.escape("output 'probabilities' differs")):
+    with raises("export.onnx-outputs-differ", match="'probabilities'"):
         write_checked(tmp_path / "model.onnx", convert_table(model_of(Column(name="x"))), {})
     assert not list(tmp_path.iterdir())

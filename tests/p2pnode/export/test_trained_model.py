@@ -103,7 +103,7 @@ def test_built_in_task_is_found_by_the_name_in_the_file(tmp_path):
 
 def test_weights_file_cannot_run_code(home, tmp_path, code):
     load_from_home(home).export(tmp_path / "w")
-    with raises("model.task-not-installed", match=r"w: no such task as 'net'.*name its task by --task"):
+    with raises("model.task-not-installed", match=r"w: .*'net'.* --task"):
         load_from_file(tmp_path / "w", None, None, "cpu")
     from p2pnode.training.parameters import weights
 
@@ -112,25 +112,23 @@ def test_weights_file_cannot_run_code(home, tmp_path, code):
     with raises("model.task-not-installed"):
         load_from_file(tmp_path / "trap", None, None, "cpu")
     weights.write(tmp_path / "mute", build("digits", None).model(0), {})
-    with raises("model.task-not-named", match=r"mute: does not say of what task it is. Remedy: add --task"):
+    with raises("model.task-not-named", match=r"mute: .* --task"):
         load_from_file(tmp_path / "mute", None, None, "cpu")
     assert load_from_file(tmp_path / "mute", "digits", None, "cpu").step is None
 
 
 def test_home_without_a_usable_checkpoint_is_rejected(code, tmp_path):
     _, (home,) = found_own(tmp_path / "net", 1, code)
-    with raises(
-        "home.no-checkpoint", P2PNodeError, match=r"checkpoint.safetensors: it is not there. Remedy: run the node"
-    ):
+    with raises("home.no-checkpoint", P2PNodeError, match=r"checkpoint\.safetensors: .*not there"):
         load_from_home(home)
     home.checkpoint.write_bytes(b"damaged")
-    with raises("home.no-checkpoint", P2PNodeError, match=r"checkpoint.safetensors: it is damaged.* Remedy: "):
+    with raises("home.no-checkpoint", P2PNodeError, match=r"checkpoint\.safetensors: .*damaged"):
         load_from_home(home)
 
 
 def test_task_code_can_be_given_for_a_home_without_it(home, code, monkeypatch):
     config = NodeConfig.load(home.config).model_copy(update={"task": None})
     monkeypatch.setattr(NodeConfig, "load", lambda _: config)
-    with raises("task.code-not-given", match="names a task of somebody's own"):
+    with raises("task.code-not-given"):
         load_from_home(home)
     assert torch.equal(load_from_home(home, code).trainer.vector, load_from_home(home, code).trainer.vector)

@@ -114,10 +114,10 @@ def test_plain_vectors_are_never_relayed(tmp_path, monkeypatch):
     assert [str(way) for way in member.mesh._routes.ways(1)] == ["peer.test:1"]
     values = genesis.model_dump()
     values["members"][1]["relays"] = [f"ws://relay.test/{'t' * 24}"]
-    with raises("conflict.vectors.relay", match="the relay of node1 could read them"):
+    with raises("conflict.vectors.relay", match="node1"):
         genesis.checked(values, "test")
     homes[0].config.write_text(homes[0].config.read_text() + "relay = true\n")
-    with raises("relay.plain-vectors", match="never relayed"):
+    with raises("relay.plain-vectors", match="relay = true"):
         Member(genesis, homes[0])
 
 

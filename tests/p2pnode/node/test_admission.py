@@ -58,7 +58,7 @@ def test_policy_closes_every_way_into_a_network_before_anything_changes(tmp_path
     home.config.write_text(home.config.read_text() + "epsilon_max = 3.0\n")
     before = files_of(home)
     if callable(enter := WAYS[way]):
-        with raises("policy.epsilon", match=r"against this site's policy.*\[policy.epsilon\]"):
+        with raises("policy.epsilon", match=r"\[policy\.epsilon\]"):
             enter(home)
     else:
         code, _, error = call(*(home.path if word == "HOME" else word for word in enter.split()))

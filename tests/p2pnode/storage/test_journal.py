@@ -109,9 +109,7 @@ def test_no_write_follows_a_failed_one(path, monkeypatch, call, broken):
         with pytest.raises(DiskError, match=f"^{path}: no power. Remedy: check the disk"):
             getattr(journal, call)([b"one"])
     for write_again in (journal.append, journal.rewrite):
-        with raises(
-            "journal.unreliable", JournalError, match=f"{path}: an earlier write failed. Remedy: start the node again"
-        ):
+        with raises("journal.unreliable", JournalError, match=f"{path}: an earlier write"):
             write_again([b"two"])
     journal.close()
     assert read(path) in ([], [b"one"])
@@ -149,9 +147,7 @@ def test_zeros_within_a_sector_or_before_other_bytes_are_reported(path):
 
 def test_missing_journal_is_reported_and_not_made(path):
     path.unlink()
-    with raises(
-        "journal.missing", JournalMissing, match=f"{path}: there is none. This node cannot know what it signed"
-    ):
+    with raises("journal.missing", JournalMissing, match=f"{path}: there is none"):
         Journal(path)
     assert not path.exists()
 

@@ -23,7 +23,7 @@ def test_node_reads_what_its_owner_approves(tmp_path):
     for each in (one, other, one):
         files.approve(home, each)
     assert wanted(home) == {one.digest: one, other.digest: other}
-    with raises("home.not-found", match=r"no such folder. Remedy: make one with `p2pnode keygen`"):
+    with raises("home.not-found", match="`p2pnode keygen`"):
         files.approve(Home(tmp_path / "none"), one)
 
 
@@ -79,7 +79,5 @@ def test_owner_reads_what_the_node_knew_last(tmp_path):
     assert files.load_proposals(home) == state
     path = Home(tmp_path).proposals
     path.write_bytes(path.read_bytes()[:-9])
-    with raises(
-        "file.not-json", match=r"proposals\.json: not JSON .*Remedy: delete it, and the running node writes it"
-    ):
+    with raises("file.not-json", match=r"proposals\.json.*delete"):
         files.load_proposals(home)

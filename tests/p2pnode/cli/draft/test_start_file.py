@@ -74,7 +74,7 @@ def test_site_without_the_weights_refuses_and_needs_no_code(exported, init):
     home, _ = init()
     genesis = Genesis.load(home.genesis)
     assert not needs_code(genesis, NodeConfig.load(home.config))
-    with raises("attach.built-in-task", match="built-in task table"):
+    with raises("attach.built-in-task", match="task table"):
         require_loop_network(genesis, home)
     home.start.unlink()
     with raises("model.other-initial-weights"):

@@ -128,7 +128,7 @@ def test_folder_without_results_is_rejected_with_a_remedy(tmp_path):
     (tmp_path / "summary.json").write_text("[]")
     with raises("file.not-a-json-object"):
         report.write(tmp_path)
-    with raises("file.not-writable", match="choose another file"):
+    with raises("file.not-writable", match="--out"):
         report.write(an_experiment(tmp_path / "run"), tmp_path / "none" / "x.html")
 
 

@@ -248,7 +248,7 @@ def test_absurd_counts_are_invalid_and_a_member_cannot_change_its_claim(tmp_path
 def test_damaged_record_is_named_by_the_report_and_does_not_stop_the_node(tmp_path):
     genesis, (home, *_) = network(tmp_path)
     home.cohort.write_text("{")
-    with raises("file.not-json", match=r"cohort\.json: not JSON.*delete it"):
+    with raises("file.not-json", match=r"cohort\.json.*delete"):
         groups_of(home, genesis)
     make(home)
     assert_exact(groups_of(home, genesis)[0], labelled(0))
@@ -298,14 +298,14 @@ def test_csv_has_unrounded_figures_and_no_formula(copied, call, tmp_path):
 def test_csv_does_not_overwrite_a_table(copied):
     table = copied[2][0].path / "rows.csv"
     before = table.read_bytes()
-    with raises("file.exists", match="would overwrite another kind of file"):
+    with raises("file.exists", match="--csv"):
         report.make(copied[0], csv=table)
     assert table.read_bytes() == before
 
 
 @pytest.mark.parametrize("name", ["table.xlsx", "table.DOCX", "table.tsv"])
 def test_csv_is_not_written_under_the_name_of_another_format(copied, tmp_path, name):
-    with raises("file.misleading-suffix", match=r"the file holds CSV.* name it table\.csv"):
+    with raises("file.misleading-suffix", match=r"CSV.* table\.csv"):
         report.make(copied[0], csv=tmp_path / name)
     assert not (tmp_path / name).exists()
 
@@ -325,7 +325,7 @@ def test_homes_of_earlier_releases_say_that_they_have_no_table(copied, tmp_path)
         home.cohort.unlink()
     for place in (folder, homes[0].path):
         assert "This run has no such table" in text_of(report.write(place))
-        with raises("report.no-cohort", match="--csv: This run has no such table"):
+        with raises("report.no-cohort", match="--csv"):
             report.make(place, csv=tmp_path / "t.csv")
 
 

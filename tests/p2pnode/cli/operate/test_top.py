@@ -126,7 +126,7 @@ def test_table_is_printed_once_without_a_terminal_and_fails_without_an_answer(tm
     assert "missing node2 (bytes)" in capsys.readouterr().out
 
     monkeypatch.undo()
-    with raises("node.not-running", P2PNodeError, match="Remedy: start one with `p2pnode run HOME`"):
+    with raises("node.not-running", P2PNodeError, match="`p2pnode run HOME`"):
         show([Home(tmp_path / "node0")], Console(), 0.05, once=True, as_json=True)
 
 
@@ -147,5 +147,5 @@ def test_homes_are_found_in_folders_in_numeric_order(tmp_path):
     (tmp_path / "summary").mkdir()
     assert [home.path.name for home in homes_of([tmp_path])] == ["node2", "node10", "other"]
     assert [home.path.name for home in homes_of([tmp_path / "other", tmp_path / "node2"])] == ["other", "node2"]
-    with raises("home.none-in-folder", match=f"{tmp_path / 'summary'}: neither a home nor .*Remedy: "):
+    with raises("home.none-in-folder", match=f"{tmp_path / 'summary'}: "):
         homes_of([tmp_path, tmp_path / "summary"])

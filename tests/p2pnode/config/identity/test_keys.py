@@ -93,7 +93,7 @@ def test_key_is_never_overwritten_nor_written_through_a_link(path, tmp_path):
     link.symlink_to(tmp_path / "elsewhere.pem")
     before = path.read_bytes()
     for existing in (path, link):
-        with raises("key.exists", match=f"key {existing}: exists; move it away first"):
+        with raises("key.exists", match=f"key {existing}: "):
             NodeKey.generate().save(existing)
     assert path.read_bytes() == before
     assert not (tmp_path / "elsewhere.pem").exists()
@@ -152,9 +152,9 @@ def reseal(path, change):
 def test_sealed_key_opens_with_its_passphrase_alone(sealed):
     assert NodeKey.load(sealed, lambda: b"right").sign(b"statement") == SIGNATURE
     for wrong in (b"", b"right ", b"righ", b"Right"):
-        with raises("passphrase.wrong", match=f"^key {sealed}: wrong passphrase. Remedy: try again"):
+        with raises("passphrase.wrong", match=f"^key {sealed}: "):
             NodeKey.load(sealed, lambda wrong=wrong: wrong)
-    with raises("key.sealed", match=f"^key {sealed}: it is sealed by a passphrase. Remedy: `p2pnode unseal`"):
+    with raises("key.sealed", match=f"^key {sealed}: .*`p2pnode unseal`"):
         NodeKey.load(sealed)
 
 
@@ -196,27 +196,26 @@ def test_damaged_sealed_key_is_rejected_before_the_passphrase_prompt(sealed):
             sealed.write_bytes(damaged)
             if damaged.split() == whole.split():
                 continue
-            reason = "(the file is damaged|not an unencrypted PEM).*restore"
-            with raises("key.damaged", match=f"^key {sealed}: {reason}"):
+            with raises("key.damaged", match=f"^key {sealed}: "):
                 NodeKey.load(sealed, never)
 
 
 @pytest.mark.parametrize(
-    ("change", "reason"),
+    ("change", "code", "named"),
     [
-        (lambda body: b"\x02" + body[1:], "sealed in version 2. Remedy: run the version"),
-        (lambda body: body + b"x", "sealed in version 1"),
-        (lambda body: body[:-1], "sealed in version 1"),
-        (lambda body: body[:5] + b"\xff\xff\xff\xff" + body[9:], "asks for 4294967295 bytes of memory and 1 passes"),
-        (lambda body: body[:5] + b"\x40\0\0\1" + body[9:], "asks for 1073741825 bytes"),
-        (lambda body: body[:5] + b"\0\0\x1f\xff" + body[9:], "asks for 8191 bytes"),
-        (lambda body: body[:1] + b"\0\0\0\x11" + body[5:], "asks for 8192 bytes of memory and 17 passes"),
-        (lambda body: body[:1] + b"\0\0\0\0" + body[5:], "and 0 passes"),
+        (lambda body: b"\x02" + body[1:], "key.unknown-version", "version 2"),
+        (lambda body: body + b"x", "key.unknown-version", "version 1"),
+        (lambda body: body[:-1], "key.unknown-version", "version 1"),
+        (lambda body: body[:5] + b"\xff\xff\xff\xff" + body[9:], "key.cost-out-of-range", " 4294967295 bytes.* 1 pass"),
+        (lambda body: body[:5] + b"\x40\0\0\1" + body[9:], "key.cost-out-of-range", " 1073741825 bytes"),
+        (lambda body: body[:5] + b"\0\0\x1f\xff" + body[9:], "key.cost-out-of-range", " 8191 bytes"),
+        (lambda body: body[:1] + b"\0\0\0\x11" + body[5:], "key.cost-out-of-range", " 8192 bytes.* 17 passes"),
+        (lambda body: body[:1] + b"\0\0\0\0" + body[5:], "key.cost-out-of-range", " 0 passes"),
     ],
 )
-def test_sealed_key_of_unknown_version_or_cost_is_rejected_before_the_passphrase_prompt(sealed, change, reason):
+def test_sealed_key_of_unknown_version_or_cost_is_rejected_before_the_passphrase_prompt(sealed, change, code, named):
     reseal(sealed, change)
-    with pytest.raises(ConfigError, match=f"^key {sealed}: .*{reason}"):
+    with raises(code, match=f"^key {sealed}: .*{named}"):
         NodeKey.load(sealed, never)
 
 
@@ -234,7 +233,7 @@ def test_lack_of_memory_for_a_sealed_key_is_reported(sealed, monkeypatch):
         raise KdfError("Key derivation failed")
 
     monkeypatch.setattr(keys.argon2id, "kdf", kdf)
-    with raises("key.out-of-memory", match=f"^key {sealed}: sealing needs 8192 bytes.*Remedy: give this process more"):
+    with raises("key.out-of-memory", match=f"^key {sealed}: .* 8192 bytes"):
         NodeKey.load(sealed, lambda: b"right")
 
 

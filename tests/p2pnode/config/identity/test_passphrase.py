@@ -10,7 +10,6 @@ import sys
 import pytest
 
 from p2pnode.config.identity.passphrase import VARIABLE, passphrase_prompt
-from p2pnode.errors import ConfigError
 from p2pnode.node.runtime.stop_signals import StopSignals
 from tests.raising import raises
 
@@ -70,12 +69,12 @@ def test_prompt_asks_once_and_twice_for_a_new_passphrase(typing):
 
 
 @pytest.mark.parametrize(
-    ("typed", "reason"),
-    [(("one", "onf"), "the two passphrases differ; nothing was changed. Remedy"), (("", ""), "is empty. Remedy")],
+    ("typed", "code"),
+    [(("one", "onf"), "passphrase.mismatch"), (("", ""), "passphrase.empty")],
 )
-def test_typing_error_in_a_new_passphrase_is_rejected(typing, typed, reason):
+def test_typing_error_in_a_new_passphrase_is_rejected(typing, typed, code):
     typing(*typed)
-    with pytest.raises(ConfigError, match=reason):
+    with raises(code):
         passphrase_prompt(new=True)()
 
 
@@ -88,11 +87,16 @@ def test_node_that_starts_goes_on_to_handle_ctrl_c_after_the_prompt(typing):
 
 
 def test_missing_or_empty_passphrase_is_reported_with_a_remedy(tmp_path, monkeypatch):
-    for content, reason in ((None, "No such file"), (b"\n", "is empty"), (b"x" * 5000, "more than 4096 bytes")):
+    for content, code, named in (
+        (None, "passphrase.file-unreadable", "No such file"),
+        (b"\n", "passphrase.empty", None),
+        (b"x" * 5000, "passphrase.file-too-large", "4096 bytes"),
+    ):
         if content is not None:
             (tmp_path / "secret").write_bytes(content)
-        with pytest.raises(ConfigError, match=f"{reason}.*Remedy: "):
+        with raises(code, match=named) as raised:
             passphrase_prompt(tmp_path / "secret")()
+        assert raised.value.remedy
     monkeypatch.setenv(VARIABLE, "")
     with raises("passphrase.empty"):
         passphrase_prompt()()

@@ -5,11 +5,11 @@ from p2pnode.config.draft import genesis_values
 from p2pnode.config.genesis import Training
 from p2pnode.config.settings.declaration import Facts
 from p2pnode.config.settings.table import OPTIONS, choose
-from p2pnode.errors import ConfigError
 from p2pnode.findings import Refusal
 from p2pnode.sitedata.tables.schedule import TABLE_DEFAULTS
 from p2pnode.training.differential_privacy.private_gradients import plan_budget
 from p2pnode.training.tasks.registry import TASKS
+from tests.raising import raises
 
 SCHEMA = DataSchema(columns=[Column(name=name) for name in "abc"], target=Column(name="y", categories=("no", "yes")))
 TABLES = {"source": "table", "schema": SCHEMA, "parameters": 8, "samples": (400,)}
@@ -140,7 +140,7 @@ def test_batch_and_rate_follow_a_stated_noise_multiplier(facts):
     [("local_batch", 0), ("steps", -1), ("local_steps", 0), ("site_samples", -5), ("privacy", 5000.0), ("delta", 2.0)],
 )
 def test_number_beyond_its_limits_is_refused_before_any_default_follows_it(kind, name, value):
-    with pytest.raises(ConfigError, match=f"{name} = '{value}'"):
+    with raises("settings.invalid", match=f"{name} = '{value}'"):
         draft(TASK, **kind, **{name: value})
 
 

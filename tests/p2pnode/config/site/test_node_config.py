@@ -29,14 +29,14 @@ def test_text_is_utf_8_and_integers_are_seconds_too(tmp_path):
 @pytest.mark.parametrize("name", ["", " a", "a\u200d"])
 def test_name_that_no_member_can_have_is_refused(tmp_path, name):
     (file := tmp_path / "node.toml").write_text(LEAST.replace('"a"', f'"{name}"'), encoding="utf-8")
-    with pytest.raises(ConfigError, match=r"name = .*Remedy: use lower-case letters"):
+    with raises("settings.invalid", match=r"name = .*lower-case"):
         NodeConfig.load(file)
 
 
 @pytest.mark.parametrize("key", ["name", "listen"])
 def test_missing_key_without_a_default_is_named(tmp_path, key):
     text = "".join(line for line in LEAST.splitlines(keepends=True) if not line.startswith(key))
-    with pytest.raises(ConfigError, match=rf"node\.toml: {key}: field required\. Remedy: "):
+    with raises("settings.invalid", match=rf"node\.toml: {key}: field required"):
         load(tmp_path, text)
 
 
@@ -68,9 +68,9 @@ def test_mistake_is_rejected_with_key_value_reason_and_remedy(tmp_path, line, wa
 
 
 def test_unreadable_file_is_rejected(tmp_path):
-    with raises("file.unreadable", match=r"No such file or directory\. Remedy: make a home with `p2pnode init`"):
+    with raises("file.unreadable", match=r"No such file or directory.*`p2pnode init`"):
         NodeConfig.load(tmp_path / "node.toml")
-    with raises("file.wrong-encoding", match="not UTF-8"):
+    with raises("file.wrong-encoding", match="UTF-8"):
         load(tmp_path, b"\xff")
 
 

@@ -8,8 +8,8 @@ from p2pnode.config.settings import check
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.config.site.policy import policy_of, violations
 from p2pnode.config.site.weakening import weakened
-from p2pnode.errors import ConfigError
 from p2pnode.node.membership.network_creation import MemberSpec, build_genesis, genesis_of
+from tests.raising import raises
 
 SITE = {"name": "site0", "listen": "h:1"}
 NO_POLICY = NodeConfig(**SITE)
@@ -97,7 +97,7 @@ def test_site_that_shares_no_scores_is_not_told_of_them(first):
 
 
 def test_delta_alone_would_limit_nothing():
-    with pytest.raises(ConfigError, match="delta_max needs epsilon_max"):
+    with raises("settings.invalid", match=r"delta_max .*epsilon_max"):
         check(NodeConfig, SITE | {"delta_max": 1e-6}, "node.toml")
 
 

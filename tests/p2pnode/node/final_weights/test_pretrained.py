@@ -7,7 +7,6 @@ from torch import nn
 
 from p2pnode import attach, fit
 from p2pnode.config.genesis import Genesis
-from p2pnode.errors import ConfigError
 from p2pnode.export.trained_model import export_from_home, save_final
 from p2pnode.extensions.user_code import import_object
 from p2pnode.node.rounds.certified.certificate import NotCertified, verify_model
@@ -138,11 +137,15 @@ def test_export_refuses_pretrained_files_that_changed_and_the_next_run_keeps_a_c
     tensors = load_file(stored)
     tensors["transformer.wte.weight"][-1, -1] += 1e-3
     weights.write_tensors(stored, tensors, {})
-    with raises("export.base-does-not-load", match=r"wte.weight has changed since the training.* --compact"):
+    with raises("export.base-does-not-load", match=r"wte\.weight .*changed.* --compact"):
         export_from_home(home, file)
-    for content, cause in (('{"version": 1}', "damaged"), ("[", "damaged"), ('{"version": 2}', "later release")):
+    for content, refusal in (
+        ('{"version": 1}', "home.damaged-export-record"),
+        ("[", "home.damaged-export-record"),
+        ('{"version": 2}', "file.newer-format"),
+    ):
         home.base.write_text(content)
-        with pytest.raises(ConfigError, match=cause):
+        with raises(refusal):
             export_from_home(home, file)
     save_final(home, Genesis.load(home.genesis), module, 12, compact=False)
     stored.unlink()
@@ -181,7 +184,7 @@ def test_frozen_weights_that_the_code_does_not_load_stay_in_the_files(code, tmp_
 
 def test_weights_of_a_newer_release_are_refused(tmp_path):
     weights.write(tmp_path / "w", nn.Linear(1, 1), {"weights_version": "5"})
-    with raises("file.newer-format", match="weights format 5 is from a later release"):
+    with raises("file.newer-format", match="weights format 5"):
         weights.read(tmp_path / "w")
 
 

@@ -7,7 +7,7 @@ import pytest
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.identity.keys import NodeKey, no_passphrase
 from p2pnode.config.site.home import Home
-from p2pnode.errors import ConfigError, JournalCorrupt, JournalMissing, WireError
+from p2pnode.errors import JournalCorrupt, JournalMissing, WireError
 from p2pnode.network.codec import Done, encode
 from p2pnode.node.membership import joining
 from p2pnode.node.membership.decisions import (
@@ -93,17 +93,17 @@ def test_member_that_left_and_comes_back_joins_the_last_network(founded, monkeyp
 
 
 @pytest.mark.parametrize(
-    ("values", "reason"),
+    ("values", "code"),
     [
-        ({"signers": (0, 1)}, "its members did not decide it"),
-        ({"f": 2}, "needs n ≥"),
+        ({"signers": (0, 1)}, "change.not-decided"),
+        ({"f": 2}, "recipe.f-too-large"),
     ],
     ids=["too few signatures", "no theorem"],
 )
-def test_unproven_or_impossible_change_is_refused(founded, values, reason):
+def test_unproven_or_impossible_change_is_refused(founded, values, code):
     genesis, folder = founded
     home = Home(folder / "n0")
-    with pytest.raises(ConfigError, match=reason):
+    with raises(code):
         enter(home, genesis, decision(founded, **values))
     assert Genesis.load(home.genesis) == genesis
 
@@ -124,7 +124,7 @@ def test_votes_are_remembered_for_their_network(founded, tmp_path):
 
 def test_node_that_voted_and_lost_its_memory_stops(tmp_path):
     home, network, voted = Home(tmp_path), b"n" * 32, Signer(STOP_KEY)
-    with raises("journal.missing", JournalMissing, match="Remedy"):
+    with raises("journal.missing", JournalMissing):
         load_memory(home, network, voted)
     save_memory(home, network, Memory(ballot=3))
     assert load_memory(home, network, voted) == Memory(ballot=3)
@@ -138,7 +138,7 @@ def test_only_votes_that_change_the_memory_need_it(tmp_path):
     harmless = [prepare(network, 0, b"").slot_key, f"{commit(network, 1, b'').slot_key} of {Slot(3).slot_key}"]
     assert load_memory(home, network, Signer(*harmless)) == Memory()
     for vote in (prepare(network, 1, b""), prepare(network, 100, b""), commit(network, 0, b"")):
-        with raises("journal.missing", JournalMissing, match="Remedy"):
+        with raises("journal.missing", JournalMissing):
             load_memory(home, network, Signer(*harmless, vote.slot_key))
 
 

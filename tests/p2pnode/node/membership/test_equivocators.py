@@ -92,7 +92,7 @@ def test_liar_whose_key_stays_under_another_name_lowers_no_f(tmp_path):
         card = {
             where: (liar.model_copy(update={"name": name, "certificate": network.keys["node4"].certificate(name)}),)
         }
-        with raises("change.needs-consent", match="f falls only for a proven equivocator"):
+        with raises("change.needs-consent", match="proven equivocator"):
             next_genesis(network.genesis, network.change(remove=("node4",), proven=("node4",), f=0, **card), 1)
 
 
@@ -210,7 +210,7 @@ def test_policy_refuses_a_lower_f_but_for_each_proven_equivocator_that_left(tmp_
     network.convict("node8")
     assert network.follow(expulsion(network.genesis, "node8")) == []
     assert network.follow(network.change(remove=("node7",))) == []
-    with raises("policy.f", Refusal, match="with f ≥ 1, or change `f_min`") as refused:
+    with raises("policy.f", Refusal, match=r"f ≥ 1.*`f_min`") as refused:
         network.follow(network.change(remove=("node6",), f=0))
     assert codes_of(refused) == ["policy.f"]
 

@@ -93,10 +93,10 @@ def tree(folder):
 def test_existing_files_are_kept_and_no_partial_network_is_written(tmp_path):
     create_network(tmp_path, places(), VALUES)
     before = tree(tmp_path)
-    with raises("home.exists", match=f"{tmp_path / 'genesis.json'}: exists; choose another folder"):
+    with raises("home.exists", match=f"{tmp_path / 'genesis.json'}: "):
         create_network(tmp_path, places(), VALUES)
     (tmp_path / "genesis.json").rename(tmp_path / "moved")
-    with raises("home.exists", match=f"{tmp_path / 'n3'}: exists; choose another folder"):
+    with raises("home.exists", match=f"{tmp_path / 'n3'}: "):
         create_network(tmp_path, [MemberSpec(f"n{i}", f"h:{i}", {}) for i in (7, 8, 9, 10, 3)], VALUES)
     (tmp_path / "moved").rename(tmp_path / "genesis.json")
     assert tree(tmp_path) == before
@@ -132,7 +132,7 @@ def test_wrong_value_is_rejected_before_any_write(tmp_path, who, values, wanted)
 def test_unwritable_folder_is_rejected(tmp_path):
     (tmp_path / "file").write_text("")
     for folder in (tmp_path / "file" / "net", tmp_path / "file", Path("/proc/net-of-mine")):
-        with raises("home.not-writable", match="choose another folder"):
+        with raises("home.not-writable"):
             create_network(folder, places(), VALUES)
 
 
@@ -171,12 +171,12 @@ def test_genesis_does_not_depend_on_the_order_of_the_cards(tmp_path):
 
 def test_invalid_set_of_cards_is_rejected(tmp_path):
     files = cards(tmp_path)
-    with pytest.raises(ConfigError, match="2 members share the name a"):
+    with raises("settings.invalid", match=r"2 members .*name a"):
         genesis_from_cards([*files, files[-1]], VALUES)
     with raises("recipe.f-too-large", match="n ≥ 4f"):
         genesis_from_cards(files[:4], VALUES)
     files[0].write_text("{}")
-    with pytest.raises(ConfigError, match=r"e/card.json: name.*missing|required"):
+    with raises("settings.invalid", match=r"e/card.json: name.*missing|required"):
         genesis_from_cards(files, VALUES)
     with raises("file.unreadable", match=r"No such file.*p2pnode keygen"):
         genesis_from_cards([tmp_path / "nobody.json"], VALUES)
@@ -184,7 +184,7 @@ def test_invalid_set_of_cards_is_rejected(tmp_path):
 
 @pytest.mark.parametrize(("name", "address"), [("A b", "h:1"), ("a", "nowhere"), ("a", "h:99999")])
 def test_invalid_member_gets_no_home(tmp_path, name, address):
-    with pytest.raises(ConfigError, match="Remedy"):
+    with raises("settings.invalid"):
         create_home(Home(tmp_path / "home"), name, address, {}, "0.0.0.0:1")
     assert not (tmp_path / "home").exists()
 

@@ -6,13 +6,13 @@ import pytest
 from p2pnode.aggregation.kernels.threads import granted
 from p2pnode.arrays.vectors import digest_of
 from p2pnode.config.identity.keys import NodeKey
-from p2pnode.errors import ConfigError
 from p2pnode.protocols.header import Slot
 from p2pnode.storage import recent_signatures
 from p2pnode.storage.checkpoint import Checkpoint, Outbox, save_checkpoint
 from p2pnode.storage.signer import DurableSigner
 from tests.loopback import found_network
 from tests.loops import Loop, a_model, homes_for, warnings_of
+from tests.raising import raises
 from tests.running_nodes import make
 
 
@@ -96,23 +96,23 @@ def uncovered(home, genesis):
 
 
 @pytest.mark.parametrize(
-    ("spoil", "wanted"),
+    ("spoil", "code", "named"),
     [
-        (set_name, r"node\.toml: name = 'nobody': no such member in .* Remedy: correct the name"),
-        (other_key, r"key\.pem: not the key of node0 in .*; copy the right one"),
-        (no_key, r"key\.pem: No such file or directory; make one with `p2pnode keygen`"),
-        (other_certificate, r"cert\.pem: not the certificate of node0; copy it from"),
-        (no_certificate, r"cert\.pem: not the certificate of node0; copy it from"),
-        (no_genesis, r"genesis\.json: No such file or directory\. Remedy: make one with `p2pnode init`"),
-        (large_batch, r"local_batch: 10000 samples cannot be drawn .*Remedy: choose 718 or fewer"),
-        (uncovered, r"f = 1: .*n ≥ 4f\+1.*Remedy: use n ≥ 5 nodes"),
+        (set_name, "home.not-a-member", r"node\.toml: name = 'nobody'.* Remedy: "),
+        (other_key, "key.not-in-genesis", r"key\.pem: .*node0.* copy"),
+        (no_key, "key.unreadable", r"key\.pem: No such file or directory.*`p2pnode keygen`"),
+        (other_certificate, "home.wrong-certificate", r"cert\.pem: .*node0.* copy"),
+        (no_certificate, "home.wrong-certificate", r"cert\.pem: .*node0.* copy"),
+        (no_genesis, "file.unreadable", r"genesis\.json: No such file or directory.*`p2pnode init`"),
+        (large_batch, "data.fewer-samples-than-batch", r"local_batch: 10000 .*Remedy: .*718"),
+        (uncovered, "recipe.f-too-large", r"f = 1: .*n ≥ 4f\+1.*Remedy: .*n ≥ 5"),
     ],
 )
-def test_wrong_home_is_rejected_with_a_remedy(tmp_path, spoil, wanted):
+def test_wrong_home_is_rejected_with_a_remedy(tmp_path, spoil, code, named):
     genesis, (home, _) = found_network(tmp_path, 2)
     spoil(home, genesis)
     before = home.journal.read_bytes()
-    with pytest.raises(ConfigError, match=wanted):
+    with raises(code, match=named):
         make(home)
     assert home.journal.read_bytes() == before, "nothing is signed for a home that is wrong"
 

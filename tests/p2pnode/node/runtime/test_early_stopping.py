@@ -56,7 +56,7 @@ def test_steps_without_an_evaluation_do_not_count():
 
 
 def test_patience_of_no_evaluation_is_refused():
-    with raises("option.invalid-patience", match="Remedy: choose 1 or more"):
+    with raises("option.invalid-patience", match="1 or more"):
         Run(patience=0)
 
 

@@ -4,9 +4,9 @@ from itertools import product
 
 import pytest
 
-from p2pnode.errors import ConfigError
 from p2pnode.node.runtime.lost_steps import WorkRecord
 from p2pnode.node.runtime.spans import SPANS_MAX
+from tests.raising import raises
 
 
 @pytest.mark.parametrize(
@@ -40,10 +40,13 @@ def test_joiner_owes_no_step_from_before_its_time(tmp_path):
     assert (work.taken, work.failure, list(tmp_path.iterdir())) == (1, None, [])
 
 
-@pytest.mark.parametrize(("text", "reason"), [("{", "delete it"), ('{"version": 4}', "work format 4")])
-def test_damaged_or_newer_record_is_refused(tmp_path, text, reason):
+@pytest.mark.parametrize(
+    ("text", "code", "named"),
+    [("{", "file.not-json", "delete"), ('{"version": 4}', "file.newer-format", "work format 4")],
+)
+def test_damaged_or_newer_record_is_refused(tmp_path, text, code, named):
     (tmp_path / "work").write_text(text)
-    with pytest.raises(ConfigError, match=reason):
+    with raises(code, match=named):
         WorkRecord(tmp_path / "work", b"a", 0)
 
 

@@ -40,11 +40,11 @@ def test_warm_up_that_diverges_late_fails_at_every_site(tmp_path, name):
         started(with_rates, Loop(model), home, lambda at: 0.02 if at < 5 else 10.0 ** (4 * at - 18)) for home in homes
     ]
     for site, home in zip(sites, homes, strict=True):
-        with raises("run.failed", RunFailed, match="training diverged"):
+        with raises("run.failed", RunFailed, match="diverged"):
             results([site])
         assert "training diverged" in failure(home)
     for restarted in [started(Loop(model).run, home) for home in homes]:
-        with raises("run.failed", RunFailed, match="training diverged"):
+        with raises("run.failed", RunFailed, match="diverged"):
             results([restarted])
 
 

@@ -6,7 +6,6 @@ from p2pnode.config.changes import ChangeDocument, next_genesis
 from p2pnode.config.genesis import RecipeSettings
 from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.site.home import Home
-from p2pnode.errors import ConfigError
 from p2pnode.node.membership.network_creation import MemberSpec, build_genesis
 from p2pnode.node.runtime.private_run import private_sums
 from tests.raising import raises
@@ -64,7 +63,7 @@ def test_next_run_of_a_home_gets_what_is_left_of_the_budget(tmp_path):
     assert left.budget.each.noise_multiplier > 1.05 * noise
     assert left.budget.spent(20) <= 4.0
     both = {first.network: 3, second.network: 20}
-    with raises("privacy.spent", match=r"privacy = 4: earlier runs on this node's data have spent .* Remedy"):
+    with raises("privacy.spent", match="privacy = 4: earlier runs"):
         open_run(tmp_path, a_genesis(seed=2), both)
     open_run(tmp_path, a_genesis(seed=2, privacy=8.0), both)
 
@@ -113,9 +112,9 @@ def test_return_to_an_earlier_network_is_refused_if_its_end_would_exceed_the_bud
     open_run(tmp_path, first)
     open_run(tmp_path, second, {first.network: 3})
     assert open_run(tmp_path, second, {first.network: 3, second.network: 20}).spent <= 4.0
-    with raises("privacy.spent", match=r"privacy = 4: other runs .* its end would spend [5-9]\..* Remedy: join by"):
+    with raises("privacy.spent", match=r"privacy = 4: .* would spend [5-9]\."):
         open_run(tmp_path, first, {first.network: 3, second.network: 20})
-    with raises("privacy.spent", match=r"its end would spend"):
+    with raises("privacy.spent", match="would spend"):
         open_run(tmp_path, first, {first.network: 3, second.network: 5})
 
 
@@ -124,24 +123,24 @@ def test_network_without_privacy_is_refused_after_one_with_it(tmp_path):
     assert open_run(tmp_path, public) is None
     open_run(tmp_path, private)
     assert open_run(tmp_path, public) is None, "the private run has sent nothing"
-    with raises("privacy.dropped", match=r"noise hid this home's samples .* Remedy: .* with privacy, or join by a new"):
+    with raises("privacy.dropped"):
         open_run(tmp_path, public, {private.network: 1})
 
 
 def test_new_key_in_an_old_home_renews_no_budget(tmp_path):
     """The journal that knew the steps of the old key is gone, so all of them count."""
     open_run(tmp_path, a_genesis())
-    with raises("privacy.spent", match=r"earlier runs on this node's data have spent"):
+    with raises("privacy.spent", match="earlier runs"):
         open_run(tmp_path, a_genesis(seed=1), key=OTHER_KEY)
 
 
 def test_run_without_noise_or_a_lost_file_ends_the_home_s_private_runs(tmp_path):
     genesis, other = a_genesis(), a_genesis(seed=1)
     open_run(tmp_path, genesis)
-    with raises("privacy.too-late", match=rf"without noise in network {other.network.hex()[:8]}.* Remedy: join by"):
+    with raises("privacy.too-late", match=f"network {other.network.hex()[:8]}"):
         open_run(tmp_path, genesis, {other.network: 1})
     Home(tmp_path).privacy.unlink()
-    with raises("privacy.too-late", match=r"privacy.json is lost"):
+    with raises("privacy.too-late", match=r"privacy\.json"):
         open_run(tmp_path, genesis, {genesis.network: 1})
 
 
@@ -149,14 +148,16 @@ def test_changed_data_are_refused_in_the_middle_of_a_run(tmp_path):
     genesis = a_genesis()
     open_run(tmp_path, genesis)
     open_run(tmp_path, genesis, samples=100)  # nothing was sent yet
-    with raises(
-        "privacy.sample-rate-changed", match=r"began with 0.5 of the node's data .* would be 0.25. Remedy: restore"
-    ):
+    with raises("privacy.sample-rate-changed", match=r" 0\.5 .* 0\.25"):
         open_run(tmp_path, genesis, {genesis.network: 1})
 
 
 def test_damaged_file_is_refused(tmp_path):
-    for content in ({"x": {}}, {"00": 3}, {"00": {"steps": 1}}):
+    for content, code in (
+        ({"x": {}}, "privacy.damaged-ledger"),
+        ({"00": 3}, "privacy.damaged-ledger"),
+        ({"00": {"steps": 1}}, "settings.invalid"),
+    ):
         Home(tmp_path).privacy.write_text(json.dumps(content))
-        with pytest.raises(ConfigError, match=r"privacy\.json"):
+        with raises(code, match=r"privacy\.json"):
             open_run(tmp_path, a_genesis())

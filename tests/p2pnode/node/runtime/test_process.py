@@ -166,11 +166,11 @@ def test_encrypted_key_runs_with_its_passphrase_and_stays_encrypted(home, quick)
 def test_encrypted_key_without_its_passphrase_is_rejected_before_any_write(home, quick):
     NodeKey.load(home.key).resave(home.key, b"secret")
     before = home.journal.read_bytes()
-    for ask, reason in (
-        (lambda: b"wrong", "wrong passphrase"),
-        (no_passphrase, "it is sealed by a passphrase"),
+    for ask, code in (
+        (lambda: b"wrong", "passphrase.wrong"),
+        (no_passphrase, "key.sealed"),
     ):
-        with pytest.raises(ConfigError, match=f"key {home.key}: {reason}.*Remedy: "):
+        with raises(code, match=f"key {home.key}: "):
             run_node(home, ask=ask)
     assert home.journal.read_bytes() == before
     assert not home.outbox.exists()
@@ -253,9 +253,7 @@ def test_missing_journal_is_logged_and_exits_with_failure(home):
 @pytest.mark.parametrize("number", [errno.EROFS, errno.EACCES])
 def test_read_only_home_is_a_configuration_error(home, monkeypatch, number):
     refuse(monkeypatch, "open", number)
-    with raises(
-        "home.not-writable", match=f"home {home.path}: {os.strerror(number)}. Remedy: let this user write there"
-    ):
+    with raises("home.not-writable", match=f"home {home.path}: {os.strerror(number)}"):
         run_node(home)
     assert not home.pid.exists()
 

@@ -56,5 +56,5 @@ def test_changed_decision_is_reported_with_its_line(tmp_path):
 @pytest.mark.parametrize("text", ["", "{}\n", '["p2pnode recording 1"]\n', "nonsense\n"])
 def test_file_that_is_no_recording_is_rejected(tmp_path, text):
     (tmp_path / "file").write_text(text)
-    with raises("recording.invalid", match="no recording of a node"):
+    with raises("recording.invalid"):
         replay(tmp_path / "file")

@@ -11,7 +11,6 @@ from torch.nn.functional import cross_entropy
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.node_config import NodeConfig
-from p2pnode.errors import ConfigError
 from p2pnode.node.runtime.task_setup import build_trainer, describe_task, resolve_task
 from p2pnode.training.parameters import weights
 from p2pnode.training.tasks.task import build
@@ -54,10 +53,7 @@ def test_weights_in_the_home_replace_those_of_the_code(of_code, code):
     assert resolve_task(home, genesis, config, other).model(0).layers[0].weight.any()
     home.start.unlink()
     assert resolve_task(home, genesis, config).model(0).layers[0].weight.any(), "the seed draws the same again"
-    with raises(
-        "model.other-initial-weights",
-        match=rf"begins with other weights .* Remedy: copy start.safetensors .*{home.start}",
-    ):
+    with raises("model.other-initial-weights", match=rf"start\.safetensors .*{home.start}"):
         resolve_task(home, genesis, config, other)
 
 
@@ -78,15 +74,15 @@ def test_changed_initial_weights_are_rejected(of_code):
 
 
 @pytest.mark.parametrize(
-    ("change", "reason"),
+    ("change", "refusal", "named"),
     [
-        (lambda module: module.layers.append(nn.Linear(2, 2)), "80 parameters are exchanged, in .*genesis.json 74"),
-        (lambda module: module.layers[0].bias.requires_grad_(False), "66 parameters are exchanged"),
-        (lambda module: setattr(module, "more", module.layers[0]), "names, shapes or dtypes of its weights differ"),
-        (lambda module: module.bfloat16(), "its trained weights are torch.bfloat16 here, and torch.float32 there"),
+        (lambda module: module.layers.append(nn.Linear(2, 2)), "model.other-layout", "80 parameters .*genesis.json 74"),
+        (lambda module: module.layers[0].bias.requires_grad_(False), "model.other-layout", "66 parameters"),
+        (lambda module: setattr(module, "more", module.layers[0]), "model.other-layout", "names, shapes or dtypes"),
+        (lambda module: module.bfloat16(), "model.other-dtype", "torch.bfloat16 here.* torch.float32"),
     ],
 )
-def test_different_model_is_rejected_with_the_difference(of_code, code, change, reason):
+def test_different_model_is_rejected_with_the_difference(of_code, code, change, refusal, named):
     genesis, home, config = of_code
 
     def other():
@@ -94,7 +90,7 @@ def test_different_model_is_rejected_with_the_difference(of_code, code, change, 
         change(module)
         return module
 
-    with pytest.raises(ConfigError, match=rf"model: it is another than the genesis': {reason}.* Remedy: "):
+    with raises(refusal, match=named):
         resolve_task(home, genesis, config, replace(built_own(code, None), factory=other))
 
 
@@ -111,10 +107,7 @@ def test_node_settings_reach_the_trainer(of_code):
 def test_node_with_few_samples_can_have_a_smaller_batch(of_code, code):
     genesis, home, config = of_code
     few = make_task("net", built_own(code, None).factory, (torch.randn(9, 4), torch.arange(9) % 2), cross_entropy)
-    with raises(
-        "data.fewer-samples-than-batch",
-        match=r"local_batch: .* this node's 9\. Remedy: choose 9 or fewer; local_batch in ",
-    ):
+    with raises("data.fewer-samples-than-batch", match=r"local_batch: .* 9\..* 9 or fewer; local_batch "):
         build_trainer(home, genesis, config, 0, few)
     trainer = build_trainer(home, genesis, config.model_copy(update={"local_batch": 9}), 0, few)
     assert sorted(trainer.minibatch(0)[1].tolist()) == [0] * 5 + [1] * 4
@@ -129,29 +122,26 @@ def test_genesis_cannot_run_code(of_code, tmp_path):
     for name in (f"{trap}:task", "a_trap_of_others:task", f"{trap}"):
         values["training"]["task"] = name
         if ":" in name:
-            with pytest.raises(ConfigError, match=r"training.task.* Remedy: "):
+            with raises("settings.invalid", match=r"training\.task"):
                 Genesis.checked(values, "test")
         for model in (None, genesis.training.model):
             training = genesis.training.model_copy(update={"task": name, "model": model})
-            with pytest.raises(ConfigError, match=r"no such task|names a task of somebody's own"):
+            with raises("task.unknown" if model is None else "task.code-not-given"):
                 resolve_task(home, genesis.model_copy(update={"training": training}), bare)
     assert "a_trap_of_others" not in sys.modules
 
 
 def test_unknown_task_asks_the_owner_for_its_code(of_code):
     genesis, home, config = of_code
-    with raises(
-        "task.code-not-given",
-        match=r"task = 'net': .* names a task of somebody's own.* Remedy: add --task FILE.py:NAME, or task = ",
-    ):
+    with raises("task.code-not-given", match=r"task = 'net': .* --task FILE\.py:NAME.* task = "):
         resolve_task(home, genesis, config.model_copy(update={"task": None}))
 
 
 def test_code_of_a_different_task_is_rejected(of_code):
     genesis, home, config = of_code
-    with raises("task.other-than-genesis", match=r"task = 'net': .*genesis.json is of 'digits'. Remedy: "):
+    with raises("task.other-than-genesis", match=r"task = 'net': .*genesis\.json .*'digits'"):
         resolve_task(home, rewritten(genesis, task="digits"), config)
-    with raises("task.other-than-genesis", match=r"task = 'digits': .*genesis.json is of 'net'. Remedy: "):
+    with raises("task.other-than-genesis", match=r"task = 'digits': .*genesis\.json .*'net'"):
         resolve_task(home, genesis, config, build("digits", None))
 
 

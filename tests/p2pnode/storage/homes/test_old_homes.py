@@ -33,7 +33,7 @@ def test_remains_of_two_runs_are_told_apart(site, earlier, later, left, given):
     wanted[2] = leave_files(home, variant(genesis, 2), **later)
     variant(genesis, given).save(home.genesis)
     assert contents(home) == wanted
-    with raises("home.run-not-resumable", match=r"a later run has overwritten its checkpoint. Remedy: "):
+    with raises("home.run-not-resumable", match="overwritten"):
         run_changes.take_up(home, variant(genesis, 1))
     run_changes.take_up(home, variant(genesis, 2))
     assert (contents(home), at_top(home)) == (wanted, wanted[2])
@@ -71,7 +71,7 @@ def test_lost_index_is_made_again_with_the_same_numbers(site):
     run_changes.delete(home, 1)
     before = contents(home)
     home.run_index.write_text('{"present": 7}')
-    with raises("home.run-index-damaged", match=r"runs.json: damaged. Remedy: delete it"):
+    with raises("home.run-index-damaged", match=r"runs\.json"):
         Runs(home)
     home.run_index.unlink()
     assert contents(home) == before

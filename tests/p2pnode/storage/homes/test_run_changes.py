@@ -74,7 +74,7 @@ def test_run_is_not_resumed_on_the_table_of_another(site):
     for table, genesis in (("a.csv", first), ("b.csv", variant(first, 2))):
         home.config.write_text(f'{settings}table = "{table}"\n')
         run(home, genesis)
-    with raises("home.run-settings-differ", match=r'run 1 had table = "a.csv". Remedy: set that again'):
+    with raises("home.run-settings-differ", match=r'run 1 .*table = "a\.csv"'):
         run_changes.take_up(home, first)
     assert Runs(home).present.number == 2
     assert "a.csv" in Runs(home).home_of(1).config.read_text()
@@ -106,7 +106,7 @@ def test_genesis_with_more_steps_from_a_peer_keeps_the_certified_model(site):
     assert [runs.home_of(step=step).model.read_bytes() for step in (6, 9)] == [
         one["model.safetensors"] for one in (files, later)
     ]
-    with raises("home.no-end-at-step", match=r"--step 7: run 1 did not finish at this step. Remedy: choose one of 6"):
+    with raises("home.no-end-at-step", match=r"--step 7: run 1 .* 6"):
         runs.home_of(step=7)
 
 
@@ -117,7 +117,7 @@ def test_older_genesis_is_refused_if_no_decision_leads_to_the_last(site, left):
     run(home, later := next_genesis(first, ChangeDocument(network=first.network.hex(), steps=9), 6))
     if left:
         run(home, variant(first, 2))
-    with raises("genesis.superseded", match=r"run 1 went on to step 9 .* Remedy: copy .*runs/1/genesis.json"):
+    with raises("genesis.superseded", match=r"run 1 .*step 9 .*runs/1/genesis\.json"):
         run_changes.take_up(home, first)
     assert Runs(home).numbered(1).genesis == later
     run_changes.take_up(home, later)
@@ -132,7 +132,7 @@ def test_run_whose_folder_was_removed_is_refused_until_it_is_back(site, tmp_path
     run(home, variant(first, 2))
     shutil.move(home.runs / "1", tmp_path / "archive")
     first.save(home.genesis)
-    with raises("home.run-not-resumable", match=r"its files are missing from .*runs/1. Remedy"):
+    with raises("home.run-not-resumable", match=r"missing .*runs/1"):
         run_changes.take_up(home, first)
     assert Runs(home).present.number == 2
     shutil.copytree(tmp_path / "archive", home.runs / "1", dirs_exist_ok=True)

@@ -15,7 +15,6 @@ from p2pnode.cli.found.consent import Consent
 from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.settings import split_address
 from p2pnode.config.site.node_config import NodeConfig
-from p2pnode.errors import ConfigError
 from p2pnode.network.tls import server_context
 from p2pnode.node.membership.founding import host, messages
 from p2pnode.node.membership.founding.guest import Guest, NoAnswer
@@ -71,18 +70,18 @@ def test_offer_can_name_no_code_no_path_no_earlier_model_and_no_endless_file(fou
     code = tmp_path / "code.py"
     code.write_text(f"open({str(tmp_path / 'ran')!r}, 'w').close()\ndef f(vectors): return vectors[0]\n")
     genesis, reply = founder.terms.draft.model_dump(mode="json"), {}
-    table, value = {
-        "rule": (genesis["recipe"], f"{code}:f"),
-        "task": (genesis["training"], f"{code}:f"),
-        "name": (genesis["members"][1], "../up"),
-        "previous": (genesis, {"network": "c" * 64, "steps": 1, "first": "c" * 64}),
-        "start_bytes": (reply, START_BYTES_MAX + 1),
-        "refusal": (reply, "run this command"),
+    table, value, refusal = {
+        "rule": (genesis["recipe"], f"{code}:f", "settings.invalid"),
+        "task": (genesis["training"], f"{code}:f", "settings.invalid"),
+        "name": (genesis["members"][1], "../up", "settings.invalid"),
+        "previous": (genesis, {"network": "c" * 64, "steps": 1, "first": "c" * 64}, "invitation.invalid-offer"),
+        "start_bytes": (reply, START_BYTES_MAX + 1, "invitation.invalid-reply"),
+        "refusal": (reply, "run this command", "invitation.invalid-reply"),
     }[place]
     table[place] = value
     offer = Reply(genesis=genesis, start_bytes=1, start_digest="d" * 64)
     founder.roll.answer = lambda *_: offer.model_copy(update=reply)
-    with pytest.raises(ConfigError, match=r"not of a new network" if place == "previous" else place):
+    with raises(refusal, match=None if place == "previous" else place):
         founder.asked(lambda guest: guest.offer(0))
     assert not (tmp_path / "ran").exists()
 
@@ -128,7 +127,7 @@ def test_idle_and_garbled_connections_are_dropped_and_keep_no_site_out(founder, 
 
 def test_other_release_is_named(founder):
     founder.roll.answer = lambda *_: Reply(version=messages.VERSION + 1)
-    with raises("invitation.other-release", match="another release"):
+    with raises("invitation.other-release"):
         founder.asked(lambda guest: guest.offer(0))
 
 
@@ -154,7 +153,7 @@ def test_no_long_text_in_an_offer_is_examined_or_repeated(tmp_path):
     for *path, last in texts_in(json.loads(text)):
         values = json.loads(text)
         reduce(getitem, path, values)[last] = f"a{' ' * 3000}b"
-        with pytest.raises(ConfigError, match=r"at most|pattern|valid|input should be") as refusal:
+        with raises("settings.invalid", match=r"at most|pattern|valid|input should be") as refusal:
             offered(values)
         assert len(str(refusal.value)) < 1000, last
 
@@ -166,8 +165,11 @@ def test_plug_in_that_an_offer_names_waits_for_the_consent(tmp_path, monkeypatch
     monkeypatch.setattr("p2pnode.aggregation.plugins.discover", lambda _: {"some-rule": SimpleNamespace(dist=None)})
     monkeypatch.setattr("p2pnode.aggregation.plugins.load", lambda _, name: loaded.append(name))
     terms, config = offered(values), NodeConfig.load(home.config)
-    for consent, reason, imports in ((Consent(), "no terminal", []), (Consent(yes=True), "is no Rule", ["some-rule"])):
-        with pytest.raises(ConfigError, match=reason):
+    for consent, code, imports in (
+        (Consent(), "consent.no-terminal", []),
+        (Consent(yes=True), "plugin.invalid", ["some-rule"]),
+    ):
+        with raises(code):
             consent.review(home, config, terms, [], pytest.fail, "")
         assert loaded == imports
 

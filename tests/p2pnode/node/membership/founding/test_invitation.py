@@ -43,8 +43,9 @@ def test_every_wrong_missing_or_swapped_character_is_refused_without_repeating_t
         typos |= {text[:i] + other + text[i + 1 :] for other in ("", *string.ascii_lowercase[::5], "2", "0")}
         typos.add(text[:i] + text[i + 1 : i + 2] + text[i] + text[i + 2 :])
     for typo in typos - {text}:
-        with pytest.raises(ConfigError, match=r"mistyped|not an invitation|later release") as error:
+        with pytest.raises(ConfigError) as error:
             Invitation.parse(typo)
+        assert error.value.code in {"invitation.mistyped", "invitation.not-an-invitation", "file.newer-format"}
         assert text[70:90] not in str(error.value)
 
 

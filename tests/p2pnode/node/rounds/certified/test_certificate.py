@@ -67,25 +67,28 @@ def test_command_names_the_signers_and_what_they_did_not_sign(file):
 )
 def test_any_change_of_the_file_fails(file, tensors, metadata):
     weights.write_tensors(file, tensors, metadata)
-    with raises("certificate.other-model", NotCertified, match="the members signed"):
+    with raises("certificate.other-model", NotCertified):
         verify_model(file, GENESIS)
 
 
 @pytest.mark.parametrize(
-    "changed",
+    ("changed", "code"),
     [
-        {"signatures": TWO},
-        {"signatures": TWO | {"c": SIGNED["a"]}},
-        {"signatures": TWO | {"stranger": SIGNED["d"]}},
-        {"signatures": TWO | {"d": "00"}},
-        {"manifest": MANIFEST.model_copy(update={"weights": dict.fromkeys(TENSORS)})},
-        {"network": "0" * 64},
-        {"network": "0" * 64, "changes": {GENESIS.network.hex(): "9100"}},
+        ({"signatures": TWO}, "certificate.invalid-signatures"),
+        ({"signatures": TWO | {"c": SIGNED["a"]}}, "certificate.invalid-signatures"),
+        ({"signatures": TWO | {"stranger": SIGNED["d"]}}, "certificate.invalid-signatures"),
+        ({"signatures": TWO | {"d": "00"}}, "certificate.invalid-signatures"),
+        (
+            {"manifest": MANIFEST.model_copy(update={"weights": dict.fromkeys(TENSORS)})},
+            "certificate.invalid-signatures",
+        ),
+        ({"network": "0" * 64}, "certificate.other-network"),
+        ({"network": "0" * 64, "changes": {GENESIS.network.hex(): "9100"}}, "certificate.undecided-change"),
     ],
 )
-def test_false_certificate_fails(file, changed):
+def test_false_certificate_fails(file, changed, code):
     CERTIFICATE.model_copy(update=changed).save(beside(file))
-    with pytest.raises(NotCertified, match="Remedy"):
+    with raises(code, NotCertified):
         verify_model(file, GENESIS)
 
 
@@ -106,7 +109,7 @@ def test_newest_genesis_rejects_a_quorum_of_replaced_keys(file):
 
 
 def test_missing_and_newer_certificates_are_refused(file):
-    with raises("file.unreadable", match="copy it with the model"):
+    with raises("file.unreadable", match="`p2pnode export`"):
         verify_model(file, GENESIS, file.with_name("none"))
     beside(file).write_text('{"version": 2}')
     with pytest.raises(NewerFormat):

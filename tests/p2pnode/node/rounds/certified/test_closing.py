@@ -60,7 +60,7 @@ def test_untrained_models_are_never_certified(tmp_path):
             replica.propose = lambda *job, true=replica.propose: true(*job) * 0
         for result in await run_all(*nodes):
             assert result.certified is False
-            with raises("run.failed", RunFailed, match="not certified: fewer than 3"):
+            with raises("run.failed", RunFailed, match="fewer than 3"):
                 result.require_success()
 
     uvloop.run(work())
@@ -134,5 +134,5 @@ def test_first_genesis_verifies_the_model_of_a_changed_network(tmp_path, recipe)
 
 def test_too_many_members_are_refused(tmp_path):
     _, homes = found_network(tmp_path, 129, 1)
-    with raises("conflict.certify.members", match=r"certify: .* 3f\+1 to 128"):
+    with raises("conflict.certify.members", match=r"3f\+1 to 128"):
         certifying(homes)

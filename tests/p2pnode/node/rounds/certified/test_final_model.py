@@ -133,7 +133,7 @@ def test_site_whose_buffer_was_outvoted_does_not_call_its_model_certified(tmp_pa
     loops[0].model.register_forward_pre_hook(lambda net, inputs: (net.seen.add_(1), inputs)[1])
     outvoted, *others = [started(loop.run, home) for loop, home in zip(loops, homes, strict=True)]
     results(others)
-    with raises("run.failed", RunFailed, match="'seen' has other values"):
+    with raises("run.failed", RunFailed, match=r"'seen' .*other values"):
         results([outvoted])
     assert [json.loads(home.result.read_text())["certified"] for home in homes] == [False, True, True, True]
 

@@ -101,7 +101,7 @@ def test_adapter_without_a_trained_bias_is_refused(tmp_path, bias):
     biases = [name for name in true if name.endswith("bias")]
     for dropped in (biases, biases[:1]):
         weights.write_tensors(file, {name: true[name] for name in true if name not in dropped}, metadata)
-        with raises("certificate.other-model", NotCertified, match="lacks trained weights"):
+        with raises("certificate.other-model", NotCertified, match="trained weights"):
             verify_model(folder, genesis)
 
 
