@@ -19,6 +19,16 @@ GENERAL = {"ConfigError", "P2PNodeError"}
 
 CODE = re.compile(r"[a-z0-9]+(-[a-z0-9]+)*(\.[a-z0-9]+(-[a-z0-9]+)*)+")
 
+WITHOUT_REMEDY = """
+    card.key-or-address-taken consent.declined data.damaged-file data.fewer-samples-than-nodes data.files-mismatched
+    device.unavailable evidence.does-not-hold evidence.malformed home.exists home.in-use home.not-found
+    home.not-writable home.wrong-certificate invitation.invalid-reply key.damaged key.exists key.not-ed25519
+    key.not-in-genesis key.unreadable node.index-out-of-range option.alpha-out-of-range option.table-count
+    rule.needs-own-vector rule.negative-f rule.own-vector-not-found rule.too-few-vectors soak.options-refused
+    task.unknown weights.pretrained-file-changed
+"""
+"""These errors have no advice, or have it within their text. Every other general error must have a remedy."""
+
 
 def faults(source):
     for call in ast.walk(ast.parse(source)):
@@ -29,6 +39,9 @@ def faults(source):
             code = next((one.value for one in call.keywords if one.arg == "code"), None)
             if code is None and name in GENERAL:
                 yield call.lineno, "no code"
+            has_remedy = any(one.arg == "remedy" for one in call.keywords)
+            if name in GENERAL and not has_remedy and getattr(code, "value", None) not in WITHOUT_REMEDY.split():
+                yield call.lineno, "no remedy"
             if isinstance(code, ast.Constant) and not CODE.fullmatch(code.value):
                 yield call.lineno, "malformed code"
             if "Remedy:" in text:
@@ -46,7 +59,8 @@ def test_errors_have_their_code_and_remedy_as_fields():
     ("source", "fault"),
     [
         ("ConfigError('x', remedy='y')", "no code"),
-        ("errors.ConfigError('x', code='Wrong')", "malformed code"),
+        ("ConfigError('x', code='a.b')", "no remedy"),
+        ("errors.ConfigError('x', code='Wrong', remedy='y')", "malformed code"),
         ("DiskError(f'{x}. Remedy: y')", "remedy in the text"),
         ("str(error).partition('. Remedy')[0]", "parses a message"),
     ],
