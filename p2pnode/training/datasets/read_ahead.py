@@ -7,6 +7,7 @@ batches that the node would read itself, and the node takes over if they fail.
 import copy
 import os
 import signal
+import traceback
 from collections.abc import Callable, Iterator
 from concurrent.futures import thread
 from contextlib import AbstractContextManager, suppress
@@ -137,6 +138,9 @@ class ReadAhead:
                 return copy.deepcopy(self._from_workers(self._loader, t))
             except Exception as error:  # An error of the data set is raised again below, with its own traceback.
                 failure = repr(error)
+                # The error's frames hold the loader's iterator in a reference cycle. A later garbage collection would
+                # end its workers only after a timeout of 5 s each, in whichever thread it runs.
+                traceback.clear_frames(error.__traceback__)
                 self.close()
         batch = self._reader[t, self._keys.numbers(t).tolist()]
         if failure:

@@ -64,10 +64,11 @@ def test_rounds_read_in_order_and_report_a_change_that_the_workers_miss(tmp_path
 
 def test_node_takes_over_from_failed_workers_and_raises_the_data_sets_own_error(tmp_path):
     working, broken = (trainer_with(tmp_path, opened=opened, in_workers=False) for opened in (True, False))
-    expected = working.step(0)
+    expected, before = working.step(0), set(multiprocessing.active_children())
     working.start_workers()
     assert working.step(0).equal(expected)
     assert "workers of its DataLoader failed" in working.notices.texts[0]
+    assert set(multiprocessing.active_children()) <= before, "they end at once, and not in a later garbage collection"
     broken.start_workers()
     with pytest.raises(OSError, match=r"^closed$"):
         broken.step(0)
