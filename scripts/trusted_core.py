@@ -44,7 +44,10 @@ class ClosedCore(Contract):
     def render_broken_contract(self, check: ContractCheck) -> None:
         for line in check.metadata["forbidden"]:
             output.print_error(line)
-        output.print_error("Remedy: pass plain values to the core, or add the module to it and to SECURITY.md.")
+        output.print_error(
+            "Remedy: do this work outside the core, and pass it plain values. Add a module of p2pnode to the core, and "
+            "to SECURITY.md, only if safety or secrecy rests on it."
+        )
 
 
 def listed(option: str) -> list[str]:
