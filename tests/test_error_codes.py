@@ -22,12 +22,12 @@ CODE = re.compile(r"[a-z0-9]+(-[a-z0-9]+)*(\.[a-z0-9]+(-[a-z0-9]+)*)+")
 WITHOUT_REMEDY = """
     card.key-or-address-taken consent.declined data.damaged-file data.fewer-samples-than-nodes data.files-mismatched
     device.unavailable evidence.does-not-hold evidence.malformed home.exists home.in-use home.not-found
-    home.not-writable home.wrong-certificate invitation.invalid-reply key.damaged key.exists key.not-ed25519
-    key.not-in-genesis key.unreadable node.index-out-of-range option.alpha-out-of-range option.table-count
-    rule.needs-own-vector rule.negative-f rule.own-vector-not-found rule.too-few-vectors soak.options-refused
-    task.unknown weights.pretrained-file-changed
+    home.not-writable home.not-writable home.wrong-certificate invitation.invalid-reply key.damaged key.exists
+    key.not-ed25519 key.not-in-genesis key.unreadable node.index-out-of-range option.alpha-out-of-range
+    option.table-count rule.needs-own-vector rule.negative-f rule.own-vector-not-found rule.too-few-vectors
+    soak.options-refused task.unknown weights.pretrained-file-changed
 """
-"""These errors have no advice, or have it within their text. Every other general error must have a remedy."""
+"""The code of each place that has no advice, or has it within its text. Every other general error has a remedy."""
 
 
 def faults(source):
@@ -40,8 +40,8 @@ def faults(source):
             if code is None and name in GENERAL:
                 yield call.lineno, "no code"
             has_remedy = any(one.arg == "remedy" for one in call.keywords)
-            if name in GENERAL and not has_remedy and getattr(code, "value", None) not in WITHOUT_REMEDY.split():
-                yield call.lineno, "no remedy"
+            if name in GENERAL and not has_remedy:
+                yield call.lineno, f"no remedy for {getattr(code, 'value', '?')}"
             if isinstance(code, ast.Constant) and not CODE.fullmatch(code.value):
                 yield call.lineno, "malformed code"
             if "Remedy:" in text:
@@ -52,14 +52,16 @@ def faults(source):
 
 def test_errors_have_their_code_and_remedy_as_fields():
     found = [(str(file.relative_to(ROOT)), *one) for file in sources("p2pnode") for one in faults(file.read_bytes())]
-    assert found == []
+    expected = [f"no remedy for {code}" for code in WITHOUT_REMEDY.split()]
+    assert [one for one in found if one[-1] not in expected] == []
+    assert sorted(fault for *_, fault in found) == sorted(expected)
 
 
 @pytest.mark.parametrize(
     ("source", "fault"),
     [
         ("ConfigError('x', remedy='y')", "no code"),
-        ("ConfigError('x', code='a.b')", "no remedy"),
+        ("ConfigError('x', code='a.b')", "no remedy for a.b"),
         ("errors.ConfigError('x', code='Wrong', remedy='y')", "malformed code"),
         ("DiskError(f'{x}. Remedy: y')", "remedy in the text"),
         ("str(error).partition('. Remedy')[0]", "parses a message"),

@@ -94,6 +94,6 @@ def test_flood_of_announcements_is_resolved_a_few_at_a_time(genesis, monkeypatch
 
 def test_library_is_needed_only_with_the_setting(genesis, monkeypatch):
     monkeypatch.setitem(sys.modules, "zeroconf", None)
-    with raises("discovery.library-missing"):
+    with raises("discovery.library-missing", match=r"\[discovery\]"):
         discovery_of(genesis)
     asyncio.run(discovery_of(genesis, discovery="none").start())

@@ -238,8 +238,9 @@ def test_no_flush_succeeds_after_a_failed_one(path, monkeypatch):
         with pytest.raises(DiskError, match=f"{path}: disk full. Remedy: "):
             signer.flush()
     for _ in range(2):
-        with raises("journal.unreliable", JournalError, match="an earlier write"):
+        with raises("journal.unreliable", JournalError, match="an earlier write") as raised:
             signer.flush()
+        assert raised.value.remedy
         assert signer.dirty
     signer.close()
     assert sign(path, claim(1, b"x"), claim(1))[1] is None

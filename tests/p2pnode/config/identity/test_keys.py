@@ -196,7 +196,7 @@ def test_damaged_sealed_key_is_rejected_before_the_passphrase_prompt(sealed):
             sealed.write_bytes(damaged)
             if damaged.split() == whole.split():
                 continue
-            with raises("key.damaged", match=f"^key {sealed}: "):
+            with raises("key.damaged", match=f"^key {sealed}: .*restore"):
                 NodeKey.load(sealed, never)
 
 

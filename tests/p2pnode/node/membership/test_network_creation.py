@@ -176,7 +176,7 @@ def test_invalid_set_of_cards_is_rejected(tmp_path):
     with raises("recipe.f-too-large", match="n ≥ 4f"):
         genesis_from_cards(files[:4], VALUES)
     files[0].write_text("{}")
-    with raises("settings.invalid", match=r"e/card.json: name.*missing|required"):
+    with raises("settings.invalid", match=r"e/card.json: name.*(missing|required)"):
         genesis_from_cards(files, VALUES)
     with raises("file.unreadable", match=r"No such file.*p2pnode keygen"):
         genesis_from_cards([tmp_path / "nobody.json"], VALUES)
@@ -184,7 +184,7 @@ def test_invalid_set_of_cards_is_rejected(tmp_path):
 
 @pytest.mark.parametrize(("name", "address"), [("A b", "h:1"), ("a", "nowhere"), ("a", "h:99999")])
 def test_invalid_member_gets_no_home(tmp_path, name, address):
-    with raises("settings.invalid"):
+    with raises("settings.invalid", match="name = " if name == "A b" else "address = "):
         create_home(Home(tmp_path / "home"), name, address, {}, "0.0.0.0:1")
     assert not (tmp_path / "home").exists()
 

@@ -253,8 +253,9 @@ def test_missing_journal_is_logged_and_exits_with_failure(home):
 @pytest.mark.parametrize("number", [errno.EROFS, errno.EACCES])
 def test_read_only_home_is_a_configuration_error(home, monkeypatch, number):
     refuse(monkeypatch, "open", number)
-    with raises("home.not-writable", match=f"home {home.path}: {os.strerror(number)}"):
+    with raises("home.not-writable", match=f"home {home.path}: {os.strerror(number)}") as raised:
         run_node(home)
+    assert raised.value.remedy
     assert not home.pid.exists()
 
 

@@ -88,8 +88,9 @@ def test_any_change_of_the_file_fails(file, tensors, metadata):
 )
 def test_false_certificate_fails(file, changed, code):
     CERTIFICATE.model_copy(update=changed).save(beside(file))
-    with raises(code, NotCertified):
+    with raises(code, NotCertified) as raised:
         verify_model(file, GENESIS)
+    assert raised.value.remedy
 
 
 def test_newest_genesis_rejects_a_quorum_of_replaced_keys(file):
