@@ -183,6 +183,8 @@ def network(kind, recipe, options=""):
     with ExitStack() as stack:
         pids = [stack.enter_context(started(f"run {home}", f"run {kind}"))]
         wait_until(lambda: json.loads(get(admin, "/status")[1])["late" if recipe == "trimmed" else "waiting"])
+        # A phase appears in the status only once the node has spent time in it. The first release calls it "wire".
+        wait_until(lambda: {"waiting", "wire"} & json.loads(get(admin, "/status")[1])["phases"].keys())
         watch(f"of a waiting node of {kind}", home, admin)
         pids += [stack.enter_context(started(f"run {kind}/{name}")) for name in "bcd"]
         wait_until(lambda: all(Path(kind, name, "result.json").exists() for name in "abcd"))

@@ -66,7 +66,7 @@ def serving(*modules):
 def _preload():
     gc.disable()
     from p2pnode.cli.lazy_commands import MODULES
-    from p2pnode.testbed.testnet.fork_server import FEATURES
+    from p2pnode.testbed.testnet.features import FEATURES
 
     for module in (*MODULES.values(), *FEATURES, *PRELOADED, *sys.argv[2:]):
         import_module(module)

@@ -29,27 +29,13 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from p2pnode.errors import EXIT_FAILED, EXIT_SETTINGS, ConfigError, P2PNodeError
 from p2pnode.system.user_text import prepare_streams
+from p2pnode.testbed.testnet.features import FEATURES
 
 if TYPE_CHECKING:
     from p2pnode.training.tasks.task import Task
 
 STOP_S = 120.0
 """A node ends its gradient and saves its state after SIGTERM; after this time it gets SIGKILL."""
-
-FEATURES = (
-    "p2pnode.network.relay.server",
-    "p2pnode.node.rounds.masked.resume",
-    "p2pnode.node.runtime.private_run",
-    "p2pnode.node.runtime.recording",
-    "p2pnode.node.steps.assembly",
-    "p2pnode.node.steps.resume",
-    "p2pnode.training.balance",
-    "p2pnode.training.datasets.read_ahead",
-    "p2pnode.training.differential_privacy.sample_gradients",
-    "p2pnode.training.optimizers.own_optimiser",
-    "p2pnode.training.preconditioning",
-)
-"""The modules that a node imports only if it uses their feature. The server imports them, so that forks share them."""
 
 _STOP_AGAIN_S = 1.0
 """A container misses a signal that comes before its node handles any. So the commands that stop it are repeated."""

@@ -10,7 +10,7 @@ import typer
 
 from p2pnode.cli import app, lazy_commands
 from p2pnode.cli.lazy_commands import MODULES, commands_of
-from p2pnode.testbed.testnet.fork_server import FEATURES
+from p2pnode.testbed.testnet.features import FEATURES
 from p2pnode.testbed.testnet.provider import free_ports
 
 LIST_MODULES_AT_THE_END = "import sys\nfrom p2pnode.__main__ import main\ntry: main()\nfinally: print(*sys.modules)"
