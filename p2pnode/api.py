@@ -20,12 +20,12 @@ from p2pnode.config.identity.passphrase import passphrase_prompt
 from p2pnode.config.site.home import Home, load_genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
-from p2pnode.export.trained_model import save_final
 from p2pnode.extensions.user_code import user_code_errors
 from p2pnode.monitoring.levels import Console
 from p2pnode.monitoring.log import finding_of, open_log
 from p2pnode.monitoring.run_warnings import CONCLUSIONS
 from p2pnode.network.buffer_pool import BUFFERS
+from p2pnode.node.final_weights.saving import save_final
 from p2pnode.node.runtime.build import build_node, open_run
 from p2pnode.node.runtime.status import Result
 from p2pnode.node.runtime.stop_signals import StopSignals

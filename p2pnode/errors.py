@@ -5,7 +5,7 @@ is an exception. A bug fails an assertion.
 """
 
 import errno
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Self
@@ -17,6 +17,15 @@ EXIT_GOOD, EXIT_FAILED, EXIT_SETTINGS, EXIT_INTERRUPTED = 0, 1, 2, 130
 def with_remedy(text: str, remedy: str) -> str:
     """Returns an error message for people to read: the cause `text`, followed by the remedy unless that is empty."""
     return f"{text}. Remedy: {remedy}" if remedy else text
+
+
+def in_lines(problems: Sequence[tuple[str, str]]) -> tuple[str, str]:
+    """Returns the text and the remedy of an error whose message has a line for each (text, remedy) of `problems`.
+
+    The remedy is that of the last problem, and the text is all that comes before it, as in `p2pnode.findings.Refusal`.
+    """
+    *earlier, (text, remedy) = problems or [("", "")]
+    return "\n".join([*(with_remedy(*problem) for problem in earlier), text]), remedy
 
 
 class P2PNodeError(Exception):

@@ -20,6 +20,11 @@ def listed():
     return frozenset(line for line in lines if line and not line.startswith("#"))
 
 
+@cache
+def listed_paths():
+    return frozenset(ROOT / name for name in listed())
+
+
 def function_of(test_id):
     """The id of a test without its parameters: `tests/test_x.py::test_y`."""
     return test_id.partition("[")[0]
@@ -31,7 +36,7 @@ def pytest_addoption(parser):
 
 def pytest_ignore_collect(collection_path, config):
     """A slow file is not even imported, since some of them load large libraries."""
-    return (config.getoption("quick") and collection_path in {ROOT / name for name in listed()}) or None
+    return (config.getoption("quick") and collection_path in listed_paths()) or None
 
 
 def pytest_collection_modifyitems(config, items):

@@ -48,7 +48,6 @@ EXPORTS = {
         "RETAINED_STEPS_MAX": "p2pnode.config.recipe:RETAINED_STEPS_MAX",
         "RETAINED_STEPS_MIN": "p2pnode.config.recipe:RETAINED_STEPS_MIN",
     },
-    "p2pnode.node.assembly": {"RoundsStart": "p2pnode.node.core_start:RoundsStart"},
     "p2pnode.training.optimisers": {"OwnOptimiser": "p2pnode.training.optimizers.own_optimiser:OwnOptimiser"},
     "p2pnode.training.preconditioning": {"trainer_class": "p2pnode.training.trainer_class:trainer_class"},
 }

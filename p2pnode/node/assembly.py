@@ -4,13 +4,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
-from p2pnode import compat
 from p2pnode.config.changes import applies, can_change, succession
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.recipe import Recipe
 from p2pnode.network.peer_scores import PeerScores
 from p2pnode.node.core import NodeCore
 from p2pnode.node.core_start import CoreStart
+from p2pnode.node.core_start import RoundsStart as RoundsStart
 from p2pnode.node.engine import Engine
 from p2pnode.node.rounds.round_engine import RoundEngine
 from p2pnode.protocols.committee import Committee
@@ -25,8 +25,6 @@ from p2pnode.storage.vector_store import VectorStore
 if TYPE_CHECKING:
     from p2pnode.node.steps.step_engine import EventHandler, StepEngine
     from p2pnode.node.steps.step_protocol import StepProtocol
-
-__getattr__ = compat.former_exports(__name__)
 
 ByzantineWrapper: TypeAlias = Callable[["StepProtocol", VectorStore, Genesis], "EventHandler"]
 """A function that makes a Byzantine node of an honest one, by wrapping the protocol of its steps."""

@@ -21,7 +21,6 @@ from p2pnode.config.settings import split_address
 from p2pnode.config.site.home import Home, load_genesis, load_member
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import Interrupted, P2PNodeError, with_remedy
-from p2pnode.export.trained_model import save_final
 from p2pnode.extensions.user_code import describe_error, import_object
 from p2pnode.findings import Finding
 from p2pnode.loop import balancing, environment
@@ -41,6 +40,7 @@ from p2pnode.monitoring.levels import Console
 from p2pnode.monitoring.log import NOT_AS_SET_UP, open_log
 from p2pnode.network.buffer_pool import BUFFERS
 from p2pnode.node.assembly import ByzantineWrapper
+from p2pnode.node.final_weights.saving import save_final
 from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.rounds.scores.scoreboard import Scoreboard
 from p2pnode.node.runtime.build import build_node, open_run

@@ -8,7 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pnode.config.data_schema import Column, DataSchema, name_key, value_key
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, in_lines
 from p2pnode.sitedata.statistics import Numbers, Scaler
 from p2pnode.sitedata.tables import outcomes, site_notes
 from p2pnode.sitedata.tables.marks import mixed, row_marks, told_apart
@@ -106,8 +106,9 @@ def matrix(values: Values, columns: tuple[Column, ...]) -> Numbers:
             misfits.append(error)
     if misfits:
         more = [f"and {len(misfits) - _MISFITS_MAX:,} more columns"] if misfits[_MISFITS_MAX:] else []
-        *earlier, last = misfits[:_MISFITS_MAX]
-        raise last.reworded("\n".join([*map(str, earlier), last.text]), "\n".join([last.remedy, *more]))
+        shown = misfits[:_MISFITS_MAX]
+        text, remedy = in_lines([(error.text, error.remedy) for error in shown])
+        raise shown[-1].reworded(text, "\n".join([remedy, *more]))
     return rows.T
 
 

@@ -12,12 +12,11 @@ from typing import Any
 
 from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.relay_url import RelayUrl
-from p2pnode.errors import ConfigError, Malformed, P2PNodeError, with_remedy
+from p2pnode.errors import ConfigError, Malformed, P2PNodeError, in_lines, with_remedy
 from p2pnode.network.listener import listen
 from p2pnode.network.relay.client import listen_at
 from p2pnode.network.relay.failures import Failure
 from p2pnode.node.membership.founding.messages import ROOM, OtherVersion, Reply, Request, encode, receive
-from p2pnode.node.membership.founding.problems import in_lines
 from p2pnode.node.membership.founding.roll import Roll, Seat
 
 STRANGERS_MAX = 64

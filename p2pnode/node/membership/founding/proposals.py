@@ -11,13 +11,12 @@ from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
-from p2pnode.errors import ConfigError, P2PNodeError
+from p2pnode.errors import ConfigError, P2PNodeError, in_lines
 from p2pnode.network.mesh import own_relay
 from p2pnode.network.routes import Routes
 from p2pnode.node.membership.founding.guest import Guest, NoAnswer
 from p2pnode.node.membership.founding.host import open_port
 from p2pnode.node.membership.founding.messages import MEMBERS_SECRET
-from p2pnode.node.membership.founding.problems import in_lines
 from p2pnode.node.membership.founding.terms import Terms
 from p2pnode.protocols.header import PeerId
 
