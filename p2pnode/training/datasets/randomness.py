@@ -9,7 +9,7 @@ import os
 import random
 import sys
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from threading import RLock
@@ -20,6 +20,7 @@ import numpy as np
 import torch
 
 from p2pnode.training.datasets.partition import Stream, seed_sequence
+from p2pnode.training.devices import is_gpu, visiting
 
 Generator: TypeAlias = np.random.Generator | np.random.RandomState | random.Random | torch.Generator
 
@@ -52,12 +53,11 @@ def seeded(seed: np.random.SeedSequence, device: torch.device, held: Sequence[Ge
     threads could deadlock.
 
     Args:
-        device: the device whose torch generator is seeded in addition to the CPU's. A CUDA device must have an index.
+        device: the device whose torch generator is seeded in addition to the CPU's. A GPU must have an index.
         held: further generators to seed. Their states are not restored.
     """
     number = int(seed.generate_state(1, np.uint64)[0])
-    on_cuda = device.type == "cuda"
-    with _GLOBAL, torch.random.fork_rng(devices=[device] if on_cuda else []):
+    with _GLOBAL, restored_generators([device]):
         of_numpy, of_python = np.random.get_state(), random.getstate()
         seed_torch(number, device)
         np.random.seed(seed.generate_state(4))
@@ -69,6 +69,12 @@ def seeded(seed: np.random.SeedSequence, device: torch.device, held: Sequence[Ge
         finally:
             np.random.set_state(of_numpy)
             random.setstate(of_python)
+
+
+def restored_generators(devices: Iterable[torch.device]) -> AbstractContextManager[None]:
+    """Returns a context that restores, at its end, torch's generators of the CPU and of the GPUs among the devices."""
+    used = list(filter(is_gpu, set(devices)))
+    return torch.random.fork_rng(devices=used, device_type=used[0].type if used else "cpu")
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,8 +105,9 @@ def seed_torch(number: int, device: torch.device) -> None:
     `torch.manual_seed` would reseed every GPU of the machine.
     """
     torch.default_generator.manual_seed(number)
-    if device.type == "cuda":
-        torch.cuda.default_generators[device.index].manual_seed(number)
+    if is_gpu(device):
+        with visiting(device):
+            torch.get_device_module(device).manual_seed(number)
 
 
 def held_generators(*owners: object) -> list[Generator]:
@@ -125,7 +132,8 @@ def held_generators(*owners: object) -> list[Generator]:
             queue.extend(value for value in vars(sys.modules[file]).values() if isinstance(value, Generator))
         parts = (each.__closure__, each.__defaults__) if isinstance(each, FunctionType) else gc.get_referents(each)
         queue.extend(part for part in parts if not isinstance(part, _NOT_SEARCHED))
-    for of_all in (torch.default_generator, *torch.cuda.default_generators, np.random.mtrand._rand, random._inst):
+    of_gpus = getattr(torch.get_device_module(), "default_generators", ())
+    for of_all in (torch.default_generator, *of_gpus, np.random.mtrand._rand, random._inst):
         found.pop(id(of_all), None)
     return list(found.values())
 

@@ -18,8 +18,14 @@ from tests.small_trainer import X, Y, net
 
 ROOT = Path(__file__).parents[3]
 
-GUARDS = ("torch.cuda.device", "torch.cuda.device_of")
-WITHOUT_CURRENT_GPU = ("torch.cuda.is_available", "torch.cuda.device_count", "torch.cuda.default_generators", *GUARDS)
+GUARDS = ("visiting", "torch.cuda.device", "torch.cuda.device_of")
+WITHOUT_CURRENT_GPU = (
+    "torch.accelerator.current_accelerator",
+    "torch.accelerator.device_count",
+    "torch.accelerator.device_index",
+    "torch.accelerator.set_device_index",
+    *GUARDS,
+)
 ON_ALL_GPUS = ("manual_seed_all", "seed_all", "rng_state_all", "torch.manual_seed", "torch.seed", "random.manual_seed")
 
 ON_ONE_DEVICE = """
@@ -51,9 +57,17 @@ print([gpu for gpu in range(torch.cuda.device_count()) if torch._C._cuda_hasPrim
 """
 
 
-def machine_with(monkeypatch, gpus):
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: gpus > 0)
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: gpus)
+def machine_with(monkeypatch, gpus, kind="cuda"):
+    monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda **_: torch.device(kind) if gpus else None)
+    monkeypatch.setattr(torch.accelerator, "device_count", lambda: gpus)
+
+
+@pytest.mark.parametrize("kind", ["mps", "xpu"])
+def test_any_accelerator_is_found(monkeypatch, kind):
+    machine_with(monkeypatch, 1, kind)
+    assert resolve_devices("auto") == resolve_devices(kind) == [torch.device(kind, 0)]
+    with raises("device.unavailable", match=f"'cuda' .*auto, cpu, {kind}, {kind}:0"):
+        resolve_devices("cuda")
 
 
 @pytest.mark.parametrize(
