@@ -7,6 +7,21 @@ would take two fifths of a short command's time.
 import atexit
 import gc
 import os
+import sys
+
+DEVICE = "TESTS_DEVICE"
+"""If this variable names a kind of GPU, the process gets two imitated ones; see `tests/devices/strict_device.py`."""
+
+
+def imitate_gpus():
+    if kind := os.environ.get(DEVICE):
+        from pathlib import Path
+
+        sys.path.append(str(Path(__file__).parents[2]))
+        from tests.devices import strict_device
+
+        strict_device.install(kind)
+
 
 gc.set_threshold(50_000)
 atexit.register(gc.freeze)
@@ -15,3 +30,6 @@ if os.environ.get("TESTS_WARM"):
     from warm_start import stand_in
 
     stand_in()
+
+if __name__ == "sitecustomize":
+    imitate_gpus()

@@ -23,6 +23,7 @@ from io import FileIO, TextIOWrapper
 from pathlib import Path
 from types import ModuleType
 
+from tests.startup.sitecustomize import imitate_gpus
 from tests.startup.warm_start import NETWORK, NUMBER_BYTES, WANTED
 
 PRELOADED = (
@@ -144,6 +145,7 @@ def _take_over(environment, folder, files):
     os.environ.update(environment)
     tempfile.tempdir = None
     np.random.seed()
+    imitate_gpus()
     torch.seed()
     console.people.__init__(stderr=True)
     console.answer.__init__()
