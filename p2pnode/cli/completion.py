@@ -122,7 +122,9 @@ OFFERS: dict[str, Offer] = {
     "attack": _attacks,
     "simulate attack": _simulated_attacks,
     "schedule": _schedules,
-    "device": _one_of(["auto", "cpu", "cuda"]),
+    "device": _one_of(
+        {"auto": "a GPU, if there is one", "cpu": "", "cuda": "NVIDIA or AMD", "xpu": "Intel", "mps": "Apple"}
+    ),
     "testnet engine": _one_of(
         {"processes": "on loopback", "netns": "a network namespace each", "containers": "a container each"}
     ),

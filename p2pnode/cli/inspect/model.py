@@ -175,7 +175,7 @@ def evaluate(
         str | None, typer.Option(help="The model's task, or your FILE.py:NAME; default: as in the home or file.")
     ] = None,
     data_dir: DataDir = None,
-    device: Annotated[str, typer.Option(help="Device: cpu, cuda, cuda:INDEX or auto.")] = "auto",
+    device: Annotated[str, typer.Option(help="Device: auto, cpu, or a GPU such as cuda:1, xpu or mps.")] = "auto",
     as_json: AsJson = False,
     run: RunNumber = None,
     step: EndStep = None,

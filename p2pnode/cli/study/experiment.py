@@ -32,7 +32,8 @@ def experiment(
     engine: Annotated[str, typer.Option(help=f"How trials run: {', '.join(ENGINES)}.")] = "local",
     data_dir: DataDir = None,
     device: Annotated[
-        str | None, typer.Option(help="Device for training: cpu, cuda, cuda:INDEX; default: the file's.")
+        str | None,
+        typer.Option(help="Device for training: cpu, or a GPU such as cuda:1, xpu or mps; default: the file's."),
     ] = None,
     as_json: AsJson = False,
 ) -> None:

@@ -99,7 +99,9 @@ class Runs:
     first_seed: Annotated[int, typer.Option(min=0, help="Seed of the first run.")] = 0
     steps: Annotated[int, typer.Option(min=1, help="Learning steps per run.")] = 2
     train: Annotated[bool, typer.Option("--train", help="Train real models instead of small random vectors.")] = False
-    device: Annotated[str, typer.Option(help="Device for training: cpu, cuda, cuda:INDEX or auto.")] = "cpu"
+    device: Annotated[
+        str, typer.Option(help="Device for training: auto, cpu, or a GPU such as cuda:1, xpu or mps.")
+    ] = "cpu"
     real_signatures: Annotated[bool, typer.Option("--real-signatures", help="Compute Ed25519 signatures; slower.")] = (
         False
     )

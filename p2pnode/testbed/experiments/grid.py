@@ -148,7 +148,7 @@ class TrialSettings(_Shared):
     rule: str | None = Field(None, description="choose one that `p2pnode list rules` shows")
     options: Options = Field(Options(), description="write a table of recipe options")
     seed: Annotated[int, Field(ge=0, lt=2**63)] = Field(0, description="choose an integer from 0")
-    device: str = Field("cpu", description="choose cpu, or cuda, or cuda:1")
+    device: str = Field("cpu", description="choose cpu, or a GPU such as cuda, cuda:1, xpu or mps")
     data_dir: str | None = Field(None, description="name the folder of the task's files")
     evaluate_every: Annotated[int, Field(ge=1)] | None = Field(None, description="choose a number of steps, from 1")
     evaluate_samples: Annotated[int, Field(ge=1)] | None = Field(None, description="choose a number of samples, from 1")

@@ -17,6 +17,14 @@ if TYPE_CHECKING:
 
 _POLL_S = 0.2
 
+_RAY_GPUS = ("cuda", "xpu")
+"""Ray hides these kinds of GPU from a task that has not reserved them. Every task sees Apple's GPU."""
+
+
+def gpus_named(devices: str) -> int:
+    """Returns how many GPUs a Ray task must reserve to use this comma-separated list of devices."""
+    return sum(name.strip().partition(":")[0] in _RAY_GPUS for name in devices.split(","))
+
 
 def on_ray(trials: Sequence[Trial], perform: Perform, workers: int = 0) -> Generator[Event, None, None]:
     """`Engine`: run each trial as a Ray task of one core, and of the GPUs that it names.
@@ -30,7 +38,7 @@ def on_ray(trials: Sequence[Trial], perform: Perform, workers: int = 0) -> Gener
     from ray.util.queue import Queue
 
     try:
-        gpus = [trial.device.count("cuda") for trial in trials]
+        gpus = [gpus_named(trial.device) for trial in trials]
         most = max(node["Resources"].get("GPU", 0) for node in ray.nodes())
         if max(gpus, default=0) > most:  # the task would wait for ever
             raise ConfigError(

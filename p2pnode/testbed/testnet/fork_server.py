@@ -109,8 +109,9 @@ def _load(order: dict[str, Any]) -> None:
         found: dict[str, Any] = {"loaded": True, "libraries": ["p2pnode.sitedata.tables.task", "pandas"]}
     else:
         found = _try_task(order) if built_in else _in_a_fork(lambda: _try_task(order))
-    if not built_in and torch.backends.cuda.is_built():  # type: ignore[no-untyped-call]
-        found |= {"libraries": [], "shared": False}  # even a call of torch.cuda.is_available() spoils later forks
+    # The user's code may ask whether a GPU is available, which spoils later forks. Asking for torch's kind does not.
+    if not built_in and torch.accelerator.current_accelerator() is not None:
+        found |= {"libraries": [], "shared": False}
     for name in found.pop("libraries", []):
         with suppress(Exception):
             import_module(name)

@@ -26,6 +26,11 @@ def test_text_is_utf_8_and_integers_are_seconds_too(tmp_path):
     assert (config.data_dir, config.handshake_s) == ("données", 3.0)
 
 
+@pytest.mark.parametrize("device", ["auto", "cpu,cpu", "cuda:0, cuda:1", "mps", "xpu:1", "npu:0,npu:1"])
+def test_device_may_be_of_any_kind(tmp_path, device):
+    assert load(tmp_path, LEAST + f'device = "{device}"').device == device
+
+
 @pytest.mark.parametrize("name", ["", " a", "a\u200d"])
 def test_name_that_no_member_can_have_is_refused(tmp_path, name):
     (file := tmp_path / "node.toml").write_text(LEAST.replace('"a"', f'"{name}"'), encoding="utf-8")
@@ -44,8 +49,8 @@ def test_missing_key_without_a_default_is_named(tmp_path, key):
     ("line", "wanted"),
     [
         ("admin = 7000", "admin = '7000': input should be a valid string. Remedy: write it as host:port"),
-        ('device = "cuda:0,auto"', "device = 'cuda:0,auto': "),
-        ('device = "cuda:x"', "Remedy: choose auto, cpu, cuda or cuda:N"),
+        ('device = "cuda:0,"', "device = 'cuda:0,': "),
+        ('device = "cuda:x"', "Remedy: choose auto, cpu, a GPU such as cuda"),
         ('device = "cuda:١"', "device = "),
         ("threads = -1", "threads = '-1': input should be greater than or equal to 0. Remedy: correct it (CPU threads"),
         (

@@ -5,10 +5,17 @@ import sys
 
 import pytest
 
-from p2pnode.testbed.experiments.ray_engine import on_ray
+from p2pnode.testbed.experiments.ray_engine import gpus_named, on_ray
 from tests.machines import needs_hosts
 from tests.raising import raises
 from tests.trials import experiment, learned
+
+
+@pytest.mark.parametrize(
+    ("device", "gpus"), [("cpu,cpu", 0), ("cuda", 1), ("cuda:0, cuda:1", 2), ("xpu:1", 1), ("mps", 0)]
+)
+def test_task_reserves_each_gpu_that_ray_would_hide(device, gpus):
+    assert gpus_named(device) == gpus
 
 
 def test_missing_ray_is_reported_with_a_remedy(tmp_path, monkeypatch):
