@@ -7,6 +7,7 @@ from benchmarks import (  # noqa: F401  registers its commands
     circles,
     crypto,
     delays,
+    devices,
     disk,
     false_scores,
     flood,

@@ -77,6 +77,8 @@ def main() -> None:
 
     scripts/bench accelerator                  the share of the time that imitated GPUs compute, compared with torch
 
+    scripts/bench devices                      waits and memory on an imitated GPU, compared with a plain loop
+
     scripts/bench overlap-accuracy             accuracy with steps that run ahead, compared with none
 
     scripts/bench balance --data-dir data/fashion-mnist  accuracy with skewed labels, under attacks
