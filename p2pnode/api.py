@@ -7,7 +7,7 @@ import asyncio
 import logging
 import threading
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -34,6 +34,7 @@ from p2pnode.node.runtime.worker import OnStep
 from p2pnode.sitedata.site import scaler_of
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.training import notices
+from p2pnode.training.devices import is_gpu, wait_for
 from p2pnode.training.evaluation.scoring import BatchLoss, Metric
 from p2pnode.training.optimizers.descent import MakeOptimiser
 from p2pnode.training.parameters.flat_model import unflatten
@@ -188,6 +189,7 @@ async def _fit(
         )
     modes = {layer: layer.training for layer in model.modules()}
     devices = {parameter.device for parameter in model.parameters()}
+    placed = next(filter(is_gpu, devices), None) if len(devices) == 1 else None
     with home.lock(), ExitStack() as workers:
         printed = notices.Notices()
         if console == "none":
@@ -207,8 +209,8 @@ async def _fit(
         ask = cache(passphrase_prompt())  # for each network that the node takes part in
         try:
             while True:
-                with user_code_errors():
-                    node = build_node(home, log, ask=ask, task=task, on_step=on_step)
+                with user_code_errors(), _handed_over(plain):
+                    node = build_node(home, log, ask=ask, task=task, on_step=on_step, placed=placed)
                 genesis = load_genesis(home, config)  # now: the owner may copy the next one while the node runs
                 trainer = node.worker.trainer
                 assert isinstance(trainer, Trainer)
@@ -221,7 +223,8 @@ async def _fit(
                     node.site.show_notes(printed.add)
                 if signals is not None:
                     signals.call(node.stop)
-                result = await node.run()
+                with _handed_over(plain):
+                    result = await node.run()
                 if not node.move_on():
                     break
                 workers.close()
@@ -251,6 +254,19 @@ async def _fit(
         result,
         scaler_of(home, genesis),
     )
+
+
+@contextmanager
+def _handed_over(module: nn.Module) -> Iterator[None]:
+    """Waits for the model's GPUs before and after a block in which the node's threads use the model.
+
+    The caller may compute on a stream of its own, which nothing else orders with the streams of these threads.
+    """
+    wait_for(each.device for each in module.parameters())
+    try:
+        yield
+    finally:
+        wait_for(each.device for each in module.parameters())
 
 
 def _restore_threads(threads: int) -> None:

@@ -78,7 +78,7 @@ def convert_module(module: nn.Module, samples: Samples, scaler: Scaler) -> Conve
             remedy=f"{BY_HAND}",
             code="export.onnx-too-large",
         )
-    numbers = torch.arange(sum(_BATCH_SIZES)) % len(samples)
+    numbers = torch.arange(sum(_BATCH_SIZES), device="cpu") % len(samples)
     taken = [samples.take(part)[0] for part in torch.split(numbers, list(_BATCH_SIZES))]
     batches = [_inputs(features, scaler) for features in taken]
     flat = _Flat(module, list(batches[0]) if isinstance(taken[0], Mapping) else (), scaler).eval()

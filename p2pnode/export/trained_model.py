@@ -297,7 +297,7 @@ def load_from_file(file: Path, text: str | None, data_dir: Path | None, device: 
         )
     task = _task_of(file, name, data_dir) if text is None else load_task(name, data_dir)
     task = as_exported(task, metadata, file)
-    rows = torch.arange(len(task.train))
+    rows = torch.arange(len(task.train), device="cpu")
     schedule = Training(steps=1, local_batch=min(_CALIBRATION_BATCH, len(rows)), momentum=0.0, lr=1.0)
     seed = metadata.get("seed", "")  # draws the constants that the file lacks
     trainer = Trainer(

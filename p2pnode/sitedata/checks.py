@@ -36,7 +36,7 @@ def require_finite(what: str, samples: Samples, columns: Sequence[str], task: Ta
     end = time.monotonic() + (_READING_S if samples.tensors is None else math.inf)
     tried: set[tuple[int, int, int]] = set()
     for begin in range(0, len(samples), _SAMPLES_AT_ONCE):
-        rows = torch.arange(begin, min(begin + _SAMPLES_AT_ONCE, len(samples)))
+        rows = torch.arange(begin, min(begin + _SAMPLES_AT_ONCE, len(samples)), device="cpu")
         batch = samples.take(rows)
         new = set(_kinds_of_gaps(batch)) - tried
         tried |= new

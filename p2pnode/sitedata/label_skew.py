@@ -78,6 +78,6 @@ def _known_labels(samples: Samples) -> Tensor | None:
     try:
         if samples.tensors is not None:
             return samples.labels
-        return torch.as_tensor(getattr(samples.source, "targets", ()))
+        return torch.as_tensor(getattr(samples.source, "targets", ()), device="cpu")
     except (ConfigError, TypeError, ValueError, RuntimeError):
         return None

@@ -46,7 +46,7 @@ class LoopData:
         sampler = getattr(getattr(data, "batch_sampler", None), "sampler", None)
         rows = None
         if isinstance(sampler, SubsetRandomSampler | list | range):  # the other samples may be held out
-            rows = torch.as_tensor(getattr(sampler, "indices", sampler))
+            rows = torch.as_tensor(getattr(sampler, "indices", sampler), device="cpu")
             self._features, self._length = None if self._features is None else self._features[rows], len(rows)
         # Once: the loop may let its data set change with the epoch.
         self._spots = cache(partial(spot_check, self._samples, rows, reads=not getattr(data, "num_workers", 0)))
@@ -76,7 +76,7 @@ class LoopData:
             numbers = self._numbers()
             opening = scale(home, genesis, self._columns or [*map(str, range(len(numbers)))], numbers, lambda _: None)
         elif features is not None and not features.isfinite().all():
-            place = checks.first_not_finite(features, torch.arange(len(features)), self._columns)
+            place = checks.first_not_finite(features, torch.arange(len(features), device="cpu"), self._columns)
             raise ConfigError(
                 f"data: it has {place}",
                 remedy="correct it, or create the network with --standardize",

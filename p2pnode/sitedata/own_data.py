@@ -27,6 +27,7 @@ from p2pnode.training.datasets.batches import Batch, inputs_and_labels, tensors_
 from p2pnode.training.datasets.partition import Stream, seed_sequence
 from p2pnode.training.datasets.randomness import seeded
 from p2pnode.training.datasets.samples import Samples
+from p2pnode.training.host_copies import uploaded
 from p2pnode.training.parameters.personal import frees_outputs
 from p2pnode.training.tasks.registry import TASKS
 from p2pnode.training.tasks.task import Task
@@ -119,9 +120,9 @@ def _matched(
         samples = samples.mapped(lambda batch: (batch[0][:, order], batch[1]))
     if classes and own_classes != classes[: len(own_classes)]:
         numbers = class_numbers(what, own_classes, classes, "the genesis" if schema.classes else "the training data")
-        samples = samples.mapped(partial(_renumbered, what, torch.tensor(numbers)))
+        samples = samples.mapped(partial(_renumbered, what, torch.tensor(numbers, device="cpu")))
     if (schema.shape or schema.dtype or schema.columns) and not samples.workers:
-        checks.require_form(what, samples.take(torch.arange(min(2, len(samples))))[0], schema)
+        checks.require_form(what, samples.take(torch.arange(min(2, len(samples)), device="cpu"))[0], schema)
     return samples
 
 
@@ -135,7 +136,7 @@ def _renumbered(what: str, numbers: Tensor, batch: Batch) -> Batch:
             remedy="give it all classes of the network, in the same order",
             code="data.labels-not-indices",
         )
-    labels = torch.where(labels < 0, labels, numbers[labels.long().clamp(min=0)])
+    labels = torch.where(labels < 0, labels, uploaded(numbers, labels.device)[labels.long().clamp(min=0)])
     return {**batch, key: labels} if isinstance(batch, Mapping) else (*batch[:-1], labels)
 
 
@@ -170,7 +171,9 @@ def require_no_infinity(what: str, features: Tensor, names: Sequence[str]) -> No
         ConfigError: with the first row and column.
     """
     if features.isinf().any():
-        place = checks.first_not_finite(features.masked_fill(features.isnan(), 0), torch.arange(len(features)), names)
+        place = checks.first_not_finite(
+            features.masked_fill(features.isnan(), 0), torch.arange(len(features), device="cpu"), names
+        )
         raise ConfigError(
             f"{what}: its features have {place}",
             remedy="correct it, or write NaN for an empty cell",
@@ -183,13 +186,13 @@ def digest_of(samples: Samples) -> str:
     digest = blake3.blake3(str(len(samples)).encode())
     for tensor in tensors_in(samples.tensors):
         for part in torch.split(tensor.detach(), 1024):
-            flat = torch.empty(part.numel(), dtype=part.dtype).copy_(part.flatten())
+            flat = torch.empty(part.numel(), dtype=part.dtype, device="cpu").copy_(part.flatten())
             digest.update(flat.view(torch.uint8).numpy().data)
     return digest.hexdigest(16)
 
 
 def _magnitude(samples: Samples) -> int | None:
-    features = samples.take(torch.arange(0, len(samples), 1 + len(samples) // 32))[0]
+    features = samples.take(torch.arange(0, len(samples), 1 + len(samples) // 32, device="cpu"))[0]
     first = next((one for one in tensors_in(features) if one.is_floating_point()), None)
     size = 0.0 if first is None else float(first.detach().float().square().nanmean().sqrt())
     return round(math.log2(size)) if 0 < size < math.inf else None

@@ -12,6 +12,7 @@ from torch.utils.data import ConcatDataset, Subset
 from p2pnode.training.datasets.partition import Stream, seed_sequence
 from p2pnode.training.datasets.randomness import seeded
 from p2pnode.training.datasets.samples import Samples
+from p2pnode.training.datasets.shared_samples import indices_of
 
 _SAMPLES = 12
 
@@ -34,7 +35,7 @@ def spot_check(samples: Samples, rows: Tensor | None = None, *, reads: bool = Tr
 
 def _indices(data: object) -> Iterator[bytes]:
     if isinstance(data, Subset):
-        yield np.sort(np.asarray(data.indices, np.int64)).tobytes()
+        yield np.sort(indices_of(data)).tobytes()
         yield from _indices(data.dataset)
     elif isinstance(data, ConcatDataset):
         for part in data.datasets:
@@ -44,7 +45,7 @@ def _indices(data: object) -> Iterator[bytes]:
 def _read(samples: Samples) -> bytes:
     """A `Subset` may hold the same samples in another order, so its lowest indices are read."""
     data: Any = samples.source
-    order = np.argsort(data.indices) if isinstance(data, Subset) else range(len(samples))
+    order = np.argsort(indices_of(data)) if isinstance(data, Subset) else range(len(samples))
     digest = blake3.blake3()
     with seeded(seed_sequence(0, Stream.SAMPLES), torch.device("cpu")):
         try:

@@ -77,11 +77,15 @@ class Scaler:
                 code="data.column-count",
             )
         if hasattr(given, "new_tensor"):
+            from p2pnode.training.host_copies import uploaded  # Only a caller that has tensors needs torch.
+
             given = given if given.is_floating_point() else given.float()
-            scaled = (given - given.new_tensor(self.centre)) / given.new_tensor(self.scale)
+            centre, scale = uploaded(given.new_tensor((self.centre, self.scale), device="cpu"), given.device)
+            scaled = (given - centre) / scale
+            scaled = scaled.masked_fill(scaled.isnan(), 0)
         else:
             scaled = ((given - np.array(self.centre)) / np.array(self.scale)).astype(np.float32)
-        scaled[scaled != scaled] = 0
+            scaled[scaled != scaled] = 0
         return cast(Features, scaled.clip(-SCALED_MAX, SCALED_MAX))
 
     @classmethod

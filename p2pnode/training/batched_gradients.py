@@ -73,7 +73,7 @@ class BatchedGradients:
         rounded = any(each.dtype != torch.float32 for each in trainable_parameters(task.model(seed=0)).values())
         self._batched = small and not rounded
         self._replicas = _pool(lambda: FlatModel(task.model(seed=0), self._device), workers)
-        everything = torch.arange(len(task.train))  # running statistics are those of all data
+        everything = torch.arange(len(task.train), device="cpu")  # running statistics are those of all data
         size = min(_CALIBRATION_BATCH, len(everything))
         schedule = Training(steps=1, local_batch=size, momentum=0.0, lr=1.0)
         self._evaluators = _pool(lambda: evaluator(task, everything, 0, 0, schedule, device=device), workers)

@@ -8,7 +8,7 @@ and CUDA then takes hundreds of MiB there. So a thread that trains calls `stay_o
 uses streams and pinned memory only inside `visiting`, which returns to the thread's former GPU without occupying it.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache
 
@@ -47,6 +47,16 @@ def stay_on(device: torch.device) -> None:
         torch.accelerator.set_device_index(device.index)
     else:
         torch.cpu.set_device(device)
+
+
+def passed_on_default() -> Callable[[], None]:
+    """Returns a function that gives another thread the default GPU that the calling thread has now, if it has one.
+
+    `torch.set_default_device` holds only in the thread that called it, but a node runs the user's code in threads of
+    its own. There, the default is that thread's current GPU, so it follows the device on which the node trains.
+    """
+    default = torch.get_default_device()
+    return lambda: torch.set_default_device(default.type) if is_gpu(default) else None
 
 
 def visiting(device: torch.device) -> AbstractContextManager[None]:

@@ -18,6 +18,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.training.datasets.batches import Batch, channels_last, moved
 from p2pnode.training.datasets.partition import Stream, batch, cumulative, growing_batch_size, weighted_batch
 from p2pnode.training.datasets.randomness import Seeder
+from p2pnode.training.host_copies import BatchUploads
 from p2pnode.training.tasks.task import Task
 
 if TYPE_CHECKING:
@@ -87,6 +88,7 @@ class MiniBatches:
         self._size = schedule.local_batch
         self._grow = grow
         self._device = device
+        self._uploads = BatchUploads(device)
         self._noise = noise
         self._private = schedule.privacy is not None
         self._apart = schedule.clip_samples is not None
@@ -174,7 +176,10 @@ class MiniBatches:
         return channels_last(features) if on_cpu and self._task.channels_last else moved(features, self._device)
 
     def _placed(self, taken: tuple[Batch, Batch]) -> tuple[Batch, Batch]:
-        return self.features(taken[0]), moved(taken[1], self._device)
+        if self._device.type == "cpu":
+            return self.features(taken[0]), moved(taken[1], self._device)
+        features, labels = self._uploads.moved(taken)
+        return features, labels
 
 
 def _shares(task: Task, schedule: Training) -> "Shares":

@@ -181,7 +181,7 @@ def of_call(model: nn.Module, plain: nn.Module) -> Iterator[str]:
     if model is not plain:
         wrapper = "torch.compile" if hasattr(model, "_orig_mod") else type(model).__name__
         yield f"model: the node trains it without {wrapper}. Remedy: to keep that, use p2pnode.attach in your own loop"
-    if torch.is_autocast_enabled("cpu") or torch.is_autocast_enabled("cuda"):
+    if any(torch.is_autocast_enabled(str(kind)) for kind in ("cpu", torch.accelerator.current_accelerator() or "cpu")):
         yield "torch.autocast around fit has no effect on the node's thread. Remedy: set autocast = true in node.toml"
 
 
@@ -257,7 +257,7 @@ def _independent_draws(*weights: Tensor) -> bool:
 
     Weights that really are such draws fail the tests once in a million times.
     """
-    one, other = (head(each, _COMPARED_MAX).double() for each in weights)
+    one, other = (head(each, _COMPARED_MAX).cpu().double() for each in weights)
     root = math.sqrt(len(one))
     correlation = torch.cosine_similarity(one - one.mean(), other - other.mean(), dim=0)
     # If the draws are independent, k or more values exceed the other's maximum with a probability below 2^-k.

@@ -131,7 +131,10 @@ def _jacobian(vector: Tensor, parameters: Sequence[Tensor]) -> Tensor:
     def along(direction: Tensor) -> Tensor:
         return torch.cat([each.flatten().float() for each in differentiate(direction)])
 
-    units, any_direction = torch.eye(len(vector), device=vector.device), torch.linspace(1, 2, len(vector)).to(vector)
+    units, any_direction = (
+        torch.eye(len(vector), device=vector.device),
+        torch.linspace(1, 2, len(vector), device="cpu").to(vector),
+    )
     with suppress(RuntimeError):
         columns = [differentiate(part, is_grads_batched=True) for part in torch.split(units, _COLUMNS)]
         found = torch.cat([torch.cat([each.flatten(1).float() for each in part], dim=1) for part in columns])

@@ -8,18 +8,49 @@ With privacy, it tries test samples: neither a refusal nor its message may depen
 
 import copy
 import warnings
+from collections.abc import Callable
 
 import torch
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError
+from p2pnode.extensions.user_code import describe_error
 from p2pnode.training.datasets.batches import Batch
+from p2pnode.training.devices import CPU, is_gpu, resolve_devices, widest_float
 from p2pnode.training.trainer import EVALUATION_BATCH, Trainer
 
-_SAME = {"cpu": 1e-6, "cuda": 1e-5}
+_SAME_ON_CPU, _SAME_ON_GPU = 1e-6, 1e-5
 """Largest relative difference between equal losses: GPUs add in any order."""
 
 _SUMMED_AT_ONCE = 2**18
+
+
+def on_a_device_that_works(device: str, attempt: Callable[[str], Trainer]) -> Trainer:
+    """Returns the trainer that `attempt` builds and rehearses on the device with this name.
+
+    The user has not asked for the GPU that `auto` finds, and code that was written for the CPU may not run there: its
+    loss may hold a tensor on the CPU, or it may need float64. Such a task trains on the CPU, as it would on a machine
+    without a GPU, and the trainer has a notice of it. A GPU that is too small stays an error, since the CPU may need
+    weeks for such a model.
+    """
+    try:
+        return attempt(device)
+    except Exception as error:  # The user's code may raise anything.
+        if device != "auto" or isinstance(error, torch.OutOfMemoryError) or (gpu := resolve_devices(device)[0]) == CPU:
+            raise
+        try:
+            trainer = attempt("cpu")
+        except Exception as on_cpu:
+            if describe_error(on_cpu) != describe_error(error):
+                error.add_note(
+                    f"This was on {gpu}, since node.toml names no device. On the CPU: {describe_error(on_cpu)}"
+                )
+            raise error from error.__cause__
+        trainer.notices.add(
+            f"device: it trains on the CPU, because it fails on {gpu}: {describe_error(error)}. Remedy: put the model "
+            f'and all tensors of the loss on {gpu}, or set device = "cpu" in node.toml'
+        )
+        return trainer
 
 
 def rehearse(trainer: Trainer) -> None:
@@ -77,7 +108,8 @@ def require_no_memory(trainer: Trainer, t: int) -> None:
     now = _sums(trainer.module)
     changed = ", ".join(name for name in sums if sums[name] != now.get(name))
     for one, same in zip(first, again, strict=True):
-        if not torch.isclose(one.detach(), same.detach(), rtol=_SAME[one.device.type], atol=0, equal_nan=True):
+        tolerance = _SAME_ON_GPU if any(is_gpu(each.device) for each in trainer.parameters()) else _SAME_ON_CPU
+        if not torch.isclose(one.detach(), same.detach(), rtol=tolerance, atol=0, equal_nan=True):
             raise ConfigError(
                 f"model: training changes {changed or 'a value that is no parameter'}, which decides the loss, but "
                 "nodes exchange only trainable parameters",
@@ -134,4 +166,5 @@ def _sums(module: nn.Module) -> dict[str, float | complex]:
 def _sum(tensor: Tensor) -> float | complex:
     """In parts, because torch first copies all that it adds up to the wider dtype."""
     parts = torch.split(tensor.flatten(), _SUMMED_AT_ONCE) if tensor.layout == torch.strided else (tensor,)
-    return sum(part.sum(dtype=torch.complex128 if tensor.is_complex() else torch.float64).item() for part in parts)
+    wide = widest_float(tensor.device)
+    return sum(part.sum(dtype=wide.to_complex() if tensor.is_complex() else wide).item() for part in parts)

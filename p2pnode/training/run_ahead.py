@@ -2,13 +2,14 @@
 
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import AbstractContextManager
 from threading import Event, get_ident
 
 from torch import Tensor
 
 from p2pnode.errors import Interrupted, NonFinite
 from p2pnode.extensions.user_code import describe_error
-from p2pnode.training.devices import stay_on
+from p2pnode.training.devices import passed_on_default, stay_on
 from p2pnode.training.overlap import NO_OVERLAP, Overlap, Progress
 from p2pnode.training.parameters.flat_model import FlatModel
 
@@ -20,6 +21,7 @@ class RunAhead(Progress):
 
     Args:
         advance: takes a step, given its round, its place in that round, and the exchanged parameters at its start.
+        steps_of: returns the context that surrounds the steps of a round. At its end they are known to be finite.
         warn: receives the reason if steps cannot run ahead.
     """
 
@@ -28,12 +30,14 @@ class RunAhead(Progress):
         overlap: Overlap,
         model: FlatModel,
         advance: Callable[[int, int, Tensor], None],
+        steps_of: Callable[[int], AbstractContextManager[None]],
         warn: Callable[[str], None],
     ) -> None:
         super().__init__()
         self.overlap, self._model, self._advance, self._warn = overlap, model, advance, warn
+        self._steps_of = steps_of
         self._live = [model.exchanged, model.personal]
-        self._thread = ThreadPoolExecutor(1, "training", initializer=stay_on, initargs=(model.vector.device,))
+        self._thread = ThreadPoolExecutor(1, "training", initializer=passed_on_default())
         self._running: Future[None] | None = None
         self._thread_id: int | None = None
         self._halted = Event()
@@ -78,6 +82,8 @@ class RunAhead(Progress):
 
     def _train(self, t: int) -> None:
         self._thread_id = get_ident()
-        while self.taken < self.overlap.steps and not self._halted.is_set():
-            self._advance(t, self.taken, self.kept[0])
-            self.taken += 1
+        stay_on(self._model.vector.device)
+        with self._steps_of(t):
+            while self.taken < self.overlap.steps and not self._halted.is_set():
+                self._advance(t, self.taken, self.kept[0])
+                self.taken += 1

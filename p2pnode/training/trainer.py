@@ -21,9 +21,11 @@ from p2pnode.training import notices
 from p2pnode.training.datasets.batches import Batch, call, moved, rows, samples_in
 from p2pnode.training.datasets.partition import Stream, seed_sequence
 from p2pnode.training.datasets.randomness import Seeder, held_generators, seeded
-from p2pnode.training.devices import resolve_devices, stay_on
+from p2pnode.training.devices import CPU, is_gpu, resolve_devices, stay_on, visiting
 from p2pnode.training.differential_privacy.isolation import withheld_errors
+from p2pnode.training.divergence import DivergenceWatch
 from p2pnode.training.evaluation.scoring import Evaluation, Scorer, vocabulary
+from p2pnode.training.host_copies import to_host
 from p2pnode.training.minibatches import MiniBatches
 from p2pnode.training.optimizers.descent import LocalOptimiser, PolyakMomentum
 from p2pnode.training.overlap import RUNNING, Overlap, Phase
@@ -34,7 +36,6 @@ from p2pnode.training.parameters.flat_model import (
     require_finite,
     require_like,
     require_scalar,
-    to_host,
 )
 from p2pnode.training.parameters.normalisation import (
     load_statistics,
@@ -127,7 +128,7 @@ class Trainer:
         self._device, *others = resolve_devices(device)
         stay_on(self._device)
         module = task.model(seed)
-        smallest = len(torch.arange(schedule.local_batch).chunk(micro_batches)[-1])
+        smallest = len(torch.arange(schedule.local_batch, device=CPU).chunk(micro_batches)[-1])
         if others and norm_layers(module) and smallest < 2 * (1 + len(others)):
             raise ConfigError(
                 f"device: with {1 + len(others)} devices, one gets a single sample of a batch, and BatchNorm needs two",
@@ -147,6 +148,7 @@ class Trainer:
         self.computing: AbstractContextManager[None] = nullcontext()
         self._ahead: RunAhead | None = None
         self._transfers = Transfers()
+        self._watch = DivergenceWatch(self._model.vector)
         self._start = self._model.exchanged, self._model.personal
         """The model at which the last `add_update` began."""
         self._vocabulary = vocabulary(module)
@@ -312,21 +314,23 @@ class Trainer:
         self._halt()
         model, ahead = self._model, self._ahead
         goes_on = ahead is not None and ahead.overlap.follows(t)
-        start = base if goes_on and self._schedule.proximal is None else base.to(self._device)
-        self._start = base if goes_on else start, model.personal.clone()
+        start = base if self._schedule.proximal is None else base.to(self._device)
+        self._start = base, model.personal.clone()
         taken = 0 if ahead is None else ahead.resume(t)
         with self._new_step(resumed=taken > 0), ExitStack() as in_the_end:
             in_the_end.callback(self._load, *self._start)
-            while taken < self._recipe.local_steps and not (taken and enough(taken)):
-                self._local_step(t, taken, start)
-                taken += 1
+            with self._steps_of(t):
+                while taken < self._recipe.local_steps and not (taken and enough(taken)):
+                    self._local_step(t, taken, start)
+                    taken += 1
             self._next_personal = model.personal.clone()
             if ahead is not None and goes_on:
                 self._optimiser.adopt()  # a checkpoint must hold no gradient that a restart would compute again
                 in_the_end.pop_all()
                 ahead.hand_over(t, base, into)
             else:
-                into.add_(to_host(model.exchanged.sub_(start)))
+                self._transfers.follow([model.exchanged])
+                self._transfers.add_difference([model.exchanged], base, into, t)
         return taken
 
     def descent(self, t: int, base: Tensor) -> Tensor:
@@ -341,10 +345,10 @@ class Trainer:
         assert self._schedule.clip_samples is not None
         with self._new_step(), self._model_at(base), self.computing:
             # In float32, the squares of a tiny mean underflow, and one sample could decide whether `clip` applies.
-            mean = self._penalised(self._clipped(self._computed(t).double()))
+            mean = self._penalised(self._clipped(to_host(self._computed(t)).double()))
             total = mean * (-self.private.budget.batch / self._schedule.clip_samples)
             require_finite(total := total.float(), t)
-        return to_host(total)
+        return total
 
     def overlap(self, overlap: Overlap | None) -> None:
         """See `Learner.overlap`."""
@@ -353,11 +357,18 @@ class Trainer:
             self.abandon_step()
             if ahead.phase is Phase.HALTED and self.private is not None:
                 self._optimiser.restore({})  # it knows the gradients of an update that may be lost, and made again
-        self._ahead = None if overlap is None else RunAhead(overlap, self._model, self._local_step, self.notices.add)
+        self._ahead = None
+        if overlap is not None:
+            self._ahead = RunAhead(overlap, self._model, self._local_step, self._steps_of, self.notices.add)
+
+    @contextmanager
+    def _steps_of(self, t: int) -> Iterator[None]:
+        """Surrounds local steps of round t. The time in which a GPU finishes them counts as `computing` too."""
+        with self.computing, self._watch.steps(t):
+            yield
 
     def _local_step(self, t: int, taken: int, start: Tensor) -> None:
-        with self.computing:
-            self._advance(t * self._recipe.local_steps + taken, t, start)
+        self._advance(t * self._recipe.local_steps + taken, t, start)
 
     def take_outcome(self) -> None:
         """If steps have run on since `adopt`, end them, and give the module that θ."""
@@ -396,7 +407,7 @@ class Trainer:
             if self._recipe.momentum_placement == "worker":
                 direction = self._momentum.advance(direction)
             require_finite(direction, t)
-        return to_host(direction) if direction.is_cuda else direction.clone()
+        return to_host(direction) if is_gpu(direction.device) else direction.clone()
 
     def descend(self, t: int, direction: Tensor) -> Tensor:
         """θ − γ_t·direction. For momentum placement "update", θ − γ_t·m with m advanced by the direction.
@@ -427,8 +438,9 @@ class Trainer:
             return vector
         other = model.vector.clone()
         try:
-            for number in range(t * steps, (t + 1) * steps):
-                self._advance(number, t, other)
+            with self._watch.steps(t):
+                for number in range(t * steps, (t + 1) * steps):
+                    self._advance(number, t, other)
         finally:
             model.swap(other)
         return other
@@ -442,9 +454,13 @@ class Trainer:
         if self._schedule.proximal is not None:
             length = len(self._model.exchanged)
             gradient[:length].add_(self._model.exchanged - start[:length], alpha=self._schedule.proximal)
+        if any(each is not None for each in (self._schedule.proximal, self._task.penalty, self._samples)):
+            self._model.without_gradient = set()  # the gradient is more than that of the last backward pass
         self._optimiser.step(self._model.vector, gradient, number)
-        self._model.refresh()
-        require_finite(self._model.vector, t)
+        try:
+            self._watch.check(t)
+        finally:
+            self._model.refresh()
 
     @contextmanager
     def _new_step(self, *, resumed: bool = False) -> Iterator[None]:
@@ -605,7 +621,8 @@ class Trainer:
         return self._penalised(self._clipped(self._supplied.pop(t) if t in self._supplied else self._computed(t)))
 
     def _penalised(self, gradient: Tensor) -> Tensor:
-        return gradient if self._task.penalty is None else gradient + self._task.penalty(self._model.vector)
+        penalty = self._task.penalty
+        return gradient if penalty is None else gradient + penalty(self._model.vector).to(gradient.device)
 
     def losses(self, t: int, features: Batch, labels: Batch) -> tuple[Tensor, Tensor]:
         """The losses at θ of these samples in evaluation and in training mode, with the layer noise of step t.
@@ -693,7 +710,7 @@ class Trainer:
         if self._micro_batches == 1:
             yield self._loss(features, labels)
             return
-        samples = torch.arange(samples_in((features, labels)))
+        samples = torch.arange(samples_in((features, labels)), device=CPU)
         for part in samples.chunk(self._micro_batches):
             yield self._loss(rows(features, part), rows(labels, part)) * (len(part) / len(samples))
 
@@ -710,12 +727,12 @@ class Trainer:
         if not self._copies:
             return call(self._model.module, features)
         models = (self._model, *self._copies)
-        samples = torch.arange(samples_in(features))
+        samples = torch.arange(samples_in(features), device=CPU)
         parts = samples.tensor_split(min(len(models), len(samples)))
         made = []
         for model, part in zip(models, parts, strict=False):
             # Triton kernels and tensors created on "cuda" use the current device.
-            with torch.cuda.device_of(model.vector):  # type: ignore[no-untyped-call]
+            with visiting(model.vector.device):
                 made.append(output := call(model.module, moved(rows(features, part), model.vector.device)))
             if not isinstance(output, Tensor) or output.shape[:1] != part.shape:
                 raise ConfigError(
@@ -729,7 +746,8 @@ class Trainer:
         if self._schedule.clip is None:
             return gradient
         norm = torch.linalg.vector_norm(gradient)
-        return gradient.mul((self._schedule.clip / norm).clamp(max=1.0))  # infinity for a zero gradient
+        factor = (self._schedule.clip / norm).clamp(max=1.0)  # infinity for a zero gradient
+        return gradient.mul_(factor) if gradient is self._model.gradient else gradient.mul(factor)
 
     def _whole(self, vector: Tensor) -> Tensor:
         """The model of an exchanged vector and the node's personal part after the last step."""

@@ -47,7 +47,7 @@ def _sums(kernel: Kernel, rows: Sequence[Tensor], count: int) -> Tensor:
     """The `count` sums that the kernel computes over all coordinates."""
     d = len(rows[0])
     whole = d - d % llvm_distance.LANES
-    sums = torch.zeros(-(-whole // SHARE) + 1, count, dtype=torch.float64)
+    sums = torch.zeros(-(-whole // SHARE) + 1, count, dtype=torch.float64, device="cpu")
     places = addresses(sums)
     table = addresses(rows)
 
@@ -59,7 +59,7 @@ def _sums(kernel: Kernel, rows: Sequence[Tensor], count: int) -> Tensor:
         padded = rows[0].new_zeros(len(rows), llvm_distance.LANES)
         torch.stack([row[whole:] for row in rows], out=padded[:, : d - whole])
         kernel.bind(addresses(padded), places[-1:])(0, llvm_distance.LANES)
-    total = torch.zeros(count, dtype=torch.float64)
+    total = torch.zeros(count, dtype=torch.float64, device="cpu")
     for share in sums:
         total += share
     return total

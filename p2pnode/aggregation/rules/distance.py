@@ -49,7 +49,7 @@ def pairwise_squared_distances(vectors: Rows) -> Tensor:
     same bits wherever its two vectors stand among the inputs.
     """
     q = len(vectors)
-    squared = torch.zeros(q, q, dtype=torch.float64)
+    squared = torch.zeros(q, q, dtype=torch.float64, device="cpu")
     if q == 1:
         return squared
     if serves_cpu(vectors):
@@ -59,7 +59,7 @@ def pairwise_squared_distances(vectors: Rows) -> Tensor:
     total = vectors[0].new_zeros(q * (q - 1) // 2, dtype=torch.float64)
     for block in blocks(vectors[0], PARTS):
         total += _of_pairs(stack_rows(vectors, block).double().unbind(0))
-    squared[*torch.triu_indices(q, q, 1)] = total.cpu()
+    squared[*torch.triu_indices(q, q, 1, device="cpu")] = total.cpu()
     return squared + squared.T
 
 

@@ -196,7 +196,9 @@ def _adapter_weights(model: Any, adapter: str) -> dict[str, Tensor]:  # noqa: AN
     """
     state = model.state_dict(keep_vars=True)
     sharded = {name: each for name, each in state.items() if is_sharded(each)}
-    state |= {name: torch.zeros((), dtype=each.dtype).expand(each.shape) for name, each in sharded.items()}
+    state |= {
+        name: torch.zeros((), dtype=each.dtype, device="cpu").expand(each.shape) for name, each in sharded.items()
+    }
     real = {id(state[name]): each for name, each in sharded.items()}
     saved = sys.modules["peft"].get_peft_model_state_dict(model, dict(state), adapter, save_embedding_layers=False)
     return {name: real.get(id(each), each) for name, each in saved.items()}

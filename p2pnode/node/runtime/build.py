@@ -58,10 +58,11 @@ from p2pnode.storage.round_log import RoundLog
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.spill_file import SpillFile
 from p2pnode.storage.vector_store import VectorStore
-from p2pnode.training.devices import resolve_devices, stay_on
+from p2pnode.training.devices import passed_on_default, resolve_devices, stay_on, wait_for
 from p2pnode.training.learner import Learner
+from p2pnode.training.notices import Notices
 from p2pnode.training.opening import Opening, joined
-from p2pnode.training.rehearsal import rehearse
+from p2pnode.training.rehearsal import on_a_device_that_works, rehearse
 from p2pnode.training.tasks.task import Task
 from p2pnode.training.trainer import Trainer
 
@@ -102,6 +103,7 @@ def build_node(
     check_data: Callable[[Home, Genesis, NodeConfig], SiteData] | None = None,
     examiner: Examiner | None = None,
     opens: Callable[[Genesis], Opening | None] = lambda _: None,
+    placed: torch.device | None = None,
 ) -> NodeRuntime:
     """The node of a home, ready to run.
 
@@ -117,6 +119,7 @@ def build_node(
         check_data: checks the data of that learner, if they are known.
         examiner: scores the model of that learner.
         opens: gives what else that learner takes into the opening round.
+        placed: the GPU on which the user has put the model. The node trains there, unless its home names a device.
 
     Raises:
         ConfigError: if anything in the home is wrong or missing.
@@ -124,6 +127,8 @@ def build_node(
         DiskError: if the disk refuses what must be written.
     """
     config = NodeConfig.load(home.config)
+    if placed is not None and config.device == "auto":
+        config = config.model_copy(update={"device": str(placed)})
     genesis = open_run(home, config, log)
     me, key = load_member(home, genesis, config.name, ask)
     recipe = genesis.resolved_recipe
@@ -154,7 +159,7 @@ def build_node(
             return learner, checked, joined(None if checked is None else checked.opening, opens(genesis))
         return _built_in_learner(home, genesis, config, me, task, prepare, private, stopped.is_set, stages.append, log)
 
-    worker_thread = ThreadPoolExecutor(1, thread_name_prefix="worker")
+    worker_thread = ThreadPoolExecutor(1, thread_name_prefix="worker", initializer=passed_on_default())
     try:
         with reminding(lambda seconds: log.info("starting", doing=stages[-1], seconds=seconds)):
             trainer, site, opening = worker_thread.submit(build_and_rehearse).result()
@@ -287,17 +292,33 @@ def _built_in_learner(
 ) -> tuple[Learner, SiteData, Opening | None]:
     """The trainer of a task, after a rehearsal. `begins` is told of each stage, as they may take minutes."""
     stay_on(resolve_devices(config.device)[0])  # the user's code may name "cuda" before there is a trainer
-    own = task() if callable(task) else task
+    given = task() if callable(task) else task
     begins("builds its model and data")
-    own = site_task(home, genesis, config, own, me).comparing(config.compare)
+    own = site_task(home, genesis, config, given, me).comparing(config.compare)
     if prepare is not None:
         changed = prepare(own)
         own = changed if isinstance(changed, SiteTask) else SiteTask.of(changed, own.site, own.rows, own.classes)
-    trainer = build_trainer(home, genesis, config, me, own, private=private)
-    if own.untrained is not None:
-        own.site.compare = partial(own.compare, trainer.module, config, stopped)
-    own.site.calibration = partial(own.calibration, trainer.module)
-    trainer.notices.send_to(lambda text: log.warning("not as set up", reason=text))
+    warnings = Notices()
+    warnings.send_to(lambda text: log.warning("not as set up", reason=text))  # once each, also after a second attempt
+
+    def rehearsed(device: str) -> Trainer:
+        settings = config.model_copy(update={"device": device})
+        trainer = build_trainer(home, genesis, settings, me, own, private=private)
+        if own.untrained is not None:
+            own.site.compare = partial(own.compare, trainer.module, settings, stopped)
+        own.site.calibration = partial(own.calibration, trainer.module)
+        trainer.notices.send_to(warnings.add)
+        trainer.start_workers()
+        begins("rehearses a step")
+        try:
+            rehearse(trainer)
+        except BaseException:
+            trainer.close()
+            raise
+        return trainer
+
+    trainer = on_a_device_that_works(config.device, rehearsed)
+    wait_for(each.device for each in trainer.parameters())  # the caller of `fit` reads them next, on its own stream
     of_the_loader, of_this_node = trainer.batch_sizes
     if of_the_loader not in (None, of_this_node):
         reason = (
@@ -305,9 +326,6 @@ def _built_in_learner(
             "local_batch in node.toml"
         )
         log.warning("batch size", reason=reason, of_the_loader=of_the_loader, of_this_node=of_this_node)
-    trainer.start_workers()
-    begins("rehearses a step")
-    rehearse(trainer)
     return trainer, own.site, own.opening
 
 

@@ -80,7 +80,7 @@ def score(module: nn.Module, task: Task) -> Scores:
             return _losses(module, task, device)
         values.append(right)
         classes.append(labels.flatten().long())
-    found = torch.cat(values).double().cpu().numpy()
+    found = torch.cat(values).cpu().double().numpy()
     return Scores("accuracy", found, torch.cat(classes).cpu().numpy())
 
 
@@ -88,7 +88,7 @@ def _losses(module: nn.Module, task: Task, device: torch.device) -> Scores:
     """Returns the model's loss on each of at most `_LOSSES_MAX` test samples, which are evenly spaced over the test
     set.
     """
-    rows = torch.arange(0, len(task.test), -(-len(task.test) // _LOSSES_MAX))
+    rows = torch.arange(0, len(task.test), -(-len(task.test) // _LOSSES_MAX), device="cpu")
     samples = (moved(task.test.take(row), device) for row in rows[:, None])
     losses = [float(task.loss(call(module, features), labels)) for features, labels in samples]
-    return Scores("loss", torch.tensor(losses, dtype=torch.float64).numpy())
+    return Scores("loss", torch.tensor(losses, dtype=torch.float64, device="cpu").numpy())

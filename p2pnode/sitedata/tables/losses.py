@@ -43,10 +43,11 @@ def cox_loss(outputs: Tensor, labels: Tensor) -> Tensor:
     Only rows of one stratum are compared. A site is a stratum, so the sites' losses add up to that of the stratified
     model of all their rows, and no time has to leave a site.
     """
-    log_hazards, (times, events, strata) = outputs[:, 0].double(), labels.double().unbind(1)
+    # This needs float64, which some GPUs lack, and its shapes depend on the data, so it would often wait for any GPU.
+    log_hazards, (times, events, strata) = outputs[:, 0].cpu().double(), labels.cpu().double().unbind(1)
     members = (strata == stratum for stratum in torch.unique(strata))
     losses = [_efron(log_hazards[rows], times[rows], events[rows]) for rows in members]
-    return (torch.stack(losses).sum() / len(labels)).float()
+    return (torch.stack(losses).sum() / len(labels)).float().to(outputs.device)
 
 
 def _efron(log_hazards: Tensor, times: Tensor, events: Tensor) -> Tensor:

@@ -56,7 +56,9 @@ def table_module(schema: DataSchema) -> nn.Module:
     with torch.no_grad():
         for layer in (*hidden, last):
             layer.bias.zero_()
-            layer.weight.copy_(torch.randint(-1024, 1025, layer.weight.shape) * ((3 / layer.in_features) ** 0.5 / 1024))
+            layer.weight.copy_(
+                torch.randint(-1024, 1025, layer.weight.shape, device="cpu") * ((3 / layer.in_features) ** 0.5 / 1024)
+            )
         last.weight.zero_()
     return nn.Sequential(*(part for layer in hidden for part in (layer, nn.ReLU())), last)
 
@@ -145,7 +147,7 @@ class TableTask(SiteTask):
         train = self.train if len(sites) == 1 else Samples(tuple(map(torch.cat, zip(*parts, strict=True))))
         factory = self.factory if self.continues and not other else partial(table_module, schema)
         task = replace(self, train=train, factory=factory, penalty=penalty(schema, genesis, len(train)))
-        return train_alone(task, torch.arange(len(train)), genesis, config, stopped, len(sites))
+        return train_alone(task, torch.arange(len(train), device="cpu"), genesis, config, stopped, len(sites))
 
     def compare(self, joined: nn.Module, config: NodeConfig, stopped: Callable[[], bool]) -> Comparison | None:
         """As `SiteTask.compare`, with all that a table's model can tell."""
@@ -266,7 +268,10 @@ def table_task(home: Home, genesis: Genesis, config: NodeConfig) -> TableTask:
     classes, parts = target_of(schema).classes, (table.train, table.test)
     width = {None: 1, "poisson": 2, "cox": 3}[schema.loss]
     tensors = [
-        (torch.empty(n, inputs_of(schema)), torch.empty(n, dtype=torch.int64) if classes else torch.empty(n, width))
+        (
+            torch.empty(n, inputs_of(schema), device="cpu"),
+            torch.empty(n, dtype=torch.int64, device="cpu") if classes else torch.empty(n, width, device="cpu"),
+        )
         for n in map(len, parts)
     ]
     digest = blake3.blake3(np.ascontiguousarray(table.train).view(np.uint8).data).hexdigest(16)
@@ -296,7 +301,7 @@ def table_task(home: Home, genesis: Genesis, config: NodeConfig) -> TableTask:
     return TableTask(
         **{field.name: getattr(task, field.name) for field in fields(Task)},
         site=site,
-        rows=torch.arange(len(table.train)),
+        rows=torch.arange(len(table.train), device="cpu"),
         opening=opening,
         classes=classes,
         schema=schema,

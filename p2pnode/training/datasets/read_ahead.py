@@ -44,7 +44,7 @@ class _Reader(Dataset[Any]):
 
     def __getitem__(self, key: tuple[int, list[int]]) -> tuple[Batch, Batch]:
         with self.noise(key[0]):
-            return self.samples.take(torch.tensor(key[1]))
+            return self.samples.take(torch.tensor(key[1], device="cpu"))
 
     def start(self, worker: int) -> None:
         """Detaches a new worker from the node's signals and locks, and calls the user's `worker_init_fn`."""
@@ -166,7 +166,8 @@ class ReadAhead:
         if t not in self._recent:
             if t != self._next:
                 self._keys.first = t
-                self._batches = iter(loader)
+                with torch.device("cpu"):  # Forked workers would inherit a default GPU, which they cannot use.
+                    self._batches = iter(loader)
             self._recent[t], self._next = next(self._batches), t + 1
             if len(self._recent) > _RECENT:
                 del self._recent[next(iter(self._recent))]

@@ -85,9 +85,10 @@ def _collate_and_change(collate: Callable[[Any], Batch], change: Callable[[Batch
 
 
 class Samples:
-    """This class wraps a user's data set of any supported form, and reads its features and labels by index, on the CPU.
+    """This class wraps a user's data set of any supported form, and reads its features and labels by index.
 
-    Data that are given as tensors are held in memory. Any other samples are read when they are needed.
+    Data that are given as tensors are held in the CPU's memory. Any other samples are read when they are needed, and
+    may be on any device.
 
     Args:
         given: a `DataLoader`, an indexable data set, or tensors, arrays or data frames with one row per sample.
@@ -201,7 +202,7 @@ class Samples:
 
     @cached_property
     def labels(self) -> Tensor:
-        """Returns the labels of all samples in order, as one tensor. This may have to read every sample.
+        """Returns the labels of all samples in order, in one tensor on the CPU. This may have to read every sample.
 
         Raises:
             ConfigError: if a batch's labels are neither a tensor, nor a mapping with a tensor under the key `labels`.
@@ -210,8 +211,11 @@ class Samples:
             return self._labels_in(inputs_and_labels(self._tensors)[1])
         # The seed is fixed, because all members must read the same labels even if the data set draws random numbers.
         with seeded(seed_sequence(0, Stream.SAMPLES), torch.device("cpu")):
-            taken = [self.take(rows)[1] for rows in torch.split(torch.arange(len(self)), self._batch_size or _PIECE)]
-        return torch.cat([self._labels_in(part) for part in taken])
+            taken = [
+                self.take(rows)[1]
+                for rows in torch.split(torch.arange(len(self), device="cpu"), self._batch_size or _PIECE)
+            ]
+        return torch.cat([self._labels_in(part) for part in taken]).cpu()
 
     def take(self, numbers: Tensor) -> tuple[Batch, Batch]:
         """Returns the samples with the indices `numbers`, in this order, as one batch of (features, labels)."""
@@ -309,9 +313,11 @@ class Samples:
             if isinstance(sampler, list | range):
                 return Subset(data, sampler)
             if type(sampler) is SubsetRandomSampler:
-                return Subset(data, sampler.indices)
+                indices: Any = sampler.indices
+                indices = indices.cpu() if isinstance(indices, Tensor) else indices
+                return Subset(data, indices)
             if type(sampler) is WeightedRandomSampler and sampler.replacement and len(sampler.weights) == len(data):
-                self.weights = sampler.weights
+                self.weights = sampler.weights.cpu()
                 return data
         raise ConfigError(
             f"{self._what}: its DataLoader has a {type(sampler).__name__}, but the genesis seed draws the batches",

@@ -12,6 +12,12 @@ from torch import Tensor
 from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
 
+def indices_of(subset: "Subset[Any]") -> npt.NDArray[np.int64]:
+    """Returns the indices of a subset as an array. The user may have given them as a tensor on any device."""
+    indices: object = subset.indices
+    return np.asarray(indices.cpu() if isinstance(indices, Tensor) else indices, np.int64)
+
+
 def identities(data: Any, samples: int) -> npt.NDArray[np.complex128]:  # noqa: ANN401  any form of data
     """Returns a number for each of a data set's `samples` samples that identifies where the sample is stored in memory.
 
@@ -21,7 +27,7 @@ def identities(data: Any, samples: int) -> npt.NDArray[np.complex128]:  # noqa: 
     """
     if isinstance(data, Subset):
         whole: Any = data.dataset
-        return identities(whole, len(whole))[np.asarray(data.indices, np.int64)]
+        return identities(whole, len(whole))[indices_of(data)]
     if isinstance(data, ConcatDataset):
         parts: Sequence[Any] = data.datasets
         return np.concatenate([identities(part, len(part)) for part in parts])

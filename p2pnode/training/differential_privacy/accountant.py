@@ -205,8 +205,8 @@ def _one_way(spent: Sequence[Spending], delta: float, error: float, *, added: bo
         return math.inf
     # The FFT convolves cyclically, so the grid must reach far enough on both sides that hardly any mass wraps around.
     half = 2 ** math.ceil(math.log2(reach / step))
-    grid = torch.arange(-half, half, dtype=torch.float64) * step
-    shift, transform = 0.0, torch.ones(half + 1, dtype=torch.complex128)
+    grid = torch.arange(-half, half, dtype=torch.float64, device="cpu") * step
+    shift, transform = 0.0, torch.ones(half + 1, dtype=torch.complex128, device="cpu")
     for loss, each in zip(losses, spent, strict=True):
         mass = loss.below(grid + step / 2) - loss.below(grid - step / 2)
         # Rounding to the grid moves the mean of the loss. The shift moves it back, as the bound on the error requires.
@@ -241,7 +241,7 @@ def _reach(losses: Sequence["_Loss"], spent: Sequence[Spending], cut: float, sig
     Args:
         losses: the distribution of the loss of one sum, for each series in `spent`.
     """
-    orders = torch.logspace(-2, 3, 25, dtype=torch.float64)
+    orders = torch.logspace(-2, 3, 25, dtype=torch.float64, device="cpu")
     moments = sum(each.sums * loss.log_moments(sign * orders) for loss, each in zip(losses, spent, strict=True))
     # Every order gives a valid bound, so the smallest one is taken. An order whose moment is NaN gives no bound.
     return float(((moments - math.log(cut)) / orders).nan_to_num(math.inf).min())
@@ -270,12 +270,12 @@ class _Loss:
         self._noise = noise
         self._added = added
         # Beyond 14 standard deviations from both centres, the densities are negligible.
-        outcomes = torch.linspace(-14 * noise, 1 + 14 * noise, _POINTS, dtype=torch.float64)
+        outcomes = torch.linspace(-14 * noise, 1 + 14 * noise, _POINTS, dtype=torch.float64, device="cpu")
         apart = -(((outcomes - 1) / noise) ** 2) / 2
         around = -((outcomes / noise) ** 2) / 2
         # This is log P/Q for the mixture P = (1 − q)·N(0, noise²) + q·N(1, noise²) and Q = N(0, noise²).
         ratio = torch.logaddexp(
-            torch.tensor(math.log1p(-rate) if rate < 1 else -math.inf), math.log(rate) + apart - around
+            torch.tensor(math.log1p(-rate) if rate < 1 else -math.inf, device="cpu"), math.log(rate) + apart - around
         )
         self._losses = -ratio if added else ratio
         density = around if added else around + ratio

@@ -54,7 +54,9 @@ class Snapshot:
             container.clear()
             (container.extend if isinstance(container, list) else container.update)(content)
         for tensor, memory, values in self._copies:
-            tensor.data = memory if torch.equal(memory, values) else memory.copy_(values)
+            # A comparison would make the host wait for a GPU. But some tensors cannot be written to, and need none.
+            compares = memory.is_cpu or memory.is_inference() or _repeats_elements(memory)
+            tensor.data = memory if compares and torch.equal(memory, values) else memory.copy_(values)
         self._model.load(self._vector)
         if any(tensor._version != version for tensor, version in self._versions):
             raise ConfigError(
@@ -62,6 +64,16 @@ class Snapshot:
                 remedy="leave it unchanged in training",
                 code="privacy.large-tensor-changed",
             )
+
+
+def _repeats_elements(tensor: Tensor) -> bool:
+    """Returns whether several elements of the tensor may share their memory, as after `expand` or `unfold`."""
+    extent = 1
+    for stride, size in sorted(zip(tensor.stride(), tensor.shape, strict=True)):
+        if size > 1 and stride < extent:
+            return True
+        extent += (size - 1) * stride
+    return False
 
 
 @contextmanager

@@ -32,6 +32,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.training.datasets.partition import Stream, seed_sequence
 from p2pnode.training.differential_privacy.accountant import Spending, epsilon, largest_rate, noise_multiplier
 from p2pnode.training.differential_privacy.gaussian import normals, words
+from p2pnode.training.host_copies import uploaded
 from p2pnode.training.parameters.flat_model import FlatModel
 from p2pnode.training.tasks.task import Task
 
@@ -193,7 +194,7 @@ class PrivateSums:
         always empty for a gradient that an earlier process may have sent.
         """
         if number < self._used:
-            return torch.empty(0, dtype=torch.int64)
+            return torch.empty(0, dtype=torch.int64, device="cpu")
         chosen = words(self._stream(b"sample", number), 0, samples) / 2.0**64 < self.budget.each.sample_rate
         return torch.from_numpy(np.flatnonzero(chosen))
 
@@ -218,7 +219,9 @@ class PrivateSums:
         if number < self._used or not self.adds_noise:
             return
         # The noise depends on the sum, because two different sums with the same noise would reveal their difference.
-        stream = self._stream(b"noise", number).update(total.cpu().numpy().view(np.uint8).data)
+        # So this is the one place at which a private step waits for a GPU.
+        exact = total.cpu()
+        stream = self._stream(b"noise", number).update(exact.numpy().view(np.uint8).data)
         latest = number, stream.digest()
         # An exact repetition gets the same noise and reveals nothing new. Any other sum would be an unpaid release.
         if number <= self._latest[0] and latest != self._latest:
@@ -230,10 +233,12 @@ class PrivateSums:
             return
         unit = norm * self.budget.each.noise_multiplier * _GRID
         for begin in range(0, len(total), _BLOCK):
-            part = total[begin : begin + _BLOCK]
+            part = exact[begin : begin + _BLOCK]
             noise = torch.from_numpy(normals(stream, begin, len(part))) / _GRID
             # The noisy sum is rounded to the grid, because its last bits would reveal the sum without noise.
-            part.copy_((part.cpu().double() / unit + noise).round() * unit)
+            part.copy_((part.double() / unit + noise).round() * unit)
+        if exact is not total:
+            total.copy_(uploaded(exact, total.device))
 
     def _count(self, until: int) -> None:
         """Updates `spent`, the ε spent so far, so that it covers all gradients whose number is below `until`."""

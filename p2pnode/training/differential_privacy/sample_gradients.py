@@ -17,7 +17,9 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from p2pnode.errors import ConfigError
 from p2pnode.training.datasets.batches import Batch, call, map_tensors, rows, samples_in
 from p2pnode.training.datasets.randomness import seed_torch
+from p2pnode.training.devices import CPU
 from p2pnode.training.differential_privacy.isolation import Snapshot
+from p2pnode.training.differential_privacy.precision import true_float32
 from p2pnode.training.differential_privacy.private_gradients import PrivateSums
 from p2pnode.training.evaluation.scoring import BatchLoss
 from p2pnode.training.parameters.flat_model import FlatModel, require_scalar
@@ -125,7 +127,8 @@ class SampleGradients:
             finally:
                 before.restore()
 
-        self._add_up(samples, nullcontext, isolated)
+        with true_float32():
+            self._add_up(samples, nullcontext, isolated)
         self._private.add_noise(number, self._model.gradient, self._norm)
         self._model.gradient.div_(self._private.budget.batch)
         return None
@@ -187,7 +190,7 @@ class SampleGradients:
         """
         total = torch.zeros_like(self._model.gradient)
         losses = torch.zeros((), device=total.device)
-        for part in torch.split(torch.arange(samples_in(batch)), self._chunk(batch)):
+        for part in torch.split(torch.arange(samples_in(batch), device=CPU), self._chunk(batch)):
             own = {
                 name: parameter.detach().expand(len(part), *parameter.shape).requires_grad_()
                 for name, parameter in self._model.named.items()
@@ -201,7 +204,7 @@ class SampleGradients:
                 )
             found = [each.reshape(len(part), -1).float() for each in gradients]
             scale = self._scale(torch.stack([each.square().sum(1) for each in found]).sum(0).sqrt())
-            if not scale.all():
+            if not (scale.is_cpu and scale.all()):  # The test would make the host wait for a GPU.
                 found = [each.nan_to_num(0, 0, 0) for each in found]
             total += torch.cat([scale @ each for each in found])
             losses += values.detach().sum()
@@ -232,8 +235,8 @@ class SampleGradients:
         for position, (features, labels) in enumerate(samples):
             with surround(position):
                 losses += self._model.accumulate([self._loss_by(self._model.module, features, labels)])
-            if scale := self._scale(torch.linalg.vector_norm(self._model.gradient)):
-                total += scale * self._model.gradient
+            scale = self._scale(torch.linalg.vector_norm(gradient := self._model.gradient))
+            total += scale * (gradient if scale.is_cpu and scale else gradient.nan_to_num_(0, 0, 0))
         self._model.gradient.copy_(total)
         return losses
 
@@ -277,7 +280,7 @@ def _joined(samples: Sequence[Batch]) -> Batch | None:
 
 def _singles(batch: Batch) -> Iterator[Batch]:
     """Returns an iterator over the samples of a batch, each as a batch of one row."""
-    return (rows(batch, number) for number in torch.split(torch.arange(samples_in(batch)), 1))
+    return (rows(batch, number) for number in torch.split(torch.arange(samples_in(batch), device=CPU), 1))
 
 
 def _require_independent_samples(model: FlatModel) -> None:

@@ -20,6 +20,7 @@ from torch.overrides import TorchFunctionMode
 from p2pnode.errors import ConfigError, UserCodeError
 from p2pnode.extensions.user_code import describe_error, user_code_errors
 from p2pnode.training.datasets.batches import Batch, call, is_finite, tensors_in
+from p2pnode.training.devices import CPU, widest_float
 from p2pnode.training.evaluation.metrics import Metric as Metric
 from p2pnode.training.evaluation.metrics import Metrics
 
@@ -73,10 +74,13 @@ class Scorer:
     def __init__(self, loss: BatchLoss, metric: Metric | None, tokens: int = 0) -> None:
         self._loss = loss
         self._vocabulary = tokens
+        # The totals stay on the model's device until the result is asked for, so that the host need not wait.
         self._total: Tensor | float = 0.0
+        self._surprise: Tensor | float = 0.0
         self._right: Tensor | int = 0
-        self._samples = self._counted = self._tokens = 0
-        self._surprise = 0.0
+        self._counted: Tensor | int = 0
+        self._tokens: Tensor | int = 0
+        self._samples = 0
         self._failure: ConfigError | None = None
         self._metrics: Metrics | None = None
         self._metric_only = metric is not None
@@ -94,7 +98,7 @@ class Scorer:
             loss, judged = _judged(self._loss, outputs, labels, within.calls)
             if judged is not None:
                 (function, given, _), right, counted = judged
-                self._right, self._counted = self._right + right[counted].sum(), self._counted + int(counted.sum())
+                self._right, self._counted = self._right + (right & counted).sum(), self._counted + counted.sum()
                 if function in (functional.cross_entropy, functional.nll_loss) and counted.numel() > samples:
                     self._add_tokens(function, given["input"].detach(), given["target"], counted)
         else:
@@ -104,7 +108,7 @@ class Scorer:
                 self._metrics.add(outputs, labels, samples)
         if self._metric_only:
             self._metric_only = _means_no_loss(loss, self._loss, outputs, labels)
-        self._total = self._total + loss.detach().double() * samples
+        self._total = self._total + _widened(loss) * samples
         self._samples += samples
 
     def result(self) -> Evaluation:
@@ -117,10 +121,11 @@ class Scorer:
             with self._users_metric():
                 found = self._metrics.result()
         elif self._counted and not self._failure:
-            found = {"accuracy": int(self._right) / self._counted}
+            found = {"accuracy": int(self._right) / int(self._counted)}
         quality, error = next(iter(found.values()), math.nan), None if found else self._failure or _missing_metric()
         if self._tokens:
-            found.setdefault("perplexity", torch.tensor(self._surprise / self._tokens).exp().item())
+            mean = float(self._surprise) / int(self._tokens)
+            found.setdefault("perplexity", torch.tensor(mean, device=CPU).exp().item())
         averaged = self._metrics is not None and self._metrics.parts > 1
         loss = float(self._total) / self._samples
         return Evaluation(quality, loss, self._samples, str(error or ""), found, averaged, self._metric_only, error)
@@ -132,8 +137,8 @@ class Scorer:
         are not over the model's vocabulary are ignored.
         """
         if outputs.shape[1] == self._vocabulary and not labels.is_floating_point():
-            self._surprise += function(outputs.float(), labels.where(counted, -100), reduction="sum").item()
-            self._tokens += int(counted.sum())
+            surprise = function(outputs.float(), labels.where(counted, -100), reduction="sum")
+            self._surprise, self._tokens = self._surprise + _widened(surprise), self._tokens + counted.sum()
 
     @contextmanager
     def _users_metric(self) -> Iterator[None]:
@@ -148,6 +153,10 @@ class Scorer:
                 remedy="return one number for (outputs, labels), or a dict of them",
                 code="metric.failed",
             )
+
+
+def _widened(number: Tensor) -> Tensor:
+    return number.detach().to(widest_float(number.device))
 
 
 def _missing_metric() -> ConfigError:

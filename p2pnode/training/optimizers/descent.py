@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
+from p2pnode.training.devices import CPU, is_gpu
 from p2pnode.training.parameters.flat_model import require_like
 
 MakeOptimiser: TypeAlias = Callable[[nn.Module], Any]
@@ -49,7 +50,8 @@ class LocalOptimiser(Protocol):
     def spare_gradient(self) -> None:
         """Prepares the optimizer for a new backward pass, which will overwrite the model's gradient buffer.
 
-        An optimizer that keeps its state in this buffer must move the state elsewhere.
+        An optimizer that keeps its state in this buffer must move the state elsewhere. It should also save its
+        committed state now, before the pass is queued, so that the copy does not wait for a GPU to finish that pass.
         """
 
     def state(self) -> dict[str, Tensor]:
@@ -71,6 +73,9 @@ class LocalOptimiser(Protocol):
 class PolyakMomentum:
     """This is the built-in local optimizer: SGD with Polyak momentum m, which is a moving average of the gradients.
 
+    Several local steps need two copies of m: the committed one, and the one that advances. A GPU holds only the second,
+    and the first waits on the CPU.
+
     Args:
         schedule: the network's training settings, which give the momentum factor β and the step sizes.
         recipe: the network's recipe, which gives the number of local steps.
@@ -84,6 +89,7 @@ class PolyakMomentum:
         self._gradients = recipe.gradient_steps(schedule.steps) * recipe.local_steps if schedule.lr_cooldown else 0
         self._gradient = gradient
         self._adopted = self._momentum = torch.zeros_like(gradient)
+        self._spares_device = is_gpu(gradient.device) and recipe.local_steps > 1
 
     def step(self, vector: Tensor, gradient: Tensor, number: int) -> None:
         self.descend(vector, self.advance(gradient), number, out=vector)
@@ -106,7 +112,10 @@ class PolyakMomentum:
         return torch.sub(vector, direction, alpha=step_size, out=out)
 
     def reset(self) -> None:
-        self._momentum = self._adopted
+        if self._adopted.device == self._momentum.device:
+            self._momentum = self._adopted
+        else:
+            self._adopted = self._momentum.copy_(self._adopted)
 
     def adopt(self) -> None:
         if self._momentum is self._gradient:
@@ -116,11 +125,13 @@ class PolyakMomentum:
     def spare_gradient(self) -> None:
         if self._momentum is self._gradient:
             self._momentum = self._gradient.clone()
+        elif self._spares_device and self._momentum is self._adopted:
+            self._adopted = self._momentum.to(CPU)
 
     def state(self) -> dict[str, Tensor]:
         return {"momentum": self._adopted}
 
     def restore(self, state: dict[str, Tensor]) -> None:
-        momentum = state.get("momentum", torch.zeros_like(self._adopted))
+        momentum = state["momentum"] if "momentum" in state else torch.zeros_like(self._adopted, device=CPU)
         require_like(momentum, self._adopted)
         self._adopted = self._momentum = momentum.to(self._gradient.device, copy=True)

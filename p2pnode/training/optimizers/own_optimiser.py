@@ -13,6 +13,7 @@ from torch.utils.hooks import RemovableHandle
 
 from p2pnode.errors import ConfigError
 from p2pnode.training import notices
+from p2pnode.training.devices import CPU
 from p2pnode.training.evaluation.scoring import Evaluation
 from p2pnode.training.optimizers import schedules
 from p2pnode.training.optimizers.descent import MakeOptimiser
@@ -72,12 +73,15 @@ class OwnOptimiser:
         self._evaluate = evaluate
 
     def step(self, vector: Tensor, gradient: Tensor, number: int) -> None:
-        if self._adopted is None:
-            self._adopted = SavedState(self._live(), self._folder)
+        self._save()
         self._advance_schedules(number)
         with self._model.parameters_in(vector, gradient):
             self._leave_out_unused()
             self._optimiser.step()
+
+    def _save(self) -> None:
+        if self._adopted is None:
+            self._adopted = SavedState(self._live(), self._folder)
 
     def reset(self) -> None:
         if self._adopted is not None:
@@ -91,6 +95,7 @@ class OwnOptimiser:
 
         In private training it records nothing, because that information would reveal something about the samples.
         """
+        self._save()
         if self._private:
             return
         self._end_watch()
@@ -107,14 +112,21 @@ class OwnOptimiser:
         """Sets the gradient to None for each parameter that took no part in the last backward pass.
 
         Torch's optimizers skip a parameter without a gradient, but they may move one whose gradient is zero.
+
+        A gradient can also come from outside autograd, so that of such a parameter is tested for zeros. The test waits
+        for a GPU. The model therefore watches the parameter from then on, and knows the answer without a test.
         """
         self._end_watch()
-        for parameter in self._parameters:
-            if parameter not in self._used and parameter.grad is not None and not parameter.grad.any():
-                parameter.grad = None
+        model, unused = self._model, [each for each in self._parameters if each not in self._used]
+        doubtful = {each: each.grad for each in unused if each not in model.without_gradient and each.grad is not None}
+        has_gradient = torch.stack([each.any() for each in doubtful.values()]).tolist() if doubtful else []
+        zero = {each for each, found in zip(doubtful, has_gradient, strict=True) if not found}
+        for parameter in zero | model.without_gradient:
+            parameter.grad = None
+        model.watched, model.without_gradient = model.watched | zero, set()
 
     def state(self) -> dict[str, Tensor]:
-        return pack(self._settings, self._live() if self._adopted is None else self._adopted.read())
+        return pack(self._settings, self._live() if self._adopted is None else self._adopted.read_on_host())
 
     def restore(self, state: dict[str, Tensor]) -> None:
         settings, saved = unpack(state) if "optimiser" in state else (None, None)
@@ -154,19 +166,24 @@ class OwnOptimiser:
         self._number, self._adopted = state["number"], None
 
     def _try_out(self, steps: int) -> None:
-        """Tests on a copy of the parameters that the optimizer lasts for `steps` local steps and can resume.
+        """Tests that the optimizer lasts for `steps` local steps and can resume.
 
         The trial takes two steps, repeats the second as a restarted node would, and takes the last step of the run. It
-        then resets the optimizer, and warns of schedules that do not seem to fit the run.
+        then resets the optimizer and the parameters, and warns of schedules that do not seem to fit the run.
 
         Raises:
             ConfigError: if a step or the saving of the state fails, or the repeated step gives another result.
         """
-        name, vector = type(self._optimiser).__name__, torch.empty_like(self._model.vector)
+        name, vector = type(self._optimiser).__name__, self._model.vector
+        self._model.reattach()
+        before = vector.to(CPU, copy=True)
 
         def digest_after(number: int) -> bytes:
-            self.step(vector.copy_(self._model.vector), self._model.gradient.fill_(1), number)
-            return blake3.blake3(vector.cpu().view(torch.uint8).numpy().data).digest()
+            try:
+                self.step(vector, self._model.gradient.fill_(1), number)
+                return blake3.blake3(vector.cpu().view(torch.uint8).numpy().data).digest()
+            finally:
+                vector.copy_(before)
 
         def rate_in(number: int) -> float:
             self._advance_schedules(number)

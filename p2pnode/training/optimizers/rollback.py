@@ -1,6 +1,6 @@
 """Saves an optimizer's state so that a step can be undone, and packs the state for checkpoints.
 
-Neither operation doubles the memory that a large state takes.
+Neither operation doubles the memory that a large state takes, and neither takes any on a GPU.
 """
 
 import copy
@@ -19,6 +19,8 @@ from torch import Tensor
 
 from p2pnode.system.files import write_all
 from p2pnode.system.formats import Format
+from p2pnode.training.devices import CPU
+from p2pnode.training.host_copies import each_on_host
 
 State: TypeAlias = Any
 """An optimizer's state consists of tensors and plain values, nested in dicts, lists and tuples."""
@@ -40,17 +42,17 @@ _FORMAT = Format("optimizer state", 2)
 
 
 @dataclass(frozen=True, slots=True)
-class _OnDisk:
-    """This placeholder stands for a tensor of a saved state that was written to the temporary file.
+class _Kept:
+    """This placeholder stands for a tensor of a saved state.
 
     Args:
-        offset: the position of the tensor's first byte in the file.
-        like: a tensor without data that has the same shape and dtype.
+        values: the tensor's copy on the CPU. If it is in the temporary file, this has only its shape and dtype.
+        offset: the position of the tensor's first byte in that file, or None if it is in memory.
         device: the device to which the tensor returns when it is read.
     """
 
-    offset: int
-    like: Tensor
+    values: Tensor
+    offset: int | None
     device: torch.device
 
 
@@ -65,48 +67,55 @@ class SavedState:
         self._folder = folder
         self._file: io.FileIO | None = None
         self._room = MEMORY_BYTES_MAX
-        self._state = _mapped(state, self._keep)
+        self._state = _mapped_on_host(state, self._keep)
 
     def read(self) -> State:
-        """Returns a new copy of the saved optimizer state, which the caller may change."""
-        return _mapped(self._state, lambda kept: kept.clone() if isinstance(kept, Tensor) else self._load(kept))
+        """Returns a new copy of the saved state, which the caller may change, with each tensor on its device."""
+        return _mapped(self._state, lambda kept: self._load(kept).to(kept.device))
 
-    def _keep(self, tensor: Tensor) -> Tensor | _OnDisk:
+    def read_on_host(self) -> State:
+        """Returns a new copy of the saved optimizer state with all tensors on the CPU."""
+        return _mapped(self._state, self._load)
+
+    def _keep(self, tensor: Tensor, device: torch.device) -> _Kept:
+        """Saves a tensor that is on the CPU now, and came from the device."""
         if tensor.nbytes > max(self._room, _APART_BYTES_MIN) and self._folder is not None:
             with suppress(OSError):
                 if self._file is None:
                     self._file = tempfile.TemporaryFile(buffering=0, dir=self._folder)  # noqa: SIM115
                     weakref.finalize(self, self._file.close)
                 offset = self._file.seek(0, os.SEEK_END)
-                write_all(self._file.fileno(), _bytes(tensor.cpu()).numpy().data)
-                return _OnDisk(offset, tensor.to("meta"), tensor.device)
+                write_all(self._file.fileno(), _bytes(tensor).numpy().data)
+                return _Kept(tensor.to("meta"), offset, device)
         self._room -= tensor.nbytes
-        return tensor.clone()
+        return _Kept(tensor.clone() if device == CPU else tensor, None, device)
 
-    def _load(self, kept: _OnDisk) -> Tensor:
+    def _load(self, kept: _Kept) -> Tensor:
+        if kept.offset is None:
+            return kept.values.clone()
         assert self._file is not None
-        tensor = torch.empty(kept.like.shape, dtype=kept.like.dtype, device="cpu")
+        tensor = torch.empty(kept.values.shape, dtype=kept.values.dtype, device=CPU)
         with io.BufferedReader(io.FileIO(self._file.fileno(), closefd=False)) as file:
             file.seek(kept.offset)
             file.readinto(_bytes(tensor).numpy().data)
-        return tensor.to(kept.device)
+        return tensor
 
 
 def pack(settings: str, state: State) -> dict[str, Tensor]:
-    """Serializes an optimizer's state and the text of its settings into named uint8 tensors for a checkpoint.
+    """Serializes an optimizer's state and the text of its settings into named uint8 tensors on the CPU.
 
-    Each large tensor of the state becomes an entry of its own, which shares the tensor's memory.
+    Each large tensor of the state becomes an entry of its own. If it is on the CPU, the entry shares its memory.
     """
     entries: dict[str, Tensor] = {}
 
-    def set_apart(tensor: Tensor) -> Tensor:
+    def set_apart(tensor: Tensor, _device: torch.device) -> Tensor:
         if tensor.nbytes < _APART_BYTES_MIN:
             return tensor
         entries[f"optimiser.{len(entries)}"] = _bytes(tensor)
         return tensor.to("meta")
 
     file = io.BytesIO()
-    torch.save({"version": _FORMAT.version, "settings": settings, "state": _mapped(state, set_apart)}, file)
+    torch.save({"version": _FORMAT.version, "settings": settings, "state": _mapped_on_host(state, set_apart)}, file)
     return {"optimiser": torch.frombuffer(file.getbuffer(), dtype=torch.uint8), **entries}
 
 
@@ -131,13 +140,21 @@ def unpack(entries: Mapping[str, Tensor], *, copied: bool = True) -> tuple[str, 
 
 def _mapped(state: State, function: Callable[[Any], Any]) -> State:
     """Returns a deep copy of a state, with the function's result in place of each tensor or tensor placeholder."""
-    if isinstance(state, Tensor | _OnDisk):
+    if isinstance(state, Tensor | _Kept):
         return function(state)
     if type(state) is dict:
         return {key: _mapped(value, function) for key, value in state.items()}
     if type(state) in (list, tuple):
         return type(state)(_mapped(value, function) for value in state)
     return copy.deepcopy(state)
+
+
+def _mapped_on_host(state: State, function: Callable[[Tensor, torch.device], Any]) -> State:
+    """Works like `_mapped`, but gives the function each tensor on the CPU, with the device from which it came."""
+    tensors: list[Tensor] = []
+    _mapped(state, tensors.append)
+    arrived = each_on_host(tensors, copied=False)
+    return _mapped(state, lambda tensor: function(next(arrived), tensor.device))
 
 
 def _bytes(tensor: Tensor) -> Tensor:

@@ -18,7 +18,8 @@ from p2pnode.training.parameters.normalisation import kept_in_evaluation, norm_l
 from p2pnode.training.parameters.personal import is_personal, require_parts
 from p2pnode.training.parameters.tensors import obstacle_to_exchange
 
-_SWAPPED_AT_ONCE = 2**20
+_AT_ONCE = 2**20
+"""Swapping and comparing vectors handle this many numbers at once, which bounds their temporary memory."""
 
 
 class FlatModel:
@@ -66,6 +67,10 @@ class FlatModel:
         """These layers may be in evaluation mode without a warning: the user or the model's passes put them there."""
         self.changes_itself = False
         """This flag is true once a forward pass inside `unchanged` has written to a trainable parameter."""
+        self.watched: set[nn.Parameter] = set()
+        """`accumulate` finds out which of these parameters get no gradient, without reading the device."""
+        self.without_gradient: set[nn.Parameter] = set()
+        """These watched parameters got no gradient in the last `accumulate`."""
         for parameter, values, slopes in self._views(self.vector, self.gradient):
             if parameter.dtype == torch.float32:
                 parameter.data, parameter.grad = values, slopes
@@ -104,9 +109,7 @@ class FlatModel:
 
         It works in chunks, so it needs no memory for a third vector.
         """
-        for own, other in zip(
-            torch.split(self.vector, _SWAPPED_AT_ONCE), torch.split(vector, _SWAPPED_AT_ONCE), strict=True
-        ):
+        for own, other in zip(torch.split(self.vector, _AT_ONCE), torch.split(vector, _AT_ONCE), strict=True):
             kept = own.clone()
             own.copy_(other)
             other.copy_(kept)
@@ -165,7 +168,9 @@ class FlatModel:
             yield
         finally:
             self.reattach()
-            self.changes_itself |= not torch.equal(before, self.vector)
+            # On a GPU, comparing the whole vectors at once would take a quarter of a vector more.
+            pairs = zip(torch.split(before, _AT_ONCE), torch.split(self.vector, _AT_ONCE), strict=True)
+            self.changes_itself |= bool(torch.stack([(one != other).any() for one, other in pairs]).any())
             self.load(before)
             if self.module.training:
                 self._resting.update(layer for layer in self.module.modules() if not layer.training)
@@ -234,9 +239,13 @@ class FlatModel:
         for model in models:
             model._zero_gradients()
         total = torch.zeros((), device=self.vector.device)
+        self.without_gradient = set() if copies else self.watched
         for loss in losses:
             require_scalar(loss)
+            for parameter in self.without_gradient:
+                parameter.grad = None
             torch.autograd.backward(loss)
+            self.without_gradient = {parameter for parameter in self.without_gradient if parameter.grad is None}
             for model in models:
                 model.reattach()
                 model._collect_rounded()
@@ -263,7 +272,9 @@ class FlatModel:
         If the user's code wrote to such a parameter, the written values are copied into `vector`.
         """
         for parameter, values, slopes in self._rounded:
-            if not torch.equal(parameter.data, rounded := values.to(parameter.dtype)):
+            rounded = values.to(parameter.dtype)
+            # The comparison saves the CPU some work, but it would make the host wait for a GPU.
+            if not (values.is_cpu and torch.equal(parameter.data, rounded)):
                 values.copy_(values.where(parameter.data == rounded, parameter.data))
             slopes.add_(_gradient_of(parameter))
             _gradient_of(parameter).zero_()
@@ -381,17 +392,6 @@ def require_like(vector: Tensor, model: Tensor) -> None:
             f"a vector has shape {tuple(vector.shape)} and {vector.dtype}, the model "
             f"{tuple(model.shape)} and {model.dtype}; every member must train the same task"
         )
-
-
-def to_host(vector: Tensor) -> Tensor:
-    """Returns a copy of a CUDA vector in pinned host memory. A vector on any other device is returned as it is.
-
-    With pinned memory, copying 10 million numbers from a GPU takes 0.7 ms instead of 24 ms.
-    """
-    if not vector.is_cuda:
-        return vector
-    with torch.cuda.device(vector.device):
-        return torch.empty_like(vector, device="cpu", pin_memory=True).copy_(vector)
 
 
 def require_finite(vector: Tensor, t: int) -> None:

@@ -8,6 +8,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
+from p2pnode.training.host_copies import on_host, uploaded
+
 _SHIFT_MAX = 0.5
 """The user is warned if the final model's statistics shift a layer's normalised outputs by more than this.
 
@@ -37,7 +39,7 @@ def running_statistics(layers: Collection[_NormBase]) -> Tensor:
     """
     # The dtype and the device are explicit, because the user may have changed torch's defaults.
     none = torch.empty(0, dtype=torch.float32, device="cpu")
-    return torch.cat([none, *(buffer.float().cpu() for buffer in _statistics(layers))])
+    return torch.cat([none, *(buffer.float() for buffer in on_host(_statistics(layers)))])
 
 
 def load_statistics(layers: Collection[_NormBase], statistics: Tensor) -> None:
@@ -47,7 +49,7 @@ def load_statistics(layers: Collection[_NormBase], statistics: Tensor) -> None:
     """
     buffers = _statistics(layers)
     for buffer, values in zip(buffers, statistics.split_with_sizes([len(each) for each in buffers]), strict=True):
-        buffer.copy_(values)
+        buffer.copy_(uploaded(values, buffer.device))
     for layer in layers:
         if layer.running_var is not None:
             layer.running_var.clamp_(min=0)

@@ -104,7 +104,7 @@ def dtype_name(dtype: torch.dtype) -> str | None:
     It returns None if the format lacks the dtype, or counts its elements differently than torch does.
     """
     try:
-        file = save({"": torch.empty(2, dtype=dtype)})
+        file = save({"": torch.empty(2, dtype=dtype, device="cpu")})
     except Exception:  # Releases of safetensors raise different errors for an unknown dtype.
         return None
     entry = json.loads(file[8 : 8 + int.from_bytes(file[:8], "little")])[""]
@@ -119,14 +119,17 @@ def parts(tensor: Tensor) -> dict[str, Tensor]:
     tensor = tensor.detach()
     if tensor.is_quantized:
         if tensor.qscheme() == torch.per_tensor_affine:
-            scale, zero = torch.tensor(tensor.q_scale(), dtype=torch.float64), torch.tensor(tensor.q_zero_point())
+            scale, zero = (
+                torch.tensor(tensor.q_scale(), dtype=torch.float64, device="cpu"),
+                torch.tensor(tensor.q_zero_point(), device="cpu"),
+            )
             return {"values": tensor.int_repr(), "scale": scale, "zero": zero}
         scale, zero = tensor.q_per_channel_scales(), tensor.q_per_channel_zero_points()
-        axis = torch.tensor(tensor.q_per_channel_axis())
+        axis = torch.tensor(tensor.q_per_channel_axis(), device="cpu")
         return {"values": tensor.int_repr(), "scale": scale, "zero": zero, "axis": axis}
     if tensor.layout == torch.strided:
         return {"values": tensor}
-    size = torch.tensor(tensor.shape, dtype=torch.int64)
+    size = torch.tensor(tensor.shape, dtype=torch.int64, device="cpu")
     if tensor.is_sparse:
         tensor = tensor.coalesce()
         return {"values": tensor.values(), "size": size, "indices": tensor.indices()}
@@ -228,14 +231,18 @@ def _from_parts(kind: str, given: Mapping[str, Tensor]) -> Tensor:
     # The size is flattened first. A file may give it the shape (2⁴⁰, 0), which would become 2⁴⁰ empty lists.
     indices, size = given["indices"], [int(each) for each in given["size"].reshape(-1).tolist()]
     if kind == "sparse_coo":
-        return torch.sparse_coo_tensor(indices, values, size, check_invariants=True, is_coalesced=True)
+        return torch.sparse_coo_tensor(
+            indices, values, size, device=values.device, check_invariants=True, is_coalesced=True
+        )
     starts, layout = given["starts"], getattr(torch, kind)
     # Torch's own check reads the indices at any start, and accepts empty blocks, by which it later divides.
     if ((starts < 0) | (starts > indices.shape[-1])).any():
         raise ValueError("a start lies outside the indices")
     if layout in (torch.sparse_bsr, torch.sparse_bsc) and 0 in values.shape[indices.ndim :][:2]:
         raise ValueError("the blocks are empty")
-    return torch.sparse_compressed_tensor(starts, indices, values, size, layout=layout, check_invariants=True)
+    return torch.sparse_compressed_tensor(
+        starts, indices, values, size, layout=layout, device=values.device, check_invariants=True
+    )
 
 
 def same(one: Tensor, other: Tensor) -> bool:

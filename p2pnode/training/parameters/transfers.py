@@ -1,25 +1,31 @@
 """Moves parameters between their devices and a (d,) float32 vector on the CPU, a chunk at a time.
 
-On CUDA, each chunk passes through pinned memory on a separate stream. So a copy neither waits behind the kernels that
-training has queued, nor delays them, and only one chunk is pinned.
+On a GPU, the chunks pass through pinned memory on a separate stream. So a copy neither waits behind the kernels that
+training has queued, nor delays them. The host waits once for a parcel of many chunks, and never once for each tensor.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import pairwise
+from typing import TypeAlias
 
 import torch
 from torch import Tensor
 
 from p2pnode.aggregation.kernels import openmp, threads
 from p2pnode.arrays import scratch
-from p2pnode.training.parameters.flat_model import require_finite
+from p2pnode.training.devices import CPU, is_gpu, pins_memory, visiting
+from p2pnode.training.host_copies import JOINED_BYTES, PARCEL_BYTES, grouped, joined
+from p2pnode.training.parameters.flat_model import is_finite, require_finite
 
 CHUNK = 2**18
-"""A transfer handles about this many numbers at once, unless one row of a parameter is longer.
+"""A transfer computes with about this many numbers at once, unless one row of a parameter is longer.
 
-This bounds the temporary memory that a transfer needs.
+This bounds the temporary memory that a transfer needs on a device.
 """
+
+Chunk: TypeAlias = tuple[Tensor, slice]
+"""A chunk is a view of some rows of a tensor, with its slice of the flat vector."""
 
 
 class Lane:
@@ -36,71 +42,95 @@ class Lane:
 
     @contextmanager
     def taken(self) -> Iterator[None]:
-        """Runs the device operations inside the block in order with the lane's copies: on CUDA, on the lane's
-        stream.
-        """
+        """Runs the device operations inside the block in order with the lane's copies."""
         yield
 
-    def download(self, values: Tensor) -> Tensor:
-        """Returns the values as a flat float32 tensor on the CPU, which is read-only and valid until the next call."""
-        return values.to("cpu", torch.float32).flatten()
+    def require_finite(self, parcel: Sequence[Tensor], t: int) -> None:
+        """Raises `NonFinite`, which names round `t`, if one of the tensors has NaN or infinity in float32."""
+        for values in parcel:
+            require_finite(values.float(), t)
 
-    def upload(self, source: Tensor, values: Tensor) -> None:
-        """Copies the flat float32 tensor `source` into the device's tensor `values`, rounded to the dtype of
-        `values`.
-        """
-        values.copy_(source.view(values.shape))
+    def download(self, parcel: Sequence[Tensor]) -> list[Tensor]:
+        """Returns each tensor as a flat float32 tensor on the CPU, which is read-only and valid until the next call."""
+        return [values.to(CPU, torch.float32).flatten() for values in parcel]
+
+    def upload(self, sources: Sequence[Tensor], parcel: Sequence[Tensor]) -> None:
+        """Copies each flat float32 source into its tensor of the parcel, rounded to that tensor's dtype."""
+        for source, values in zip(sources, parcel, strict=True):
+            values.copy_(source.view(values.shape))
 
 
-class CudaLane(Lane):
-    """Copies chunks between the CPU and one GPU, on its own CUDA stream and through a pinned buffer.
+class GpuLane(Lane):
+    """Copies chunks between the CPU and one GPU, on its own stream and through one pinned buffer.
 
     It does not change the calling thread's current GPU; `p2pnode.training.devices` explains why that matters.
     """
 
     def __init__(self, device: torch.device) -> None:
-        self._device = device
-        with torch.cuda.device(device):
-            self._stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
-        self._pinned = torch.empty(0, device="cpu")
+        self._device, self._pins = device, pins_memory(device)
+        with visiting(device):
+            self._stream = torch.Stream(device)
+        self._buffer = torch.empty(0, dtype=torch.float32, device=CPU)
+        self._uploading = False
+        """This is true while an upload may still be reading the buffer."""
 
     def follow(self) -> None:
-        with torch.cuda.device(self._device):
-            self._stream.wait_stream(torch.cuda.current_stream(self._device))
+        with visiting(self._device):
+            self._stream.wait_stream(torch.accelerator.current_stream(self._device))
 
     def precede(self) -> None:
-        with torch.cuda.device(self._device):
-            torch.cuda.current_stream(self._device).wait_stream(self._stream)
+        with visiting(self._device):
+            torch.accelerator.current_stream(self._device).wait_stream(self._stream)
 
     @contextmanager
     def taken(self) -> Iterator[None]:
-        with torch.cuda.device(self._device), torch.cuda.stream(self._stream):
+        with visiting(self._device), self._stream:
             yield
 
-    def download(self, values: Tensor) -> Tensor:
-        buffer = self._buffer(values.numel())
-        buffer.view(values.shape).copy_(values.float().contiguous(), non_blocking=True)
-        self._stream.synchronize()
-        return buffer
+    def require_finite(self, parcel: Sequence[Tensor], t: int) -> None:
+        if not is_finite(torch.stack([values.sum(dtype=torch.float32) for values in parcel])):
+            super().require_finite(parcel, t)  # The sum of finite numbers may have overflowed.
 
-    def upload(self, source: Tensor, values: Tensor) -> None:
-        staged = self._buffer(len(source)).copy_(source) if source.is_cpu else source
-        values.copy_(staged.view(values.shape).to(values.device, non_blocking=True))
+    def download(self, parcel: Sequence[Tensor]) -> list[Tensor]:
+        buffer = self._buffer_for(parcel)
+        for group, place in _joinable(parcel, buffer):
+            place.copy_(joined([values.float() for values in group]), non_blocking=self._pins)
+        self._wait()
+        return _split(buffer, parcel)
 
-    def _buffer(self, length: int) -> Tensor:
-        # An earlier upload may still be reading the buffer.
-        self._stream.synchronize()
-        if len(self._pinned) < length:
-            with torch.cuda.device(self._device):
-                self._pinned = torch.empty(max(CHUNK, length), dtype=torch.float32, device="cpu", pin_memory=True)
-        return self._pinned[:length]
+    def upload(self, sources: Sequence[Tensor], parcel: Sequence[Tensor]) -> None:
+        if self._uploading:
+            self._wait()
+        self._uploading, buffer = self._pins, self._buffer_for(parcel)
+        for source, place in zip(sources, _split(buffer, parcel), strict=True):
+            place.copy_(source)
+        for group, place in _joinable(parcel, buffer):
+            super().upload(_split(place.to(self._device, non_blocking=self._pins), group), group)
+
+    def _wait(self) -> None:
+        # Apple's streams cannot be waited for directly, but their events can.
+        self._stream.record_event().synchronize()
+        self._uploading = False
+
+    def _buffer_for(self, parcel: Sequence[Tensor]) -> Tensor:
+        """Returns a part of the buffer with room for the parcel's elements. The buffer grows if it is too short."""
+        length = sum(values.numel() for values in parcel)
+        if len(self._buffer) < length:
+            with visiting(self._device), torch.inference_mode(False):
+                self._buffer = torch.empty(length, dtype=torch.float32, device=CPU, pin_memory=self._pins)
+        return self._buffer[:length]
 
 
-def lane_to(device: torch.device) -> Lane:
-    """Returns a new `Lane` for copies between the CPU and the device: a `CudaLane` for CUDA, and otherwise a plain
-    one.
-    """
-    return CudaLane(device) if device.type == "cuda" else Lane()
+def _split(flat: Tensor, tensors: Sequence[Tensor]) -> list[Tensor]:
+    """Splits a flat tensor into one part for each of the tensors, with as many elements."""
+    return list(flat.split_with_sizes([each.numel() for each in tensors]))
+
+
+def _joinable(parcel: Sequence[Tensor], buffer: Tensor) -> Iterator[tuple[list[Tensor], Tensor]]:
+    """Yields the groups of a parcel's tensors that are copied together, each with its part of the parcel's buffer."""
+    begin = 0
+    for group in grouped(parcel, lambda values: (None, values.numel() * buffer.itemsize), JOINED_BYTES):
+        yield group, buffer[begin : (begin := begin + sum(values.numel() for values in group))]
 
 
 class Transfers:
@@ -115,7 +145,7 @@ class Transfers:
     def follow(self, tensors: Iterable[Tensor]) -> None:
         """Makes later copies wait for the work that the calling thread has queued on the devices of these tensors.
 
-        The thread that computed the tensors must call this before any thread reads them by `add_difference`.
+        The thread that computed the tensors must call this before any thread reads them by `read` or `add_difference`.
         """
         for device in {tensor.device for tensor in tensors}:
             self._lane(device).follow()
@@ -124,13 +154,22 @@ class Transfers:
         """Copies the flat vector into the tensors. Call it in the thread that computes with these tensors."""
         self.follow(tensors)
 
-        def upload(lane: Lane, values: Tensor, place: slice) -> None:
-            lane.upload(source := vector[place], values)
-            _touched(source)
+        def upload(lane: Lane, parcel: Sequence[Tensor], places: Sequence[slice]) -> None:
+            lane.upload(sources := [vector[place] for place in places], parcel)
+            _touched(*sources)
 
-        self._each_chunk(tensors, upload)
+        self._each_parcel(tensors, upload)
         for lane in self._lanes.values():
             lane.precede()
+
+    def read(self, tensors: Sequence[Tensor], into: Tensor) -> None:
+        """Copies the tensors into the flat float32 vector `into`, which is on the CPU. `follow` must come first."""
+
+        def download(lane: Lane, parcel: Sequence[Tensor], places: Sequence[slice]) -> None:
+            for values, place in zip(lane.download(parcel), places, strict=True):
+                _touched(into[place].copy_(values))
+
+        self._each_parcel(tensors, download)
 
     def add_difference(self, tensors: Sequence[Tensor], base: Tensor, into: Tensor, t: int) -> None:
         """Adds to the flat vector `into` how far the tensors have moved since they were set to the flat vector `base`.
@@ -141,28 +180,30 @@ class Transfers:
             NonFinite: A tensor contains NaN or infinity. The message names round `t`, and `into` is unchanged.
         """
 
-        def add(lane: Lane, values: Tensor, place: slice) -> None:
-            before, update = base[place], into[place]
-            update += lane.download(values) - before.to(values.dtype).float()
-            _touched(before, update)
+        def add(lane: Lane, parcel: Sequence[Tensor], places: Sequence[slice]) -> None:
+            for values, now, place in zip(parcel, lane.download(parcel), places, strict=True):
+                before, update = base[place], into[place]
+                update += now - before.to(values.dtype).float()
+                _touched(before, update)
 
-        self._each_chunk(tensors, lambda _lane, values, _place: require_finite(values.float(), t))
-        self._each_chunk(tensors, add)
+        self._each_parcel(tensors, lambda lane, parcel, _places: lane.require_finite(parcel, t))
+        self._each_parcel(tensors, add)
 
-    def _each_chunk(self, tensors: Sequence[Tensor], use: Callable[[Lane, Tensor, slice], None]) -> None:
-        """Calls `use` for each chunk of the tensors, with its device's lane, its values and its slice of the flat
-        vector.
+    def _each_parcel(
+        self, tensors: Sequence[Tensor], use: Callable[[Lane, Sequence[Tensor], Sequence[slice]], None]
+    ) -> None:
+        """Calls `use` for each parcel, with its device's lane, its chunks' values and their slices of the flat vector.
 
-        Several threads share the chunks of a large model on the CPU. A GPU's lane is used only by the calling thread.
+        Several threads share the parcels of a large model on the CPU. A GPU's lane is used only by the calling thread.
         """
-        parts = ((self._lane(values.device), values, place) for values, place in chunks(tensors))
+        parts = ((self._lane(parcel[0][0].device), parcel) for parcel in _parcels(chunks(tensors)))
         inference, tracks = torch.is_inference_mode_enabled(), torch.is_grad_enabled()
 
-        def work(left: Iterator[tuple[Lane, Tensor, slice]]) -> None:
+        def work(left: Iterator[tuple[Lane, list[Chunk]]]) -> None:
             with torch.inference_mode(inference), torch.set_grad_enabled(tracks):
-                for lane, values, place in left:
+                for lane, parcel in left:
                     with lane.taken():
-                        use(lane, values, place)
+                        use(lane, [values for values, _ in parcel], [place for _, place in parcel])
 
         if self._suit_threads(tensors):
             threads.share(work, list(parts))
@@ -173,14 +214,25 @@ class Transfers:
         # The work needs torch's own OpenMP threads. In any other thread, each operation would start further threads.
         if sum(each.numel() for each in tensors) < threads.PARTS_MIN * CHUNK or not openmp.available():
             return False
-        if not all(type(each.detach()) is Tensor and type(self._lane(each.device)) is Lane for each in tensors):
-            return False
-        return all(each.is_cpu for each in tensors) and not _overlap(tensors)
+        return all(type(each.detach()) is Tensor and each.is_cpu for each in tensors) and not _overlap(tensors)
 
     def _lane(self, device: torch.device) -> Lane:
         if device not in self._lanes:
-            self._lanes[device] = lane_to(device)
+            self._lanes[device] = GpuLane(device) if is_gpu(device) else Lane()
         return self._lanes[device]
+
+
+def _parcels(all_chunks: Iterable[Chunk]) -> Iterator[list[Chunk]]:
+    """Groups the chunks of each GPU into parcels of at most `PARCEL_BYTES` in float32, unless one chunk is larger.
+
+    Any other chunk is a parcel by itself. The chunks of one device keep their order.
+    """
+
+    def kind_and_size(chunk: Chunk) -> tuple[torch.device, int]:
+        values, _ = chunk
+        return values.device, values.numel() * torch.float32.itemsize if is_gpu(values.device) else PARCEL_BYTES
+
+    return grouped(all_chunks, kind_and_size, PARCEL_BYTES)
 
 
 def _overlap(tensors: Iterable[Tensor]) -> bool:
@@ -202,7 +254,7 @@ def _touched(*pieces: Tensor) -> None:
             scratch.touched(piece.detach().numpy())
 
 
-def chunks(tensors: Iterable[Tensor]) -> Iterator[tuple[Tensor, slice]]:
+def chunks(tensors: Iterable[Tensor]) -> Iterator[Chunk]:
     """Splits the tensors into chunks of whole rows, and yields a view of each chunk with its slice of the flat vector.
 
     A chunk has at most `CHUNK` elements, unless a single row is longer.

@@ -504,7 +504,7 @@ def _base_in(metadata: Mapping[str, str], path: Path) -> dict[str, Tensor]:
     if BASE not in metadata:
         return {}
     with _reading(path):
-        return {BASE: torch.tensor(list(bytes.fromhex(metadata[BASE])), dtype=torch.uint8)}
+        return {BASE: torch.tensor(list(bytes.fromhex(metadata[BASE])), dtype=torch.uint8, device="cpu")}
 
 
 def _tensor(file: Any, key: str) -> Tensor:  # noqa: ANN401  of safetensors
@@ -685,7 +685,7 @@ def _unsaved(module: nn.Module) -> dict[str, Tensor]:
     for name, value in kept.items():
         if inside := list(_readable(value)):
             digest = bytes.fromhex(joint_digest(inside))
-            found[f"{_UNSAVED}{KEPT}{name}"] = torch.tensor(list(digest), dtype=torch.uint8)
+            found[f"{_UNSAVED}{KEPT}{name}"] = torch.tensor(list(digest), dtype=torch.uint8, device="cpu")
     return found
 
 

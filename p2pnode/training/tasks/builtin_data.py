@@ -102,7 +102,7 @@ def _cifar_samples(folder: Path, names: list[str]) -> Samples:
     inner = folder / "cifar-10-batches-bin"
     paths = [(inner if inner.is_dir() else folder) / name for name in names]
     size = 1 + math.prod(_CIFAR_SHAPE)
-    images, labels = torch.empty(len(paths) * _CIFAR_IMAGES, *_CIFAR_SHAPE), []
+    images, labels = torch.empty(len(paths) * _CIFAR_IMAGES, *_CIFAR_SHAPE, device="cpu"), []
     for path, into in zip(paths, images.chunk(len(paths)), strict=True):
         if not path.is_file():
             raise ConfigError(
@@ -115,7 +115,7 @@ def _cifar_samples(folder: Path, names: list[str]) -> Samples:
             raise _damaged(path, f"label {int(records[:, 0].max())} is not 0 to {LABELS - 1}")
         labels.append(records[:, 0].long())
         into.copy_(records[:, 1:].view(-1, *_CIFAR_SHAPE))
-    mean, deviation = (torch.tensor(values).view(3, 1, 1) for values in _CIFAR_NORMALISATION)
+    mean, deviation = (torch.tensor(values, device="cpu").view(3, 1, 1) for values in _CIFAR_NORMALISATION)
     return Samples((images.div_(255).sub_(mean).div_(deviation), torch.cat(labels)))
 
 

@@ -33,18 +33,18 @@ def regression_data() -> tuple[Samples, Samples]:
     is built so that the loss of a model x on it is ‖x − x_H‖²/2, where x_H minimises the honest agents' costs.
     """
     rows = (*_HONEST, _FAULTY)
-    features = torch.tensor([a for a, _ in rows])
-    observed = torch.tensor([[b] for _, b in rows])
+    features = torch.tensor([a for a, _ in rows], device="cpu")
+    observed = torch.tensor([[b] for _, b in rows], device="cpu")
     honest = len(_HONEST)
     minimiser = torch.linalg.lstsq(features[:honest].double(), observed[:honest].double()).solution.float()
-    return Samples((features, observed)), Samples((torch.eye(2), minimiser))
+    return Samples((features, observed)), Samples((torch.eye(2, device="cpu"), minimiser))
 
 
 def linear() -> nn.Module:
     """Returns the benchmark's linear model, which has 2 weights and no bias, set to the benchmark's starting point."""
     module = nn.Linear(2, 1, bias=False)
     with torch.no_grad():
-        module.weight.copy_(torch.tensor([_START]))
+        module.weight.copy_(torch.tensor([_START], device="cpu"))
     return module
 
 

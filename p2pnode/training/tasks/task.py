@@ -97,9 +97,9 @@ class Task:
                 code="task.alpha-not-applicable",
             )
         if not self.shared:
-            return torch.arange(len(self.train))
+            return torch.arange(len(self.train), device="cpu")
         size = part_size(len(self.train), node, nodes)
-        return torch.arange(node * size, (node + 1) * size)
+        return torch.arange(node * size, (node + 1) * size, device="cpu")
 
     def model(self, seed: int) -> nn.Module:
         """Returns a new module with the initial weights for this seed, which are the same at every node."""

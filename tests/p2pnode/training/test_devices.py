@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 from torch.nn.functional import cross_entropy
+from torch.utils._device import _device_constructors
 
 import p2pnode
 from p2pnode.training.batched_gradients import BatchedGradients
@@ -153,6 +154,19 @@ def test_source_calls_cuda_only_under_the_guard_of_a_device():
     assert list(unguarded(ast.parse(wrong))) == ["torch.cuda.stream(s)", "torch.manual_seed(0)"]
     texts = {file: text for file in (ROOT / "p2pnode").rglob("*.py") if b"torch" in (text := file.read_bytes())}
     assert [(file.name, call) for file, text in texts.items() for call in unguarded(ast.parse(text))] == []
+
+
+def following_the_default(tree):
+    """The calls in this code that make a tensor on the user's default device."""
+    factories = {f"torch.{factory.__name__}" for factory in _device_constructors()}
+    calls = (node for node in ast.walk(tree) if isinstance(node, ast.Call) and ast.unparse(node.func) in factories)
+    return [ast.unparse(call) for call in calls if "device" not in {keyword.arg for keyword in call.keywords}]
+
+
+def test_source_names_the_device_of_each_tensor_that_it_makes():
+    assert following_the_default(ast.parse("torch.ones(2, device=d)[torch.arange(2)]")) == ["torch.arange(2)"]
+    texts = {file: text for file in (ROOT / "p2pnode").rglob("*.py") if b"torch" in (text := file.read_bytes())}
+    assert [(file.name, call) for file, text in texts.items() for call in following_the_default(ast.parse(text))] == []
 
 
 @pytest.mark.skipif(torch.cuda.device_count() < 2, reason="no CUDA device besides the first")
