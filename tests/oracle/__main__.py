@@ -7,6 +7,9 @@ equal:   the script trains to the same parameters and buffers with and without `
 told:    they differ, because a look at the common model feeds back into training. The run names the script's line and
          `show_common`, and with `show_common=False` they are equal.
 failed:  anything else, also a hook or a replica that outlives the block.
+
+With `--gpu`, each script runs with `attach` on the CPU and on an imitated GPU. It must train to the same weights on
+both, and no streams may race. The seed also chooses how the script uses the GPU; see `on_gpu.py`.
 """
 
 import argparse
@@ -16,12 +19,12 @@ from collections import Counter
 
 import torch
 
-from tests.oracle import runs
+from tests.oracle import on_gpu, verdicts
 from tests.oracle.failures import report, shrunk
 from tests.oracle.feedback import feeds_back
 from tests.oracle.script import draw
 from tests.oracle.source import source_of
-from tests.oracle.verdicts import EQUAL, TOLD, judge
+from tests.oracle.verdicts import EQUAL, TOLD
 
 
 def show(script, verdict):
@@ -38,15 +41,17 @@ def main():
     parser.add_argument("--seed", type=int, default=0, help="of the first script; the others have the next ones")
     parser.add_argument("--show", action="store_true", help="print each script and its verdict; a failing one shrunk")
     parser.add_argument("--no-shrink", action="store_true", help="keep all parts of failing scripts, which is faster")
+    parser.add_argument("--gpu", action="store_true", help="compare an imitated GPU with the CPU; it needs g++")
     options, counts, failures = parser.parse_args(), Counter(), []
     torch.set_num_threads(1)
-    runs.attached(draw(0))
+    judge = on_gpu.judge if options.gpu else verdicts.judge
+    judge(draw(0))
     gc.freeze()  # all libraries are loaded now; without them, a garbage collection takes no time
     for seed in range(options.seed, options.seed + options.scripts):
         verdict = judge(script := draw(seed))
         counts.update([verdict.kind] + ["feeding"] * feeds_back(script))
         if verdict.failed:
-            script = script if options.no_shrink else shrunk(script, verdict.kind)
+            script = script if options.no_shrink else shrunk(script, verdict.kind, judge)
             failures.append((verdict.kind, script))
             print(f"script {seed} FAILED: {verdict.kind}", flush=True)
         if options.show:
@@ -54,7 +59,7 @@ def main():
     for line in report(failures):
         print(line)
     if failures:
-        print("\nrepeat: scripts/soak scripts --scripts 1 --show --seed SEED")
+        print(f"\nrepeat: scripts/soak scripts{' --gpu' * options.gpu} --scripts 1 --show --seed SEED")
     print(f"{options.scripts} scripts, of which {counts['feeding']} feed back")
     print(f"{counts[EQUAL]} equal, {counts[TOLD]} told, {len(failures)} failed")
     return int(bool(failures))

@@ -2,10 +2,8 @@
 
 from collections import defaultdict
 
-from tests.oracle.verdicts import judge
 
-
-def shrunk(script, kind):
+def shrunk(script, kind, judge):
     """Drop parts while the script fails in the same way."""
     for part in script.parts:
         if judge(smaller := script.without(part)).kind == kind:

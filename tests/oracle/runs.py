@@ -9,6 +9,7 @@ import tempfile
 import warnings
 from contextlib import contextmanager, nullcontext, redirect_stderr, redirect_stdout
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
@@ -59,7 +60,7 @@ def rounded(script):
 
         def disturb(*_):
             for each in model.parameters() if next(steps) % script.local_steps == 0 else ():
-                each.data.mul_(1 + 2**-23 * torch.randint(-1, 2, each.shape, generator=generator))
+                each.data.mul_(1 + 2**-23 * torch.randint(-1, 2, each.shape, generator=generator).to(each.device))
 
         optimizer.register_step_post_hook(disturb)
         return nullcontext(NO_NETWORK)
@@ -91,7 +92,7 @@ def _run(script, attach, logged=list):
     with tempfile.TemporaryDirectory(prefix="oracle-") as folder:
         file = Path(folder, FILE)
         file.write_text(source_of(script), encoding="utf-8")
-        given = {"attach": lambda *arguments, **options: attach(file.parent, *arguments, **options)}
+        given = {"attach": partial(attach, file.parent), "DEVICE": torch.device(script.device)}
         try:
             with _in_time(), redirect_stdout(terminal), redirect_stderr(terminal), warnings.catch_warnings():
                 names = runpy.run_path(str(file), given, "__main__")
@@ -120,7 +121,8 @@ def _in_time():
 
 def _weights(model):
     return {
-        name: each.detach().to_dense().clone() for name, each in (*model.named_parameters(), *model.named_buffers())
+        name: each.detach().cpu().to_dense().clone()
+        for name, each in (*model.named_parameters(), *model.named_buffers())
     }
 
 

@@ -21,6 +21,7 @@ class Script:
     steps: int
     local_steps: int
     parts: tuple[Part, ...]
+    device: str = "cpu"
 
     @property
     def rounds(self):

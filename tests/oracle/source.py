@@ -1,4 +1,4 @@
-"""Writes a script's source text. Its only free name is `attach`, which `runs.py` provides."""
+"""Writes a script's source text. Its only free names are `attach` and `DEVICE`, which `runs.py` provides."""
 
 import re
 from string import Template
@@ -37,7 +37,7 @@ class Net(nn.Module):
         return self.head(self.features(x))
 
 def batch():
-    x = torch.randn(16, 4)
+    x = torch.randn(16, 4, device=DEVICE)
     return x, x.sum(1, keepdim=True).tanh() + x[:, :1] / 2
 
 def loss_of(x, y):
@@ -47,7 +47,8 @@ $definitions
 
 torch.manual_seed($seed)
 held_x, held_y = batch()
-core = Net()
+with DEVICE:
+    core = Net()
 model = $model
 net = $net
 optimizer = $optimizer

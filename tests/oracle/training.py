@@ -128,7 +128,7 @@ def sam(_):
 
 def grad_scaler(dice):
     step = SCALED.replace("OVERFLOWS", str(dice.choice((4, 5, 7))))
-    return Part("GradScaler", {"setup": 'scaler = torch.amp.GradScaler("cpu")'}, {"step": step})
+    return Part("GradScaler", {"setup": "scaler = torch.amp.GradScaler(DEVICE.type)"}, {"step": step})
 
 
 def per_sample(_):

@@ -37,9 +37,9 @@ class Verdict:
 def judge(script):
     expected = runs.plain(script)
     if expected.error is not None:
-        return Verdict(f"{UNFIT}: the plain script crashes", _traceback(expected.error))
+        return Verdict(f"{UNFIT}: the plain script crashes", traceback_of(expected.error))
     run = runs.attached(script)
-    if broken := _broken(run, expected):
+    if broken := broken_by(run, expected):
         return broken
     return _compared(script, run, expected)
 
@@ -57,7 +57,7 @@ def _compared(script, run, expected):
     if not told:
         return Verdict("silent difference with feedback", details)
     overruled = runs.attached(script, show_common=False)
-    if broken := _broken(overruled, expected):
+    if broken := broken_by(overruled, expected):
         return Verdict(f"with show_common=False: {broken.kind}", broken.details)
     if distance(overruled, expected)[0] > TOLERANCE:
         return Verdict("told, but show_common=False differs too", details)
@@ -86,11 +86,11 @@ def _apart(one, other):
     return max(differences.flatten().tolist(), default=0.0)
 
 
-def _broken(run, expected):
+def broken_by(run, expected):
     if run.error is not None:
         kind = "refusal" if isinstance(run.error, P2PNodeError) else "crash"
         cause = re.sub(r"\d+", "N", str(run.error).strip().partition("\n")[0])[:100]
-        return Verdict(f"{kind}: {type(run.error).__name__}: {cause}", _traceback(run.error))
+        return Verdict(f"{kind}: {type(run.error).__name__}: {cause}", traceback_of(run.error))
     if left := run.hooks - expected.hooks:
         return Verdict("hook left after the block", "\n".join(sorted(left)))
     if run.replicas > expected.replicas:
@@ -98,5 +98,5 @@ def _broken(run, expected):
     return None
 
 
-def _traceback(error):
+def traceback_of(error):
     return "".join(traceback.format_exception(error))

@@ -41,7 +41,7 @@ for p, own in zip(model.parameters(), backup):
 
 WRITES = {
     "clamp": under("torch.no_grad()", "for p in model.parameters():\n    p.clamp_(-0.4, 0.4)"),
-    "prune": "core.second.weight.data.mul_(torch.arange(64).view(8, 8) % 3 != 0)",
+    "prune": "core.second.weight.data.mul_(torch.arange(64, device=DEVICE).view(8, 8) % 3 != 0)",
     "noise": under("torch.no_grad()", "for p in core.head.parameters():\n    p.add_(torch.randn_like(p), alpha=0.01)"),
     "decay": "for p in core.first.parameters():\n    p.data = p.data * 0.98",
 }
