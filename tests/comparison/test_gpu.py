@@ -1,4 +1,7 @@
-"""A GPU computes the same as the CPU, up to rounding. Skipped without a GPU."""
+"""A GPU computes the same as the CPU, up to rounding.
+
+Without a GPU these tests are skipped here. `tests/devices` runs them on an imitated one.
+"""
 
 from contextlib import nullcontext
 from dataclasses import replace
@@ -101,7 +104,7 @@ def test_directions_and_steps_equal_those_of_the_cpu(digits, options, close):
 
 def test_dropout_is_repeated_after_a_restart_and_leaves_the_global_random_state_alone(digits):
     """Up to rounding: a GPU may add the gradients of a convolution in another order each time."""
-    noisy = replace(digits, factory=lambda: Small(dropout=0.5))
+    noisy = replace(digits, name="own", factory=lambda: Small(dropout=0.5))
     [trainer], [again], [other] = trainers(noisy, devices=("cuda",) * 3)
     before = torch.cuda.get_rng_state()
     for t in range(3):
@@ -146,7 +149,7 @@ def test_vectors_to_send_have_pinned_memory_of_their_own(digits):
 
 @pytest.mark.parametrize("factory", [None, Small, lambda: Small(dropout=0.5)])
 def test_batched_gradients_equal_those_of_each_trainer(digits, factory):
-    task = replace(digits, factory=factory or digits.factory)
+    task = digits if factory is None else replace(digits, name="own", factory=factory)
     together, alone = trainers(task, 4, devices=("cuda", "cuda"))
     cohort = BatchedGradients(task, "cuda")
     cohort.supply([(one, 7) for one in together])
