@@ -133,7 +133,7 @@ class P2PNodeCallback(Callback):
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self.on_train_epoch_end(trainer, pl_module)
         for each in self._keepers(trainer) if trainer.state.fn == "fit" and not trainer.sanity_checking else ():
-            worst = torch.tensor(math.inf if each.mode == "min" else -math.inf)
+            worst = torch.tensor(math.inf if each.mode == "min" else -math.inf, device="cpu")
             each.best_k_models = dict.fromkeys(each.best_k_models, worst)  # so the final model displaces all
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:

@@ -223,7 +223,7 @@ def _named(given: Mapping[str, object], model: object, args: TrainingArguments) 
         if isinstance(value, int | float) and not name.endswith(("epoch", "runtime", "_time", "per_second"))
     }
     if "loss" in metrics and _has_loss_of_tokens(model, args):
-        metrics.setdefault("perplexity", torch.tensor(metrics["loss"]).exp().item())
+        metrics.setdefault("perplexity", torch.tensor(metrics["loss"], device="cpu").exp().item())
     return metrics
 
 

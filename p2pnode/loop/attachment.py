@@ -11,7 +11,7 @@ from pathlib import Path
 from tempfile import gettempdir
 from typing import Self, SupportsFloat
 
-from torch import Tensor, nn
+from torch import nn
 from torch.optim import Optimizer
 
 from p2pnode.config.site.home import Home
@@ -315,8 +315,7 @@ class Network:
             remedy = "report before you load other weights, cast them, or train on"
             self.warn(Finding("attach.metrics-not-of-final-model", "note", text, remedy))
         else:
-            plain = {name: value.detach() if isinstance(value, Tensor) else value for name, value in metrics.items()}
-            self._exchange.backend.report({name: float(value) for name, value in plain.items()})
+            self._exchange.report(metrics)
 
     def score(self, **metrics: SupportsFloat) -> bool:
         """Hands in your own evaluation of the model, and returns True if that model is the `common` one.

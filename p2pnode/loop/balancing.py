@@ -18,9 +18,11 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding
 from p2pnode.loop.distributed.ranks import Ranks
+from p2pnode.loop.shards import labels_on_host
 from p2pnode.sitedata.class_counts import CommonCounts
 from p2pnode.sitedata.label_skew import EQUAL_SHARES
 from p2pnode.training.balance import Balance, require_classes
+from p2pnode.training.devices import CPU
 from p2pnode.training.evaluation.scoring import BatchLoss
 from p2pnode.training.opening import Opening
 
@@ -48,6 +50,8 @@ class BalancedLoss:
         then scaled by this batch's share of them.
         """
         loss = (self._correction.adjusted(self._loss) if torch.is_grad_enabled() else self._loss)(outputs, labels)
+        if isinstance(num_items_in_batch, Tensor) and not num_items_in_batch.is_cpu:
+            num_items_in_batch = num_items_in_batch.to(loss.device)
         return loss if num_items_in_batch is None else loss * len(labels) / num_items_in_batch
 
     def adjust(self, logits: Tensor) -> Tensor:
@@ -96,6 +100,7 @@ def balance(
             remedy="give one, or leave it out",
             code="argument.not-a-positive-integer",
         )
+    labels = labels_on_host(labels)
     try:
         numbers = labels if isinstance(labels, Tensor) else torch.from_numpy(np.array(labels, np.float64))
     except (TypeError, ValueError):
@@ -117,15 +122,18 @@ def balance(
     _last.call = weakref.ref(correction)
     seed = np.random.SeedSequence([torch.initial_seed(), int(os.environ.get("RANK", 0))]).generate_state(1)
     weights: Any = correction.weights
-    sampler = WeightedRandomSampler(
-        weights, draws or len(weights), generator=torch.Generator().manual_seed(int(seed[0]))
-    )
+    generator = torch.Generator(device=CPU).manual_seed(int(seed[0]))
+    # The sampler would move its weights to the script's default device.
+    with CPU:
+        sampler = WeightedRandomSampler(weights, draws or len(weights), generator=generator)
     return Balanced(sampler, BalancedLoss(correction, loss))
 
 
 def _of_logits(outputs: Any, labels: Tensor) -> Tensor:  # noqa: ANN401  as the model returns them
     """Returns the cross-entropy of a model's outputs, or the binary cross-entropy if each sample has only one logit."""
     logits = outputs["logits"] if isinstance(outputs, Mapping) else outputs
+    # A model that is split over several devices takes its batch on the first, and ends on the last.
+    labels = labels.to(logits.device)
     if logits.dim() > 1 and logits.shape[1] > 1:
         return functional.cross_entropy(logits, labels)
     return functional.binary_cross_entropy_with_logits(logits, labels.view_as(logits).float())

@@ -19,6 +19,9 @@ from p2pnode.loop.site import Position, State
 from p2pnode.loop.weights.live_model import LiveModel, marks_of
 from p2pnode.loop.weights.snapshot import Snapshot
 from p2pnode.node.rounds.scores.claims import Score
+from p2pnode.training.datasets.randomness import restored_generators
+from p2pnode.training.devices import gpus
+from p2pnode.training.host_copies import on_host
 from p2pnode.training.parameters.normalisation import set_modes
 from p2pnode.training.parameters.tensors import is_dense
 
@@ -67,13 +70,19 @@ def score_of(found: object, source: str) -> Score:
     """
     if not isinstance(found, Mapping):
         raise ConfigError(f"{source}: it returns a {type(found).__name__}", remedy=_FORM, code="evaluate.no-loss")
-    numbers = {str(name): number for name, value in found.items() if (number := _number(value)) is not None}
+    numbers = {str(name): number for name, value in downloaded(found).items() if (number := _number(value)) is not None}
     if "loss" not in numbers:
         raise ConfigError(
             f'{source}: no single number is named "loss" among {list(found)}', remedy=_FORM, code="evaluate.no-loss"
         )
     loss, samples = numbers.pop("loss"), numbers.pop("samples", 0)
     return Score(loss, round(samples) if 1 <= samples < 2**32 else None, numbers)
+
+
+def downloaded(metrics: Mapping[Any, Any]) -> dict[Any, Any]:
+    """Returns the metrics with each tensor of a single number on the CPU. The host waits for a GPU once for all."""
+    single = {name: each for name, each in metrics.items() if isinstance(each, Tensor) and each.numel() == 1}
+    return {**metrics, **dict(zip(single, on_host(single.values(), copied=False), strict=True))}
 
 
 def _number(value: Any) -> float | None:  # noqa: ANN401
@@ -93,25 +102,37 @@ def _may_be_state(buffer: Tensor) -> bool:
     return is_dense(buffer) and buffer.numel() <= _BUFFER_MAX and buffer.is_contiguous()
 
 
+def _gpus_in_use() -> list[torch.device]:
+    """Returns all GPUs if the script has begun to use one, since an evaluation may draw on others than the model's.
+
+    Reading a generator does not occupy its GPU. But a script that uses none may still fork processes that do.
+    """
+    if (kind := torch.accelerator.current_accelerator()) is None:
+        return []
+    # Apple's GPU does not say whether it is in use.
+    return gpus() if getattr(torch.get_device_module(kind), "is_initialized", lambda: True)() else []
+
+
 @contextmanager
 def _undisturbed(module: nn.Module) -> Iterator[None]:
     """Restores the layers' training modes, the small buffers and the global random generators when this context
     ends.
     """
     modes = {layer: layer.training for layer in module.modules()}
-    buffers = [(buffer, buffer.clone()) for buffer in module.buffers() if _may_be_state(buffer)]
-    gpus = {parameter.device for parameter in module.parameters() if parameter.is_cuda}
+    buffers = [(buffer, buffer.detach().clone()) for buffer in module.buffers() if _may_be_state(buffer)]
     of_numpy, of_python = np.random.get_state(), random.getstate()
     try:
-        with torch.random.fork_rng(devices=list(gpus)):
+        with restored_generators(_gpus_in_use()):
             yield
     finally:
         np.random.set_state(of_numpy)
         random.setstate(of_python)
         set_modes(modes)
         for buffer, before in buffers:
-            if buffer.shape == before.shape and not torch.equal(buffer, before):
-                buffer.data.copy_(before)
+            # On a GPU, the copy costs less than the wait for a comparison.
+            if buffer.shape == before.shape and not (buffer.is_cpu and before.is_cpu and buffer.equal(before)):
+                with torch.inference_mode(buffer.is_inference()):
+                    buffer.data.copy_(before)
         # Autocast's cache would give the next training pass weights without gradients.
         torch.clear_autocast_cache()
 

@@ -5,12 +5,13 @@ finally gives the model the last round's weights.
 """
 
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from copy import copy
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, SupportsFloat
 
+from torch import Tensor
 from torch.optim import Optimizer
 
 from p2pnode.config.site.home import Home
@@ -20,7 +21,7 @@ from p2pnode.findings import Finding
 from p2pnode.loop import balancing, hooks
 from p2pnode.loop.checks import CHECKS, repeats
 from p2pnode.loop.distributed.ranks import RankEnded, Ranks
-from p2pnode.loop.evaluation import Evaluate, Evaluator
+from p2pnode.loop.evaluation import Evaluate, Evaluator, downloaded
 from p2pnode.loop.guesses import copies
 from p2pnode.loop.guesses.unfreezing import Unfreeze, thawed
 from p2pnode.loop.guesses.validation import ValidationDetector
@@ -81,6 +82,7 @@ class Exchange:
         self.inside = self.will_ask = self.scaler_used = self._stepped = False
         self._first_step, self._advanced_at = True, 0.0
         self._refusal: ConfigError | None = None
+        self._unread: Mapping[str, SupportsFloat] | None = None
 
     def enter(self) -> None:
         """Starts the node, gives the model the network's weights, and installs the hooks that count the script's
@@ -92,7 +94,7 @@ class Exchange:
             model.shards.connect(ranks)
             cleanup.callback(self._termination.close)
             cleanup.callback(self._stop_unless_finished)
-            with thawed(model, options.unfreeze, home, ranks):
+            with model.settled(), thawed(model, options.unfreeze, home, ranks):
                 self._advance(self._open_backend)
                 backend, brought = self.backend, checksum(model.exchanged)
                 self.evaluator = Evaluator(options.evaluate, model, ranks, backend.warn)
@@ -136,9 +138,10 @@ class Exchange:
         if due:
             # The optimizers are checked again, since the script may have added parameter groups.
             plain = [self.checked(each) for each in optimizers]
-            for check in self._checks:
-                check.before_round(plain)
-            self._advance(partial(self.backend.exchange, trains=True))
+            with self.model.settled():
+                for check in self._checks:
+                    check.before_round(plain)
+                self._advance(partial(self.backend.exchange, trains=True))
             if self.position.stepped:
                 self._validation.note_step(0)
             else:
@@ -159,7 +162,8 @@ class Exchange:
         If the script has `failed` with an exception, this only stops the node, and waits for no round.
         """
         self.inside = False
-        with self._cleanup:
+        # After a failure, a GPU may only repeat its error.
+        with self._cleanup, nullcontext() if failed else self.model.settled():
             self.swapper.hide(trains=False)
             if not failed and not self._stepped and self.changes.changed:
                 entry = self.model.entry
@@ -180,6 +184,22 @@ class Exchange:
             self.swapper.keep()
         with self._validation.following(explicit=True), self.swapper.holding(script_line()):
             yield
+
+    def report(self, metrics: Mapping[str, SupportsFloat], *, now: bool = False) -> None:
+        """Passes the script's metrics to the backend.
+
+        During a round, those on a GPU are not read until the round ends, unless `now` is set. The node shows them only
+        after that, and so a loop may report each step's loss without waiting for the GPU.
+        """
+        self._unread = None
+        on_gpu = any(isinstance(each, Tensor) and not each.is_cpu for each in metrics.values())
+        if on_gpu and not now and self.position.state == State.TRAINS and self.evaluator.running is None:
+            self._unread = {
+                name: each.detach().reshape(()).clone() if isinstance(each, Tensor) else float(each)
+                for name, each in metrics.items()
+            }
+        else:
+            self.backend.report({name: float(each) for name, each in downloaded(metrics).items()})
 
     def require_running(self) -> None:
         """Raises `P2PNodeError` unless the node is running, so that training still counts for the network."""
@@ -205,6 +225,8 @@ class Exchange:
             SystemExit: The script was only run to describe itself, and has done so.
         """
         ranks, position = self._ranks, Position(State.STOPPED)
+        if self._unread is not None:
+            self.report(self._unread, now=True)
         with self.swapper.holding(None):
             try:
                 with self._termination.waiting(), self.model.shards.opened():

@@ -1,7 +1,9 @@
 """Presents the user's training loop to the node as a `Learner`, the interface through which a node trains its model.
 
 The node's worker thread makes a request, and the loop answers it between two optimizer steps. So only the loop's thread
-touches the model, on its own device streams, and never between a forward pass and the optimizer's step.
+touches the model, on its own device streams, and never between a forward pass and the optimizer's step. The node itself
+reads the model only while the loop waits, as to hash the final one. The loop lets the GPUs finish before it answers, so
+the node may do that on any stream.
 
 With overlap, the loop keeps training while a round is exchanged. One `optimizer.step()` still returns with each common
 model. The step after that adds what the site has learned in the meantime.
@@ -23,7 +25,6 @@ from p2pnode.loop.weights.live_model import LiveModel
 from p2pnode.training.evaluation.scoring import Evaluation
 from p2pnode.training.overlap import NO_OVERLAP, RUNNING, Overlap, Phase, Progress
 from p2pnode.training.parameters.normalisation import load_statistics, running_statistics
-from p2pnode.training.parameters.sharded import pieces
 from p2pnode.training.parameters.tensors import assign
 
 Answer = TypeVar("Answer")
@@ -68,6 +69,7 @@ class LoopLearner:
         self._request: tuple[Callable[[], Any], Future[Any]] | None = None
         # This is set only while the pending request is for a round's update.
         self._enough: Callable[[int], bool] | None = None
+        model.settle()
 
     @property
     def entry(self) -> EntryPoint:
@@ -157,7 +159,11 @@ class LoopLearner:
     def _answer(self, work: Callable[[], Answer], answer: Future[Answer]) -> None:
         """Runs the node's pending request, and passes its result or its exception to the waiting node."""
         try:
-            answer.set_result(work())
+            result = work()
+            # The handing over of an update writes no weights.
+            if self._enough is None:
+                self._model.settle()
+            answer.set_result(result)
         except Exception as error:
             answer.set_exception(error)
         self._request = self._enough = None
@@ -276,8 +282,7 @@ class LoopLearner:
 
     def _copy_own(self) -> Tensor:
         """Returns a flat float32 copy of the personal parameters and running statistics, which no round exchanges."""
-        parts = [piece.to("cpu", torch.float32).flatten() for tensor in self._model.own for piece in pieces(tensor)]
-        return torch.cat(parts) if parts else torch.empty(0)
+        return self._model.read(self._model.own)
 
     def ask(self, work: Callable[[], Answer], enough: Callable[[int], bool] | None = None) -> Answer:
         """Has the loop's thread run `work` between two optimizer steps, waits for it, and returns its result.
@@ -308,8 +313,9 @@ class LoopLearner:
             self._request = self._enough = None
             if enough is not None:
                 raise Interrupted("the training loop was left")
-            self._take_outcome()
-            return work()
+            with self._model.settled():
+                self._take_outcome()
+                return work()
 
     def _idle_warning(self) -> Finding:
         """Returns the warning that the loop has taken no optimizer step for `IDLE_S` seconds."""

@@ -7,7 +7,7 @@ from torch.optim import Optimizer
 
 from p2pnode.findings import Finding
 from p2pnode.loop.checks.check import Check
-from p2pnode.loop.weights.live_model import sample
+from p2pnode.loop.weights.live_model import samples
 
 _LOST_MIN, _LOST_SHARE = 16, 0.02
 """Of the sampled numbers of one weight."""
@@ -36,4 +36,4 @@ class LostZeros(Check):
                 self.warn(NOT_KEPT)
 
     def _zeros(self) -> list[Tensor]:
-        return [sample(each) == 0 for each in self.model.exchanged]
+        return [each == 0 for each in samples(self.model.exchanged)]

@@ -243,10 +243,15 @@ class ShardedTransfers(Transfers):
             else:
                 super().write(values, [tensor])
 
+    def read(self, tensors: Sequence[Tensor], into: Tensor) -> None:
+        end = 0
+        for piece in (piece for tensor in tensors for piece in sharded.pieces(tensor)):
+            super().read([piece], into[end : (end := end + piece.numel())])
+
     def add_difference(self, tensors: Sequence[Tensor], base: Tensor, into: Tensor, t: int) -> None:
         for tensor in tensors:
             if not (self._shards.is_finite(tensor) if is_sharded(tensor) else is_finite(tensor.float())):
-                require_finite(torch.tensor(math.nan), t)
+                require_finite(torch.tensor(math.nan, device="cpu"), t)
         end = 0
         for piece in (piece for tensor in tensors for piece in sharded.pieces(tensor)):
             place = slice(end, end := end + piece.numel())

@@ -17,6 +17,9 @@ from torch import Tensor, distributed
 
 from p2pnode.errors import ConfigError, P2PNodeError, with_remedy
 from p2pnode.loop.entry_points import ATTACH, EntryPoint
+from p2pnode.loop.uploads import overwrite
+from p2pnode.training.devices import CPU
+from p2pnode.training.host_copies import each_on_host
 from p2pnode.training.parameters.sharded import is_sharded
 
 _WAIT = timedelta(days=365)
@@ -28,6 +31,9 @@ once.
 
 LATE_S = 30.0
 """A rank prints a warning after it has waited this many seconds for the other ranks."""
+
+_INTERFACE = "set GLOO_SOCKET_IFNAME at each rank to the network interface that reaches the other hosts, such as eth0"
+"""Gloo listens at the address of its host's name. That may be a loopback address, also where NCCL finds a route."""
 
 _LOST = re.compile("gloo.*Connection (closed|reset) by peer|gloo.*Broken pipe|ncclRemoteError", re.DOTALL)
 
@@ -77,11 +83,13 @@ class Ranks:
         self.several, self.leads = self.count > 1, self.rank == 0
         self._group = None
         if self.several:
-            text = with_remedy(
-                f"{entry.name}: this rank waits for the others", remedy=f"call {entry.start} at every rank"
-            )
-            with saying_if_late(text):
-                self._group = distributed.new_group(backend="gloo", timeout=_WAIT)
+            remedy = f"call {entry.start} at every rank. If the ranks run on several hosts, {_INTERFACE}"
+            with saying_if_late(with_remedy(f"{entry.name}: this rank waits for the others", remedy=remedy)):
+                try:
+                    self._group = distributed.new_group(backend="gloo", timeout=_WAIT)
+                except RuntimeError as error:
+                    error.add_note(f"p2pnode: {with_remedy('the ranks could not connect by gloo', _INTERFACE)}")
+                    raise
 
     def numbers(self, *values: int) -> list[int]:
         """Broadcasts integers from rank 0, and returns its values at every rank. All ranks must pass equally many."""
@@ -113,15 +121,22 @@ class Ranks:
     def tensors(self, tensors: Iterable[Tensor]) -> None:
         """Overwrites these tensors at every rank with the values that they have at rank 0, one tensor at a time.
 
-        Sharded tensors stay as they are.
+        Only rank 0 downloads its tensors from a GPU. Sharded tensors stay as they are.
         """
-        for tensor in (each for each in tensors if not is_sharded(each)) if self.several else ():
-            shared = tensor.detach().cpu().contiguous()
-            with self._connected():
-                distributed.broadcast(_bytes(shared), 0, self._group)
-            if not self.leads:
-                tensor.detach().copy_(shared)
+        whole = [each.detach() for each in tensors if not is_sharded(each)] if self.several else []
+        if self.leads:
+            for tensor in each_on_host(whole, copied=False):
+                self._broadcast(tensor)
+        else:
+            overwrite((tensor, self._broadcast(tensor)) for tensor in whole)
         torch.clear_autocast_cache()
+
+    def _broadcast(self, tensor: Tensor) -> Tensor:
+        """Returns on the CPU the values that this tensor has at rank 0. There, it must be on the CPU already."""
+        shared = tensor.contiguous() if tensor.is_cpu else torch.empty(tensor.shape, dtype=tensor.dtype, device=CPU)
+        with self._connected():
+            distributed.broadcast(_bytes(shared), 0, self._group)
+        return shared
 
     def send(self, tensor: Tensor, rank: int) -> None:
         """Sends a tensor to one rank, which must call `receive`. The other ranks take no part."""

@@ -4,11 +4,13 @@ A script copies its model right after creating it. Entering the block of `attach
 weights, and the copies would keep random weights that nobody trains.
 """
 
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from itertools import compress
 from typing import TypeAlias
 
+import blake3
 import torch
 from torch import Tensor, nn
 
@@ -19,13 +21,20 @@ from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.entry_points import ATTACH, EntryPoint
 from p2pnode.loop.guesses import objects
 from p2pnode.loop.site import Backend
+from p2pnode.loop.uploads import overwrite
+from p2pnode.training.devices import wait_for
+from p2pnode.training.host_copies import each_on_host, on_host
 from p2pnode.training.notices import seem_trained
 from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.sharded import is_sharded, local
 from p2pnode.training.parameters.start_weights import Start
-from p2pnode.training.parameters.tensors import is_dense
+from p2pnode.training.parameters.tensors import is_dense, raw
+from p2pnode.training.parameters.transfers import chunks
 
 Copies: TypeAlias = Sequence[nn.Module | Iterable[Tensor]] | None
+
+_Form: TypeAlias = tuple[Tensor, torch.dtype]
+"""A form is a tensor together with the dtype in which its values are compared."""
 
 _PLAIN = (Tensor, nn.Parameter)
 
@@ -47,11 +56,14 @@ def following(
     """
     [first_run] = ranks.numbers(not home.checkpoint.exists())
     pairs, stale = _found(module, home) if named is None else (list(_paired(module, named)), False)
-    pairs = [pair for pair in pairs if first_run or _equal(*pair)]
+    # A copy may be on a GPU that the model does not use.
+    wait_for(devices := {tensor.device for tensor, _ in pairs})
+    if named is not None and not first_run:
+        pairs = list(compress(pairs, _are_equal(pairs)))
     yield
     with torch.inference_mode():
-        for tensor, parameter in pairs:
-            tensor.copy_(parameter)
+        _copy(pairs)
+    wait_for(devices)
     if pairs and named is None:
         text = "the script has a copy of its fresh model, and that took the network's weights too"
         remedy = f"none for a moving average. Give {entry.name} copies=[…] to choose which do, or copies=[] for none"
@@ -102,35 +114,35 @@ def _found(module: nn.Module, home: Home) -> tuple[list[tuple[Tensor, Tensor]], 
         was left alone.
     """
     given = Start(home)
-    replaced: dict[torch.Size, list[Tensor]] = defaultdict(list)
-    for name, parameter in weights.plain_names(dict(module.named_parameters())).items():
-        start = given.get(name, parameter)
-        comparable = _is_dense(parameter) and _is_dense(start) and start.shape == parameter.shape
-        if comparable and not _equal(start, parameter):
-            replaced[parameter.shape].append(parameter)
+    own = {
+        name: parameter
+        for name, parameter in weights.plain_names(dict(module.named_parameters())).items()
+        if name in given and _is_dense(parameter) and _is_dense(start := given[name]) and start.shape == parameter.shape
+    }
+    kept = _are_equal((given[name], parameter) for name, parameter in own.items())
+    replaced = [parameter for parameter, stays in zip(own.values(), kept, strict=True) if not stays]
     return _search(module, given, replaced) if replaced else ([], False)
 
 
 def _search(
-    module: nn.Module, given: Mapping[str, Tensor], replaced: dict[torch.Size, list[Tensor]]
+    module: nn.Module, given: Mapping[str, Tensor], replaced: Sequence[Tensor]
 ) -> tuple[list[tuple[Tensor, Tensor]], bool]:
-    """Searches all tensors of the process for copies of the `replaced` parameters, which are grouped by shape.
+    """Searches all tensors of the process for copies of the `replaced` parameters.
 
     `given` holds the network's initial weights. The result pairs each sure copy with its parameter, and says whether a
     second model with the same weights was left alone.
     """
     # The model's own tensors are no copies, and reading a tensor without memory may end the process.
-    passed_over = {0, *map(_memory, module.parameters())}
-    pairs: list[tuple[Tensor, Tensor]] = []
+    passed_over, shapes = {0, *map(_memory, module.parameters())}, {each.shape for each in replaced}
+    candidates: dict[Tensor, Tensor] = {}
     for tensor in objects.tensors():
-        try:
-            if type(tensor) in _PLAIN and tensor.shape in replaced and _memory(tensor) not in passed_over:
-                pairs += [(tensor, each) for each in replaced.get(tensor.shape, ()) if _is_copy(tensor, each)]
-        except torch.OutOfMemoryError:
-            raise
-        # Torch refuses to read some tensors, such as an outdated view, and another thread may reshape one.
-        except (RuntimeError, IndexError):
-            continue
+        # Torch refuses to read some tensors, such as an outdated view. Another thread may reshape one, but not this
+        # alias of it.
+        with suppress(RuntimeError, IndexError):
+            if type(tensor) in _PLAIN and tensor.shape in shapes and _memory(tensor) not in passed_over:
+                candidates[tensor] = tensor.detach()
+    wait_for(each.device for each in candidates.values())
+    pairs = _matched(candidates, replaced)
     if pairs and seem_trained(module, given):
         return [], any(isinstance(tensor, nn.Parameter) for tensor, _ in pairs)
     trainable = [pair for pair in pairs if pair[0].requires_grad and not any(map(torch.is_inference, pair))]
@@ -148,23 +160,81 @@ def _memory(tensor: Tensor) -> int:
     return tensor.untyped_storage().data_ptr() if type(tensor) in _PLAIN and _is_dense(tensor) else 0
 
 
-def _is_copy(tensor: Tensor, parameter: Tensor) -> bool:
-    """Returns True if a tensor equals a parameter, and that is unlikely to be chance.
+def _matched(candidates: Mapping[Tensor, Tensor], parameters: Sequence[Tensor]) -> list[tuple[Tensor, Tensor]]:
+    """Pairs each candidate with the parameters that it equals in its own dtype, unless that is likely to be chance.
 
-    Any tensor may by chance be filled with one number, or be a single whole number, so such a match does not count.
+    Any tensor may by chance be filled with one number, or be a single whole number, so such a match does not count. The
+    first numbers rule out most tensors, and digests decide among the rest. So no tensor is read once for each pair.
+
+    Args:
+        candidates: It maps each tensor to the alias through which it is read.
     """
-    if not _equal(tensor, parameter):
-        return False
-    # Torch cannot compute with float8.
-    numbers = tensor.float() if tensor.element_size() == 1 else tensor
-    single = tensor.numel() == 1 and (isinstance(tensor, nn.Parameter) or bool(numbers.frac()))
-    return single or bool(numbers.min() != numbers.max())
+    dtypes = defaultdict(set)
+    for alias in candidates.values():
+        dtypes[alias.shape].add(alias.dtype)
+    views = {**candidates, **{each: each.detach() for each in parameters if each.shape in dtypes}}
+    firsts = dict(zip(views, on_host((each[(0,) * each.ndim] for each in views.values()), copied=False), strict=True))
+    ours = [(each, views[each].dtype) for each in candidates]
+    theirs = [(each, dtype) for each in parameters for dtype in dtypes.get(each.shape, ())]
+    keys: dict[_Form, object] = {
+        (each, dtype): (views[each].shape, dtype, firsts[each].to(dtype).item()) for each, dtype in (*ours, *theirs)
+    }
+    shared = {keys[form] for form in ours} & {keys[form] for form in theirs}
+    ours, theirs = ([form for form in side if keys[form] in shared] for side in (ours, theirs))
+    digests = _digests([(views[each], dtype) for each, dtype in (*ours, *theirs)])
+    originals = defaultdict(list)
+    for form, (digest, _) in zip(theirs, digests[len(ours) :], strict=True):
+        originals[keys[form], digest].append(form[0])
+    return [
+        (tensor, parameter)
+        for (tensor, dtype), (digest, varies) in zip(ours, digests, strict=False)
+        if varies or (tensor.numel() == 1 and (isinstance(tensor, nn.Parameter) or firsts[tensor].item() % 1))
+        for parameter in originals[keys[tensor, dtype], digest]
+    ]
 
 
-def _equal(tensor: Tensor, parameter: Tensor) -> bool:
-    """Returns True if the tensor equals the parameter, once that is converted to the tensor's device and dtype.
+def _digests(forms: Sequence[_Form]) -> list[tuple[bytes, bool]]:
+    """Returns for each tensor the digest of its values in the given dtype, and whether these are not all the same."""
+    digests, extremes = [blake3.blake3() for _ in forms], [set[float]() for _ in forms]
+    pieces = [(index, rows) for index, (tensor, _) in enumerate(forms) for rows, _ in chunks([tensor])]
+    for (index, _), rows in zip(pieces, each_on_host((rows for _, rows in pieces), copied=False), strict=True):
+        rows = rows.to(forms[index][1])
+        for data in raw(rows):
+            digests[index].update(data)
+        # Torch cannot compute with float8.
+        extremes[index].update(map(float, (rows.float() if rows.element_size() == 1 else rows).aminmax()))
+    return [(digest.digest(), len(found) > 1) for digest, found in zip(digests, extremes, strict=True)]
 
-    It compares the first number first, which rules out most tensors cheaply.
+
+def _are_equal(pairs: Iterable[tuple[Tensor, Tensor]]) -> list[bool]:
+    """Returns for each pair of one shape whether its first tensor equals the second, once that has the first's dtype.
+
+    It compares them on the CPU in chunks, and stops reading a pair soon after a difference.
     """
-    first = (slice(1),) * tensor.ndim
-    return all(tensor.detach()[part].equal(parameter.detach()[part].to(tensor)) for part in (first, ...))
+    equal: list[bool] = []
+    indices = deque[int]()
+
+    def in_turns() -> Iterator[Tensor]:
+        for index, (one, other) in enumerate(pairs):
+            equal.append(True)
+            for (left, _), (right, _) in zip(chunks([one]), chunks([other]), strict=True):
+                if equal[index]:
+                    indices.append(index)
+                    yield from (left, right)
+
+    values = each_on_host(in_turns(), copied=False)
+    for left, right in zip(values, values, strict=True):
+        index = indices.popleft()
+        equal[index] = equal[index] and left.equal(right.to(left.dtype))
+    return equal
+
+
+def _copy(pairs: Iterable[tuple[Tensor, Tensor]]) -> None:
+    """Writes the second tensor of each pair into the first. If a tensor has several pairs, the last one counts."""
+    apart = {}
+    for tensor, parameter in dict(pairs).items():
+        if tensor.device == parameter.device:
+            tensor.copy_(parameter)
+        else:
+            apart[tensor] = parameter
+    overwrite(zip(apart, each_on_host(apart.values(), copied=False), strict=True))

@@ -24,7 +24,7 @@ from p2pnode.extensions.user_code import script_line
 from p2pnode.findings import Finding
 from p2pnode.loop import hooks
 from p2pnode.loop.site import Backend
-from p2pnode.loop.weights.live_model import LiveModel, marks_of
+from p2pnode.loop.weights.live_model import LiveModel, marks_of, spaced
 from p2pnode.loop.weights.swapping import WeightSwapper
 from p2pnode.training.parameters.sharded import local
 
@@ -65,7 +65,7 @@ class ValidationDetector:
         """
         trainable = [each for each in model.exchanged if each.requires_grad and each.numel()] or model.exchanged
         self._probe = max(reversed(trainable), key=lambda each: each.ndim > 1)
-        self._spaced = torch.empty(0)
+        self._spaced = torch.empty(0, device="cpu")
         self._after_step: Tensor | list[float] = []
         self._thread, self._steps, self._watched = get_ident(), 0, -1
         self._places: dict[Place, tuple[int, bool]] = {}
@@ -114,7 +114,7 @@ class ValidationDetector:
         self._swapper.at_outcome, self._validated = False, ""
         # Every step copies the sample, so this takes the cheapest way for its device.
         if self._guesses:
-            self._after_step = spaced.tolist() if (spaced := self._sample()).is_cpu else spaced.clone()
+            self._after_step = sample.tolist() if (sample := self._sample()).is_cpu else sample.clone()
 
     def averaging(self, source: nn.Module) -> AbstractContextManager[None]:
         """Returns the context in which torch's `AveragedModel` reads the weights of the module `source`.
@@ -245,7 +245,7 @@ class ValidationDetector:
         if (outcome := self._swapper.outcome) is None:
             return "the node does not run"
         followed = {each for layer in self._followed for each in layer.parameters()}
-        if not all(outcome.matches(index) for index, each in enumerate(outcome.tensors) if each not in followed):
+        if not outcome.matches(*(index for index, each in enumerate(outcome.tensors) if each not in followed)):
             return "training uses weights outside the layers' calls, as torch.func, torch.compile and DataParallel do"
         if _OPTIMIZER in dict(place):
             return "an optimizer is in its step"
@@ -285,7 +285,7 @@ class ValidationDetector:
         """
         probe = local(self._probe) if self._model.shards else self._probe
         if self._spaced.data_ptr() != probe.data_ptr():
-            self._spaced = probe.detach().reshape(-1)[:: probe.numel() // 16 | 1]
+            self._spaced = spaced(probe, 16)
         return self._spaced
 
     def _is_rare(self, place: Place) -> bool:

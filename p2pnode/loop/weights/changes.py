@@ -1,8 +1,10 @@
 """Detects how a script has changed its model since the last round, and undoes changes after the network's end."""
 
+from collections.abc import Sequence
+
 from torch import Tensor
 
-from p2pnode.loop.weights.live_model import LiveModel, checksum
+from p2pnode.loop.weights.live_model import LiveModel, checksum, checksums
 from p2pnode.loop.weights.snapshot import Snapshot
 
 
@@ -19,7 +21,7 @@ class ChangeDetector:
 
     def __init__(self, model: LiveModel) -> None:
         self._model, self._final, self.outcome = model, Snapshot([], []), 0
-        self._constants = {name: checksum([tensor]) for name, tensor in model.constants.items()}
+        self._constants = self._checksums(())[1]
         self.drifting: dict[str, None] = {}
 
     @property
@@ -35,9 +37,8 @@ class ChangeDetector:
 
         If this outcome is the `final` one, it also copies all tensors that training changes, for `undo`.
         """
-        self.outcome = checksum(self._model.exchanged)
-        constants = self._model.constants
-        self.drifting |= {name: None for name, each in constants.items() if checksum([each]) != self._constants[name]}
+        self.outcome, constants = self._checksums(self._model.exchanged)
+        self.drifting |= {name: None for name, now in constants.items() if now != self._constants[name]}
         if final:
             self._final = self._model.snapshot(self._changing())
 
@@ -46,10 +47,17 @@ class ChangeDetector:
         copy.
         """
         if self._final.values:
-            self._model.shards.reshard()
-            # The tensors are looked up again, since a pass may have replaced a buffer.
-            self._final.restore(self._changing())
+            with self._model.settled():
+                self._model.shards.reshard()
+                # The tensors are looked up again, since a pass may have replaced a buffer.
+                self._final.restore(self._changing())
         self._final = Snapshot([], []) if last else self._final
+
+    def _checksums(self, tensors: Sequence[Tensor]) -> tuple[int, dict[str, int]]:
+        """Returns the checksum of these tensors, and that of each constant by its name."""
+        constants = self._model.constants
+        joint, *single = checksums([tensors, *([each] for each in constants.values())])
+        return joint, dict(zip(constants, single, strict=True))
 
     def _changing(self) -> list[Tensor]:
         """Returns all tensors that training changes, including the supposed constants that it was seen to change."""

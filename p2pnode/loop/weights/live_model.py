@@ -6,6 +6,7 @@ Unlike `FlatModel`, it never moves a parameter, so optimizers, DDP's buckets and
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import chain, islice
 from pathlib import Path
 
 import torch
@@ -15,10 +16,12 @@ from p2pnode.errors import ConfigError, ShapeMismatch
 from p2pnode.loop.distributed.gathering import ShardedTransfers, Shards
 from p2pnode.loop.entry_points import ATTACH, EntryPoint
 from p2pnode.loop.weights.snapshot import Snapshot
+from p2pnode.training.devices import CPU, wait_for
+from p2pnode.training.host_copies import each_on_host
 from p2pnode.training.parameters.flat_model import exchanged_parameters, trainable_parameters
 from p2pnode.training.parameters.normalisation import norm_layers
 from p2pnode.training.parameters.personal import Personal, is_personal, personal_part
-from p2pnode.training.parameters.sharded import local, pieces
+from p2pnode.training.parameters.sharded import local
 from p2pnode.training.parameters.tensors import is_dense, parts, raw
 from p2pnode.training.parameters.transfers import Transfers, chunks
 from p2pnode.training.parameters.weights import content, plain_names
@@ -72,6 +75,23 @@ class LiveModel:
         self.norm_layers = list(norm_layers(self.module).values())
         self._layout = self._present_layout()
         self._transfers = ShardedTransfers(self.shards) if self.shards else Transfers()
+        self._first_devices = {each.device for each in (*self.module.parameters(), *self.module.buffers())}
+
+    def settle(self) -> None:
+        """Blocks until the model's GPUs have finished the work of all their streams. On the CPU it does nothing.
+
+        Any thread may then use the model on any stream. An event would not do, because only the script knows on which
+        streams it has used the model, and on which it will use it next.
+        """
+        # The script may have moved the model since the start.
+        wait_for(self._first_devices.union(each.device for each in self._trainable.values()))
+
+    @contextmanager
+    def settled(self) -> Iterator[None]:
+        """Orders the work inside this context after all earlier work on the model's GPUs, and before all later work."""
+        self.settle()
+        yield
+        self.settle()
 
     @contextmanager
     def thawed(self, frozen: Sequence[nn.Parameter]) -> Iterator[None]:
@@ -131,11 +151,12 @@ class LiveModel:
         """Returns True if the weight of this name belongs to a layer that each site trains for itself."""
         return is_personal(name, self.personal)
 
-    def read(self) -> Tensor:
-        """Returns a copy of the exchanged parameters as one flat float32 vector on the CPU."""
-        vector = torch.empty(self.length, dtype=torch.float32, device="cpu")
-        for values, place in chunks(piece for each in self.exchanged for piece in pieces(each)):
-            vector[place].view(values.shape).copy_(values)
+    def read(self, tensors: Sequence[Tensor] | None = None) -> Tensor:
+        """Returns a copy of these tensors, by default the exchanged parameters, as a flat float32 vector on the CPU."""
+        tensors = self.exchanged if tensors is None else tensors
+        vector = torch.empty(sum(each.numel() for each in tensors), dtype=torch.float32, device=CPU)
+        self._transfers.follow(tensors)
+        self._transfers.read(tensors, vector)
         return vector
 
     def write(self, vector: Tensor) -> None:
@@ -236,11 +257,30 @@ class LiveModel:
         return {(name, tensor.dtype, tensor.shape) for name, tensor in self._weights().items()}
 
 
-def sample(tensor: Tensor) -> Tensor:
-    """Returns a flat copy on the CPU of some thousand evenly spaced numbers from this rank's part of a tensor."""
-    held = local(tensor)
-    spaced = held.reshape(-1)[:: held.numel() // _SAMPLED | 1]
-    return torch.empty(len(spaced), dtype=spaced.dtype, device="cpu").copy_(spaced)
+def spaced(tensor: Tensor, count: int) -> Tensor:
+    """Returns about `count` evenly spaced numbers of a tensor as a vector on its device, if possible as a view.
+
+    It copies at most one chunk of a tensor in another memory format, such as `channels_last`, at a time.
+    """
+    step = tensor.numel() // count | 1
+    if tensor.is_contiguous():
+        return tensor.detach().view(-1)[::step]
+    return torch.cat([rows.reshape(-1)[-place.start % step :: step].clone() for rows, place in chunks([tensor])])
+
+
+def samples(tensors: Iterable[Tensor]) -> Iterator[Tensor]:
+    """Yields some thousand evenly spaced numbers from this rank's part of each tensor, as a read-only vector on the
+    CPU.
+    """
+    taken = (each if each.numel() < 2 * _SAMPLED else spaced(each, _SAMPLED) for each in map(local, tensors))
+    return (each.reshape(-1) for each in each_on_host(taken, copied=False))
+
+
+def checksums(groups: Iterable[Iterable[Tensor]]) -> list[int]:
+    """Returns the `checksum` of each group of tensors. The host waits for a GPU no more often than for one group."""
+    dense = [[part for each in group for part in parts(local(each)).values() if part.numel()] for group in groups]
+    taken = samples(chain.from_iterable(dense))
+    return [zlib.crc32(b"".join(data for each in islice(taken, len(group)) for data in raw(each))) for group in dense]
 
 
 def checksum(tensors: Iterable[Tensor]) -> int:
@@ -248,8 +288,7 @@ def checksum(tensors: Iterable[Tensor]) -> int:
 
     It misses a change that touches none of the sampled numbers.
     """
-    samples = (sample(part) for each in tensors for part in parts(local(each)).values() if part.numel())
-    return zlib.crc32(b"".join(data for each in samples for data in raw(each)))
+    return checksums([tensors])[0]
 
 
 def marks_of(parameters: Sequence[Tensor], *, values: bool = True) -> list[int]:
@@ -286,8 +325,8 @@ def _unwrapped(model: object) -> nn.Module:
     if offloaded := next((name for name, each in model.named_parameters() if each.is_meta), None):
         raise ConfigError(
             f"model: {offloaded} is offloaded or not loaded, but the node needs all weights",
-            remedy='load the model without offloading, as by device_map="cuda" or "cpu"; a quantized base needs less '
-            "memory",
+            remedy='load the model without offloading, as by device_map=0 for the first GPU, or "cpu"; a quantized '
+            "base needs less memory",
             code="model.offloaded-weight",
         )
     return model

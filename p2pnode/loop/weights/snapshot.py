@@ -3,7 +3,7 @@
 Each process (rank) of a script holds the values of its own part of the model.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate
 from pathlib import Path
 
@@ -12,6 +12,9 @@ import torch
 from torch import Tensor
 
 from p2pnode.arrays import scratch
+from p2pnode.loop.uploads import overwrite
+from p2pnode.training.devices import CPU
+from p2pnode.training.host_copies import each_on_host
 from p2pnode.training.parameters.sharded import local
 from p2pnode.training.parameters.tensors import is_dense
 from p2pnode.training.parameters.transfers import CHUNK
@@ -49,14 +52,14 @@ class Snapshot:
             values = [
                 torch.from_numpy(stored[end - size :][: each.nbytes]).view(each.dtype).view(each.shape)
                 if size
-                else each.to("cpu", copy=True)
+                else each.to(CPU, copy=True)
                 for each, size, end in zip(held, sizes, accumulate(sizes), strict=True)
             ]
         snapshot = cls(tensors, values)
         snapshot._stored = stored
-        for index in (index for index, size in enumerate(sizes) if size):
-            for rows, live, kept in snapshot.pieces(index):
-                kept.copy_(live if source is None else source.rows(index, rows))
+        dense = [index for index, size in enumerate(sizes) if size]
+        for index, rows, live in snapshot.present(dense) if source is None else snapshot._pieces(dense):
+            snapshot.rows(index, rows).copy_(live if source is None else source.rows(index, rows))
         return snapshot
 
     def restore(self, tensors: Sequence[Tensor] | None = None) -> None:
@@ -65,34 +68,42 @@ class Snapshot:
         If `tensors` are given, they have replaced the original ones, and receive the values instead.
         """
         self.tensors = self.tensors if tensors is None else tensors
-        for index, _ in enumerate(zip(self.tensors, self.values, strict=True)):
-            for _, live, kept in self.pieces(index):
-                live.copy_(kept)
+        assert len(self.tensors) == len(self.values)
+        overwrite((live, self.rows(index, rows)) for index, rows, live in self._pieces(range(len(self.tensors))))
         # Inside torch.autocast, the next pass would otherwise use cached casts of the old weights.
         torch.clear_autocast_cache()
 
-    def matches(self, index: int) -> bool:
-        """Returns True if the tensor at this index now equals its saved values, after these are rounded to its
-        dtype.
+    def matches(self, *indices: int) -> bool:
+        """Returns True if the tensors at these indices now equal their saved values, after these are rounded to their
+        dtypes.
         """
-        return all(torch.equal(live.cpu(), kept.to(live.dtype)) for _, live, kept in self.pieces(index))
+        return all(now.equal(self.rows(index, rows).to(now.dtype)) for index, rows, now in self.present(indices))
 
-    def pieces(self, index: int) -> Iterator[tuple[slice | None, Tensor, Tensor]]:
-        """Yields the tensor at this index and its saved values in chunks of rows, which bounds the memory of a pass
-        over them.
+    def present(self, indices: Iterable[int]) -> Iterator[tuple[int, slice | None, Tensor]]:
+        """Yields the present values of the tensors at these indices on the CPU, in chunks of rows that are read-only.
 
-        Each item has the slice of rows, those rows of the live tensor, and their saved values. The slice is None if one
-        chunk has all rows. A tensor that the script has resized yields nothing, and the end of the round refuses it.
+        Each item has the tensor's index, the argument of `rows` for the same chunk, and the values.
         """
-        live, kept = local(self.tensors[index]).data, self.values[index]
-        if live.shape != kept.shape:
-            return
-        if kept.numel() <= CHUNK or not is_dense(kept):
-            yield None, live, self.rows(index, None)
-            return
-        step = max(1, CHUNK * len(kept) // kept.numel())
-        for rows in (slice(start, start + step) for start in range(0, len(kept), step)):
-            yield rows, live[rows], self.rows(index, rows)
+        pieces = list(self._pieces(indices))
+        values = each_on_host((live for _, _, live in pieces), copied=False)
+        return ((index, rows, now) for (index, rows, _), now in zip(pieces, values, strict=True))
+
+    def _pieces(self, indices: Iterable[int]) -> Iterator[tuple[int, slice | None, Tensor]]:
+        """Yields views of the tensors at these indices in chunks of rows, which bounds the memory of a pass over them.
+
+        Each item has the tensor's index, the slice of rows, and those rows. The slice is None if one chunk has all
+        rows. A tensor that the script has resized yields nothing, and the end of the round refuses it.
+        """
+        for index in indices:
+            live, kept = local(self.tensors[index]).data, self.values[index]
+            if live.shape != kept.shape:
+                continue
+            if kept.numel() <= CHUNK or not is_dense(kept):
+                yield index, None, live
+                continue
+            step = max(1, CHUNK * len(kept) // kept.numel())
+            for rows in (slice(start, start + step) for start in range(0, len(kept), step)):
+                yield index, rows, live[rows]
 
     def rows(self, index: int, rows: slice | None) -> Tensor:
         """Returns these rows of the saved values of the tensor at this index, or all its values if `rows` is None.

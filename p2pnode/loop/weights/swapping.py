@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 import torch
+from torch import Tensor
 
 from p2pnode.extensions.user_code import script_line
 from p2pnode.findings import Finding
@@ -70,7 +71,7 @@ class WeightSwapper:
         """
         self.at_outcome, self._kept = True, None
         if self._keeps and not final and not self._backend().keeps_common:
-            self._kept = self._model.snapshot(self._model.exchanged)
+            self._copy_outcome(self._backend().common())
 
     def keep(self) -> None:
         """Starts to keep each round's common weights, because the script has asked for them despite
@@ -90,7 +91,12 @@ class WeightSwapper:
             text = f"{script_line()}: until the next round, common_model() has the site's own weights"
             backend.warn(Finding("attach.common-model-not-yet-kept", "note", text))
         elif not backend.keeps_common:
-            self._kept = model.snapshot(model.exchanged, None if vector is None else model.as_parameters(vector))
+            self._copy_outcome(vector)
+
+    def _copy_outcome(self, vector: Tensor | None) -> None:
+        """Copies the common weights from the node's vector, which needs no download, or without one from the model."""
+        model = self._model
+        self._kept = model.snapshot(model.exchanged, None if vector is None else model.as_parameters(vector))
 
     def show(self, line: str) -> None:
         """Saves the site's own weights, and gives the model the common weights until `hide` is called.
@@ -101,7 +107,9 @@ class WeightSwapper:
         if self.common:
             return
         with outside_transforms():
-            if (outcome := self.outcome) is not None:
+            if (outcome := self.outcome) is None:
+                return
+            with self._model.settled():
                 self._model.shards.reshard()
                 self.shown, self._showing, self._line = self._model.snapshot(self._model.exchanged), outcome, line
                 outcome.restore()
@@ -115,7 +123,7 @@ class WeightSwapper:
         if (own := self.shown) is None:
             return
         self.shown, common, self._showing = None, self._showing, Snapshot([], [])
-        with outside_transforms():
+        with outside_transforms(), self._model.settled():
             self._model.shards.reshard()
             changed = not self.passes_write and _keep_writes(common, own)
             own.restore()
@@ -152,12 +160,10 @@ def _keep_writes(common: Snapshot, own: Snapshot) -> bool:
     Returns True if there was any such number.
     """
     changed = False
-    for index in range(len(own.tensors)):
-        for rows, live, values in common.pieces(index):
-            now, shown = live.cpu(), values.to(live.dtype)
-            if not torch.equal(now, shown):
-                changed, kept = True, own.rows(index, rows)
-                kept.copy_(torch.where(now == shown, kept, now))
+    for index, rows, now in common.present(range(len(own.tensors))):
+        if not torch.equal(now, shown := common.rows(index, rows).to(now.dtype)):
+            changed, kept = True, own.rows(index, rows)
+            kept.copy_(torch.where(now == shown, kept, now))
     return changed
 
 

@@ -17,6 +17,14 @@ def test_rank_that_attaches_alone_says_what_it_waits_for(monkeypatch, caplog):
     monkeypatch.setattr(ranks, "LATE_S", 0)
     ranks.Ranks()
     assert "attach at every rank" in caplog.text
+    assert "GLOO_SOCKET_IFNAME" in caplog.text
+
+
+def test_ranks_that_cannot_connect_name_the_variable_of_the_interface(monkeypatch):
+    refused = Mock(side_effect=RuntimeError("connectFullMesh failed"))
+    monkeypatch.setattr(ranks, "distributed", Mock(get_world_size=lambda: 2, new_group=refused))
+    with pytest.raises(RuntimeError, match="set GLOO_SOCKET_IFNAME"):
+        ranks.Ranks()
 
 
 def test_rank_whose_training_does_not_reach_rank_0_says_so(tmp_path, monkeypatch, caplog):
