@@ -4,6 +4,7 @@ No dependency has an upper bound, and `getattr` with a default hides a name that
 The search finds underscore names in attributes, in imports, and in strings that could name an attribute.
 """
 
+import _thread
 import ast
 import concurrent.futures.thread
 import ctypes
@@ -204,6 +205,14 @@ def test_sheet_gives_its_xml():
     book.save(file)
     with openpyxl.load_workbook(file, read_only=True).active._get_source() as source:
         assert b"<f>1+1</f>" in source.read()
+
+
+@asserts("_DummyThread")
+def test_thread_that_python_has_not_started_gets_a_placeholder():
+    found = concurrent.futures.Future()
+    _thread.start_new_thread(lambda: found.set_result(threading.current_thread()), ())
+    assert isinstance(found.result(60), threading._DummyThread)
+    assert not isinstance(threading.current_thread(), threading._DummyThread)
 
 
 @asserts("_version")

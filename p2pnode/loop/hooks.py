@@ -12,8 +12,8 @@
 | `AveragedModel.update_parameters` | replaced method | averaging the common model |
 
 With `show_common=False`, the model has its hooks only inside `common_model()`. The model's hooks do nothing in
-replicas, or in other threads than the one that steps. Each function that installs a hook is a context manager, or
-returns the function that removes the hook.
+replicas, or in other threads than the one that steps and those that run backward passes for a GPU. Each function that
+installs a hook is a context manager, or returns the function that removes the hook.
 """
 
 import threading
@@ -37,6 +37,20 @@ in_transform: Callable[[], bool] = torch._C._are_functorch_transforms_active
 def in_backward() -> bool:
     """Returns True if this thread is inside a backward pass of autograd."""
     return torch._C._current_graph_task_id() != -1
+
+
+def in_thread_of_gpu() -> bool:
+    """Returns True in a thread in which autograd runs a backward pass for a GPU, while the script's thread waits.
+
+    On the CPU, the script's thread would run that pass itself, with its hooks and its recomputed layers.
+    """
+    # Python has not started that thread, and so knows it only by a placeholder.
+    return in_backward() and isinstance(threading.current_thread(), threading._DummyThread)
+
+
+def acts_for(thread: int) -> bool:
+    """Returns True in the thread with this identifier, and in one that runs a backward pass for a GPU."""
+    return threading.get_ident() == thread or in_thread_of_gpu()
 
 
 outside_transforms = torch._C._DisableFuncTorch

@@ -102,7 +102,7 @@ class Steps:
     def before_step(self, optimizer: Optimizer) -> None:
         """Notes that an optimizer of the process is about to step, which may happen inside the step of its wrapper."""
         if optimizer is not self._counting:
-            if threading.get_ident() == self._thread:
+            if hooks.acts_for(self._thread):
                 self._other(optimizer)
             if not self._trains(optimizer):
                 return

@@ -110,7 +110,9 @@ class ValidationDetector:
                 # The round's earlier layers stay, since the heads of several tasks may take turns.
                 self._called |= self._followed
             self._followed, self._called, self._functional = set() if self._functional else self._called, set(), False
-        self._steps, self._thread, self._gradient = self._steps + steps, get_ident(), None
+        self._steps, self._gradient = self._steps + steps, None
+        # An optimizer may step inside the backward pass.
+        self._thread = self._thread if hooks.in_thread_of_gpu() else get_ident()
         self._swapper.at_outcome, self._validated = False, ""
         # Every step copies the sample, so this takes the cheapest way for its device.
         if self._guesses:
@@ -132,7 +134,7 @@ class ValidationDetector:
         """Chooses the weights for a layer's forward pass: the site's own for training, and the common ones for a
         validation.
         """
-        if is_compiling() or get_ident() != self._thread or layer not in self._layers:
+        if is_compiling() or not hooks.acts_for(self._thread) or layer not in self._layers:
             return
         swapper, (parameters, name, own) = self._swapper, self._layers[layer]
         foreign = not self._model.shards and (name not in parameters or parameters[name] is not own)
@@ -265,7 +267,7 @@ class ValidationDetector:
         Guessing must be on, the call must come from the training thread and outside `torch.func`, and nobody may have
         fixed the weights.
         """
-        ours = layer in self._layers and get_ident() == self._thread
+        ours = layer in self._layers and hooks.acts_for(self._thread)
         return ours and self._guesses and not self._swapper.held and not hooks.in_transform()
 
     def _is_replaced(self) -> bool:
