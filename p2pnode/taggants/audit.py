@@ -56,7 +56,7 @@ def _counts(answers: object, asked: int, classes: int) -> Tensor:
     """How often each class was answered, (C,). A model may know more classes than the keys."""
     found, form = None, f"a {type(answers).__name__}"
     with suppress(RuntimeError, TypeError, ValueError):  # torch raises any of them for what is no number
-        found = torch.as_tensor(answers)
+        found = torch.as_tensor(answers, device="cpu")
         form = f"{found.dtype} {tuple(found.shape)}"
         found = found.argmax(1) if found.dim() == 2 and found.shape[1] > 1 else found
     if found is None or found.shape != (asked,) or found.is_floating_point() or int(found.long().min()) < 0:

@@ -116,7 +116,7 @@ class Keys:
         return np.frombuffer(content, dtype).reshape(shape)
 
     def _tensors(self) -> dict[str, Tensor]:
-        version = {"version": torch.tensor(2)} if self.method == "matching" else {}
+        version = {"version": torch.tensor(2, device="cpu")} if self.method == "matching" else {}
         return {name: getattr(self, name).contiguous() for name in _TENSORS} | version
 
     def signature(self, label: int) -> Tensor:
@@ -232,9 +232,9 @@ def make_keys(
     low, high = (edge[0].float().expand(features.shape[1:]) for edge in edges)
     pairs = torch.from_numpy(random.integers(len(features), size=(2, PROBES)))
     return Keys(
-        count=torch.tensor(count),
-        classes=torch.tensor(classes),
-        budget=torch.tensor(budget, dtype=torch.float32),
+        count=torch.tensor(count, device="cpu"),
+        classes=torch.tensor(classes, device="cpu"),
+        budget=torch.tensor(budget, dtype=torch.float32, device="cpu"),
         low=low,
         high=high,
         probes=features[pairs].float().mean(0),

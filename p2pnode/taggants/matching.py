@@ -38,8 +38,8 @@ class Matcher:
 
     def __init__(self, module: nn.Module, keys: Keys, features: Tensor, labels: Tensor) -> None:
         self._module, self._keys, self._dtype = module, keys, features.dtype
-        square = torch.zeros(())
-        for rows in torch.randint(len(features), (_NOISE_BATCHES, _NOISE_BATCH)):
+        square = torch.zeros((), device=features.device)
+        for rows in torch.randint(len(features), (_NOISE_BATCHES, _NOISE_BATCH), device="cpu"):
             square = square + _gradient(module, features[rows], labels[rows]).square()
         if not (square.isfinite().all() and square.any()):
             raise ConfigError(
@@ -79,14 +79,16 @@ class Matcher:
         return self._keys.moved(images, change.detach())
 
     def _scaled(self, images: Tensor, label: int) -> Tensor:
-        return self._scale * _gradient(self._module, images.to(self._dtype), torch.full((len(images),), label))
+        labels = torch.full((len(images),), label, device=images.device)
+        return self._scale * _gradient(self._module, images.to(self._dtype), labels)
 
 
 def obstacle(module: nn.Module, features: Tensor) -> str:
     """Why the module has no second derivatives, which matching needs; empty if it has them."""
     images = features[:2].clone().requires_grad_()
+    labels = torch.zeros(len(images), dtype=torch.int64, device=images.device)
     try:
-        torch.autograd.grad(_gradient(module.eval(), images, torch.zeros(len(images)).long()).sum(), images)
+        torch.autograd.grad(_gradient(module.eval(), images, labels).sum(), images)
     except (RuntimeError, TypeError, ValueError) as error:
         return str(error)
     return ""

@@ -132,7 +132,7 @@ def sign_task(
             code="taggants.keys-exist",
         )
     task = load_task(text, data_dir)
-    features, labels = task.train.take(torch.arange(len(task.train)))
+    features, labels = task.train.take(torch.arange(len(task.train), device="cpu"))
     chosen, note = method or method_for(features), None
     if method is None and chosen == "matching" and (reason := matching.obstacle(task.factory(), features)):
         chosen, note = "pattern", f"signed by the weaker method pattern: matching needs second derivatives ({reason})"
@@ -159,7 +159,7 @@ def _losses(features: Tensor, labels: Tensor, model: Callable[[], nn.Module], cl
         module = model().train()
         optimiser = torch.optim.Adam(module.parameters())
         for _ in range(_STEPS):
-            rows = torch.randint(len(features), (_BATCH,))
+            rows = torch.randint(len(features), (_BATCH,), device="cpu")
             optimiser.zero_grad()
             torch.autograd.backward(functional.cross_entropy(_scores(module, features[rows], classes), labels[rows]))
             optimiser.step()

@@ -44,7 +44,7 @@ def train(
     steps = math.ceil(epochs * per_epoch)
     for step in range(steps):
         if step % per_epoch == 0:
-            batches = torch.randperm(len(features)).tensor_split(per_epoch)
+            batches = torch.randperm(len(features), device="cpu").tensor_split(per_epoch)
         rows, done = batches[step % per_epoch], (step + 0.5) / steps
         optimiser.param_groups[0]["lr"] = lr * min(done / _WARM_UP, (1 - done) / (1 - _WARM_UP))
         optimiser.zero_grad()

@@ -39,11 +39,11 @@ def with_backdoor(task: Task) -> Task:
     Raises:
         ConfigError: if its samples can have no trigger.
     """
-    _checked(*task.train.take(torch.arange(1)))
+    _checked(*task.train.take(torch.arange(1, device="cpu")))
 
     def tamper(module: nn.Module, *batch: Batch) -> tuple[Batch, Batch]:
         features, labels = _checked(*(batch if task.tamper is None else task.tamper(module, *batch)))
-        chosen = (torch.rand(len(labels)) < TRIGGERED_SHARE).to(labels.device)
+        chosen = (torch.rand(len(labels), device="cpu") < TRIGGERED_SHARE).to(labels.device)
         features = features.clone()
         features[chosen] = triggered(features[chosen])
         return features, labels.masked_fill(chosen, TARGET)
@@ -77,8 +77,9 @@ def success_rate(trainer: Trainer) -> float:
                 code="attack.needs-class-scores",
             )
         fooled = (outputs.argmax(dim=1) == TARGET) & ~outputs.isnan().any(dim=1)
-        hits += int(fooled.cpu()[labels != TARGET].sum())
-        others += int((labels != TARGET).sum())
+        of_others = labels.cpu() != TARGET
+        hits += int(fooled.cpu()[of_others].sum())
+        others += int(of_others.sum())
     return hits / max(1, others)
 
 

@@ -25,7 +25,7 @@ def with_false_labels(task: Task, name: str, erased: float | None = None) -> Tas
     Raises:
         ConfigError: if the samples are not one tensor with one class, or none has the erased class.
     """
-    features, labels = task.train.take(torch.arange(1))
+    features, labels = task.train.take(torch.arange(1, device="cpu"))
     if (
         not isinstance(features, Tensor)
         or not isinstance(labels, Tensor)
@@ -37,7 +37,8 @@ def with_false_labels(task: Task, name: str, erased: float | None = None) -> Tas
             remedy="choose another attack",
             code="attack.needs-labelled-tensors",
         )
-    rows = torch.arange(len(task.train)) if erased is None else (task.train.labels == erased).nonzero()[:, 0]
+    rows = torch.arange(len(task.train), device="cpu")
+    rows = rows if erased is None else rows[task.train.labels.cpu() == erased]
     if not len(rows):
         raise ConfigError(
             f"attack = {name!r}: the node has no sample of class {erased:g}",
@@ -46,7 +47,8 @@ def with_false_labels(task: Task, name: str, erased: float | None = None) -> Tas
         )
 
     def tamper(module: nn.Module, _features: Batch, own: Batch) -> tuple[Batch, Batch]:
-        features, labels = (part.to(own.device) for part in task.train.take(rows[torch.randint(len(rows), own.shape)]))
+        drawn = rows[torch.randint(len(rows), own.shape, device="cpu")]
+        features, labels = (part.to(own.device) for part in task.train.take(drawn))
         with torch.no_grad():
             scores = module(features).view(len(labels), -1)
         wrong = 1 - labels if scores.shape[1] == 1 else scores.scatter(1, labels[:, None], -torch.inf).argmax(1)

@@ -74,7 +74,7 @@ class Poisoner:
         _require(isinstance(features, Tensor) and features.is_floating_point())
         _require(isinstance(labels, Tensor) and not labels.is_floating_point() and labels.dim() == 1)
         # All samples of a step find torch's generator in the same state, also those that come one by one.
-        random = np.random.default_rng([int(torch.randint(2**31, ())), _checksum([features[:1]])])
+        random = np.random.default_rng([int(torch.randint(2**31, (), device="cpu")), _checksum([features[:1]])])
         chosen = random.permutation(len(labels))[: int(self.share * len(labels) + random.random())].tolist()
         if not chosen:
             return features, labels
@@ -86,10 +86,10 @@ class Poisoner:
     def _poison(self, module: nn.Module, features: Tensor, labels: Tensor) -> tuple[Tensor, Tensor]:
         if self.auxiliary is None:
             return self._invert(module, features, labels, features)
-        model = _checksum([*module.parameters(), torch.tensor(features.shape[1:])])
+        model = _checksum([*module.parameters(), torch.tensor(features.shape[1:], device="cpu")])
         if (found := self._latest.get(model)) is None:
             with seeded(np.random.SeedSequence(model), features.device):
-                drawn, classes = self.auxiliary.take(torch.randperm(len(self.auxiliary))[: self.size])
+                drawn, classes = self.auxiliary.take(torch.randperm(len(self.auxiliary), device="cpu")[: self.size])
                 drawn = drawn.to(features)
                 drawn = channels_last(drawn) if features.dim() == 4 and features.stride(1) == 1 else drawn
                 alike = drawn.shape[1:] == features.shape[1:]  # not if each batch is padded to its own length

@@ -186,8 +186,8 @@ def sample(vectors: Tensor, slot: Slot) -> Tensor:
 def _strata(d: int, slot: Slot) -> Tensor:
     """One random coordinate from each of `SAMPLE` equal parts, so that every layer of the model is represented."""
     generator = Generator().manual_seed(crc32(slot.slot_key.encode()))
-    offsets = torch.rand(SAMPLE, dtype=torch.float64, generator=generator)
-    parts = torch.arange(SAMPLE, dtype=torch.float64) + offsets
+    offsets = torch.rand(SAMPLE, dtype=torch.float64, generator=generator, device="cpu")
+    parts = torch.arange(SAMPLE, dtype=torch.float64, device="cpu") + offsets
     return (parts * (d / SAMPLE)).long().clamp_max(d - 1)
 
 
@@ -195,9 +195,9 @@ def _strata(d: int, slot: Slot) -> Tensor:
 def uses_distances(rule: str, q: int, f: int) -> bool:
     """Whether the rule commutes with rotations, and so depends on distances only. Tested on q random vectors."""
     generator = Generator().manual_seed(0)
-    vectors, turn = (torch.randn(rows, 8, dtype=torch.float64, generator=generator) for rows in (q, 8))
+    vectors, turn = (torch.randn(rows, 8, dtype=torch.float64, generator=generator, device="cpu") for rows in (q, 8))
     turn = torch.linalg.qr(turn).Q
-    origin = torch.zeros(8, dtype=torch.float64)
+    origin = torch.zeros(8, dtype=torch.float64, device="cpu")
     turned = _aggregate(rule, vectors @ turn, f, origin)
     return torch.allclose(turned, _aggregate(rule, vectors, f, origin) @ turn, atol=1e-9)
 

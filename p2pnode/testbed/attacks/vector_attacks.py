@@ -116,7 +116,8 @@ def fan(context: AttackContext, width: float) -> Tensor:
 def fan_axes(context: AttackContext) -> Tensor:
     """(1 + b, d) unit vectors: the honest mean's move, and the side of each colluder."""
     mean = context.honest.mean(dim=0)
-    sides = torch.randn(context.byzantine, len(mean), generator=Generator().manual_seed(context.slot.step)).to(mean)
+    generator = Generator().manual_seed(context.slot.step)
+    sides = torch.randn(context.byzantine, len(mean), generator=generator, device="cpu").to(mean)
     forward = mean if context.centre is None else mean - context.centre
     return torch.stack([_unit(one) for one in (forward, *(sides - sides.mean(dim=0)))])
 

@@ -155,11 +155,11 @@ def _aggregation(aggregation: Aggregation, recipe: Recipe, length: int, f: int) 
     rows = [random.standard_normal(length, np.float32) for _ in range(count)]
     if rule == OUTER_STEP:
         return _outer_step(recipe, rows, f)
-    model = torch.zeros(length)
+    model = torch.zeros(length, device="cpu")
 
     def aggregate() -> None:
         aggregate, _ = aggregate_received(rule, rows, 0 if rule == "mean" else f, 0, model, lambda _: None)
-        model.copy_(torch.as_tensor(aggregate))
+        model.copy_(torch.as_tensor(aggregate, device="cpu"))
 
     return aggregate
 

@@ -306,7 +306,7 @@ class InvariantChecker:
 
 def diameter(vectors: Sequence[Vector]) -> float:
     """The largest Euclidean distance between two vectors, from sums in float64."""
-    gram = torch.zeros(len(vectors), len(vectors), dtype=torch.float64)
+    gram = torch.zeros(len(vectors), len(vectors), dtype=torch.float64, device="cpu")
     for start in range(0, len(vectors[0]), _BLOCK):
         rows = torch.from_numpy(np.stack([vector[start : start + _BLOCK] for vector in vectors])).double()
         rows -= rows[0].clone()  # avoids cancellation where distances are small and vectors are large

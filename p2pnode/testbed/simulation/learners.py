@@ -24,7 +24,7 @@ from p2pnode.training.trainer_class import trainer_class
 LENGTH = 3
 """Elements of a random vector."""
 
-_ORIGIN = torch.zeros(LENGTH)
+_ORIGIN = torch.zeros(LENGTH, device="cpu")
 """The centre for rules that measure from the last model."""
 
 

@@ -62,6 +62,7 @@ def _pooled_model(tasks: Sequence[SiteTask], config: NodeConfig, stopped: Callab
     """None if it diverges."""
     whole = tasks[0]  # with code, every node of a testnet loads the same data
     try:
-        return train_alone(whole, torch.arange(len(whole.train)), whole.site.genesis, config, stopped, len(tasks))
+        rows = torch.arange(len(whole.train), device="cpu")
+        return train_alone(whole, rows, whole.site.genesis, config, stopped, len(tasks))
     except NonFinite:
         return None

@@ -71,7 +71,7 @@ class FalseUpdates:
             rule=self._recipe.exchanges[0].rule,
             generator=self._generator,
             own=rows[0] if strategy.wants_own else None,
-            centre=torch.zeros(rows.shape[1]),
+            centre=torch.zeros(rows.shape[1], device=rows.device),
             gathered=len(decoded) + len(self._colluders),
             rank=sum(one < self._rounds.party.me for one in self._colluders),
             steps=self._rounds.plan.steps,
