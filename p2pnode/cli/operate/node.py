@@ -1,5 +1,6 @@
 """The commands that check, watch and move a node: `doctor`, `status`, `top`, `move`, `unpack` and `replay`."""
 
+import re
 from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated
@@ -14,7 +15,8 @@ from p2pnode.cli.operate.top import show as show_nodes
 from p2pnode.cli.options import one_of
 from p2pnode.config.identity.passphrase import passphrase_prompt
 from p2pnode.config.site.home import Home
-from p2pnode.errors import EXIT_FAILED
+from p2pnode.errors import EXIT_FAILED, ConfigError
+from p2pnode.findings import Finding
 from p2pnode.monitoring.client import query_node
 from p2pnode.system.json_text import dump_json
 
@@ -27,7 +29,13 @@ commands = typer.Typer()
 
 @commands.command()
 def doctor(
-    home: options.HomeFolder,
+    home: Annotated[
+        Path | None,
+        typer.Argument(help="The node's home folder. With --device, it is optional, and may be a GPU such as cuda:1."),
+    ] = None,
+    device: Annotated[
+        bool, typer.Option("--device", help="Check only the GPU: train on it and on the CPU, compare, and time a step.")
+    ] = False,
     patience: Annotated[float, typer.Option(min=0.1, help="Seconds to wait for each peer.")] = 3.0,
     passphrase_file: options.PassphraseFile = None,
     as_json: options.AsJson = False,
@@ -36,16 +44,45 @@ def doctor(
 
     Each problem comes with a remedy. Exit code 1 if the node cannot run.
 
-    Example:
+    With --device, it checks the home's GPU, or else the first one, in about a minute. The report names no host, user
+    or path, so it can go into a bug report. Exit code 1 if there is no GPU, or a check fails.
+
+    Examples:
 
       p2pnode doctor a
-    """
-    from p2pnode.cli.operate.doctor import examine
 
-    findings = examine(Home(home), patience, passphrase_prompt(passphrase_file))
+      p2pnode doctor --device
+
+      p2pnode doctor --device cuda:1
+    """
+    if device:
+        findings = _examine_device(home)
+    elif home is None:
+        raise ConfigError(
+            "HOME is missing", remedy="name a node's folder, or add --device to check a GPU", code="doctor.no-home"
+        )
+    else:
+        from p2pnode.cli.operate.doctor import examine
+
+        findings = examine(Home(home), patience, passphrase_prompt(passphrase_file))
     print_result([compat.with_former_keys(finding.as_json()) for finding in findings], tables.findings, as_json=as_json)
     if any(finding.verdict == "bad" for finding in findings):
         raise typer.Exit(EXIT_FAILED)
+
+
+def _examine_device(given: Path | None) -> list[Finding]:
+    """Returns the findings of `doctor --device` for a home, for the name of a device, or else for the first GPU."""
+    from p2pnode.config.site.node_config import DEVICES, NodeConfig
+    from p2pnode.testbed.device_check.report import Begun, examine_device
+
+    def show(one: Begun) -> None:
+        print_status("[bold]checking[/]", f"{one.number} of {one.of}: {one.code} {one.about}".rstrip())
+
+    names = "auto" if given is None else str(given)
+    if given is not None and (Home(given).config.exists() or not re.fullmatch(DEVICES, names)):
+        names = NodeConfig.load(Home(given).config).device
+    print_status("[bold]checking[/]", "which GPUs torch finds")
+    return examine_device(names, show)
 
 
 @commands.command()

@@ -13,7 +13,9 @@ from p2pnode.config.settings import Address, Settings, load
 Seconds = Annotated[float, Field(gt=0, le=86400)]
 
 _DEVICE = r"[a-z][a-z0-9_]*(:[0-9]+)?"
-"""A device's name has this form. Plug-ins add kinds to torch, so only `resolve_devices` can tell which names exist."""
+
+DEVICES = rf"^{_DEVICE}(, ?{_DEVICE})*$"
+"""A list of devices has this form. Plug-ins add kinds to torch, so only `resolve_devices` can tell which ones exist."""
 
 START_WAIT_S = 900.0
 """By default, a node waits this many seconds after its start for members that are not ready (`start_wait_s`).
@@ -115,7 +117,7 @@ class NodeConfig(Settings):
     rule: Annotated[str, Field(pattern=r"^.+\.py:[^:]+$")] | None = None
     local_batch: Annotated[int, Field(ge=1, le=2**20)] | None = None
     local_steps: Annotated[int, Field(ge=1)] | None = None
-    device: Annotated[str, Field(pattern=rf"^{_DEVICE}(, ?{_DEVICE})*$")] = Field(
+    device: Annotated[str, Field(pattern=DEVICES)] = Field(
         "auto", description="choose auto, cpu, a GPU such as cuda, cuda:1, xpu or mps, or several: cuda:0,cuda:1"
     )
     threads: Annotated[int, Field(ge=0, le=1024)] = 0
