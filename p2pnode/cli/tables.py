@@ -207,6 +207,16 @@ def _metrics(nodes: list[dict[str, Any]]) -> list[str]:
     return [f"{name:<13} {min(values):.4f} to {max(values):.4f}" for name, values in found.items()]
 
 
+def _devices(by_node: Mapping[str, str]) -> list[str]:
+    """Returns a line for each device with its nodes, unless all nodes ran on the CPU."""
+    nodes: dict[str, list[str]] = {}
+    for node, device in by_node.items():
+        nodes.setdefault(device, []).append(node)
+    return (
+        [] if set(nodes) == {"cpu"} else [f"{'on ' + device:<13} {', '.join(each)}" for device, each in nodes.items()]
+    )
+
+
 def closing(result: dict[str, Any], path: Path) -> Text:
     """The result of a finished testnet in a few lines."""
     rate = number(result["steps_per_second"], ".1f")
@@ -222,6 +232,7 @@ def closing(result: dict[str, Any], path: Path) -> Text:
         f"disagreement  {number(result['disagreement'], '.4f')}",
         *_certified(result["honest"]),
         *[f"privacy       {_privacy(node['privacy'])}" for node in result["honest"][:1] if node["privacy"]],
+        *_devices(result.get("devices", {})),
         f"time          {result['seconds']:.1f} s, first step after {result['startup_seconds']:.1f} s, {rate} steps/s",
         *[f"{row['name']:<13} {_attacker(row, result)}" for row in result["attackers"]],
         *_usage_warnings(result["honest"]),
@@ -406,6 +417,7 @@ def _costs(plan: dict[str, Any]) -> Table:
         "home on disk": "{disk_bytes} MiB at the end, {disk_peak_bytes} MiB at most".format(**needs)
         + (f", and {needs['scratch_bytes']} MiB in place of memory" if plan["footprint"].get("scratch_bytes") else ""),
         f"time per {step}": f"{_duration(plan['seconds'])}, {plan['steps_per_second']:.3g} {step}s/s; {where}",
+        "training timed on": _timed_on(plan),
         "a node computes": f"{plan['computing_share']:.0%} of the time",
         "without protection": f"{_duration(plan['seconds_undefended'])} (dsgd): × {plan['slowdown']:.2f}",
         f"CPU time per {step}": ", ".join(
@@ -437,6 +449,15 @@ def _costs(plan: dict[str, Any]) -> Table:
     if plan["privacy"] and "ratio" in plan["privacy"] and "limit" not in plan["privacy"]:
         rows[_PRIVATE["limit"]] = "unknown: the rule has no known constant"
     return _pairs(f"{plan['recipe']} on {plan['task']}: {plan['nodes']} nodes, f = {plan['f']}", rows)
+
+
+def _timed_on(plan: dict[str, Any]) -> str:
+    """Says where the measured steps ran, and how many GPUs the nodes of one machine share."""
+    on_gpus = [device for device in plan["devices"] if device != "cpu"]
+    if not on_gpus:
+        return "the CPU"
+    shared = f"; the nodes share {plan['gpus']} GPU{'s' * (plan['gpus'] > 1)}" if plan["link"] is None else ""
+    return f"the GPU {', '.join(on_gpus)}{shared}. The CPU time below includes the waits for it"
 
 
 def _cost(plan: dict[str, Any]) -> str:

@@ -65,6 +65,7 @@ NOT_VARIED = {
     ),
     "they need tables with other outcomes; `scripts/bench outcomes` runs those": ("time", "counts", "exposure"),
     "they need root or an image": ("engine", "link-mbit", "link-delay", "image"),
+    "it needs a GPU; `tests/devices` runs it": ("device",),
     "they only show the run": ("json", "page", "tensorboard", "help-all"),
     "random faults have limits in seconds; `scripts/soak` draws them": ("perturb-seed",),
 }

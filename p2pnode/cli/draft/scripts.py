@@ -3,7 +3,7 @@
 import math
 import shlex
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -35,11 +35,13 @@ class Trial:
     Args:
         timed: optimizer steps to measure.
         colocated: whether the nodes share the cores of this machine.
+        variables: further environment variables of the script, which choose the GPUs that it sees.
     """
 
     nodes: int
     timed: int = 0
     colocated: bool = True
+    variables: Mapping[str, str] = field(default_factory=dict)
 
 
 class TakesScript(Command):
@@ -78,7 +80,9 @@ def script_spec(
     Raises:
         ConfigError: if the script fails or does not attach.
     """
-    variables = {} if trial is None else environment.of_shard(0, trial.nodes, chosen.seed, chosen.alpha)
+    variables = (
+        {} if trial is None else environment.of_shard(0, trial.nodes, chosen.seed, chosen.alpha) | dict(trial.variables)
+    )
     if trial is not None and trial.colocated:
         variables |= environment.of_shared_machine(trial.nodes)
     variables[environment.PUBLIC] = "1" * chosen.public_weights

@@ -11,6 +11,7 @@ from p2pnode.cli.console import print_result, print_status
 from p2pnode.cli.draft import scripts
 from p2pnode.cli.draft.drafting import data_folder, draft_network
 from p2pnode.cli.flags import Only, flatten_options
+from p2pnode.cli.repeats import CommaList
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.settings.declaration import Choices
 from p2pnode.errors import ConfigError
@@ -38,6 +39,14 @@ def plan(
             "default: all nodes on this machine, as in `testnet`."
         ),
     ] = None,
+    device: Annotated[
+        str | None,
+        typer.Option(
+            help="Devices on which the nodes will train, as in `testnet`; default: all GPUs, or else the CPU. The "
+            "steps are timed on the first one."
+        ),
+        CommaList(),
+    ] = None,
     genesis: Annotated[
         Path | None,
         typer.Option(help="Take the nodes, f and recipe from this genesis, and name the relays that it depends on."),
@@ -62,6 +71,7 @@ def plan(
     """
     from p2pnode.testbed.planning.cost_model import bits_per_second
     from p2pnode.testbed.planning.plan import plan
+    from p2pnode.testbed.testnet import placement
 
     relays: list[str] = []
     if genesis is not None:
@@ -87,11 +97,22 @@ def plan(
         chosen |= {"score_every": 1}  # such a network must state an interval, and the forecast depends on none
     rate = None if link is None else bits_per_second(link)
     folder = data_folder(chosen.task, chosen.data_dir)
-    trial = scripts.Trial(nodes, _TIMED_STEPS, colocated=link is None)
-    drafted = draft_network(chosen, byzantine, script=scripts.script_of(context), trial=trial, near=Path())
+    script = scripts.script_of(context)
+    devices = placement.devices_of_scripts(device) if script else placement.devices_named(device or placement.AUTO)
+    if placement.CPU in devices and len(set(devices)) > 1:
+        raise ConfigError(
+            f"--device {device}: a forecast assumes that all nodes are equally fast",
+            remedy="name only the CPU, or only GPUs",
+            code="device.invalid-combination",
+        )
+    trial = scripts.Trial(nodes, _TIMED_STEPS, link is None, placement.script_variables(devices, 0))
+    drafted = draft_network(chosen, byzantine, script=script, trial=trial, near=Path())
+    if drafted.found is not None:
+        devices = placement.followed(device, devices, drafted.found.devices)
     values, spec, own = drafted.values, drafted.spec, drafted.found or chosen.task
     print_status("measuring", "this machine")
-    estimate = plan(values, nodes, None if folder is None else Path(folder), rate, own, len(spec.start) if spec else 0)
+    data_dir, start_bytes = None if folder is None else Path(folder), len(spec.start) if spec else 0
+    estimate = plan(values, nodes, data_dir, rate, own, start_bytes, devices)
     estimate["sole_relays"] = relays
     print_result(compat.with_former_plan_keys(estimate), lambda _: tables.forecast(estimate), as_json=as_json)
     for relay in relays:

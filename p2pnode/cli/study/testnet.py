@@ -106,6 +106,14 @@ class Machines:
         float | None, typer.Option(min=0, help="One-way delay of each node's link in ms; needs --engine netns.")
     ] = None
     image: Annotated[str | None, typer.Option(help="Container image; default: p2pnode.")] = None
+    device: Annotated[
+        str | None,
+        typer.Option(
+            help="Devices among which the nodes are dealt: cpu, or a list such as cuda:0,cuda:2; default: all GPUs, or "
+            "else the CPU. A script sees its node's GPU as the first one."
+        ),
+        CommaList(),
+    ] = None
     relay: Annotated[bool, typer.Option("--relay", help="Run all links through one relay, as behind firewalls.")] = (
         False
     )
@@ -153,6 +161,8 @@ def run_testnet(
 
       p2pnode testnet --relay
 
+      p2pnode testnet --device cpu
+
       p2pnode testnet --task mnist --data-dir data/mnist --recipe monna --alpha 1
 
       p2pnode testnet --task examples/own_cnn.py:task --nodes 5
@@ -170,7 +180,7 @@ def run_testnet(
         scripts.refuse_with_script(unused | {"compare": compare})
     notes = Notes()
     plan = replace(
-        _plan(out, committee, chosen, data, stall, tensorboard, script, notes.tell),
+        _plan(out, committee, chosen, data, stall, tensorboard, script, machines, notes.tell),
         compare=compare,
         relay=machines.relay,
     )
@@ -209,8 +219,10 @@ def _plan(
     stall: float,
     tensorboard: Path | None,
     script: tuple[str, ...],
+    machines: Machines,
     tell: Tell,
 ) -> "TestnetConfig":
+    from p2pnode.testbed.testnet import placement
     from p2pnode.testbed.testnet.scripts import require_no_attack_on_data
     from p2pnode.testbed.testnet.testnet import POLL_S, TestnetConfig
 
@@ -224,7 +236,11 @@ def _plan(
         )
     if script:
         require_no_attack_on_data(names(committee.attack) if committee.attack else ())
-    drafted = draft_network(chosen, f, data, script, scripts.Trial(nodes), near=out, tell=tell)
+    devices = _devices(machines, script)
+    trial = scripts.Trial(nodes, variables=placement.script_variables(devices, placement.probed_node(devices)))
+    drafted = draft_network(chosen, f, data, script, trial, near=out, tell=tell)
+    if drafted.found is not None:
+        devices = placement.followed(machines.device, devices, drafted.found.devices)
     spec, plan, values = drafted.spec, drafted.plan, drafted.values
     source, start = (None, None) if spec is None else (spec.source, spec.start)
     if spec is not None and source is None and is_code_reference(chosen.task):
@@ -285,7 +301,25 @@ def _plan(
         sites=plan.sites,
         script=script,
         poll_s=_SCRIPT_POLL_S if script else POLL_S,
+        devices=devices,
     )
+
+
+def _devices(machines: Machines, script: tuple[str, ...]) -> tuple[str, ...]:
+    """Returns the `devices` of the plan. Without the option and without a script, this process need not load torch."""
+    from p2pnode.testbed.testnet import placement
+
+    if script:
+        return placement.devices_of_scripts(machines.device)
+    if machines.device in (None, placement.AUTO):
+        return ()
+    if machines.engine == "containers" and set(names(machines.device)) != {placement.CPU}:
+        raise ConfigError(
+            f"--device {machines.device}: the containers of a testnet get no GPU",
+            remedy="choose another engine",
+            code="testnet.unsupported-in-containers",
+        )
+    return placement.devices_named(machines.device)
 
 
 def _refuse_poisons(share: float, attacks: tuple[str, ...]) -> None:

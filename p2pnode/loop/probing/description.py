@@ -62,6 +62,7 @@ class Description:
         unexplained: It holds the digests of the frozen pretrained weights that are not sent to other sites, although no
             pretrained file has them.
         entry: This is the name of the function or callback by which the script joins, and which takes its options.
+        devices: The model's parameters are on these devices, such as `cuda:0`.
     """
 
     model: dict[str, Any]
@@ -78,6 +79,7 @@ class Description:
     public_bytes: int = 0
     unexplained: dict[str, str] = field(default_factory=dict)
     entry: str = "attach"
+    devices: Sequence[str] = ("cpu",)
 
 
 def describe(

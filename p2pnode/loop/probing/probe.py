@@ -10,6 +10,8 @@ import time
 from dataclasses import asdict, replace
 from itertools import pairwise
 
+import torch
+
 from p2pnode.config.site.home import Home, load_genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, P2PNodeError
@@ -26,6 +28,7 @@ from p2pnode.sitedata.loop_data import LoopData, require_data
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.storage.start_file import write_parts
 from p2pnode.system.json_text import dump_json
+from p2pnode.training.devices import wait_for
 from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.personal import frees_outputs
 from p2pnode.training.parameters.start_weights import start_parts
@@ -81,7 +84,7 @@ class Probe(Backend):
                 self._home.start.unlink(missing_ok=True)
             write_refusal(self._home, error)
             raise
-        self._times.append(time.perf_counter())
+        self._note_time()
         return Position(State.TRAINS, 0, 1, self._timed) if self._timed else self.exchange(trains=False)
 
     def _write_start(self) -> None:
@@ -121,8 +124,17 @@ class Probe(Backend):
             return None
 
     def count_step(self) -> bool:
-        self._times.append(time.perf_counter())
+        self._note_time()
         return len(self._times) > self._timed
+
+    def _note_time(self) -> None:
+        """Reads the clock once the model's GPUs have finished the work that the script has queued."""
+        wait_for(self._devices)
+        self._times.append(time.perf_counter())
+
+    @property
+    def _devices(self) -> set[torch.device]:
+        return {parameter.device for parameter in self._module.parameters()}
 
     def exchange(self, *, trains: bool) -> Position:
         seconds = [end - begin for begin, end in pairwise(self._times)]
@@ -133,6 +145,7 @@ class Probe(Backend):
             wishes=asdict(self._stopping),
             thawed=self._thawed,
             opponents=has_opponents(self._module),
+            devices=sorted(map(str, self._devices)),
         )
         (self._home.path / FILE).write_text(dump_json(asdict(found)), encoding="utf-8")
         return Position(State.PROBED)

@@ -17,6 +17,7 @@ from p2pnode.node.runtime.task_setup import describe_task
 from p2pnode.testbed.experiments.engine import Event, Perform, local
 from p2pnode.testbed.simulation.invariants import diameter
 from p2pnode.testbed.simulation.trial import Outcome, Trial
+from p2pnode.testbed.testnet.placement import devices_named
 from p2pnode.testbed.testnet.testnet import NodeView, Testnet, TestnetConfig
 
 STALL_S = 120.0
@@ -31,8 +32,8 @@ def on_testnets(trials: Sequence[Trial], perform: Perform, workers: int = 0) -> 
 def on_testnet(trial: Trial, progress: Callable[[int, int], None] | None = None) -> Outcome:
     """Run a trial on a testnet, in place of `p2pnode.testbed.simulation.trial.perform`.
 
-    The outcome depends on the order of messages, and so varies. The trial's schedule and device do not apply, and it
-    has no curve: nodes evaluate their models at the end.
+    The outcome depends on the order of messages, and so varies. The trial's schedule does not apply, and it has no
+    curve: nodes evaluate their models at the end. The nodes are dealt among the trial's devices.
 
     Raises:
         ConfigError: if a setting is wrong, or no theorem covers it.
@@ -86,5 +87,6 @@ def _plan(trial: Trial, out: Path) -> TestnetConfig:
     }
     data_dir = None if trial.data_dir is None else str(trial.data_dir.resolve())
     byzantine = trial.byzantine if trial.attack else 0
-    config = TestnetConfig(out, values, trial.nodes, byzantine, trial.attack, data_dir, STALL_S)
+    devices = devices_named(trial.device)
+    config = TestnetConfig(out, values, trial.nodes, byzantine, trial.attack, data_dir, STALL_S, devices=devices)
     return config if spec is None else replace(config, source=spec.source, start=spec.start)

@@ -65,6 +65,8 @@ class Calibration:
         evaluation: of the model during training.
         cores: that the nodes on this machine get together.
         writing: of one byte to a file, until it is durable.
+        gpus: that the nodes on this machine share, or 0 if they train on the CPU. With GPUs, `gradient` and
+            `evaluation` are elapsed seconds.
     """
 
     gradient: float
@@ -77,6 +79,7 @@ class Calibration:
     evaluation: float
     cores: float
     writing: float = 0.0
+    gpus: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -251,10 +254,11 @@ def step_seconds(network: Workload, machine: Calibration, link: float | None) ->
 def step_seconds_colocated(network: Workload, machine: Calibration) -> float:
     """Seconds of a step with all nodes on this machine: their total work divided by the cores.
 
-    With more cores than nodes, it is the time of one node alone.
+    With more cores than nodes, it is the time of one node alone. The nodes of one GPU take turns on it.
     """
-    one = share(network, machine)
-    return (one.own + one.exchange) * max(1.0, network.committee.n / machine.cores)
+    one, n = share(network, machine), network.committee.n
+    on_a_gpu = -(-n // machine.gpus) * (one.gradient + one.evaluation) if machine.gpus else 0.0
+    return max(on_a_gpu, (one.own + one.exchange) * max(1.0, n / machine.cores))
 
 
 def step_seconds_distributed(network: Workload, machine: Calibration, link: float) -> float:

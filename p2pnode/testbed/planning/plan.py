@@ -1,6 +1,6 @@
 """The forecast of `p2pnode plan`: checks the settings, measures this machine, and adds what no rule can avoid."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
@@ -33,6 +33,7 @@ from p2pnode.testbed.planning.masks import described
 from p2pnode.testbed.planning.privacy import privacy_plan
 from p2pnode.testbed.planning.proposal import propose
 from p2pnode.testbed.planning.subject import of_script, of_task
+from p2pnode.testbed.testnet.placement import AUTO, CPU, devices_named
 from p2pnode.testbed.testnet.testnet import EVALUATIONS
 from p2pnode.training.tasks.user_task import load_task
 
@@ -44,6 +45,7 @@ def plan(
     link: float | None,
     own: str | Description | None = None,
     start_bytes: int = 0,
+    devices: Sequence[str] = (),
 ) -> dict[str, Any]:
     """Forecast a network's tolerance, traffic, memory and speed.
 
@@ -52,6 +54,8 @@ def plan(
         link: bits per second of each node's link; None if all nodes share this machine.
         own: the code of the user's own task, or what their script has measured.
         start_bytes: of its initial weights.
+        devices: among which the nodes on this machine are dealt. A task is timed on the first one; by default on the
+            first GPU, or else on the CPU.
 
     Raises:
         ConfigError: if a value is wrong, or the recipe needs more members.
@@ -78,8 +82,11 @@ def plan(
     require_compatible(choose(recipe=recipe.name, facts=Facts(new=True, members=nodes, f=f), **choices))
     if isinstance(own, Description):
         subject = of_script(own, recipe)
+        if devices and len(subject.devices) == 1:  # the script calls the GPU that it was dealt its first one
+            subject = replace(subject, devices=devices[:1])
     else:
-        subject = of_task(load_task(own or training.task, data_dir), training, recipe, nodes)
+        devices = devices or devices_named(AUTO)
+        subject = of_task(load_task(own or training.task, data_dir), training, recipe, nodes, devices[0])
     training.require_shareable(recipe, committee, subject.parameters)
     private = None
     if training.privacy is not None:
@@ -94,6 +101,8 @@ def plan(
     aggregations = {*network.aggregations, *undefended.aggregations}
     tls = values["vectors"] == "tls"
     machine = calibrate(subject, recipe, nodes, network.exchanging.f, aggregations, here=link is None, tls=tls)
+    if set(subject.devices) != {CPU}:  # a script that is not dealt a GPU takes the same one in every node
+        machine = replace(machine, gpus=len(set(devices[:nodes])) or 1)
     seconds, without = (step_seconds(one, machine, link) for one in (network, undefended))
     proposal, hidden = None, None
     if not recipe.shares_noise:  # it has one gradient a round
@@ -135,6 +144,8 @@ def plan(
         "overlap": hidden and asdict(hidden),
         "recipes": recipes_for(committee),
         "cores": machine.cores,
+        "devices": list(subject.devices),
+        "gpus": machine.gpus,
         "share": asdict(share(network, machine)),
         "privacy": private,
         "secure_aggregation": network.scheme and described(network.scheme),

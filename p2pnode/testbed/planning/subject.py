@@ -1,7 +1,10 @@
 """What a planned network trains: a task, or a script with a loop of its own."""
 
-from collections.abc import Callable, Mapping
+import time
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+
+import torch
 
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
@@ -10,11 +13,15 @@ from p2pnode.errors import ConfigError
 from p2pnode.extensions.user_code import user_code_errors
 from p2pnode.loop.probing.description import Description
 from p2pnode.monitoring.memory import peak_bytes
+from p2pnode.training.devices import is_gpu, resolve_devices, wait_for
 from p2pnode.training.differential_privacy.private_gradients import seeded_sums
 from p2pnode.training.tasks.task import Task
 from p2pnode.training.trainer_class import trainer_class
 
 _EVALUATED: int = NodeConfig.model_fields["evaluate_samples"].default
+
+_GPU_CALLS, _GPU_S = 3, 0.2
+"""A part that runs on a GPU is timed over at least this many calls, and at least this many seconds."""
 
 
 @dataclass(frozen=True)
@@ -26,6 +33,7 @@ class Subject:
         peak_bytes: of a process that only trains.
         trainer_bytes: as in `footprint`.
         parts, seconds: `gradient` and `evaluation` of a `Calibration`, still to be measured or known already.
+        devices: on which the model trains.
     """
 
     parameters: int
@@ -34,18 +42,19 @@ class Subject:
     samples: int = 0
     parts: Mapping[str, Callable[[], object]] = field(default_factory=dict)
     seconds: Mapping[str, float] = field(default_factory=dict)
+    devices: Sequence[str] = ("cpu",)
 
 
 @user_code_errors()
-def of_task(task: Task, training: Training, recipe: Recipe, nodes: int) -> Subject:
-    """Take one step of a task.
+def of_task(task: Task, training: Training, recipe: Recipe, nodes: int, device: str = "auto") -> Subject:
+    """Take one step of a task on the device, which by default is the one that a node would choose.
 
     Raises:
         ConfigError: if the batch is larger than a node's part of the data.
     """
     indices = task.part(0, nodes, 0, training.alpha)
     private = seeded_sums(training, recipe, len(indices), 0, 0)
-    trainer = trainer_class(recipe)(task, indices, 0, 0, training, recipe, "cpu", private=private)
+    trainer = trainer_class(recipe)(task, indices, 0, 0, training, recipe, device, private=private)
     if task.optimiser is not None:  # it makes its state in the first step
         trainer.adopt(trainer.step(0))
     state = sum(tensor.nbytes for tensor in trainer.local_state().values())
@@ -55,7 +64,21 @@ def of_task(task: Task, training: Training, recipe: Recipe, nodes: int) -> Subje
     }
     for part in parts.values():
         part()
-    return Subject(trainer.length, peak_bytes(), state, len(indices), parts)
+    if not is_gpu(first := resolve_devices(device)[0]):
+        return Subject(trainer.length, peak_bytes(), state, len(indices), parts)
+    seconds = {name: _elapsed_seconds(part, first) for name, part in parts.items()}
+    return Subject(trainer.length, peak_bytes(), state, len(indices), seconds=seconds, devices=[str(first)])
+
+
+def _elapsed_seconds(run: Callable[[], object], gpu: torch.device) -> float:
+    """Returns the time of a call until the GPU has finished its work. The processor's clock would miss that work."""
+    wait_for([gpu])
+    calls, began = 0, time.perf_counter()
+    while calls < _GPU_CALLS or time.perf_counter() - began < _GPU_S:
+        run()
+        wait_for([gpu])
+        calls += 1
+    return (time.perf_counter() - began) / calls
 
 
 def of_script(script: Description, recipe: Recipe) -> Subject:
@@ -71,4 +94,4 @@ def of_script(script: Description, recipe: Recipe) -> Subject:
             code="plan.no-optimizer-step",
         )
     seconds = {"gradient": recipe.local_steps * script.step_seconds, "evaluation": 0.0}
-    return Subject(script.model["parameters"], script.peak_bytes, seconds=seconds)
+    return Subject(script.model["parameters"], script.peak_bytes, seconds=seconds, devices=script.devices)

@@ -88,7 +88,7 @@ def _handle_command(order: dict[str, Any], nodes: dict[int, dict[str, Any]]) -> 
 
 
 def _load(order: dict[str, Any]) -> None:
-    """Load torch, and the task if all its samples are tensors in memory, for all nodes to share.
+    """Load torch, and the task if all its samples are tensors in memory, for all nodes to share. Report the GPUs.
 
     Nodes must not share what other data sets hold: open files have one position for all, and databases, locks, threads
     and the use of GPUs do not survive a fork. So a process of its own builds the task first, and tells its kind.
@@ -100,6 +100,7 @@ def _load(order: dict[str, Any]) -> None:
     from p2pnode.node.runtime import process  # noqa: F401
     from p2pnode.testbed.attacks import byzantine_node  # noqa: F401
     from p2pnode.testbed.testnet import netns  # noqa: F401
+    from p2pnode.testbed.testnet.placement import present_gpus
     from p2pnode.training.tasks.registry import TASKS
 
     for name in FEATURES:
@@ -110,8 +111,10 @@ def _load(order: dict[str, Any]) -> None:
     else:
         found = _try_task(order) if built_in else _in_a_fork(lambda: _try_task(order))
     # The user's code may ask whether a GPU is available, which spoils later forks. Asking for torch's kind does not.
-    if not built_in and torch.accelerator.current_accelerator() is not None:
+    built_for_gpus = torch.accelerator.current_accelerator() is not None
+    if built_for_gpus and not built_in:
         found |= {"libraries": [], "shared": False}
+    found["gpus"] = _in_a_fork(lambda: {"gpus": present_gpus()}).get("gpus", []) if built_for_gpus else []
     for name in found.pop("libraries", []):
         with suppress(Exception):
             import_module(name)
@@ -137,7 +140,7 @@ def _try_task(order: dict[str, Any]) -> dict[str, Any]:
             task = _build(order)
             with seeded(seed_sequence(0, Stream.SAMPLES), torch.device("cpu")):  # unlike any node
                 for samples in (task.train, task.test):
-                    samples.take(torch.arange(1))
+                    samples.take(torch.arange(1, device="cpu"))
                 if task.optimiser is not None:
                     OwnOptimiser(task.optimiser, FlatModel(task.model(seed=0), torch.device("cpu")), steps=2)
     except P2PNodeError as error:

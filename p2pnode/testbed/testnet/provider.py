@@ -44,6 +44,7 @@ class NodeView:
         exit: exit code; −9 after SIGKILL.
         status_address: host:port of `/status`, if it differs from the one in the node's home.
         script: whether the process is the user's script, which goes on after its node has finished.
+        device: the device that the node was dealt. It is None if the node or its script chooses one.
     """
 
     name: str
@@ -57,6 +58,7 @@ class NodeView:
     status_address: str | None = None
     script: bool = False
     started_at: float | None = None
+    device: str | None = None
 
     @property
     def step(self) -> int:

@@ -10,6 +10,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.loop import environment
 from p2pnode.monitoring.log import NOT_AS_SET_UP, events_in, finding_of, read_log
 from p2pnode.testbed.attacks.registry import ON_FALSE_LABELS, ON_THE_DATA, has_backdoor, parse
+from p2pnode.testbed.testnet.placement import script_variables
 from p2pnode.testbed.testnet.provider import NodeView, free_ports
 
 BYZANTINE = "p2pnode.testbed.attacks.byzantine_node:byzantine"
@@ -27,8 +28,10 @@ def require_no_attack_on_data(attacks: Iterable[str]) -> None:
             )
 
 
-def script_order(command: Sequence[str], order: Mapping[str, Any], index: int, genesis: Genesis) -> dict[str, Any]:
-    """The fork server's order that runs the script in place of this node."""
+def script_order(
+    command: Sequence[str], order: Mapping[str, Any], index: int, genesis: Genesis, devices: Sequence[str] = ()
+) -> dict[str, Any]:
+    """The fork server's order that runs the script in place of this node. The nodes are dealt among `devices`."""
     nodes, [port] = len(genesis.members), free_ports(1)
     instructions = {key: order[key] for key in ("attacks", "liars", "tensorboard")}
     variables = {
@@ -36,6 +39,7 @@ def script_order(command: Sequence[str], order: Mapping[str, Any], index: int, g
         environment.HOME: str(Path(order["home"]).absolute()),
         environment.TESTNET: json.dumps({**instructions, "byzantine": BYZANTINE}),
         **environment.of_shared_machine(nodes),
+        **script_variables(devices, index),
         "PET_MASTER_PORT": str(port),  # else the torchruns of all members would meet at one port
         "PYTHONUNBUFFERED": "1",
     }

@@ -33,10 +33,11 @@ from p2pnode.config.site.threads import threads_for
 from p2pnode.errors import ConfigError
 from p2pnode.loop.probing.script_output import last_lines
 from p2pnode.network.relay.service import save_url
-from p2pnode.node.membership.network_creation import MemberSpec, build_genesis, create_network
+from p2pnode.node.membership.network_creation import MemberSpec, build_genesis, create_network, toml_entries
 from p2pnode.storage.start_file import StartFile
 from p2pnode.system.json_text import dump_json
 from p2pnode.testbed.attacks.registry import PoisonTarget, has_backdoor, poison_attack
+from p2pnode.testbed.testnet.placement import present_gpus
 from p2pnode.testbed.testnet.processes import ProcessProvider
 from p2pnode.testbed.testnet.provider import NodeView, Provider, TestnetFailed, free_ports
 from p2pnode.testbed.testnet.relaying import FOLDER, relaying
@@ -84,6 +85,8 @@ class TestnetConfig:
         compare: as in `NodeConfig`.
         script: the command of the user's script, which each member runs; empty for plain nodes.
         relay: whether all links run through one relay.
+        devices: the devices among which the nodes are dealt in turn; see `placement`. If it is empty, plain nodes are
+            dealt among the machine's GPUs, and scripts see the machine as it is. A `device` in `sites` comes first.
     """
 
     out: Path
@@ -106,6 +109,7 @@ class TestnetConfig:
     script: tuple[str, ...] = ()
     poison_target: PoisonTarget = "ascent"
     relay: bool = False
+    devices: tuple[str, ...] = ()
 
     def draft(self, relays: tuple[str, ...] = ()) -> Genesis:
         """The genesis, with made-up keys and addresses.
@@ -168,8 +172,11 @@ class Testnet:
                 self._relay = await running.enter_async_context(relaying(self.plan.provider.host, self.plan.nodes))
             self._create()
             reports = await running.enter_async_context(self._forking())
+            devices = self.plan.devices
             if self.plan.provider.preloads and not self.plan.script:
-                await self._preload(reports)
+                gpus = await self._preload(reports)
+                devices = devices or gpus
+            self._deal(devices)
             for node in self.nodes:
                 self._start(node)
             listening = asyncio.create_task(self._listen(reports))
@@ -220,6 +227,22 @@ class Testnet:
         if self._relay is not None:
             save_url(plan.out / FOLDER, self._relay)
 
+    def _deal(self, devices: Sequence[str]) -> None:
+        """Gives each node one of the devices, and writes it into the `node.toml` of a plain node that names none.
+
+        A machine's only GPU is the default of every node. It is not written, so that the homes also work elsewhere.
+        """
+        for node, device in zip(self.nodes, cycle(devices)):
+            node.device = device
+            if node.script:
+                continue
+            config = NodeConfig.load(node.home.config)
+            if "device" in config.model_fields_set:
+                node.device = config.device
+            elif self.plan.devices or len(devices) > 1:
+                with node.home.config.open("a", encoding="utf-8") as file:
+                    file.write(toml_entries({"device": device}))
+
     # Processes.
 
     @asynccontextmanager
@@ -252,7 +275,8 @@ class Testnet:
     def _order(self, order: dict[str, Any]) -> None:
         self._orders.write(json.dumps(order).encode() + b"\n")
 
-    async def _preload(self, reports: asyncio.StreamReader) -> None:
+    async def _preload(self, reports: asyncio.StreamReader) -> tuple[str, ...]:
+        """Lets the fork server load torch and the task, and returns the names of the machine's GPUs."""
         task = self.plan.values["training"]["task"]
         self._order({"load": {"task": task, "source": self.plan.source, "data_dir": self.plan.data_dir}})
         loading = asyncio.create_task(reports.readline())
@@ -264,6 +288,8 @@ class Testnet:
         report = json.loads(loading.result())
         if (refusal := report.get("refused")) is not None:
             raise ConfigError(refusal["text"], code=refusal["code"], remedy=refusal["remedy"])
+        # Outside Linux, the fork server loads nothing.
+        return tuple(report["gpus"]) if "gpus" in report else await asyncio.to_thread(present_gpus)
 
     def _start(self, node: NodeView) -> None:
         folder, share = self.plan.tensorboard, self.plan.poisoned_share
@@ -277,7 +303,7 @@ class Testnet:
         }
         if self.plan.script:
             assert self.genesis is not None
-            order = script_order(self.plan.script, order, self.nodes.index(node), self.genesis)
+            order = script_order(self.plan.script, order, self.nodes.index(node), self.genesis, self.plan.devices)
         node.started_at = time.monotonic()
         self._order(self.plan.provider.start(self.nodes.index(node), order))
 
@@ -407,6 +433,7 @@ class Testnet:
             "task": self.genesis.training.task,
             "attack": ",".join(self.plan.attacks) if self.plan.byzantine else None,
             "engine": self.plan.provider.engine,
+            "devices": {node.name: node.device for node in self.nodes if node.device is not None},
             "relay": self._relay and str(self._relay),
             "seed": self.genesis.seed,
             "steps": steps,

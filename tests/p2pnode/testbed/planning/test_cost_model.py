@@ -108,6 +108,11 @@ def test_colocated_nodes_share_the_cores(piece, each):
     assert step_seconds_colocated(network(), replace(FREE, **piece)) == pytest.approx(5 * each / 2)
 
 
+@pytest.mark.parametrize(("gpus", "seconds"), [(1, 5.0), (2, 3.0), (5, 1.0)])
+def test_nodes_of_one_gpu_take_turns_however_many_cores_there_are(gpus, seconds):
+    assert step_seconds_colocated(network(), replace(FREE, gradient=1.0, cores=64.0, gpus=gpus)) == seconds
+
+
 def test_a_step_takes_at_least_the_time_of_one_node():
     assert step_seconds_colocated(network(), replace(FREE, gradient=1.0, cores=64.0)) == pytest.approx(1.0)
 

@@ -161,6 +161,7 @@ def test_nodes_inherit_tensors_but_no_open_files_or_gpus(tmp_path, monkeypatch, 
     monkeypatch.setattr(
         torch.accelerator, "current_accelerator", lambda: torch.device("xpu") if name == "gpu" else None
     )
+    monkeypatch.setattr("p2pnode.testbed.testnet.placement.present_gpus", tuple)
     monkeypatch.chdir(tmp_path)
     (tmp_path / "code_with_files.py").write_text(CODE)
     built_own.cache_clear()
@@ -171,7 +172,7 @@ def test_nodes_inherit_tensors_but_no_open_files_or_gpus(tmp_path, monkeypatch, 
         torch.set_num_threads(threads)
     assert built_own.cache_info().currsize == shared
     if isinstance(report, dict):
-        assert reports == [report]
+        assert reports == [report | {"gpus": []}]
     else:
         refusal = reports[0]["refused"]
         assert report in refusal["text"]

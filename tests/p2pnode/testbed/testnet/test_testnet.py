@@ -60,6 +60,22 @@ def test_node_of_a_tiny_model_gets_one_thread_on_a_large_machine(tmp_path, monke
     assert NodeConfig.load(Home(tmp_path / "net" / "node0").config).threads == 1
 
 
+@pytest.mark.parametrize(
+    ("named", "gpus", "written"),
+    [
+        ((), ("xpu:0", "xpu:1"), ["xpu:0", "xpu:1", "cpu", "xpu:1", "xpu:0"]),
+        ((), ("mps:0",), ["auto", "auto", "cpu", "auto", "auto"]),
+        (("cuda:1",), (), ["cuda:1", "cuda:1", "cpu", "cuda:1", "cuda:1"]),
+    ],
+)
+def test_nodes_are_dealt_among_the_devices_unless_their_site_names_one(tmp_path, named, gpus, written):
+    net = a_testnet(tmp_path / "net", devices=named, sites=[{}, {}, {"device": "cpu"}])
+    net._create()
+    net._deal(named or gpus)
+    assert [NodeConfig.load(node.home.config).device for node in net.nodes] == written
+    assert [node.device for node in net.nodes] == [gpus[0] if one == "auto" else one for one in written]
+
+
 def test_rounds_without_a_late_nodes_update_count_as_exchanges(tmp_path):
     late = NodeView("a", Home(tmp_path), honest=True)
     late.result = {"name": "a", "steps": 30, "aggregated": {"a": 26, "liar": 30}}
