@@ -20,9 +20,9 @@ from collections import Counter
 import torch
 
 from tests.oracle import on_gpu, verdicts
+from tests.oracle import script as scripts
 from tests.oracle.failures import report, shrunk
 from tests.oracle.feedback import feeds_back
-from tests.oracle.script import draw
 from tests.oracle.source import source_of
 from tests.oracle.verdicts import EQUAL, TOLD
 
@@ -44,7 +44,7 @@ def main():
     parser.add_argument("--gpu", action="store_true", help="compare an imitated GPU with the CPU; it needs g++")
     options, counts, failures = parser.parse_args(), Counter(), []
     torch.set_num_threads(1)
-    judge = on_gpu.judge if options.gpu else verdicts.judge
+    draw, judge = (on_gpu.draw, on_gpu.judge) if options.gpu else (scripts.draw, verdicts.judge)
     judge(draw(0))
     gc.freeze()  # all libraries are loaded now; without them, a garbage collection takes no time
     for seed in range(options.seed, options.seed + options.scripts):

@@ -13,10 +13,27 @@ import torch
 
 from tests.devices import strict_device
 from tests.oracle import runs
+from tests.oracle import script as scripts
+from tests.oracle.parts import Part
 from tests.oracle.source import source_of
 from tests.oracle.verdicts import EQUAL, TOLERANCE, UNFIT, Verdict, broken_by, distance, fault_of, traceback_of
 
 FIRST, SECOND, DEFAULT, STREAM = USES = ("the first GPU", "the second GPU", "a default device", "its own stream")
+
+LOADER = """
+from torch.utils.data import DataLoader, SubsetRandomSampler, TensorDataset
+loader = DataLoader(TensorDataset(held_x, held_y), 4, sampler=SubsetRandomSampler(range(0, 16, 2)))
+"""
+
+CHECKED_DATA = Part("data=", {"setup": LOADER}, {"options": ", data=loader"})
+"""Every script that can takes this part, too. The node then indexes tensors that are on the GPU."""
+
+
+def draw(seed):
+    """Returns the script of this seed without its sparse buffer, which the imitation cannot hold."""
+    script = scripts.draw(seed)
+    parts = tuple(part for part in script.parts if "sparse buffer" not in part.traits)
+    return replace(script, parts=(*parts, CHECKED_DATA) if all(map(CHECKED_DATA.fits, parts)) else parts)
 
 
 def use_of(script):
@@ -25,10 +42,8 @@ def use_of(script):
     return SECOND if use == STREAM and "in_thread" in source_of(script) else use
 
 
-def judge(script):
-    counters, use = strict_device.install(), use_of(script)
-    parts = tuple(part for part in script.parts if "sparse buffer" not in part.traits)  # the imitation has none
-    on_cpu = replace(script, parts=parts)
+def judge(on_cpu):
+    counters, use = strict_device.install(), use_of(on_cpu)
     on_gpu = replace(on_cpu, device="cuda:1" if use == SECOND else "cuda:0")
 
     def run(how):
