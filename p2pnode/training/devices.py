@@ -9,14 +9,19 @@ uses streams and pinned memory only inside `visiting`, which returns to the thre
 """
 
 from collections.abc import Callable, Iterable
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache
+from typing import ParamSpec, TypeVar
 
 import torch
 
 from p2pnode.errors import ConfigError
 
 CPU = torch.device("cpu")
+
+Given = ParamSpec("Given")
+Made = TypeVar("Made")
 
 
 def gpus() -> list[torch.device]:
@@ -49,14 +54,26 @@ def stay_on(device: torch.device) -> None:
         torch.cpu.set_device(device)
 
 
-def passed_on_default() -> Callable[[], None]:
-    """Returns a function that gives another thread the default GPU that the calling thread has now, if it has one.
+class UserCodeThread(ThreadPoolExecutor):
+    """Runs jobs in one thread, which has a default GPU if the thread that creates this object has one.
 
     `torch.set_default_device` holds only in the thread that called it, but a node runs the user's code in threads of
     its own. There, the default is that thread's current GPU, so it follows the device on which the node trains.
     """
-    default = torch.get_default_device()
-    return lambda: torch.set_default_device(default.type) if is_gpu(default) else None
+
+    def __init__(self, name: str) -> None:
+        super().__init__(1, name)
+        self._default = torch.get_default_device()
+
+    def submit(self, job: Callable[Given, Made], /, *args: Given.args, **kwargs: Given.kwargs) -> Future[Made]:
+        def with_default() -> Made:
+            torch.set_default_device(self._default.type)
+            try:
+                return job(*args, **kwargs)
+            finally:
+                torch.set_default_device(None)  # A thread that ends with a default can abort the interpreter's exit.
+
+        return super().submit(with_default) if is_gpu(self._default) else super().submit(job, *args, **kwargs)
 
 
 def visiting(device: torch.device) -> AbstractContextManager[None]:

@@ -13,8 +13,9 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from p2pnode.findings import Finding
+from p2pnode.training.host_copies import each_on_host
 from p2pnode.training.parameters.sharded import is_sharded, local
-from p2pnode.training.parameters.tensors import head, is_dense, same
+from p2pnode.training.parameters.tensors import head, is_dense, leading_rows, same
 from p2pnode.training.parameters.weights import KEPT, Stored, constants
 
 FINISHED = (
@@ -155,18 +156,22 @@ def of_optimizer(optimizer: Optimizer) -> Iterator[str]:
     The peers' updates do not reach such a copy, so steps from it undo them. The optimizer must have taken a step
     already.
     """
-    for parameter, state in optimizer.state.items():
-        if not isinstance(parameter, Tensor) or parameter.ndim < 2 or parameter.numel() < _COMPARED_MIN:
-            continue
-        for name, kept in state.items():
-            if isinstance(kept, Tensor) and kept.shape == parameter.shape and not kept.is_sparse:
-                own, other = (head(local(each), _COMPARED_MAX).float() for each in (parameter, kept))
-                if own.shape == other.shape and own.dist(other) < (own - own.mean()).norm() / 2:
-                    yield (
-                        f"optimizer: {type(optimizer).__name__} keeps a copy of the weights in {name!r}, which the "
-                        "peers' updates do not reach. Steps from that copy undo them. Remedy: choose one without"
-                    )
-                    return
+    compared = [
+        (name, parameter, kept)
+        for parameter, state in optimizer.state.items()
+        if isinstance(parameter, Tensor) and parameter.ndim >= 2 and parameter.numel() >= _COMPARED_MIN
+        for name, kept in state.items()
+        if isinstance(kept, Tensor) and kept.shape == parameter.shape and not kept.is_sparse
+    ]
+    rows = (leading_rows(local(each).detach(), _COMPARED_MAX) for _, *pair in compared for each in pair)
+    heads = (head(each, _COMPARED_MAX).float() for each in each_on_host(rows, copied=False))
+    for (name, _, _), own, other in zip(compared, heads, heads, strict=False):
+        if own.shape == other.shape and own.dist(other) < (own - own.mean()).norm() / 2:
+            yield (
+                f"optimizer: {type(optimizer).__name__} keeps a copy of the weights in {name!r}, which the "
+                "peers' updates do not reach. Steps from that copy undo them. Remedy: choose one without"
+            )
+            return
 
 
 def of_call(model: nn.Module, plain: nn.Module) -> Iterator[str]:
@@ -257,7 +262,7 @@ def _independent_draws(*weights: Tensor) -> bool:
 
     Weights that really are such draws fail the tests once in a million times.
     """
-    one, other = (head(each, _COMPARED_MAX).cpu().double() for each in weights)
+    one, other = (head(each, _COMPARED_MAX).double() for each in weights)
     root = math.sqrt(len(one))
     correlation = torch.cosine_similarity(one - one.mean(), other - other.mean(), dim=0)
     # If the draws are independent, k or more values exceed the other's maximum with a probability below 2^-k.

@@ -2,6 +2,7 @@
 
 import copy
 import random
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import pairwise
 
@@ -15,6 +16,7 @@ import p2pnode
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
 from p2pnode.errors import NonFinite
+from p2pnode.training.devices import UserCodeThread
 from p2pnode.training.overlap import Overlap
 from p2pnode.training.tasks.user_task import make_task
 from p2pnode.training.trainer import Trainer
@@ -236,3 +238,23 @@ def test_users_tensors_and_default_device_may_be_anywhere(gpu, tmp_path, caplog,
     *on_cpu, expected = run("cpu")
     torch.testing.assert_close(on_gpu, on_cpu, atol=2e-3, rtol=0)
     assert warnings == expected
+
+
+def test_thread_for_the_users_code_has_the_default_gpu_only_during_its_jobs(gpu):
+    torch.set_default_device(gpu.type)
+    with UserCodeThread("test") as thread:
+        assert thread.submit(torch.ones, 1).result().device == gpu
+        assert ThreadPoolExecutor.submit(thread, torch.ones, 1).result().is_cpu
+
+
+def test_private_passes_compute_in_true_float32(gpu, tmp_path):
+    model, seen = net(), set()
+    [home] = homes_for(model, tmp_path, rounds=1, training={"privacy": 8, "delta": 1e-5, "clip_samples": 1.0})
+    set_device(home, gpu)
+
+    def note(*_):
+        seen.add((torch._C._are_functorch_transforms_active(), torch.backends.cudnn.allow_tf32))
+
+    model.register_forward_pre_hook(note)
+    p2pnode.fit(model, (X, Y), cross_entropy, home.path, test=(X + 1, Y))
+    assert seen == {(True, False), (False, True)}  # off in the passes over single samples, and on in all others

@@ -7,7 +7,6 @@ and recording. So `build_node` imports each of them in the branch that needs it,
 import asyncio
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -58,7 +57,7 @@ from p2pnode.storage.round_log import RoundLog
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.spill_file import SpillFile
 from p2pnode.storage.vector_store import VectorStore
-from p2pnode.training.devices import passed_on_default, resolve_devices, stay_on, wait_for
+from p2pnode.training.devices import UserCodeThread, resolve_devices, stay_on, wait_for
 from p2pnode.training.learner import Learner
 from p2pnode.training.notices import Notices
 from p2pnode.training.opening import Opening, joined
@@ -159,7 +158,7 @@ def build_node(
             return learner, checked, joined(None if checked is None else checked.opening, opens(genesis))
         return _built_in_learner(home, genesis, config, me, task, prepare, private, stopped.is_set, stages.append, log)
 
-    worker_thread = ThreadPoolExecutor(1, thread_name_prefix="worker", initializer=passed_on_default())
+    worker_thread = UserCodeThread("worker")
     try:
         with reminding(lambda seconds: log.info("starting", doing=stages[-1], seconds=seconds)):
             trainer, site, opening = worker_thread.submit(build_and_rehearse).result()

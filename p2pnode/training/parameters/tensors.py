@@ -154,10 +154,14 @@ def head(tensor: Tensor, count: int) -> Tensor:
     """Returns at most the first `count` elements of a dense or sharded tensor, as a flat copy on the CPU."""
     found = torch.empty(0, dtype=tensor.dtype, device="cpu")
     for piece in pieces(tensor):
-        rows = piece[: -(-count * len(piece) // piece.numel())] if piece.numel() > count else piece
-        if len(found := torch.cat([found, rows.cpu().flatten()])) >= count:
+        if len(found := torch.cat([found, leading_rows(piece, count).cpu().flatten()])) >= count:
             break
     return found[:count]
+
+
+def leading_rows(tensor: Tensor, count: int) -> Tensor:
+    """Returns a view of the fewest leading rows of a dense tensor that hold its first `count` elements."""
+    return tensor[: -(-count * len(tensor) // tensor.numel())] if tensor.numel() > count else tensor
 
 
 def split(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
