@@ -37,7 +37,7 @@ def codes_of(call, module):
         if repr(first) in COMPUTED:
             return COMPUTED[repr(first)]
         return [*filter(None, [literal(named["code"])])] if "code" in named else [code_of("run", first)]
-    if FINDS.fullmatch(name):
+    if FINDS.fullmatch(name) or (name, module) == ("Check", "checks"):  # the latter are those of `doctor --device`
         return [re.sub(r"\{\}.*", "*", first)]
     return [first.split()[0]] if CHECKS.fullmatch(name) and module == "doctor" else []
 

@@ -13,6 +13,7 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.loop import environment
 from p2pnode.loop.probing import probe
 from p2pnode.loop.probing.description import FILE
+from p2pnode.testbed.testnet import testnet
 
 SCRIPT = """
 import os, sys, torch, p2pnode
@@ -25,6 +26,15 @@ with p2pnode.attach(model, optimizer) as network:
         optimizer.step()
 """
 
+TASK = """
+import torch, p2pnode
+def loss(outputs, labels):
+    return torch.nn.functional.cross_entropy(outputs * torch.ones(2), labels)
+def model():
+    return torch.nn.Linear(2, 2)
+task = p2pnode.task(model, (torch.ones(400, 2), torch.arange(400) % 2), loss)
+"""
+
 SMALL = ("--nodes", 3, "--byzantine", 0, "--steps", 2)
 
 
@@ -33,6 +43,7 @@ def in_folder(tmp_path, monkeypatch, children_have_gpus, warm):
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
     (tmp_path / "train.py").write_text(SCRIPT)
+    (tmp_path / "for_the_cpu.py").write_text(TASK)
     return [Home(tmp_path / "runs" / "testnet" / f"node{index}") for index in range(3)]
 
 
@@ -50,6 +61,25 @@ def test_testnet_keeps_to_the_named_devices(call, in_folder):
     assert code == 0, err
     assert json.loads(out)["devices"] == {"node0": "cpu", "node1": "cuda:1", "node2": "cpu"}
     assert [NodeConfig.load(home.config).device for home in in_folder] == ["cpu", "cuda:1", "cpu"]
+
+
+def test_task_that_fails_on_the_only_gpu_is_shown_on_the_cpu(call, in_folder, monkeypatch):
+    preload = testnet.Testnet._preload
+
+    async def with_one_gpu(net, reports):
+        return (await preload(net, reports))[:1]
+
+    monkeypatch.setattr(testnet.Testnet, "_preload", with_one_gpu)
+    code, out, err = call("testnet", *SMALL, "--task", "for_the_cpu.py:task")
+    assert code == 0, err
+    assert "on cuda" not in out
+    assert "it trains on the CPU, because it fails on cuda:0" in err
+
+
+def test_task_that_fails_on_several_gpus_is_told_the_option(call, in_folder):
+    code, _, err = call("testnet", *SMALL, "--task", "for_the_cpu.py:task")
+    assert code == 1
+    assert "add --device cpu" in err
 
 
 def test_each_script_of_a_testnet_sees_its_own_gpu_first(call, in_folder):
@@ -80,8 +110,10 @@ def test_device_that_would_have_no_effect_is_refused(call, in_folder, arguments,
         ((), "the GPU cuda:0; the nodes share 2 GPUs", [True, False]),
         (("--device", "cuda:1"), "the GPU cuda:1; the nodes share 1 GPU.", [False, True]),
         (("--device", "cpu"), "the CPU", [False, False]),
+        (("--task", "for_the_cpu.py:task"), "the CPU", [True, False]),
     ],
 )
+@pytest.mark.usefixtures("in_folder")
 def test_plan_times_a_task_on_the_nodes_device_and_says_so(call, counters, monkeypatch, options, said, used):
     monkeypatch.setattr("p2pnode.testbed.planning.calibration.ROUNDS", 1)
     monkeypatch.setattr("p2pnode.testbed.planning.subject._GPU_S", 0.0)

@@ -98,7 +98,7 @@ def plan(
     rate = None if link is None else bits_per_second(link)
     folder = data_folder(chosen.task, chosen.data_dir)
     script = scripts.script_of(context)
-    devices = placement.devices_of_scripts(device) if script else placement.devices_named(device or placement.AUTO)
+    devices = placement.devices_of_scripts(device) if script else placement.devices_of_tasks(device)
     if placement.CPU in devices and len(set(devices)) > 1:
         raise ConfigError(
             f"--device {device}: a forecast assumes that all nodes are equally fast",

@@ -311,15 +311,13 @@ def _devices(machines: Machines, script: tuple[str, ...]) -> tuple[str, ...]:
 
     if script:
         return placement.devices_of_scripts(machines.device)
-    if machines.device in (None, placement.AUTO):
-        return ()
-    if machines.engine == "containers" and set(names(machines.device)) != {placement.CPU}:
+    if machines.engine == "containers" and machines.device not in (None, placement.AUTO, placement.CPU):
         raise ConfigError(
             f"--device {machines.device}: the containers of a testnet get no GPU",
             remedy="choose another engine",
             code="testnet.unsupported-in-containers",
         )
-    return placement.devices_named(machines.device)
+    return placement.devices_of_tasks(machines.device)
 
 
 def _refuse_poisons(share: float, attacks: tuple[str, ...]) -> None:

@@ -42,7 +42,7 @@ class Notes:
             node: [note for note in notes if not (withstood and note.startswith(SKEWED_LABELS))]
             for node, notes in summary.get("data_notes", {}).items()
         }
-        for note in (*_one_of_each_kind(of_nodes), *summary.get("script_notes", ())):
+        for note in (*_one_of_each_kind(of_nodes), *summary.get("script_notes", ()), *summary.get("device_notes", ())):
             print_status("[yellow]note[/]", note)
 
 

@@ -71,11 +71,12 @@ def _described(device: torch.device, count: int) -> str:
     properties = module.get_device_properties(device) if hasattr(module, "get_device_properties") else None
     name, memory = getattr(properties, "name", device.type), getattr(properties, "total_memory", None)
     if device.type == "mps":
-        name = getattr(torch.backends.mps, "get_name", lambda: "Apple's GPU")()
-        memory = module.recommended_max_memory()
+        name, memory = "Apple's GPU", module.recommended_max_memory()
+        with suppress(AttributeError):  # Torch 2.8 cannot tell the name.
+            name = torch.backends.mps.get_name()
     parts = [name, *([f"{memory / 2**30:.1f} GiB"] if memory else [])]
-    if hasattr(properties, "major") and hasattr(properties, "minor"):
-        parts.append(f"capability {properties.major}.{properties.minor}")
+    if major := getattr(properties, "major", None):
+        parts.append(f"capability {major}.{getattr(properties, 'minor', 0)}")
     if driver := getattr(properties, "driver_version", None):
         parts.append(f"driver {driver}")
     if widest_float(device) != torch.float64:

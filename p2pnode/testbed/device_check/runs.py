@@ -144,7 +144,7 @@ class Run:
             before_step()
             with torch.autocast(device.type, torch.bfloat16) if self.autocast else nullcontext():
                 outputs = model(x)
-            self.loss(outputs, y).backward()
+            self.loss(outputs, y).backward()  # type: ignore[no-untyped-call]
             optimizer.step()
             optimizer.zero_grad()
             if (step + 1) % self.local_steps == 0:

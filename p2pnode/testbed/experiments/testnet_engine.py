@@ -17,7 +17,7 @@ from p2pnode.node.runtime.task_setup import describe_task
 from p2pnode.testbed.experiments.engine import Event, Perform, local
 from p2pnode.testbed.simulation.invariants import diameter
 from p2pnode.testbed.simulation.trial import Outcome, Trial
-from p2pnode.testbed.testnet.placement import devices_named
+from p2pnode.testbed.testnet.placement import devices_of_tasks
 from p2pnode.testbed.testnet.testnet import NodeView, Testnet, TestnetConfig
 
 STALL_S = 120.0
@@ -87,6 +87,6 @@ def _plan(trial: Trial, out: Path) -> TestnetConfig:
     }
     data_dir = None if trial.data_dir is None else str(trial.data_dir.resolve())
     byzantine = trial.byzantine if trial.attack else 0
-    devices = devices_named(trial.device)
+    devices = devices_of_tasks(trial.device)
     config = TestnetConfig(out, values, trial.nodes, byzantine, trial.attack, data_dir, STALL_S, devices=devices)
     return config if spec is None else replace(config, source=spec.source, start=spec.start)

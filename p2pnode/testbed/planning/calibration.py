@@ -94,12 +94,14 @@ def calibrate(
     *,
     here: bool,
     tls: bool,
+    gpus: int = 0,
 ) -> Calibration:
     """Measure the parts of a step of the planned network.
 
     Args:
         here: whether all nodes share this machine.
         tls: whether TLS protects vectors.
+        gpus: as in `Calibration`.
     """
     length = recipe.vector_length(subject.parameters)
     threads = torch.get_num_threads()
@@ -123,7 +125,7 @@ def calibrate(
     seconds["hashing"] /= 4 * min(length, AGGREGATED_MAX)
     seconds["writing"] = seconds.get("writing", 0.0) / _WRITTEN_BYTES
     seconds.update(subject.seconds.items())
-    return Calibration(aggregating=aggregating, cores=load.cores, **cast(dict[str, float], seconds))
+    return Calibration(aggregating=aggregating, cores=load.cores, gpus=gpus, **cast(dict[str, float], seconds))
 
 
 def _parts(recipe: Recipe, length: int, f: int, aggregations: set[Aggregation]) -> dict[Part, Callable[[], object]]:

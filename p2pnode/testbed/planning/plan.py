@@ -33,7 +33,7 @@ from p2pnode.testbed.planning.masks import described
 from p2pnode.testbed.planning.privacy import privacy_plan
 from p2pnode.testbed.planning.proposal import propose
 from p2pnode.testbed.planning.subject import of_script, of_task
-from p2pnode.testbed.testnet.placement import AUTO, CPU, devices_named
+from p2pnode.testbed.testnet.placement import AUTO, CPU, present_gpus
 from p2pnode.testbed.testnet.testnet import EVALUATIONS
 from p2pnode.training.tasks.user_task import load_task
 
@@ -55,7 +55,7 @@ def plan(
         own: the code of the user's own task, or what their script has measured.
         start_bytes: of its initial weights.
         devices: among which the nodes on this machine are dealt. A task is timed on the first one; by default on the
-            first GPU, or else on the CPU.
+            device that a node would choose.
 
     Raises:
         ConfigError: if a value is wrong, or the recipe needs more members.
@@ -85,8 +85,9 @@ def plan(
         if devices and len(subject.devices) == 1:  # the script calls the GPU that it was dealt its first one
             subject = replace(subject, devices=devices[:1])
     else:
-        devices = devices or devices_named(AUTO)
-        subject = of_task(load_task(own or training.task, data_dir), training, recipe, nodes, devices[0])
+        task = load_task(own or training.task, data_dir)
+        subject = of_task(task, training, recipe, nodes, devices[0] if devices else AUTO)
+        devices = devices or present_gpus()
     training.require_shareable(recipe, committee, subject.parameters)
     private = None
     if training.privacy is not None:
@@ -100,9 +101,11 @@ def plan(
     undefended = replace(network, committee=nobody, recipe=plain)
     aggregations = {*network.aggregations, *undefended.aggregations}
     tls = values["vectors"] == "tls"
-    machine = calibrate(subject, recipe, nodes, network.exchanging.f, aggregations, here=link is None, tls=tls)
-    if set(subject.devices) != {CPU}:  # a script that is not dealt a GPU takes the same one in every node
-        machine = replace(machine, gpus=len(set(devices[:nodes])) or 1)
+    # A script that is not dealt a GPU takes the same one in every node.
+    gpus = 0 if set(subject.devices) == {CPU} else len(set(devices[:nodes])) or 1
+    machine = calibrate(
+        subject, recipe, nodes, network.exchanging.f, aggregations, here=link is None, tls=tls, gpus=gpus
+    )
     seconds, without = (step_seconds(one, machine, link) for one in (network, undefended))
     proposal, hidden = None, None
     if not recipe.shares_noise:  # it has one gradient a round

@@ -13,9 +13,11 @@ from p2pnode.errors import ConfigError
 from p2pnode.extensions.user_code import user_code_errors
 from p2pnode.loop.probing.description import Description
 from p2pnode.monitoring.memory import peak_bytes
-from p2pnode.training.devices import is_gpu, resolve_devices, wait_for
+from p2pnode.training.devices import is_gpu, wait_for
 from p2pnode.training.differential_privacy.private_gradients import seeded_sums
+from p2pnode.training.rehearsal import on_a_device_that_works
 from p2pnode.training.tasks.task import Task
+from p2pnode.training.trainer import Trainer
 from p2pnode.training.trainer_class import trainer_class
 
 _EVALUATED: int = NodeConfig.model_fields["evaluate_samples"].default
@@ -53,18 +55,25 @@ def of_task(task: Task, training: Training, recipe: Recipe, nodes: int, device: 
         ConfigError: if the batch is larger than a node's part of the data.
     """
     indices = task.part(0, nodes, 0, training.alpha)
-    private = seeded_sums(training, recipe, len(indices), 0, 0)
-    trainer = trainer_class(recipe)(task, indices, 0, 0, training, recipe, device, private=private)
-    if task.optimiser is not None:  # it makes its state in the first step
-        trainer.adopt(trainer.step(0))
-    state = sum(tensor.nbytes for tensor in trainer.local_state().values())
-    parts: dict[str, Callable[[], object]] = {
-        "gradient": lambda: trainer.step(training.steps - 1),
-        "evaluation": lambda: trainer.evaluate(_EVALUATED),
-    }
-    for part in parts.values():
-        part()
-    if not is_gpu(first := resolve_devices(device)[0]):
+
+    def parts_of(trainer: Trainer) -> dict[str, Callable[[], object]]:
+        return {
+            "gradient": lambda: trainer.step(training.steps - 1),
+            "evaluation": lambda: trainer.evaluate(_EVALUATED),
+        }
+
+    def tried(name: str) -> Trainer:
+        private = seeded_sums(training, recipe, len(indices), 0, 0)
+        trainer = trainer_class(recipe)(task, indices, 0, 0, training, recipe, name, private=private)
+        if task.optimiser is not None:  # it makes its state in the first step
+            trainer.adopt(trainer.step(0))
+        for part in parts_of(trainer).values():
+            part()
+        return trainer
+
+    trainer = on_a_device_that_works(device, tried)
+    state, parts = sum(tensor.nbytes for tensor in trainer.local_state().values()), parts_of(trainer)
+    if not is_gpu(first := next(trainer.parameters()).device):
         return Subject(trainer.length, peak_bytes(), state, len(indices), parts)
     seconds = {name: _elapsed_seconds(part, first) for name, part in parts.items()}
     return Subject(trainer.length, peak_bytes(), state, len(indices), seconds=seconds, devices=[str(first)])

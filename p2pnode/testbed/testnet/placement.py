@@ -11,6 +11,9 @@ from p2pnode.errors import ConfigError
 
 CPU, AUTO = "cpu", "auto"
 
+LEFT_THE_GPU = "device: it trains on the CPU"
+"""A node's warning begins with these words if it chose its GPU itself, and its task has failed there."""
+
 
 def present_gpus() -> tuple[str, ...]:
     """Returns the names of this machine's GPUs, such as `cuda:0`. A later fork of this process may not use them."""
@@ -45,6 +48,11 @@ def devices_named(option: str) -> tuple[str, ...]:
                 code="device.unavailable",
             )
     return tuple(device for name in names for device in known[name])
+
+
+def devices_of_tasks(option: str | None) -> tuple[str, ...]:
+    """Returns the devices that the user has chosen for plain nodes, or none if the testnet is to choose."""
+    return () if option is None or option == AUTO else devices_named(option)
 
 
 def devices_of_scripts(option: str | None) -> tuple[str, ...]:

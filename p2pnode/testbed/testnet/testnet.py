@@ -37,7 +37,7 @@ from p2pnode.node.membership.network_creation import MemberSpec, build_genesis, 
 from p2pnode.storage.start_file import StartFile
 from p2pnode.system.json_text import dump_json
 from p2pnode.testbed.attacks.registry import PoisonTarget, has_backdoor, poison_attack
-from p2pnode.testbed.testnet.placement import present_gpus
+from p2pnode.testbed.testnet.placement import CPU, LEFT_THE_GPU, present_gpus
 from p2pnode.testbed.testnet.processes import ProcessProvider
 from p2pnode.testbed.testnet.provider import NodeView, Provider, TestnetFailed, free_ports
 from p2pnode.testbed.testnet.relaying import FOLDER, relaying
@@ -230,7 +230,8 @@ class Testnet:
     def _deal(self, devices: Sequence[str]) -> None:
         """Gives each node one of the devices, and writes it into the `node.toml` of a plain node that names none.
 
-        A machine's only GPU is the default of every node. It is not written, so that the homes also work elsewhere.
+        A machine's only GPU is the default of every node. It is not written, so that the homes also work elsewhere,
+        and a task that fails on the GPU trains on the CPU.
         """
         for node, device in zip(self.nodes, cycle(devices)):
             node.device = device
@@ -358,6 +359,7 @@ class Testnet:
             if node.exit is not None and node.exit > 0 and not (node.result or {}).get("failure"):
                 raise TestnetFailed(
                     f"{node.name} failed with exit code {node.exit}: {_why_failed(node.home)}",
+                    remedy="if the task runs only on the CPU, add --device cpu" if self._was_given_a_gpu(node) else "",
                     code="testnet.node-failed",
                 )
         if all(node.exit is not None and node.result is None for node in self.honest):
@@ -378,6 +380,10 @@ class Testnet:
                 raise TestnetFailed(
                     f"no step in {seconds:g} s: {self._why_stalled()}", remedy=remedy, code="testnet.stalled"
                 )
+
+    def _was_given_a_gpu(self, node: NodeView) -> bool:
+        """Returns whether the node was dealt a GPU that the user did not ask for, and has never answered."""
+        return not (self.plan.devices or node.status) and node.device not in (None, CPU)
 
     def _is_awaited(self, node: NodeView) -> bool:
         return any(node.name in other.status.get("waiting_for", ()) for other in self.honest)
@@ -413,6 +419,8 @@ class Testnet:
         recipe, steps = self.genesis.resolved_recipe, self.genesis.training.steps
         latest = max(results, key=lambda result: result["first_step_at"])  # perhaps a member that joined
         timed = latest["steps"] + latest["skipped"]
+        warned = (finding for result in results for finding in result.get("findings", ()))
+        left = next((one["message"] for one in warned if one["text"].startswith(LEFT_THE_GPU)), None)
         return {
             "nodes": self.plan.nodes,
             "byzantine": self.plan.byzantine,
@@ -433,7 +441,8 @@ class Testnet:
             "task": self.genesis.training.task,
             "attack": ",".join(self.plan.attacks) if self.plan.byzantine else None,
             "engine": self.plan.provider.engine,
-            "devices": {node.name: node.device for node in self.nodes if node.device is not None},
+            "devices": {node.name: CPU if left else node.device for node in self.nodes if node.device is not None},
+            "device_notes": [left] if left else [],
             "relay": self._relay and str(self._relay),
             "seed": self.genesis.seed,
             "steps": steps,
