@@ -6,7 +6,7 @@ from collections.abc import Iterable
 import torch
 from torch import Tensor
 
-from p2pnode.training.devices import CPU, is_gpu
+from p2pnode.training.devices import CPU
 from p2pnode.training.host_copies import uploaded
 from p2pnode.training.parameters.tensors import is_dense
 
@@ -25,7 +25,7 @@ def overwrite(pairs: Iterable[tuple[Tensor, Tensor]]) -> None:
     waiting: list[tuple[Tensor, Tensor]] = []
     filled = 0
     for target, source in pairs:
-        if not is_gpu(target.device) or not is_dense(target) or target.nbytes > JOINED_BYTES_MAX:
+        if target.is_cpu or not is_dense(target) or target.nbytes > JOINED_BYTES_MAX:
             target.copy_(source)
             continue
         if filled + target.nbytes > JOINED_BYTES_MAX:

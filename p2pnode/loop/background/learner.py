@@ -23,8 +23,10 @@ from p2pnode.findings import Finding
 from p2pnode.loop.entry_points import EntryPoint
 from p2pnode.loop.weights.live_model import LiveModel
 from p2pnode.training.evaluation.scoring import Evaluation
+from p2pnode.training.host_copies import each_on_host
 from p2pnode.training.overlap import NO_OVERLAP, RUNNING, Overlap, Phase, Progress
 from p2pnode.training.parameters.normalisation import load_statistics, running_statistics
+from p2pnode.training.parameters.sharded import pieces
 from p2pnode.training.parameters.tensors import assign
 
 Answer = TypeVar("Answer")
@@ -282,7 +284,9 @@ class LoopLearner:
 
     def _copy_own(self) -> Tensor:
         """Returns a flat float32 copy of the personal parameters and running statistics, which no round exchanges."""
-        return self._model.read(self._model.own)
+        own = each_on_host((piece for tensor in self._model.own for piece in pieces(tensor)), copied=False)
+        parts = [each.float().flatten() for each in own]
+        return torch.cat(parts) if parts else torch.empty(0, device="cpu")
 
     def ask(self, work: Callable[[], Answer], enough: Callable[[int], bool] | None = None) -> Answer:
         """Has the loop's thread run `work` between two optimizer steps, waits for it, and returns its result.

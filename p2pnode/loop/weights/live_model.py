@@ -22,7 +22,7 @@ from p2pnode.training.parameters.flat_model import exchanged_parameters, trainab
 from p2pnode.training.parameters.normalisation import norm_layers
 from p2pnode.training.parameters.personal import Personal, is_personal, personal_part
 from p2pnode.training.parameters.sharded import local
-from p2pnode.training.parameters.tensors import is_dense, parts, raw
+from p2pnode.training.parameters.tensors import is_dense, parts
 from p2pnode.training.parameters.transfers import Transfers, chunks
 from p2pnode.training.parameters.weights import content, plain_names
 
@@ -151,12 +151,11 @@ class LiveModel:
         """Returns True if the weight of this name belongs to a layer that each site trains for itself."""
         return is_personal(name, self.personal)
 
-    def read(self, tensors: Sequence[Tensor] | None = None) -> Tensor:
-        """Returns a copy of these tensors, by default the exchanged parameters, as a flat float32 vector on the CPU."""
-        tensors = self.exchanged if tensors is None else tensors
-        vector = torch.empty(sum(each.numel() for each in tensors), dtype=torch.float32, device=CPU)
-        self._transfers.follow(tensors)
-        self._transfers.read(tensors, vector)
+    def read(self) -> Tensor:
+        """Returns a copy of the exchanged parameters as one flat float32 vector on the CPU."""
+        vector = torch.empty(self.length, dtype=torch.float32, device=CPU)
+        self._transfers.follow(self.exchanged)
+        self._transfers.read(self.exchanged, vector)
         return vector
 
     def write(self, vector: Tensor) -> None:
@@ -280,7 +279,12 @@ def checksums(groups: Iterable[Iterable[Tensor]]) -> list[int]:
     """Returns the `checksum` of each group of tensors. The host waits for a GPU no more often than for one group."""
     dense = [[part for each in group for part in parts(local(each)).values() if part.numel()] for group in groups]
     taken = samples(chain.from_iterable(dense))
-    return [zlib.crc32(b"".join(data for each in islice(taken, len(group)) for data in raw(each))) for group in dense]
+    return [zlib.crc32(b"".join(map(_bytes, islice(taken, len(group))))) for group in dense]
+
+
+def _bytes(vector: Tensor) -> bytes:
+    """Returns the bytes of the numbers of a vector on the CPU, which may have any stride and dtype."""
+    return torch.empty(len(vector), dtype=vector.dtype, device=CPU).copy_(vector).view(torch.uint8).numpy().tobytes()
 
 
 def checksum(tensors: Iterable[Tensor]) -> int:

@@ -85,6 +85,8 @@ class Snapshot:
         Each item has the tensor's index, the argument of `rows` for the same chunk, and the values.
         """
         pieces = list(self._pieces(indices))
+        if all(live.is_cpu for _, _, live in pieces):
+            return iter(pieces)
         values = each_on_host((live for _, _, live in pieces), copied=False)
         return ((index, rows, now) for (index, rows, _), now in zip(pieces, values, strict=True))
 
