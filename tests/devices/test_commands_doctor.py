@@ -37,6 +37,7 @@ def test_sound_gpus_pass_every_check_and_the_report_names_nobody(gpu, tmp_path):
     assert not [one for one in found.values() if one["verdict"] == "bad"]
     assert done.returncode == 0
     assert {f"device {gpu.type}:1", "fit privacy", "attach overlap", "fit several GPUs"} < set(found)
+    assert gpu.type == "mps" or "16.0 GiB" in found[f"device {gpu.type}:1"]["text"]
     assert "ms in a plain loop" in found["speed"]["text"]
     assert all(line.startswith("checking ") for line in done.stderr.splitlines())
     assert not {socket.gethostname(), getpass.getuser()} & set(done.stdout.split())
@@ -47,7 +48,7 @@ def test_sound_gpus_pass_every_check_and_the_report_names_nobody(gpu, tmp_path):
 def test_gpu_is_described_and_another_name_is_answered_with_those_that_exist(gpu):
     devices, (_, described) = find_gpus("auto")
     assert devices == [gpu]
-    assert "GiB" in described.text
+    assert "torch finds 2 GPUs" in described.text
     assert ("no float64" in described.text) == (gpu.type == "mps")
     for name in ("cpu", f"{gpu.type}:9"):
         devices, (_, refused) = find_gpus(name)

@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from p2pnode.config.genesis import Training
 from p2pnode.config.settings import check
 from p2pnode.findings import Verdict
-from p2pnode.testbed.device_check.report import REPORT_IT
+from p2pnode.testbed.device_check import REPORT_IT
 from p2pnode.testbed.device_check.runs import SAMPLES, Run, Weights, convolutional, linear, mlp, weights_of
 from p2pnode.training.devices import CPU, stay_on, visiting, wait_for
 from p2pnode.training.differential_privacy.private_gradients import seeded_sums

@@ -24,11 +24,10 @@ from tempfile import TemporaryDirectory
 import p2pnode
 from p2pnode.errors import P2PNodeError
 from p2pnode.findings import Finding
+from p2pnode.testbed.device_check import REPORT_IT
 
 CHECK_S = 180.0
 """A check counts as hung after this many seconds. The first one also waits for the GPU's libraries to load."""
-
-REPORT_IT = "report it as a bug, with this whole report"
 
 _MESSAGE_MAX = 400
 """The report shows at most this many characters of an error's message."""

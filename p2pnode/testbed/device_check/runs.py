@@ -22,6 +22,7 @@ from p2pnode.config.site.home import Home
 from p2pnode.errors import P2PNodeError
 from p2pnode.loop.attachment import attach
 from p2pnode.node.membership.network_creation import MemberSpec, create_network
+from p2pnode.testbed.device_check import REPORT_IT
 from p2pnode.testbed.testnet.provider import free_ports
 from p2pnode.training.datasets.randomness import seeded
 from p2pnode.training.devices import CPU
@@ -109,7 +110,7 @@ class Run:
         """Returns the final weights of `fit` on the devices with these names."""
         model, home, (data, test) = self.new_model(), self._home(device), self.data
         if not fit(model, data, self.loss, home.path, test=test, on_step=lambda _: after_round()).finished:
-            raise P2PNodeError("the node was stopped", code="doctor.node-stopped")
+            raise P2PNodeError("the node was stopped", remedy="repeat the command", code="doctor.node-stopped")
         return _as_saved(model, home)
 
     def by_attach(
@@ -171,5 +172,7 @@ def _as_saved(model: nn.Module, home: Home) -> Weights:
     final, saved = weights_of(model), weights.read(home.model)[0]
     for name, tensor in final.items():
         if not torch.equal(saved[name].float(), tensor):
-            raise P2PNodeError(f"the saved model differs from the trained one in {name}", code="doctor.saved-differs")
+            raise P2PNodeError(
+                f"the saved model differs from the trained one in {name}", remedy=REPORT_IT, code="doctor.saved-differs"
+            )
     return final

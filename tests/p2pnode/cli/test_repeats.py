@@ -67,7 +67,7 @@ def test_every_option_keeps_all_its_values_or_names_the_dropped_one(parse, monke
         context, said = parse(name, *words)
         if option.multiple:
             assert (list(context.params[option.name]), said) == (["first", "second"], "")
-        elif flag in LISTS:
+        elif flag in LISTS or (flag == "--device" and name in ("testnet", "plan")):
             assert (context.params[option.name], said) == ("first,second", "")
         else:
             assert not re.search(r"\ba list\b|commas|\d,\d", option.help), f"{flag} needs the annotation CommaList"
