@@ -37,6 +37,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.testing._internal.distributed.fake_pg import FakeStore
 from torch.utils.data import DataLoader
 
+from p2pnode.training.differential_privacy.precision import true_float32
 from tests.test_architecture import ROOT, sources
 
 PRIVATE = re.compile(r"_(?!_.*__$)_?[A-Za-z]\w*")
@@ -314,6 +315,26 @@ def test_transforms_are_visible_and_can_be_left():
     torch.func.vmap(torch.func.grad(function))(torch.zeros(1, 1))
     assert (seen, outer.item()) == ([(True, False)], 1)
     assert (torch._C._are_functorch_transforms_active(), torch._C._has_storage(outer)) == (False, True)
+
+
+@asserts("_get_cudnn_allow_tf32", "_set_cudnn_allow_tf32", "_get_onednn_allow_tf32", "_set_onednn_allow_tf32")
+def test_older_switches_of_tensorfloat32():
+    with true_float32():  # restores them
+        for allowed in (True, False):
+            torch._C._set_cudnn_allow_tf32(allowed)
+            assert torch._C._get_cudnn_allow_tf32() is torch.backends.cudnn.allow_tf32 is allowed
+    assert torch._C._get_onednn_allow_tf32() is torch.backends.mkldnn.allow_tf32
+    assert callable(torch._C._set_onednn_allow_tf32)
+
+
+@asserts("_get_fp32_precision_getter", "_set_fp32_precision_setter")
+def test_newer_switches_of_tensorfloat32():
+    assert hasattr(torch._C, "_set_fp32_precision_setter") == hasattr(torch.backends, "fp32_precision")
+    if hasattr(torch.backends, "fp32_precision"):
+        with true_float32():
+            torch._C._set_fp32_precision_setter("cuda", "conv", "ieee")
+            assert torch._C._get_fp32_precision_getter("cuda", "conv") == "ieee"
+            assert torch.backends.cudnn.conv.fp32_precision == "ieee"
 
 
 @asserts("_current_graph_task_id")

@@ -25,12 +25,14 @@ _SAME_ON_CPU, _SAME_ON_GPU = 1e-6, 1e-5
 _SUMMED_AT_ONCE = 2**18
 
 
-def on_a_device_that_works(device: str, attempt: Callable[[str], Trainer]) -> Trainer:
+def on_a_device_that_works(
+    device: str, attempt: Callable[[str], Trainer], warn: Callable[[str], object] = lambda _: None
+) -> Trainer:
     """Returns the trainer that `attempt` builds and rehearses on the device with this name.
 
     The user has not asked for the GPU that `auto` finds, and code that was written for the CPU may not run there: its
     loss may hold a tensor on the CPU, or it may need float64. Such a task trains on the CPU, as it would on a machine
-    without a GPU, and the trainer has a notice of it. A GPU that is too small stays an error, since the CPU may need
+    without a GPU, and `warn` gets the reason. A GPU that is too small stays an error, since the CPU may need
     weeks for such a model.
     """
     try:
@@ -46,7 +48,7 @@ def on_a_device_that_works(device: str, attempt: Callable[[str], Trainer]) -> Tr
                     f"This was on {gpu}, since node.toml names no device. On the CPU: {describe_error(on_cpu)}"
                 )
             raise error from error.__cause__
-        trainer.notices.add(
+        warn(
             f"device: it trains on the CPU, because it fails on {gpu}: {describe_error(error)}. Remedy: put the model "
             f'and all tensors of the loss on {gpu}, or set device = "cpu" in node.toml'
         )

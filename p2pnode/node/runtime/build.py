@@ -316,7 +316,7 @@ def _built_in_learner(
             raise
         return trainer
 
-    trainer = on_a_device_that_works(config.device, rehearsed)
+    trainer = on_a_device_that_works(config.device, rehearsed, lambda why: log.warning("left the GPU", reason=why))
     wait_for(each.device for each in trainer.parameters())  # the caller of `fit` reads them next, on its own stream
     of_the_loader, of_this_node = trainer.batch_sizes
     if of_the_loader not in (None, of_this_node):

@@ -11,9 +11,6 @@ from p2pnode.errors import ConfigError
 
 CPU, AUTO = "cpu", "auto"
 
-LEFT_THE_GPU = "device: it trains on the CPU"
-"""A node's warning begins with these words if it chose its GPU itself, and its task has failed there."""
-
 
 def present_gpus() -> tuple[str, ...]:
     """Returns the names of this machine's GPUs, such as `cuda:0`. A later fork of this process may not use them."""

@@ -37,7 +37,7 @@ from p2pnode.node.membership.network_creation import MemberSpec, build_genesis, 
 from p2pnode.storage.start_file import StartFile
 from p2pnode.system.json_text import dump_json
 from p2pnode.testbed.attacks.registry import PoisonTarget, has_backdoor, poison_attack
-from p2pnode.testbed.testnet.placement import CPU, LEFT_THE_GPU, present_gpus
+from p2pnode.testbed.testnet.placement import CPU, present_gpus
 from p2pnode.testbed.testnet.processes import ProcessProvider
 from p2pnode.testbed.testnet.provider import NodeView, Provider, TestnetFailed, free_ports
 from p2pnode.testbed.testnet.relaying import FOLDER, relaying
@@ -420,7 +420,7 @@ class Testnet:
         latest = max(results, key=lambda result: result["first_step_at"])  # perhaps a member that joined
         timed = latest["steps"] + latest["skipped"]
         warned = (finding for result in results for finding in result.get("findings", ()))
-        left = next((one["message"] for one in warned if one["text"].startswith(LEFT_THE_GPU)), None)
+        left = next((one["message"] for one in warned if one["code"] == "run.left-the-gpu"), None)
         return {
             "nodes": self.plan.nodes,
             "byzantine": self.plan.byzantine,

@@ -47,6 +47,7 @@ def test_any_layout_and_dtype_is_written_and_read_in_the_vectors_order(device):
 @needs_gpu
 def test_update_has_the_marked_weights_while_the_gpu_trains_on():
     live, progress, update = [torch.zeros(64, device="cuda")], Progress(), torch.zeros(64)
+    torch.cuda.synchronize()
     with torch.cuda.stream(torch.cuda.Stream()):
         torch.cuda._sleep(10**8)
         live[0] += 1
