@@ -17,8 +17,8 @@ from p2pnode.training.devices import CPU, is_gpu, pins_memory, visiting
 PARCEL_BYTES = 2**25
 """A download makes the host wait once for about this many bytes. This bounds the pinned memory that it needs."""
 
-JOINED_BYTES = 2**20
-"""Small tensors are joined on their GPU up to this many bytes, and are then copied together.
+JOINED_BYTES = 2**22
+"""Small tensors are copied together, up to this many bytes. This bounds the memory that a copy takes on the GPU.
 
 Each copy has a fixed cost. Without pinned memory, each also makes the host wait.
 """
@@ -35,6 +35,24 @@ def uploaded(tensor: Tensor, device: torch.device) -> Tensor:
         return tensor.to(device)
     with visiting(device):
         return torch.empty_like(tensor, device=CPU, pin_memory=True).copy_(tensor).to(device, non_blocking=True)
+
+
+def overwrite(pairs: Iterable[tuple[Tensor, Tensor]]) -> None:
+    """Copies the second tensor of each pair, which is on the CPU, into the first, which may have any device and dtype.
+
+    Both tensors have the same shape. The host waits for a GPU only to write a tensor of more than `JOINED_BYTES`.
+    """
+
+    def small_ones() -> Iterator[tuple[Tensor, Tensor]]:
+        for target, source in pairs:
+            if is_gpu(target.device) and _is_plain(target.detach()) and target.nbytes <= JOINED_BYTES:
+                yield target, source
+            else:
+                target.copy_(source)
+
+    for group in grouped(small_ones(), lambda pair: _kind_and_bytes(pair[0]), JOINED_BYTES):
+        targets, values = [target for target, _ in group], joined([source.to(target.dtype) for target, source in group])
+        scatter(uploaded(values, targets[0].device), targets)
 
 
 class BatchUploads:
@@ -120,13 +138,12 @@ def _downloaded(parcel: list[Tensor], *, copied: bool) -> Iterator[Tensor]:
         if is_gpu(tensor.device) and _is_plain(tensor) and tensor.nbytes <= PARCEL_BYTES
     ]
     staged: dict[int, Tensor] = {}
-    for group in grouped(suited, lambda each: ((each[1].device, each[1].dtype), each[1].nbytes), JOINED_BYTES):
-        values = joined([tensor for _, tensor in group])
+    for group in grouped(suited, lambda each: _kind_and_bytes(each[1]), JOINED_BYTES):
+        values = joined(tensors := [tensor for _, tensor in group])
         with visiting(values.device):
             pins = pins_memory(values.device)
             arriving = torch.empty_like(values, device=CPU, pin_memory=pins).copy_(values, non_blocking=pins)
-        parts = arriving.split_with_sizes([tensor.numel() for _, tensor in group])
-        staged.update(zip((place for place, _ in group), parts, strict=True))
+        staged.update(zip((place for place, _ in group), split_like(arriving, tensors), strict=True))
     for device in filter(pins_memory, {tensor.device for _, tensor in suited}):
         with visiting(device):
             torch.accelerator.current_stream(device).synchronize()
@@ -159,6 +176,21 @@ def grouped(
 def joined(tensors: Sequence[Tensor]) -> Tensor:
     """Returns the elements of these tensors, which have one device and dtype, in one contiguous vector for reading."""
     return tensors[0].contiguous().flatten() if len(tensors) == 1 else torch.cat([each.flatten() for each in tensors])
+
+
+def split_like(flat: Tensor, tensors: Sequence[Tensor]) -> list[Tensor]:
+    """Splits a flat tensor into one view for each of the tensors, with as many elements."""
+    return list(flat.split_with_sizes([each.numel() for each in tensors]))
+
+
+def scatter(flat: Tensor, tensors: Sequence[Tensor]) -> None:
+    """Copies the consecutive parts of a flat tensor into these tensors, and so undoes `joined`."""
+    for tensor, part in zip(tensors, split_like(flat, tensors), strict=True):
+        tensor.copy_(part.view(tensor.shape))
+
+
+def _kind_and_bytes(tensor: Tensor) -> tuple[Hashable, int]:
+    return (tensor.device, tensor.dtype), tensor.nbytes
 
 
 def _is_plain(tensor: Tensor) -> bool:

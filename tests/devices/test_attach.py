@@ -11,10 +11,11 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, TensorDataset
 
 import p2pnode
-from p2pnode.loop import environment, uploads
+from p2pnode.loop import environment
 from p2pnode.loop.distributed import ranks
 from p2pnode.loop.weights.live_model import checksum
 from p2pnode.loop.weights.snapshot import Snapshot
+from p2pnode.training import host_copies
 from tests.devices import strict_device
 from tests.loops import codes_of, homes_for
 
@@ -22,7 +23,7 @@ ALL_KINDS = pytest.mark.kinds("cuda", "xpu", "mps")
 
 ROUND_WAITS_MAX, VALIDATION_WAITS_MAX = 16, 16
 
-OF_THE_SEARCH = ("copies.py", "uploads.py", "host_copies.py", "devices.py")
+OF_THE_SEARCH = ("copies.py", "host_copies.py", "devices.py")
 """The search for copies waits in these files."""
 
 
@@ -173,7 +174,7 @@ def test_sample_of_another_memory_format_is_the_same_and_needs_no_whole_copy(gpu
 
 @ALL_KINDS
 def test_snapshot_restores_any_tensors_within_a_bound_of_memory(gpu, counters, monkeypatch):
-    monkeypatch.setattr(uploads, "JOINED_BYTES_MAX", 2**10)
+    monkeypatch.setattr(host_copies, "JOINED_BYTES", 2**10)
     values = [torch.randn(2, 3, 2, 2).to(memory_format=torch.channels_last), torch.tensor(3), torch.rand(5) < 0.5]
     values += [torch.randn(7).bfloat16(), torch.empty(0, 2), torch.randn(2**10), *torch.randn(100, 50)]
     snapshot = Snapshot.taken(tensors := [each.to(gpu) for each in values], None)
@@ -181,7 +182,7 @@ def test_snapshot_restores_any_tensors_within_a_bound_of_memory(gpu, counters, m
         each.zero_()
     strict_device.reset()
     snapshot.restore()
-    assert counters.peak[0] - counters.held[0] <= uploads.JOINED_BYTES_MAX
+    assert counters.peak[0] - counters.held[0] <= host_copies.JOINED_BYTES
     assert all(each.cpu().equal(value) for each, value in zip(tensors, values, strict=True))
 
 

@@ -17,9 +17,8 @@ from torch import Tensor, distributed
 
 from p2pnode.errors import ConfigError, P2PNodeError, with_remedy
 from p2pnode.loop.entry_points import ATTACH, EntryPoint
-from p2pnode.loop.uploads import overwrite
 from p2pnode.training.devices import CPU
-from p2pnode.training.host_copies import each_on_host
+from p2pnode.training.host_copies import each_on_host, overwrite
 from p2pnode.training.parameters.sharded import is_sharded
 
 _WAIT = timedelta(days=365)

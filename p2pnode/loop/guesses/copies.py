@@ -21,9 +21,8 @@ from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.entry_points import ATTACH, EntryPoint
 from p2pnode.loop.guesses import objects
 from p2pnode.loop.site import Backend
-from p2pnode.loop.uploads import overwrite
 from p2pnode.training.devices import wait_for
-from p2pnode.training.host_copies import each_on_host, on_host
+from p2pnode.training.host_copies import each_on_host, on_host, overwrite
 from p2pnode.training.notices import seem_trained
 from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.sharded import is_sharded, local

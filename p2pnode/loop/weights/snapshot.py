@@ -12,9 +12,8 @@ import torch
 from torch import Tensor
 
 from p2pnode.arrays import scratch
-from p2pnode.loop.uploads import overwrite
 from p2pnode.training.devices import CPU
-from p2pnode.training.host_copies import each_on_host
+from p2pnode.training.host_copies import each_on_host, overwrite
 from p2pnode.training.parameters.sharded import local
 from p2pnode.training.parameters.tensors import is_dense
 from p2pnode.training.parameters.transfers import CHUNK

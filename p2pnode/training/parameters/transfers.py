@@ -15,7 +15,7 @@ from torch import Tensor
 from p2pnode.aggregation.kernels import openmp, threads
 from p2pnode.arrays import scratch
 from p2pnode.training.devices import CPU, is_gpu, pins_memory, visiting
-from p2pnode.training.host_copies import JOINED_BYTES, PARCEL_BYTES, grouped, joined
+from p2pnode.training.host_copies import JOINED_BYTES, PARCEL_BYTES, grouped, joined, scatter, split_like
 from p2pnode.training.parameters.flat_model import is_finite, require_finite
 
 CHUNK = 2**18
@@ -96,16 +96,16 @@ class GpuLane(Lane):
         for group, place in _joinable(parcel, buffer):
             place.copy_(joined([values.float() for values in group]), non_blocking=self._pins)
         self._wait()
-        return _split(buffer, parcel)
+        return split_like(buffer, parcel)
 
     def upload(self, sources: Sequence[Tensor], parcel: Sequence[Tensor]) -> None:
         if self._uploading:
             self._wait()
         self._uploading, buffer = self._pins, self._buffer_for(parcel)
-        for source, place in zip(sources, _split(buffer, parcel), strict=True):
+        for source, place in zip(sources, split_like(buffer, parcel), strict=True):
             place.copy_(source)
         for group, place in _joinable(parcel, buffer):
-            super().upload(_split(place.to(self._device, non_blocking=self._pins), group), group)
+            scatter(place.to(self._device, non_blocking=self._pins), group)
 
     def _wait(self) -> None:
         # Apple's streams cannot be waited for directly, but their events can.
@@ -119,11 +119,6 @@ class GpuLane(Lane):
             with visiting(self._device), torch.inference_mode(False):
                 self._buffer = torch.empty(length, dtype=torch.float32, device=CPU, pin_memory=self._pins)
         return self._buffer[:length]
-
-
-def _split(flat: Tensor, tensors: Sequence[Tensor]) -> list[Tensor]:
-    """Splits a flat tensor into one part for each of the tensors, with as many elements."""
-    return list(flat.split_with_sizes([each.numel() for each in tensors]))
 
 
 def _joinable(parcel: Sequence[Tensor], buffer: Tensor) -> Iterator[tuple[list[Tensor], Tensor]]:
