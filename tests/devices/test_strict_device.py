@@ -130,3 +130,13 @@ def test_child_processes_can_have_gpus(start, gpu, children_have_gpus, request):
     request.getfixturevalue(start)
     code = "import torch; print(torch.ones(1, device=torch.accelerator.current_accelerator()).device)"
     assert subprocess.check_output([sys.executable, "-c", code], text=True).strip() == str(gpu)
+
+
+@every_kind
+def test_convolution_has_the_gradient_of_the_cpu(gpu):
+    def gradient(device):
+        own = kernel.to(device).requires_grad_()
+        return torch.autograd.grad(torch.conv2d(images.to(device), own).square().sum(), own)[0].cpu()
+
+    kernel, images = torch.randn(3, 2, 3, 3), torch.randn(2, 2, 5, 5)
+    torch.testing.assert_close(gradient(gpu), gradient("cpu"))
