@@ -24,7 +24,7 @@ STOP_S = 15.0
 """Limit for a node to end after SIGTERM. An idle machine needs 5 s."""
 
 CHOSEN = ["nodes", "byzantine", "f", "recipe", "collusion", "exchanges", "task", "attack", "engine"]
-CHOSEN += ["relay", "seed", "steps"]
+CHOSEN += ["devices", "device_notes", "relay", "seed", "steps"]
 SPEED = ["seconds", "startup_seconds", "steps_per_second"]
 LEARNED = ["accuracy_min", "accuracy_mean", "disagreement", "scores", "data_notes"]
 LEARNED += ["honest", "attackers", "evidence", "failures"]
