@@ -24,8 +24,9 @@ STOP_S = 15.0
 """Limit for a node to end after SIGTERM. An idle machine needs 5 s."""
 
 CHOSEN = ["nodes", "byzantine", "f", "recipe", "collusion", "exchanges", "task", "attack", "engine"]
-CHOSEN += ["devices", "device_notes", "relay", "seed", "steps"]
+CHOSEN += ["relay", "seed", "steps"]
 SPEED = ["seconds", "startup_seconds", "steps_per_second"]
+PLACED = ["devices", "device_notes"]
 LEARNED = ["accuracy_min", "accuracy_mean", "disagreement", "scores", "data_notes"]
 LEARNED += ["honest", "attackers", "evidence", "failures"]
 HONEST = [
@@ -116,7 +117,7 @@ def test_testnet_survives_and_proves_the_default_attack(tmp_path, call, warm):
     out = tmp_path / "net"
     with running_testnet(out, "--steps", 50) as process:
         summary = summary_of(process, out)
-    assert list(summary) == CHOSEN + SPEED + LEARNED
+    assert list(summary) == CHOSEN + PLACED + SPEED + LEARNED
     assert not summary["failures"]
     assert [list(node) for node in summary["honest"]] == [HONEST] * 6
     exchange = {"what": "model", "broadcast": "signed-echo", "gathered": 6, "rule": "trimmed-mean", "sub_rounds": 1}
