@@ -15,12 +15,10 @@ from p2pnode.testbed.device_check.machine import find_gpus
 from tests.loopback import PATIENCE_S
 
 BRIEFLY = """
-import time, torch
+import time
 from p2pnode.cli import run
 from p2pnode.testbed.device_check import checks
 checks._ROUND_S = 0.01
-if torch.accelerator.current_accelerator().type == "mps":  # The imitation has convolutions only as cuda.
-    torch.nn.Conv2d.forward = lambda layer, x: layer._conv_forward(x.cpu(), layer.weight.cpu(), None).to(x.device)
 run(time.time())
 """
 
