@@ -30,6 +30,7 @@ from p2pnode.storage.homes.runs import Runs
 from p2pnode.system.json_text import finite
 from p2pnode.training.evaluation.scoring import Evaluation
 from p2pnode.training.parameters import weights
+from p2pnode.training.rehearsal import for_evaluation
 from p2pnode.training.tasks import registry
 from p2pnode.training.tasks.task import Task, build
 from p2pnode.training.tasks.user_task import load_task
@@ -99,12 +100,13 @@ class TrainedModel:
 
 
 @user_code_errors()
-def load_from_home(home: Home, source: str | None = None) -> TrainedModel:
+def load_from_home(home: Home, source: str | None = None, device: str = "auto") -> TrainedModel:
     """Load the model from a home's checkpoint. The node may be running.
 
     Args:
         home: the node's files.
         source: the task's code; None uses the entry in `node.toml`.
+        device: see `resolve_devices`; `auto` uses the entry in `node.toml`.
 
     Raises:
         ConfigError: if the home has an error, or the task's code is not configured.
@@ -115,7 +117,11 @@ def load_from_home(home: Home, source: str | None = None) -> TrainedModel:
     genesis = _genesis(home, config)
     data_dir = Path(config.data_dir) if config.data_dir else None
     given = None if source is None else load_task(source, data_dir)
-    trainer = build_trainer(home, genesis, config, member_index(home, genesis, config.name), given)
+    me = member_index(home, genesis, config.name)
+    trainer = for_evaluation(
+        config.device if device == "auto" else device,
+        lambda name: build_trainer(home, genesis, config.model_copy(update={"device": name}), me, given),
+    )
     if only_model := _has_only_final_model(home, genesis):
         step = step_of(home.model)
     else:
@@ -300,9 +306,8 @@ def load_from_file(file: Path, text: str | None, data_dir: Path | None, device: 
     rows = torch.arange(len(task.train), device="cpu")
     schedule = Training(steps=1, local_batch=min(_CALIBRATION_BATCH, len(rows)), momentum=0.0, lr=1.0)
     seed = metadata.get("seed", "")  # draws the constants that the file lacks
-    trainer = Trainer(
-        task.starting(tensors, file), rows, int(seed) if seed.isdecimal() else 0, 0, schedule, device=device
-    )
+    started, number = task.starting(tensors, file), int(seed) if seed.isdecimal() else 0
+    trainer = for_evaluation(device, lambda name: Trainer(started, rows, number, 0, schedule, device=name))
     if weights.lacks_running_statistics(trainer.module, tensors):
         trainer.calibrate()
     step = metadata.get("step", "")

@@ -95,7 +95,8 @@ def _copes(task: Task, features: Batch, labels: Batch) -> bool:
     module = task.model(seed=0)
     modes, device = {layer: layer.training for layer in module.modules()}, next(module.parameters()).device
     try:
-        return is_finite(task.loss(call(module.eval(), moved(features, device)), moved(labels, device)))
+        with task.defaults_on(device):
+            return is_finite(task.loss(call(module.eval(), moved(features, device)), moved(labels, device)))
     except RuntimeError:  # torch's losses of probabilities reject NaN
         return False
     finally:

@@ -17,7 +17,7 @@ from torch.func import functional_call, grad, vmap
 
 from p2pnode.config.genesis import Training
 from p2pnode.errors import ConfigError
-from p2pnode.training.devices import resolve_devices, stay_on
+from p2pnode.training.devices import is_thread_safe, resolve_devices, stay_on
 from p2pnode.training.evaluation.scoring import Evaluation
 from p2pnode.training.parameters.flat_model import FlatModel, trainable_parameters
 from p2pnode.training.tasks.registry import TASKS
@@ -67,7 +67,8 @@ class BatchedGradients:
         self._task = task
         self._device = resolve_devices(device)[0]
         stay_on(self._device)
-        workers = workers if task.name in TASKS else 1  # other models may draw from the global randomness
+        # Other models may draw from the global randomness.
+        workers = workers if task.name in TASKS and is_thread_safe(self._device) else 1
         self._workers = workers
         small = self._device.type != "cpu" or task.dimension <= BATCHED_PARAMETERS_MAX
         rounded = any(each.dtype != torch.float32 for each in trainable_parameters(task.model(seed=0)).values())

@@ -8,20 +8,15 @@ and CUDA then takes hundreds of MiB there. So a thread that trains calls `stay_o
 uses streams and pinned memory only inside `visiting`, which returns to the thread's former GPU without occupying it.
 """
 
-from collections.abc import Callable, Iterable
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import Iterable
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache
-from typing import ParamSpec, TypeVar
 
 import torch
 
 from p2pnode.errors import ConfigError
 
 CPU = torch.device("cpu")
-
-Given = ParamSpec("Given")
-Made = TypeVar("Made")
 
 
 def gpus() -> list[torch.device]:
@@ -46,6 +41,11 @@ def pins_memory(device: torch.device) -> bool:
     return is_gpu(device) and device.type != "mps"
 
 
+def is_thread_safe(device: torch.device) -> bool:
+    """Returns whether two threads may use the device at once. On Apple's GPUs, that can end the process."""
+    return device.type != "mps"
+
+
 def stay_on(device: torch.device) -> None:
     """Makes this device the calling thread's current one from now on."""
     if is_gpu(device):
@@ -54,26 +54,15 @@ def stay_on(device: torch.device) -> None:
         torch.cpu.set_device(device)
 
 
-class UserCodeThread(ThreadPoolExecutor):
-    """Runs jobs in one thread, which has a default GPU if the thread that creates this object has one.
+def has_default_gpu() -> bool:
+    """Returns whether the calling thread makes its tensors on a GPU, as after `torch.set_default_device("cuda")`."""
+    # In torch 2.8, `torch.get_default_device` fails once the default has been reset to None.
+    return is_gpu(torch.empty(0, device=None).device)
 
-    `torch.set_default_device` holds only in the thread that called it, but a node runs the user's code in threads of
-    its own. There, the default is that thread's current GPU, so it follows the device on which the node trains.
-    """
 
-    def __init__(self, name: str) -> None:
-        super().__init__(1, name)
-        self._default = torch.get_default_device()
-
-    def submit(self, job: Callable[Given, Made], /, *args: Given.args, **kwargs: Given.kwargs) -> Future[Made]:
-        def with_default() -> Made:
-            torch.set_default_device(self._default.type)
-            try:
-                return job(*args, **kwargs)
-            finally:
-                torch.set_default_device(None)  # A thread that ends with a default can abort the interpreter's exit.
-
-        return super().submit(with_default) if is_gpu(self._default) else super().submit(job, *args, **kwargs)
+def without_default_gpu() -> AbstractContextManager[object]:
+    """Returns a context in which the calling thread makes its tensors on the CPU, whatever its default is."""
+    return CPU if has_default_gpu() else nullcontext()
 
 
 def visiting(device: torch.device) -> AbstractContextManager[None]:

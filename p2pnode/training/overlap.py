@@ -16,6 +16,8 @@ import torch
 from torch import Tensor
 
 from p2pnode.errors import NonFinite
+from p2pnode.training.devices import is_thread_safe
+from p2pnode.training.host_copies import on_host
 from p2pnode.training.parameters.transfers import Transfers
 
 
@@ -88,6 +90,8 @@ class Progress:
         self.outcome: Tensor | None = None
         self.round: int | None = None
         self._transfers = Transfers()
+        self._marked: list[Tensor] = []
+        """These tensors hold w for `add_update`. They are `kept`, unless no second thread may read its device."""
 
     def _move(self, event: Event, outcome: Tensor | None = None) -> None:
         assert event in PHASES[self.phase], f"overlap: {event.name} in phase {self.phase.name}"
@@ -101,7 +105,8 @@ class Progress:
                 self.kept = [torch.empty_like(tensor) for tensor in live]
         for kept, tensor in zip(self.kept, live, strict=True):
             kept.copy_(tensor.detach())
-        self._transfers.follow(self.kept)
+        self._marked = self.kept if all(is_thread_safe(each.device) for each in self.kept) else on_host(self.kept)
+        self._transfers.follow(self._marked)
         self.round = t + 1
         self._move(Event.HAND_OVER)
 
@@ -112,10 +117,12 @@ class Progress:
             NonFinite: if w has NaN or infinity. `into` is unchanged, and the steps from there fit no round.
         """
         try:
-            self._transfers.add_difference(self.kept[:parts], base, into, t)
+            self._transfers.add_difference(self._marked[:parts], base, into, t)
         except NonFinite:
             self.round = None
             raise
+        finally:
+            self._marked = []
 
     def adopt(self, outcome: Tensor) -> None:
         """θ has arrived. The caller writes it to the weights: now, or after `set_aside` if the steps still run."""

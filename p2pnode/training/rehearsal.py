@@ -7,8 +7,10 @@ With privacy, it tries test samples: neither a refusal nor its message may depen
 """
 
 import copy
+import re
 import warnings
 from collections.abc import Callable
+from typing import TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -16,7 +18,7 @@ from torch import Tensor, nn
 from p2pnode.errors import ConfigError
 from p2pnode.extensions.user_code import describe_error
 from p2pnode.training.datasets.batches import Batch
-from p2pnode.training.devices import CPU, is_gpu, resolve_devices, widest_float
+from p2pnode.training.devices import CPU, resolve_devices, widest_float
 from p2pnode.training.trainer import EVALUATION_BATCH, Trainer
 
 _SAME_ON_CPU, _SAME_ON_GPU = 1e-6, 1e-5
@@ -24,11 +26,16 @@ _SAME_ON_CPU, _SAME_ON_GPU = 1e-6, 1e-5
 
 _SUMMED_AT_ONCE = 2**18
 
+_NO_MEMORY = re.compile("out ?of ?(device_)?memory|ALLOC_FAILED", re.IGNORECASE)
+"""Apple's GPUs and CUDA's libraries raise a plain `RuntimeError` when memory runs out, so only its text tells."""
+
+Made = TypeVar("Made")
+
 
 def on_a_device_that_works(
-    device: str, attempt: Callable[[str], Trainer], warn: Callable[[str], object] = lambda _: None
-) -> Trainer:
-    """Returns the trainer that `attempt` builds and rehearses on the device with this name.
+    device: str, attempt: Callable[[str], Made], warn: Callable[[str], object] = lambda _: None
+) -> Made:
+    """Returns what `attempt` makes on the device with this name, such as a trainer that it has rehearsed there.
 
     The user has not asked for the GPU that `auto` finds, and code that was written for the CPU may not run there: its
     loss may hold a tensor on the CPU, or it may need float64. Such a task trains on the CPU, as it would on a machine
@@ -38,10 +45,10 @@ def on_a_device_that_works(
     try:
         return attempt(device)
     except Exception as error:  # The user's code may raise anything.
-        if device != "auto" or isinstance(error, torch.OutOfMemoryError) or (gpu := resolve_devices(device)[0]) == CPU:
+        if device != "auto" or _NO_MEMORY.search(describe_error(error)) or (gpu := resolve_devices(device)[0]) == CPU:
             raise
         try:
-            trainer = attempt("cpu")
+            made = attempt("cpu")
         except Exception as on_cpu:
             if describe_error(on_cpu) != describe_error(error):
                 error.add_note(
@@ -52,7 +59,20 @@ def on_a_device_that_works(
             f"device: it trains on the CPU, because it fails on {gpu}: {describe_error(error)}. Remedy: put the model "
             f'and all tensors of the loss on {gpu}, or set device = "cpu" in node.toml'
         )
+        return made
+
+
+def for_evaluation(device: str, build: Callable[[str], Trainer]) -> Trainer:
+    """Returns the trainer that `build` makes on a device on which its model and loss run; see
+    `on_a_device_that_works`.
+    """
+
+    def tried(name: str) -> Trainer:
+        if (trainer := build(name)).on_gpu:
+            trainer.measure(1)
         return trainer
+
+    return on_a_device_that_works(device, tried)
 
 
 def rehearse(trainer: Trainer) -> None:
@@ -68,6 +88,8 @@ def rehearse(trainer: Trainer) -> None:
         warnings.filterwarnings("error", "Using a target size .* that is different to the input size")
         require_no_memory(trainer, 0)
         trainer.require_mean_loss()
+    if trainer.on_gpu:
+        trainer.try_gradient()
     # A metric that fails on one batch may only need more samples, as the area under a curve needs all classes.
     if trainer.measure(EVALUATION_BATCH).error and (error := trainer.measure().error):
         raise error
@@ -110,7 +132,7 @@ def require_no_memory(trainer: Trainer, t: int) -> None:
     now = _sums(trainer.module)
     changed = ", ".join(name for name in sums if sums[name] != now.get(name))
     for one, same in zip(first, again, strict=True):
-        tolerance = _SAME_ON_GPU if any(is_gpu(each.device) for each in trainer.parameters()) else _SAME_ON_CPU
+        tolerance = _SAME_ON_GPU if trainer.on_gpu else _SAME_ON_CPU
         if not torch.isclose(one.detach(), same.detach(), rtol=tolerance, atol=0, equal_nan=True):
             raise ConfigError(
                 f"model: training changes {changed or 'a value that is no parameter'}, which decides the loss, but "

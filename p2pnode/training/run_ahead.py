@@ -1,7 +1,7 @@
 """Takes the built-in trainer's first steps of the next round in a thread of their own; see `overlap`."""
 
 from collections.abc import Callable
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager
 from threading import Event, get_ident
 
@@ -9,7 +9,7 @@ from torch import Tensor
 
 from p2pnode.errors import Interrupted, NonFinite
 from p2pnode.extensions.user_code import describe_error
-from p2pnode.training.devices import UserCodeThread, stay_on
+from p2pnode.training.devices import stay_on
 from p2pnode.training.overlap import NO_OVERLAP, Overlap, Progress
 from p2pnode.training.parameters.flat_model import FlatModel
 
@@ -37,7 +37,7 @@ class RunAhead(Progress):
         self.overlap, self._model, self._advance, self._warn = overlap, model, advance, warn
         self._steps_of = steps_of
         self._live = [model.exchanged, model.personal]
-        self._thread = UserCodeThread("training")
+        self._thread = ThreadPoolExecutor(1, "training", initializer=stay_on, initargs=(model.vector.device,))
         self._running: Future[None] | None = None
         self._thread_id: int | None = None
         self._halted = Event()
@@ -82,7 +82,6 @@ class RunAhead(Progress):
 
     def _train(self, t: int) -> None:
         self._thread_id = get_ident()
-        stay_on(self._model.vector.device)
         with self._steps_of(t):
             while self.taken < self.overlap.steps and not self._halted.is_set():
                 self._advance(t, self.taken, self.kept[0])

@@ -169,6 +169,7 @@ class Trainer:
         self._next_personal = self._model.personal
         self._supplied: dict[int, Tensor] = {}
         self._batch_loss: Tensor | None = None
+        self._loss_of_round: float | None = None
         self._common_statistics = False
 
     def _unused(self, module: nn.Module) -> Iterator[str]:
@@ -237,6 +238,10 @@ class Trainer:
         return None if loader is None else getattr(loader.batch_sampler, "batch_size", None), self._schedule.local_batch
 
     @property
+    def on_gpu(self) -> bool:
+        return is_gpu(self._device)
+
+    @property
     def changes_itself(self) -> bool:
         """Whether a trial or an evaluation has found that the model's passes write to its trainable parameters."""
         return self._model.changes_itself
@@ -273,7 +278,9 @@ class Trainer:
 
     @property
     def batch_loss(self) -> float | None:
-        """The loss of the last batch; None before the first, and of private data."""
+        """The loss of the last batch, without those that run ahead; None before the first, and of private data."""
+        if self._ahead is not None and self._ahead.phase in RUNNING:
+            return self._loss_of_round
         return None if self._batch_loss is None else float(self._batch_loss)
 
     @property
@@ -327,6 +334,8 @@ class Trainer:
             if ahead is not None and goes_on:
                 self._optimiser.adopt()  # a checkpoint must hold no gradient that a restart would compute again
                 in_the_end.pop_all()
+                # The node reads these during the next steps, which must have the device to themselves.
+                self._next_personal, self._loss_of_round = self._next_personal.cpu(), self.batch_loss
                 ahead.hand_over(t, base, into)
             else:
                 self._transfers.follow([model.exchanged])
@@ -538,7 +547,8 @@ class Trainer:
         noise = self._seeded(Stream.EVALUATION)
         with nullcontext() if self.built_in else noise, self._constant():  # simulations do so in several threads
             for features, labels, samples in self._batches.tests(most, limit):
-                scorer.add(self._model.module, features, labels, samples)
+                with self._task.defaults_on(self._device):
+                    scorer.add(self._model.module, features, labels, samples)
                 if abort():
                     break
             evaluation = scorer.result()
@@ -564,7 +574,9 @@ class Trainer:
         noise = self._seeded(Stream.LAYERS)
         with noise, self._constant(), recomputed_norm_stats(self._model.norm_layers):
             for t in range(CALIBRATION_BATCHES):
-                call(self._model.module, self.minibatch(t)[0])
+                features, _ = self.minibatch(t)
+                with self._task.defaults_on(self._device):
+                    call(self._model.module, features)
 
     def state(self, *, copied: bool = True) -> dict[str, Tensor]:
         """All that steps change, on the CPU: `model` is the exchanged part of θ, `personal` the rest, if there is any.
@@ -652,6 +664,13 @@ class Trainer:
         require_scalar(loss)
         return loss
 
+    def try_gradient(self) -> None:
+        """Takes one backward pass, so that an operation without one on this device fails now. θ stays as it is."""
+        features, labels = self.minibatch(0)
+        self._begin_training()
+        with self._layer_noise(0), self._model.unchanged() if self.changes_itself else nullcontext():
+            self._model.accumulate(self._losses(features, labels), self._copies)
+
     def _begin_training(self) -> None:
         """Put the model and its copies in training mode, at θ."""
         for model in (self._model, *self._copies):
@@ -693,8 +712,8 @@ class Trainer:
 
     @contextmanager
     def _layer_noise(self, t: int) -> Iterator[None]:
-        """Seed the layers' randomness by (seed, node, t) and device."""
-        with ExitStack() as noises:
+        """Seed the layers' randomness by (seed, node, t) and device, and give them the user's default device."""
+        with self._task.defaults_on(self._device), ExitStack() as noises:
             for number, other in enumerate(self._copies, 1):
                 noises.enter_context(self._seeded(Stream.LAYERS, t, number, device=other.vector.device))
             noises.enter_context(self._seeded(Stream.LAYERS, t))  # last, because each seeds the CPU's generator too
@@ -752,7 +771,7 @@ class Trainer:
     def _whole(self, vector: Tensor) -> Tensor:
         """The model of an exchanged vector and the node's personal part after the last step."""
         personal = self._next_personal
-        return torch.cat([vector.to(self._device), personal]) if len(personal) else vector
+        return torch.cat([vector.to(self._device), personal.to(self._device)]) if len(personal) else vector
 
     @contextmanager
     def _model_at(self, vector: Tensor) -> Iterator[Tensor]:

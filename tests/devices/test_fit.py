@@ -2,9 +2,9 @@
 
 import copy
 import random
-from concurrent.futures import ThreadPoolExecutor
+import threading
 from functools import partial
-from itertools import pairwise
+from itertools import count, pairwise
 
 import pytest
 import torch
@@ -16,8 +16,9 @@ import p2pnode
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
 from p2pnode.errors import NonFinite
-from p2pnode.training.devices import UserCodeThread
+from p2pnode.training.datasets.shared_samples import identities
 from p2pnode.training.overlap import Overlap
+from p2pnode.training.rehearsal import for_evaluation
 from p2pnode.training.tasks.user_task import make_task
 from p2pnode.training.trainer import Trainer
 from tests.devices import strict_device
@@ -179,15 +180,31 @@ def test_code_for_the_cpu_trains_there_and_says_so_unless_the_gpu_was_asked_for(
         fitted(gpu.type)
 
 
-def test_gpu_that_is_too_small_is_an_error(tmp_path):
+def test_code_whose_backward_pass_needs_the_cpu_trains_and_is_evaluated_there(gpu, tmp_path, caplog):
+    def loss(outputs, labels):
+        if outputs.requires_grad:
+            outputs.register_hook(lambda slopes: slopes * torch.ones(2))
+        return cross_entropy(outputs, labels)
+
+    [home] = homes_for(model := net(), tmp_path, rounds=1)
+    set_device(home, "auto")
+    assert p2pnode.fit(model, (X, Y), loss, home.path, test=(X, Y)).finished
+    assert [f"fails on {gpu}" in each for each in warnings_in(caplog)] == [True]
+    weighted = partial(cross_entropy, weight=torch.ones(2))
+    assert not for_evaluation("auto", partial(trainer_on, loss=weighted)).on_gpu
+    assert for_evaluation("auto", trainer_on).on_gpu
+
+
+@pytest.mark.parametrize("error", [torch.OutOfMemoryError(), RuntimeError("MPS backend out of memory (MPS allocated")])
+def test_gpu_that_is_too_small_is_an_error(tmp_path, error):
     def loss(outputs, labels):
         if not outputs.is_cpu:
-            raise torch.OutOfMemoryError
+            raise error
         return cross_entropy(outputs, labels)
 
     [home] = homes_for(model := net(), tmp_path)
     set_device(home, "auto")
-    with pytest.raises(torch.OutOfMemoryError):
+    with pytest.raises(type(error)):
         p2pnode.fit(model, (X, Y), loss, home.path)
 
 
@@ -240,11 +257,49 @@ def test_users_tensors_and_default_device_may_be_anywhere(gpu, tmp_path, caplog,
     assert warnings == expected
 
 
-def test_thread_for_the_users_code_has_the_default_gpu_only_during_its_jobs(gpu):
+def test_model_that_relies_on_a_default_gpu_trains_on_the_cpu_if_that_is_chosen(gpu, tmp_path):
+    def metric(outputs, labels):
+        return (outputs.argmax(1) + torch.zeros(len(labels)) == labels).float().mean()
+
+    model = Shifted(*net())
+    homes = {device: homes_for(model, tmp_path / device, rounds=1)[0] for device in ("cpu", gpu.type)}
     torch.set_default_device(gpu.type)
-    with UserCodeThread("test") as thread:
-        assert thread.submit(torch.ones, 1).result().device == gpu
-        assert ThreadPoolExecutor.submit(thread, torch.ones, 1).result().is_cpu
+    for device, home in homes.items():
+        set_device(home, device)
+        assert p2pnode.fit(copy.deepcopy(model), (X, Y), cross_entropy, home.path, metric=metric).accuracy > 0
+
+
+def test_data_may_come_from_the_callers_own_stream(gpu, tmp_path):
+    [home] = homes_for(model := net(), tmp_path, rounds=1)
+    set_device(home, "auto")
+    with torch.Stream(gpu):
+        data = list(zip(X.to(gpu) * 2, Y.to(gpu) * 1, strict=True))
+        assert p2pnode.fit(model, data, cross_entropy, home.path).finished
+
+
+@pytest.mark.kinds("mps")
+def test_node_leaves_apples_gpu_alone_while_steps_run_ahead(gpu, counters):
+    trainer, waiting, free = trainer_on(gpu, personal="2"), threading.Event(), threading.Event()
+    trainer.overlap(Overlap(3, 3))
+    gradients = count(1)
+    trainer.before_gradient = lambda: next(gradients) == 6 and (waiting.set(), free.wait(60))
+    add_update, kernels = trainer._ahead.add_update, []
+    trainer._ahead.add_update = lambda *given, **named: (
+        waiting.wait(60),
+        kernels.append(counters.kernels),
+        add_update(*given, **named),
+    )
+    trainer.add_update(0, base := trainer.vector, update := torch.zeros(trainer.length))
+    trainer.adopt(base + update)
+    found = update.any(), trainer.batch_loss > 0, set(trainer.local_state()), counters.kernels
+    free.set()
+    trainer.overlap(None)
+    assert found == (True, True, {"personal", "momentum"}, kernels[0])
+
+
+@everywhere
+def test_rows_on_a_gpu_are_told_apart(gpu):
+    assert len(set(identities(TensorDataset(X.to(gpu), Y), 40))) == 40
 
 
 def test_private_passes_compute_in_true_float32(gpu, tmp_path):

@@ -197,9 +197,7 @@ def evaluate(
                 remedy="leave it out, or change it there",
                 code="option.set-in-home",
             )
-        if device != "auto":
-            print_status("[yellow]note[/]", f"--device {device} has no effect: `device` in {Home(what).config} counts")
-        model = load_from_home(chosen_run(what, run, step), task)
+        model = load_from_home(chosen_run(what, run, step), task, device)
     else:
         refuse_choice(what, run, step)
         refuse_onnx(what)

@@ -7,6 +7,7 @@ and recording. So `build_node` imports each of them in the branch that needs it,
 import asyncio
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -57,7 +58,7 @@ from p2pnode.storage.round_log import RoundLog
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.spill_file import SpillFile
 from p2pnode.storage.vector_store import VectorStore
-from p2pnode.training.devices import UserCodeThread, resolve_devices, stay_on, wait_for
+from p2pnode.training.devices import resolve_devices, stay_on, wait_for
 from p2pnode.training.learner import Learner
 from p2pnode.training.notices import Notices
 from p2pnode.training.opening import Opening, joined
@@ -158,7 +159,7 @@ def build_node(
             return learner, checked, joined(None if checked is None else checked.opening, opens(genesis))
         return _built_in_learner(home, genesis, config, me, task, prepare, private, stopped.is_set, stages.append, log)
 
-    worker_thread = UserCodeThread("worker")
+    worker_thread = ThreadPoolExecutor(1, thread_name_prefix="worker")
     try:
         with reminding(lambda seconds: log.info("starting", doing=stages[-1], seconds=seconds)):
             trainer, site, opening = worker_thread.submit(build_and_rehearse).result()
@@ -290,7 +291,9 @@ def _built_in_learner(
     log: Log,
 ) -> tuple[Learner, SiteData, Opening | None]:
     """The trainer of a task, after a rehearsal. `begins` is told of each stage, as they may take minutes."""
-    stay_on(resolve_devices(config.device)[0])  # the user's code may name "cuda" before there is a trainer
+    devices = resolve_devices(config.device)
+    stay_on(devices[0])  # the user's code may name "cuda" before there is a trainer
+    wait_for(devices)  # the caller of `fit` may have made data there, on a stream of its own
     given = task() if callable(task) else task
     begins("builds its model and data")
     own = site_task(home, genesis, config, given, me).comparing(config.compare)

@@ -15,6 +15,7 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.sitedata.evaluation.comparison import Scores
 from p2pnode.training.datasets.batches import call, moved
 from p2pnode.training.evaluation.scoring import judge
+from p2pnode.training.rehearsal import on_a_device_that_works
 from p2pnode.training.tasks.task import Task
 from p2pnode.training.trainer import EVALUATION_BATCH, LOCAL_SGD, Trainer
 
@@ -43,25 +44,29 @@ def train_alone(
     batch = min(len(rows), sites * (config.local_batch or training.local_batch))
     unclipped = training.privacy and not training.pad_batch
     unset = ("privacy", "delta", "average_samples", "proximal", *(("clip_samples",) if unclipped else ()))
-    trainer = Trainer(
-        task,
-        rows,
-        genesis.seed,
-        0,
-        training.model_copy(update={**dict.fromkeys(unset), "local_batch": batch, "balance": False}),
-        replace(LOCAL_SGD, local_steps=recipe.local_steps),
-        config.device,
-        autocast=config.autocast,
-        micro_batches=config.micro_batches,
-    )
-    with closing(trainer):
-        trainer.start_workers()
-        for step in range(recipe.gradient_steps(training.steps)):
-            if stopped():
-                break
-            trainer.adopt(trainer.step(step))
-        trainer.calibrate()
-    return trainer.module
+
+    def trained(device: str) -> nn.Module:
+        trainer = Trainer(
+            task,
+            rows,
+            genesis.seed,
+            0,
+            training.model_copy(update={**dict.fromkeys(unset), "local_batch": batch, "balance": False}),
+            replace(LOCAL_SGD, local_steps=recipe.local_steps),
+            device,
+            autocast=config.autocast,
+            micro_batches=config.micro_batches,
+        )
+        with closing(trainer):
+            trainer.start_workers()
+            for step in range(recipe.gradient_steps(training.steps)):
+                if stopped():
+                    break
+                trainer.adopt(trainer.step(step))
+            trainer.calibrate()
+        return trainer.module
+
+    return on_a_device_that_works(config.device, trained)
 
 
 @torch.no_grad()
@@ -74,8 +79,8 @@ def score(module: nn.Module, task: Task) -> Scores:
     device, values, classes = next(module.eval().parameters()).device, [], []
     for rows in task.test.batches(EVALUATION_BATCH):
         features, labels = moved(task.test.take(rows), device)
-        outputs = call(module, features)
-        right = judge(task.loss, outputs, labels)[1]
+        with task.defaults_on(device):
+            right = judge(task.loss, call(module, features), labels)[1]
         if right is None or not isinstance(labels, Tensor) or not len(rows) == len(right) == labels.numel():
             return _losses(module, task, device)
         values.append(right)
@@ -90,5 +95,8 @@ def _losses(module: nn.Module, task: Task, device: torch.device) -> Scores:
     """
     rows = torch.arange(0, len(task.test), -(-len(task.test) // _LOSSES_MAX), device="cpu")
     samples = (moved(task.test.take(row), device) for row in rows[:, None])
-    losses = [float(task.loss(call(module, features), labels)) for features, labels in samples]
+    losses = []
+    for features, labels in samples:
+        with task.defaults_on(device):
+            losses.append(float(task.loss(call(module, features), labels)))
     return Scores("loss", torch.tensor(losses, dtype=torch.float64, device="cpu").numpy())

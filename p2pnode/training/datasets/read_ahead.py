@@ -10,7 +10,7 @@ import signal
 import traceback
 from collections.abc import Callable, Iterator
 from concurrent.futures import thread
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader, Dataset, Subset, get_worker_info
 from p2pnode.config.site.home import Home
 from p2pnode.training.datasets.batches import Batch
 from p2pnode.training.datasets.samples import Samples
-from p2pnode.training.devices import CPU, is_gpu
+from p2pnode.training.devices import without_default_gpu
 
 _RECENT = 2
 """This many batches are kept after use, because the trial before a run reads two that training needs next."""
@@ -167,8 +167,7 @@ class ReadAhead:
         if t not in self._recent:
             if t != self._next:
                 self._keys.first = t
-                # Forked workers would inherit a default GPU, which they cannot use.
-                with CPU if is_gpu(torch.get_default_device()) else nullcontext():
+                with without_default_gpu():  # Forked workers would inherit it, and cannot use it.
                     self._batches = iter(loader)
             self._recent[t], self._next = next(self._batches), t + 1
             if len(self._recent) > _RECENT:

@@ -38,7 +38,8 @@ def identities(data: Any, samples: int) -> npt.NDArray[np.complex128]:  # noqa: 
         return np.array([id(sample) for sample in columns], np.complex128)
     holder = columns[0] if isinstance(columns, tuple | list) and len(columns) != samples else data
     if isinstance(holder, Tensor) and holder.stride(0):
-        return holder.data_ptr() + positions * (holder.stride(0) * holder.element_size())
+        # The addresses of Intel's GPUs have high bits, beside which float64 could not tell rows apart.
+        return holder.data_ptr() % 2**52 + positions * (holder.stride(0) * holder.element_size())
     if isinstance(holder, np.ndarray) and holder.strides[0]:
         return holder.ctypes.data + positions * holder.strides[0]
     return id(holder) + positions * 1j

@@ -20,7 +20,7 @@ from torch.overrides import TorchFunctionMode
 from p2pnode.errors import ConfigError, UserCodeError
 from p2pnode.extensions.user_code import describe_error, user_code_errors
 from p2pnode.training.datasets.batches import Batch, call, is_finite, tensors_in
-from p2pnode.training.devices import CPU, widest_float
+from p2pnode.training.devices import CPU, widest_float, without_default_gpu
 from p2pnode.training.evaluation.metrics import Metric as Metric
 from p2pnode.training.evaluation.metrics import Metrics
 
@@ -144,7 +144,7 @@ class Scorer:
     def _users_metric(self) -> Iterator[None]:
         """Catches any exception of the user's metric in the block, and records it as the evaluation's failure."""
         try:
-            with user_code_errors():
+            with user_code_errors(), without_default_gpu():  # A metric gets tensors on the CPU.
                 yield
         except Exception as error:  # The user's code may raise anything.
             why = str(error) if isinstance(error, UserCodeError) else describe_error(error)

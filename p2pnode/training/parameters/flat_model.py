@@ -245,6 +245,9 @@ class FlatModel:
             for parameter in self.without_gradient:
                 parameter.grad = None
             torch.autograd.backward(loss)
+            for parameter in self.without_gradient:
+                if parameter.grad is not None and parameter.grad.is_sparse:
+                    parameter.grad = torch.zeros_like(parameter).add_(parameter.grad)  # as if it had not been watched
             self.without_gradient = {parameter for parameter in self.without_gradient if parameter.grad is None}
             for model in models:
                 model.reattach()

@@ -4,6 +4,7 @@ Each built-in task has an entry in `registry.TASKS` and a builder in this module
 """
 
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from functools import cache, cached_property
 from pathlib import Path
@@ -56,6 +57,7 @@ class Task:
             these counts; see `balance`.
         may_balance: False for a Byzantine node that ignores the genesis' setting `balance`.
         adds_noise: False for a Byzantine node that omits the noise which the genesis' setting `privacy` requires.
+        default_gpu: True if the user had made a GPU torch's default device when the task was made; see `defaults_on`.
     """
 
     name: str
@@ -74,6 +76,15 @@ class Task:
     class_shares: Callable[[], tuple[float, ...]] | None = None
     may_balance: bool = True
     adds_noise: bool = True
+    default_gpu: bool = False
+
+    def defaults_on(self, device: torch.device) -> AbstractContextManager[object]:
+        """Returns the context in which the model and the loss run if the model is on this device.
+
+        `torch.set_default_device` holds only in the thread that called it, but a node has threads of its own. Code that
+        relies on a default GPU therefore gets the current device of the model's kind as its default.
+        """
+        return torch.device(device.type) if self.default_gpu else nullcontext()
 
     def part(self, node: int, nodes: int, seed: int, alpha: float | None) -> Tensor:
         """Returns the indices of the training samples on which one node trains.

@@ -20,6 +20,7 @@ from p2pnode.extensions.user_code import describe_error, import_object, is_code_
 from p2pnode.training.datasets.partition import Stream, seed_sequence
 from p2pnode.training.datasets.randomness import seeded
 from p2pnode.training.datasets.samples import Samples
+from p2pnode.training.devices import has_default_gpu
 from p2pnode.training.evaluation.scoring import BatchLoss, Metric
 from p2pnode.training.optimizers.descent import MakeOptimiser
 from p2pnode.training.parameters.flat_model import copied
@@ -111,7 +112,8 @@ def make_task(
     train = Samples(data)
     tested = train if test is None else Samples(test, "test")
     kept = personal_part(personal)
-    return Task(name, factory, loss, metric, train, tested, shared=shared, optimiser=optimiser, personal=kept)
+    made = Task(name, factory, loss, metric, train, tested, shared=shared, optimiser=optimiser, personal=kept)
+    return replace(made, default_gpu=has_default_gpu())
 
 
 def task(

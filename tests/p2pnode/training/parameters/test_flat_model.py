@@ -213,3 +213,16 @@ def test_copy_of_a_pruned_layer_computes_its_weights_from_its_own_parameters():
     assert torch.equal(twin.weight, (layer.weight_orig + 1) * layer.weight_mask)
     assert twin.weight_orig.grad is not None
     assert layer.weight_orig.grad is None
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_watching_finds_unused_parameters_and_changes_no_gradient(dtype):
+    layers = nn.ModuleList([nn.Embedding(3, 4, sparse=True), nn.Linear(2, 2)]).to(dtype)
+    model, rows, found = FlatModel(layers, torch.device("cpu")), torch.zeros(9, dtype=torch.int64), []
+    weights = torch.randn(9, 4, generator=torch.Generator().manual_seed(0)).to(dtype)
+    for watched in (set(), set(layers.parameters())):
+        model.watched = watched
+        model.accumulate((layers[0](rows) * weights * part).sum() for part in (1, 3))
+        found.append(model.gradient.clone())
+    assert model.without_gradient == set(layers[1].parameters())
+    assert torch.equal(*found)
