@@ -34,7 +34,7 @@ from p2pnode.node.runtime.worker import OnStep
 from p2pnode.sitedata.site import scaler_of
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.training import notices
-from p2pnode.training.devices import is_gpu, wait_for
+from p2pnode.training.devices import is_gpu, occupied_gpus, wait_for
 from p2pnode.training.evaluation.scoring import BatchLoss, Metric
 from p2pnode.training.optimizers.descent import MakeOptimiser
 from p2pnode.training.parameters.flat_model import unflatten
@@ -258,11 +258,11 @@ async def _fit(
 
 @contextmanager
 def _handed_over(module: nn.Module) -> Iterator[None]:
-    """Waits for the model's GPUs before and after a block in which the node's threads use the model.
+    """Waits for the GPUs before and after a block in which the node's threads use the model and the data.
 
     The caller may compute on a stream of its own, which nothing else orders with the streams of these threads.
     """
-    wait_for(each.device for each in module.parameters())
+    wait_for([*occupied_gpus(), *(each.device for each in module.parameters())])
     try:
         yield
     finally:

@@ -413,7 +413,8 @@ def _costs(plan: dict[str, Any]) -> Table:
     } | {
         f"sent and received per {step}": f"{plan['bytes'] / 1e6:.3g} MB, {plan['words']} messages per node",
         "vectors in memory": f"{level:.1f} MiB per node; {ahead:.1f} MiB if all others are an exchange ahead",
-        "peak memory": "{training_bytes} MiB to train alone, and {memory_bytes} MiB for the node".format(**needs),
+        "peak memory": "{training_bytes} MiB to train alone, and {memory_bytes} MiB for the node".format(**needs)
+        + (", on the host. The GPU's memory is not forecast" if set(plan.get("devices", ())) - {"cpu"} else ""),
         "home on disk": "{disk_bytes} MiB at the end, {disk_peak_bytes} MiB at most".format(**needs)
         + (f", and {needs['scratch_bytes']} MiB in place of memory" if plan["footprint"].get("scratch_bytes") else ""),
         f"time per {step}": f"{_duration(plan['seconds'])}, {plan['steps_per_second']:.3g} {step}s/s; {where}",

@@ -1,6 +1,7 @@
 """Loads, exports and evaluates a trained model, from a home or a file."""
 
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -28,9 +29,10 @@ from p2pnode.storage.homes.run_files import about as about_file
 from p2pnode.storage.homes.run_files import network_of, step_of
 from p2pnode.storage.homes.runs import Runs
 from p2pnode.system.json_text import finite
+from p2pnode.training.devices import resolve_devices
 from p2pnode.training.evaluation.scoring import Evaluation
 from p2pnode.training.parameters import weights
-from p2pnode.training.rehearsal import for_evaluation
+from p2pnode.training.rehearsal import tried_out
 from p2pnode.training.tasks import registry
 from p2pnode.training.tasks.task import Task, build
 from p2pnode.training.tasks.user_task import load_task
@@ -106,7 +108,7 @@ def load_from_home(home: Home, source: str | None = None, device: str = "auto") 
     Args:
         home: the node's files.
         source: the task's code; None uses the entry in `node.toml`.
-        device: see `resolve_devices`; `auto` uses the entry in `node.toml`.
+        device: see `resolve_devices`; `auto` uses the entry in `node.toml`, if this machine has that device.
 
     Raises:
         ConfigError: if the home has an error, or the task's code is not configured.
@@ -118,8 +120,10 @@ def load_from_home(home: Home, source: str | None = None, device: str = "auto") 
     data_dir = Path(config.data_dir) if config.data_dir else None
     given = None if source is None else load_task(source, data_dir)
     me = member_index(home, genesis, config.name)
-    trainer = for_evaluation(
-        config.device if device == "auto" else device,
+    with suppress(ConfigError):  # The home may come from a machine with other GPUs.
+        device = config.device if device == "auto" and resolve_devices(config.device) else device
+    trainer = tried_out(
+        device,
         lambda name: build_trainer(home, genesis, config.model_copy(update={"device": name}), me, given),
     )
     if only_model := _has_only_final_model(home, genesis):
@@ -307,7 +311,7 @@ def load_from_file(file: Path, text: str | None, data_dir: Path | None, device: 
     schedule = Training(steps=1, local_batch=min(_CALIBRATION_BATCH, len(rows)), momentum=0.0, lr=1.0)
     seed = metadata.get("seed", "")  # draws the constants that the file lacks
     started, number = task.starting(tensors, file), int(seed) if seed.isdecimal() else 0
-    trainer = for_evaluation(device, lambda name: Trainer(started, rows, number, 0, schedule, device=name))
+    trainer = tried_out(device, lambda name: Trainer(started, rows, number, 0, schedule, device=name))
     if weights.lacks_running_statistics(trainer.module, tensors):
         trainer.calibrate()
     step = metadata.get("step", "")

@@ -20,7 +20,7 @@ from p2pnode.loop.weights.live_model import LiveModel, marks_of
 from p2pnode.loop.weights.snapshot import Snapshot
 from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.training.datasets.randomness import restored_generators
-from p2pnode.training.devices import gpus
+from p2pnode.training.devices import started_gpus
 from p2pnode.training.host_copies import on_host
 from p2pnode.training.parameters.normalisation import set_modes
 from p2pnode.training.parameters.tensors import is_dense
@@ -102,17 +102,6 @@ def _may_be_state(buffer: Tensor) -> bool:
     return is_dense(buffer) and buffer.numel() <= _BUFFER_MAX and buffer.is_contiguous()
 
 
-def _gpus_in_use() -> list[torch.device]:
-    """Returns all GPUs if the script has begun to use one, since an evaluation may draw on others than the model's.
-
-    Reading a generator does not occupy its GPU. But a script that uses none may still fork processes that do.
-    """
-    if (kind := torch.accelerator.current_accelerator()) is None:
-        return []
-    # Apple's GPU does not say whether it is in use.
-    return gpus() if getattr(torch.get_device_module(kind), "is_initialized", lambda: True)() else []
-
-
 @contextmanager
 def _undisturbed(module: nn.Module) -> Iterator[None]:
     """Restores the layers' training modes, the small buffers and the global random generators when this context
@@ -122,7 +111,8 @@ def _undisturbed(module: nn.Module) -> Iterator[None]:
     buffers = [(buffer, buffer.detach().clone()) for buffer in module.buffers() if _may_be_state(buffer)]
     of_numpy, of_python = np.random.get_state(), random.getstate()
     try:
-        with restored_generators(_gpus_in_use()):
+        # An evaluation may draw on another GPU than the model's. Reading a generator does not occupy its GPU.
+        with restored_generators(started_gpus()):
             yield
     finally:
         np.random.set_state(of_numpy)

@@ -28,6 +28,21 @@ def gpus() -> list[torch.device]:
     return [] if kind is None else [torch.device(kind.type, index) for index in range(torch.accelerator.device_count())]
 
 
+def started_gpus() -> list[torch.device]:
+    """Returns all GPUs if this process has begun to use one. Otherwise it returns none, and leaves them to forks."""
+    if (kind := torch.accelerator.current_accelerator()) is None:
+        return []
+    # Apple's GPU does not say whether it is in use.
+    return gpus() if getattr(torch.get_device_module(kind), "is_initialized", lambda: True)() else []
+
+
+def occupied_gpus() -> list[torch.device]:
+    """Returns the GPUs on which this process has tensors, as far as they tell. Asking does not occupy the others."""
+    return [
+        gpu for gpu in started_gpus() if getattr(torch.get_device_module(gpu), "memory_allocated", lambda _: 0)(gpu)
+    ]
+
+
 def is_gpu(device: torch.device) -> bool:
     """Returns whether the device is one of `torch.accelerator`'s, which queue their work on streams."""
     return device.type != "cpu" and device.type == getattr(torch.accelerator.current_accelerator(), "type", None)
@@ -105,7 +120,8 @@ def resolve_devices(names: str) -> list[torch.device]:
     for name in wanted:
         if name not in known:
             raise ConfigError(
-                f"device: {name!r} is not available here; choose one of {', '.join(sorted(known))}",
+                f"device: {name!r} is not available here",
+                remedy=f"choose one of {', '.join(sorted(known))}. A node takes its device from its node.toml",
                 code="device.unavailable",
             )
     devices = [known[name] for name in wanted]

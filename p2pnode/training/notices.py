@@ -208,7 +208,7 @@ def of_devices(before: set[torch.device], now: set[torch.device]) -> Iterator[st
         now: The devices on which the node trains them.
     """
     if left := sorted(str(device) for device in before - now if device.type != "cpu"):
-        yield f"model: it trains on {min(map(str, now))}, not on {left[0]}. Remedy: set device in node.toml"
+        yield f"model: it trains on {min(map(str, now))}, not on {left[0]}. Remedy: set device in node.toml to that"
 
 
 def seem_trained(module: nn.Module, start: Mapping[str, Tensor]) -> bool:

@@ -19,6 +19,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.extensions.user_code import describe_error
 from p2pnode.training.datasets.batches import Batch
 from p2pnode.training.devices import CPU, resolve_devices, widest_float
+from p2pnode.training.parameters.normalisation import kept_statistics
 from p2pnode.training.trainer import EVALUATION_BATCH, Trainer
 
 _SAME_ON_CPU, _SAME_ON_GPU = 1e-6, 1e-5
@@ -26,8 +27,8 @@ _SAME_ON_CPU, _SAME_ON_GPU = 1e-6, 1e-5
 
 _SUMMED_AT_ONCE = 2**18
 
-_NO_MEMORY = re.compile("out ?of ?(device_)?memory|ALLOC_FAILED", re.IGNORECASE)
-"""Apple's GPUs and CUDA's libraries raise a plain `RuntimeError` when memory runs out, so only its text tells."""
+_NO_MEMORY = re.compile("out[ _]?of[ _]?(device_|host_)?memory|ALLOC_FAILED", re.IGNORECASE)
+"""Other GPUs, and CUDA's libraries, raise a plain `RuntimeError` when memory runs out, so only its text tells."""
 
 Made = TypeVar("Made")
 
@@ -62,17 +63,24 @@ def on_a_device_that_works(
         return made
 
 
-def for_evaluation(device: str, build: Callable[[str], Trainer]) -> Trainer:
-    """Returns the trainer that `build` makes on a device on which its model and loss run; see
-    `on_a_device_that_works`.
+def tried_out(device: str, build: Callable[[str], Trainer], *, trains: bool = False) -> Trainer:
+    """Returns the trainer that `build` makes on a device on which its model and loss run.
+
+    Only the GPU that `auto` finds is tried, as in `on_a_device_that_works`.
+
+    Args:
+        trains: true to try a gradient, and false to try an evaluation.
     """
 
-    def tried(name: str) -> Trainer:
-        if (trainer := build(name)).on_gpu:
-            trainer.measure(1)
+    def attempt(name: str) -> Trainer:
+        if (trainer := build(name)).on_gpu and name == "auto":
+            if trains:
+                trainer.try_gradient()
+            else:
+                trainer.measure(EVALUATION_BATCH)
         return trainer
 
-    return on_a_device_that_works(device, tried)
+    return on_a_device_that_works(device, attempt)
 
 
 def rehearse(trainer: Trainer) -> None:
@@ -106,21 +114,19 @@ def require_no_memory(trainer: Trainer, t: int) -> None:
     Raises:
         ConfigError: if the model or the loss remembers other batches, or has trainable weights of its own.
     """
-    statistics = [buffer for layer in trainer.norm_layers for buffer in layer.buffers()]
-    values, sums = [buffer.clone() for buffer in statistics], _sums(trainer.module)
+    sums = _sums(trainer.module)
     batch, other = trainer.minibatch(t), trainer.minibatch(t + 1)
     tried, leaves = [], []
     for features, labels in (batch, other, batch):
         try:
-            tried.append(trainer.losses(t, *copy.deepcopy((features, labels))))
+            with kept_statistics(trainer.norm_layers):
+                tried.append(trainer.losses(t, *copy.deepcopy((features, labels))))
         except Exception as error:
             error.add_note(f"The model was given {_described(features)}, and the loss labels of {_described(labels)}")
             raise
         differentiable = tried[-1][1].requires_grad
         leaves.append(_leaves(tried[-1][1]))
         tried[-1] = tried[-1][0], tried[-1][1].detach()  # so only one graph is in memory
-        for buffer, value in zip(statistics, values, strict=True):
-            buffer.copy_(value)
     first, _, again = tried
     if not differentiable:
         raise ConfigError(

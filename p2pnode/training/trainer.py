@@ -38,6 +38,7 @@ from p2pnode.training.parameters.flat_model import (
     require_scalar,
 )
 from p2pnode.training.parameters.normalisation import (
+    kept_statistics,
     load_statistics,
     norm_layers,
     recomputed_norm_stats,
@@ -279,7 +280,7 @@ class Trainer:
     @property
     def batch_loss(self) -> float | None:
         """The loss of the last batch, without those that run ahead; None before the first, and of private data."""
-        if self._ahead is not None and self._ahead.phase in RUNNING:
+        if self._ahead is not None and self._ahead.phase is not Phase.LEVEL:
             return self._loss_of_round
         return None if self._batch_loss is None else float(self._batch_loss)
 
@@ -665,10 +666,11 @@ class Trainer:
         return loss
 
     def try_gradient(self) -> None:
-        """Takes one backward pass, so that an operation without one on this device fails now. θ stays as it is."""
+        """Takes one backward pass, to see whether the device supports it. The model stays as it is."""
         features, labels = self.minibatch(0)
         self._begin_training()
-        with self._layer_noise(0), self._model.unchanged() if self.changes_itself else nullcontext():
+        unchanged = self._model.unchanged() if self.changes_itself else nullcontext()
+        with self._layer_noise(0), unchanged, kept_statistics(self._model.norm_layers):
             self._model.accumulate(self._losses(features, labels), self._copies)
 
     def _begin_training(self) -> None:

@@ -164,3 +164,15 @@ def test_simulated_attack_on_data_ends_as_on_the_cpu(call, gpu, counters, attack
 
     assert simulated(gpu) == pytest.approx(simulated("cpu"), abs=0.01)
     assert counters.kernels
+
+
+def test_home_is_evaluated_also_if_this_machine_lacks_its_device(call, in_folder, counters):
+    assert call("testnet", *SMALL, "--device", "cuda:1")[0] == 0
+    home = in_folder[0]
+    assert '"device":"cuda:1"' in home.log.read_text().replace(" ", "")
+    home.config.write_text(home.config.read_text().replace("cuda:1", "cuda:7"))
+    kernels = counters.kernels
+    assert call("evaluate", home.path, "--device", "cpu")[0] == 0
+    assert counters.kernels == kernels
+    assert call("evaluate", home.path)[0] == 0
+    assert counters.kernels > kernels

@@ -18,7 +18,7 @@ from p2pnode.config.recipe import Recipe
 from p2pnode.errors import NonFinite
 from p2pnode.training.datasets.shared_samples import identities
 from p2pnode.training.overlap import Overlap
-from p2pnode.training.rehearsal import for_evaluation
+from p2pnode.training.rehearsal import tried_out
 from p2pnode.training.tasks.user_task import make_task
 from p2pnode.training.trainer import Trainer
 from tests.devices import strict_device
@@ -191,11 +191,21 @@ def test_code_whose_backward_pass_needs_the_cpu_trains_and_is_evaluated_there(gp
     assert p2pnode.fit(model, (X, Y), loss, home.path, test=(X, Y)).finished
     assert [f"fails on {gpu}" in each for each in warnings_in(caplog)] == [True]
     weighted = partial(cross_entropy, weight=torch.ones(2))
-    assert not for_evaluation("auto", partial(trainer_on, loss=weighted)).on_gpu
-    assert for_evaluation("auto", trainer_on).on_gpu
+    assert not tried_out("auto", partial(trainer_on, loss=weighted)).on_gpu
+    assert tried_out("auto", trainer_on).on_gpu
 
 
-@pytest.mark.parametrize("error", [torch.OutOfMemoryError(), RuntimeError("MPS backend out of memory (MPS allocated")])
+def test_trial_of_a_gradient_keeps_the_running_statistics(gpu):
+    trainer = trainer_on(gpu, lambda: nn.Sequential(nn.BatchNorm1d(4), net()))
+    before = copy.deepcopy(trainer.module.state_dict())
+    trainer.try_gradient()
+    torch.testing.assert_close(trainer.module.state_dict(), before, rtol=0, atol=0)
+
+
+NO_MEMORY = ("MPS backend out of memory", "UR_RESULT_ERROR_OUT_OF_DEVICE_MEMORY", "CUBLAS_STATUS_ALLOC_FAILED")
+
+
+@pytest.mark.parametrize("error", [torch.OutOfMemoryError(), *map(RuntimeError, NO_MEMORY)])
 def test_gpu_that_is_too_small_is_an_error(tmp_path, error):
     def loss(outputs, labels):
         if not outputs.is_cpu:
@@ -269,11 +279,12 @@ def test_model_that_relies_on_a_default_gpu_trains_on_the_cpu_if_that_is_chosen(
         assert p2pnode.fit(copy.deepcopy(model), (X, Y), cross_entropy, home.path, metric=metric).accuracy > 0
 
 
-def test_data_may_come_from_the_callers_own_stream(gpu, tmp_path):
+@pytest.mark.parametrize(("device", "of_data"), [("auto", "cuda:0"), ("auto", "cuda:1"), ("cpu", "cuda:0")])
+def test_data_may_come_from_the_callers_own_stream(tmp_path, device, of_data):
     [home] = homes_for(model := net(), tmp_path, rounds=1)
-    set_device(home, "auto")
-    with torch.Stream(gpu):
-        data = list(zip(X.to(gpu) * 2, Y.to(gpu) * 1, strict=True))
+    set_device(home, device)
+    with torch.Stream(of_data):
+        data = list(zip(X.to(of_data) * 2, Y.to(of_data) * 1, strict=True))
         assert p2pnode.fit(model, data, cross_entropy, home.path).finished
 
 

@@ -79,6 +79,12 @@ def _examine_device(given: Path | None) -> list[Finding]:
         print_status("[bold]checking[/]", f"{one.number} of {one.of}: {one.code} {one.about}".rstrip())
 
     names = "auto" if given is None else str(given)
+    if given is not None and names.isdecimal() and not given.exists():
+        raise ConfigError(
+            f"{names}: neither a home nor a device",
+            remedy=f"name its kind too, as in cuda:{names}",
+            code="doctor.no-home",
+        )
     if given is not None and (Home(given).config.exists() or not re.fullmatch(DEVICES, names)):
         names = NodeConfig.load(Home(given).config).device
     print_status("[bold]checking[/]", "which GPUs torch finds")

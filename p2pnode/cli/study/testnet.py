@@ -240,7 +240,9 @@ def _plan(
     trial = scripts.Trial(nodes, variables=placement.script_variables(devices, placement.probed_node(devices)))
     drafted = draft_network(chosen, f, data, script, trial, near=out, tell=tell)
     if drafted.found is not None:
-        devices = placement.followed(machines.device, devices, drafted.found.devices)
+        offered, devices = devices, placement.followed(machines.device, devices, drafted.found.devices)
+        if note := placement.unused_gpus(offered, drafted.found.devices):
+            print_status("[yellow]note[/]", note)
     spec, plan, values = drafted.spec, drafted.plan, drafted.values
     source, start = (None, None) if spec is None else (spec.source, spec.start)
     if spec is not None and source is None and is_code_reference(chosen.task):

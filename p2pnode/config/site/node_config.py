@@ -57,7 +57,8 @@ class NodeConfig(Settings):
         rule: the code of the genesis' rule, if that is nobody's plug-in: FILE.py:NAME.
         local_batch: samples in this node's mini-batch; by default as many as the genesis says.
         local_steps: of this node in a round of consensus, if it is to take fewer than the genesis says.
-        device: the device that trains and evaluates the model. Aggregation runs on the CPU.
+        device: the device that trains and evaluates the model, except with `attach`, whose script chooses it. `auto`
+            is the GPU on which `fit` finds the model, or the first GPU, or the CPU. Aggregation runs on the CPU.
         threads: CPU threads for tensors, with `attach` the node's; 0 takes one for tables and digits, and else keeps
             within `OMP_NUM_THREADS`, the cores and the CPU quota.
         autocast: whether gradients are computed in mixed precision (bfloat16).

@@ -291,9 +291,7 @@ def _built_in_learner(
     log: Log,
 ) -> tuple[Learner, SiteData, Opening | None]:
     """The trainer of a task, after a rehearsal. `begins` is told of each stage, as they may take minutes."""
-    devices = resolve_devices(config.device)
-    stay_on(devices[0])  # the user's code may name "cuda" before there is a trainer
-    wait_for(devices)  # the caller of `fit` may have made data there, on a stream of its own
+    stay_on(resolve_devices(config.device)[0])  # the user's code may name "cuda" before there is a trainer
     given = task() if callable(task) else task
     begins("builds its model and data")
     own = site_task(home, genesis, config, given, me).comparing(config.compare)

@@ -212,6 +212,7 @@ class NodeRuntime:
             model_step=self.worker.model_step,
             model=digest_of(self.worker.exchanged_model).hex(),
             network=self.core.party.network.hex(),
+            device=",".join(sorted({str(each.device) for each in self.worker.trainer.exchanged})),
         )
         self._status.begin()
         self._watch_gradients(self._before_gradient)

@@ -6,6 +6,7 @@ The module `comparison` uses these scores to tell whether joining the network he
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 
 import torch
 from torch import Tensor, nn
@@ -15,7 +16,7 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.sitedata.evaluation.comparison import Scores
 from p2pnode.training.datasets.batches import call, moved
 from p2pnode.training.evaluation.scoring import judge
-from p2pnode.training.rehearsal import on_a_device_that_works
+from p2pnode.training.rehearsal import tried_out
 from p2pnode.training.tasks.task import Task
 from p2pnode.training.trainer import EVALUATION_BATCH, LOCAL_SGD, Trainer
 
@@ -44,29 +45,25 @@ def train_alone(
     batch = min(len(rows), sites * (config.local_batch or training.local_batch))
     unclipped = training.privacy and not training.pad_batch
     unset = ("privacy", "delta", "average_samples", "proximal", *(("clip_samples",) if unclipped else ()))
-
-    def trained(device: str) -> nn.Module:
-        trainer = Trainer(
-            task,
-            rows,
-            genesis.seed,
-            0,
-            training.model_copy(update={**dict.fromkeys(unset), "local_batch": batch, "balance": False}),
-            replace(LOCAL_SGD, local_steps=recipe.local_steps),
-            device,
-            autocast=config.autocast,
-            micro_batches=config.micro_batches,
-        )
-        with closing(trainer):
-            trainer.start_workers()
-            for step in range(recipe.gradient_steps(training.steps)):
-                if stopped():
-                    break
-                trainer.adopt(trainer.step(step))
-            trainer.calibrate()
-        return trainer.module
-
-    return on_a_device_that_works(config.device, trained)
+    build = partial(
+        Trainer,
+        task,
+        rows,
+        genesis.seed,
+        0,
+        training.model_copy(update={**dict.fromkeys(unset), "local_batch": batch, "balance": False}),
+        replace(LOCAL_SGD, local_steps=recipe.local_steps),
+        autocast=config.autocast,
+        micro_batches=config.micro_batches,
+    )
+    with closing(trainer := tried_out(config.device, build, trains=True)):
+        trainer.start_workers()
+        for step in range(recipe.gradient_steps(training.steps)):
+            if stopped():
+                break
+            trainer.adopt(trainer.step(step))
+        trainer.calibrate()
+    return trainer.module
 
 
 @torch.no_grad()

@@ -11,6 +11,8 @@ from p2pnode.errors import ConfigError
 
 CPU, AUTO = "cpu", "auto"
 
+_LEAVE_OUT = "leave the option out, and choose the device in the script"
+
 
 def present_gpus() -> tuple[str, ...]:
     """Returns the names of this machine's GPUs, such as `cuda:0`. A later fork of this process may not use them."""
@@ -109,12 +111,23 @@ def followed(option: str | None, devices: tuple[str, ...], found: Sequence[str])
         return devices
     if option is None or option == AUTO:
         return ()
-    raise _beyond_reach(option, f"the script puts its model on {', '.join(found)}")
+    remedy = _LEAVE_OUT if own == CPU else f"{_follow(own)}. Or {_LEAVE_OUT}"
+    raise _beyond_reach(option, f"the script puts its model on {', '.join(found)}", remedy)
 
 
-def _beyond_reach(option: str, cause: str) -> ConfigError:
-    return ConfigError(
-        f"--device {option}: {cause}",
-        remedy="leave the option out, and choose the device in the script",
-        code="option.device-chosen-by-script",
+def unused_gpus(devices: Sequence[str], found: Sequence[str]) -> str | None:
+    """Returns a note if the testnet would deal its nodes among GPUs, but the script does not follow; see `followed`."""
+    if set(devices) <= {CPU} or followed(None, tuple(devices), found):
+        return None
+    return (
+        f"the script puts its model on {', '.join(found)}, so the testnet does not deal its nodes among the GPUs. "
+        f"Remedy: {_follow(devices[probed_node(devices)])}"
     )
+
+
+def _follow(gpu: str) -> str:
+    return f'move the model to "{kind_of(gpu)}" before it joins the network; the script sees its own GPU first'
+
+
+def _beyond_reach(option: str, cause: str, remedy: str = _LEAVE_OUT) -> ConfigError:
+    return ConfigError(f"--device {option}: {cause}", remedy=remedy, code="option.device-chosen-by-script")

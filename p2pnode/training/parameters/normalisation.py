@@ -114,6 +114,17 @@ def set_modes(modes: dict[nn.Module, bool]) -> None:
 
 
 @contextmanager
+def kept_statistics(layers: Collection[nn.Module]) -> Iterator[None]:
+    """Restores the layers' running statistics and their counts of batches at the end of the block."""
+    saved = [(buffer, buffer.clone()) for layer in layers for buffer in layer.buffers()]
+    try:
+        yield
+    finally:
+        for buffer, values in saved:
+            buffer.copy_(values)
+
+
+@contextmanager
 def recomputed_norm_stats(layers: Collection[_NormBase]) -> Iterator[None]:
     """Makes the layers recompute their running statistics as the plain mean over all batches that pass inside the
     block.

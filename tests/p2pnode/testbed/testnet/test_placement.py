@@ -81,8 +81,10 @@ def test_script_that_takes_another_device_is_refused_only_if_the_user_named_one(
     assert followed(None, devices, found) == ()
     with raises("option.device-chosen-by-script", match=f"puts its model on {found[0]}"):
         followed(",".join(devices), devices, found)
+    assert (placement.unused_gpus(devices, found) is None) == (devices == ("cpu",))
 
 
 @pytest.mark.parametrize(("devices", "found"), [(("cpu",), ["cpu"]), (("cpu", "cuda:2"), ["cpu", "cuda:0"])])
 def test_script_on_the_first_device_that_it_sees_follows_the_option(devices, found):
     assert followed(",".join(devices), devices, found) == devices
+    assert placement.unused_gpus(devices, found) is None
