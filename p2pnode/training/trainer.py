@@ -338,9 +338,11 @@ class Trainer:
                 # The node reads these during the next steps, which must have the device to themselves.
                 self._next_personal, self._loss_of_round = self._next_personal.cpu(), self.batch_loss
                 ahead.hand_over(t, base, into)
-            else:
+            elif self.on_gpu:  # `base` stays on the CPU, which saves the GPU a copy of the model
                 self._transfers.follow([model.exchanged])
                 self._transfers.add_difference([model.exchanged], base, into, t)
+            else:
+                into.add_(model.exchanged.sub_(base))
         return taken
 
     def descent(self, t: int, base: Tensor) -> Tensor:
