@@ -1,0 +1,1 @@
+"""How close a network comes to pooled training, and what gradient weighting costs."""

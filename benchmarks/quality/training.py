@@ -1,0 +1,79 @@
+"""The training loop of the workloads, and the two scores between which a network lies: alone and pooled."""
+
+import copy
+from collections.abc import Sequence
+from pathlib import Path
+from statistics import fmean
+
+import torch
+from torch import Tensor, nn
+
+from benchmarks.quality.workloads import SITES, WORKLOADS, Workload, cross_entropy
+
+
+class Site:
+    """A copy of a workload's script. Each of its steps joins one batch from each of the given parts.
+
+    It trains a copy of the model. `vector` holds the trainable weights, and shares their memory.
+    """
+
+    def __init__(self, work: Workload, model: nn.Module, parts: Sequence[int], seed: int) -> None:
+        self.work, self.model, self.done = work, copy.deepcopy(model).train(), 0
+        self.weights = [one for one in self.model.parameters() if one.requires_grad]
+        self.vector = nn.utils.parameters_to_vector(self.weights).detach()
+        nn.utils.vector_to_parameters(self.vector, self.weights)
+        self.optimizer = work.optimizer(self.weights, lr=work.lr)
+        self._batches = torch.cat([batches(work, part, seed) for part in parts], 1)
+
+    def train(self, steps: int) -> None:
+        """Takes the next optimizer steps of the workload."""
+        work, (x, y) = self.work, self.work.train
+        for rows in self._batches[self.done : self.done + steps]:
+            self.optimizer.param_groups[0]["lr"] = work.lr * work.schedule(self.done / work.steps)
+            torch.autograd.backward((work.loss or cross_entropy)(self.model, x[rows], y[rows]))
+            if work.clip:
+                nn.utils.clip_grad_norm_(self.weights, work.clip, foreach=True)
+            self.optimizer.step()
+            self.optimizer.zero_grad()
+            self.done += 1
+
+
+def batches(work: Workload, part: int, seed: int) -> Tensor:
+    """Returns the rows of a part in shuffled epochs, in the shape (steps, batch)."""
+    rows, needed, random = work.parts[part], work.steps * work.batch, torch.Generator().manual_seed(10 * seed + part)
+    epochs = [rows[torch.randperm(len(rows), generator=random)] for _ in range(-(-needed // len(rows)))]
+    return torch.cat(epochs)[:needed].view(work.steps, -1)
+
+
+def prepare(name: str, data: Path, seed: int, sites: int = SITES) -> tuple[Workload, nn.Module]:
+    """Returns the workload of this name and its initial model."""
+    work = WORKLOADS[name](data, seed, sites)
+    return work, initial_model(work, seed)
+
+
+def initial_model(work: Workload, seed: int) -> nn.Module:
+    """Seeds torch's global generator, and returns the model with which all sites begin."""
+    torch.manual_seed(seed)
+    return work.model()
+
+
+def alone(work: Workload, seed: int, honest: int | None = None) -> float:
+    """Returns the mean score of the first `honest` sites if each trains by itself. By default all sites are honest."""
+    model = initial_model(work, seed)
+    return fmean(_trained_score(work, model, [part], seed) for part in range(honest or len(work.parts)))
+
+
+def pooled(work: Workload, seed: int, honest: int | None = None) -> float:
+    """Returns the score of one script that joins the batches of the first `honest` sites, as DDP would."""
+    return _trained_score(work, initial_model(work, seed), range(honest or len(work.parts)), seed)
+
+
+def share_closed(score: float, alone: float, pooled: float) -> float:
+    """Returns the share of the gap from one site alone to pooled training that this score closes."""
+    return (score - alone) / (pooled - alone)
+
+
+def _trained_score(work: Workload, model: nn.Module, parts: Sequence[int], seed: int) -> float:
+    site = Site(work, model, parts, seed)
+    site.train(work.steps)
+    return work.score(site.model)
