@@ -81,6 +81,10 @@ def main() -> None:
 
     scripts/bench overlap-accuracy             accuracy with steps that run ahead, compared with none
 
+    scripts/bench quality --data-dir data      how close five real nodes come to pooled training, on eight workloads
+
+    scripts/bench weighting-cost               bytes, CPU time and memory that gradient weighting adds to a round
+
     scripts/bench balance --data-dir data/fashion-mnist  accuracy with skewed labels, under attacks
 
     scripts/bench private-tables --data-dir data/heart  four hospitals with --privacy, compared with none

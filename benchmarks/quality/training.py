@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from benchmarks.quality.workloads import SITES, WORKLOADS, Workload, cross_entropy
+from p2pnode.extensions.user_code import import_object
 
 
 class Site:
@@ -46,8 +47,8 @@ def batches(work: Workload, part: int, seed: int) -> Tensor:
 
 
 def prepare(name: str, data: Path, seed: int, sites: int = SITES) -> tuple[Workload, nn.Module]:
-    """Returns the workload of this name and its initial model."""
-    work = WORKLOADS[name](data, seed, sites)
+    """Returns a workload and its initial model. The name is a key of `WORKLOADS`, or a function as FILE.py:NAME."""
+    work = (WORKLOADS.get(name) or import_object(name, "workload"))(data, seed, sites)
     return work, initial_model(work, seed)
 
 

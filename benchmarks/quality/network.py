@@ -1,0 +1,101 @@
+"""Trains a workload at real nodes through `p2pnode testnet`."""
+
+import json
+import os
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from hashlib import sha256
+from importlib import import_module
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, NamedTuple
+from unittest.mock import patch
+
+from safetensors import deserialize
+
+from benchmarks.app import BenchFailed
+from benchmarks.loops import testnet
+from benchmarks.quality.script import SCORE
+from benchmarks.quality.workloads import SITES
+from p2pnode.config.site.home import Home
+from p2pnode.config.site.threads import THREADS
+
+LOCAL_STEPS = 10
+
+UNWEIGHTED = "--no-gradient-weighting"
+
+_ROOT = Path(__file__).absolute().parents[2]
+
+
+class Trained(NamedTuple):
+    """The score of a network's certified model, and a digest of that model's tensors."""
+
+    score: float
+    digest: str
+
+
+def together(name: str, data: Path, seed: int, steps: int, options: str = "", sites: int = SITES) -> Trained:
+    """Trains a workload of `steps` optimizer steps at honest nodes, with the largest f and these options of `testnet`.
+
+    The nodes wait long for each other, so the result does not depend on the machine's load.
+    """
+    script = [sys.executable, "-m", "benchmarks.quality.script", name, str(data.absolute()), str(seed), str(sites)]
+    with TemporaryDirectory() as folder:
+        home = complete_testnet(Path(folder), sites, steps // LOCAL_STEPS, options, script)[0]
+        return Trained(float((home.path / SCORE).read_text(encoding="utf-8")), tensor_digest(home.model))
+
+
+def complete_testnet(out: Path, sites: int, rounds: int, options: str, script: list[str]) -> list[Home]:
+    """Runs a script at honest nodes with one thread each, and returns their homes.
+
+    Raises:
+        BenchFailed: A node has failed, or a round lacks an update. Such a run is not comparable with others.
+    """
+    common = f"--nodes {sites} --byzantine 0 --steps {rounds} --local-steps {LOCAL_STEPS}"
+    if f := (sites - 1) // 3:  # with f = 0, every node waits for all others anyway
+        common += f" --f {f} --patience 60"
+    with patch.dict(os.environ, {THREADS: "1", "PYTHONPATH": _python_path(_ROOT)}):
+        summary = testnet(out, f"{common} {options}", script)
+    homes = [Home(out / node["name"]) for node in summary["honest"]]
+    for node, home in zip(summary["honest"], homes, strict=True):
+        _require_complete(node, home, sites * rounds)
+    return homes
+
+
+def _require_complete(node: Mapping[str, Any], home: Home, updates: int) -> None:
+    if node["exit"] or not node["certified"]:
+        said = home.output.read_text(encoding="utf-8", errors="replace").splitlines()[-15:]
+        raise BenchFailed("\n".join([f"{node['name']} ended with code {node['exit']}:", *said]))
+    if sum((counted := json.loads(home.result.read_bytes())["aggregated"]).values()) != updates:
+        raise BenchFailed(f"not all updates counted: {counted}", remedy="use an idle machine")
+
+
+def tensor_digest(file: Path) -> str:
+    """Returns a digest of the tensors in a safetensors file. It leaves out the metadata, which name the network."""
+    digest = sha256()
+    for name, tensor in sorted(deserialize(file.read_bytes())):  # type: ignore[no-untyped-call]
+        digest.update(f"{name} {tensor['dtype']} {tensor['shape']}".encode())
+        digest.update(tensor["data"])
+    return digest.hexdigest()
+
+
+@contextmanager
+def warm_starts() -> Iterator[None]:
+    """Makes each new Python process a fork of one that has imported torch and p2pnode, as in the tests.
+
+    Imports would otherwise take most of a run's CPU time. A fork computes the same bits as a new process, but shares
+    memory. Outside Linux, and where processes already start warm, this does nothing.
+    """
+    start = import_module("tests.startup.warm_start")
+    with ExitStack() as stack:
+        if sys.platform == "linux" and start.WANTED not in os.environ:
+            path = _python_path(_ROOT, _ROOT / "tests" / "startup")
+            stack.enter_context(patch.dict(os.environ, {THREADS: "1", "PYTHONPATH": path}))
+            server = import_module("tests.startup.warm_server").serving("benchmarks.quality.training")
+            os.environ.update({start.SERVER: stack.enter_context(server), start.WANTED: start.fingerprint()})
+        yield
+
+
+def _python_path(*first: Path) -> str:
+    return os.pathsep.join(filter(None, (*map(str, first), os.environ.get("PYTHONPATH"))))

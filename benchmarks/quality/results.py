@@ -1,0 +1,59 @@
+"""Keeps the finished runs of `scripts/bench quality`, so that a measurement can go on after an interruption."""
+
+import json
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import NamedTuple
+
+from p2pnode.errors import ConfigError
+
+
+class Run(NamedTuple):
+    workload: str
+    seed: int
+    column: str
+
+    def __str__(self) -> str:
+        return f"{self.workload}, seed {self.seed}, {self.column}"
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """`digest` identifies the certified tensors of a network, and `seconds` is the run's time on the clock."""
+
+    score: float
+    digest: str | None = None
+    seconds: float = 0.0
+
+
+class Results:
+    """Holds the result of each finished run. A file, if one is given, has one JSON object for each of them."""
+
+    def __init__(self, file: Path | None = None) -> None:
+        self._file = file
+        self._known: dict[Run, Result] = {}
+        if file is not None:
+            self._read(file)
+
+    def get(self, run: Run) -> Result | None:
+        return self._known.get(run)
+
+    def add(self, run: Run, result: Result) -> None:
+        self._known[run] = result
+        if self._file is not None:
+            with self._file.open("a", encoding="utf-8") as lines:
+                lines.write(json.dumps(run._asdict() | asdict(result)) + "\n")
+
+    def _read(self, file: Path) -> None:
+        try:
+            file.touch()  # a file that cannot be written must fail before the first run
+            lines = file.read_bytes().splitlines()
+        except OSError as error:
+            raise ConfigError(f"--results {file}: {error.strerror}", remedy="name a file that you can write") from error
+        for number, line in enumerate(lines, 1):
+            try:
+                fields = dict(json.loads(line))
+                run = Run(*map(fields.pop, Run._fields))
+                self._known[run] = Result(**fields)
+            except (ValueError, KeyError, TypeError) as error:
+                raise ConfigError(f"--results {file}: line {number} is no result", remedy="delete that line") from error

@@ -1,0 +1,17 @@
+import pytest
+
+from benchmarks.quality.results import Result, Results, Run
+from p2pnode.errors import ConfigError
+
+
+@pytest.mark.parametrize("line", ['{"workload": "mlp", "se', '{"workload": "mlp"}', "7"])
+def test_damaged_line_is_named(tmp_path, line):
+    Results(file := tmp_path / "results.jsonl").add(Run("mlp", 2, "default"), Result(0.5, "digest", 1.0))
+    file.write_text(file.read_text() + line)
+    with pytest.raises(ConfigError, match="line 2 is no result"):
+        Results(file)
+
+
+def test_file_that_cannot_be_written_is_refused_before_any_run(tmp_path):
+    with pytest.raises(ConfigError, match="No such file"):
+        Results(tmp_path / "missing" / "results.jsonl")
