@@ -32,6 +32,7 @@ from p2pnode.loop.weights.changes import ChangeDetector
 from p2pnode.loop.weights.live_model import LiveModel, checksum
 from p2pnode.loop.weights.swapping import WeightSwapper
 from p2pnode.sitedata.statistics import Scaler
+from p2pnode.training.gradient_weighting.observer import Observer
 
 UNDONE_S = 10.0
 """A loop may go on stepping for this many seconds after the last round before it gets a warning.
@@ -82,6 +83,7 @@ class Exchange:
         self.inside = self.will_ask = self.scaler_used = self._stepped = False
         self._first_step, self._advanced_at = True, 0.0
         self._refusal: ConfigError | None = None
+        self._observer: Observer | None = None
         self._unread: Mapping[str, SupportsFloat] | None = None
 
     def enter(self) -> None:
@@ -113,9 +115,10 @@ class Exchange:
                 )
             if shared := ranks.floats(() if (own := backend.scaler()) is None else (*own.centre, *own.scale)):
                 self.scaler = Scaler(shared[: len(shared) // 2], shared[len(shared) // 2 :])
-            steps = Steps(
-                model.module, self.attached, self.swapper.hide, self.step, self._other, self._validation.averaging
-            )
+            if self.position.weighs:
+                self._observer = Observer(model.exchanged, own_box=model.shards.own_box)
+            listeners = self.swapper.hide, self.step, self._other, self._validation.averaging, self._observer
+            steps = Steps(model.module, self.attached, *listeners)
             for following in (balancing.attached(), self._validation.following(), hooks.on_optimizers(steps)):
                 cleanup.enter_context(following)
             self._cleanup, self.inside, self.evaluator.entered = cleanup.pop_all(), True, True
@@ -133,7 +136,7 @@ class Exchange:
         self.model.require_even_ranks()
         if self._first_step:
             self._refusing(partial(self._take_first_step, optimizers))
-        [due] = self._ranks.numbers(self.backend.count_step())
+        due, ends_round = self._ranks.numbers(self.backend.count_step(), self.backend.ends_round)
         self._stepped = True
         if due:
             # The optimizers are checked again, since the script may have added parameter groups.
@@ -141,12 +144,28 @@ class Exchange:
             with self.model.settled():
                 for check in self._checks:
                     check.before_round(plain)
-                self._advance(partial(self.backend.exchange, trains=True))
+                with self._observed(ends_round=bool(ends_round)):
+                    self._advance(partial(self.backend.exchange, trains=True))
             if self.position.stepped:
                 self._validation.note_step(0)
             else:
                 self._take_outcome()
         return None
+
+    @contextmanager
+    def _observed(self, *, ends_round: bool) -> Iterator[None]:
+        """Surrounds the node's writes to the model. If a round ends, it first gives the node the gradient sizes."""
+        if self._observer is None:
+            yield
+            return
+        if ends_round:
+            # The optimizer's state of a resized or replaced parameter would not fit the sizes.
+            self._refusing(self.model.require_same_parameters)
+            self.backend.take_reading(self._observer.read(self._ranks.add_up))
+        else:
+            self._observer.compare()
+        yield
+        self._observer.accept()
 
     def checked(self, optimizer: object) -> Optimizer:
         """Returns the torch optimizer inside any wrappers, after checking that it trains only the attached model.

@@ -5,7 +5,7 @@ A rank is one of the processes that `torchrun` starts for a script. Only rank 0 
 
 from collections.abc import Callable, Mapping
 from enum import IntEnum
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from torch import Tensor
 
@@ -13,6 +13,9 @@ from p2pnode.findings import Finding
 from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.runtime.status import Result
 from p2pnode.sitedata.statistics import Scaler
+
+if TYPE_CHECKING:
+    from p2pnode.training.gradient_weighting.weighting import Reading
 
 
 class State(IntEnum):
@@ -55,6 +58,7 @@ class Position(NamedTuple):
             overlaps the exchange.
         written: This is 1 if the node has just changed the weights, so that the other ranks must copy them.
         stops_early: This is 1 if the network ends when its scores stop improving.
+        weighs: This is 1 if the network weighs the sites' updates by their gradient sizes.
     """
 
     state: int
@@ -69,6 +73,7 @@ class Position(NamedTuple):
     stepped: int = 0
     written: int = 1
     stops_early: int = 0
+    weighs: int = 0
 
 
 class Backend:
@@ -106,6 +111,14 @@ class Backend:
     def count_step(self) -> bool:
         """Counts one optimizer step, and returns True if the loop must now call `exchange`."""
         return False
+
+    @property
+    def ends_round(self) -> bool:
+        """Returns True if the step that was counted last completes the update of a round."""
+        return False
+
+    def take_reading(self, reading: "Reading") -> None:
+        """Takes the gradient sizes and the written tensors of the round that has just ended, before `exchange`."""
 
     def exchange(self, *, trains: bool) -> Position:
         """Gives the node the round's update, or writes the round's outcome into the model, or does both.

@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 from p2pnode.errors import ConfigError
 from p2pnode.loop import hooks
 from p2pnode.loop.entry_points import ATTACH, EntryPoint
+from p2pnode.training.gradient_weighting.observer import Observer
 
 Attached: TypeAlias = Callable[[], Optimizer | None] | None
 """This type is a weak reference to the optimizer that was given to `attach`, or None if the loop counts its own steps.
@@ -74,6 +75,7 @@ class Steps:
         other: It is called before an optimizer steps that is not the counted one, but only in the thread that made this
             object.
         averaging: It returns the context in which torch's `AveragedModel` reads a module.
+        observer: It is told of every step of an optimizer of the module, whether that step counts or not.
     """
 
     def __init__(
@@ -84,10 +86,11 @@ class Steps:
         count: Callable[[Sequence[Optimizer]], None],
         other: Callable[[Optimizer], None],
         averaging: Callable[[nn.Module], AbstractContextManager[None]],
+        observer: Observer | None = None,
     ) -> None:
         self._parameters, self._thread = set(module.parameters()), threading.get_ident()
         self._attached, self._before, self._count, self._other = attached, before, count, other
-        self.around_averaging = averaging
+        self.around_averaging, self._observer = averaging, observer
         self._counting: Optimizer | None = None
         self._first = set(held(first)) if attached and (first := attached()) else set()
         self._nested: list[Optimizer] = []
@@ -107,11 +110,15 @@ class Steps:
             if not self._trains(optimizer):
                 return
         self._before()
+        if self._observer is not None:
+            self._observer.before_step(optimizer)
         # An optimizer that is listed already has raised an exception in its last step, or calls super().step().
         self._nested = [optimizer] if optimizer in self._nested else [*self._nested, optimizer]
 
     def after_step(self, optimizer: Optimizer) -> None:
         """Notes that an optimizer has stepped. Of nested steps, only the end of the outermost one can count."""
+        if self._observer is not None:
+            self._observer.after_step(optimizer)
         if self._nested and optimizer is self._nested[0]:
             nested, self._nested = self._nested, []
             if len(nested) > 1:

@@ -11,6 +11,7 @@ from p2pnode.training.overlap import Overlap
 
 if TYPE_CHECKING:
     from p2pnode.training.differential_privacy.private_gradients import PrivateSums
+    from p2pnode.training.gradient_weighting.weighting import Weighting
 
 
 class ScriptEntry(Protocol):
@@ -87,7 +88,9 @@ class Learner(Protocol):
         """A copy of θ. Valid at the start, and from `adopt` until the next round begins."""
 
     def add_update(self, t: int, base: Tensor, into: Tensor, enough: Callable[[int], bool] = ...) -> int:
-        """Take round t's local steps from θ to θ', and add θ' − θ to a vector, unweighted. `adopt` must follow.
+        """Take round t's local steps from θ to θ', and add θ' − θ to a vector. `adopt` must follow.
+
+        The update is not weighted by samples. After `weigh_by`, it is weighed by the gradient sizes.
 
         It blocks while the user's loop takes these steps. Only the built-in trainer can repeat them.
 
@@ -102,6 +105,9 @@ class Learner(Protocol):
         Raises:
             NonFinite: if θ' has NaN or infinity; `into` is unchanged.
         """
+
+    def weigh_by(self, weighting: "Weighting") -> None:
+        """From now on, give each round's gradient sizes to `weighting`, and weigh the update by its factors."""
 
     def overlap(self, overlap: Overlap | None) -> None:
         """Take the next round's first steps between `add_update` and `adopt`, in another thread. None ends that."""

@@ -18,7 +18,7 @@ from torch import Tensor
 from p2pnode.errors import NonFinite
 from p2pnode.training.devices import is_thread_safe
 from p2pnode.training.host_copies import on_host
-from p2pnode.training.parameters.transfers import Transfers
+from p2pnode.training.parameters.transfers import Scaling, Transfers
 
 
 class Phase(Enum):
@@ -110,14 +110,16 @@ class Progress:
         self.round = t + 1
         self._move(Event.HAND_OVER)
 
-    def add_update(self, base: Tensor, into: Tensor, t: int, parts: int | None = None) -> None:
+    def add_update(
+        self, base: Tensor, into: Tensor, t: int, scaling: Scaling | None = None, parts: int | None = None
+    ) -> None:
         """Add w − base to a vector, of the first `parts` tensors. Training may go on meanwhile, in another thread.
 
         Raises:
             NonFinite: if w has NaN or infinity. `into` is unchanged, and the steps from there fit no round.
         """
         try:
-            self._transfers.add_difference(self._marked[:parts], base, into, t)
+            self._transfers.add_difference(self._marked[:parts], base, into, t, scaling)
         except NonFinite:
             self.round = None
             raise

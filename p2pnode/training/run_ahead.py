@@ -12,6 +12,7 @@ from p2pnode.extensions.user_code import describe_error
 from p2pnode.training.devices import stay_on
 from p2pnode.training.overlap import NO_OVERLAP, Overlap, Progress
 from p2pnode.training.parameters.flat_model import FlatModel
+from p2pnode.training.parameters.transfers import Scaling
 
 
 class RunAhead(Progress):
@@ -49,13 +50,13 @@ class RunAhead(Progress):
         """Whether one of the steps asks, as it does for a schedule that evaluates."""
         return get_ident() == self._thread_id
 
-    def hand_over(self, t: int, base: Tensor, into: Tensor) -> None:
+    def hand_over(self, t: int, base: Tensor, into: Tensor, scaling: Scaling | None = None) -> None:
         """End round t at the live weights, which are finite. Add its update to a vector while the next steps run."""
         self.mark(self._live, t)
         self.taken = 0
         self._halted.clear()
         self._running = self._thread.submit(self._train, t + 1)
-        self.add_update(base, into, t, parts=1)
+        self.add_update(base, into, t, scaling, parts=1)
 
     def halt(self) -> None:
         """End the steps after the present one, and set them aside."""

@@ -44,7 +44,7 @@ from p2pnode.training.parameters.normalisation import (
     recomputed_norm_stats,
     running_statistics,
 )
-from p2pnode.training.parameters.transfers import Transfers
+from p2pnode.training.parameters.transfers import Scaling, Transfers
 from p2pnode.training.run_ahead import RunAhead
 from p2pnode.training.tasks.registry import TASKS
 from p2pnode.training.tasks.task import Task
@@ -52,6 +52,8 @@ from p2pnode.training.tasks.task import Task
 if TYPE_CHECKING:
     from p2pnode.training.differential_privacy.private_gradients import PrivateSums
     from p2pnode.training.differential_privacy.sample_gradients import SampleGradients
+    from p2pnode.training.gradient_weighting.observer import Observer
+    from p2pnode.training.gradient_weighting.weighting import Weighting
 
 # Larger batches leave the caches: 1,000 samples at a time took 1.5 times as long.
 EVALUATION_BATCH = 200
@@ -148,6 +150,8 @@ class Trainer:
         """Called before each gradient. It may raise to give up the step, which leaves `state` unchanged."""
         self.computing: AbstractContextManager[None] = nullcontext()
         self._ahead: RunAhead | None = None
+        self._weighting: Weighting | None = None
+        self._observer: Observer | None = None
         self._transfers = Transfers()
         self._watch = DivergenceWatch(self._model.vector)
         self._start = self._model.exchanged, self._model.personal
@@ -324,26 +328,54 @@ class Trainer:
         goes_on = ahead is not None and ahead.overlap.follows(t)
         start = base if self._schedule.proximal is None else base.to(self._device)
         self._start = base, model.personal.clone()
-        taken = 0 if ahead is None else ahead.resume(t)
+        taken = 0 if ahead is None else self._resume(ahead, t)
         with self._new_step(resumed=taken > 0), ExitStack() as in_the_end:
             in_the_end.callback(self._load, *self._start)
             with self._steps_of(t):
                 while taken < self._recipe.local_steps and not (taken and enough(taken)):
                     self._local_step(t, taken, start)
                     taken += 1
-            self._next_personal = model.personal.clone()
+            self._next_personal, scaling = model.personal.clone(), self._scaling(t)
             if ahead is not None and goes_on:
                 self._optimiser.adopt()  # a checkpoint must hold no gradient that a restart would compute again
                 in_the_end.pop_all()
                 # The node reads these during the next steps, which must have the device to themselves.
                 self._next_personal, self._loss_of_round = self._next_personal.cpu(), self.batch_loss
-                ahead.hand_over(t, base, into)
-            elif self.on_gpu:  # `base` stays on the CPU, which saves the GPU a copy of the model
+                ahead.hand_over(t, base, into, scaling)
+            elif self.on_gpu or scaling is not None:  # `base` stays on the CPU, which saves a GPU a copy of the model
                 self._transfers.follow([model.exchanged])
-                self._transfers.add_difference([model.exchanged], base, into, t)
+                self._transfers.add_difference([model.exchanged], base, into, t, scaling)
             else:
                 into.add_(model.exchanged.sub_(base))
         return taken
+
+    def _resume(self, ahead: RunAhead, t: int) -> int:
+        """Add the steps that were taken ahead for round t to the model, and return their number."""
+        if self._observer is not None:
+            self._model.reattach()
+            self._observer.compare()
+        taken = ahead.resume(t)
+        self._note_own_write()
+        return taken
+
+    def weigh_by(self, weighting: "Weighting") -> None:
+        """See `Learner.weigh_by`. The built-in SGD has no second moment, so it states no sizes and is not weighed."""
+        if self._task.optimiser is None:
+            return
+        from p2pnode.training.optimizers.own_optimiser import OwnOptimiser
+
+        assert isinstance(self._optimiser, OwnOptimiser)
+        self._weighting, self._observer = weighting, self._optimiser.observed(self.exchanged)
+
+    def _scaling(self, t: int) -> Scaling | None:
+        """The factors by which the update of round t is weighed, once its steps are taken; None if all are 1."""
+        if self._weighting is None or self._observer is None:
+            return None
+        return self._weighting.factors(t, self._observer.read())
+
+    def _note_own_write(self) -> None:
+        if self._observer is not None:
+            self._observer.accept()
 
     def descent(self, t: int, base: Tensor) -> Tensor:
         """For shared noise: minus the sum of the clipped gradients at `base`, in which a sample counts 1 at most.
@@ -400,6 +432,7 @@ class Trainer:
         self._transfers.write(exchanged, [model.exchanged])
         model.personal.copy_(personal)
         model.refresh()
+        self._note_own_write()
 
     def direction(self, t: int, at: Tensor | None = None) -> Tensor:
         """The momentum m advanced by the gradient of batch t; the gradient itself for β = 0 or placement "update".
@@ -609,6 +642,7 @@ class Trainer:
             self._ahead.drop()
         self._optimiser.restore(state)
         self._model.load(theta)
+        self._note_own_write()
         self._next_personal = self._model.personal
         self._supplied = {}
 

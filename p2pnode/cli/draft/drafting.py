@@ -175,6 +175,7 @@ def _task_spec(chosen: Choices, near: Path | None) -> "TaskSpec | None":
 
 
 def _values(chosen: Choices, facts: Facts, spec: "TaskSpec | None", plan: DataPlan, tell: Tell) -> dict[str, Any]:
+    facts = replace(facts, coded=spec is not None and not plan.is_of_tables)
     chosen, private = with_facts(chosen, _of_spec(facts, spec)), chosen.privacy is not None
     facts = chosen.facts
     if plan.is_of_tables:

@@ -17,6 +17,9 @@ from p2pnode.sitedata.tables import schedule
 
 _INHERITED = {name for name, one in OPTIONS.items() if one.setting.inherit is not never} - {"recipe"} | {"standardize"}
 
+_ON_BY_DEFAULT = {"gradient_weighting"}
+"""For these switches, `--no-OPTION` is a value that the genesis states, and not the absence of one."""
+
 _OFF_AT_ZERO = {name for name, one in OPTIONS.items() if one.setting.off_at_zero}
 
 _FITTED = {*SCHEDULE, "local_steps", "clip_samples"}
@@ -29,7 +32,7 @@ class DropsOptions(TakesScript):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:  # noqa: ANN401  typer keeps this class private
         end = args.index("--") if "--" in args else len(args)
-        known = {_flag(name, "--no-"): name for name in _INHERITED}
+        known = {_flag(name, "--no-"): name for name in _INHERITED - _ON_BY_DEFAULT}
         ctx.meta[_KEY] = {known[word] for word in args[:end] if word in known}
         return super().parse_args(ctx, [word for word in args[:end] if word not in known] + args[end:])
 

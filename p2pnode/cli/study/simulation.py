@@ -208,7 +208,7 @@ def _sweep(committee: SimulatedNodes, chosen: Choices, runs: Runs) -> "Sweep":
         runs.device,
         runs.real_signatures,
         runs.beyond_the_bound,
-        tuple((name, value) for name, value in recipe_options.items() if value is not None and value is not False),
+        tuple((name, value) for name, value in recipe_options.items() if value is not OPTIONS[name].open),
         PLACEMENTS_IN_TURN if placement == ALL else (placement,),
         sizes if runs.parameters is None else (runs.parameters,),
         changes,

@@ -33,6 +33,7 @@ from p2pnode.testbed.attacks.registry import (
     parse,
     require_masks,
     require_rounds,
+    require_sizes,
     setting_of,
 )
 from p2pnode.training.tasks.registry import TASKS
@@ -272,6 +273,7 @@ def _plan(
         _refuse_poisons(committee.poisoned_share, attacks if byzantine else ())
     require_rounds(attacks, drafted.recipe)
     require_masks(attacks, masked=chosen.secure_aggregation, shared_noise=chosen.shared_noise)
+    require_sizes(attacks, stated=bool(values["recipe"]["gradient_weighting"]))
     if committee.attack is not None and not byzantine:
         text = f"--attack {committee.attack}: it has no effect, as no node starts Byzantine"
         print_status("[yellow]note[/]", Finding("conflict.attack.byzantine", "note", text, "add --byzantine 1"))

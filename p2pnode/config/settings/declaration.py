@@ -54,6 +54,7 @@ class Facts:
         rows: the number of training rows in each table that is available on this machine.
         class_counts: the number of training rows of each class in these tables.
         parameters: the number of the model's parameters.
+        coded: whether the user's code makes the model, and so may bring any optimizer. It is None if that is unknown.
         own_optimiser: whether the task brings an optimizer that replaces SGD.
         personal: the part of the model that the nodes do not exchange, or None if they exchange all of it.
         opponents: whether separate optimizers train parts of the model, as in a GAN.
@@ -76,6 +77,7 @@ class Facts:
     rows: Sequence[int] = ()
     class_counts: Sequence[int] = ()
     parameters: int | None = None
+    coded: bool | None = None
     own_optimiser: bool = False
     personal: str | None = None
     opponents: bool = False

@@ -5,6 +5,7 @@ from statistics import median_high
 
 from p2pnode.aggregation.weight_cap import weight_cap
 from p2pnode.config import class_shares as shares
+from p2pnode.config.consensus import COORDINATE_RULES
 from p2pnode.config.settings.declaration import Choices, Tell
 from p2pnode.findings import Finding
 
@@ -33,6 +34,12 @@ def outer_momentum(c: Choices, tell: Tell) -> float | None:
     remedy = "if they all lower one loss, --outer-momentum 0.95 learns faster"
     tell(Finding("default.outer-momentum", "note", text, remedy))
     return 0.0
+
+
+def gradient_weighting(c: Choices, _tell: Tell) -> bool | None:
+    """A trimmed mean or a median would drop the one site that knows a weight, after its peers have made room for it."""
+    trims = c.rule is not None and c.rule.rpartition("+")[2] in COORDINATE_RULES
+    return True if c.rounds and c.facts.coded and not (c.secure_aggregation or c.privacy or trims) else None
 
 
 def average_samples(c: Choices, tell: Tell) -> float | None:

@@ -445,6 +445,41 @@ class RecipeFields(Growing):
         ),
     ] = False
 
+    gradient_weighting: Annotated[
+        bool | None,
+        Setting(
+            "In consensus, weigh each site's update where that site has gradients, if it trains with Adam or the like. "
+            "Default: on for a script or a task of your own, unless updates are masked, private or trimmed.",
+            Panel.ROUNDS,
+            example=False,
+            idle=False,
+            needs=(
+                COMMON_MODEL,
+                Need(
+                    "masks",
+                    lambda c: not c.secure_aggregation,
+                    "each site would state the sizes of its gradients, which --secure-aggregation hides",
+                    ("leave --secure-aggregation out",),
+                ),
+                Need(
+                    "privacy",
+                    lambda c: not c.privacy,
+                    "each site would state the sizes of its gradients, which the noise of --privacy does not cover",
+                    ("leave --privacy out",),
+                ),
+                effect(
+                    "optimizer",
+                    lambda c: c.facts.coded is not False,
+                    "tables and built-in tasks train by SGD, whose steps follow the gradients' size already",
+                ),
+            ),
+            default=defaults.gradient_weighting,
+            # Only the choice against it is inherited, since the default follows the masks, the privacy and the rule.
+            inherit=lambda old, _new: old.gradient_weighting is False,
+            simulated=True,
+        ),
+    ] = None
+
     secure_aggregation: Annotated[
         bool,
         Setting(

@@ -112,6 +112,12 @@ def _of_updates(genesis: Genesis) -> Iterator[tuple[str, str]]:
     else:
         limit = f"ε = {training.privacy:g}, δ = {training.delta:g}"
         yield "updates", f"{sent} Noise limits what they reveal about any one sample: {limit}."
+    if genesis.recipe.gradient_weighting:
+        yield (
+            "gradients",
+            "In each round, if this site trains with Adam or the like: the sizes of its gradients, for each row and "
+            "column of each tensor. They show which classes, words or features its data have, and roughly how often.",
+        )
     if t:
         yield "counts", "Whether this site trained in each round."
     elif recipe.consensus is not None:

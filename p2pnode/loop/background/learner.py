@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, ExitStack, nullcontext
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -28,6 +28,10 @@ from p2pnode.training.overlap import NO_OVERLAP, RUNNING, Overlap, Phase, Progre
 from p2pnode.training.parameters.normalisation import load_statistics, running_statistics
 from p2pnode.training.parameters.sharded import pieces
 from p2pnode.training.parameters.tensors import assign
+from p2pnode.training.parameters.transfers import Scaling
+
+if TYPE_CHECKING:
+    from p2pnode.training.gradient_weighting.weighting import Reading, Weighting
 
 Answer = TypeVar("Answer")
 
@@ -45,6 +49,7 @@ class LoopLearner:
         next_steps: The round after it has this many. It is None if all rounds have equally many.
         round: This is the last round that the loop has begun from its common model.
         reported: This holds the script's latest evaluation until the node takes it.
+        reading: The loop leaves its gradient sizes here after a round's last step, if the network weighs updates.
         base: This holds the common model as a vector while the node waits for the round's update, and else None.
         taken: The loop has taken this many optimizer steps since it gave the node its last update.
         stepped: This is True if the model has local steps that the last round's outcome lacks.
@@ -62,6 +67,8 @@ class LoopLearner:
         self.next_steps: int | None = None
         self.round = self._asked_round = self.taken = self._steps_ahead = 0
         self.reported: Evaluation | None = None
+        self.reading: Reading | None = None
+        self._weighting: Weighting | None = None
         self.base: Tensor | None = None
         self.stepped = self.written = self._due = self._closed = False
         self._own = self._own_at_update = self._copy_own()
@@ -91,9 +98,14 @@ class LoopLearner:
         """Returns True if the network lets this loop keep training while its updates are exchanged."""
         return self._overlap is not NO_OVERLAP
 
+    @property
+    def ends_round(self) -> bool:
+        """Returns True if the step that was counted last completes the update of a round."""
+        return self._due and not self.ahead
+
     def count_step(self) -> bool:
         """Counts one optimizer step, and returns True if the loop must now call `serve` to answer the node."""
-        self.taken += 1
+        self.taken, self.reading = self.taken + 1, None
         self.stepped, self._due = True, self._must_wait()
         return self._due or self._progress.phase is Phase.ASIDE
 
@@ -214,6 +226,9 @@ class LoopLearner:
     def vector(self) -> Tensor:
         return self.ask(self._model.read)
 
+    def weigh_by(self, weighting: "Weighting") -> None:
+        self._weighting = weighting
+
     def overlap(self, overlap: Overlap | None) -> None:
         if overlap is not None and self._model.shards:
             text = "the network has --overlap, but the ranks of a sharded model wait for each round"
@@ -222,24 +237,26 @@ class LoopLearner:
         self._overlap = NO_OVERLAP if overlap is None or self._model.shards else overlap
 
     def add_update(self, t: int, base: Tensor, into: Tensor, enough: Callable[[int], bool] = lambda _: False) -> int:
-        def hand_over() -> int:
+        def hand_over() -> tuple[int, Scaling | None]:
             taken, self.taken, self.stepped = self.taken, 0, False
+            reading, self.reading = self.reading, None
             self.before_gradient()
             self._model.require_same_parameters()
+            scaling = None if self._weighting is None else self._weighting.factors(t, reading)
             if self._steps_ahead:
                 self._progress.mark(self.exchanged, t)
                 self._own_at_update, self.stepped = self._copy_own(), True
             elif taken:
-                self._model.add_difference(base, into, t)
-            return taken
+                self._model.add_difference(base, into, t, scaling)
+            return taken, scaling
 
         self._asked_round, self.base = t, base
         try:
-            taken = self.ask(hand_over, enough)
+            taken, scaling = self.ask(hand_over, enough)
         finally:
             self.base = None
         if self.ahead:
-            self._progress.add_update(base, into, t)
+            self._progress.add_update(base, into, t, scaling)
         return taken
 
     def adopt(self, vector: Tensor) -> None:

@@ -12,6 +12,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import uvloop
 from torch import Tensor
@@ -53,6 +54,9 @@ from p2pnode.sitedata.statistics import Scaler
 from p2pnode.training.evaluation.scoring import Evaluation
 from p2pnode.training.parameters.personal import frees_outputs
 from p2pnode.training.parameters.start_weights import Start
+
+if TYPE_CHECKING:
+    from p2pnode.training.gradient_weighting.weighting import Reading
 
 UNCOUNTED = "the loop trained, but no step was counted, so this site contributed nothing"
 """A run fails with this text if the script changed its weights, but the node never counted an optimizer step."""
@@ -173,6 +177,13 @@ class NodeThread(Backend):
             learner.local_steps = usual
 
     @property
+    def ends_round(self) -> bool:
+        return self._learner.ends_round
+
+    def take_reading(self, reading: "Reading") -> None:
+        self._learner.reading = reading
+
+    @property
     def _ends_ahead(self) -> bool:
         """Returns True if the script has taken its last planned step while the last round but one is still exchanged.
 
@@ -266,7 +277,8 @@ class NodeThread(Backend):
         """Returns the position that tells the loop this state after `step` rounds, with the network's present
         scoring.
         """
-        position = Position(state, step, self._genesis.training.steps, self._learner.local_steps)
+        weighs = bool(self._genesis.recipe.gradient_weighting)
+        position = Position(state, step, self._genesis.training.steps, self._learner.local_steps, weighs=weighs)
         if (scores := self._scores) is None:
             return position
         return position._replace(

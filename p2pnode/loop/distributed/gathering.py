@@ -8,7 +8,7 @@ node's own gloo group. So no device holds more than its shards, and no request l
 import math
 import threading
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from enum import IntEnum
 from itertools import product
@@ -248,14 +248,17 @@ class ShardedTransfers(Transfers):
         for piece in (piece for tensor in tensors for piece in sharded.pieces(tensor)):
             super().read([piece], into[end : (end := end + piece.numel())])
 
-    def add_difference(self, tensors: Sequence[Tensor], base: Tensor, into: Tensor, t: int) -> None:
+    def _require_finite(self, tensors: Sequence[Tensor], t: int) -> None:
         for tensor in tensors:
             if not (self._shards.is_finite(tensor) if is_sharded(tensor) else is_finite(tensor.float())):
                 require_finite(torch.tensor(math.nan, device="cpu"), t)
-        end = 0
+
+    def _each_change(
+        self, tensors: Sequence[Tensor], base: Tensor, use: Callable[[Tensor, slice], None], begin: int = 0
+    ) -> None:
         for piece in (piece for tensor in tensors for piece in sharded.pieces(tensor)):
-            place = slice(end, end := end + piece.numel())
-            super().add_difference([piece], base[place], into[place], t)
+            super()._each_change([piece], base, use, begin)
+            begin += piece.numel()
 
 
 def _shard(weight: Tensor) -> Tensor:

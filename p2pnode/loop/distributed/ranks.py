@@ -12,7 +12,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor, distributed
 
 from p2pnode.errors import ConfigError, P2PNodeError, with_remedy
@@ -106,6 +108,12 @@ class Ranks:
             with self._connected():
                 distributed.all_reduce(shared, distributed.ReduceOp.MIN, self._group)
         return bool(shared)
+
+    def add_up(self, numbers: NDArray[np.float64]) -> None:
+        """Replaces a vector at every rank by its sum over all ranks."""
+        if self.several:
+            with self._connected():
+                distributed.all_reduce(torch.from_numpy(numbers), distributed.ReduceOp.SUM, self._group)
 
     def floats(self, values: Sequence[float]) -> tuple[float, ...]:
         """Broadcasts floats from rank 0, and returns its values at every rank. The other ranks need not know how many

@@ -23,7 +23,7 @@ from p2pnode.training.parameters.normalisation import norm_layers
 from p2pnode.training.parameters.personal import Personal, is_personal, personal_part
 from p2pnode.training.parameters.sharded import local
 from p2pnode.training.parameters.tensors import is_dense, parts
-from p2pnode.training.parameters.transfers import Transfers, chunks
+from p2pnode.training.parameters.transfers import Scaling, Transfers, chunks
 from p2pnode.training.parameters.weights import content, plain_names
 
 _SAMPLED = 2**12
@@ -187,7 +187,7 @@ class LiveModel:
         """
         return Snapshot.taken(tensors, self._folder, source)
 
-    def add_difference(self, base: Tensor, into: Tensor, t: int) -> None:
+    def add_difference(self, base: Tensor, into: Tensor, t: int, scaling: Scaling | None = None) -> None:
         """Adds to the vector `into` how far training has moved the exchanged parameters since `write(base)`.
 
         The rounding of `base` to the parameters' dtypes does not count as movement.
@@ -196,7 +196,7 @@ class LiveModel:
             NonFinite: A parameter has NaN or infinity. The message names round t, and `into` is unchanged.
         """
         self._transfers.follow(self.exchanged)
-        self._transfers.add_difference(self.exchanged, base, into, t)
+        self._transfers.add_difference(self.exchanged, base, into, t, scaling)
 
     def require_same_parameters(self) -> None:
         """Checks that the model still has the trainable parameters and the layout that it had when the node started.

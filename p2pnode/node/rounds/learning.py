@@ -29,8 +29,9 @@ from p2pnode.updates.payload import Claim
 
 if TYPE_CHECKING:
     from p2pnode.node.rounds.masked.updates import MaskedUpdates
+    from p2pnode.training.gradient_weighting.weighting import Weighting
 
-OUTER_MOMENTUM, BOUND, ROUND = "outer_momentum", "bound", "round"
+OUTER_MOMENTUM, BOUND, ROUND, GRADIENT_SIZES = "outer_momentum", "bound", "round", "gradient_sizes"
 RESULTS = {OPENING: "opening", CLOSING: "closing"}
 """Names in a checkpoint, beside `model` and the learner's own. `ROUND` is the next round's kind, and the network."""
 
@@ -55,6 +56,7 @@ class LearningReplica:
         opening, closing: the node's part in the rounds before and after training; None if there is no such round.
         scores: adds the sites' scores of the common model to the rounds; None has none.
         masked: masks the node's updates for secure aggregation; None sends them in the clear.
+        weighting: weighs the node's updates by gradient sizes, which then follow each update in its payload.
         local_steps: this node's own limit, if it takes fewer than the recipe.
         log_bytes: as in `Plan`; by default its `default_log_bytes`.
         store: makes a checkpoint durable. Its arrays are valid during the call only.
@@ -79,6 +81,7 @@ class LearningReplica:
         closing: Opening | None = None,
         scores: Scoreboard | None = None,
         masked: "MaskedUpdates | None" = None,
+        weighting: "Weighting | None" = None,
         local_steps: int | None = None,
         log_bytes: int | None = None,
         store: Callable[[Checkpoint], None] = lambda _: None,
@@ -91,6 +94,13 @@ class LearningReplica:
         self._shares_noise = masked is not None and masked.shares_noise
         assert self._shares_noise == (learner.private is not None and learner.private.budget.is_shared)
         self._format = self.masked or self.model.format
+        self.weighting = weighting
+        if weighting is not None:
+            assert masked is None, "under masks, no size may leave a site"
+            assert learner.private is None, "the noise does not cover the sizes"
+            learner.weigh_by(weighting)
+        self._sizes = slice(self._format.nbytes, self._format.nbytes + (weighting.format.nbytes if weighting else 0))
+        """The place of the gradient sizes in a payload of a training round."""
         self.contributions: dict[PeerId, Contribution] = {}
         self.steps_taken = 0
         self._residual = allocate(learner.length if self.masked is None else 0)
@@ -102,7 +112,7 @@ class LearningReplica:
         pooling = CLOSING if scores is None or scores.pooling is None else scores.pooling
         self._parts = {kind: part for kind, part in ((OPENING, opening), (pooling, closing)) if part is not None}
         self._results = {kind: np.zeros(part.result_length, np.uint8) for kind, part in self._parts.items()}
-        lengths = {TRAINING: self._format.nbytes} | {kind: part.length for kind, part in self._parts.items()}
+        lengths = {TRAINING: self._sizes.stop} | {kind: part.length for kind, part in self._parts.items()}
         self._trailers = {} if scores is None else scores.trailers
         lengths |= {kind: lengths.get(kind, 0) + length for kind, length in self._trailers.items()}
         state_bytes = sum(array.nbytes for array in self.state())
@@ -129,13 +139,21 @@ class LearningReplica:
         update = np.empty(self.plan.update_bytes[slot.exchange], np.uint8) if out is None else out
         if self._scores is not None:
             self._scores.examine(slot, self.model.vector)
-        self._make_body(slot, hurry, body := self._body(slot, update))
+        self._make_body(slot, hurry, self._body(slot, update))
+        if self.weighting is not None and slot.exchange == TRAINING:
+            self.weighting.state_sizes(self.sizes_in(update), trained=self.steps_taken > 0)
         if self._scores is not None:
-            update.data[len(body) :] = self._scores.trailer(slot, trained=self.steps_taken > 0)
+            trailer = self._scores.trailer(slot, trained=self.steps_taken > 0)
+            update.data[len(update) - self.trailer_bytes(slot) :] = trailer
         return update
 
     def _body(self, slot: Slot, update: Payload) -> Payload:
-        return update[: len(update) - self._trailers.get(slot.exchange, 0)]
+        """A payload without the gradient sizes and the scores that follow its content."""
+        return update[: self._sizes.start if slot.exchange == TRAINING else len(update) - self.trailer_bytes(slot)]
+
+    def sizes_in(self, update: Payload) -> Payload:
+        """A view of the gradient sizes in a whole payload of a training round. It is empty without `weighting`."""
+        return update[self._sizes]
 
     def _make_body(self, slot: Slot, hurry: Callable[[], bool], body: Payload) -> None:
         if slot.exchange != TRAINING:
@@ -173,7 +191,11 @@ class LearningReplica:
         if self._scores is not None and (length := self._trailers.get(kind)):
             trailers = {member: update[-length:].tobytes() for member, update in updates.items()}
             must_save = self._scores.apply(slot, trailers, self.model.vector)
-            updates = {member: self._body(slot, update) for member, update in updates.items()}
+        if self.weighting is not None and kind == TRAINING:
+            claims = {member: self.model.format.claim(update) for member, update in updates.items()}
+            stated = {member: self.sizes_in(update) for member, update in updates.items()}
+            self.weighting.receive(stated, self._priors_of_trained(claims))
+        updates = {member: self._body(slot, update) for member, update in updates.items()}
         if kind == TRAINING and self.masked is not None:
             self.contributions = {} if only_noise else self.masked.advance(slot.step, self.model)
         elif kind == TRAINING:
@@ -191,6 +213,12 @@ class LearningReplica:
             self._scores.closed(slot)
         if must_save:
             self.save()
+
+    def _priors_of_trained(self, claims: Mapping[PeerId, Claim]) -> dict[PeerId, float]:
+        """The weight in a plain mean of each member that has trained, and whose update the round aggregates."""
+        members = self.model.counted(claims)
+        prior = self.model.prior([claims[one] for one in members]).tolist() if members else []
+        return {member: weight for member, weight in zip(members, prior, strict=True) if claims[member].steps}
 
     @property
     def _idles(self) -> bool:
@@ -213,6 +241,8 @@ class LearningReplica:
         self.position, self._unsaved = slot, True
         for piece in scratch.pieces(self._residual):
             piece.fill(0)
+        if self.weighting is not None:
+            self.weighting.forget()
         self.learner.adopt(torch.from_numpy(self.model.vector))
         self._apply_results()
 
@@ -222,6 +252,8 @@ class LearningReplica:
         own = {name: tensor.numpy() for name, tensor in self.learner.local_state().items()}
         own[ROUND] = np.frombuffer(bytes([self.position.exchange]) + self._network, np.uint8)
         own |= {} if self._scores is None else self._scores.own_state()
+        if self.weighting is not None and len(sizes := self.weighting.state()):
+            own[GRADIENT_SIZES] = sizes
         self._store(Checkpoint(self.position.step, own | self._common()))
         self.saved, self._unsaved = self.position, False
 
@@ -240,6 +272,9 @@ class LearningReplica:
         self.saved = self.position
         if self._scores is not None:
             self._scores.restore(tensors, same_network=next_round[1:] == self._network)
+        sizes = tensors.pop(GRADIENT_SIZES, None)
+        if sizes is not None and self.weighting is not None and next_round[1:] == self._network:
+            self.weighting.restore(sizes)
         if (model := tensors["model"]).shape != self.model.vector.shape:
             raise ShapeMismatch(f"the checkpoint has {model.size} parameters, the model {self.learner.length}")
         for name, array in self._common().items():

@@ -40,9 +40,19 @@ from p2pnode.training.parameters.weights import tensor_digest
 
 if TYPE_CHECKING:
     from p2pnode.node.rounds.masked.updates import MaskedUpdates
+    from p2pnode.training.gradient_weighting.weighting import Weighting
 
 _HURRIED_ROUNDS = 5
 """Rounds in a row with fewer local steps after which the node warns. Single ones happen on any busy machine."""
+
+
+def _weighting(genesis: Genesis, learner: Learner, me: PeerId) -> "Weighting | None":
+    """The member's part in weighing updates by gradient sizes, if the network does that."""
+    if not genesis.recipe.gradient_weighting:
+        return None
+    from p2pnode.training.gradient_weighting.weighting import Weighting
+
+    return Weighting(learner.exchanged, me, genesis.f, genesis.training.steps)
 
 
 class RoundWorker(Worker, LearningReplica):
@@ -77,6 +87,7 @@ class RoundWorker(Worker, LearningReplica):
             timed=lambda: phases.during("evaluation"),
             allocate=allocate,
         )
+        self._me = member_index(home, genesis, config.name)
         LearningReplica.__init__(
             self,
             learner,
@@ -87,6 +98,7 @@ class RoundWorker(Worker, LearningReplica):
             genesis.first_step,
             opening=opening,
             masked=masked,
+            weighting=_weighting(genesis, learner, self._me),
             closing=self.final if self.final.needs_round else None,
             scores=self.scores,
             local_steps=config.local_steps,
@@ -103,7 +115,6 @@ class RoundWorker(Worker, LearningReplica):
         learner.overlap(Overlap(self._fixed_steps - 1, self._steps) if genesis.recipe.overlap else None)
         self._result = home.result
         self._claims = ClaimRecorder(home, genesis)
-        self._me = member_index(home, genesis, config.name)
         self._own_weight = OwnWeight(genesis)
         self._hurried = 0
         self._warned: set[str] = set()

@@ -63,6 +63,10 @@ ATTACKS: dict[str, str] = {
     "scores-better": "consensus: claims that every common model is far better than the best one so far",
     "scores-worse": "consensus: claims that every common model is far worse than the best one so far",
     "scores-opposite": "consensus: claims that good common models are bad, and bad ones good",
+    "sizes-zero": "gradient weighting: states tiny sizes, so that the honest updates grow and leave it more room",
+    "sizes-huge": "gradient weighting: states huge sizes, so that the honest updates shrink",
+    "sizes-mute": "gradient weighting: states huge sizes for the rows that one honest site knows best, else tiny ones",
+    "sizes-scatter": "gradient weighting: states tiny sizes for the rows that one honest site knows best, else huge",
     "false-length": "secure aggregation: masks a far too long update, with a proof that convinces 2t honest members",
     "out-of-range": "secure aggregation: masks integers whose squares overflow, with such a proof",
     "false-seeds": "secure aggregation: gives some members false seeds, also when they ask for others' seeds",
@@ -79,6 +83,9 @@ ATTACKS: dict[str, str] = {
 
 ON_SCORES = frozenset({"scores-better", "scores-worse", "scores-opposite"})
 
+ON_SIZES = frozenset({"sizes-zero", "sizes-huge", "sizes-mute", "sizes-scatter"})
+"""Attacks on gradient weighting."""
+
 ON_NOISE = frozenset({"no-noise", "aimed-noise", "noise-spike", "foresee-coin", "steer-coin"})
 """Attacks on shared noise."""
 
@@ -89,6 +96,7 @@ ON_ROUNDS = frozenset(
     {"censor", "split", "stall", "false-base", "false-state", "zero-steps"}
     | {"ignore-requests", "unfinished", "trickle", "just-in-time", "request-flood"}
     | ON_SCORES
+    | ON_SIZES
     | ON_MASKS
 )
 """Attacks on what only the recipe `consensus` has."""
@@ -275,8 +283,9 @@ def check_attacks(names: Iterable[str]) -> None:
 def setting_of(text: str) -> str:
     """What an item of a list of attacks sets. Of the items that set the same, a node follows only the last.
 
-    A node has one parameter for each attack on the protocol, one kind of poison, and one lie about its statistics.
-    Any other item stands for itself, as attacks on vectors take turns. So does an unknown one, which `parse` refuses.
+    A node has one parameter for each attack on the protocol, one kind of poison, one lie about its statistics, and one
+    about its gradient sizes. Any other item stands for itself, as attacks on vectors take turns. So does an unknown
+    one, which `parse` refuses.
     """
     try:
         name = parse(text).name
@@ -284,6 +293,8 @@ def setting_of(text: str) -> str:
         return text
     if name in POISONS:
         return "poison"
+    if name in ON_SIZES:
+        return "sizes"
     return name if name in ON_THE_PROTOCOL or name == "false-statistics" else text
 
 
@@ -330,6 +341,22 @@ def require_masks(names: Iterable[str], *, masked: bool, shared_noise: bool) -> 
                 f"attack = {name!r}: no update is masked",
                 remedy="add --secure-aggregation, or choose another attack",
                 code="attack.needs-masks",
+            )
+
+
+def require_sizes(names: Iterable[str], *, stated: bool) -> None:
+    """Check that the sites' gradient sizes are `stated`, if the attacks aim at them.
+
+    Raises:
+        ConfigError: if an attack would do nothing.
+    """
+    for name in names:
+        if parse(name).name in ON_SIZES and not stated:
+            raise ConfigError(
+                f"attack = {name!r}: the sites do not weigh their updates by gradient sizes",
+                remedy="train a script or a task of your own with Adam, without masks, privacy and "
+                "--no-gradient-weighting; or choose another attack",
+                code="attack.needs-gradient-weighting",
             )
 
 

@@ -42,7 +42,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.findings import Refusal
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
-from p2pnode.testbed.attacks.registry import check_attacks, require_masks, require_rounds
+from p2pnode.testbed.attacks.registry import check_attacks, require_masks, require_rounds, require_sizes
 from p2pnode.testbed.experiments.provenance import provenance
 from p2pnode.testbed.simulation.schedules import SCHEDULES
 from p2pnode.testbed.simulation.sweep import simulated_choices
@@ -233,6 +233,7 @@ class TrialSettings(_Shared):
         check_attacks(named)
         require_rounds(named, self.recipe)
         require_masks(named, masked=chosen.secure_aggregation, shared_noise=chosen.shared_noise)
+        require_sizes(named, stated=is_code_reference(self.task) and chosen.gradient_weighting is not False)
 
 
 def _canonical_rule(text: str) -> str:

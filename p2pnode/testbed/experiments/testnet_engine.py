@@ -75,9 +75,12 @@ async def _run(plan: TestnetConfig, progress: Callable[[int, int], None] | None)
 
 def _plan(trial: Trial, out: Path) -> TestnetConfig:
     rule = None if trial.rule is None else find(trial.rule).name
-    recipe = {"name": trial.recipe, "broadcast": trial.broadcast, "rule": rule, "sub_rounds": trial.sub_rounds}
+    recipe: dict[str, object] = {"name": trial.recipe, "rule": rule}
+    recipe |= {"broadcast": trial.broadcast, "sub_rounds": trial.sub_rounds}
     is_own = is_code_reference(trial.task)
     spec = describe_task(trial.task, trial.data_dir, trial.seed, None, near=out) if is_own else None
+    if spec is not None and spec.own_optimiser and trial.sweep().weighs:
+        recipe["gradient_weighting"] = True
     values = {
         "seed": trial.seed,
         "f": trial.f,

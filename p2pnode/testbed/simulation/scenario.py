@@ -52,6 +52,7 @@ class Scenario:
         change: a key of `p2pnode.testbed.simulation.rounds.proposals.CHANGES`. About `steps` rounds follow it,
             unless it comes at the end of the run.
         keep_best: as in a genesis, with `train`.
+        weighs: whether the sites weigh their updates by gradient sizes, if their task has an optimizer of its own.
     """
 
     nodes: int
@@ -70,6 +71,7 @@ class Scenario:
     parameters: int = 0
     change: str | None = None
     keep_best: bool = False
+    weighs: bool = False
 
     @property
     def committee(self) -> Committee:

@@ -21,8 +21,8 @@ from p2pnode.arrays.vectors import Vector
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import BROADCAST_BOUNDS, Recipe, build_recipe
 from p2pnode.config.recipe_templates import BROADCASTS, RECIPES
-from p2pnode.config.settings import require_known
-from p2pnode.config.settings.declaration import Choices
+from p2pnode.config.settings import defaults, require_known
+from p2pnode.config.settings.declaration import Choices, Facts
 from p2pnode.config.settings.table import OPTIONS, choose, require_compatible
 from p2pnode.config.shared_noise import require_sound
 from p2pnode.config.site.cores import usable_cores
@@ -31,7 +31,7 @@ from p2pnode.extensions.user_code import user_code_errors
 from p2pnode.node.rounds.masked.member import UNTRAINED, scheme_of
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
 from p2pnode.protocols.header import PeerId
-from p2pnode.testbed.attacks.registry import check_attacks, has_backdoor, require_masks, require_rounds
+from p2pnode.testbed.attacks.registry import check_attacks, has_backdoor, require_masks, require_rounds, require_sizes
 from p2pnode.testbed.simulation.computers import CommittedModel
 from p2pnode.testbed.simulation.diagram import diagram
 from p2pnode.testbed.simulation.invariants import Violation
@@ -191,8 +191,21 @@ class Sweep:
             placed=tuple(map(PeerId, sorted(placed))),
             parameters=parameters,
             keep_best=self.keep_best,
+            weighs=self.weighs,
             change=random.choice(self.changes) if self.changes else None,
         )
+
+    @property
+    def weighs(self) -> bool:
+        """Whether the sites weigh their updates by gradient sizes: as the options say, or as a new network would."""
+        if self.train is None or self.recipe in BROADCASTS:
+            return False
+        facts = Facts(coded=self.source is not None)
+        chosen = choose(recipe=self.recipe, rule=self.rule, privacy=self.train.privacy, facts=facts) | dict(
+            self.options
+        )
+        stated = chosen.gradient_weighting
+        return bool(defaults.gradient_weighting(chosen, lambda _: None) if stated is None else stated)
 
     def checked(self) -> "Sweep":
         """Return self, if every choice is valid.
@@ -252,6 +265,7 @@ class Sweep:
         self.scenario(0).recipe.gradient_steps(self.steps)  # raises if there are none
         require_rounds(named, self.recipe)
         require_masks(named, masked=self.plan().collusion > 0, shared_noise=self.plan().shares_noise)
+        require_sizes(named, stated=self.weighs)
         self._check_shared_noise()
         self._check_options_of_rounds()
         return self
@@ -365,6 +379,7 @@ def _scenario(sweep: Sweep, attacks: tuple[str, ...], schedule: str) -> Scenario
     for name, value in sweep.options:
         flag = f"--{name.replace('_', '-')}"
         arguments += [flag] * value if isinstance(value, bool) else [flag, str(value)]
+    arguments += ["--no-gradient-weighting"] * (("gradient_weighting", False) in sweep.options)
     arguments += ["--task", sweep.source or sweep.train.task] if sweep.train else []
     arguments += ["--data-dir", str(sweep.data_dir)] if sweep.data_dir else []
     arguments += ["--device", sweep.device] if sweep.device != "cpu" else []

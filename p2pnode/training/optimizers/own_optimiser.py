@@ -1,6 +1,6 @@
 """Takes local steps with a user's own torch optimizer and schedules. Only a task that has one loads this module."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -15,6 +15,8 @@ from p2pnode.errors import ConfigError
 from p2pnode.training import notices
 from p2pnode.training.devices import CPU
 from p2pnode.training.evaluation.scoring import Evaluation
+from p2pnode.training.gradient_weighting.observer import Observer
+from p2pnode.training.host_copies import split_like
 from p2pnode.training.optimizers import schedules
 from p2pnode.training.optimizers.descent import MakeOptimiser
 from p2pnode.training.optimizers.rollback import SavedState, State, pack, unpack
@@ -62,6 +64,7 @@ class OwnOptimiser:
         self._parameters = list(trainable_parameters(model.module).values())
         self._used = set(self._parameters)
         self._watches: list[RemovableHandle] = []
+        self._observer: Observer | None = None
         names = " ".join(type(each.scheduler).__name__ for each in self._schedules)
         self._settings = f"{self._optimiser!r} {names or 'NoneType'}"
         self._number = 0
@@ -77,7 +80,18 @@ class OwnOptimiser:
         self._advance_schedules(number)
         with self._model.parameters_in(vector, gradient):
             self._leave_out_unused()
+            if self._observer is not None:
+                self._observer.before_step(self._optimiser)
             self._optimiser.step()
+        if self._observer is not None:
+            self._observer.after_step(self._optimiser)
+
+    def observed(self, exchanged: Sequence[nn.Parameter]) -> Observer:
+        """Returns an observer of the model's exchanged parameters, which is told of every step from now on."""
+        memory = zip(exchanged, split_like(self._model.exchanged, exchanged), strict=True)
+        self._observer = Observer(exchanged, {each: values.view(each.shape) for each, values in memory})
+        self._observer.follow(self._optimiser)
+        return self._observer
 
     def _save(self) -> None:
         if self._adopted is None:

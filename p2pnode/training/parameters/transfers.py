@@ -7,7 +7,7 @@ training has queued, nor delays them. The host waits once for a parcel of many c
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import pairwise
-from typing import TypeAlias
+from typing import Protocol, TypeAlias
 
 import torch
 from torch import Tensor
@@ -26,6 +26,18 @@ This bounds the temporary memory that a transfer needs on a device.
 
 Chunk: TypeAlias = tuple[Tensor, slice]
 """A chunk is a view of some rows of a tensor, with its slice of the flat vector."""
+
+
+class Scaling(Protocol):
+    """Changes an update on its way into a vector; see `p2pnode.training.gradient_weighting.factors`.
+
+    Both methods get a flat float32 chunk of the update on the CPU, which they may overwrite, and its slice of the flat
+    vector. `measure` gets the whole update before `apply` gets any of it. Several threads may call them.
+    """
+
+    def measure(self, change: Tensor, place: slice) -> None: ...
+
+    def apply(self, change: Tensor, place: slice) -> None: ...
 
 
 class Lane:
@@ -166,23 +178,46 @@ class Transfers:
 
         self._each_parcel(tensors, download)
 
-    def add_difference(self, tensors: Sequence[Tensor], base: Tensor, into: Tensor, t: int) -> None:
+    def add_difference(
+        self, tensors: Sequence[Tensor], base: Tensor, into: Tensor, t: int, scaling: Scaling | None = None
+    ) -> None:
         """Adds to the flat vector `into` how far the tensors have moved since they were set to the flat vector `base`.
 
-        `base` is first rounded to each tensor's dtype, so that this rounding does not count as movement.
+        `base` is first rounded to each tensor's dtype, so that this rounding does not count as movement. With
+        `scaling`, the tensors are read twice, so that no copy of the update is needed.
 
         Raises:
             NonFinite: A tensor contains NaN or infinity. The message names round `t`, and `into` is unchanged.
         """
 
-        def add(lane: Lane, parcel: Sequence[Tensor], places: Sequence[slice]) -> None:
-            for values, now, place in zip(parcel, lane.download(parcel), places, strict=True):
-                before, update = base[place], into[place]
-                update += now - before.to(values.dtype).float()
-                _touched(before, update)
+        def add(change: Tensor, place: slice) -> None:
+            if scaling is not None:
+                scaling.apply(change, place)
+            _touched(into[place].add_(change))
 
+        self._require_finite(tensors, t)
+        if scaling is not None:
+            self._each_change(tensors, base, scaling.measure)
+        self._each_change(tensors, base, add)
+
+    def _require_finite(self, tensors: Sequence[Tensor], t: int) -> None:
         self._each_parcel(tensors, lambda lane, parcel, _places: lane.require_finite(parcel, t))
-        self._each_parcel(tensors, add)
+
+    def _each_change(
+        self, tensors: Sequence[Tensor], base: Tensor, use: Callable[[Tensor, slice], None], begin: int = 0
+    ) -> None:
+        """Calls `use` with each chunk's difference from `base` as a new tensor, and with its slice of the flat vector.
+
+        The tensors' elements begin at the index `begin` of that vector.
+        """
+
+        def subtract(lane: Lane, parcel: Sequence[Tensor], places: Sequence[slice]) -> None:
+            for values, now, within in zip(parcel, lane.download(parcel), places, strict=True):
+                before = base[place := slice(begin + within.start, begin + within.stop)]
+                use(now - before.to(values.dtype).float(), place)
+                _touched(before)
+
+        self._each_parcel(tensors, subtract)
 
     def _each_parcel(
         self, tensors: Sequence[Tensor], use: Callable[[Lane, Sequence[Tensor], Sequence[slice]], None]

@@ -11,6 +11,7 @@ import numpy as np
 import torch
 
 from p2pnode.config.recipe import Recipe
+from p2pnode.node.rounds.learning import LearningReplica
 from p2pnode.node.rounds.masked.work import MaskedWork
 from p2pnode.node.rounds.payloads import PEER_UPDATE, RoundWork, own_update
 from p2pnode.node.rounds.replica import Payload
@@ -28,11 +29,13 @@ from p2pnode.protocols.rounds.effects import (
     UpdateKept,
 )
 from p2pnode.protocols.rounds.messages import Body, Fetch, Listing, RoundMessage, UnionOffer, Vouch, round_name
+from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.protocols.rounds.sequence import Rounds
 from p2pnode.protocols.votes import Commit, Decision, Prepare, Renewal, Wish
 from p2pnode.testbed.attacks.false_scores import with_false_scores
+from p2pnode.testbed.attacks.false_sizes import lie_among
 from p2pnode.testbed.attacks.forged_messages import Sign, UnrestrictedSigner, echo_of
-from p2pnode.testbed.attacks.registry import ON_SCORES, require_masks
+from p2pnode.testbed.attacks.registry import ON_SCORES, require_masks, require_sizes
 from p2pnode.testbed.attacks.rounds.ballots import FalseVotes
 from p2pnode.testbed.attacks.rounds.coin import steered
 from p2pnode.testbed.attacks.rounds.delays import Delays
@@ -62,6 +65,7 @@ def false_updates(
         ConfigError: if one of them needs what the network lacks.
     """
     require_masks(attacks, masked=isinstance(work, MaskedWork), shared_noise=recipe.shares_noise)
+    require_sizes(attacks, stated=isinstance(work.replica, LearningReplica) and work.replica.weighting is not None)
     if isinstance(work, MaskedWork):
         make = FalseNoisyUpdates if recipe.shares_noise else FalseMaskedUpdates
         return make(rounds, work, recipe, strategies, colluders, generator, attacks, shown)
@@ -89,6 +93,7 @@ class RoundAttacker:
         self._updates = updates
         self._sign = sign
         self._attacks = frozenset(attacks).union(["split"] if "two-sums" in attacks else ())
+        self._lie_about_sizes = lie_among(attacks)
         self._opening = FalseOpening(rounds, attacks, colluders, self._hold, work.replica.plan.piece_bytes, random)
         self._equivocates_from = attacks.get("equivocate", inf)
         self._delays = Delays(rounds, attacks, colluders)
@@ -116,11 +121,17 @@ class RoundAttacker:
         self._few = self._random.sample(self._honest, len(self._honest) // 2)
         """The honest peers that get the second of two messages."""
 
+    @property
+    def _waits_for_peers(self) -> bool:
+        """Whether the node's own update of this round must wait for the honest ones, which the attack needs."""
+        lies = self._lie_about_sizes is not None and self._slot.exchange == TRAINING
+        return lies or self._updates.wants_peers(self._slot)
+
     def take(self, event: RoundEvent, now: float) -> None:
         if self._delays.take(event):
             return
         match event:
-            case UpdateKept(self._slot, digest, bytes(base), True) if self._updates.wants_peers(self._slot):
+            case UpdateKept(self._slot, digest, bytes(base), True) if self._waits_for_peers:
                 self._own = base, digest
                 return
             case UpdateKept(slot, digest, bytes(base), True) if self._updates.strategy(slot) is not None:
@@ -148,7 +159,11 @@ class RoundAttacker:
             self._tamper(self._rounds.proceed(now))
         if self._own is not None and (honest := self._updates.honest()):
             (base, own), slot, self._own = self._own, self._slot, None
-            self._rounds.take(self._store(slot, base, self._updates.compute(slot, {self._me: own, **honest}), own), now)
+            if self._updates.strategy(slot) is None:
+                update = self._updates.read(slot, own)
+            else:
+                update = self._updates.compute(slot, {self._me: own, **honest})
+            self._rounds.take(self._store(slot, base, update, own), now)
             self._tamper(self._rounds.proceed(now))
         out, self._out = self._out, []
         return cast(list[RoundEffect], self._delays.tamper(out, now))  # the engine hands a `LinkAction` on as it is
@@ -261,6 +276,8 @@ class RoundAttacker:
         if "zero-steps" in self._attacks:
             update = self._updates.without_steps(slot, update)
         update = self._updates.completed(slot, update, own)
+        if self._lie_about_sizes is not None and slot.exchange == TRAINING:
+            self._updates.falsify_sizes(slot, update, self._lie_about_sizes)
         update = with_false_scores(self._work.replica, slot, update, self._attacks)
         return replace(self._work.store(own_update(slot, named, update)), base=base)
 

@@ -7,12 +7,14 @@ import torch
 
 from p2pnode.arrays.vectors import Vector
 from p2pnode.config.recipe import Recipe
+from p2pnode.node.rounds.learning import LearningReplica
 from p2pnode.node.rounds.payloads import RoundWork
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.messages import PREFIX_BYTES
 from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.protocols.rounds.sequence import Rounds
+from p2pnode.testbed.attacks.false_sizes import false_sizes
 from p2pnode.testbed.attacks.strategies import AttackStrategy
 from p2pnode.testbed.attacks.vector_attacks import AttackContext
 from p2pnode.updates.payload import UpdateFormat
@@ -101,7 +103,7 @@ class FalseUpdates:
         return update
 
     def read(self, slot: Slot, digest: Digest) -> Payload:
-        """An update; of a training round, without the trailer of scores."""
+        """An update; of a training round, without the gradient sizes and the scores that follow it."""
         update = self._work.log.read(slot, digest)[PREFIX_BYTES:]
         return update[: self._body_bytes] if slot.exchange == TRAINING else update
 
@@ -113,6 +115,14 @@ class FalseUpdates:
         if own is not None and len(trailer):
             trailer = self._work.log.read(slot, own)[-len(trailer) :]
         return np.concatenate([update, trailer])
+
+    def falsify_sizes(self, slot: Slot, update: Payload, attack: str) -> None:
+        """Write a lie about the gradient sizes into a `completed` update, if the `honest` ones are here."""
+        replica = self._work.replica
+        assert isinstance(replica, LearningReplica)
+        payloads = (self._work.log.read(slot, digest)[PREFIX_BYTES:] for digest in self.honest().values())
+        if stated := [replica.sizes_in(each) for each in payloads]:
+            replica.sizes_in(update)[:] = false_sizes(attack, np.stack(stated))
 
     @property
     def _body_bytes(self) -> int:

@@ -69,6 +69,7 @@ from p2pnode.testbed.simulation.scenario import Scenario
 from p2pnode.testbed.simulation.schedules import TIMELY_SCHEDULE
 from p2pnode.testbed.simulation.scores import scoreboard
 from p2pnode.testbed.simulation.speeds import Speeds, draw_timely
+from p2pnode.training.gradient_weighting.weighting import Weighting
 from p2pnode.updates.payload import UpdateFormat
 
 TIMELY = Speeds(0.001, 0.001, timely=True)
@@ -269,6 +270,7 @@ class RoundNetwork(PacedNetwork):
 
         assert isinstance(learner, SimulatedTrainer)
         masked = None if self.mask_checks is None else masked_updates(self.mask_checks.members[member], scenario.train)
+        weighs = scenario.weighs and learner.trainer.task.optimiser is not None  # the built-in SGD states no sizes
         replica = LearningReplica(
             learner.trainer,
             scenario.recipe,
@@ -276,6 +278,7 @@ class RoundNetwork(PacedNetwork):
             scenario.f,
             self._network,
             masked=masked,
+            weighting=Weighting(learner.trainer.exchanged, member, scenario.f, scenario.steps) if weighs else None,
             store=store,
             scores=scoreboard(scenario, member, learner.trainer),
         )

@@ -1,0 +1,30 @@
+"""Lies about gradient sizes. Undefended, one member that states huge sizes makes every honest update vanish.
+
+A small false size lengthens the honest updates, which gives a false update more room. A large one shortens them. The
+aimed lies choose between the two for each row and each column, after they have seen the honest sizes of the round.
+"""
+
+from collections.abc import Collection
+
+import numpy as np
+
+from p2pnode.testbed.attacks.registry import ON_SIZES
+from p2pnode.training.gradient_weighting.sizes import CODES_PER_OCTAVE, SIZES, UNSTATED, Codes
+
+SMALLEST, LARGEST = np.uint8(UNSTATED + 1), np.uint8(len(SIZES) - 1)
+
+
+def lie_among(attacks: Collection[str]) -> str | None:
+    """Returns the last of these attacks that lies about sizes, since a node can tell only one such lie."""
+    return next((name for name in reversed(list(attacks)) if name in ON_SIZES), None)
+
+
+def false_sizes(attack: str, honest: Codes) -> Codes:
+    """Returns the false statement of an attack of `ON_SIZES`, given the h honest ones, of shape (h, nbytes).
+
+    A place counts as one site's own if that site's size is at least twice the median.
+    """
+    if attack in ("sizes-zero", "sizes-huge"):
+        return np.full(honest.shape[1], LARGEST if attack == "sizes-huge" else SMALLEST)
+    is_own = honest.max(axis=0) >= np.median(honest, axis=0) + CODES_PER_OCTAVE
+    return np.where(is_own == (attack == "sizes-mute"), LARGEST, SMALLEST)

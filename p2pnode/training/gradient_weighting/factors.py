@@ -1,0 +1,121 @@
+"""Multiplies a site's update by its shares of the gradient sizes, a chunk at a time."""
+
+import math
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
+from functools import cached_property
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from p2pnode.training.gradient_weighting.sizes import SIZES, UNSTATED, Codes, Part, SizeFormat
+
+LONGEST = 1.5
+"""A weighed update is at most so many times as long as it was.
+
+A robust rule gives an attacker as much room as the honest updates have, so longer ones would help it. With a limit of
+1, a row that only one site uses would gain nothing.
+"""
+
+
+class Factors:
+    """The factor of each weight in one update: the site's own gradient size, divided by the mean size of all sites.
+
+    The f largest sizes of each row and of each column are cut to the next, but never the site's own. So no false size
+    counts for more than the largest honest one. With n sites of equal weight, each factor lies between 0 and n. It is 1
+    where the sites are alike.
+
+    The caller passes over the update twice: first by `measure`, and then by `apply`. Several threads may share a pass.
+
+    Args:
+        form: the layout of the sizes.
+        stated: the statements of m sites, of shape (m, nbytes). The first is this site's.
+        prior: the sites' weights in a plain mean, of shape (m,).
+        f: the number of statements that may be false.
+        written: for each tensor, whether something other than its optimizer has changed it. Its factors are then 1, as
+            are those of a tensor for which this site, or all of its peers, state no sizes.
+    """
+
+    def __init__(
+        self, form: SizeFormat, stated: Codes, prior: NDArray[np.float64], f: int, written: Sequence[bool]
+    ) -> None:
+        self._takes_part = stated != UNSTATED
+        self._prior = prior.astype(np.float32)[:, None]
+        self._parts = [
+            part
+            for part, is_written in zip(form.parts, written, strict=True)
+            if not is_written and self._takes_part[0, part.rows].all() and self._takes_part[1:, part.rows].any()
+        ]
+        self._stops = [part.weights.stop for part in self._parts]
+        # If no more than f sites state a size, all are cut to the smallest of them.
+        smallest = np.where(self._takes_part, stated, stated[0]).min(axis=0)
+        self._codes = np.minimum(stated, np.maximum(smallest, _next_to_largest(stated, f)))
+        self._codes[0] = stated[0]
+        self._squares: list[tuple[float, float]] = []
+        """The squared length of each measured piece of the update, before and after it is weighed."""
+
+    def __bool__(self) -> bool:
+        return bool(self._parts)
+
+    def measure(self, change: Tensor, place: slice) -> None:
+        """Records the length of the update's coordinates `place`, with and without the factors. It overwrites them."""
+        for piece, divisors in self._pieces(change, place):
+            before = float(piece.dot(piece))
+            self._squares.append((before, float(piece.div_(divisors).dot(piece))))
+
+    def apply(self, change: Tensor, place: slice) -> None:
+        """Weighs the update's coordinates `place` in place, and shortens them as far as `LONGEST` demands."""
+        for piece, divisors in self._pieces(change, place, self._excess):
+            piece.div_(divisors)
+
+    @cached_property
+    def _excess(self) -> float:
+        """The factor by which the weighed update is longer than it may be, or else 1."""
+        before, after = (math.fsum(each[column] for each in self._squares) for column in range(2))
+        return math.sqrt(after / before) / LONGEST if 0 < LONGEST**2 * before < after < math.inf else 1.0
+
+    def _pieces(self, change: Tensor, place: slice, scale: float = 1.0) -> Iterator[tuple[Tensor, Tensor]]:
+        """Yields each piece of a chunk that lies in a weighed tensor, with `scale` divided by its factors."""
+        for index in range(bisect_right(self._stops, place.start), len(self._parts)):
+            part = self._parts[index]
+            start, stop = max(place.start, part.weights.start), min(place.stop, part.weights.stop)
+            if start >= place.stop:
+                return
+            if start < stop:
+                divisors = self._divisors(part, start - part.weights.start, stop - part.weights.start, scale)
+                yield change[start - place.start : stop - place.start], divisors
+
+    def _divisors(self, part: Part, start: int, stop: int, scale: float) -> Tensor:
+        """Returns `scale` divided by the factors of a tensor's weights from `start` to `stop`, as a flat tensor.
+
+        A size is a product of a row's and a column's, so the sum over the sites is one product of two thin matrices.
+        """
+        first, last = start // part.width, -(-stop // part.width)
+        rows = slice(part.rows.start + first, part.rows.start + last) if part.has_rows else part.rows
+        prior = self._prior * self._takes_part[:, rows]
+        left = torch.from_numpy(self._relative(rows) * prior * (scale / prior.sum(axis=0))).T
+        if part.has_columns:
+            right = torch.from_numpy(self._relative(part.columns))
+            # With `out`, the product is in float32 also inside the script's autocast.
+            whole = torch.mm(left, right, out=left.new_empty(len(left), part.width))
+        else:
+            whole = left.sum(dim=1, keepdim=True)
+        return whole.expand(last - first, part.width).reshape(-1)[start - first * part.width :][: stop - start]
+
+    def _relative(self, place: slice) -> NDArray[np.float32]:
+        """Returns the sizes of all sites at this place of their statements, divided by this site's own."""
+        sizes = SIZES[self._codes[:, place]]
+        relative: NDArray[np.float32] = sizes / sizes[0]
+        return relative
+
+
+def _next_to_largest(stated: Codes, f: int) -> Codes:
+    """Returns the (f+1)-th largest code at each place of these statements, which must be more than f."""
+    largest = np.zeros((f + 1, stated.shape[1]), np.uint8)
+    for codes in stated:
+        for kept in largest:
+            kept[:], codes = np.maximum(kept, codes), np.minimum(kept, codes)
+    next_one: Codes = largest[-1]
+    return next_one

@@ -1,0 +1,199 @@
+"""Follows the optimizers of a model, and reads from them at the end of a round what the weighting needs."""
+
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from weakref import WeakKeyDictionary, WeakSet
+
+import numpy as np
+from numpy.typing import NDArray
+from torch import Tensor
+from torch.optim import Optimizer
+
+from p2pnode.training.gradient_weighting import moments
+from p2pnode.training.gradient_weighting.sizes import SizeFormat
+from p2pnode.training.gradient_weighting.weighting import Reading
+from p2pnode.training.gradient_weighting.writes import WriteWatch
+from p2pnode.training.host_copies import grouped, on_host
+from p2pnode.training.parameters.sharded import Box, is_sharded, local
+
+
+class _Watches:
+    """Watches the exchanged tensors of one optimizer for writes, with one `WriteWatch` for each device.
+
+    Args:
+        held: the index of each tensor among the exchanged ones, the index of its parameter group, and its memory.
+        addresses: where the optimizer's parameters lie. Once that changes, the watches see the wrong memory.
+
+    Attributes:
+        rates: the largest learning rate of each parameter group in the present round.
+    """
+
+    def __init__(self, held: Sequence[tuple[int, int, Tensor]], addresses: list[list[int]]) -> None:
+        self.addresses, self.rates = addresses, [0.0] * len(addresses)
+        self.by_device = [
+            (WriteWatch([memory for _, _, memory in each]), [(index, group) for index, group, _ in each])
+            for each in grouped(held, lambda one: (one[2].device, 0), 0)
+        ]
+
+    def __iter__(self) -> Iterator[WriteWatch]:
+        return (watch for watch, _ in self.by_device)
+
+
+class Observer:
+    """Is told of every step of the optimizers that train a model, and takes a `Reading` at the end of each round.
+
+    It changes neither the model nor an optimizer. Only `read` waits for a GPU. An optimizer whose second moment it
+    cannot read, such as SGD, costs nothing after the first round.
+
+    Args:
+        parameters: the exchanged parameters, in the order of the flat vector.
+        memory: the tensor that holds each parameter's values for the whole run. By default, that is the parameter.
+        own_box: returns the part of a parameter that this process holds, if the model is sharded.
+    """
+
+    def __init__(
+        self,
+        parameters: Sequence[Tensor],
+        memory: Mapping[Tensor, Tensor] | None = None,
+        own_box: Callable[[Tensor], Box] = lambda _: (),
+    ) -> None:
+        self._memory, self._own_box = memory, own_box
+        self._format = SizeFormat([each.shape for each in parameters])
+        self._indices = {
+            each: index for index, each in enumerate(parameters) if each.numel() and moments.is_plain(local(each))
+        }
+        self._watches = WeakKeyDictionary[Optimizer, _Watches]()
+        self._stepping = WeakKeyDictionary[Optimizer, None]()
+        """The keys are the optimizers that have stepped in this round, in the order of their first steps."""
+        self._ignored = WeakSet[Optimizer]()
+        self._unwatched: set[int] = set()
+        """These tensors were without a watch for a part of this round, and so count as written."""
+
+    def follow(self, optimizer: Optimizer) -> None:
+        """Begins a round with this optimizer, at the present weights."""
+        self._watch(optimizer)
+        self._unwatched.clear()
+
+    def before_step(self, optimizer: Optimizer) -> None:
+        """Notes that an optimizer of the model is about to step."""
+        self._stepping[optimizer] = None
+        if optimizer not in self._ignored:
+            for watch in self._current(optimizer):
+                watch.compare()
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        """Notes that an optimizer has stepped. It ignores one for which `before_step` was never called."""
+        if (watches := self._watches.get(optimizer)) is not None:
+            for watch in watches:
+                watch.stepped()
+            # A rate in a tensor may be on a GPU, and some optimizers choose their own.
+            rates = (group.get("lr") for group in optimizer.param_groups)
+            known = (rate if isinstance(rate, float | int) else math.inf for rate in rates)
+            watches.rates = list(map(max, watches.rates, known))
+
+    def compare(self) -> None:
+        """Records the changes since the last step as writes. Call it before the node changes trained weights."""
+        for watches in list(self._watches.values()):
+            for watch in watches:
+                watch.compare()
+
+    def accept(self) -> None:
+        """Notes that the node itself has changed the weights, which is no write of the script."""
+        for watches in list(self._watches.values()):
+            for watch in watches:
+                watch.accept()
+
+    def read(self, add_up: Callable[[NDArray[np.float64]], None] = lambda _: None) -> Reading:
+        """Ends the round, and returns the site's gradient sizes and its written tensors.
+
+        Args:
+            add_up: replaces a vector by its sum over the processes of this site. All of them must then call `read`.
+        """
+        form = self._format
+        optimizers, numbers = self._understood(), np.zeros(form.nbytes + 2 * len(form.parts))
+        sums, copies, written = np.split(numbers, [form.nbytes, form.nbytes + len(form.parts)])
+        self._collect(optimizers, sums, copies, written)
+        add_up(numbers)
+        for part, count in zip(form.parts, copies, strict=True):
+            # Replicas of a model count a tensor several times, and its shards count it once together.
+            counted = count * part.length or 1.0
+            sums[part.rows] *= len(sums[part.rows]) / counted
+            sums[part.columns] *= part.width / counted
+        sizes = form.encode(sums, (copies > 0).tolist())
+        return Reading(sizes, (written > 0).tolist(), any(map(_runs_other_code, optimizers)))
+
+    def _understood(self) -> list[Optimizer]:
+        """Returns the optimizers of this round that have a second moment, and stops watching all others."""
+        stepping = list(self._stepping)
+        understood = [
+            optimizer
+            for optimizer in stepping
+            if any(moments.is_understood(optimizer.state.get(each, {}), each) for each, _ in self._held(optimizer))
+        ]
+        self._stepping.clear()
+        self._ignored = WeakSet(each for each in stepping if each not in understood)
+        self._watches = WeakKeyDictionary({each: self._current(each) for each in understood})
+        return understood
+
+    def _collect(self, optimizers: Sequence[Optimizer], *totals: NDArray[np.float64]) -> None:
+        """Adds this process's sums of the moments, its share of each tensor, and its writes to the three `totals`."""
+        sums, copies, written = totals
+        arriving: list[tuple[Tensor, NDArray[np.float64]]] = []
+        states = {each: optimizer.state.get(each) for optimizer in optimizers for each, _ in self._held(optimizer)}
+        for parameter, state in states.items():
+            index, box = self._indices[parameter], self._own_box(parameter)
+            part = self._format.parts[index]
+            found = moments.sums_of(state, parameter, part) if state else None
+            # A parameter without a state has never had a gradient, so its sizes are zero.
+            if found is not None or not state:
+                copies[index] += local(parameter).numel() / parameter.numel()
+            if found is not None and local(parameter).numel():
+                arriving.append((found.rows, sums[part.rows][box[:1] if part.has_rows else ()]))
+                if found.columns is not None:
+                    arriving.append((found.columns, sums[part.columns].reshape(parameter.shape[1:])[box[1:]]))
+
+        ended = [(watches, *each) for watches in self._watches.values() for each in watches.by_device]
+        downloaded = iter(on_host([*(each for each, _ in arriving), *(watch.end_round() for _, watch, _ in ended)]))
+        for _, place in arriving:
+            place += next(downloaded).double().numpy().reshape(place.shape)
+        for watches, watch, held in ended:
+            rates = [watches.rates[group] if group < len(watches.rates) else 0.0 for _, group in held]
+            written[[index for index, _ in held]] += watch.written(next(downloaded), rates)
+        for watches in self._watches.values():
+            watches.rates = [0.0] * len(watches.addresses)
+        written[list(self._unwatched)] = 1
+        self._unwatched.clear()
+
+    def _current(self, optimizer: Optimizer) -> _Watches:
+        """Returns the watches of an optimizer. It makes new ones if there are none, or its parameters have moved."""
+        watches = self._watches.get(optimizer)
+        if watches is None or (self._memory is None and watches.addresses != _addresses(optimizer)):
+            return self._watch(optimizer)
+        return watches
+
+    def _watch(self, optimizer: Optimizer) -> _Watches:
+        held = [
+            (self._indices[each], group, local(each) if self._memory is None else self._memory[each])
+            for each, group in self._held(optimizer)
+        ]
+        self._unwatched.update(index for index, _, _ in held)
+        watches = self._watches[optimizer] = _Watches(held, _addresses(optimizer))
+        return watches
+
+    def _held(self, optimizer: Optimizer) -> Iterator[tuple[Tensor, int]]:
+        """Yields each exchanged parameter of an optimizer, with the index of its group."""
+        for number, group in enumerate(optimizer.param_groups):
+            yield from ((each, number) for each in group["params"] if each in self._indices)
+
+
+def _runs_other_code(optimizer: Optimizer) -> bool:
+    """Returns whether code that is not torch's may change the weights at the end of this optimizer's step."""
+    return not type(optimizer).__module__.startswith("torch.optim.") or bool(optimizer._optimizer_step_post_hooks)
+
+
+def _addresses(optimizer: Optimizer) -> list[list[int]]:
+    """Returns the address in memory of each parameter of each group. It changes if a script assigns to `.data`."""
+    return [
+        [(local(each) if is_sharded(each) else each).data_ptr() for each in group["params"]]
+        for group in optimizer.param_groups
+    ]

@@ -1,0 +1,128 @@
+"""Defines the bytes in which a site states its gradient sizes.
+
+Each tensor counts as a matrix, whose rows are its first dimension. The size of a weight is the size of its row times
+that of its column, as in Adafactor (arXiv 1804.04235). Each takes one byte, a *code* on a logarithmic scale. Any bytes
+are a valid statement, so a receiver has nothing to check.
+"""
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
+
+Codes: TypeAlias = NDArray[np.uint8]
+
+UNSTATED = 0
+"""A row with this code has no size, because the site does not know its optimizer's second moment."""
+
+CODES_PER_OCTAVE, CODE_OF_ONE = 8, 176
+SIZES = np.exp2((np.arange(256) - CODE_OF_ONE) / CODES_PER_OCTAVE).astype(np.float32)
+"""The size for which each code stands. The scale runs from 2⁻²² to nearly 2¹⁰, in steps of 9 %."""
+
+WEIGHTS_PER_BYTE, SMALL_BYTES = 128, 2**16
+"""The sizes take at most one byte for so many weights, or else `SMALL_BYTES`. That is 1.5 % of an update in `int4`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    """Says where one tensor lies in the model's flat vector, and where its sizes lie in a statement.
+
+    Args:
+        weights: the tensor's slice of the flat vector.
+        width: the number of weights in one of its rows.
+        rows: the slice with the sizes of its rows. A single size stands for all rows.
+        columns: the slice with the sizes of its columns, relative to the tensor's. If it is empty, all are 1.
+    """
+
+    weights: "slice[int, int]"
+    width: int
+    rows: "slice[int, int]"
+    columns: "slice[int, int]"
+
+    @property
+    def length(self) -> int:
+        """The number of the tensor's weights."""
+        return self.weights.stop - self.weights.start
+
+    @property
+    def has_rows(self) -> bool:
+        """Whether the tensor's rows have different sizes."""
+        return self.rows.stop - self.rows.start > 1
+
+    @property
+    def has_columns(self) -> bool:
+        """Whether the tensor's columns have different sizes."""
+        return self.columns.stop > self.columns.start
+
+
+class SizeFormat:
+    """The layout of the gradient sizes of a model, which all members derive from the shapes of its exchanged tensors.
+
+    Narrow tensors would need nearly as many sizes as they have weights. If the sizes do not fit into their bytes, those
+    that stand for the fewest weights are left out. Only one size for each tensor always remains.
+
+    Attributes:
+        parts: the place of each tensor, in the order of the flat vector.
+        nbytes: the length of a statement.
+    """
+
+    def __init__(self, shapes: Sequence[Sequence[int]]) -> None:
+        length, least = sum(map(math.prod, shapes)), 1
+        while True:
+            self.parts = _parts(shapes, least)
+            self.nbytes = self.parts[-1].columns.stop
+            if self.nbytes <= bytes_max(length) or least > length:
+                break
+            least *= 2
+
+    def encode(self, moments: NDArray[np.float64], known: Sequence[bool]) -> Codes:
+        """Returns a site's statement, of shape (nbytes,).
+
+        Sizes are relative to the mean size of all the site's weights. So the scale of its loss and the size of its
+        batches, which Adam ignores, do not change the site's weight either.
+
+        Args:
+            moments: the mean second moment of each row and column, in the places that `parts` name.
+            known: for each tensor, whether its moments are known. Those that are not finite count as unknown.
+        """
+        sizes, codes = np.sqrt(np.abs(moments)), np.full(self.nbytes, UNSTATED, np.uint8)
+        parts = [
+            part
+            for part, is_known in zip(self.parts, known, strict=True)
+            if is_known and np.isfinite(sizes[part.rows.start : part.columns.stop]).all()
+        ]
+        total, length = 0.0, sum(part.length for part in parts)
+        for part in parts:
+            columns, usual = sizes[part.columns], math.sqrt(np.square(sizes[part.rows]).mean())
+            columns[:] = columns / usual if usual else 1
+            total += part.length * sizes[part.rows].mean() * (columns.mean() if part.has_columns else 1)
+        for part in parts if total else ():
+            codes[part.rows] = _coded(sizes[part.rows] * (length / total))
+            codes[part.columns] = _coded(sizes[part.columns])
+        return codes
+
+
+def bytes_max(length: int) -> int:
+    """Returns the most bytes that the sizes of a model with so many weights take, unless it has more tensors."""
+    return max(SMALL_BYTES, length // WEIGHTS_PER_BYTE)
+
+
+def _parts(shapes: Sequence[Sequence[int]], least: int) -> list[Part]:
+    """Returns the tensors' places, if each size of a row or a column must stand for at least `least` weights."""
+    parts, weights, sizes = [], 0, 0
+    for shape in shapes:
+        height, width = math.prod(shape[:1]), math.prod(shape[1:])
+        rows = slice(sizes, sizes + (height if height and width >= least else 1))
+        columns = slice(rows.stop, sizes := rows.stop + (width if width > 1 and height >= least else 0))
+        parts.append(Part(slice(weights, weights := weights + height * width), width, rows, columns))
+    return parts
+
+
+def _coded(sizes: NDArray[np.float64]) -> Codes:
+    """Returns the codes that are nearest to these sizes."""
+    octaves = np.log2(sizes.clip(SIZES[UNSTATED + 1], SIZES[-1]))
+    codes: Codes = np.rint(CODE_OF_ONE + CODES_PER_OCTAVE * octaves).astype(np.uint8)
+    return codes
