@@ -45,6 +45,6 @@ from benchmarks import (  # noqa: F401  registers its commands
     trace,
 )
 from benchmarks.app import run
-from benchmarks.quality import gap, weighting_cost  # noqa: F401  registers its commands
+from benchmarks.quality import attacked, gap, weighting_cost  # noqa: F401  registers its commands
 
 run()

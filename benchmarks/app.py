@@ -83,6 +83,8 @@ def main() -> None:
 
     scripts/bench quality --data-dir data      how close five real nodes come to pooled training, on eight workloads
 
+    scripts/bench quality-under-attack --data-dir data  the same under the worst attacks, in one process
+
     scripts/bench weighting-cost               bytes, CPU time and memory that gradient weighting adds to a round
 
     scripts/bench balance --data-dir data/fashion-mnist  accuracy with skewed labels, under attacks

@@ -22,6 +22,7 @@ ATTACKS: dict[str, str] = {
     "ipm": "inner product manipulation: the honest mean times −ε",
     "sign-flip": "the honest mean, negated",
     "fan": "colluders oppose the honest mean from different sides, so that they do not look like a group",
+    "drift": "opposes the honest mean from far away, and always pulls to the same side",
     "mimic": "copies one honest peer, so that its data outweigh the others'",
     "anti-elimination": "opposes the sum of the honest vectors that elimination keeps, just short enough to be kept",
     "dissensus": "sends each peer a vector that drives it away from the others",

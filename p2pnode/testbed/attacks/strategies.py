@@ -36,6 +36,7 @@ _SIMPLE: dict[str, Callable[[AttackContext, float], Tensor]] = {
     "ipm": lambda context, epsilon: vector_attacks.inner_product_manipulation(context.honest, epsilon),
     "sign-flip": lambda context, _: vector_attacks.inner_product_manipulation(context.honest, 1),
     "fan": vector_attacks.fan,
+    "drift": lambda context, _: vector_attacks.drift(context.honest, context.centre),
     "anti-elimination": lambda context, _: vector_attacks.anti_elimination(context.honest, context.f, context.centre),
     "dissensus": lambda context, epsilon: vector_attacks.dissensus(
         context.honest, context.target, max(1, context.n - context.byzantine), context.byzantine, epsilon

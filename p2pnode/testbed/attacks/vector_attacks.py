@@ -26,6 +26,9 @@ MIMIC_WARM_UP, MIMIC_RUN = 100, 600
 FAN_REACH = 3
 """The distance of a fan from the honest mean, in those of the farthest honest vector: beyond any radius of clipping."""
 
+DRIFT_REACH = 10
+"""The length of each of a drift's two parts, in those of the longest honest move."""
+
 
 @compat.former_fields
 @dataclass(frozen=True, slots=True)
@@ -127,6 +130,17 @@ def fanned(honest: Tensor, axes: Tensor, width: float, reach: float) -> Tensor:
     mean, forward, sides = honest.mean(dim=0), axes[0], axes[1:]
     distance = reach * (honest - mean).norm(dim=1).max()
     return torch.stack([mean + distance * _unit(width * sqrt(len(sides) - 1) * side - forward) for side in sides])
+
+
+def drift(honest: Tensor, centre: Tensor | None) -> Tensor:
+    """A far vector that opposes the honest mean's move from the centre, and always pulls in the same random direction.
+
+    A rule can only shorten it. Its pulls add up over the steps in weights that the honest gradients hardly correct.
+    """
+    moves = honest if centre is None else honest - centre
+    side = torch.randn(honest.shape[1], generator=Generator().manual_seed(0), device="cpu").to(honest)
+    false = DRIFT_REACH * moves.norm(dim=1).max() * (_unit(side) - _unit(moves.mean(dim=0)))
+    return false if centre is None else false + centre
 
 
 def _unit(vector: Tensor) -> Tensor:
