@@ -233,7 +233,7 @@ def test_parameter_lists_its_hooks():
     assert list(parameter._post_accumulate_grad_hooks.values()) == [after]
 
 
-@asserts("_optimizer_step_")
+@asserts("_optimizer_step_", "_optimizer_step_post_hooks")
 def test_optimizer_lists_its_hooks():
     optimizer = torch.optim.SGD([nn.Parameter(torch.zeros(1))])
     optimizer.register_step_pre_hook(before := lambda *_: None)

@@ -73,6 +73,8 @@ from p2pnode.storage.round_log import Record, RoundLog
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.vector_store import Admission
 from p2pnode.system.formats import NewerFormat
+from p2pnode.training.gradient_weighting.factors import LONGEST, Factors
+from p2pnode.training.gradient_weighting.sizes import SizeFormat
 from p2pnode.training.parameters import weights
 from p2pnode.updates.codecs import CODECS
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX
@@ -616,6 +618,22 @@ def _reads_update(data):
     return bool(valid)
 
 
+_SIZES = SizeFormat([(5, 4), (3,), (2, 2, 2)])
+
+
+def _reads_gradient_sizes(data):
+    """The bytes are the statements of two peers. Whatever they are, the update stays finite and within its limit."""
+    peers = np.frombuffer(data[: 2 * _SIZES.nbytes].ljust(2 * _SIZES.nbytes, b"\0"), np.uint8).reshape(2, -1)
+    for own, f in ((1, 0), (176, 1), (255, 2)):
+        stated = np.vstack([np.full(_SIZES.nbytes, own, np.uint8), peers])
+        factors, update = Factors(_SIZES, stated, np.ones(3), f, [False] * 3), torch.ones(31)
+        factors.measure(update.clone(), slice(0, 31))
+        factors.apply(update, slice(0, 31))
+        assert 0 <= update.min() <= update.max() <= 3.001
+        assert update.norm() <= 1.001 * LONGEST * 31**0.5
+    return True
+
+
 def _reads_scores(data):
     claim = claims.decode(data[: claims.TRAILER_BYTES].ljust(claims.TRAILER_BYTES, b"\0"))
     if claim is not None:
@@ -746,6 +764,7 @@ TARGETS = {
     "scores": Target(
         _reads_scores, lambda: [claims.encode(claims.Claim(claims.Score(0.5, 9, {"f1": 0.5}), -3))], (b"\xff" * 8,)
     ),
+    "gradient-sizes": Target(_reads_gradient_sizes, lambda: [bytes(range(160, 196))], (b"\0" * 9, b"\xff" * 9, b"\1")),
     "invitation": Target(
         _reads_invitation, lambda: [test_invitation.INVITATION.text.encode()], (b"_", b"\n", b"a"), _as_invitation
     ),

@@ -73,7 +73,7 @@ def attached(script, **overruled):
 
     def attach(folder, model, optimizer, **options):
         module = model.module if isinstance(model, nn.DataParallel) else getattr(model, "_orig_mod", model)
-        recipe = {"local_steps": script.local_steps, "outer_lr": 1.0, **EXACT}
+        recipe = {"local_steps": script.local_steps, "outer_lr": 1.0, "gradient_weighting": True, **EXACT}
         with torch.random.fork_rng(devices=[]):
             homes.extend(homes_for(module, folder / "network", rounds=script.rounds, **recipe))
         networks.append(p2pnode.attach(model, optimizer, homes[0].path, **options, **overruled))

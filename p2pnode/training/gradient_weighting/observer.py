@@ -188,7 +188,8 @@ class Observer:
 
 def _runs_other_code(optimizer: Optimizer) -> bool:
     """Returns whether code that is not torch's may change the weights at the end of this optimizer's step."""
-    return not type(optimizer).__module__.startswith("torch.optim.") or bool(optimizer._optimizer_step_post_hooks)
+    is_of_torch = type(optimizer).__module__.split(".")[:2] == ["torch", "optim"]
+    return not is_of_torch or bool(optimizer._optimizer_step_post_hooks)
 
 
 def _addresses(optimizer: Optimizer) -> list[list[int]]:

@@ -1,0 +1,168 @@
+import copy
+import random
+from functools import partial
+
+import numpy as np
+import pytest
+import torch
+from torch import nn, optim
+
+from p2pnode.training.gradient_weighting.observer import Observer
+from p2pnode.training.gradient_weighting.sizes import CODES_PER_OCTAVE, UNSTATED, SizeFormat
+
+
+class Site:
+    """Steps by random gradients, of which those of the first row are 64 times as large."""
+
+    def __init__(self, make=optim.Adam, shapes=((6, 5), (7,)), dtype=torch.float32, layout=lambda each: each):
+        self.draws = torch.Generator().manual_seed(0)
+        self.weights = [nn.Parameter(layout(torch.randn(shape, generator=self.draws).to(dtype))) for shape in shapes]
+        self.optimizer, self.observer = make(self.weights, lr=0.001), Observer(self.weights)
+        self.observer.follow(self.optimizer)
+        self.parts, self.unused = SizeFormat(shapes).parts, set()
+
+    def step(self, inside=lambda: None):
+        for index, each in enumerate(self.weights):
+            each.grad = torch.empty_like(each).copy_(torch.randn(each.shape, generator=self.draws).sign())
+            each.grad[0] *= 64
+            each.grad = None if index in self.unused else each.grad
+        self.observer.before_step(self.optimizer)
+        self.optimizer.step()
+        inside()
+        self.observer.after_step(self.optimizer)
+
+    def round(self, steps=3):
+        for _ in range(steps):
+            self.step()
+        reading = self.observer.read()
+        self.observer.accept()
+        return reading
+
+
+def transformers_adafactor(weights, lr):
+    from transformers.optimization import Adafactor
+
+    return Adafactor(weights, lr=lr, relative_step=False, scale_parameter=False)
+
+
+ADAPTIVE = [
+    *(optim.Adam, optim.AdamW, optim.NAdam, optim.RAdam, optim.RMSprop, optim.Adadelta, optim.Adagrad, optim.Adafactor),
+    *(partial(optim.AdamW, fused=True), partial(optim.Adam, amsgrad=True, foreach=True)),
+]
+
+
+@pytest.mark.parametrize("make", [*ADAPTIVE, pytest.param(transformers_adafactor, id="transformers")])
+def test_adaptive_optimizers_state_the_same_sizes_and_are_only_read(make):
+    site = Site(make)
+    site.round(6)  # the first steps of RAdam are not adaptive, and would count as writes
+    site.step()
+    before = copy.deepcopy(site.optimizer.state_dict()["state"])
+    reading = site.observer.read()
+    torch.testing.assert_close(site.optimizer.state_dict()["state"], before, rtol=0, atol=0)
+    assert np.abs(reading.sizes.astype(int) - Site().round().sizes).max() <= 1
+    rows = reading.sizes[site.parts[0].rows].astype(int)
+    assert (rows[0] - rows[1:] == 6 * CODES_PER_OCTAVE).all()
+    assert reading.written == [False, False]
+    assert reading.may_constrain == (make is transformers_adafactor)
+
+
+@pytest.mark.parametrize("make", [optim.SGD, partial(optim.SGD, momentum=0.9), optim.Adamax, optim.Rprop])
+def test_optimizer_without_a_second_moment_states_nothing_and_is_no_longer_watched(make):
+    site = Site(make)
+    assert not site.round().sizes.any()
+    site.step()
+    assert not site.observer._watches
+
+
+def test_quantized_moment_is_not_stated():
+    site = Site()
+    site.step()
+    site.optimizer.state[site.weights[1]]["exp_avg_sq"] = torch.ones(7, dtype=torch.uint8)
+    sizes = site.observer.read().sizes
+    assert sizes[site.parts[0].rows].all()
+    assert not sizes[site.parts[1].rows].any()
+
+
+def test_tensor_that_never_had_a_gradient_has_the_smallest_sizes():
+    site = Site()
+    site.unused = {1}
+    assert (site.round().sizes[site.parts[1].rows] == UNSTATED + 1).all()
+
+
+def test_new_optimizer_or_new_memory_counts_as_a_write_for_one_round():
+    def new_optimizer():
+        site.optimizer = optim.Adam(site.weights)
+
+    def new_memory():
+        site.weights[0].data = site.weights[0].data.clone()
+
+    site = Site()
+    for change in (new_optimizer, new_memory):
+        site.step()
+        change()
+        assert site.round().written == [True, True]
+        assert site.round().written == [False, False]
+
+
+def test_users_hook_may_constrain():
+    site = Site()
+    site.optimizer.register_step_post_hook(lambda *_: None)
+    assert site.round().may_constrain
+
+
+def set_row(each, draw):
+    each[draw.randrange(len(each))] = 0.5
+
+
+def set_outlier(each, _):
+    each[torch.unravel_index(each.abs().argmax(), each.shape)] *= 0.9
+
+
+WRITES = {
+    "load": lambda each, _: each.copy_(each.roll(1, 0)),
+    "prune": lambda each, _: each.mul_(each.abs() > 0.7),
+    "prune small weights": lambda each, _: each.mul_(each.abs() > each.abs().float().quantile(0.2)),
+    "clamp": lambda each, _: each.clamp_(-0.6, 0.6),
+    "set a row": set_row,
+}
+
+SHAPES = [(40,), (9, 13), (700, 48), (64, 2100), (32, 16, 3, 3), (3000, 2)]
+
+
+def random_site(draw):
+    layout = draw.choice([lambda each: each, lambda each: each.transpose(0, -1).contiguous().transpose(0, -1)])
+    shapes = draw.sample(SHAPES, 3)
+    site = Site(draw.choice([optim.Adam, optim.AdamW, optim.NAdam, optim.Adagrad]), shapes, draw.choice([torch.float32, torch.float64, torch.bfloat16]), layout)
+    assert site.round(draw.randint(1, 4)).written == [False] * 3
+    return site
+
+
+@pytest.mark.parametrize("seed", range(80))
+def test_single_write_at_any_time_marks_its_tensor_and_round_and_no_other(seed):
+    draw = random.Random(seed)
+    site, index, write = random_site(draw), draw.randrange(3), draw.choice(list(WRITES.values()))
+    when, inside = draw.randrange(5), draw.random() < 0.4
+    for step in range(5):
+        now = partial(write, site.weights[index].data, draw) if step == when else lambda: None
+        site.step(now) if inside else (now(), site.step())
+    assert site.round(0).written == [each == index for each in range(3)]
+    assert site.round().written == [False] * 3
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_constraint_after_every_step_is_seen_even_if_it_changes_one_weight(seed):
+    draw = random.Random(seed)
+    site, index = random_site(draw), draw.randrange(3)
+    for _ in range(draw.randint(1, 4)):
+        site.step()
+        set_outlier(site.weights[index].data, draw)
+    assert site.round(0).written == [each == index for each in range(3)]
+
+
+def test_weights_that_are_swapped_and_restored_for_a_validation_are_not_written():
+    site = Site()
+    site.step()
+    with torch.no_grad():
+        own = site.weights[0].clone()
+        site.weights[0].zero_().copy_(own)
+    assert site.round().written == [False, False]
