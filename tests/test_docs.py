@@ -89,6 +89,8 @@ def programs():
     """Program → its typer command."""
     for module in (ROOT / "benchmarks").glob("[a-z]*.py"):
         import_module(f"benchmarks.{module.stem}")  # registers its commands
+    for name in ("attacked", "gap", "weighting_cost"):
+        import_module(f"benchmarks.quality.{name}")
     main = typer.main.get_command(app)
     return {
         "p2pnode": main,

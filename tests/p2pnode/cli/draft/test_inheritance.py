@@ -142,3 +142,34 @@ def test_schedule_of_a_cox_model_stays_with_it_and_no_other_model_inherits_it(in
     assert (kept.training, kept.recipe) == (cox.training, cox.recipe)
     fresh, logistic = init("other", "--table=t.csv", "--target=died"), propose("net/a", "--target=died")
     assert (logistic.training, logistic.recipe) == (fresh.training, fresh.recipe)
+
+
+OWN = "--task=own.py:task"
+
+
+@pytest.mark.parametrize(
+    ("options", "stated"),
+    [
+        ([OWN], True),
+        ([OWN, "--no-gradient-weighting"], False),
+        ([OWN, "--secure-aggregation"], None),
+        ([OWN, "--privacy=8"], None),
+        ([OWN, "--rule=nnm+median"], None),
+        ([], None),
+    ],
+)
+def test_new_network_weighs_by_gradients_where_that_can_help_and_reveals_nothing_hidden(init, options, stated):
+    assert init("net", *options).recipe.gradient_weighting is stated
+
+
+def test_next_experiment_keeps_the_choice_against_gradient_weighting_and_else_takes_the_default(init, propose):
+    init("on", OWN)
+    init("off", OWN, "--no-gradient-weighting")
+    for arguments, stated in (
+        (["on/a"], True),
+        (["on/a", "--no-gradient-weighting"], False),
+        (["on/a", "--secure-aggregation"], None),
+        (["off/a"], False),
+        (["off/a", "--gradient-weighting"], True),
+    ):
+        assert propose(*arguments).recipe.gradient_weighting is stated, arguments

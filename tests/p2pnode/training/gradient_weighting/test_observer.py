@@ -132,7 +132,12 @@ SHAPES = [(40,), (9, 13), (700, 48), (64, 2100), (32, 16, 3, 3), (3000, 2)]
 def random_site(draw):
     layout = draw.choice([lambda each: each, lambda each: each.transpose(0, -1).contiguous().transpose(0, -1)])
     shapes = draw.sample(SHAPES, 3)
-    site = Site(draw.choice([optim.Adam, optim.AdamW, optim.NAdam, optim.Adagrad]), shapes, draw.choice([torch.float32, torch.float64, torch.bfloat16]), layout)
+    site = Site(
+        draw.choice([optim.Adam, optim.AdamW, optim.NAdam, optim.Adagrad]),
+        shapes,
+        draw.choice([torch.float32, torch.float64, torch.bfloat16]),
+        layout,
+    )
     assert site.round(draw.randint(1, 4)).written == [False] * 3
     return site
 
