@@ -11,9 +11,9 @@ import p2pnode
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.disclosure import disclosures
 from tests.loops import results, started
-from tests.word_sites import ADAM, SITES, WordLoop, progress, samples, word_homes, word_model
 from tests.raising import raises
 from tests.ranks import ranks
+from tests.word_sites import ADAM, SITES, WordLoop, progress, samples, word_homes, word_model
 
 SGD = partial(torch.optim.SGD, lr=0.1, momentum=0.5)
 
