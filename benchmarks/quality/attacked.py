@@ -30,6 +30,9 @@ UPDATES = {1: ("ipm=10", "alie=10", "drift"), 2: ("ipm=10", "alie=10", "drift", 
 SEARCH_SEED, CANDIDATES = 0, 2
 """All attacks run with this seed. Only so many of the worst then run with the measured seeds."""
 
+RUINED = -1000.0
+"""The share in percent of a run that diverges, or whose loss has grown beyond any meaningful comparison."""
+
 UNDEFENDED = "undefended ipm=10,sizes-zero"
 
 
@@ -38,7 +41,7 @@ class Row:
     """Each figure is a share of the gap in percent, from one honest site alone to the honest sites' pooled data.
 
     Args:
-        undefended: The rule is the plain mean.
+        undefended: The rule is the plain mean. A share below `RUINED` is shown as that.
         unweighted, default: This is the mean over the seeds under the worst attack, without and with gradient
             weighting. The next field names that attack.
     """
@@ -104,10 +107,10 @@ class _Grid:
         return share, run.split()[1]
 
     def _closes(self, run: str, seeds: Sequence[int]) -> float:
-        """Returns the mean share of the gap in percent. A run that diverges makes it minus infinity."""
+        """Returns the mean share of the gap in percent, but at least `RUINED`."""
         scores = ([self._score(each, seed) for each in (run, *CENTRAL)] for seed in seeds)
         share = 100 * fmean(training.share_closed(*each) for each in scores)
-        return -math.inf if math.isnan(share) else share
+        return RUINED if math.isnan(share) else max(RUINED, share)
 
     def _score(self, name: str, seed: int) -> float:
         run = Run(self.workload, seed, f"{self.f} of {NODES[self.f]}: {name}")

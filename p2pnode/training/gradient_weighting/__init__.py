@@ -12,5 +12,5 @@ the outer step and the certificate do not know of it.
 - `observer` follows a site's optimizers. It reads their second moments through `moments`, and finds through `writes`
   the tensors that something else has written, which are not weighed.
 - `sizes` defines the bytes in which a site states its sizes.
-- `weighting` keeps the peers' sizes from round to round, and `factors` applies them to an update.
+- `weighting` keeps the sites' sizes from round to round, and `factors` applies them to an update.
 """

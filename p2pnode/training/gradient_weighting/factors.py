@@ -23,9 +23,9 @@ A robust rule gives an attacker as much room as the honest updates have, so long
 class Factors:
     """The factor of each weight in one update: the site's own gradient size, divided by the mean size of all sites.
 
-    The f largest sizes of each row and of each column are cut to the next, but never the site's own. So no false size
-    counts for more than the largest honest one. With n sites of equal weight, each factor lies between 0 and n. It is 1
-    where the sites are alike.
+    The f largest and the f smallest sizes of each row and of each column are replaced by the next, but never the site's
+    own. So a false size counts as one between two honest ones. With n sites of equal weight, each factor lies between 0
+    and n. It is 1 where the honest sites are alike.
 
     The caller passes over the update twice: first by `measure`, and then by `apply`. Several threads may share a pass.
 
@@ -34,25 +34,22 @@ class Factors:
         stated: the statements of m sites, of shape (m, nbytes). The first is this site's.
         prior: the sites' weights in a plain mean, of shape (m,).
         f: the number of statements that may be false.
-        written: for each tensor, whether something other than its optimizer has changed it. Its factors are then 1, as
-            are those of a tensor for which this site, or all of its peers, state no sizes.
+        whole: for each tensor, whether its change must arrive whole. Its factors are then 1, as are those of a tensor
+            for which this site, or all of its peers, state no sizes.
     """
 
     def __init__(
-        self, form: SizeFormat, stated: Codes, prior: NDArray[np.float64], f: int, written: Sequence[bool]
+        self, form: SizeFormat, stated: Codes, prior: NDArray[np.float64], f: int, whole: Sequence[bool]
     ) -> None:
         self._takes_part = stated != UNSTATED
         self._prior = prior.astype(np.float32)[:, None]
         self._parts = [
             part
-            for part, is_written in zip(form.parts, written, strict=True)
-            if not is_written and self._takes_part[0, part.rows].all() and self._takes_part[1:, part.rows].any()
+            for part, is_whole in zip(form.parts, whole, strict=True)
+            if not is_whole and self._takes_part[0, part.rows].all() and self._takes_part[1:, part.rows].any()
         ]
         self._stops = [part.weights.stop for part in self._parts]
-        # If no more than f sites state a size, all are cut to the smallest of them.
-        smallest = np.where(self._takes_part, stated, stated[0]).min(axis=0)
-        self._codes = np.minimum(stated, np.maximum(smallest, _next_to_largest(stated, f)))
-        self._codes[0] = stated[0]
+        self._codes = _winsorized(stated, f)
         self._squares: list[tuple[float, float]] = []
         """The squared length of each measured piece of the update, before and after it is weighed."""
 
@@ -111,8 +108,21 @@ class Factors:
         return relative
 
 
+def _winsorized(stated: Codes, f: int) -> Codes:
+    """Returns the statements with the peers' codes clipped to the range that is left without f codes at either end.
+
+    Only stated codes count. Where they are too few to leave a range, the peers get the first statement's code.
+    """
+    # Negating a byte reverses the order of the stated codes, and keeps `UNSTATED` below them all.
+    highest, lowest = _next_to_largest(stated, f), -_next_to_largest(-stated, f)
+    has_range = (lowest != UNSTATED) & (lowest <= highest)
+    codes: Codes = np.where(has_range, np.minimum(np.maximum(stated, lowest), highest), stated[0])
+    codes[0] = stated[0]
+    return codes
+
+
 def _next_to_largest(stated: Codes, f: int) -> Codes:
-    """Returns the (f+1)-th largest code at each place of these statements, which must be more than f."""
+    """Returns the (f+1)-th largest code at each place of these statements, or `UNSTATED` if there is none."""
     largest = np.zeros((f + 1, stated.shape[1]), np.uint8)
     for codes in stated:
         for kept in largest:

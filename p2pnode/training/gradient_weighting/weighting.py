@@ -1,4 +1,4 @@
-"""Keeps the gradient sizes that a site's peers have stated, and turns them into the factors of its next update."""
+"""Keeps the gradient sizes that the sites have stated, and turns them into the factors of this site's next update."""
 
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
@@ -47,20 +47,24 @@ class Weighting:
         self.format = SizeFormat([each.shape for each in exchanged])
         self._me, self._f, self._rounds = me, f, rounds
         self._own: Codes | None = None
-        self._peers: Codes
-        """The statements of the other members that trained in the last round, of shape (members, nbytes)."""
+        self._stated: Codes
+        """The last round's statements of this site and of the peers that stated any, of shape (sites, nbytes)."""
         self._prior: NDArray[np.float64]
-        """The weights of this site and of these members in a plain mean."""
+        """The weights of these sites in a plain mean."""
         self.forget()
 
     def factors(self, step: int, reading: Reading | None) -> Factors | None:
-        """Takes the site's reading at the end of a round, and returns its update's factors, or None if all are 1."""
+        """Takes the site's reading at the end of a round, and returns its update's factors, or None if all are 1.
+
+        The factors follow from the last round's sizes, also for the site itself. Its new sizes beside its peers' old
+        ones would let all sites lengthen their updates at once, wherever the gradients grow.
+        """
         self._own = None if reading is None else reading.sizes
-        if reading is None or not len(self._peers) or (reading.may_constrain and step + 1 == self._rounds):
+        if reading is None or not len(self._stated) or (reading.may_constrain and step + 1 == self._rounds):
             return None
-        return (
-            Factors(self.format, np.vstack([reading.sizes, self._peers]), self._prior, self._f, reading.written) or None
-        )
+        parts = zip(self.format.parts, reading.written, strict=True)
+        whole = [is_written or not reading.sizes[part.rows].all() for part, is_written in parts]
+        return Factors(self.format, self._stated, self._prior, self._f, whole) or None
 
     def state_sizes(self, out: Codes, *, trained: bool) -> None:
         """Writes the sizes of the last call of `factors` into the site's payload, or none if the site abstains."""
@@ -72,21 +76,21 @@ class Weighting:
         `prior` names these members, each with its weight in a plain mean. Other statements are ignored.
         """
         self.forget()
-        peers = [member for member in prior if member != self._me and stated[member].any()]
-        if peers and self._me in prior:
-            self._peers = np.stack([stated[member] for member in peers])
-            self._prior = np.array([prior[member] for member in (self._me, *peers)])
+        sites = sorted((member for member in prior if stated[member].any()), key=lambda member: member != self._me)
+        if len(sites) > 1 and sites[0] == self._me:
+            self._stated = np.stack([stated[member] for member in sites])
+            self._prior = np.array([prior[member] for member in sites])
 
     def forget(self) -> None:
-        """Drops the peers' statements, so that the next update is not weighed."""
-        self._peers, self._prior = np.empty((0, self.format.nbytes), np.uint8), np.empty(0)
+        """Drops the last round's statements, so that the next update is not weighed."""
+        self._stated, self._prior = np.empty((0, self.format.nbytes), np.uint8), np.empty(0)
 
     def state(self) -> Codes:
         """Returns the bytes that a restarted site needs to compute the same factors: the weights, then the sizes."""
-        return np.concatenate([self._prior.astype(_PRIOR).view(np.uint8), self._peers.reshape(-1)])
+        return np.concatenate([self._prior.astype(_PRIOR).view(np.uint8), self._stated.reshape(-1)])
 
     def restore(self, state: Codes) -> None:
-        """Returns to a `state` of this network that is not empty."""
-        peers = (len(state) - _PRIOR.itemsize) // (_PRIOR.itemsize + self.format.nbytes)
-        prior, sizes = np.split(state, [(1 + peers) * _PRIOR.itemsize])
-        self._prior, self._peers = prior.copy().view(_PRIOR), sizes.reshape(peers, -1).copy()
+        """Returns to a `state` of this network."""
+        sites = len(state) // (_PRIOR.itemsize + self.format.nbytes)
+        prior, sizes = np.split(state, [sites * _PRIOR.itemsize])
+        self._prior, self._stated = prior.copy().view(_PRIOR), sizes.reshape(sites, self.format.nbytes).copy()

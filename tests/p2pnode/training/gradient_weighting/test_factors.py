@@ -26,8 +26,9 @@ def weighed(form, stated, update, f=1, prior=None, written=None, cuts=()):
 def reference(form, stated, update, f, prior, written):
     def cut(place):
         codes = stated[:, place].astype(int)
-        limit = max(sorted(codes)[-1 - f], min(codes[codes != UNSTATED], default=0))
-        return SIZES[[codes[0], *np.minimum(codes[1:], limit)]].astype(float)
+        known = sorted(codes[codes != UNSTATED])
+        low, high = (known[f], known[-1 - f]) if len(known) > f and known[f] <= known[-1 - f] else [codes[0]] * 2
+        return SIZES[[codes[0], *codes[1:].clip(low, high)]].astype(float)
 
     factors, is_weighed = np.ones(len(update)), np.zeros(len(update), bool)
     for part, is_written in zip(form.parts, written, strict=True):
@@ -82,6 +83,13 @@ def test_row_of_a_single_site_counts_n_times_there_and_not_at_all_elsewhere():
 def test_huge_false_sizes_stop_an_undefended_site_and_change_nothing_for_a_defended_one(f, kept):
     stated = alike()
     stated[-1] = 255
+    np.testing.assert_allclose(weighed(FORM, stated, np.ones(32), f), kept, atol=1e-4)
+
+
+@pytest.mark.parametrize(("f", "kept"), [(0, 1.25), (1, 1.0)])
+def test_tiny_false_sizes_lengthen_an_undefended_update_and_not_a_defended_one(f, kept):
+    stated = alike()
+    stated[-1] = UNSTATED + 1
     np.testing.assert_allclose(weighed(FORM, stated, np.ones(32), f), kept, atol=1e-4)
 
 
