@@ -146,6 +146,12 @@ class RecipeSettings(RecipeFields):
     def _one_slice_is_the_default(cls, slices: int | None) -> int | None:
         return None if slices == 1 else slices
 
+    @field_validator("gradient_weighting")
+    @classmethod
+    def _no_weighting_is_not_stated(cls, weighs: bool | None) -> bool | None:
+        """Earlier releases refuse the key, but can join a network that does not weigh."""
+        return weighs or None
+
     @property
     def _leaves_patience_open(self) -> bool:
         return self.name == "consensus" and self.patience_max is None
@@ -404,7 +410,9 @@ class Genesis(NetworkFields):
         relayed = next((member.name for member in self.members if member.relays), None)
         data = self.training.data
         schema = data if data is not None and data.loss else None  # released networks were checked without theirs
-        return choose(**values, facts=Facts(members=len(self.members), f=self.f, relayed=relayed, schema=schema))
+        coded = self.training.has_coded_model
+        facts = Facts(members=len(self.members), f=self.f, relayed=relayed, schema=schema, coded=coded)
+        return choose(**values | {"gradient_weighting": bool(self.recipe.gradient_weighting)}, facts=facts)
 
     @property
     def resolved_recipe(self) -> Recipe:

@@ -627,8 +627,8 @@ def _reads_gradient_sizes(data):
     for own, f in ((1, 0), (176, 1), (255, 2)):
         stated = np.vstack([np.full(_SIZES.nbytes, own, np.uint8), peers])
         factors, update = Factors(_SIZES, stated, np.ones(3), f, [False] * 3), torch.ones(31)
-        factors.measure(update.clone(), slice(0, 31))
         factors.apply(update, slice(0, 31))
+        factors.take_back(torch.ones(31), slice(0, 31), update)
         assert 0 <= update.min() <= update.max() <= 3.001
         assert update.norm() <= 1.001 * LONGEST * 31**0.5
     return True

@@ -18,7 +18,7 @@ from p2pnode.sitedata.tables import schedule
 _INHERITED = {name for name, one in OPTIONS.items() if one.setting.inherit is not never} - {"recipe"} | {"standardize"}
 
 _ON_BY_DEFAULT = {"gradient_weighting"}
-"""For these switches, `--no-OPTION` is a value that the genesis states, and not the absence of one."""
+"""For these switches, `--no-OPTION` is a value of its own, since leaving the option out would turn it on."""
 
 _OFF_AT_ZERO = {name for name, one in OPTIONS.items() if one.setting.off_at_zero}
 

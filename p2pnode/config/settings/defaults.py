@@ -37,9 +37,13 @@ def outer_momentum(c: Choices, tell: Tell) -> float | None:
 
 
 def gradient_weighting(c: Choices, _tell: Tell) -> bool | None:
+    return True if weighs_by_default(c) else None
+
+
+def weighs_by_default(c: Choices) -> bool:
     """A trimmed mean or a median would drop the one site that knows a weight, after its peers have made room for it."""
     trims = c.rule is not None and c.rule.rpartition("+")[2] in COORDINATE_RULES
-    return True if c.rounds and c.facts.coded and not (c.secure_aggregation or c.privacy or trims) else None
+    return bool(c.rounds and c.facts.coded and not (c.secure_aggregation or c.privacy or trims))
 
 
 def average_samples(c: Choices, tell: Tell) -> float | None:

@@ -44,6 +44,12 @@ def _with_masks(old: Choices, new: Choices) -> bool:
     return with_recipe(old, new) and old.secure_aggregation == new.secure_aggregation
 
 
+def _keeps_weighting(old: Choices, new: Choices) -> bool:
+    """Only a choice against the default is inherited, since the default follows the masks, the privacy and the rule."""
+    is_chosen = bool(old.gradient_weighting) != defaults.weighs_by_default(old)
+    return is_chosen and with_recipe(old, new) and not (new.secure_aggregation or new.privacy)
+
+
 def _trains(c: Choices) -> bool:
     """Whether the settings of training are known. A recipe alone has none."""
     return c.facts.members is not None or c.facts.source is not None
@@ -474,8 +480,14 @@ class RecipeFields(Growing):
                 ),
             ),
             default=defaults.gradient_weighting,
-            # Only the choice against it is inherited, since the default follows the masks, the privacy and the rule.
-            inherit=lambda old, _new: old.gradient_weighting is False,
+            inherit=_keeps_weighting,
+            weakens=(
+                Weakening(
+                    "gradient-sizes",
+                    lambda old, new: new.gradient_weighting and not old.gradient_weighting,
+                    "this site now states the sizes of its gradients, if it trains with Adam or the like",
+                ),
+            ),
             simulated=True,
         ),
     ] = None

@@ -139,7 +139,7 @@ def drift(honest: Tensor, centre: Tensor | None) -> Tensor:
     """
     moves = honest if centre is None else honest - centre
     side = torch.randn(honest.shape[1], generator=Generator().manual_seed(0), device="cpu").to(honest)
-    false = DRIFT_REACH * moves.norm(dim=1).max() * (_unit(side) - _unit(moves.mean(dim=0)))
+    false: Tensor = DRIFT_REACH * moves.norm(dim=1).max() * (_unit(side) - _unit(moves.mean(dim=0)))
     return false if centre is None else false + centre
 
 

@@ -205,7 +205,7 @@ class Sweep:
             self.options
         )
         stated = chosen.gradient_weighting
-        return bool(defaults.gradient_weighting(chosen, lambda _: None) if stated is None else stated)
+        return defaults.weighs_by_default(chosen) if stated is None else bool(stated)
 
     def checked(self) -> "Sweep":
         """Return self, if every choice is valid.

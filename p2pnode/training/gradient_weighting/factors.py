@@ -24,10 +24,10 @@ class Factors:
     """The factor of each weight in one update: the site's own gradient size, divided by the mean size of all sites.
 
     The f largest and the f smallest sizes of each row and of each column are replaced by the next, but never the site's
-    own. So a false size counts as one between two honest ones. With n sites of equal weight, each factor lies between 0
-    and n. It is 1 where the honest sites are alike.
+    own. So a false size of a row or a column counts as one between two honest ones. With n sites of equal weight, each
+    factor lies between 0 and n. It is 1 where the honest sites are alike.
 
-    The caller passes over the update twice: first by `measure`, and then by `apply`. Several threads may share a pass.
+    The object is the `Scaling` of one update; see `p2pnode.training.parameters.transfers`.
 
     Args:
         form: the layout of the sizes.
@@ -51,59 +51,60 @@ class Factors:
         self._stops = [part.weights.stop for part in self._parts]
         self._codes = _winsorized(stated, f)
         self._squares: list[tuple[float, float]] = []
-        """The squared length of each measured piece of the update, before and after it is weighed."""
+        """The squared length of each piece of the update, before and after it is weighed."""
 
     def __bool__(self) -> bool:
         return bool(self._parts)
 
-    def measure(self, change: Tensor, place: slice) -> None:
-        """Records the length of the update's coordinates `place`, with and without the factors. It overwrites them."""
-        for piece, divisors in self._pieces(change, place):
+    def apply(self, change: Tensor, place: slice) -> None:
+        """Weighs the update's coordinates `place` in place, and records their length before and after that."""
+        for within, divisors in self._pieces(place):
+            piece = change[within]
             before = float(piece.dot(piece))
             self._squares.append((before, float(piece.div_(divisors).dot(piece))))
 
-    def apply(self, change: Tensor, place: slice) -> None:
-        """Weighs the update's coordinates `place` in place, and shortens them as far as `LONGEST` demands."""
-        for piece, divisors in self._pieces(change, place, self._excess):
-            piece.div_(divisors)
-
     @cached_property
-    def _excess(self) -> float:
-        """The factor by which the weighed update is longer than it may be, or else 1."""
+    def excess(self) -> float:
+        """The share of the weighed update by which it is longer than `LONGEST` allows, once all of it was applied."""
         before, after = (math.fsum(each[column] for each in self._squares) for column in range(2))
-        return math.sqrt(after / before) / LONGEST if 0 < LONGEST**2 * before < after < math.inf else 1.0
+        return 1 - LONGEST * math.sqrt(before / after) if 0 < LONGEST**2 * before < after < math.inf else 0.0
 
-    def _pieces(self, change: Tensor, place: slice, scale: float = 1.0) -> Iterator[tuple[Tensor, Tensor]]:
-        """Yields each piece of a chunk that lies in a weighed tensor, with `scale` divided by its factors."""
+    def take_back(self, change: Tensor, place: slice, added: Tensor) -> None:
+        """Subtracts the excess of the unweighed coordinates `place` from `added`, to which their weighed form went."""
+        for within, divisors in self._pieces(place):
+            added[within].addcdiv_(change[within], divisors, value=-self.excess)
+
+    def _pieces(self, place: slice) -> Iterator[tuple[slice, Tensor]]:
+        """Yields each slice of a chunk that lies in a weighed tensor, with the reciprocals of its factors."""
         for index in range(bisect_right(self._stops, place.start), len(self._parts)):
             part = self._parts[index]
             start, stop = max(place.start, part.weights.start), min(place.stop, part.weights.stop)
             if start >= place.stop:
                 return
             if start < stop:
-                divisors = self._divisors(part, start - part.weights.start, stop - part.weights.start, scale)
-                yield change[start - place.start : stop - place.start], divisors
+                divisors = self._divisors(part, start - part.weights.start, stop - part.weights.start)
+                yield slice(start - place.start, stop - place.start), divisors
 
-    def _divisors(self, part: Part, start: int, stop: int, scale: float) -> Tensor:
-        """Returns `scale` divided by the factors of a tensor's weights from `start` to `stop`, as a flat tensor.
+    def _divisors(self, part: Part, start: int, stop: int) -> Tensor:
+        """Returns the reciprocals of the factors of a tensor's weights from `start` to `stop`, as a flat tensor.
 
         A size is a product of a row's and a column's, so the sum over the sites is one product of two thin matrices.
         """
         first, last = start // part.width, -(-stop // part.width)
         rows = slice(part.rows.start + first, part.rows.start + last) if part.has_rows else part.rows
         prior = self._prior * self._takes_part[:, rows]
-        left = torch.from_numpy(self._relative(rows) * prior * (scale / prior.sum(axis=0))).T
+        left = self._relative(rows) * prior / prior.sum(axis=0)
         if part.has_columns:
             right = torch.from_numpy(self._relative(part.columns))
             # With `out`, the product is in float32 also inside the script's autocast.
-            whole = torch.mm(left, right, out=left.new_empty(len(left), part.width))
+            whole = torch.mm(torch.from_numpy(left).T, right, out=right.new_empty(left.shape[1], part.width))
         else:
-            whole = left.sum(dim=1, keepdim=True)
+            whole = torch.from_numpy(left.sum(axis=0)[:, None])
         return whole.expand(last - first, part.width).reshape(-1)[start - first * part.width :][: stop - start]
 
     def _relative(self, place: slice) -> NDArray[np.float32]:
         """Returns the sizes of all sites at this place of their statements, divided by this site's own."""
-        sizes = SIZES[self._codes[:, place]]
+        sizes = SIZES.take(self._codes[:, place])
         relative: NDArray[np.float32] = sizes / sizes[0]
         return relative
 

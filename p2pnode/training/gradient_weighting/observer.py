@@ -1,7 +1,9 @@
 """Follows the optimizers of a model, and reads from them at the end of a round what the weighting needs."""
 
 import math
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import TypeAlias
 from weakref import WeakKeyDictionary, WeakSet
 
 import numpy as np
@@ -16,20 +18,21 @@ from p2pnode.training.gradient_weighting.writes import WriteWatch
 from p2pnode.training.host_copies import grouped, on_host
 from p2pnode.training.parameters.sharded import Box, is_sharded, local
 
+_Addresses: TypeAlias = tuple[tuple[int, ...], ...]
+
 
 class _Watches:
     """Watches the exchanged tensors of one optimizer for writes, with one `WriteWatch` for each device.
 
     Args:
         held: the index of each tensor among the exchanged ones, the index of its parameter group, and its memory.
-        addresses: where the optimizer's parameters lie. Once that changes, the watches see the wrong memory.
 
     Attributes:
-        rates: the largest learning rate of each parameter group in the present round.
+        rates: the largest learning rate of each parameter group in the present round, by the group's index.
     """
 
-    def __init__(self, held: Sequence[tuple[int, int, Tensor]], addresses: list[list[int]]) -> None:
-        self.addresses, self.rates = addresses, [0.0] * len(addresses)
+    def __init__(self, held: Sequence[tuple[int, int, Tensor]]) -> None:
+        self.indices, self.rates = {index for index, _, _ in held}, defaultdict[int, float](float)
         self.by_device = [
             (WriteWatch([memory for _, _, memory in each]), [(index, group) for index, group, _ in each])
             for each in grouped(held, lambda one: (one[2].device, 0), 0)
@@ -37,6 +40,18 @@ class _Watches:
 
     def __iter__(self) -> Iterator[WriteWatch]:
         return (watch for watch, _ in self.by_device)
+
+    def note_rates(self, optimizer: Optimizer, *, may_wait: bool) -> None:
+        """Records the optimizer's present learning rates. One that is on a GPU is read only if the host may wait."""
+        for index, group in enumerate(optimizer.param_groups):
+            rate, momentum = group.get("lr"), group.get("momentum")
+            if isinstance(rate, Tensor) and (may_wait or rate.is_cpu):
+                rate = float(rate.detach().max())
+            if not isinstance(rate, Tensor):
+                # Some optimizers choose their own rate. RMSprop's momentum adds its steps up, and Adam's averages them.
+                rate = rate if isinstance(rate, float | int) else math.inf
+                rate /= 1 - momentum if isinstance(momentum, float) and momentum < 1 else 1
+                self.rates[index] = max(self.rates[index], rate)
 
 
 class Observer:
@@ -62,34 +77,31 @@ class Observer:
         self._indices = {
             each: index for index, each in enumerate(parameters) if each.numel() and moments.is_plain(local(each))
         }
-        self._watches = WeakKeyDictionary[Optimizer, _Watches]()
-        self._stepping = WeakKeyDictionary[Optimizer, None]()
-        """The keys are the optimizers that have stepped in this round, in the order of their first steps."""
+        self._watches: dict[_Addresses, _Watches] = {}
+        """A new optimizer of the same parameters finds their watches here. No tensor has more than one watch."""
+        self._stepping = WeakKeyDictionary[Optimizer, _Watches | None]()
+        """The optimizers that have stepped in this round, in the order of their first steps, with their watches."""
         self._ignored = WeakSet[Optimizer]()
         self._unwatched: set[int] = set()
         """These tensors were without a watch for a part of this round, and so count as written."""
 
     def follow(self, optimizer: Optimizer) -> None:
         """Begins a round with this optimizer, at the present weights."""
-        self._watch(optimizer)
+        self._watches_of(optimizer)
         self._unwatched.clear()
 
     def before_step(self, optimizer: Optimizer) -> None:
         """Notes that an optimizer of the model is about to step."""
-        self._stepping[optimizer] = None
-        if optimizer not in self._ignored:
-            for watch in self._current(optimizer):
-                watch.compare()
+        watches = self._stepping[optimizer] = None if optimizer in self._ignored else self._watches_of(optimizer)
+        for watch in watches or ():
+            watch.compare()
 
     def after_step(self, optimizer: Optimizer) -> None:
         """Notes that an optimizer has stepped. It ignores one for which `before_step` was never called."""
-        if (watches := self._watches.get(optimizer)) is not None:
+        if (watches := self._stepping.get(optimizer)) is not None:
             for watch in watches:
                 watch.stepped()
-            # A rate in a tensor may be on a GPU, and some optimizers choose their own.
-            rates = (group.get("lr") for group in optimizer.param_groups)
-            known = (rate if isinstance(rate, float | int) else math.inf for rate in rates)
-            watches.rates = list(map(max, watches.rates, known))
+            watches.note_rates(optimizer, may_wait=False)
 
     def compare(self) -> None:
         """Records the changes since the last step as writes. Call it before the node changes trained weights."""
@@ -132,7 +144,10 @@ class Observer:
         ]
         self._stepping.clear()
         self._ignored = WeakSet(each for each in stepping if each not in understood)
-        self._watches = WeakKeyDictionary({each: self._current(each) for each in understood})
+        kept = [self._watches_of(each) for each in understood]
+        for optimizer, watches in zip(understood, kept, strict=True):
+            watches.note_rates(optimizer, may_wait=True)
+        self._watches = {addresses: each for addresses, each in self._watches.items() if each in kept}
         return understood
 
     def _collect(self, optimizers: Sequence[Optimizer], *totals: NDArray[np.float64]) -> None:
@@ -157,27 +172,25 @@ class Observer:
         for _, place in arriving:
             place += next(downloaded).double().numpy().reshape(place.shape)
         for watches, watch, held in ended:
-            rates = [watches.rates[group] if group < len(watches.rates) else 0.0 for _, group in held]
+            rates = [watches.rates[group] for _, group in held]
             written[[index for index, _ in held]] += watch.written(next(downloaded), rates)
         for watches in self._watches.values():
-            watches.rates = [0.0] * len(watches.addresses)
+            watches.rates.clear()
         written[list(self._unwatched)] = 1
         self._unwatched.clear()
 
-    def _current(self, optimizer: Optimizer) -> _Watches:
-        """Returns the watches of an optimizer. It makes new ones if there are none, or its parameters have moved."""
-        watches = self._watches.get(optimizer)
-        if watches is None or (self._memory is None and watches.addresses != _addresses(optimizer)):
-            return self._watch(optimizer)
-        return watches
-
-    def _watch(self, optimizer: Optimizer) -> _Watches:
-        held = [
-            (self._indices[each], group, local(each) if self._memory is None else self._memory[each])
-            for each, group in self._held(optimizer)
-        ]
-        self._unwatched.update(index for index, _, _ in held)
-        watches = self._watches[optimizer] = _Watches(held, _addresses(optimizer))
+    def _watches_of(self, optimizer: Optimizer) -> _Watches:
+        """Returns the watches of an optimizer's parameters. It makes new ones if there are none at their addresses."""
+        addresses = _addresses(optimizer) if self._memory is None else ()
+        if (watches := self._watches.get(addresses)) is None:
+            held = [
+                (self._indices[each], group, local(each) if self._memory is None else self._memory[each])
+                for each, group in self._held(optimizer)
+            ]
+            watches = _Watches(held)
+            replaced = [key for key, each in self._watches.items() if not each.indices.isdisjoint(watches.indices)]
+            self._unwatched.update(watches.indices, *(self._watches.pop(key).indices for key in replaced))
+            self._watches[addresses] = watches
         return watches
 
     def _held(self, optimizer: Optimizer) -> Iterator[tuple[Tensor, int]]:
@@ -192,9 +205,9 @@ def _runs_other_code(optimizer: Optimizer) -> bool:
     return not is_of_torch or bool(optimizer._optimizer_step_post_hooks)
 
 
-def _addresses(optimizer: Optimizer) -> list[list[int]]:
+def _addresses(optimizer: Optimizer) -> _Addresses:
     """Returns the address in memory of each parameter of each group. It changes if a script assigns to `.data`."""
-    return [
-        [(local(each) if is_sharded(each) else each).data_ptr() for each in group["params"]]
+    return tuple(
+        tuple((local(each) if is_sharded(each) else each).data_ptr() for each in group["params"])
         for group in optimizer.param_groups
-    ]
+    )

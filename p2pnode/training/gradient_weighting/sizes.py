@@ -22,8 +22,8 @@ CODES_PER_OCTAVE, CODE_OF_ONE = 8, 176
 SIZES = np.exp2((np.arange(256) - CODE_OF_ONE) / CODES_PER_OCTAVE).astype(np.float32)
 """The size for which each code stands. The scale runs from 2⁻²² to nearly 2¹⁰, in steps of 9 %."""
 
-WEIGHTS_PER_BYTE, SMALL_BYTES = 128, 2**16
-"""The sizes take at most one byte for so many weights, or else `SMALL_BYTES`. That is 1.5 % of an update in `int4`."""
+WEIGHTS_PER_BYTE, SMALL_BYTES = 98, 200_000
+"""The sizes take at most one byte for so many weights, or else `SMALL_BYTES`. That is 2 % of an update in `int4`."""
 
 
 @dataclass(frozen=True, slots=True)

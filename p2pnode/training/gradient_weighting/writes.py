@@ -9,22 +9,23 @@ The watch compares values on the tensors' device, and so waits for no GPU. Versi
 
 import math
 from collections.abc import Sequence
+from itertools import accumulate, count
 
 import numpy as np
 import torch
 from torch import Tensor
 
 SAMPLED = 1024
-"""A sample has at least so many evenly spaced weights of a tensor, or all of them, and one weight of each row."""
+"""A sample has at least so many evenly spaced weights of a tensor, or all of them, and one of each row and column."""
 
-CHECKED_GAPS = 2
-"""Before so many of a round's first steps, checksums of the whole tensors are compared, and not only samples.
+ALWAYS_CHECKED = 2**22
+"""The smallest tensors, with up to so many weights together, get checksums in every gap between two steps.
 
-That finds a constraint which a script applies after every step, even if it changes a single weight. Two passes over the
-model in every step would cost too much.
+Two passes over a large model in every step would cost too much.
 """
 
-_INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
+CHECKED_GAPS = 2
+"""All tensors get checksums in so many of a round's first gaps. That finds a constraint that acts after every step."""
 
 REACH = 12.0
 """A gradient step moves a weight by at most so many learning rates. A longer move inside `step()` is a write.
@@ -32,12 +33,15 @@ REACH = 12.0
 With their default settings, Adam stays below 8, and RMSprop reaches 10.
 """
 
+_INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
+
 
 class WriteWatch:
-    """Compares samples of some tensors, all on one device, before and after each step of their optimizer.
+    """Compares some tensors, all on one device, before and after each step of their optimizer.
 
-    It sees any change of a sampled weight between two steps. Inside a step, as in a closure or a hook, it sees a change
-    that is longer than `REACH` allows, or that leaves a weight at zero.
+    In the gap between two steps, it sees any change of a tensor that gets checksums, and of a sampled weight. Inside a
+    step, as in a closure or a hook, it sees a change of a sampled weight that is longer than `REACH` allows, or that
+    leaves the weight at zero.
 
     Args:
         tensors: the memory of the watched weights. None is empty. The watch begins at their present values.
@@ -45,45 +49,50 @@ class WriteWatch:
 
     def __init__(self, tensors: Sequence[Tensor]) -> None:
         self._views = [sample_of(each) for each in tensors]
-        self._bits = [each.view(_INTEGERS[each.itemsize]) for each in tensors]
+        partly_sampled = (index for index, each in enumerate(tensors) if len(self._views[index]) < each.numel())
+        self._checked = sorted(partly_sampled, key=lambda index: tensors[index].numel())
+        self._bits = [tensors[index].view(_INTEGERS[tensors[index].itemsize]) for index in self._checked]
+        self._always = sum(total <= ALWAYS_CHECKED for total in accumulate(each.numel() for each in self._bits))
         self._last = torch.cat(self._views)
         self._begin_round()
         self.accept()
 
     def _begin_round(self) -> None:
         self._changed, self._moved = torch.zeros_like(self._last, dtype=torch.bool), torch.zeros_like(self._last)
+        self._nonzero, self._gaps = self._last != 0, 0
         self._differing = self._changed.new_zeros(len(self._bits))
-        self._nonzero, self._gaps_to_check = self._last != 0, CHECKED_GAPS
         self._checksums: Tensor | None = None
 
-    def _checksums_if_due(self) -> Tensor | None:
-        """Returns the sum of each tensor's bits, which no order of additions changes, if this gap is checked."""
-        return torch.stack([each.sum(dtype=each.dtype) for each in self._bits]) if self._gaps_to_check else None
+    def _present_checksums(self) -> Tensor | None:
+        """Returns the sum of the bits of each tensor that this gap checks. No order of additions changes such a sum."""
+        due = self._bits if self._gaps < CHECKED_GAPS else self._bits[: self._always]
+        return torch.stack([each.sum(dtype=each.dtype) for each in due]) if due else None
 
     def accept(self) -> None:
         """Takes the present weights as the new start, after the node itself has written them."""
-        self._last, self._checksums = torch.cat(self._views), self._checksums_if_due()
+        self._last, self._checksums = torch.cat(self._views), self._present_checksums()
         self._nonzero = self._last != 0
 
     def compare(self) -> None:
-        """Records each change since the last call of any method as a write."""
+        """Records each change since the last step, or since `accept`, as a write."""
         last, self._last = self._last, torch.cat(self._views)
         self._changed = self._changed | (self._last != last)
-        if self._checksums is not None:
-            self._differing = self._differing | (self._checksums != self._checksums_if_due())
-            self._checksums, self._gaps_to_check = None, self._gaps_to_check - 1
+        if (before := self._checksums) is not None:
+            checked, others = self._differing[: len(before)], self._differing[len(before) :]
+            self._differing = torch.cat([checked | (before != self._present_checksums()), others])
+            self._checksums, self._gaps = None, self._gaps + 1
 
     def stepped(self) -> None:
         """Records the change since `compare` as a step of the optimizer."""
         last, self._last = self._last, torch.cat(self._views)
         self._moved = torch.maximum(self._moved, (self._last - last).abs())
-        self._checksums = self._checksums_if_due()
+        self._checksums = self._present_checksums()
 
     def end_round(self) -> Tensor:
         """Returns the evidence of this round for `written`, still on its device, and begins the next round.
 
         It holds the longest step of each sampled weight, or infinity if the weight was written between two steps or has
-        become zero. One number for each tensor follows, which is 1 if its checksums have differed.
+        become zero. One number for each tensor with checksums follows, which is 1 if these have differed.
         """
         self.compare()
         moved = self._moved.masked_fill(self._changed | (self._nonzero & (self._last == 0)), math.inf)
@@ -98,16 +107,23 @@ class WriteWatch:
             evidence: the result of `end_round`, on the CPU.
             rates: the largest learning rate of each tensor in that round, or infinity if it is unknown.
         """
-        moved, differing = np.split(evidence.float().numpy(), [-len(self._views)])
+        moved, differing = np.split(evidence.float().numpy(), [len(self._last)])
         longest = np.maximum.reduceat(moved, np.cumsum([0, *map(len, self._views[:-1])]))
-        return list((differing > 0) | ~np.isfinite(longest) | (longest > REACH * np.array(rates)))
+        written = ~np.isfinite(longest) | (longest > REACH * np.array(rates))
+        written[self._checked] |= differing > 0
+        return list(written)
 
 
 def sample_of(tensor: Tensor) -> Tensor:
-    """Returns a flat view of evenly spaced numbers in a tensor's memory. They are less than a row apart."""
-    stride = tensor.numel() // SAMPLED | 1
+    """Returns a flat view of evenly spaced numbers in a tensor's memory.
+
+    Their distance is less than the length of a row or a column, and has no factor in common with the tensor's size. So
+    the sample meets every row, every column, and every position of a convolution's kernel.
+    """
     if tensor.ndim < 2:
-        return tensor.reshape(-1)[::stride]
-    stride = max(1, min(stride, math.prod(tensor.shape[1:]) - 1))
+        return tensor.reshape(-1)[:: tensor.numel() // SAMPLED | 1]
+    length = tensor.numel()
+    widest = max(1, min(length // SAMPLED, len(tensor), length // len(tensor)))
+    stride = next(each for each in count(widest, -1) if math.gcd(each, length) == 1)
     extent = 1 + sum((size - 1) * step for size, step in zip(tensor.shape, tensor.stride(), strict=True))
-    return tensor.as_strided([-(-max(0, min(extent, tensor.numel())) // stride)], [stride])
+    return tensor.as_strided([-(-min(extent, length) // stride)], [stride])

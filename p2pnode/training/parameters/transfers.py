@@ -31,13 +31,19 @@ Chunk: TypeAlias = tuple[Tensor, slice]
 class Scaling(Protocol):
     """Changes an update on its way into a vector; see `p2pnode.training.gradient_weighting.factors`.
 
-    Both methods get a flat float32 chunk of the update on the CPU, which they may overwrite, and its slice of the flat
-    vector. `measure` gets the whole update before `apply` gets any of it. Several threads may call them.
+    Both methods get a flat float32 chunk of the update on the CPU, and its slice of the flat vector. Several threads
+    may call them.
     """
 
-    def measure(self, change: Tensor, place: slice) -> None: ...
+    def apply(self, change: Tensor, place: slice) -> None:
+        """Changes the chunk in place, before it is added."""
 
-    def apply(self, change: Tensor, place: slice) -> None: ...
+    @property
+    def excess(self) -> float:
+        """The share by which the changed update has turned out too long. It is known once all chunks were applied."""
+
+    def take_back(self, change: Tensor, place: slice, added: Tensor) -> None:
+        """Subtracts the excess of an unchanged chunk from the part of the vector to which the chunk was added."""
 
 
 class Lane:
@@ -183,8 +189,8 @@ class Transfers:
     ) -> None:
         """Adds to the flat vector `into` how far the tensors have moved since they were set to the flat vector `base`.
 
-        `base` is first rounded to each tensor's dtype, so that this rounding does not count as movement. With
-        `scaling`, the tensors are read twice, so that no copy of the update is needed.
+        `base` is first rounded to each tensor's dtype, so that this rounding does not count as movement. If the
+        `scaling` has an excess, the tensors are read a second time, so that no copy of the update is needed.
 
         Raises:
             NonFinite: A tensor contains NaN or infinity. The message names round `t`, and `into` is unchanged.
@@ -195,10 +201,15 @@ class Transfers:
                 scaling.apply(change, place)
             _touched(into[place].add_(change))
 
+        def take_back(change: Tensor, place: slice) -> None:
+            assert scaling is not None
+            scaling.take_back(change, place, into[place])
+            _touched(into[place])
+
         self._require_finite(tensors, t)
-        if scaling is not None:
-            self._each_change(tensors, base, scaling.measure)
         self._each_change(tensors, base, add)
+        if scaling is not None and scaling.excess:
+            self._each_change(tensors, base, take_back)
 
     def _require_finite(self, tensors: Sequence[Tensor], t: int) -> None:
         self._each_parcel(tensors, lambda lane, parcel, _places: lane.require_finite(parcel, t))

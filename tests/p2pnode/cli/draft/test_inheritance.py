@@ -151,7 +151,7 @@ OWN = "--task=own.py:task"
     ("options", "stated"),
     [
         ([OWN], True),
-        ([OWN, "--no-gradient-weighting"], False),
+        ([OWN, "--no-gradient-weighting"], None),
         ([OWN, "--secure-aggregation"], None),
         ([OWN, "--privacy=8"], None),
         ([OWN, "--rule=nnm+median"], None),
@@ -159,17 +159,24 @@ OWN = "--task=own.py:task"
     ],
 )
 def test_new_network_weighs_by_gradients_where_that_can_help_and_reveals_nothing_hidden(init, options, stated):
-    assert init("net", *options).recipe.gradient_weighting is stated
+    genesis = init("net", *options)
+    assert genesis.recipe.gradient_weighting is stated
+    assert ("gradient_weighting" in genesis.text) == bool(stated), "earlier releases refuse the key"
 
 
-def test_next_experiment_keeps_the_choice_against_gradient_weighting_and_else_takes_the_default(init, propose):
+def test_next_experiment_keeps_a_choice_of_gradient_weighting_and_else_takes_the_default(init, propose):
     init("on", OWN)
     init("off", OWN, "--no-gradient-weighting")
+    init("median", OWN, "--rule=median", "--gradient-weighting")
+    init("masked", OWN, "--secure-aggregation")
     for arguments, stated in (
         (["on/a"], True),
-        (["on/a", "--no-gradient-weighting"], False),
+        (["on/a", "--no-gradient-weighting"], None),
         (["on/a", "--secure-aggregation"], None),
-        (["off/a"], False),
+        (["off/a"], None),
+        (["median/a"], True),
+        (["median/a", "--privacy=8"], None),
+        (["masked/a", "--no-secure-aggregation"], True),
         (["off/a", "--gradient-weighting"], True),
     ):
         assert propose(*arguments).recipe.gradient_weighting is stated, arguments

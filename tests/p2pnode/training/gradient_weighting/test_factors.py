@@ -17,9 +17,9 @@ def weighed(form, stated, update, f=1, prior=None, written=None, cuts=()):
     factors = Factors(form, stated, prior, f, written or [False] * len(form.parts))
     places, result = [slice(*ends) for ends in pairwise([0, *cuts, len(update)])], torch.tensor(update).float()
     for place in places:
-        factors.measure(result[place].clone(), place)
-    for place in places:
         factors.apply(result[place], place)
+    for place in places:
+        factors.take_back(torch.tensor(update).float()[place], place, result[place])
     return result.numpy()
 
 

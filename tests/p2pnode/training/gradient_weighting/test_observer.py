@@ -7,8 +7,10 @@ import pytest
 import torch
 from torch import nn, optim
 
+from p2pnode.training.gradient_weighting import writes
 from p2pnode.training.gradient_weighting.observer import Observer
 from p2pnode.training.gradient_weighting.sizes import CODES_PER_OCTAVE, UNSTATED, SizeFormat
+from p2pnode.training.gradient_weighting.writes import sample_of
 
 
 class Site:
@@ -89,19 +91,31 @@ def test_tensor_that_never_had_a_gradient_has_the_smallest_sizes():
     assert (site.round().sizes[site.parts[1].rows] == UNSTATED + 1).all()
 
 
-def test_new_optimizer_or_new_memory_counts_as_a_write_for_one_round():
-    def new_optimizer():
-        site.optimizer = optim.Adam(site.weights)
-
-    def new_memory():
-        site.weights[0].data = site.weights[0].data.clone()
-
+def test_new_optimizer_of_the_same_parameters_is_no_write():
     site = Site()
-    for change in (new_optimizer, new_memory):
+    site.step()
+    site.optimizer = optim.Adam(site.weights)
+    assert site.round().written == [False, False]
+
+
+def test_new_memory_counts_as_a_write_for_one_round_and_the_old_memory_is_freed():
+    site = Site()
+    for _ in range(3):
         site.step()
-        change()
-        assert site.round().written == [True, True]
-        assert site.round().written == [False, False]
+        site.weights[0].data = site.weights[0].data.clone()
+    assert len(site.observer._watches) == 1
+    assert site.round().written == [True, True]
+    assert site.round().written == [False, False]
+
+
+def test_load_inside_a_step_is_seen_if_the_learning_rate_is_a_tensor():
+    site = Site(lambda weights, lr: optim.Adam(weights, lr=torch.tensor(lr)))
+    site.step(lambda: site.weights[0].data.fill_(0.5))
+    assert site.round().written == [True, False]
+
+
+def test_long_steps_of_rmsprop_with_momentum_are_no_writes():
+    assert Site(partial(optim.RMSprop, momentum=0.9)).round(10).written == [False, False]
 
 
 def test_users_hook_may_constrain():
@@ -124,6 +138,7 @@ WRITES = {
     "prune small weights": lambda each, _: each.mul_(each.abs() > each.abs().float().quantile(0.2)),
     "clamp": lambda each, _: each.clamp_(-0.6, 0.6),
     "set a row": set_row,
+    "prune a column": lambda each, draw: each[..., draw.randrange(each.shape[-1])].zero_(),
 }
 
 SHAPES = [(40,), (9, 13), (700, 48), (64, 2100), (32, 16, 3, 3), (3000, 2)]
@@ -143,7 +158,8 @@ def random_site(draw):
 
 
 @pytest.mark.parametrize("seed", range(80))
-def test_single_write_at_any_time_marks_its_tensor_and_round_and_no_other(seed):
+def test_single_write_at_any_time_marks_its_tensor_and_round_and_no_other(seed, monkeypatch):
+    monkeypatch.setattr(writes, "ALWAYS_CHECKED", 20_000)
     draw = random.Random(seed)
     site, index, write = random_site(draw), draw.randrange(3), draw.choice(list(WRITES.values()))
     when, inside = draw.randrange(5), draw.random() < 0.4
@@ -155,7 +171,29 @@ def test_single_write_at_any_time_marks_its_tensor_and_round_and_no_other(seed):
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_constraint_after_every_step_is_seen_even_if_it_changes_one_weight(seed):
+def test_write_of_a_single_weight_between_any_two_steps_is_seen_in_a_small_model(seed):
+    draw = random.Random(seed)
+    site, index, when = random_site(draw), draw.randrange(3), draw.randrange(6)
+    for step in range(6):
+        site.step()
+        if step == when:
+            set_outlier(site.weights[index].data, draw)
+    assert site.round(0).written == [each == index for each in range(3)]
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_sample_meets_every_row_and_column(seed):
+    draw = random.Random(seed)
+    shape = [draw.randint(1, 300), draw.randint(1, 300), *draw.choice([(), (3, 3), (5,)])]
+    marks = torch.zeros(shape)
+    sample_of(marks).fill_(1)
+    assert marks.flatten(1).any(0).all()
+    assert marks.flatten(1).any(1).all()
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_constraint_after_every_step_is_seen_even_if_it_changes_one_weight(seed, monkeypatch):
+    monkeypatch.setattr(writes, "ALWAYS_CHECKED", 0)
     draw = random.Random(seed)
     site, index = random_site(draw), draw.randrange(3)
     for _ in range(draw.randint(1, 4)):
