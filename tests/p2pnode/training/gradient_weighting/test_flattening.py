@@ -21,7 +21,7 @@ def test_strong_directions_lose_length_to_the_others_and_the_matrix_keeps_its_ow
     matrix = scale * with_strong_directions(shape, 0)
     before, after = (torch.linalg.svdvals(each.double()) for each in (matrix, flattened(matrix)))
     assert 0.98 < after.norm() / before.norm() < 1.02
-    assert after[0] / after[-1] < before[0] / before[-1] / 2
+    assert after[0] / after[2] < before[0] / before[2] / 2
 
 
 @pytest.mark.parametrize("seed", range(40))
