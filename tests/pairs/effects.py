@@ -26,6 +26,7 @@ def scene(kind, name):
         "broadcast": {"task": "own_code.py:split"},
         "data_dir": {"task": "own_code.py:split"},
         "standardize": {"task": "own_code.py:split"},
+        "gradient_weighting": {"rule": "median"},
         "placement": {"momentum": 0.5},
         "class_shares": {"class_shares": (0.5 + 0.5 / classes, *[0.5 / classes] * (classes - 1))},
     }.get(name, {})
@@ -80,9 +81,9 @@ class Effects:
         return not by_chance and self._run(row).seen["model"] == self._run(row, again=True).seen.get("model")
 
 
-_ALWAYS_STAGED = ("class_shares", "expel", "broadcast")
+_ALWAYS_STAGED = ("class_shares", "expel", "broadcast", "gradient_weighting")
 """Their effect depends on what no creator knows: the classes in the data, and whether a node will equivocate.
-The messages of a broadcast show only beside small vectors."""
+The messages of a broadcast show only beside small vectors. Gradient weighting is the default with most rules."""
 
 
 def _changes(run, base, name):

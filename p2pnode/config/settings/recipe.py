@@ -457,7 +457,7 @@ class RecipeFields(Growing):
             "In consensus, weigh each site's update where that site has gradients, if it trains with Adam or the like. "
             "Default: on for a script or a task of your own, unless updates are masked, private or trimmed.",
             Panel.ROUNDS,
-            example=False,
+            example=True,
             idle=False,
             needs=(
                 COMMON_MODEL,
