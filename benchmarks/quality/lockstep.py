@@ -53,7 +53,7 @@ class Member:
         if self.weighting is not None:
             factors = self.weighting.factors(step, self._observer.read())
             self.weighting.state_sizes(self.sizes, trained=True)
-        Transfers().add_difference(site.weights, common, self._residual, step, factors)
+        Transfers().add_difference([site.vector], common, self._residual, step, factors)
         return form.take(self._residual.numpy(), Claim(local_steps))
 
 

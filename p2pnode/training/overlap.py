@@ -110,23 +110,21 @@ class Progress:
         self.round = t + 1
         self._move(Event.HAND_OVER)
 
-    def add_update(self, base: Tensor, into: Tensor, t: int, scaling: Scaling | None = None) -> None:
-        """Add w − base to a vector. Training may go on meanwhile, in another thread.
+    def add_update(
+        self, base: Tensor, into: Tensor, t: int, scaling: Scaling | None = None, parts: int | None = None
+    ) -> None:
+        """Add w − base to a vector, of the first `parts` tensors. Training may go on meanwhile, in another thread.
 
         Raises:
             NonFinite: if w has NaN or infinity. `into` is unchanged, and the steps from there fit no round.
         """
         try:
-            self._transfers.add_difference(self._exchanged(self._marked), base, into, t, scaling)
+            self._transfers.add_difference(self._marked[:parts], base, into, t, scaling)
         except NonFinite:
             self.round = None
             raise
         finally:
             self._marked = []
-
-    def _exchanged(self, marked: Sequence[Tensor]) -> Sequence[Tensor]:
-        """The values of the exchanged parameters in a copy of the live tensors."""
-        return marked
 
     def adopt(self, outcome: Tensor) -> None:
         """θ has arrived. The caller writes it to the weights: now, or after `set_aside` if the steps still run."""

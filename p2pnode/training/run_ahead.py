@@ -1,6 +1,6 @@
 """Takes the built-in trainer's first steps of the next round in a thread of their own; see `overlap`."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager
 from threading import Event, get_ident
@@ -56,10 +56,7 @@ class RunAhead(Progress):
         self.taken = 0
         self._halted.clear()
         self._running = self._thread.submit(self._train, t + 1)
-        self.add_update(base, into, t, scaling)
-
-    def _exchanged(self, marked: Sequence[Tensor]) -> Sequence[Tensor]:
-        return self._model.exchanged_in(marked[0])
+        self.add_update(base, into, t, scaling, parts=1)
 
     def halt(self) -> None:
         """End the steps after the present one, and set them aside."""

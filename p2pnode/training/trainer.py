@@ -344,8 +344,7 @@ class Trainer:
                 ahead.hand_over(t, base, into, scaling)
             elif self.on_gpu or scaling is not None:  # `base` stays on the CPU, which saves a GPU a copy of the model
                 self._transfers.follow([model.exchanged])
-                tensors = [model.exchanged] if scaling is None else model.exchanged_in(model.exchanged)
-                self._transfers.add_difference(tensors, base, into, t, scaling)
+                self._transfers.add_difference([model.exchanged], base, into, t, scaling)
             else:
                 into.add_(model.exchanged.sub_(base))
         return taken

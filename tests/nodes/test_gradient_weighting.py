@@ -60,7 +60,7 @@ def test_site_with_sgd_is_not_weighed_among_sites_with_adam(tmp_path):
 
     weighed, plain = mixed(weighs=True), mixed(weighs=False)
     assert progress(weighed, 0) == pytest.approx(progress(plain, 0), rel=0.1)
-    assert progress(weighed, 1) > 1.5 * progress(plain, 1)
+    assert progress(weighed, 1) > 1.7 * progress(plain, 1)
 
 
 def test_validation_of_the_common_model_changes_nothing(tmp_path, usual):

@@ -47,7 +47,8 @@ def _with_masks(old: Choices, new: Choices) -> bool:
 def _keeps_weighting(old: Choices, new: Choices) -> bool:
     """Only a choice against the default is inherited, since the default follows the masks, the privacy and the rule."""
     is_chosen = bool(old.gradient_weighting) != defaults.weighs_by_default(old)
-    return is_chosen and with_recipe(old, new) and not (new.secure_aggregation or new.privacy)
+    may_not_apply = new.secure_aggregation or new.privacy or (old.gradient_weighting and "task" in new.given)
+    return is_chosen and with_recipe(old, new) and not may_not_apply
 
 
 def _trains(c: Choices) -> bool:

@@ -13,5 +13,4 @@ the outer step and the certificate do not know of it.
   the tensors that something else has written, which are not weighed.
 - `sizes` defines the bytes in which a site states its sizes.
 - `weighting` keeps the sites' sizes from round to round, and `factors` applies them to an update.
-- `flattening` then evens out each matrix of the update, which helps also where the sites' data are alike.
 """

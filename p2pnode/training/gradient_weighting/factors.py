@@ -12,7 +12,6 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from p2pnode.training.devices import CPU
-from p2pnode.training.gradient_weighting.flattening import flatten, is_vocabulary
 from p2pnode.training.gradient_weighting.sizes import SIZES, UNSTATED, Codes, Part, SizeFormat
 
 LONGEST = 1.5
@@ -39,20 +38,12 @@ class Factors:
         f: the number of statements that may be false.
         whole: for each tensor, whether its change must arrive whole. Its factors are then 1, as are those of a tensor
             for which this site, or all of its peers, state no sizes.
-        flattens: whether each weighed chunk of a matrix is also flattened; see `flattening`.
     """
 
     def __init__(
-        self,
-        form: SizeFormat,
-        stated: Codes,
-        prior: NDArray[np.float64],
-        f: int,
-        whole: Sequence[bool],
-        *,
-        flattens: bool = False,
+        self, form: SizeFormat, stated: Codes, prior: NDArray[np.float64], f: int, whole: Sequence[bool]
     ) -> None:
-        self._takes_part, self._flattens = stated != UNSTATED, flattens
+        self._takes_part = stated != UNSTATED
         self._prior = prior.astype(np.float32)[:, None]
         self._parts = [
             part
@@ -70,10 +61,10 @@ class Factors:
 
     def apply(self, change: Tensor, place: slice) -> None:
         """Weighs the update's coordinates `place` in place, and records their length before and after that."""
-        for within, part, start in self._pieces(place):
+        for within, divisors in self._pieces(place):
             piece = change[within]
             before = float(piece.dot(piece))
-            self._squares.append((before, float(self._weighed(piece, part, start).dot(piece))))
+            self._squares.append((before, float(piece.div_(divisors).dot(piece))))
 
     @cached_property
     def excess(self) -> float:
@@ -83,32 +74,19 @@ class Factors:
 
     def take_back(self, change: Tensor, place: slice, added: Tensor) -> None:
         """Subtracts the excess of the unweighed coordinates `place` from `added`, to which their weighed form went."""
-        for within, part, start in self._pieces(place):
-            added[within].sub_(self._weighed(change[within], part, start), alpha=self.excess)
+        for within, divisors in self._pieces(place):
+            added[within].addcdiv_(change[within], divisors, value=-self.excess)
 
-    def _pieces(self, place: slice) -> Iterator[tuple[slice, Part, int]]:
-        """Yields each slice of a chunk that lies in a weighed tensor, that tensor, and where in it the slice begins."""
+    def _pieces(self, place: slice) -> Iterator[tuple[slice, Tensor]]:
+        """Yields each slice of a chunk that lies in a weighed tensor, with the reciprocals of its factors."""
         for index in range(bisect_right(self._stops, place.start), len(self._parts)):
             part = self._parts[index]
             start, stop = max(place.start, part.weights.start), min(place.stop, part.weights.stop)
             if start >= place.stop:
                 return
             if start < stop:
-                yield slice(start - place.start, stop - place.start), part, start - part.weights.start
-
-    def _weighed(self, piece: Tensor, part: Part, start: int) -> Tensor:
-        """Weighs a tensor's changes from `start` on in place, and returns them. Whole rows may be flattened too."""
-        piece.div_(self._divisors(part, start, start + len(piece)))
-        is_matrix = not (start % part.width or len(piece) % part.width)
-        if self._flattens and is_matrix and not is_vocabulary(part.length // part.width, part.width):
-            flatten(piece.view(-1, part.width), self._work(2 * len(piece)))
-        return piece
-
-    def _work(self, length: int) -> Tensor:
-        """Returns so many numbers of this thread's working memory. New memory for each chunk would double the time."""
-        if (memory := self._memory.get(get_ident())) is None or len(memory) < length:
-            memory = self._memory[get_ident()] = torch.empty(length, dtype=torch.float32, device=CPU)
-        return memory[:length]
+                divisors = self._divisors(part, start - part.weights.start, stop - part.weights.start)
+                yield slice(start - place.start, stop - place.start), divisors
 
     def _divisors(self, part: Part, start: int, stop: int) -> Tensor:
         """Returns the reciprocals of the factors of a tensor's weights from `start` to `stop`, as a flat tensor.
@@ -128,6 +106,12 @@ class Factors:
         else:
             whole = torch.from_numpy(left.sum(axis=0)[:, None])
         return whole.expand(last - first, part.width).reshape(-1)[start - first * part.width :][: stop - start]
+
+    def _work(self, length: int) -> Tensor:
+        """Returns so many numbers of this thread's working memory. New memory for each chunk would cost page faults."""
+        if (memory := self._memory.get(get_ident())) is None or len(memory) < length:
+            memory = self._memory[get_ident()] = torch.empty(length, dtype=torch.float32, device=CPU)
+        return memory[:length]
 
     def _relative(self, place: slice) -> NDArray[np.float32]:
         """Returns the sizes of all sites at this place of their statements, divided by this site's own."""

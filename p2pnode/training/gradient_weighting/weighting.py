@@ -60,12 +60,11 @@ class Weighting:
         ones would let all sites lengthen their updates at once, wherever the gradients grow.
         """
         self._own = None if reading is None else reading.sizes
-        is_last = step + 1 == self._rounds
-        if reading is None or not len(self._stated) or (reading.may_constrain and is_last):
+        if reading is None or not len(self._stated) or (reading.may_constrain and step + 1 == self._rounds):
             return None
         parts = zip(self.format.parts, reading.written, strict=True)
         whole = [is_written or not reading.sizes[part.rows].all() for part, is_written in parts]
-        return Factors(self.format, self._stated, self._prior, self._f, whole, flattens=not is_last) or None
+        return Factors(self.format, self._stated, self._prior, self._f, whole) or None
 
     def state_sizes(self, out: Codes, *, trained: bool) -> None:
         """Writes the sizes of the last call of `factors` into the site's payload, or none if the site abstains."""

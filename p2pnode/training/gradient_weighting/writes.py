@@ -39,9 +39,9 @@ _INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 class WriteWatch:
     """Compares some tensors, all on one device, before and after each step of their optimizer.
 
-    In the gap between two steps, it sees any change of a tensor that gets checksums, and of a sampled weight. Inside a
-    step, as in a closure or a hook, it sees a change of a sampled weight that is longer than `REACH` allows, or that
-    leaves the weight at zero.
+    In the gap between two steps, it sees any change of a checksum or of a sampled weight. A checksum stays if weights
+    only swap places, or an even number change their signs. Inside a step, as in a closure or a hook, it sees a change
+    of a sampled weight that is longer than `REACH` allows, or that leaves the weight at zero.
 
     Args:
         tensors: the memory of the watched weights. None is empty. The watch begins at their present values.
@@ -59,13 +59,13 @@ class WriteWatch:
 
     def _begin_round(self) -> None:
         self._changed, self._moved = torch.zeros_like(self._last, dtype=torch.bool), torch.zeros_like(self._last)
-        self._nonzero, self._gaps = self._last != 0, 0
+        self._nonzero, self._steps = self._last != 0, 0
         self._differing = self._changed.new_zeros(len(self._bits))
         self._checksums: Tensor | None = None
 
     def _present_checksums(self) -> Tensor | None:
         """Returns the sum of the bits of each tensor that this gap checks. No order of additions changes such a sum."""
-        due = self._bits if self._gaps < CHECKED_GAPS else self._bits[: self._always]
+        due = self._bits if self._steps < CHECKED_GAPS else self._bits[: self._always]
         return torch.stack([each.sum(dtype=each.dtype) for each in due]) if due else None
 
     def accept(self) -> None:
@@ -80,12 +80,13 @@ class WriteWatch:
         if (before := self._checksums) is not None:
             checked, others = self._differing[: len(before)], self._differing[len(before) :]
             self._differing = torch.cat([checked | (before != self._present_checksums()), others])
-            self._checksums, self._gaps = None, self._gaps + 1
+            self._checksums = None
 
     def stepped(self) -> None:
         """Records the change since `compare` as a step of the optimizer."""
         last, self._last = self._last, torch.cat(self._views)
         self._moved = torch.maximum(self._moved, (self._last - last).abs())
+        self._steps += 1
         self._checksums = self._present_checksums()
 
     def end_round(self) -> Tensor:

@@ -16,6 +16,7 @@ from p2pnode.training import notices
 from p2pnode.training.devices import CPU
 from p2pnode.training.evaluation.scoring import Evaluation
 from p2pnode.training.gradient_weighting.observer import Observer
+from p2pnode.training.host_copies import split_like
 from p2pnode.training.optimizers import schedules
 from p2pnode.training.optimizers.descent import MakeOptimiser
 from p2pnode.training.optimizers.rollback import SavedState, State, pack, unpack
@@ -87,8 +88,8 @@ class OwnOptimiser:
 
     def observed(self, exchanged: Sequence[nn.Parameter]) -> Observer:
         """Returns an observer of the model's exchanged parameters, which is told of every step from now on."""
-        memory = self._model.exchanged_in(self._model.exchanged)
-        self._observer = Observer(exchanged, dict(zip(exchanged, memory, strict=True)))
+        memory = zip(exchanged, split_like(self._model.exchanged, exchanged), strict=True)
+        self._observer = Observer(exchanged, {each: values.view(each.shape) for each, values in memory})
         self._observer.follow(self._optimiser)
         return self._observer
 

@@ -60,7 +60,6 @@ class FlatModel:
         self.vector = torch.cat([parameter.detach().reshape(-1).float() for parameter in self._parameters])
         length = sum(parameter.numel() for parameter in exchanged.values())
         self.exchanged, self.personal = self.vector[:length], self.vector[length:]
-        self._exchanged_shapes = [parameter.shape for parameter in exchanged.values()]
         self.gradient = torch.zeros_like(self.vector)
         self._rounded: list[tuple[nn.Parameter, Tensor, Tensor]] = []
         self._exact: list[tuple[nn.Parameter, Tensor, Tensor]] = []
@@ -79,11 +78,6 @@ class FlatModel:
             else:
                 parameter.grad = torch.zeros_like(parameter)
                 self._rounded.append((parameter, values, slopes))
-
-    def exchanged_in(self, vector: Tensor) -> list[Tensor]:
-        """Returns a view of each exchanged parameter's values in a vector that is laid out as `exchanged`."""
-        parts = vector.split_with_sizes([shape.numel() for shape in self._exchanged_shapes])
-        return [part.view(shape) for part, shape in zip(parts, self._exchanged_shapes, strict=True)]
 
     def train(self) -> None:
         """Puts the module in training mode, except for the layers that the user keeps in evaluation mode."""
