@@ -1,9 +1,6 @@
 """Fine-tune all-MiniLM-L6-v2 on questions to a bank with `transformers.Trainer`, at five sites, one of them Byzantine.
 
-    p2pnode testnet --nodes 5 --alpha 0.5 --attack sign-flip --outer-lr 1 -- python examples/banking77.py data/banking77
-
-Adam divides by the noise of its small batches, so the mean of the sites' updates is shorter than a step on pooled data.
-`--outer-lr 1` makes up for that in this short run. Leave it out where the learning rate is already near its limit.
+    p2pnode testnet --nodes 5 --alpha 0.5 --attack sign-flip -- python examples/banking77.py data/banking77
 
 With `--balance` after the folder, each site corrects for its skew of intents, and an attacker costs less.
 

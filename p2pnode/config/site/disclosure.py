@@ -116,7 +116,8 @@ def _of_updates(genesis: Genesis) -> Iterator[tuple[str, str]]:
         yield (
             "gradients",
             "In each round, if this site trains with Adam or the like: the sizes of its gradients, for each row and "
-            "column of each tensor. They show which classes, words or features its data have, and roughly how often.",
+            "column of each tensor. They show which classes, words or features its data have, and roughly how often. "
+            "A network that is created with `--no-gradient-weighting` sends none.",
         )
     if t:
         yield "counts", "Whether this site trained in each round."
