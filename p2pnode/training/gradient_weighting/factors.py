@@ -26,8 +26,9 @@ class Factors:
     """The factor of each weight in one update: the site's own gradient size, divided by the mean size of all sites.
 
     The f largest and the f smallest sizes of each row and of each column are replaced by the next, but never the site's
-    own. So a false size of a row or a column counts as one between two honest ones. With n sites of equal weight, each
-    factor lies between 0 and n. It is 1 where the honest sites are alike.
+    own. So a false size of a row or a column counts as one between two honest ones. All factors are then lowered alike,
+    if the sites' mean size over the whole model is below the site's own. With n sites of equal weight, each factor lies
+    between 0 and n. It is 1 where the honest sites are alike.
 
     The object is the `Scaling` of one update; see `p2pnode.training.parameters.transfers`.
 
@@ -45,16 +46,39 @@ class Factors:
     ) -> None:
         self._takes_part = stated != UNSTATED
         self._prior = prior.astype(np.float32)[:, None]
-        self._parts = [
-            part
+        shared = [
+            (part, is_whole)
             for part, is_whole in zip(form.parts, whole, strict=True)
-            if not is_whole and self._takes_part[0, part.rows].all() and self._takes_part[1:, part.rows].any()
+            if self._takes_part[0, part.rows].all() and self._takes_part[1:, part.rows].any()
         ]
+        self._parts = [part for part, is_whole in shared if not is_whole]
         self._stops = [part.weights.stop for part in self._parts]
         self._codes = _winsorized(stated, f)
+        self._inflation = self._own_over_mean([part for part, _ in shared])
         self._memory: dict[int, Tensor] = {}
         self._squares: list[tuple[float, float]] = []
         """The squared length of each piece of the update, before and after it is weighed."""
+
+    def _own_over_mean(self, parts: Sequence[Part]) -> float:
+        """Returns the sum of the site's own sizes in these tensors, divided by that of the mean sizes, or else 1.
+
+        Each site scales its sizes to the same mean. So more than 1 results from replacing sizes, above all beside tiny
+        false ones. It would lengthen all honest updates at once, which acts as a learning rate that nobody has tuned.
+        """
+        own = mean = 0.0
+        for part in parts:
+            rows = SIZES.take(self._codes[:, part.rows])
+            if part.has_columns:
+                rows = rows * SIZES.take(self._codes[:, part.columns]).mean(axis=1, keepdims=True)
+            own += part.length * float(rows[0].mean())
+            mean += part.length * float((rows * self._shares(part.rows)).sum(axis=0).mean())
+        return max(1.0, own / mean) if mean else 1.0
+
+    def _shares(self, rows: slice) -> NDArray[np.float32]:
+        """Returns each site's weight in the mean size of each of these rows, which is 0 if it states none."""
+        prior = self._prior * self._takes_part[:, rows]
+        shares: NDArray[np.float32] = prior / prior.sum(axis=0)
+        return shares
 
     def __bool__(self) -> bool:
         return bool(self._parts)
@@ -95,8 +119,7 @@ class Factors:
         """
         first, last = start // part.width, -(-stop // part.width)
         rows = slice(part.rows.start + first, part.rows.start + last) if part.has_rows else part.rows
-        prior = self._prior * self._takes_part[:, rows]
-        left = self._relative(rows) * prior / prior.sum(axis=0)
+        left = self._relative(rows) * self._shares(rows) * np.float32(self._inflation)
         if part.has_columns:
             right = torch.from_numpy(self._relative(part.columns))
             # With `out`, the product is in float32 also inside the script's autocast.

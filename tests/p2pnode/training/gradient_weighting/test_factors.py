@@ -30,17 +30,18 @@ def reference(form, stated, update, f, prior, written):
         low, high = (known[f], known[-1 - f]) if len(known) > f and known[f] <= known[-1 - f] else [codes[0]] * 2
         return SIZES[[codes[0], *codes[1:].clip(low, high)]].astype(float)
 
-    factors, is_weighed = np.ones(len(update)), np.zeros(len(update), bool)
+    own, mean, is_weighed = np.zeros(len(update)), np.zeros(len(update)), np.zeros(len(update), bool)
     for part, is_written in zip(form.parts, written, strict=True):
-        if is_written or not stated[0, part.rows].all() or not stated[1:, part.rows].any():
+        if not stated[0, part.rows].all() or not stated[1:, part.rows].any():
             continue
-        is_weighed[part.weights] = True
+        is_weighed[part.weights] = not is_written
         for index in range(part.length):
-            row = part.rows.start + index // part.width * part.has_rows
+            row, place = part.rows.start + index // part.width * part.has_rows, part.weights.start + index
             size = cut(row) * (cut(part.columns.start + index % part.width) if part.has_columns else 1)
-            factors[part.weights.start + index] = size[0] / np.average(size, weights=prior * (stated[:, row] > 0))
-    result = update * factors
+            own[place], mean[place] = size[0], np.average(size, weights=prior * (stated[:, row] > 0))
+    result = update.copy()
     if is_weighed.any():
+        result[is_weighed] *= own[is_weighed] / mean[is_weighed] / max(1, own.sum() / mean.sum())
         result[is_weighed] *= min(1, LONGEST * np.linalg.norm(update[is_weighed]) / np.linalg.norm(result[is_weighed]))
     return result
 
@@ -72,11 +73,16 @@ def test_sites_that_are_alike_keep_their_update():
     np.testing.assert_allclose(weighed(FORM, alike(), update), update, rtol=1e-6)
 
 
+def with_own_rows():
+    """Each of five sites has one row that no other uses. All use the last three rows."""
+    stated = alike()
+    stated[:, :5] = np.where(np.eye(5), CODE_OF_ONE, UNSTATED + 1)
+    return stated
+
+
 def test_row_of_a_single_site_counts_n_times_there_and_not_at_all_elsewhere():
-    stated, update = alike(), np.repeat([0.1, *[1.0] * 7], 4)
-    stated[1:, 0] = UNSTATED + 1
-    np.testing.assert_allclose(weighed(FORM, stated, update), [0.5] * 4 + [1] * 28, rtol=1e-5)
-    np.testing.assert_allclose(weighed(FORM, stated[::-1], update, f=0), [0] * 4 + [1] * 28, atol=1e-5)
+    found = weighed(FORM, with_own_rows(), np.ones(32) / np.repeat([10, *[1] * 7], 4), f=0)
+    np.testing.assert_allclose(found, np.repeat([0.5, 0, 0, 0, 0, 1, 1, 1], 4), atol=1e-5)
 
 
 @pytest.mark.parametrize(("f", "kept"), [(0, 0.0), (1, 1.0)])
@@ -86,17 +92,16 @@ def test_huge_false_sizes_stop_an_undefended_site_and_change_nothing_for_a_defen
     np.testing.assert_allclose(weighed(FORM, stated, np.ones(32), f), kept, atol=1e-4)
 
 
-@pytest.mark.parametrize(("f", "kept"), [(0, 1.25), (1, 1.0)])
-def test_tiny_false_sizes_lengthen_an_undefended_update_and_not_a_defended_one(f, kept):
-    stated = alike()
-    stated[-1] = UNSTATED + 1
-    np.testing.assert_allclose(weighed(FORM, stated, np.ones(32), f), kept, atol=1e-4)
+def test_tiny_false_sizes_do_not_lengthen_the_update_of_sites_that_differ_by_noise():
+    form = SizeFormat([(200, 100)])
+    stated = np.random.default_rng(0).integers(CODE_OF_ONE - 3, CODE_OF_ONE + 4, (7, form.nbytes), np.uint8)
+    stated[5:] = UNSTATED + 1
+    assert weighed(form, stated, np.ones(20000), f=2).mean() == pytest.approx(1, abs=0.02)
 
 
 def test_weighed_update_is_shortened_to_its_limit():
-    stated = alike()
-    stated[1:, :8] = UNSTATED + 1
-    np.testing.assert_allclose(weighed(FORM, stated, np.ones(32)), LONGEST, rtol=1e-5)
+    update = np.repeat([1.0, *[0] * 7], 4)
+    np.testing.assert_allclose(weighed(FORM, with_own_rows(), update), LONGEST * update, rtol=1e-5)
 
 
 def test_update_of_zeros_stays_zero():
