@@ -618,15 +618,17 @@ def _reads_update(data):
     return bool(valid)
 
 
-_SIZES = SizeFormat([(5, 4), (3,), (2, 2, 2)])
+_GRADIENT_SIZES = SizeFormat([(5, 4), (3,), (2, 2, 2)])
 
 
 def _reads_gradient_sizes(data):
     """The bytes are the statements of two peers. Whatever they are, the update stays finite and within its limit."""
-    peers = np.frombuffer(data[: 2 * _SIZES.nbytes].ljust(2 * _SIZES.nbytes, b"\0"), np.uint8).reshape(2, -1)
+    peers = np.frombuffer(
+        data[: 2 * _GRADIENT_SIZES.nbytes].ljust(2 * _GRADIENT_SIZES.nbytes, b"\0"), np.uint8
+    ).reshape(2, -1)
     for own, f in ((1, 0), (176, 1), (255, 2)):
-        stated = np.vstack([np.full(_SIZES.nbytes, own, np.uint8), peers])
-        factors, update = Factors(_SIZES, stated, np.ones(3), f, [False] * 3), torch.ones(31)
+        stated = np.vstack([np.full(_GRADIENT_SIZES.nbytes, own, np.uint8), peers])
+        factors, update = Factors(_GRADIENT_SIZES, stated, np.ones(3), f, [False] * 3), torch.ones(31)
         factors.apply(update, slice(0, 31))
         factors.take_back(torch.ones(31), slice(0, 31), update)
         assert 0 <= update.min() <= update.max() <= 3.001
