@@ -251,7 +251,7 @@ class Peer:
     def retransmission_needed(self, peer: PeerId, digest: Digest) -> None:
         raise AssertionError("the measured node sends vectors whole")
 
-    def in_other_network(self, peer: PeerId) -> None:
+    def in_other_network(self, peer: PeerId, network: bytes) -> None:
         raise AssertionError("the measured node has the same genesis")
 
     def decision_after(self, network: bytes) -> None:

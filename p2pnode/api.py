@@ -21,6 +21,7 @@ from p2pnode.config.site.home import Home, load_genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.extensions.user_code import user_code_errors
+from p2pnode.loop.left_out import end_script_if_left_out, require_started_by_command, unattended_runs
 from p2pnode.monitoring.levels import Console
 from p2pnode.monitoring.log import finding_of, open_log
 from p2pnode.monitoring.run_warnings import CONCLUSIONS
@@ -174,6 +175,7 @@ async def _fit(
     home = Home(folder)
     config = NodeConfig.load(home.config)
     genesis = load_genesis(home, config)
+    require_started_by_command(home, genesis)
     with user_code_errors():
         plain = unwrapped(model)
         task = make_task(
@@ -203,6 +205,7 @@ async def _fit(
         )
         genesis = open_run(home, config, log)
         unused = [*unused, *notices.of_call(model, plain), *_replaced_weights(home, plain)]
+        unused += [note.message for note in unattended_runs(home, genesis)]
         if (start := Start(home)).lacks_public:  # after a change of the network, the trained model starts again
             with user_code_errors():
                 start.keep(load_start(home, genesis, plain, task.personal))
@@ -245,6 +248,7 @@ async def _fit(
             logging.getLogger("p2pnode").warning("%s: %s", config.name, finding)
     if result is not None:
         result.require_success()
+    end_script_if_left_out()
     return Fitted(
         model,
         result is not None,

@@ -20,6 +20,7 @@ from benchmarks.quality.script import SCORE
 from benchmarks.quality.workloads import SITES
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.threads import THREADS
+from p2pnode.protocols.committee import SIGNED_ECHO_BROADCAST
 
 LOCAL_STEPS = 10
 
@@ -53,7 +54,7 @@ def complete_testnet(out: Path, sites: int, rounds: int, options: str, script: l
         BenchFailed: A node has failed, or a round lacks an update. Such a run is not comparable with others.
     """
     common = f"--nodes {sites} --byzantine 0 --steps {rounds} --local-steps {LOCAL_STEPS}"
-    if f := (sites - 1) // 3:  # with f = 0, every node waits for all others anyway
+    if f := SIGNED_ECHO_BROADCAST.tolerated(sites):  # with f = 0, every node waits for all others anyway
         common += f" --f {f} --patience 60"
     with patch.dict(os.environ, {THREADS: "1", "PYTHONPATH": _python_path(_ROOT)}):
         summary = testnet(out, f"{common} {options}", script)

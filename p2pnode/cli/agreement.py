@@ -10,6 +10,7 @@ from typing import Any
 from p2pnode.cli.console import people, print_result, print_status
 from p2pnode.config.data_schema import Column
 from p2pnode.config.genesis import Genesis, loopback_among_remote
+from p2pnode.config.leave_one_out import later_runs
 from p2pnode.config.secure_aggregation import collusion_note
 from p2pnode.config.settings import harmless
 from p2pnode.config.site.disclosure import disclosures
@@ -28,6 +29,7 @@ _MEMBERS_TRIED = 16
 
 _SHOWN_APART = {"f", "recipe", "training", "members", "previous", "name", "task", "steps"}
 _SHOWN_APART |= {"local_batch", "momentum", "lr", "lr_decay_every", "lr_cooldown", "model", "data"}
+_SHOWN_APART |= {"leave_one_out", "left_out"}
 """Every other setting of a genesis is listed by its name, also one that a later release adds."""
 
 
@@ -153,6 +155,8 @@ def _terms(genesis: Genesis) -> Iterator[Row]:
     steps = f"{training.steps:,} {'steps' if recipe.consensus is None else 'rounds'}"
     steps += f" of {recipe.local_steps} local steps" * (recipe.local_steps > 1)
     yield "steps", steps + f", from {genesis.first_step:,} on" * (genesis.first_step > 0)
+    if genesis.leave_one_out:
+        yield from _wrapped("runs", _cost_of_set(genesis))
     decay = f", divided by 2, 3, … every {training.lr_decay_every:,} steps" * (training.lr_decay_every > 0)
     if cooldown := training.lr_cooldown:
         decay += ", falling to 0" + f" in the last {100 * cooldown:g} % of the run" * (cooldown < 1)
@@ -168,6 +172,17 @@ def _terms(genesis: Genesis) -> Iterator[Row]:
         others |= {key: value for key, value in stated.items() if not harmless(type(table), key)}
     settings = ", ".join(f"{key}={value}" for key, value in others.items())
     yield from _wrapped("settings", settings)
+
+
+def _cost_of_set(genesis: Genesis) -> str:
+    """Returns the text that tells the owner of all runs that follow from a genesis with `leave_one_out`."""
+    n, later = len(genesis.members), len(later_runs(genesis))
+    if genesis.left_out is None:
+        runs = f"the main run, and then {n} runs that each leave one site out"
+    else:
+        runs = f"network {genesis.left_out.main[:8]} again without {genesis.left_out.member}"
+        runs += f", and then without each of the {later} sites after it" * (later > 0)
+    return f"{runs}. Together they take up to {later + 1} times the time, traffic and disk space of one run."
 
 
 def _values_read(column: Column) -> str | None:

@@ -166,7 +166,14 @@ def next_genesis(genesis: Genesis, change: ChangeDocument, step: int, *, decided
             remedy="let it take effect within them",
             code="change.step-out-of-range",
         )
-    previous = PreviousEpoch(network=change.network, steps=genesis.first_step, first=genesis.first_network.hex())
+    _require_like_main_run(genesis, change)
+    previous = PreviousEpoch(
+        network=change.network,
+        steps=genesis.first_step,
+        first=genesis.first_network.hex(),
+        # All members' scores decide an early stop, so the runs without a member must not take their steps from it.
+        planned=genesis.planned_steps if genesis.leave_one_out and genesis.stop_after else None,
+    )
     values = genesis.model_dump()
     values |= {
         "f": genesis.f if change.f is None else change.f,
@@ -298,6 +305,19 @@ def _require_changeable(genesis: Genesis) -> None:
             "choose the neighbours of a victim",
             remedy=_next_run(genesis),
             code="change.circles-unsupported",
+        )
+
+
+def _require_like_main_run(genesis: Genesis, change: ChangeDocument) -> None:
+    """Check that a run that leaves a member out keeps the members and settings of its main run. It may stop early."""
+    if genesis.left_out is None:
+        return
+    is_only_steps = change == ChangeDocument(network=change.network, steps=change.steps)
+    if not (genesis.stop_after and is_only_steps and not extends(genesis, change)):
+        raise ConfigError(
+            f"the change: this is the run without {genesis.left_out.member}, which must stay like its main run",
+            remedy="let all runs finish, and change the main run then. Edit a new address in each genesis.json",
+            code="change.run-leaves-a-site-out",
         )
 
 

@@ -39,11 +39,12 @@ from p2pnode.config.settings import Address, Harmless, Settings, check, is_loopb
 from p2pnode.config.settings.declaration import Choices, Facts
 from p2pnode.config.settings.network import NetworkFields
 from p2pnode.config.settings.recipe import RecipeFields
-from p2pnode.config.settings.table import SETTINGS, choose, require_compatible
+from p2pnode.config.settings.table import ON_BY_DEFAULT, SETTINGS, choose, require_compatible
 from p2pnode.config.settings.training import WITH_PRIVACY, TrainingFields
 from p2pnode.config.shared_noise import Noise, Shares, require_sound, round_failure
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
+from p2pnode.protocols.header import PeerId
 from p2pnode.system import user_files
 from p2pnode.system.formats import CARD
 from p2pnode.system.user_text import one_line
@@ -324,11 +325,26 @@ class PreviousEpoch(Settings):
         network: its hash.
         steps: how many steps it took. This network counts on from there.
         first: the hash of the network with which it all began.
+        planned: the most steps that an earlier network of this run had. Only a run that may stop early, and that has
+            `leave_one_out`, states it; see `Genesis.planned_steps`.
     """
 
     network: Annotated[Digest, _EARLIER]
     steps: Annotated[int, Field(ge=0, le=10**9)]
     first: Annotated[Digest, _EARLIER]
+    planned: Annotated[int | None, Field(ge=1, le=10**9, exclude_if=lambda steps: steps is None), _EARLIER] = None
+
+
+class LeftOut(Settings):
+    """The member that has no effect on this network's model; see `p2pnode.config.leave_one_out`.
+
+    Args:
+        member: its name.
+        main: the hash of the network with which the main run finished.
+    """
+
+    member: Name
+    main: Digest
 
 
 class Genesis(NetworkFields):
@@ -340,6 +356,7 @@ class Genesis(NetworkFields):
         deal: random bytes that decide who exchanges vectors with whom, where not all do. They must be drawn after the
             members are known: else the last one could choose its key by its neighbours.
         previous: the network that this one continues; by default none.
+        left_out: the member that only votes and scores, in a run that follows the main run of `leave_one_out`.
         members: all n of them.
     """
 
@@ -347,6 +364,7 @@ class Genesis(NetworkFields):
     training: Training
     deal: Annotated[Digest | None, Harmless("it is drawn after the members are known")] = None
     previous: PreviousEpoch | None = None
+    left_out: LeftOut | None = None
     members: Annotated[
         tuple[Member, ...], Field(min_length=1, max_length=MEMBERS_MAX, strict=False, fail_fast=True)
     ] = Field(description=f"list from 1 to {MEMBERS_MAX} members, each with its own name, public_key and address")
@@ -384,6 +402,14 @@ class Genesis(NetworkFields):
                 raise ValueError(f"{count} members share the {what} {value}")
         return members
 
+    @model_validator(mode="after")
+    def _leaves_a_member_out(self) -> Self:
+        if self.left_out is not None and self.left_out.member not in {member.name for member in self.members}:
+            raise ValueError(f"left_out names {self.left_out.member}, which is no member")
+        if self.left_out is not None and not self.leave_one_out:
+            raise ValueError("left_out needs leave_one_out")
+        return self
+
     @property
     def committee(self) -> Committee:
         """n and f.
@@ -412,7 +438,7 @@ class Genesis(NetworkFields):
         schema = data if data is not None and data.loss else None  # released networks were checked without theirs
         coded = self.training.has_coded_model
         facts = Facts(members=len(self.members), f=self.f, relayed=relayed, schema=schema, coded=coded)
-        return choose(**values | {"gradient_weighting": bool(self.recipe.gradient_weighting)}, facts=facts)
+        return choose(**values | {name: bool(values[name]) for name in ON_BY_DEFAULT}, facts=facts)
 
     @property
     def resolved_recipe(self) -> Recipe:
@@ -451,6 +477,17 @@ class Genesis(NetworkFields):
     def first_step(self) -> int:
         """The step with which this network begins."""
         return 0 if self.previous is None else self.previous.steps
+
+    @property
+    def planned_steps(self) -> int:
+        """The steps of a run with `leave_one_out` before its scores stopped it early; else its steps."""
+        return max(self.training.steps, (self.previous and self.previous.planned) or 0)
+
+    @property
+    def left_out_index(self) -> PeerId | None:
+        """The position among the members of the one that is left out, or None if all members train."""
+        names = [member.name for member in self.members]
+        return None if self.left_out is None else PeerId(names.index(self.left_out.member))
 
     @property
     def first_network(self) -> bytes:

@@ -25,6 +25,7 @@ from p2pnode.loop.evaluation import Evaluate, score_of
 from p2pnode.loop.exchange import Exchange, Options
 from p2pnode.loop.guesses.copies import Copies
 from p2pnode.loop.guesses.unfreezing import Unfreeze
+from p2pnode.loop.left_out import end_script_if_left_out
 from p2pnode.loop.probing.probe import Probe
 from p2pnode.loop.site import Position, State
 from p2pnode.loop.steps import allow_steps, checked, not_entered, refuse_next_step
@@ -374,3 +375,5 @@ class Network:
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None = None, *_: object) -> None:
         explain_lost_rank(error)
         self._exchange.leave(failed=kind is not None)
+        if kind is None:
+            end_script_if_left_out()

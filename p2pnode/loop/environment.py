@@ -27,6 +27,12 @@ TESTNET = "P2PNODE_TESTNET"
 function that applies the attacks to the node, as MODULE:NAME. `tensorboard` is the folder for the node's metrics.
 """
 
+LEFT_OUT = "P2PNODE_LEFT_OUT"
+"""This variable holds the name of the site that the present run leaves out. `p2pnode run` sets it for a script.
+
+It is empty in the main run. A script can read it to give each run its own folder of checkpoints.
+"""
+
 PROBE = "P2PNODE_PROBE"
 """This variable makes `attach` describe the script instead of starting a node. It holds a number of optimizer steps.
 

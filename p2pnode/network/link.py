@@ -104,7 +104,7 @@ class Delegate(Protocol):
 
     def disconnected(self, peer: PeerId, reason: BaseException | None) -> None: ...
 
-    def in_other_network(self, peer: PeerId) -> None: ...
+    def in_other_network(self, peer: PeerId, network: bytes) -> None: ...
 
     def decision_after(self, network: bytes) -> bytes | None: ...
 
@@ -285,7 +285,8 @@ class LinkCallbacks:
         is_allowed: whether a member is not banned.
         log_once: logs a warning unless the same one was logged before.
         no_link: logs and keeps why there is no link to a member: a text, or the failure of each way.
-        in_other_network: learns of members that missed a change of the network, or know one that this node missed.
+        in_other_network: learns of a member that names another network, and that network's hash. The member may have
+            missed a change of the network, or know one that this node missed.
         decision_after: the encoded decision that ended a network, if this node knows it.
         last_vouch: the encoded vouch with which this node left a network.
         approved_change: the encoded change that the owner approves, by the first digits of its hash.
@@ -299,7 +300,7 @@ class LinkCallbacks:
     is_allowed: Callable[[PeerId], bool]
     log_once: Callable[..., None]
     no_link: Callable[[PeerId, str | Unreachable], None]
-    in_other_network: Callable[[PeerId], None]
+    in_other_network: Callable[[PeerId, bytes], None]
     decision_after: Callable[[bytes], bytes | None]
     last_vouch: Callable[[bytes], bytes | None]
     approved_change: Callable[[str], bytes | None]

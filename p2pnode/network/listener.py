@@ -353,7 +353,7 @@ class Listener:
             return HTTPStatus.UPGRADE_REQUIRED
         if (theirs := other_network(request, self._network)) is not None:
             self._mesh.no_link(peer, describe_networks(theirs, self._network))
-            self._mesh.in_other_network(peer)
+            self._mesh.in_other_network(peer, theirs)
             return HTTPStatus.MISDIRECTED_REQUEST
         if peer == self._me:
             return HTTPStatus.FORBIDDEN

@@ -7,6 +7,7 @@ needs no key, and imports no code that the genesis names.
 from collections.abc import Collection, Iterator, Mapping
 
 from p2pnode.config.genesis import Genesis, Member
+from p2pnode.config.leave_one_out import belongs_to
 from p2pnode.config.recipe import require_own_local_steps
 from p2pnode.config.site import policy
 from p2pnode.config.site.home import Home
@@ -48,6 +49,8 @@ def findings(home: Home, config: NodeConfig, genesis: Genesis) -> Iterator[Findi
     run = None if runs is None else runs.of(genesis)
     yield from policy.violations(config, genesis, 0 if run is None else expelled(run.files, genesis))
     yield from _of_own_settings(config, genesis)
+    if genesis.left_out is not None and run is None:
+        yield from _of_main_run(runs, genesis)
     if runs is not None:
         yield from _of_history(runs, config, genesis)
 
@@ -86,6 +89,18 @@ def _of_own_settings(config: NodeConfig, genesis: Genesis) -> Iterator[Finding]:
             require_own_local_steps(config.local_steps, genesis.outline)
         except ConfigError as error:
             yield Finding.of("settings.local-steps", "bad", error)
+
+
+def _of_main_run(runs: Runs | None, genesis: Genesis) -> Iterator[Finding]:
+    """A run that leaves a site out must repeat a run of this home, or its model would say nothing about that one."""
+    known = (run.genesis for run in ([] if runs is None else runs.all) if not run.entry.deleted)
+    if not any(main is not None and belongs_to(genesis, main) for main in known):
+        yield Finding(
+            "leave-one-out.other-main-run",
+            "bad",
+            "the network leaves a site out, but it repeats no run of this home with the same members and settings",
+            "finish the main run at this site first. If you have, ask the proposer why the terms differ",
+        )
 
 
 def _of_history(runs: Runs, config: NodeConfig, genesis: Genesis) -> Iterator[Finding]:

@@ -6,19 +6,16 @@ from typing import Any
 import typer
 
 from p2pnode.cli.console import print_status
-from p2pnode.cli.draft.scripts import TakesScript
+from p2pnode.cli.script_words import TakesScript
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.settings.declaration import Choices, never
-from p2pnode.config.settings.table import OPTIONS, SCHEDULE
+from p2pnode.config.settings.table import ON_BY_DEFAULT, OPTIONS, SCHEDULE
 from p2pnode.config.settings.training import WITH_PRIVACY
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding
 from p2pnode.sitedata.tables import schedule
 
 _INHERITED = {name for name, one in OPTIONS.items() if one.setting.inherit is not never} - {"recipe"} | {"standardize"}
-
-_ON_BY_DEFAULT = {"gradient_weighting"}
-"""For these switches, `--no-OPTION` is a value of its own, since leaving the option out would turn it on."""
 
 _OFF_AT_ZERO = {name for name, one in OPTIONS.items() if one.setting.off_at_zero}
 
@@ -32,7 +29,7 @@ class DropsOptions(TakesScript):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:  # noqa: ANN401  typer keeps this class private
         end = args.index("--") if "--" in args else len(args)
-        known = {_flag(name, "--no-"): name for name in _INHERITED - _ON_BY_DEFAULT}
+        known = {_flag(name, "--no-"): name for name in _INHERITED - ON_BY_DEFAULT}
         ctx.meta[_KEY] = {known[word] for word in args[:end] if word in known}
         return super().parse_args(ctx, [word for word in args[:end] if word not in known] + args[end:])
 

@@ -5,11 +5,8 @@ import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-import typer
-
-from p2pnode.cli.command import Command
 from p2pnode.cli.console import print_status
 from p2pnode.config.settings.declaration import Choices
 from p2pnode.errors import ConfigError
@@ -24,8 +21,6 @@ if TYPE_CHECKING:
 
 ROUNDS = 50
 """Of a script that does not tell its length."""
-
-_KEY = "p2pnode.script"
 
 
 @dataclass(frozen=True)
@@ -42,34 +37,6 @@ class Trial:
     timed: int = 0
     colocated: bool = True
     variables: Mapping[str, str] = field(default_factory=dict)
-
-
-class TakesScript(Command):
-    """A command that takes all words after `--` for a script; see `script_of`.
-
-    The words remain its own arguments if it lacks these, or if they are further join cards.
-    """
-
-    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:  # noqa: ANN401  typer keeps this class private
-        if "--" not in args:
-            return super().parse_args(ctx, args)
-        before, after = args[: args.index("--")], args[args.index("--") + 1 :]
-        if any(each.param_type_name == "argument" for each in self.params):
-            parsed, _, _ = self.make_parser(ctx).parse_args(before.copy())
-            given = [parsed.get(each.name or "") for each in self.params if each.param_type_name == "argument"]
-            lacking = not all(isinstance(one, Sequence) and one for one in given)  # click 8.3 has a true marker for it
-            if lacking or all(word.endswith(".json") for word in after):
-                return super().parse_args(ctx, args)
-        ctx.meta[_KEY] = tuple(after)
-        return super().parse_args(ctx, before)
-
-    def collect_usage_pieces(self, ctx: Any) -> list[str]:  # noqa: ANN401
-        return [*super().collect_usage_pieces(ctx), "[-- SCRIPT...]"]
-
-
-def script_of(context: typer.Context) -> tuple[str, ...]:
-    """The command that runs the user's script; empty without one."""
-    return tuple(context.meta.get(_KEY, ()))
 
 
 def script_spec(

@@ -277,7 +277,9 @@ def report(
     config = NodeConfig.load(home.config)
     run = f"p2pnode run {shlex.quote(str(home.path))}"
     if script or needs_code(genesis, config):
-        run = f"{environment.HOME}={shlex.quote(str(home.path))} {shlex.join(script) or 'python YOUR_SCRIPT'}"
+        command = shlex.join(script) or "python YOUR_SCRIPT"
+        directly = f"{environment.HOME}={shlex.quote(str(home.path))} {command}"
+        run = f"{run} -- {command}" if genesis.leave_one_out else directly
     print_joined(genesis, home.genesis, config, run, notes, as_json=as_json)
 
 

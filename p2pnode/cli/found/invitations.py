@@ -13,7 +13,6 @@ import typer
 from p2pnode.cli import options
 from p2pnode.cli.agreement import Row, note_f, print_offer
 from p2pnode.cli.console import print_findings, print_status
-from p2pnode.cli.draft import scripts
 from p2pnode.cli.draft.data_options import Data
 from p2pnode.cli.draft.drafting import draft_network
 from p2pnode.cli.flags import flatten_options
@@ -22,6 +21,7 @@ from p2pnode.cli.found.admissions import await_admission
 from p2pnode.cli.found.consent import Consent
 from p2pnode.cli.found.founding import JoiningSite
 from p2pnode.cli.found.hosting import Validity
+from p2pnode.cli.script_words import TakesScript, script_of
 from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.identity.passphrase import passphrase_prompt
 from p2pnode.config.settings import check
@@ -78,7 +78,7 @@ class Node:
         return {"listen": self.listen or listen_for(self.address)}
 
 
-@commands.command(cls=scripts.TakesScript)
+@commands.command(cls=TakesScript)
 @flatten_options
 def invite(
     *,
@@ -114,7 +114,7 @@ def invite(
             remedy="give --relay URL, as `p2pnode relay` prints it, or --address HOST:PORT of an open port",
             code="invitation.no-address",
         )
-    place, script = Home(home), scripts.script_of(context)
+    place, script = Home(home), script_of(context)
     known = NodeConfig.load(place.config).name if place.key.exists() else home.resolve().name
     applicant = node.applicant(place, name or known)
     require_names("--site", sites := hosting.names_in(site))
@@ -150,7 +150,7 @@ def invite(
     founding.report(applicant, genesis, script, notes, as_json=as_json)
 
 
-@commands.command(cls=scripts.TakesScript)
+@commands.command(cls=TakesScript)
 @flatten_options
 def join(
     *,
@@ -176,7 +176,7 @@ def join(
     """
     from p2pnode.node.membership.founding.guest import Guest
 
-    ticket, script = Invitation.parse(invitation), scripts.script_of(context)
+    ticket, script = Invitation.parse(invitation), script_of(context)
     applicant = node.applicant(_default_home(ticket.site) if home is None else Home(home), ticket.site)
     founding.load_rule(applicant, site)
     way = ticket.secret, ticket.founder, ticket.address, ticket.relays

@@ -10,11 +10,11 @@ import typer
 from p2pnode.cli import options
 from p2pnode.cli.agreement import note_f, note_loopback, print_genesis
 from p2pnode.cli.console import answer, print_result, print_status
-from p2pnode.cli.draft import scripts
 from p2pnode.cli.draft.data_options import Compare, Data, Decimal, Encoding
 from p2pnode.cli.draft.drafting import data_folder, draft_network
 from p2pnode.cli.flags import flatten_options
 from p2pnode.cli.found.founding import JoiningSite
+from p2pnode.cli.script_words import TakesScript, script_of
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.identity.passphrase import passphrase_prompt
@@ -92,7 +92,7 @@ def keygen(
     print_result({**card.model_dump(), "card": str(Home(home).member_card)}, lambda _: text, as_json=as_json)
 
 
-@genesis_commands.command(cls=scripts.TakesScript)
+@genesis_commands.command(cls=TakesScript)
 @flatten_options
 def new(
     *,
@@ -121,7 +121,7 @@ def new(
         raise ConfigError(
             f"{out} exists", remedy="choose another file; a genesis is never overwritten", code="file.exists"
         )
-    drafted = draft_network(chosen, f, data, scripts.script_of(context), sites=len(cards), near=out)
+    drafted = draft_network(chosen, f, data, script_of(context), sites=len(cards), near=out)
     genesis = genesis_from_cards(cards, drafted.values)
     try:
         if drafted.spec is not None:
@@ -178,7 +178,7 @@ def unseal(home: options.HomeFolder, passphrase_file: options.PassphraseFile = N
     answer.print(f"unsealed  {path}", soft_wrap=True)
 
 
-@commands.command(cls=scripts.TakesScript)
+@commands.command(cls=TakesScript)
 @flatten_options
 def init(
     *,
@@ -205,7 +205,7 @@ def init(
     genesis_file = NetworkFolder(out).genesis
     if genesis_file.exists():
         raise ConfigError(f"{out} already has a genesis", remedy="choose another folder", code="genesis.exists")
-    script = scripts.script_of(context)
+    script = script_of(context)
     drafted = draft_network(chosen, f, data, script, sites=len(address), near=out)
     spec, plan, values = drafted.spec, drafted.plan, drafted.values
     source, weights = (None, None) if spec is None else (spec.source, spec.start)
@@ -228,6 +228,8 @@ def init(
     has_code = source is not None or not is_code_reference(chosen.task)
     start = "p2pnode run HOME" if has_code else "your program with p2pnode.fit(…, home=HOME)"
     start = f"P2PNODE_HOME=HOME {shlex.join(script)}" if script else start
+    if genesis.leave_one_out and (script or not has_code):
+        start = f"p2pnode run HOME -- {shlex.join(script) or 'python YOUR_SCRIPT'}"
     result = {"network": genesis.network.hex(), "genesis": str(genesis_file), "homes": homes}
     text = f"network {result['network']}\nhomes   {', '.join(homes)}\nnext    {start}, on each machine"
     print_result(result, lambda _: text, as_json=as_json)

@@ -12,16 +12,17 @@ import typer
 from p2pnode.cli import options
 from p2pnode.cli.agreement import labelled, note_f, print_offer
 from p2pnode.cli.console import print_findings, print_status
-from p2pnode.cli.draft import continuation, inheritance, scripts
+from p2pnode.cli.draft import continuation, inheritance
 from p2pnode.cli.draft.data_options import Data
 from p2pnode.cli.draft.drafting import draft_network
 from p2pnode.cli.flags import flatten_options
-from p2pnode.cli.found import founding, hosting
+from p2pnode.cli.found import founding, hosting, left_out_proposal
 from p2pnode.cli.found.consent import Consent
 from p2pnode.cli.found.founding import JoiningSite
 from p2pnode.cli.found.hosting import Validity
 from p2pnode.cli.found.network_view import NewF
 from p2pnode.cli.found.regrouping import Members, Seating, member_rows
+from p2pnode.cli.script_words import TakesScript, script_of
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.identity.passphrase import passphrase_prompt
 from p2pnode.config.relay_url import RelayUrl
@@ -41,6 +42,9 @@ from p2pnode.training.tasks import registry
 commands = typer.Typer(
     name="next", help="Begin the next experiment, with the same members or others.", no_args_is_help=True
 )
+
+_OF_NO_EXPERIMENT = {"home", "passphrase_file", "as_json", "expires"}
+"""These arguments of `propose` say nothing about the experiment."""
 
 
 @commands.command(cls=inheritance.DropsOptions)
@@ -65,6 +69,8 @@ def propose(
     --no-secure-aggregation or --no-clip. With a script, or another task, model, recipe or --privacy, the steps, batch
     and rates take their defaults again. With masks, each run gets a new seed. Each home keeps its earlier runs.
 
+    After a finished run, --leave-one-out as the only option adds the runs without each site to that run.
+
     --add prints an invitation for `p2pnode join`, also for a member that has lost its home.
 
     Examples:
@@ -80,8 +86,13 @@ def propose(
       p2pnode next propose a --steps 100 -- python train.py
     """
     applicant, present, config = _open(Home(home), passphrase_file)
-    script, regrouping = scripts.script_of(context), members.regrouping()
+    script, regrouping = script_of(context), members.regrouping()
     given, dropped = inheritance.given_of(context), inheritance.dropped_of(context)
+    if given - _OF_NO_EXPERIMENT == {"leave_one_out"} and not (script or dropped):
+        first = left_out_proposal.first_run(applicant.home, present)
+        if first is not None:
+            left_out_proposal.propose(applicant, present, first, validity, as_json=as_json)
+            return
     same_task = not (fresh or script or given & {"task", "target", "schema"})
     chosen |= {"given": given}
     if not fresh:
@@ -139,7 +150,7 @@ def propose(
     founding.report(applicant, genesis, script, notes, as_json=as_json)
 
 
-@commands.command(cls=scripts.TakesScript)
+@commands.command(cls=TakesScript)
 @flatten_options
 def approve(
     *,
@@ -168,7 +179,7 @@ def approve(
     from p2pnode.node.membership.founding.proposals import find_proposal, relaying
 
     applicant, present, config = _open(Home(home), passphrase_file)
-    script = scripts.script_of(context)
+    script = script_of(context)
     founding.load_rule(applicant, site)
     others = [member for member in present.members if member.name != config.name]
     if not (asked := [member for member in others if proposer in (None, member.name)]):

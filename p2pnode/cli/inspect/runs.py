@@ -111,6 +111,7 @@ def _described(run: Run) -> dict[str, Any]:
         "began": None if began is None else datetime.fromtimestamp(began, UTC).isoformat(),
         "task": about(files.model).get("task") if genesis is None else genesis.training.task,
         "recipe": genesis and genesis.recipe.name,
+        "left_out": genesis and genesis.left_out and genesis.left_out.member,
         "step": step_of(files.checkpoint) or step_of(files.model) or 0,
         "steps": genesis and genesis.training.steps,
         "best_round": best_round(result),
@@ -142,6 +143,8 @@ def _table(listing: dict[str, Any]) -> Table | str:
         if run["earlier_ends"]
     ]
     for run in listing["runs"]:
+        if run["left_out"] is not None:
+            notes.append(f"run {run['run']} leaves {run['left_out']} out")
         if run["best_round"] is not None:
             notes.append(f"run {run['run']} kept the model of round {run['best_round']}")
         if run["skipped"]:

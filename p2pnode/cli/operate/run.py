@@ -10,6 +10,7 @@ import typer
 from p2pnode.cli import options
 from p2pnode.cli.options import names, one_of
 from p2pnode.cli.repeats import CommaList
+from p2pnode.cli.script_words import TakesScript, script_of
 from p2pnode.config.identity.passphrase import passphrase_prompt
 from p2pnode.config.site.home import Home
 from p2pnode.monitoring.levels import LEVELS, Console
@@ -28,8 +29,9 @@ def _setting_of(attack: str) -> str:
     return setting_of(attack)
 
 
-@commands.command("run")
+@commands.command("run", cls=TakesScript)
 def run_home(
+    context: typer.Context,
     home: options.HomeFolder,
     attack: Annotated[
         str, typer.Option(help="For tests: be Byzantine, with attacks as in `testnet`."), CommaList(key=_setting_of)
@@ -49,8 +51,20 @@ def run_home(
 ) -> None:
     """Run a node until the network finishes. Ctrl-C stops it cleanly.
 
-    The home's log.jsonl has the full log; the options affect only the terminal.
+    The home's log.jsonl has the full log; the options affect only the terminal. With --leave-one-out, the node takes
+    all runs, and starts a script once for each.
+
+    Examples:
+
+      p2pnode run a
+
+      p2pnode run a -- python train.py
     """
+    if script := script_of(context):
+        from p2pnode.cli.operate.script_runs import refuse_options, run_script
+
+        refuse_options(context)
+        raise typer.Exit(run_script(Home(home), script))
     level = one_of("log-level", log_level, LEVELS)
     log_as_json = one_of("log-format", log_format, LOG_FORMATS) == "json"
     console: Console = "json" if as_json or log_as_json else "people"

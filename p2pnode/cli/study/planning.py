@@ -12,6 +12,7 @@ from p2pnode.cli.draft import scripts
 from p2pnode.cli.draft.drafting import data_folder, draft_network
 from p2pnode.cli.flags import Only, flatten_options
 from p2pnode.cli.repeats import CommaList
+from p2pnode.cli.script_words import TakesScript, script_of
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.settings.declaration import Choices
 from p2pnode.errors import ConfigError
@@ -24,7 +25,7 @@ _TIMED_STEPS = 5
 commands = typer.Typer()
 
 
-@commands.command(cls=scripts.TakesScript)
+@commands.command(cls=TakesScript)
 @flatten_options
 def plan(
     *,
@@ -97,7 +98,7 @@ def plan(
         chosen |= {"score_every": 1}  # such a network must state an interval, and the forecast depends on none
     rate = None if link is None else bits_per_second(link)
     folder = data_folder(chosen.task, chosen.data_dir)
-    script = scripts.script_of(context)
+    script = script_of(context)
     devices = placement.devices_of_scripts(device) if script else placement.devices_of_tasks(device)
     if placement.CPU in devices and len(set(devices)) > 1:
         raise ConfigError(

@@ -19,6 +19,7 @@ from p2pnode.cli.flags import flatten_options
 from p2pnode.cli.inspect import site_data
 from p2pnode.cli.options import AsJson, TensorboardDir, names, one_of
 from p2pnode.cli.repeats import CommaList
+from p2pnode.cli.script_words import TakesScript, script_of
 from p2pnode.cli.study.testnet_notes import Notes
 from p2pnode.config.settings.declaration import Choices, Tell
 from p2pnode.config.site.home import NetworkFolder
@@ -130,7 +131,7 @@ class Perturbing:
     perturb_seed: Annotated[int | None, typer.Option(help="Seed of --perturb random; default: --seed.")] = None
 
 
-@commands.command("testnet", cls=scripts.TakesScript)
+@commands.command("testnet", cls=TakesScript)
 @flatten_options
 def run_testnet(
     *,
@@ -176,7 +177,7 @@ def run_testnet(
 
       p2pnode testnet --perturb random
     """
-    if script := scripts.script_of(context):
+    if script := script_of(context):
         unused = {"table": data.table, "poisoned_share": committee.poisoned_share, "evaluations": evaluations}
         scripts.refuse_with_script(unused | {"compare": compare})
     notes = Notes()

@@ -217,6 +217,8 @@ class Setting(Described):
         scheduled: whether the setting is part of the training schedule, whose defaults come from the task. The next
             experiment keeps its value if the task, the model and the recipe stay the same.
         off_at_zero: whether the user must give 0 to turn the setting off, because its default would turn it on.
+        on_by_default: whether this switch may be on if the user leaves it out. `--no-OPTION` is then a value of its
+            own. A genesis that does not state the switch has it off.
         prefers_rounds: whether using the setting makes `consensus` the default recipe. A need with the code "rounds"
             has the same effect.
         inherit: the function that decides whether the next experiment keeps the setting's value.
@@ -236,6 +238,7 @@ class Setting(Described):
     default: Callable[[Choices, Tell], object] | None = None
     scheduled: bool = False
     off_at_zero: bool = False
+    on_by_default: bool = False
     prefers_rounds: bool = False
     inherit: Inheritance = always
     weakens: tuple[Weakening, ...] = ()

@@ -9,7 +9,7 @@ from p2pnode.config import scoring
 from p2pnode.config.genesis_versions import Growing
 from p2pnode.config.settings import Harmless, Settings
 from p2pnode.config.settings.declaration import Choices, Need, Panel, Setting, Weakening, never, with_recipe
-from p2pnode.config.settings.needs import NO_SCRIPT, NO_TABLES, SCORED_MODEL, effect, has_circles
+from p2pnode.config.settings.needs import NO_SCRIPT, NO_TABLES, SCORED_MODEL, effect, has_circles, rounds
 from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.protocols.committee import MEMBERS_MAX, agreement_members_min
 from p2pnode.protocols.rounds.plan import ROUND_MEMBERS_MAX
@@ -196,6 +196,33 @@ class NetworkFields(Growing):
             inherit=lambda old, new: with_recipe(old, new) and new.keep_best,
         ),
     ] = None
+
+    leave_one_out: Annotated[
+        bool,
+        Setting(
+            "After the main run, train once more without each site. These models show backdoors, and how the model "
+            "does at a site that did not train it.",
+            Panel.DEFENCE,
+            example=True,
+            needs=(
+                rounds("only there can a member vote without an effect on the model"),
+                Need(
+                    "masks",
+                    lambda c: not c.secure_aggregation,
+                    "two sums that differ by one site reveal that site's update, so these runs would undo the masks",
+                    ("leave --secure-aggregation out",),
+                ),
+                Need(
+                    "privacy",
+                    lambda c: not c.privacy,
+                    "each of these runs would spend the privacy budget again",
+                    ("leave --privacy out",),
+                ),
+                Need("members", lambda c: c.facts.members != 1, "without its only site, nobody would train"),
+            ),
+            inherit=with_recipe,
+        ),
+    ] = False
 
 
 class Files(Settings):

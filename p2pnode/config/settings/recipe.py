@@ -481,6 +481,7 @@ class RecipeFields(Growing):
                 ),
             ),
             default=defaults.gradient_weighting,
+            on_by_default=True,
             inherit=_keeps_weighting,
             weakens=(
                 Weakening(

@@ -94,6 +94,8 @@ OPTIONS = {name: entry for name, entry in SETTINGS.items() if entry.setting.pane
 
 SCHEDULE = tuple(name for name, entry in SETTINGS.items() if entry.setting.scheduled)
 
+ON_BY_DEFAULT = frozenset(name for name, entry in OPTIONS.items() if entry.setting.on_by_default)
+
 _OPEN = Choices(**{name: entry.open for name, entry in SETTINGS.items()}, facts=Facts(), given=frozenset())
 
 

@@ -73,6 +73,13 @@ def _of_training(genesis: Genesis) -> Iterator[tuple[str, str]]:
     if genesis.ends_certified:
         rest = "the running statistics of any BatchNorm layers, digests of frozen weights and buffers, and "
         yield "final model", f"At the end, {rest * (not training.is_of_tables)}a signature on the model."
+    if genesis.leave_one_out:
+        yield (
+            "further runs",
+            "All of this again in each run that leaves a site out, but no update in the run without this site. Anyone "
+            "who has the models with and without this site can compare them, and so learn more about its data than "
+            "from one model.",
+        )
 
 
 def _of_shared_noise(genesis: Genesis) -> Iterator[tuple[str, str]]:

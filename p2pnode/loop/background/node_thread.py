@@ -32,6 +32,7 @@ from p2pnode.loop.background.pace import StepsPerRound
 from p2pnode.loop.background.progress import Progress
 from p2pnode.loop.background.reports import with_earlier_report, with_report
 from p2pnode.loop.evaluation import LoopExaminer
+from p2pnode.loop.left_out import require_started_by_command, unattended_runs
 from p2pnode.loop.requirements import require_loop_network
 from p2pnode.loop.signals import exit_on_signals
 from p2pnode.loop.site import Backend, Position, State
@@ -98,6 +99,7 @@ class NodeThread(Backend):
         self._config = NodeConfig.load(home.config)
         self._genesis = load_genesis(home, self._config)
         require_loop_network(self._genesis, home)
+        require_started_by_command(home, self._genesis)
         require_data(self._genesis, data, model.entry.name)
         self._opening = partial(balancing.join, balancing.require_active(self._genesis), warn=self.warn)
         free = frees_outputs(model.module, model.personal)
@@ -149,6 +151,7 @@ class NodeThread(Backend):
         for warning in (
             *start_warnings.about_schedule(position, self._steps, left, self._model.entry),
             *start_warnings.about_settings(self._genesis, config, home.config, self._samples),
+            *unattended_runs(home, self._genesis),
         ):
             self.warn(warning)
         return position

@@ -57,6 +57,8 @@ class LearningReplica:
         scores: adds the sites' scores of the common model to the rounds; None has none.
         masked: masks the node's updates for secure aggregation; None sends them in the clear.
         weighting: weighs the node's updates by gradient sizes, which then follow each update in its payload.
+        left_out: the member that has no effect on the model, whatever it sends; None if all members count.
+        abstains: whether this node is that member, and so sends no update.
         local_steps: this node's own limit, if it takes fewer than the recipe.
         log_bytes: as in `Plan`; by default its `default_log_bytes`.
         store: makes a checkpoint durable. Its arrays are valid during the call only.
@@ -82,6 +84,8 @@ class LearningReplica:
         scores: Scoreboard | None = None,
         masked: "MaskedUpdates | None" = None,
         weighting: "Weighting | None" = None,
+        left_out: PeerId | None = None,
+        abstains: bool = False,
         local_steps: int | None = None,
         log_bytes: int | None = None,
         store: Callable[[Checkpoint], None] = lambda _: None,
@@ -101,6 +105,8 @@ class LearningReplica:
             learner.weigh_by(weighting)
         self._sizes = slice(self._format.nbytes, self._format.nbytes + (weighting.format.nbytes if weighting else 0))
         """The place of the gradient sizes in a payload of a training round."""
+        assert left_out is None or masked is None, "a masked update cannot be taken out of the sum"
+        self._left_out, self.abstains = left_out, abstains
         self.contributions: dict[PeerId, Contribution] = {}
         self.steps_taken = 0
         self._residual = allocate(learner.length if self.masked is None else 0)
@@ -161,10 +167,13 @@ class LearningReplica:
             return
         update = self._residual if self.masked is None else in_memory(self.learner.length)
         try:
-            steps = 0 if self._idles else self._train(slot.step, hurry, update)
+            steps = self._train(slot.step, hurry, update) if self._trains else 0
         except NonFinite as error:
             steps = 0
             self._discarded(slot.step, str(error))
+        if self.abstains and steps:
+            steps = 0
+            self._forget_residual()
         self.steps_taken = steps
         claim = Claim(steps, (self.learner.samples or 0) if self._weighted else 0)
         if self.masked is not None:
@@ -191,6 +200,7 @@ class LearningReplica:
         if self._scores is not None and (length := self._trailers.get(kind)):
             trailers = {member: update[-length:].tobytes() for member, update in updates.items()}
             must_save = self._scores.apply(slot, trailers, self.model.vector)
+        updates = self.effective(slot, updates)
         if self.weighting is not None and kind == TRAINING:
             claims = {member: self.model.format.claim(update) for member, update in updates.items()}
             stated = {member: self.sizes_in(update) for member, update in updates.items()}
@@ -214,6 +224,19 @@ class LearningReplica:
         if must_save:
             self.save()
 
+    def effective(self, slot: Slot, updates: Mapping[PeerId, Payload]) -> Mapping[PeerId, Payload]:
+        """The payloads of a round from which the common state follows. They have no byte of a member that is left out.
+
+        In a training round that member counts as an honest one that abstains, also if the round lacks its payload. So
+        the rule still gets 2f+1 inputs, of which most are honest, although only n−f−1 other members may have sent any.
+        """
+        if self._left_out is None:
+            return updates
+        others = {member: update for member, update in updates.items() if member != self._left_out}
+        if slot.exchange != TRAINING:
+            return others
+        return others | {self._left_out: np.zeros(self.plan.update_bytes[TRAINING], np.uint8)}
+
     def _priors_of_trained(self, claims: Mapping[PeerId, Claim]) -> dict[PeerId, float]:
         """The weight in a plain mean of each member that has trained, and whose update the round aggregates."""
         members = self.model.counted(claims)
@@ -224,6 +247,15 @@ class LearningReplica:
     def _idles(self) -> bool:
         """Whether the scores have stopped the training. A few empty rounds pass until the network ends."""
         return self._scores is not None and self._scores.stop_at is not None
+
+    @property
+    def _trains(self) -> bool:
+        """Whether the learner takes local steps. If the node abstains, only a script and personal layers need them."""
+        return not self._idles and (not self.abstains or self.learner.scripted or self.learner.personal is not None)
+
+    def _forget_residual(self) -> None:
+        for piece in scratch.pieces(self._residual):
+            piece.fill(0)
 
     def trailer_bytes(self, slot: Slot) -> int:
         """Of scores, at the end of this round's payloads."""
@@ -239,8 +271,7 @@ class LearningReplica:
             scratch.copy(state[: array.nbytes], array.view(np.uint8))
             state = state[array.nbytes :]
         self.position, self._unsaved = slot, True
-        for piece in scratch.pieces(self._residual):
-            piece.fill(0)
+        self._forget_residual()
         if self.weighting is not None:
             self.weighting.forget()
         self.learner.adopt(torch.from_numpy(self.model.vector))

@@ -99,6 +99,8 @@ class RoundWorker(Worker, LearningReplica):
             opening=opening,
             masked=masked,
             weighting=_weighting(genesis, learner, self._me),
+            left_out=genesis.left_out_index,
+            abstains=genesis.left_out_index == self._me,
             closing=self.final if self.final.needs_round else None,
             scores=self.scores,
             local_steps=config.local_steps,
@@ -189,7 +191,7 @@ class RoundWorker(Worker, LearningReplica):
     def _check_own_weight(self, slot: Slot, updates: Mapping[PeerId, Payload]) -> None:
         """Record how far this round's weight followed the site's size."""
         if self.masked is None:
-            bodies = {member: self._body(slot, update) for member, update in updates.items()}
+            bodies = {member: self._body(slot, update) for member, update in self.effective(slot, updates).items()}
             self._own_weight.record(self.model.kept_of_size(self._me, bodies))
         elif self.masked.kept is not None:
             self._own_weight.record(self.masked.kept)

@@ -294,7 +294,7 @@ def _built_in_learner(
     stay_on(resolve_devices(config.device)[0])  # the user's code may name "cuda" before there is a trainer
     given = task() if callable(task) else task
     begins("builds its model and data")
-    own = site_task(home, genesis, config, given, me).comparing(config.compare)
+    own = site_task(home, genesis, config, given, me).comparing(config.compare if genesis.left_out is None else False)
     if prepare is not None:
         changed = prepare(own)
         own = changed if isinstance(changed, SiteTask) else SiteTask.of(changed, own.site, own.rows, own.classes)
@@ -354,7 +354,8 @@ def _core_start(
         first_step=resumed.first_step,
         proposed=resumed.proposed,
         proofs=dict(faults.proofs),
-        grace_s=config.shutdown_grace_s,
+        # In a set, the peers would wait for an absent member in their next run anyway. Here it still gets this model.
+        grace_s=max(config.shutdown_grace_s, config.first_wait if genesis.leave_one_out else 0),
         spare_vectors=_SPARE_BYTES // vectors.nbytes,
         own_in_memory=_own_fit_in_memory(genesis, vectors.nbytes),
         ban_s=config.ban_s,

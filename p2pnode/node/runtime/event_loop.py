@@ -58,6 +58,7 @@ from p2pnode.node.events import (
 from p2pnode.node.events import Log as LogAction
 from p2pnode.node.membership.change_driver import ChangeDriver
 from p2pnode.node.membership.decisions import enter, load_decision, load_vouch
+from p2pnode.node.peers_ahead import PeersAhead
 from p2pnode.node.runtime.driver import Driver, Shell
 from p2pnode.node.runtime.fault_log import FaultLog
 from p2pnode.node.runtime.status import NodeStatus, Result
@@ -71,6 +72,7 @@ from p2pnode.protocols.rounds.effects import (
 )
 from p2pnode.protocols.rounds.messages import RoundMessage
 from p2pnode.sitedata.site import SiteData
+from p2pnode.storage.homes.run_sets import enter_run
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.vector_store import Admission
 from p2pnode.system.files import replace_file, write_all
@@ -180,6 +182,8 @@ class NodeRuntime:
         self._stop = stopped
         self._batch = asyncio.Lock()
         self._result: Result | None = None
+        self._ahead = PeersAhead(genesis)
+        self._follows_peers = False
 
     @property
     def decision(self) -> Decision | None:
@@ -228,7 +232,21 @@ class NodeRuntime:
             await self._shut_down()
         if self._threads.failure is not None:  # perhaps of a job that ended during the shutdown
             raise self._threads.failure
+        if self._follows_peers and self._result is None:
+            self._follow_peers()
         return self._result
+
+    def _follow_peers(self) -> None:
+        """Let the home enter the later run of its set that the peers have reached, and give this run up."""
+        later = self._ahead.run
+        assert later is not None
+        enter_run(self.home, later)
+        raise PeersLeft(
+            "the peers finished this run before this node could, and went on to a run that leaves a site out. This "
+            "home follows them, and lacks the models of the runs that it missed",
+            remedy="take a peer's export of the set. A larger start_wait_s in every node.toml gives absent nodes more "
+            "time",
+        )
 
     def stop(self) -> None:
         """End the run in good order, whatever network follows. A signal handler of the loop may call it."""
@@ -447,8 +465,12 @@ class NodeRuntime:
         self._log.info("disconnected", peer=self._names[peer], reason=str(reason) if reason else "closed by the peer")
         self._post(Disconnected(peer, isinstance(reason, WireError)))
 
-    def in_other_network(self, peer: PeerId) -> None:
+    def in_other_network(self, peer: PeerId, network: bytes) -> None:
         self._changes.in_other_network(peer)
+        self._ahead.note(peer, network)
+        if self._ahead.run is not None and not self._stop.is_set():
+            self._follows_peers = True
+            self.stop()
 
     def decision_after(self, network: bytes) -> bytes | None:
         return load_decision(self.home, network)

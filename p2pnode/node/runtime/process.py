@@ -28,6 +28,8 @@ from p2pnode.node.assembly import ByzantineWrapper
 from p2pnode.node.runtime.build import TaskTransform, build_node
 from p2pnode.node.runtime.event_loop import NodeRuntime
 from p2pnode.node.runtime.stop_signals import StopSignals
+from p2pnode.storage.homes.run_files import genesis_in
+from p2pnode.storage.homes.run_sets import enter_due_run, has_left, is_due
 from p2pnode.training.tasks.user_task import built_own
 
 _WRITE_EVERY_S = 1.0
@@ -62,6 +64,9 @@ def run_node(
 ) -> int:
     """Run the node of a home until it finishes or a signal stops it. Returns the exit code.
 
+    With `leave_one_out`, the node takes all runs of its set. It goes on after one that has finished as a failure,
+    because its peers wait for it in the next.
+
     Args:
         home: the node's files.
         byzantine: makes the node Byzantine, for tests.
@@ -81,9 +86,16 @@ def run_node(
     ask = cache(ask)  # for each network that it takes part in
     with home.lock(), StopSignals(ends_process) as signals:
         run = partial(_run_in_network, home, config, byzantine, console, ask, source, shown, tensorboard, signals, stay)
-        while (code := run()) is None:
+        worst = EXIT_GOOD
+        enter_due_run(home)
+        while True:
+            began = genesis_in(home.genesis)
+            while (code := run()) is None:
+                gc.unfreeze()
+            worst = worst or code
+            if signals.received or not has_left(home, began) or enter_due_run(home) is None:
+                return worst
             gc.unfreeze()
-        return code
 
 
 def _run_in_network(
@@ -105,6 +117,9 @@ def _run_in_network(
         return node.log_context() if node is not None else {}
 
     log = open_log(home.log, config.name, console, shown, where, config.log_bytes_max)
+    if (genesis := genesis_in(home.genesis)) is not None and genesis.left_out is not None:
+        log.info("leaves out", site=genesis.left_out.member)
+        tensorboard = tensorboard and tensorboard / f"without-{genesis.left_out.member}"
     tamper, prepare = None, None
     if byzantine is not None:
         tamper, prepare = byzantine.tamper, byzantine.prepare
@@ -139,7 +154,8 @@ async def _run(node: NodeRuntime, log: Log, signals: StopSignals, tensorboard: P
         if metrics is not None:
             metrics.cancel()
             await metrics
-        if stay and result is not None and node.decision is None:
+        if stay and result is not None and node.decision is None and not is_due(node.home):
+            enter_due_run(node.home)  # after the last run of a set, the main run is the present one again
             stopped = asyncio.Event()
             signals.call(stopped.set)
             if result.failure is not None:  # a restart would fail again, for ever

@@ -42,6 +42,11 @@ class StopSignals:
         for number, handler in after.items():
             signal.signal(number, handler)
 
+    @property
+    def received(self) -> bool:
+        """Whether a signal has come."""
+        return self._received
+
     def call(self, stop: Callable[[], None]) -> None:
         """Call `stop` in the running loop at the next signal; or now, if one came already."""
         loop = asyncio.get_running_loop()

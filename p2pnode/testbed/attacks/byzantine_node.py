@@ -38,6 +38,7 @@ from p2pnode.node.events import (
     UpdateReady,
 )
 from p2pnode.node.events import StepEvent as Event
+from p2pnode.node.rounds.learning import LearningReplica
 from p2pnode.node.rounds.payloads import RoundWork
 from p2pnode.node.runtime.driver import Driver, Shell
 from p2pnode.node.runtime.process import Byzantine
@@ -506,6 +507,8 @@ class _Tamper:
 
     def corrupt(self, rounds: Rounds, work: RoundWork, genesis: Genesis) -> RoundAttacker:
         recipe, colluders = genesis.resolved_recipe, self._colluders(genesis)
+        if isinstance(work.replica, LearningReplica):
+            work.replica.abstains = False  # also in the run that leaves it out
         return round_attacker(rounds, work, recipe, self._sign, self.attacks, colluders, genesis.seed)
 
     def prepare(self, task: Task) -> Task:

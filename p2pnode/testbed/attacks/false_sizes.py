@@ -1,7 +1,8 @@
 """Lies about gradient sizes. Undefended, one member that states huge sizes makes every honest update vanish.
 
-A small false size lengthens the honest updates, which gives a false update more room. A large one shortens them. The
-aimed lies choose between the two for each row and each column, after they have seen the honest sizes of the round.
+A small false size aims to lengthen the honest updates, which would give a false update more room. A large one aims to
+shorten them. The aimed lies choose between the two for each row and each column, after they have seen the honest sizes
+of the round.
 """
 
 from collections.abc import Collection

@@ -5,7 +5,7 @@ module needs no torch, so that the command line can check names at once.
 """
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass
 from difflib import get_close_matches
 from typing import Any, Literal
@@ -64,8 +64,8 @@ ATTACKS: dict[str, str] = {
     "scores-better": "consensus: claims that every common model is far better than the best one so far",
     "scores-worse": "consensus: claims that every common model is far worse than the best one so far",
     "scores-opposite": "consensus: claims that good common models are bad, and bad ones good",
-    "sizes-zero": "gradient weighting: states tiny sizes, so that the honest updates grow and leave it more room",
-    "sizes-huge": "gradient weighting: states huge sizes, so that the honest updates shrink",
+    "sizes-zero": "gradient weighting: states tiny sizes, to make the honest updates grow and leave it more room",
+    "sizes-huge": "gradient weighting: states huge sizes, to make the honest updates shrink",
     "sizes-mute": "gradient weighting: states huge sizes for the rows that one honest site knows best, else tiny ones",
     "sizes-scatter": "gradient weighting: states tiny sizes for the rows that one honest site knows best, else huge",
     "false-length": "secure aggregation: masks a far too long update, with a proof that convinces 2t honest members",
@@ -315,13 +315,12 @@ def require_rounds(names: Iterable[str], recipe: str) -> None:
     Raises:
         ConfigError: if an attack would do nothing.
     """
-    for name in names:
-        if parse(name).name in ON_ROUNDS and recipe != "consensus":
-            raise ConfigError(
-                f"attack = {name!r}: {recipe} trains without leaders and without a common state",
-                remedy="choose --recipe consensus, or another attack",
-                code="attack.needs-consensus",
-            )
+    if recipe != "consensus" and (name := _first_among(names, ON_ROUNDS)):
+        raise ConfigError(
+            f"attack = {name!r}: {recipe} trains without leaders and without a common state",
+            remedy="choose --recipe consensus, or another attack",
+            code="attack.needs-consensus",
+        )
 
 
 def require_masks(names: Iterable[str], *, masked: bool, shared_noise: bool) -> None:
@@ -330,19 +329,19 @@ def require_masks(names: Iterable[str], *, masked: bool, shared_noise: bool) -> 
     Raises:
         ConfigError: if an attack would do nothing.
     """
-    for name in names:
-        if parse(name).name in ON_NOISE and not shared_noise:
-            raise ConfigError(
-                f"attack = {name!r}: the sites share no noise",
-                remedy="add --shared-noise, or choose another attack",
-                code="attack.needs-shared-noise",
-            )
-        if parse(name).name in ON_MASKS and not masked:
-            raise ConfigError(
-                f"attack = {name!r}: no update is masked",
-                remedy="add --secure-aggregation, or choose another attack",
-                code="attack.needs-masks",
-            )
+    names = list(names)
+    if not shared_noise and (name := _first_among(names, ON_NOISE)):
+        raise ConfigError(
+            f"attack = {name!r}: the sites share no noise",
+            remedy="add --shared-noise, or choose another attack",
+            code="attack.needs-shared-noise",
+        )
+    if not masked and (name := _first_among(names, ON_MASKS)):
+        raise ConfigError(
+            f"attack = {name!r}: no update is masked",
+            remedy="add --secure-aggregation, or choose another attack",
+            code="attack.needs-masks",
+        )
 
 
 def require_sizes(names: Iterable[str], *, stated: bool) -> None:
@@ -351,14 +350,18 @@ def require_sizes(names: Iterable[str], *, stated: bool) -> None:
     Raises:
         ConfigError: if an attack would do nothing.
     """
-    for name in names:
-        if parse(name).name in ON_SIZES and not stated:
-            raise ConfigError(
-                f"attack = {name!r}: the sites do not weigh their updates by gradient sizes",
-                remedy="train a script or a task of your own with Adam, without masks, privacy and "
-                "--no-gradient-weighting; or choose another attack",
-                code="attack.needs-gradient-weighting",
-            )
+    if not stated and (name := _first_among(names, ON_SIZES)):
+        raise ConfigError(
+            f"attack = {name!r}: the sites do not weigh their updates by gradient sizes",
+            remedy="train a script or a task of your own with Adam, without masks, privacy and "
+            "--no-gradient-weighting; or choose another attack",
+            code="attack.needs-gradient-weighting",
+        )
+
+
+def _first_among(names: Iterable[str], kinds: Container[str]) -> str | None:
+    """Returns the first of these attacks that is of one of the kinds, as the user wrote it, or None."""
+    return next((name for name in names if parse(name).name in kinds), None)
 
 
 def load_attack(name: str) -> Callable[..., Any]:

@@ -45,7 +45,7 @@ from p2pnode.protocols.committee import MEMBERS_MAX, Committee
 from p2pnode.testbed.attacks.registry import check_attacks, require_masks, require_rounds, require_sizes
 from p2pnode.testbed.experiments.provenance import provenance
 from p2pnode.testbed.simulation.schedules import SCHEDULES
-from p2pnode.testbed.simulation.sweep import simulated_choices
+from p2pnode.testbed.simulation.sweep import simulated_choices, would_weigh
 from p2pnode.testbed.simulation.trial import Trial
 from p2pnode.training.tasks.user_task import defaults_of
 
@@ -233,7 +233,7 @@ class TrialSettings(_Shared):
         check_attacks(named)
         require_rounds(named, self.recipe)
         require_masks(named, masked=chosen.secure_aggregation, shared_noise=chosen.shared_noise)
-        require_sizes(named, stated=is_code_reference(self.task) and chosen.gradient_weighting is not False)
+        require_sizes(named, stated=is_code_reference(self.task) and would_weigh(chosen, own_task=True))
 
 
 def _canonical_rule(text: str) -> str:

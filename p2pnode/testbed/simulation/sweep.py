@@ -23,7 +23,7 @@ from p2pnode.config.recipe import BROADCAST_BOUNDS, Recipe, build_recipe
 from p2pnode.config.recipe_templates import BROADCASTS, RECIPES
 from p2pnode.config.settings import defaults, require_known
 from p2pnode.config.settings.declaration import Choices, Facts
-from p2pnode.config.settings.table import OPTIONS, choose, require_compatible
+from p2pnode.config.settings.table import ON_BY_DEFAULT, OPTIONS, choose, require_compatible
 from p2pnode.config.shared_noise import require_sound
 from p2pnode.config.site.cores import usable_cores
 from p2pnode.errors import ConfigError
@@ -200,12 +200,8 @@ class Sweep:
         """Whether the sites weigh their updates by gradient sizes: as the options say, or as a new network would."""
         if self.train is None or self.recipe in BROADCASTS:
             return False
-        facts = Facts(coded=self.source is not None)
-        chosen = choose(recipe=self.recipe, rule=self.rule, privacy=self.train.privacy, facts=facts) | dict(
-            self.options
-        )
-        stated = chosen.gradient_weighting
-        return defaults.weighs_by_default(chosen) if stated is None else bool(stated)
+        chosen = choose(recipe=self.recipe, rule=self.rule, privacy=self.train.privacy) | dict(self.options)
+        return would_weigh(chosen, own_task=self.source is not None)
 
     def checked(self) -> "Sweep":
         """Return self, if every choice is valid.
@@ -369,6 +365,12 @@ def simulated_choices(recipe: str, **values: object) -> Choices:
     return choose(recipe=recipe, score_every=1 if values.get("keep_best") and recipe == "consensus" else None, **values)
 
 
+def would_weigh(chosen: Choices, *, own_task: bool) -> bool:
+    """Whether a network with these choices weighs updates by gradient sizes, once its task has its own optimizer."""
+    stated = chosen.gradient_weighting
+    return defaults.weighs_by_default(chosen | {"facts": Facts(coded=own_task)}) if stated is None else bool(stated)
+
+
 @cache
 def _scenario(sweep: Sweep, attacks: tuple[str, ...], schedule: str) -> Scenario:
     recipe = sweep.plan()
@@ -378,8 +380,10 @@ def _scenario(sweep: Sweep, attacks: tuple[str, ...], schedule: str) -> Scenario
     arguments += ["--sub-rounds", str(sweep.sub_rounds)] if sweep.sub_rounds else []
     for name, value in sweep.options:
         flag = f"--{name.replace('_', '-')}"
-        arguments += [flag] * value if isinstance(value, bool) else [flag, str(value)]
-    arguments += ["--no-gradient-weighting"] * (("gradient_weighting", False) in sweep.options)
+        if value is False and name in ON_BY_DEFAULT:
+            arguments.append(flag.replace("--", "--no-", 1))
+        else:
+            arguments += [flag] * value if isinstance(value, bool) else [flag, str(value)]
     arguments += ["--task", sweep.source or sweep.train.task] if sweep.train else []
     arguments += ["--data-dir", str(sweep.data_dir)] if sweep.data_dir else []
     arguments += ["--device", sweep.device] if sweep.device != "cpu" else []

@@ -31,8 +31,8 @@ Chunk: TypeAlias = tuple[Tensor, slice]
 class Scaling(Protocol):
     """Changes an update on its way into a vector; see `p2pnode.training.gradient_weighting.factors`.
 
-    Both methods get a flat float32 chunk of the update on the CPU, and its slice of the flat vector. Several threads
-    may call them.
+    `apply` and `take_back` get a flat float32 chunk of the update on the CPU, and its slice of the flat vector. Several
+    threads may call them.
     """
 
     def apply(self, change: Tensor, place: slice) -> None:

@@ -9,7 +9,7 @@ import typer
 
 from p2pnode.cli import app
 from p2pnode.cli.command import Command
-from p2pnode.cli.draft.scripts import script_of
+from p2pnode.cli.script_words import script_of
 from p2pnode.findings import Refusal
 from scripts.reference import all_commands
 

@@ -113,7 +113,7 @@ class Member:
     def disconnected(self, peer, reason):
         self.ends.append((peer, reason))
 
-    def in_other_network(self, peer):
+    def in_other_network(self, peer, network):
         self.strays.append(peer)
 
     def last_vouch(self, network):

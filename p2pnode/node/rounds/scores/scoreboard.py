@@ -62,6 +62,7 @@ class Terms:
         on_the_way: whether it scores before the end.
         own_code: whether the model is the user's, and not of a table or a built-in task.
         private: whether the network has privacy.
+        left_out: the name of the member whose scores are shown, but choose no best round and stop no run.
     """
 
     names: Sequence[str]
@@ -77,6 +78,7 @@ class Terms:
     revision: int = REVISION
     own_code: bool = False
     private: bool = False
+    left_out: str | None = None
 
     @classmethod
     def of(cls, genesis: Genesis, config: NodeConfig) -> "Terms":
@@ -94,6 +96,7 @@ class Terms:
             genesis.revision,
             genesis.training.task not in (TABLE_TASK, *TASKS),
             genesis.training.privacy is not None,
+            None if genesis.left_out is None else genesis.left_out.member,
         )
 
 
@@ -218,7 +221,7 @@ class Scoreboard:
             return False
         claims = {self._names[member]: claim for member, one in trailers.items() if (claim := decode(one)) is not None}
         own = self._record(step, {name: claim.score for name, claim in claims.items()})
-        changes, is_best = [claim.change for claim in claims.values()], False
+        changes, is_best = [claim.change for name, claim in claims.items() if name != self._terms.left_out], False
         if best is not None and slot.exchange == self._choosing and best.round is not None:
             self._closed[0] = {True: _LAST, False: _EARLIER, None: _UNOPPOSED}[best.is_beaten(changes)]
         elif best is not None and slot.exchange == TRAINING and self.stop_at is None:

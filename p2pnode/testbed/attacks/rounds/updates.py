@@ -104,8 +104,11 @@ class FalseUpdates:
 
     def read(self, slot: Slot, digest: Digest) -> Payload:
         """An update; of a training round, without the gradient sizes and the scores that follow it."""
-        update = self._work.log.read(slot, digest)[PREFIX_BYTES:]
+        update = self._whole(slot, digest)
         return update[: self._body_bytes] if slot.exchange == TRAINING else update
+
+    def _whole(self, slot: Slot, digest: Digest) -> Payload:
+        return self._work.log.read(slot, digest)[PREFIX_BYTES:]
 
     def completed(self, slot: Slot, update: Payload, own: Digest | None = None) -> Payload:
         """With the trailer of the node's `own` update, or an empty one."""
@@ -120,8 +123,7 @@ class FalseUpdates:
         """Write a lie about the gradient sizes into a `completed` update, if the `honest` ones are here."""
         replica = self._work.replica
         assert isinstance(replica, LearningReplica)
-        payloads = (self._work.log.read(slot, digest)[PREFIX_BYTES:] for digest in self.honest().values())
-        if stated := [replica.sizes_in(each) for each in payloads]:
+        if stated := [replica.sizes_in(self._whole(slot, digest)) for digest in self.honest().values()]:
             replica.sizes_in(update)[:] = false_sizes(attack, np.stack(stated))
 
     @property

@@ -1,0 +1,112 @@
+"""This module finds the runs of a set in a home, and moves the home from one of them to the next.
+
+A set is a main run together with the runs that each leave one site out; see `p2pnode.config.leave_one_out`. A home
+takes them in the order of the members, and then makes the main run its present one again. The index of runs is the
+only record of its progress, so it can go on after a crash at any point.
+"""
+
+from dataclasses import dataclass
+from typing import Self
+
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.leave_one_out import left_out_runs
+from p2pnode.config.site.home import Home
+from p2pnode.storage.homes.run_changes import replace_genesis
+from p2pnode.storage.homes.run_files import genesis_in
+from p2pnode.storage.homes.runs import Run, Runs
+
+
+@dataclass(frozen=True)
+class RunSet:
+    """A RunSet lists the runs of one set, as far as a home has them.
+
+    Args:
+        main: the main run, or None if the owner has deleted it.
+        planned: the first genesis of each run that leaves a member out, by that member's name, in their order.
+        begun: the runs among these that the home has begun, by the same names. They may be unfinished or deleted.
+    """
+
+    main: Run | None
+    planned: dict[str, Genesis]
+    begun: dict[str, Run]
+
+    @classmethod
+    def of(cls, runs: Runs, genesis: Genesis) -> Self | None:
+        """Return the set of the run whose last genesis this is, or None if that run belongs to no set."""
+        main = genesis.network.hex() if genesis.left_out is None else genesis.left_out.main
+        known = {run.number: last for run in runs.all if not run.entry.deleted and (last := run.genesis) is not None}
+        # The members may have approved the set after the main run. Then only the other runs state it.
+        others = (last for last in known.values() if last.left_out is not None and last.left_out.main == main)
+        stating = genesis if genesis.leave_one_out else next(others, None)
+        if stating is None:
+            return None
+        planned = left_out_runs(_with_routes(stating, genesis))
+        return cls(
+            next((runs.numbered(number) for number, last in known.items() if last.network.hex() == main), None),
+            planned,
+            {name: run for name, first in planned.items() if (run := runs.of(first)) is not None},
+        )
+
+    @property
+    def due(self) -> Genesis | None:
+        """Return the genesis of the run without a member that is to be run next, or None if there is none.
+
+        There is none before the main run has finished, and after the last run has. A run that the home has passed over
+        is not due again, because its peers have left it.
+        """
+        if not self.begun:
+            return next(iter(self.planned.values())) if self.main is not None and self.main.finished else None
+        names = list(self.planned)
+        name, run = list(self.begun.items())[-1]
+        if not (run.finished or run.entry.deleted):
+            return _with_routes(run.genesis or self.planned[name], self.planned[name])
+        return next((self.planned[later] for later in names[names.index(name) + 1 :]), None)
+
+
+def is_due(home: Home) -> bool:
+    """Return whether the home has a run without a member that `enter_due_run` would begin or resume."""
+    found = _present_set(home)
+    return found is not None and found.due is not None
+
+
+def has_left(home: Home, began: Genesis | None) -> bool:
+    """Return whether the node is done with the run of this genesis: it has finished, or has followed its peers."""
+    runs = Runs(home)
+    run = None if began is None else runs.of(began)
+    return run is not None and (run.finished or (not run.present and is_due(home)))
+
+
+def enter_due_run(home: Home) -> Genesis | None:
+    """Make the run of the home's set that is due its present run, and return its genesis. The caller holds the lock.
+
+    If none is due, return None. After the set's last run, the main run then becomes the present one again.
+
+    Raises:
+        ConfigError: the node cannot take part in that run; see `replace_genesis`.
+        DiskError: the disk fails.
+    """
+    if (found := _present_set(home)) is None:
+        return None
+    if (due := found.due) is not None:
+        enter_run(home, due)
+    elif found.begun and found.main is not None and (main := found.main.genesis) is not None:
+        enter_run(home, _with_routes(main, next(iter(found.planned.values()))))
+    return due
+
+
+def enter_run(home: Home, genesis: Genesis) -> None:
+    """Make this run of the home's set its present run. All runs of a set begin with the same initial weights."""
+    present, given = Runs(home).present, genesis_in(home.genesis)
+    if present is None or given is None or not (present.entry.is_of(genesis) and present.entry.is_of(given)):
+        replace_genesis(home, genesis, home.start if home.start.exists() else None)
+
+
+def _present_set(home: Home) -> RunSet | None:
+    """Return the set of the home's genesis. A genesis that cannot be read has none; the node reports that itself."""
+    genesis = genesis_in(home.genesis)
+    return None if genesis is None else RunSet.of(Runs(home), genesis)
+
+
+def _with_routes(genesis: Genesis, latest: Genesis) -> Genesis:
+    """Return the genesis with the addresses and relays of another one of its set, which the owner may have mended."""
+    return genesis.model_copy(update={"members": latest.members})
