@@ -68,11 +68,14 @@ class Progress(_Display):
         self._plan = plan
 
     def show(self, nodes: "list[NodeView]") -> None:
-        seconds = time.monotonic() - self._began
+        from p2pnode.testbed.testnet.supervision import describe_run
+
+        seconds, run = time.monotonic() - self._began, describe_run([node for node in nodes if node.honest])
         if isinstance(self._live, Live):
-            self._live.update(Group(_live_table(nodes, self._plan), Text(f"{seconds:.0f} s", style="dim")))
+            clock = f"{seconds:.0f} s" + (f", {run}" if run else "")
+            self._live.update(Group(_live_table(nodes, self._plan), Text(clock, style="dim")))
         else:
-            self._print(_line(nodes, self._plan), f"{seconds:4.0f} s  ")
+            self._print((f"{run}: " if run else "") + _line(nodes, self._plan), f"{seconds:4.0f} s  ")
 
 
 class Bar(_Display):
@@ -197,6 +200,18 @@ def _certified(nodes: Sequence[Mapping[str, Any]]) -> list[str]:
     return [f"certified     the model of {sum(signed)} of {len(nodes)} honest nodes"] if signed else []
 
 
+def _set_lines(found: Mapping[str, Any] | None) -> list[str]:
+    """Returns the line about the runs that each leave one site out, if the testnet has them."""
+    if found is None:
+        return []
+    main, *others = found["runs"]
+    state = "complete" if found["complete"] else "incomplete"
+    state += " and certified" if found["certified"] else ", and not certified at every honest node"
+    seconds = ", ".join(f"{run['seconds']:.1f}" for run in others)
+    times = f"the main run took {main['seconds']:.1f} s, the {len(others)} without a site {seconds} s"
+    return [f"leave one out {state}; {times}"]
+
+
 def _metrics(nodes: list[dict[str, Any]]) -> list[str]:
     """The range of each named metric over the nodes."""
     found: dict[str, list[float]] = {}
@@ -231,6 +246,7 @@ def closing(result: dict[str, Any], path: Path) -> Text:
         *unequal_sites.calibration_lines(result["honest"], result.get("joining", {}).get("sites", ())),
         f"disagreement  {number(result['disagreement'], '.4f')}",
         *_certified(result["honest"]),
+        *_set_lines(result.get("leave_one_out")),
         *[f"privacy       {_privacy(node['privacy'])}" for node in result["honest"][:1] if node["privacy"]],
         *_devices(result.get("devices", {})),
         f"time          {result['seconds']:.1f} s, first step after {result['startup_seconds']:.1f} s, {rate} steps/s",

@@ -69,6 +69,8 @@ def _unfinished(row, summary):
     models = {node["model_file"] for node in honest}
     if (summary["recipe"] == "consensus" or "certify" in row) and (None in models or len(models) > 1):
         return f"not one certified model, but {models}"
+    if "leave_one_out" in row and not summary["leave_one_out"]["certified"]:
+        return f"not every run has a certified model: {summary['leave_one_out']['runs']}"
     return ""
 
 
@@ -89,6 +91,7 @@ def _observe(out, summary):
         "best round": scores.get("best") is not None,
         "evaluations": events.count("evaluated"),
         "attackers": len(summary["attackers"]),
+        "runs": len(list((home / "runs").iterdir())),
         "members at the end": len(_read(home / "genesis.json")["members"]),
         "restarts": (out / "node1" / "log.jsonl").read_text(encoding="utf-8").count('"node starts"'),
         "encrypted vectors": (out / "encrypted").exists(),

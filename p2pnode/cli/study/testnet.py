@@ -1,5 +1,6 @@
 """`testnet`: a whole network on this machine."""
 
+import shlex
 import signal
 import time
 from contextlib import AbstractContextManager, nullcontext, suppress
@@ -158,6 +159,8 @@ def run_testnet(
       p2pnode testnet
 
       p2pnode testnet --recipe dsgd --attack sign-flip
+
+      p2pnode testnet --nodes 5 --attack backdoor --leave-one-out
 
       p2pnode testnet --page
 
@@ -476,6 +479,8 @@ def _run(
         return uvloop.run(run())
     except asyncio.CancelledError:
         resume = f"The script with P2PNODE_HOME={plan.out}/NODE" if plan.script else f"`p2pnode run {plan.out}/NODE`"
+        if plan.script and plan.values.get("leave_one_out"):
+            resume = f"`p2pnode run {plan.out}/NODE -- {shlex.join(plan.script)}`"
         again = f"{resume} continues each; the same command begins anew"
         if plan.relay and (url := load_url(plan.out / FOLDER)) is not None:
             again += f". The nodes need `p2pnode relay {plan.out / FOLDER} --listen {url.address}`"

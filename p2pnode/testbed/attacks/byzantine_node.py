@@ -469,13 +469,14 @@ def round_attacker(
     colluders: Collection[PeerId],
     seed: int,
     shown: Shown | None = None,
+    left_out: PeerId | None = None,
 ) -> RoundAttacker:
-    """The attacks of a `ByzantineNode` in a node's rounds."""
+    """The attacks of a `ByzantineNode` in a node's rounds. `left_out` is the member that the run leaves out."""
     require_rounds(attacks, recipe.name)
     me = rounds.party.me
     colluders, (random, generator) = frozenset(colluders) | {me}, _randomness(seed, me)
     updates = false_updates(
-        rounds, work, recipe, _strategies(attacks), colluders, generator, _parameters(attacks), shown
+        rounds, work, recipe, _strategies(attacks), colluders, generator, _parameters(attacks), shown, left_out
     )
     return RoundAttacker(rounds, work, updates, sign, _parameters(attacks), colluders, random)
 
@@ -509,7 +510,8 @@ class _Tamper:
         recipe, colluders = genesis.resolved_recipe, self._colluders(genesis)
         if isinstance(work.replica, LearningReplica):
             work.replica.abstains = False  # also in the run that leaves it out
-        return round_attacker(rounds, work, recipe, self._sign, self.attacks, colluders, genesis.seed)
+        seed, left_out = genesis.seed, genesis.left_out_index
+        return round_attacker(rounds, work, recipe, self._sign, self.attacks, colluders, seed, left_out=left_out)
 
     def prepare(self, task: Task) -> Task:
         """A node that only has poisons, and is not among the `names`, is their victim. It keeps its noise."""
@@ -517,12 +519,16 @@ class _Tamper:
 
     @property
     def is_needed(self) -> bool:
-        """Attacks on the data alone change nothing else, unless the attacker has a share of noise to aim."""
+        """Attacks on the data alone change nothing else, unless the attacker has a share of noise to aim.
+
+        In a set, they also make an attacker send its updates in the run that leaves it out.
+        """
         if any(parse(attack).name not in ON_THE_DATA for attack in self.attacks):
             return True
-        return (
-            self.home.genesis.is_file() and Genesis.load(self.home.genesis).recipe.shared_noise and not self._is_victim
-        )
+        if not self.home.genesis.is_file():
+            return False
+        genesis = Genesis.load(self.home.genesis)
+        return (genesis.recipe.shared_noise or genesis.leave_one_out) and not self._is_victim
 
     @property
     def _is_victim(self) -> bool:

@@ -57,7 +57,8 @@ class Perturbation(Settings):
             limits their links: these need `--engine netns`. With `--relay`, the first two cut the nodes off from the
             relay.
         nodes: names of the nodes; one side of a partition.
-        at_step: start when every healthy node has reached this step. Give either this or `at_s`.
+        at_step: start when every healthy node has reached this step. Give either this or `at_s`. With
+            `--leave-one-out`, the steps count on through all runs.
         at_s: start this many seconds after the first step.
         for_s: duration in seconds. Kind `liar` is permanent and has none.
         megabits: rate of a slow link, 10⁶ bits a second.

@@ -12,6 +12,7 @@ from typing import Any
 
 from p2pnode.config.site.home import NetworkFolder
 from p2pnode.errors import EXIT_FAILED, EXIT_GOOD
+from p2pnode.storage.homes.run_sets import has_left
 from p2pnode.testbed.testnet.containers import ContainerProvider
 from p2pnode.testbed.testnet.netns import NetnsProvider
 from p2pnode.testbed.testnet.perturbations import (
@@ -75,12 +76,24 @@ class PerturbedTestnet(Testnet):
     def _all_over(self) -> bool:
         return not self._active and super()._all_over()
 
+    def _may_restart(self, node: NodeView) -> bool:
+        return node.name not in self._down and super()._may_restart(node)
+
+    def _step_of(self, node: NodeView) -> int:
+        """Returns the last step in which the node has proposed. The steps count on through the runs of a set."""
+        if self._set is not None:
+            self._set.genesis_of(node)
+        steps: int = self.plan.values["training"]["steps"]
+        return node.run * steps + last_proposed_step(node.home)
+
+    def _has_finished(self, node: NodeView) -> bool:
+        return node.home.result.exists() if self._set is None else self._set.is_through(node)
+
     def _check(self) -> None:
         if self._perturbing is not None and self._perturbing.done():
             self._perturbing.result()
         for node in self.honest:
-            judged = (node.result or {}).get("failure")  # by the summary
-            if node.exit not in (None, EXIT_GOOD) and node.name not in self._down and not judged:
+            if node.exit not in (None, EXIT_GOOD) and node.name not in self._down and not self._is_judged(node):
                 raise TestnetFailed(
                     f"{node.name} ended by itself, with exit code {node.exit}: see {node.home.path}",
                     code="testnet.node-failed",
@@ -92,15 +105,16 @@ class PerturbedTestnet(Testnet):
             super()._check()
 
     async def _perturb(self) -> None:
-        await self._wait(lambda: all(last_proposed_step(node.home) > 0 for node in self.honest), "the first steps")
+        await self._wait(lambda: all(self._step_of(node) > 0 for node in self.honest), "the first steps")
         began = time.monotonic()
         for one in self.perturbations.perturbation:
             if one.at_s is not None:
                 await asyncio.sleep(began + one.at_s - time.monotonic())
-            while any(last_proposed_step(node.home) < (one.at_step or 0) for node in self.honest):
+            while any(self._step_of(node) < (one.at_step or 0) for node in self.honest):
                 await asyncio.sleep(POLL_S)
-            await self._until_started([node for node in self.nodes if node.name in one.nodes and not node.honest])
-            if any(node.home.result.exists() for node in self.honest):
+            unproven = (node for node in self.nodes if not node.honest or self._set is not None)
+            await self._until_started([node for node in unproven if node.name in one.nodes])
+            if any(map(self._has_finished, self.honest)):
                 return
             self._active = True
             self.recovered.append(await self._inject(one))
@@ -123,7 +137,8 @@ class PerturbedTestnet(Testnet):
         recovery = await self._until_stepped(self.perturbations.recover_s)
         restarted = [node for node in nodes if node.honest and node.name not in recovery.missing]
         await self._until_started([node for node in restarted if node.home.result.exists()])
-        return replace(recovery, lost=tuple(loss for node in restarted for loss in stored[node.name].losses()))
+        resumed = [stored[node.name] for node in restarted if node.name in stored]
+        return replace(recovery, lost=tuple(loss for state in resumed for loss in state.losses()))
 
     async def _disturb(self, nodes: Sequence[NodeView], one: Perturbation) -> Split | None:
         """Pause nodes or disturb their links."""
@@ -152,9 +167,9 @@ class PerturbedTestnet(Testnet):
         stuck = [node for part in parts if len(part) < quorum for node in part if node.honest]
         with self._cut([[self.nodes.index(node) for node in part] for part in parts]):
             # Messages sent before the cut may complete the current step, but not the one after it.
-            furthest = max(last_proposed_step(node.home) for node in self.nodes)
+            furthest = max(map(self._step_of, self.nodes))
             await asyncio.sleep(one.for_s or 0.0)
-            stepped = tuple(node.name for node in stuck if last_proposed_step(node.home) > furthest + 1)
+            stepped = tuple(node.name for node in stuck if self._step_of(node) > furthest + 1)
         return Split(tuple(map(len, parts)), quorum, stepped)
 
     def _cut(self, groups: Sequence[Sequence[int]]) -> ExitStack:
@@ -170,8 +185,7 @@ class PerturbedTestnet(Testnet):
         return end
 
     async def _restart(self, nodes: Sequence[NodeView], one: Perturbation) -> dict[str, StoredState]:
-        """End nodes and start them again. Returns what each had stored."""
-        assert self.genesis is not None
+        """End nodes and start them again. Returns what each had stored, unless it goes on with another run."""
         self._down, provider = one.nodes, self.plan.provider
         for node in nodes:
             node.honest = node.honest and one.kind != "liar"
@@ -189,7 +203,7 @@ class PerturbedTestnet(Testnet):
                     f"{node.name} ended with exit code {node.exit}, not {_EXITS[one.kind]}: see {node.home.path}",
                     code="testnet.unexpected-exit-code",
                 )
-        stored = {node.name: StoredState.of(node.home, self.genesis.network) for node in nodes}
+        stored = {node.name: state for node in nodes if (state := self._stored_by(node)) is not None}
         for node in nodes if one.kind == "power-cut" else ():
             lose_unflushed(node.home, random.randrange(1, _RECORD_BYTES))
         await asyncio.sleep(one.for_s or 0.0)
@@ -199,17 +213,25 @@ class PerturbedTestnet(Testnet):
         self._down = ()
         return stored
 
+    def _stored_by(self, node: NodeView) -> StoredState | None:
+        """Returns what a node that has ended must resume with. That is None between two runs of a set."""
+        assert self.genesis is not None
+        if self._set is None:
+            return StoredState.of(node.home, self.genesis.network)
+        genesis = self._set.genesis_of(node)
+        return None if has_left(node.home, genesis) else StoredState.of(node.home, genesis.network)
+
     async def _until_stepped(self, limit_s: float) -> Recovery:
         """Wait until one node took a step that no node had taken, and every healthy node one that it had not.
 
         The files in the homes show this without asking a node that may hang. A node that proposed in a step may train
         the next one already; a proposal two steps later proves a new step.
         """
-        before = {node.name: last_proposed_step(node.home) for node in self.honest}
+        before = {node.name: self._step_of(node) for node in self.honest}
         began, first_s = time.monotonic(), None
 
         def passed(node: NodeView, step: int) -> bool:
-            return node.over or node.home.result.exists() or last_proposed_step(node.home) > step + 1
+            return node.over or self._has_finished(node) or self._step_of(node) > step + 1
 
         while True:
             seconds = round(time.monotonic() - began, 2)
@@ -270,7 +292,8 @@ def topology(plan: TestnetConfig, engine: str) -> TestnetTopology:
     # A recovery is two steps, which may each wait for a late member. A script also loads its libraries anew.
     slack_s = 2 * genesis.resolved_recipe.patience_s + (plan.stall_s if plan.script else 0.0)
     faults = _PROVIDERS[engine].faults
-    return TestnetTopology(names[:honest], names[honest:], genesis.f, genesis.training.steps, engine, faults, slack_s)
+    steps = genesis.training.steps * (1 + plan.nodes if genesis.leave_one_out else 1)
+    return TestnetTopology(names[:honest], names[honest:], genesis.f, steps, engine, faults, slack_s)
 
 
 def _describe(outcome: Recovery, limit_s: float) -> str:

@@ -10,6 +10,7 @@ import subprocess
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
 from itertools import cycle, islice
@@ -45,6 +46,9 @@ class NodeView:
         status_address: host:port of `/status`, if it differs from the one in the node's home.
         script: whether the process is the user's script, which goes on after its node has finished.
         device: the device that the node was dealt. It is None if the node or its script chooses one.
+        runs: the number of runs that the node takes, which is above 1 with `leave_one_out`.
+        run: the place of its present run among these, from 0. `status` and `result` are of this run.
+        left_out: the site that this run leaves out, or None in the main run.
     """
 
     name: str
@@ -59,6 +63,9 @@ class NodeView:
     script: bool = False
     started_at: float | None = None
     device: str | None = None
+    runs: int = 1
+    run: int = 0
+    left_out: str | None = None
 
     @property
     def step(self) -> int:
@@ -66,8 +73,8 @@ class NodeView:
 
     @property
     def over(self) -> bool:
-        """Whether the node finished or exited."""
-        return (self.result is not None and not self.script) or self.exit is not None
+        """Whether the node finished its last run, or exited."""
+        return (self.result is not None and not self.script and self.run == self.runs - 1) or self.exit is not None
 
     @property
     def starting(self) -> bool:
@@ -84,8 +91,9 @@ class NodeView:
 
     def read_result(self) -> None:
         """Read `result.json`, if the node has written it."""
-        if (self.result is None or self.script) and self.home.result.exists():
-            self.result = json.loads(self.home.result.read_text(encoding="utf-8"))
+        if self.result is None or self.script:
+            with suppress(FileNotFoundError):
+                self.result = json.loads(self.home.result.read_text(encoding="utf-8"))
 
 
 class Provider(ABC):

@@ -29,12 +29,23 @@ def require_no_attack_on_data(attacks: Iterable[str]) -> None:
 
 
 def script_order(
-    command: Sequence[str], order: Mapping[str, Any], index: int, genesis: Genesis, devices: Sequence[str] = ()
+    command: Sequence[str],
+    order: Mapping[str, Any],
+    index: int,
+    genesis: Genesis,
+    devices: Sequence[str] = (),
+    left_out: str | None = None,
 ) -> dict[str, Any]:
-    """The fork server's order that runs the script in place of this node. The nodes are dealt among `devices`."""
+    """The fork server's order that runs the script in place of this node. The nodes are dealt among `devices`.
+
+    `left_out` is the site that the node's present run leaves out.
+    """
     nodes, [port] = len(genesis.members), free_ports(1)
     instructions = {key: order[key] for key in ("attacks", "liars", "tensorboard")}
+    if left_out is not None and order["tensorboard"] is not None:
+        instructions["tensorboard"] = str(Path(order["tensorboard"], f"without-{left_out}"))
     variables = {
+        **({environment.LEFT_OUT: left_out or ""} if genesis.leave_one_out else {}),
         **environment.of_shard(index, nodes, genesis.seed, genesis.training.alpha),
         environment.HOME: str(Path(order["home"]).absolute()),
         environment.TESTNET: json.dumps({**instructions, "byzantine": BYZANTINE}),

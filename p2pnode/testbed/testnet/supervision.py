@@ -39,6 +39,19 @@ def _start_stage(node: NodeView) -> str:
 
 def describe_stop(nodes: Sequence[NodeView], folder: Path) -> str:
     """What the stopped nodes kept, by the checkpoints that are on the disk."""
+    run = describe_run([node for node in nodes if node.honest])
+    return _describe_checkpoints(nodes, folder) + (f", in {run}" if run else "")
+
+
+def describe_run(nodes: Sequence[NodeView]) -> str:
+    """Names the run of a set in which the slowest of these nodes is. The text is empty without `leave_one_out`."""
+    node = min(nodes, key=lambda node: node.run, default=None)
+    if node is None or node.runs == 1:
+        return ""
+    return f"run {node.run + 1} of {node.runs}" + (f", without {node.left_out}" if node.left_out else "")
+
+
+def _describe_checkpoints(nodes: Sequence[NodeView], folder: Path) -> str:
     saved = {node.name: _saved_steps(node) for node in nodes}
     lost = [node for node in nodes if node.exit != 0 and saved[node.name] < node.step]
     if lost:

@@ -8,11 +8,12 @@ import asyncio
 import json
 import math
 import os
+import signal
 import statistics
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from importlib.util import find_spec
 from itertools import cycle
@@ -30,13 +31,14 @@ from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.site.home import Home, NetworkFolder
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.config.site.threads import threads_for
-from p2pnode.errors import ConfigError
+from p2pnode.errors import EXIT_GOOD, ConfigError
 from p2pnode.loop.probing.script_output import last_lines
 from p2pnode.network.relay.service import save_url
 from p2pnode.node.membership.network_creation import MemberSpec, build_genesis, create_network, toml_entries
 from p2pnode.storage.start_file import StartFile
 from p2pnode.system.json_text import dump_json
 from p2pnode.testbed.attacks.registry import PoisonTarget, has_backdoor, poison_attack
+from p2pnode.testbed.testnet.leave_one_out import SetSupervisor, start_wait
 from p2pnode.testbed.testnet.placement import CPU, present_gpus
 from p2pnode.testbed.testnet.processes import ProcessProvider
 from p2pnode.testbed.testnet.provider import NodeView, Provider, TestnetFailed, free_ports
@@ -148,6 +150,7 @@ class Testnet:
             for i in range(plan.nodes)
         ]
         self.genesis: Genesis | None = None
+        self._set: SetSupervisor | None = None
         self._relay: RelayUrl | None = None
         self._fork_server: asyncio.subprocess.Process | None = None
         self._moved = (0, 0.0)
@@ -177,6 +180,9 @@ class Testnet:
                 gpus = await self._preload(reports)
                 devices = devices or gpus
             self._deal(devices)
+            assert self.genesis is not None
+            if self.genesis.leave_one_out:
+                self._set = SetSupervisor(self.nodes, self.genesis, self.plan.stall_s)
             for node in self.nodes:
                 self._start(node)
             listening = asyncio.create_task(self._listen(reports))
@@ -185,6 +191,8 @@ class Testnet:
             finally:
                 self._orders.close()
                 await listening
+        if self._set is not None:
+            self._set.return_to_main()
         summary = self._sum_up()
         if self.plan.script:
             summary["script_notes"] = script_notes(self.honest)
@@ -211,7 +219,8 @@ class Testnet:
             "threads": None if plan.script else threads_for(draft, plan.nodes),
             "evaluate_every": max(1, steps // plan.evaluations) if plan.evaluations else 0,
             "ban_s": plan.ban_s,
-            "start_wait_s": 0.0,  # all start at once; some are killed
+            # All start at once, and some are killed. The later runs of a set begin whenever a node is ready.
+            "start_wait_s": start_wait(plan.stall_s) if draft.leave_one_out else 0.0,
             "handshake_s": max(NodeConfig.model_fields["handshake_s"].default, _LINK_S * math.comb(plan.nodes, 2)),
         }
         members = [
@@ -293,6 +302,8 @@ class Testnet:
         return tuple(report["gpus"]) if "gpus" in report else await asyncio.to_thread(present_gpus)
 
     def _start(self, node: NodeView) -> None:
+        if self._set is not None:
+            self._set.enter(node)
         folder, share = self.plan.tensorboard, self.plan.poisoned_share
         poisons = [poison_attack(self.plan.poison_target, share)] if share else []
         order = {
@@ -304,7 +315,8 @@ class Testnet:
         }
         if self.plan.script:
             assert self.genesis is not None
-            order = script_order(self.plan.script, order, self.nodes.index(node), self.genesis, self.plan.devices)
+            index = self.nodes.index(node)
+            order = script_order(self.plan.script, order, index, self.genesis, self.plan.devices, node.left_out)
         node.started_at = time.monotonic()
         self._order(self.plan.provider.start(self.nodes.index(node), order))
 
@@ -315,8 +327,22 @@ class Testnet:
             node = by_name[report["name"]]
             node.pid = report.get("pid")
             if "exit" in report:
-                node.read_result()
-                node.exit = report["exit"]
+                self._ended(node, report["exit"])
+
+    def _ended(self, node: NodeView, code: int) -> None:
+        """Records the end of a node's process, or starts the node again if it has a further run to take."""
+        if self._set is not None and not node.script:
+            self._set.genesis_of(node)
+        node.read_result()
+        if self._set is None:
+            node.exit = code
+        elif self._may_restart(node) and self._set.goes_on(node, code):
+            self._start(node)
+        else:
+            node.exit = EXIT_GOOD if self._set.was_stopped(node) and code == -signal.SIGTERM else code
+
+    def _may_restart(self, node: NodeView) -> bool:
+        return not self._orders.is_closing()
 
     # Watching.
 
@@ -326,6 +352,9 @@ class Testnet:
         async with self._asking() as ask:
             while not self._all_over():
                 await asyncio.gather(ask(), asyncio.sleep(pause))
+                for node in () if self._set is None else self._set.follow():
+                    with suppress(OSError, TestnetFailed):  # it has just ended
+                        self.plan.provider.signal(node, signal.SIGTERM)
                 self._watch(self.nodes)
                 self._check()
 
@@ -356,7 +385,7 @@ class Testnet:
     def _check(self) -> None:
         """Raise `TestnetFailed` if an honest node failed, or no honest node has stepped for too long."""
         for node in self.honest:
-            if node.exit is not None and node.exit > 0 and not (node.result or {}).get("failure"):
+            if node.exit is not None and node.exit > 0 and not self._is_judged(node):
                 raise TestnetFailed(
                     f"{node.name} failed with exit code {node.exit}: {_why_failed(node.home)}",
                     remedy="if the task runs only on the CPU, add --device cpu" if self._was_given_a_gpu(node) else "",
@@ -380,6 +409,12 @@ class Testnet:
                 raise TestnetFailed(
                     f"no step in {seconds:g} s: {self._why_stalled()}", remedy=remedy, code="testnet.stalled"
                 )
+
+    def _is_judged(self, node: NodeView) -> bool:
+        """Returns whether the summary explains why this node has ended with an error: one of its runs has failed."""
+        if self._set is not None and not node.script:
+            return self._set.is_through(node)
+        return bool((node.result or {}).get("failure"))
 
     def _was_given_a_gpu(self, node: NodeView) -> bool:
         """Returns whether the node was dealt a GPU that the user did not ask for, and has never answered."""
@@ -421,7 +456,7 @@ class Testnet:
         timed = latest["steps"] + latest["skipped"]
         warned = (finding for result in results for finding in result.get("findings", ()))
         left = next((one["message"] for one in warned if one["code"] == "run.left-the-gpu"), None)
-        return {
+        summary: dict[str, Any] = {
             "nodes": self.plan.nodes,
             "byzantine": self.plan.byzantine,
             "f": self.genesis.f,
@@ -459,6 +494,22 @@ class Testnet:
             "evidence": [row for node in self.honest for row in _evidence_rows(node)],
             "failures": failed_runs(results, self.genesis.f),
         }
+        if self._set is not None:
+            of_runs = self._set.results()
+            summary["leave_one_out"] = self._set.sum_up(of_runs)
+            summary["failures"] += self._failures_of_set(of_runs, self.genesis.f)
+        return summary
+
+    def _failures_of_set(self, results: dict[str | None, dict[str, dict[str, Any]]], f: int) -> list[str]:
+        """Returns a sentence for each run that an honest node lacks, and for each failure in a later run."""
+        failures = []
+        for left_out, by_node in results.items():
+            run = "the main run" if left_out is None else f"the run without {left_out}"
+            if lacking := [node.name for node in self.honest if node.name not in by_node]:
+                failures.append(f"{run}: {', '.join(lacking)} did not finish it")
+            if left_out is not None:
+                failures += [f"{run}: {failure}" for failure in failed_runs(list(by_node.values()), f)]
+        return failures
 
     def _new_notes(self, result: dict[str, Any]) -> list[str]:
         """A node's notes on its data. Those on its table's file were shown when the network was created."""

@@ -58,6 +58,7 @@ def false_updates(
     generator: torch.Generator,
     attacks: Collection[str],
     shown: Shown | None,
+    left_out: PeerId | None = None,
 ) -> FalseUpdates:
     """Those of a node with or without masks and shared noise. `attacks` are the ones on the protocol.
 
@@ -69,7 +70,7 @@ def false_updates(
     if isinstance(work, MaskedWork):
         make = FalseNoisyUpdates if recipe.shares_noise else FalseMaskedUpdates
         return make(rounds, work, recipe, strategies, colluders, generator, attacks, shown)
-    return FalseUpdates(rounds, work, recipe, strategies, colluders, generator)
+    return FalseUpdates(rounds, work, recipe, strategies, colluders, generator, left_out)
 
 
 class RoundAttacker:

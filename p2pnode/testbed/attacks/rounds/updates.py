@@ -21,7 +21,10 @@ from p2pnode.updates.payload import UpdateFormat
 
 
 class FalseUpdates:
-    """Runs attacks on vectors on the updates of training rounds. They take turns by step; None trains honestly."""
+    """Runs attacks on vectors on the updates of training rounds. They take turns by step; None trains honestly.
+
+    `left_out` is the member that the run leaves out. Its empty update is not among the honest ones.
+    """
 
     def __init__(
         self,
@@ -31,7 +34,9 @@ class FalseUpdates:
         strategies: Sequence[AttackStrategy | None],
         colluders: Collection[PeerId],
         generator: torch.Generator,
+        left_out: PeerId | None = None,
     ) -> None:
+        self._left_out = left_out
         self._rounds = rounds
         self._work = work
         self._recipe = recipe
@@ -55,7 +60,11 @@ class FalseUpdates:
         assert current is not None
         awaited = self._rounds.attendance.awaited(current.slot, current.announced).difference(self._colluders)
         here = {one: digest for one, digest in sorted(current.checked.items()) if one not in self._colluders}
-        return here if awaited <= here.keys() else {}
+        if not awaited <= here.keys():
+            return {}
+        if len(self._colluders) + 1 == self._rounds.party.committee.n:  # no other honest update will ever come
+            return here
+        return {one: digest for one, digest in here.items() if one != self._left_out}
 
     def compute(self, slot: Slot, updates: dict[PeerId, Digest]) -> Payload:
         """The false update, from honest ones: of other members, or the node's own. It makes their largest claim."""
