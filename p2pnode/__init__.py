@@ -3,6 +3,7 @@
 `attach` runs a node beside your own training loop; `shard` splits its data in a testnet, and `balance`
 corrects it for skewed labels.
 `fit` and `fit_async` train your own model with the peers of a home. `task` defines a task for the command line.
+`predict` gives an exported model's answers with their support.
 `goodhart` tells whether a measure still stands for its goal, and `compare` whether joining was worth it.
 Torch is imported on first use.
 """
@@ -17,6 +18,9 @@ if TYPE_CHECKING:
     from p2pnode.api import Fitted as Fitted
     from p2pnode.api import fit as fit
     from p2pnode.api import fit_async as fit_async
+    from p2pnode.export.prediction import predict as predict
+    from p2pnode.export.support import SupportedClasses as SupportedClasses
+    from p2pnode.export.support import SupportedNumbers as SupportedNumbers
     from p2pnode.loop.attachment import Network as Network
     from p2pnode.loop.attachment import attach as attach
     from p2pnode.loop.balancing import balance as balance
@@ -42,12 +46,15 @@ _EXPORTS = {
     "Fitted": "p2pnode.api",
     "Network": "p2pnode.loop.attachment",
     "Step": "p2pnode.node.steps.step_worker",
+    "SupportedClasses": "p2pnode.export.support",
+    "SupportedNumbers": "p2pnode.export.support",
     "attach": "p2pnode.loop.attachment",
     "balance": "p2pnode.loop.balancing",
     "compare": "p2pnode.sitedata.evaluation.comparison",
     "fit": "p2pnode.api",
     "fit_async": "p2pnode.api",
     "goodhart": "p2pnode.monitoring.goodhart",
+    "predict": "p2pnode.export.prediction",
     "shard": "p2pnode.loop.shards",
     "task": "p2pnode.training.tasks.user_task",
 }
@@ -57,6 +64,8 @@ __all__ = [
     "Fitted",
     "Network",
     "Step",
+    "SupportedClasses",
+    "SupportedNumbers",
     "__version__",
     "attach",
     "balance",
@@ -64,6 +73,7 @@ __all__ = [
     "fit",
     "fit_async",
     "goodhart",
+    "predict",
     "shard",
     "task",
 ]

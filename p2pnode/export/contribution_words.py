@@ -74,7 +74,7 @@ def rarely_counted(record: Record) -> list[str]:
 
 
 def _absence(record: Record) -> str | None:
-    if not record["missed"]:
+    if not record["missed"] or record["stated_by"] == record.get("left_out"):  # The model lacks nothing by that.
         return None
     rounds = counted(record["rounds"], record["unit"])
     return f"{record['stated_by']} did not train in {record['missed']:,} of {rounds}, as it started late or was away"
@@ -132,7 +132,9 @@ def _member_lines(record: Record) -> list[str]:
         line += f" ({_percent(member['counted'], total)})"
         if member["weight"] is not None:
             line += f", weight {member['weight']:.0%}"
-        if member["eligible"] not in (None, total):
+        if name == record.get("left_out"):
+            line += "; this run leaves it out"
+        elif member["eligible"] not in (None, total):
             line += f"; it was a member in {member['eligible']:,} of them"
         found.append(line)
     if others:

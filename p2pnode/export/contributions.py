@@ -33,7 +33,8 @@ from p2pnode.system.formats import Format
 from p2pnode.system.json_text import dump_json
 from p2pnode.system.user_files import read_json
 
-FORMAT = Format("contributions")
+FORMAT = Format("contributions", 2)
+"""Version 2 has `left_out`. All other records keep version 1, which earlier releases read."""
 
 AGAIN = "get this file again from the member that exported the model, or delete it to check the model alone"
 
@@ -74,6 +75,7 @@ class Contributions(Settings):
         missed: the rounds or steps that the node knows it skipped, because it started late or was away.
         masked: whether the updates were masked, so that nobody knows their weights.
         by_samples: whether a member's due follows its number of samples. If not, all dues are equal.
+        left_out: the member that the run leaves out on purpose, so that it never counts; None if there is none.
     """
 
     network: Digest
@@ -87,6 +89,7 @@ class Contributions(Settings):
     masked: bool
     by_samples: bool
     members: Annotated[dict[Name, MemberPart], Field(min_length=1, max_length=_NAMES_MAX)]
+    left_out: Annotated[Name | None, Field(exclude_if=lambda name: name is None)] = None
 
     @model_validator(mode="after")
     def _adds_up(self) -> Self:
@@ -99,6 +102,8 @@ class Contributions(Settings):
             raise ValueError("it counts more rounds than the model has")
         if self.unit == "round" and self.seen is not None and self.aggregations != _length(self.seen):
             raise ValueError("`aggregations` is not the number of the rounds in `seen`")
+        if self.left_out is not None and (self.left_out not in self.members or self.members[self.left_out].counted):
+            raise ValueError(f"{self.left_out} is left out, so it must be a member that never counts")
         for name, part in self.members.items():
             eligible = self.aggregations if part.eligible is None else part.eligible
             if not part.counted <= eligible <= self.aggregations:
@@ -113,7 +118,8 @@ class Contributions(Settings):
         return check(cls, FORMAT.content(read_json(path, _BYTES_MAX, AGAIN, AGAIN), path), path, AGAIN)
 
     def save(self, path: Path) -> None:
-        text = dump_json({"version": FORMAT.version, **self.model_dump()}, indent=2) + "\n"
+        version = 1 if self.left_out is None else FORMAT.version
+        text = dump_json({"version": version, **self.model_dump()}, indent=2) + "\n"
         replace_file(path, lambda fd: write_all(fd, text.encode()))
 
     @property
@@ -130,7 +136,9 @@ class Contributions(Settings):
             name: part.model_dump() | {"share": part.counted / total if total else None}
             for name, part in self.members.items()
         }
-        rarely = [name for name, part in self.members.items() if part.counted < RARELY * total]
+        rarely = [
+            name for name, part in self.members.items() if part.counted < RARELY * total and name != self.left_out
+        ]
         derived = {"covered": self.covered, "members": members, "rarely_counted": rarely, "signed": False}
         return self.model_dump() | derived
 
@@ -182,6 +190,7 @@ def contributions_of(home: Home, genesis: Genesis, name: str, step: int, model: 
         "masked": bool(recipe.collusion),
         "by_samples": genesis.training.average_samples is not None,
         "members": {member: _part(counts, member) for member in names},
+        "left_out": genesis.left_out and genesis.left_out.member,
     }
     try:
         return Contributions.model_validate(values)

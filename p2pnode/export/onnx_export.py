@@ -15,6 +15,8 @@ from p2pnode.config.site.home import Home, load_genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, disk_errors
 from p2pnode.export.contributions import Contributions, export_contributions
+from p2pnode.export.set_export import set_of
+from p2pnode.export.set_files import remove_set
 from p2pnode.export.trained_model import export_from_home, load_from_home
 from p2pnode.extensions.user_code import user_code_errors
 from p2pnode.node.rounds.certified.certificate import beside, record_beside
@@ -25,8 +27,8 @@ from p2pnode.training.parameters import weights
 if TYPE_CHECKING:
     from p2pnode.export.onnx_file import Converted
 
-_KEPT_METADATA = ("task", "step", "network", "data")
-_KEPT_RESULT = ("task", "step", "network", "best_round")
+_KEPT_METADATA = ("task", "step", "network", "data", "left_out", "main_network")
+_KEPT_RESULT = ("task", "step", "network", "best_round", "left_out")
 
 _SOURCE = (
     "source_sha256 is the hash of the safetensors file that `p2pnode export` writes for this model. The network's "
@@ -36,6 +38,8 @@ _SOURCE = (
 
 def export_onnx(home: Home, out: Path, source: str | None = None) -> dict[str, Any]:
     """Write a home's model to an ONNX file, and return its metadata, inputs and outputs.
+
+    An ONNX file has no set. If the run has one, the result's entry `set` is None.
 
     Args:
         source: the task's code; None uses the entry in `node.toml`.
@@ -67,6 +71,7 @@ def export_onnx(home: Home, out: Path, source: str | None = None) -> dict[str, A
         onnx_file.write_checked(out, converted, metadata | {"source_sha256": digest, "source": _SOURCE})
     with disk_errors(beside(out)):
         beside(out).unlink(missing_ok=True)  # of the weights that the file held before
+    remove_set(out)
     return {
         "onnx": str(out),
         **{name: exported[name] for name in _KEPT_RESULT if name in exported},
@@ -75,6 +80,7 @@ def export_onnx(home: Home, out: Path, source: str | None = None) -> dict[str, A
         "source_sha256": digest,
         "source_certified": "certificate" in exported,
         **export_contributions(record, out),
+        **({} if set_of(home) is None else {"set": None}),
     }
 
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -15,18 +15,21 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, P2PNodeError, disk_errors
 from p2pnode.export.best_round import best_round
 from p2pnode.export.contributions import contributions_in, export_contributions
+from p2pnode.export.set_files import remove_set
 from p2pnode.extensions.user_code import user_code_errors
 from p2pnode.node.final_weights import base_files, pretrained
 from p2pnode.node.final_weights.saving import code_has_base, file_content, is_compact, run_metadata
 from p2pnode.node.final_weights.saving import final_content as final_content
 from p2pnode.node.final_weights.saving import save_final as save_final
+from p2pnode.node.final_weights.set_labels import left_out_in, set_metadata
 from p2pnode.node.rounds.certified.certificate import Certificate, NotCertified, beside, verify_model
 from p2pnode.node.runtime.task_setup import build_trainer
 from p2pnode.sitedata.own_data import as_exported
 from p2pnode.sitedata.site import export_metadata
 from p2pnode.storage.checkpoint import Checkpoint, load_checkpoint
 from p2pnode.storage.homes.run_files import about as about_file
-from p2pnode.storage.homes.run_files import network_of, step_of
+from p2pnode.storage.homes.run_files import genesis_in, network_of, step_of
+from p2pnode.storage.homes.run_sets import RunSet
 from p2pnode.storage.homes.runs import Runs
 from p2pnode.system.json_text import finite
 from p2pnode.training.devices import resolve_devices
@@ -55,6 +58,7 @@ class TrainedModel:
         data: metadata with the schema and the statistics of its inputs.
         plain: whether exports have `weights.plain_names`, so that it does not matter which sites compile.
         start: the initial weights of a home's model.
+        label: the metadata that say to which set the model belongs, and which member it leaves out.
     """
 
     where: Path
@@ -65,6 +69,7 @@ class TrainedModel:
     data: Mapping[str, str] = field(default_factory=dict)
     plain: bool = False
     start: Path | None = None
+    label: Mapping[str, str] = field(default_factory=dict)
 
     def export(self, out: Path, *, folder: bool = False, compact: bool = False) -> dict[str, Any]:
         """Write the weights by name; see `export_from_home`."""
@@ -72,11 +77,13 @@ class TrainedModel:
         metadata = {"task": self.task, "step": self.step, "network": self.network}
         start = self.start or (Home(self.where).start if self.where.is_dir() else self.where)
         if folder:
-            pretrained.write_folder(out, _required(pretrained.describe(module, start), out), weights.untied(module))
+            description = _required(pretrained.describe(module, start), out)
+            in_folder = _for_folder({**metadata, **self.label, **self.data})
+            pretrained.write_folder(out, description, weights.untied(module), in_folder)
         else:
-            about = {**metadata, **self.data, "seed": self.trainer.seed}
+            about = {**metadata, **self.label, **self.data, "seed": self.trainer.seed}
             weights.write_tensors(out, *file_content(module, about, start if compact else None, plain=self.plain))
-        return _exported(out, metadata)
+        return _exported(out, metadata | _left_out(self.label))
 
     @user_code_errors()
     def measured(self) -> dict[str, Any]:
@@ -98,7 +105,7 @@ class TrainedModel:
             "metrics": {name: finite(value) for name, value in evaluation.metrics.items()},
             "averaged": evaluation.averaged,
             "samples": evaluation.samples,
-        }
+        } | _left_out(self.label)
 
 
 @user_code_errors()
@@ -114,7 +121,7 @@ def load_from_home(home: Home, source: str | None = None, device: str = "auto") 
         ConfigError: if the home has an error, or the task's code is not configured.
         P2PNodeError: if there is no usable checkpoint.
     """
-    home = _of_one_run(home)
+    home = of_one_run(home)
     config = NodeConfig.load(home.config)
     genesis = _genesis(home, config)
     data_dir = Path(config.data_dir) if config.data_dir else None
@@ -136,15 +143,55 @@ def load_from_home(home: Home, source: str | None = None, device: str = "auto") 
         weights.load_weights(trainer.module, weights.read(home.model)[0], home.model)  # with the common statistics
     else:
         trainer.calibrate()
-    data = export_metadata(home, genesis)
     return TrainedModel(
-        home.path, genesis.training.task, step, genesis.network.hex(), trainer, data, genesis.ends_certified, home.start
+        home.path,
+        genesis.training.task,
+        step,
+        genesis.network.hex(),
+        trainer,
+        export_metadata(home, genesis),
+        genesis.ends_certified,
+        home.start,
+        set_metadata(genesis),
     )
 
 
-def _of_one_run(home: Home) -> Home:
-    """A plain home stands for the run of its genesis, which the node may not have taken up yet."""
-    return home if isinstance(home, RunHome) else Runs(home).home_of()
+def of_one_run(home: Home, step: int | None = None) -> Home:
+    """Returns the files of the run whose model a home stands for. The files of a chosen run stay as they are.
+
+    That is the run of the home's genesis, which the node may not have taken up yet. While the home runs without one
+    site, it is the main run, so that nobody gets a model that lacks a site without asking for it.
+
+    Args:
+        step: as in `Runs.home_of`.
+
+    Raises:
+        ConfigError: if the home does not have that run.
+    """
+    if isinstance(home, RunHome):
+        return home
+    runs, genesis = Runs(home), genesis_in(home.genesis)
+    if genesis is None or genesis.left_out is None:
+        return runs.home_of(step=step)
+    if (found := RunSet.of(runs, genesis)) is None or found.main is None:
+        raise ConfigError(
+            f"{home.path}: its present run leaves {genesis.left_out.member} out, and it does not have the main run",
+            remedy=f"take the network's model from another site, or choose a run by --run; `p2pnode runs {home.path}` "
+            "lists them",
+            code="home.no-main-run",
+        )
+    return runs.home_of(found.main.number, step)
+
+
+def _left_out(metadata: Mapping[str, str]) -> dict[str, str]:
+    """Returns the entry by which a result names the member that its model leaves out, if there is one."""
+    return {"left_out": metadata["left_out"]} if "left_out" in metadata else {}
+
+
+def _for_folder(metadata: Mapping[str, Any]) -> dict[str, str]:
+    """Returns the metadata of a file that the weights in a folder need too, to be used in a set."""
+    kept = ("network", "leave_one_out", "left_out", "main_network", "data")
+    return {name: metadata[name] for name in kept if name in metadata} if "leave_one_out" in metadata else {}
 
 
 def _genesis(home: Home, config: NodeConfig) -> Genesis:
@@ -168,7 +215,8 @@ def export_from_home(
 
     The certificate of a final model is written beside the file, or into the folder. `uncertified` says why not.
     `best_round` is the round of the model, if the network has finished and chose one. `contributions` says whose
-    data the model has, and is written beside it, too.
+    data the model has, and is written beside it, too. `left_out` names the member that the model leaves out, if it is
+    not the network's. A set beside the former file is deleted; `export_with_set` writes the new one.
 
     Args:
         folder: write a folder for `from_pretrained` instead.
@@ -178,7 +226,7 @@ def export_from_home(
     Raises:
         ConfigError, P2PNodeError: as in `load_from_home`; or if no folder can hold the model.
     """
-    home = _of_one_run(home)
+    home = of_one_run(home)
     if not home.genesis.exists() and isinstance(home, RunHome) and home.model.exists() and not (source or folder):
         return _export_as_stored(home, out) | _best_round(home) | export_contributions(None, out)
     genesis = _genesis(home, NodeConfig.load(home.config))
@@ -203,6 +251,7 @@ def _export_as_stored(home: Home, out: Path) -> dict[str, Any]:
     weights.write_tensors(out, tensors, metadata)
     network = metadata.get("network")
     result = _exported(out, {"task": metadata.get("task"), "step": step_of(home.model), "network": network})
+    result |= _left_out(metadata)
     if network is None or network_of(home.model_certificate) != network:
         with disk_errors(beside(out)):
             beside(out).unlink(missing_ok=True)
@@ -233,14 +282,18 @@ def _export_certificate(home: Home, genesis: Genesis, out: Path) -> dict[str, An
 def _export_weights(
     home: Home, genesis: Genesis, out: Path, source: str | None, *, folder: bool, compact: bool
 ) -> dict[str, Any]:
+    label = set_metadata(genesis)
+    if folder and not label and RunSet.of(Runs(Home(home.path)), genesis) is not None:
+        # The members approved the set after the main run. A folder's metadata are unsigned, so they can still state it.
+        label = set_metadata(genesis.model_copy(update={"leave_one_out": True}))
     if source is None and home.model.exists():
         step = step_of(home.model) if _has_only_final_model(home, genesis) else _checkpoint(home, genesis).step
-        now = run_metadata(genesis, step)
+        now = run_metadata(genesis, step) | _left_out(label)
         tensors, metadata = weights.read(home.model)
         if {name: str(value) for name, value in now.items()}.items() <= metadata.items():
             if folder:
                 description = pretrained.Description.load(home.description) if home.description.exists() else None
-                pretrained.write_folder(out, _required(description, out), tensors)
+                pretrained.write_folder(out, _required(description, out), tensors, _for_folder(metadata | label))
                 return _exported(out, now)
             if not compact and weights.BASE in metadata and home.base.exists():
                 tensors, metadata = base_files.BaseFiles.load(home.base).complete(tensors), weights.as_whole(metadata)
@@ -249,10 +302,12 @@ def _export_weights(
                 tensors.pop(weights.BASE, None)
                 weights.write_tensors(out, tensors, metadata)
                 return _exported(out, now)
-    return load_from_home(home, source).export(out, folder=folder, compact=compact)
+    return replace(load_from_home(home, source), label=label).export(out, folder=folder, compact=compact)
 
 
 def _exported(out: Path, about: dict[str, Any]) -> dict[str, Any]:
+    """Deletes the set of the model that `out` held before, and returns the result for the one that it holds now."""
+    remove_set(out)
     metadata = {} if out.is_dir() else weights.read_metadata(out)
     without = "the frozen base" if weights.BASE in metadata else "copies of tied weights"
     return {"weights": str(out), **about} | ({} if weights.is_whole(metadata) else {"without": without})
@@ -315,7 +370,10 @@ def load_from_file(file: Path, text: str | None, data_dir: Path | None, device: 
     if weights.lacks_running_statistics(trainer.module, tensors):
         trainer.calibrate()
     step = metadata.get("step", "")
-    return TrainedModel(file, task.name, int(step) if step.isdecimal() else None, metadata.get("network"), trainer)
+    steps, label = int(step) if step.isdecimal() else None, {}
+    if left_out_in(metadata, file) is not None:
+        label = {key: metadata[key] for key in ("leave_one_out", "left_out", "main_network")}
+    return TrainedModel(file, task.name, steps, metadata.get("network"), trainer, label=label)
 
 
 def _task_of(file: Path, name: str, data_dir: Path | None) -> Task:

@@ -12,8 +12,9 @@ from p2pnode.cli.inspect.runs import EndStep, RunNumber, chosen_run, refuse_choi
 from p2pnode.cli.options import AsJson, DataDir, HomeFolder, UserCode
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
-from p2pnode.export import contribution_words
+from p2pnode.export import contribution_words, set_words
 from p2pnode.export.file_formats import ExportFormat, is_onnx, misleading_name, refuse_onnx
 
 commands = typer.Typer()
@@ -39,6 +40,8 @@ def export(
 ) -> None:
     """Export a node's model to a safetensors file, an ONNX file, or a Hugging Face folder.
 
+    After --leave-one-out, it writes the models that each leave a site out into the folder OUT.leave-one-out.
+
     Examples:
 
       p2pnode export a model.safetensors
@@ -49,28 +52,38 @@ def export(
 
       p2pnode export a first.safetensors --run 1
     """
-    from p2pnode.export.trained_model import export_from_home
+    from p2pnode.export.set_export import export_with_set
 
     folder = out.endswith("/") or Path(out).is_dir()
     if file_format == "onnx":
         from p2pnode.export.onnx_export import export_onnx
 
         _require_one_whole_file(out, folder=folder, compact=compact)
-        print_result(export_onnx(chosen_run(home, run, step), Path(out), task), _onnx_text, as_json=as_json)
+        print_result(export_onnx(_chosen_model(home, run, step), Path(out), task), _onnx_text, as_json=as_json)
         _warn_of_name(out, file_format)
         return
-    result = export_from_home(chosen_run(home, run, step), Path(out), task, folder=folder, compact=compact)
+    result = export_with_set(_chosen_model(home, run, step), Path(out), task, folder=folder, compact=compact)
     if not folder:
         _warn_of_name(out, file_format)
-    text = f"weights  {out}: {_which_model(result)}"
+    text = f"weights  {out}: {_which_model(result)}" + set_words.left_out_line(result.get("left_out"))
     if "without" in result:
         text += f"\nwithout  {result['without']}: load it with strict=False"
     if "certificate" in result:
         text += f"\nsigned   {result['certificate']}: keep it beside the weights" + _uncovered(result["uncovered"])
     if "uncertified" in result:
         text += f"\nunsigned {result['uncertified']}"
-    text += contribution_words.after_export(result)
+    text += contribution_words.after_export(result) + set_words.after_export(result.get("set"))
     print_result(result, lambda _: text, as_json=as_json)
+
+
+def _chosen_model(folder: Path, run: int | None, step: int | None) -> Home:
+    """Returns the files of the chosen run. Only `--run` chooses a run that leaves a site out."""
+    from p2pnode.export.trained_model import of_one_run
+
+    if run is not None:
+        return chosen_run(folder, run, step)
+    NodeConfig.load(Home(folder).config)  # Its error says best what else the folder is.
+    return of_one_run(Home(folder), step)
 
 
 def _which_model(result: dict[str, Any]) -> str:
@@ -100,7 +113,7 @@ def _require_one_whole_file(out: str, *, folder: bool, compact: bool) -> None:
 
 
 def _onnx_text(result: dict[str, Any]) -> str:
-    lines = [f"onnx     {result['onnx']}: {_which_model(result)}"]
+    lines = [f"onnx     {result['onnx']}: {_which_model(result)}" + set_words.left_out_line(result.get("left_out"))]
     for side in ("inputs", "outputs"):
         values = [f"{one['name']} {one['type']}[{', '.join(map(str, one['shape']))}]" for one in result[side]]
         lines.append(f"{side:8} {tables.few(values, 3)}")
@@ -109,6 +122,11 @@ def _onnx_text(result: dict[str, Any]) -> str:
         lines.append("unsigned the certificate covers that export, and not this file")
     else:
         lines.append("unsigned this file and that export have no certificate")
+    if "set" in result:
+        lines.append(
+            "set      none for ONNX, so this file's answers have no support. Export to safetensors for the set, or "
+            "convert each model without a site by --run"
+        )
     return "\n".join(lines) + contribution_words.after_export(result)
 
 
@@ -123,14 +141,20 @@ def verify_model(
         Path | None, typer.Option(help="Any member's; default: the one that `export` wrote.")
     ] = None,
     as_json: AsJson = False,
+    no_set: Annotated[
+        bool, typer.Option("--no-set", help="Check this model alone, and not those that each leave a site out.")
+    ] = False,
 ) -> None:
     """Check offline that a quorum of the members signed a model.
+
+    If the genesis has --leave-one-out, or a set lies beside the model, that set must be complete, too.
 
     Examples:
 
       p2pnode verify-model model.safetensors --genesis genesis.json
     """
     from p2pnode.export.checked_contributions import checked_contributions
+    from p2pnode.export.checked_set import checked_set, has_set
     from p2pnode.node.rounds.certified.certificate import verify_model as verify
 
     if is_onnx(file):
@@ -145,8 +169,16 @@ def verify_model(
     found = verify(file, network, certificate)
     checked = checked_contributions(file, network, certificate)
     record = None if checked is None else checked.as_json()
+    result = {name: value for name, value in asdict(found).items() if value is not None} | {"contributions": record}
+    others = None
+    if has_set(file, network, certificate):
+        others = None if no_set else checked_set(file, network, certificate)
+        result["set"] = {"checked": False} if others is None else others.as_json()
+    run = f"network {found.network[:8]}"
+    if found.main_network is not None:
+        run = f"the run without {found.left_out}, which belongs to network {found.main_network[:8]}"
     text = (
-        f"valid    {file}: {found.task} after {found.step} steps of network {found.network[:8]}\n"
+        f"valid    {file}: {found.task} after {found.step} steps of {run}{set_words.left_out_line(found.left_out)}\n"
         f"signed   by {len(found.signers)} of {found.members} members: {', '.join(found.signers)}"
     )
     if found.part:
@@ -160,8 +192,11 @@ def verify_model(
     if found.unsigned_files:
         text += f"\nunsigned {', '.join(found.unsigned_files)}: check these as you would the model's code"
     trusted = f"\nkeys     those of {genesis}; if any was replaced since, check again with the newest genesis"
-    text += _uncovered(found.uncovered) + contribution_words.after_verification(record) + trusted
-    print_result(asdict(found) | {"contributions": record}, lambda _: text, as_json=as_json)
+    text += _uncovered(found.uncovered) + contribution_words.after_verification(record)
+    text += set_words.after_verification(result.get("set")) + trusted
+    print_result(result, lambda _: text, as_json=as_json)
+    if others is not None:
+        others.require_complete(". The network's model itself is valid; add --no-set to check only that")
 
 
 def _uncovered(names: list[str]) -> str:
@@ -197,9 +232,15 @@ def evaluate(
                 remedy="leave it out, or change it there",
                 code="option.set-in-home",
             )
-        model = load_from_home(chosen_run(what, run, step), task, device)
+        model = load_from_home(_chosen_model(what, run, step), task, device)
     else:
         refuse_choice(what, run, step)
         refuse_onnx(what)
         model = load_from_file(what, task, data_dir, device)
-    print_result(model.measured(), tables.evaluation, as_json=as_json)
+    result = model.measured()
+    if "left_out" in result:
+        result_of = f"{result['task']} without {result['left_out']}"
+        print_status("[yellow]warning[/]", f"{what}: {set_words.not_the_networks(result['left_out'])}")
+        print_result(result, lambda _: tables.evaluation(result | {"task": result_of}), as_json=as_json)
+    else:
+        print_result(result, tables.evaluation, as_json=as_json)

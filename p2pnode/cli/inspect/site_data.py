@@ -3,7 +3,7 @@
 import sys
 from dataclasses import asdict
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -15,10 +15,15 @@ from p2pnode.cli.inspect.comparison import joining as joining
 from p2pnode.cli.options import AsJson, names
 from p2pnode.cli.repeats import CommaList
 from p2pnode.errors import ConfigError
+from p2pnode.export import set_words
 from p2pnode.export.file_formats import refuse_onnx, wrong_suffix
 from p2pnode.sitedata.schema_file import schema_text
 from p2pnode.sitedata.wording import counted
 from p2pnode.system.json_text import dump_json
+
+if TYPE_CHECKING:
+    from p2pnode.export.supported_tables import TableSet
+    from p2pnode.sitedata.tables.model import TableModel
 
 commands = typer.Typer()
 
@@ -60,22 +65,29 @@ def predict(
 ) -> None:
     """Predict the target of each row of a table. It needs only the model's file.
 
+    If the set of --leave-one-out lies beside that file, each class gets its support, and each number its range.
+
     Example:
 
       p2pnode predict model.safetensors new.csv --keep id --out predictions.xlsx
     """
+    from p2pnode.export.set_files import models_beside
     from p2pnode.sitedata.tables import predictions
     from p2pnode.sitedata.tables.model import TableModel
 
     refuse_onnx(model)
     loaded = TableModel.load(model)
+    left_out, others = _left_out(model), _set_of(model, loaded)
     if calibrate is not None:
         loaded, note = predictions.calibrated(loaded, calibrate, decimal, encoding)
+        others = others and others.calibrated(calibrate, decimal, encoding)
         print_status("[yellow]note[/]", note)
     rounded = not as_json or out is not None
-    found = predictions.predict(loaded, table, names(keep) if keep else (), decimal, encoding, rounded=rounded)
+    kept, add = names(keep) if keep else (), None if others is None else others.addition
+    found = predictions.predict(loaded, table, kept, decimal, encoding, rounded=rounded, add=add)
     if out is not None:
-        if out.exists() and any(out.samefile(one) for one in (table, model, calibrate) if one is not None):
+        inputs = table, model, calibrate, *models_beside(model)
+        if out.exists() and any(out.samefile(one) for one in inputs if one is not None):
             raise ConfigError(
                 f"--out {out}: that is an input", remedy="choose another file", code="file.output-is-input"
             )
@@ -83,7 +95,8 @@ def predict(
         if warning := wrong_suffix(out, "CSV", ".csv", ".txt", ".tsv", ".xlsx", ".parquet"):
             print_status("[yellow]warning[/]", f"--out {warning}, or end its name with .xlsx or .parquet")
         rows = len(found.table)
-        print_result({"predictions": str(out), "rows": rows}, lambda _: f"{out}: {rows:,} rows", as_json=as_json)
+        result = {"predictions": str(out), "rows": rows, **left_out}
+        print_result(result, lambda _: f"{out}: {rows:,} rows", as_json=as_json)
     elif as_json:
         print(dump_json(found.table.to_pylist(), indent=2))
     else:
@@ -92,6 +105,29 @@ def predict(
         print_status("[bold]table[/]", f"{table}: {counted(len(found.table), 'row')}; {found.empty_cells}")
     for note in found.notes:
         print_status("[yellow]note[/]", note)
+
+
+def _left_out(model: Path) -> dict[str, str]:
+    """Warns if this model leaves a member out, and returns the entry that names that member in a result."""
+    from p2pnode.export.set_files import label_of
+
+    if (label := label_of(model)) is None or label.left_out is None:
+        return {}
+    print_status("[yellow]warning[/]", f"{model}: {set_words.not_the_networks(label.left_out)}")
+    return {"left_out": label.left_out}
+
+
+def _set_of(model: Path, loaded: "TableModel") -> "TableSet | None":
+    """Returns the model's set if that is complete. An incomplete one gives a warning, and no support at all."""
+    from p2pnode.export.set_files import find_set
+    from p2pnode.export.supported_tables import TableSet
+
+    if (files := find_set(model)) is None:
+        return None
+    if (gap := files.gap) is not None:
+        print_status("[yellow]warning[/]", f"these answers have no support, and raise no alarm: {gap}")
+        return None
+    return TableSet.load(loaded, files)
 
 
 @commands.command()
@@ -113,4 +149,4 @@ def coefficients(
         raise ConfigError(
             f"{model}: an MLP has no coefficients", remedy="train with --model linear", code="model.no-coefficients"
         )
-    print_result({"coefficients": found}, lambda _: coefficient_table(found), as_json=as_json)
+    print_result({"coefficients": found, **_left_out(model)}, lambda _: coefficient_table(found), as_json=as_json)

@@ -89,7 +89,9 @@ def describe(module: nn.Module, start: Path) -> Description | None:
     return None
 
 
-def write_folder(folder: Path, description: Description, tensors: Mapping[str, Tensor]) -> None:
+def write_folder(
+    folder: Path, description: Description, tensors: Mapping[str, Tensor], about: Mapping[str, str] | None = None
+) -> None:
     """Writes a model's configuration and weights into a folder that `from_pretrained` can load.
 
     Args:
@@ -97,6 +99,7 @@ def write_folder(folder: Path, description: Description, tensors: Mapping[str, T
         description: the model's configuration, and the names that its weights have in the folder.
         tensors: the weights of the trained module, by name. If they lack frozen weights that the folder needs,
             transformers loads those from the pretrained model.
+        about: further entries for the metadata of the weights' file. A certificate does not cover them in a folder.
 
     Raises:
         ConfigError: if the frozen weights cannot be loaded, or differ from those in training.
@@ -109,7 +112,7 @@ def write_folder(folder: Path, description: Description, tensors: Mapping[str, T
         folder.mkdir(parents=True, exist_ok=True)
     file = "adapter_model.safetensors" if "adapter_config" in description.configs else "model.safetensors"
     renamed = {name: tensors[own] for name, own in names.items()}
-    weights.write_tensors(folder / file, renamed, {"format": "pt"})
+    weights.write_tensors(folder / file, renamed, {"format": "pt", **(about or {})})
     for name, config in description.configs.items():
         _write_json(folder / f"{name}.json", config)
 

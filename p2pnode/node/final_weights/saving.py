@@ -11,6 +11,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.node.final_weights import base_files, pretrained
+from p2pnode.node.final_weights.set_labels import set_metadata
 from p2pnode.sitedata.site import export_metadata
 from p2pnode.training.parameters import weights
 
@@ -58,7 +59,8 @@ def final_content(
     The tensors lack the frozen weights that the network's initial weights also omit, unless `whole` is True. `step` is
     the number of completed steps, which the metadata state.
     """
-    about = {**run_metadata(genesis, step), **export_metadata(home, genesis), "seed": genesis.seed}
+    about = run_metadata(genesis, step) | set_metadata(genesis) | export_metadata(home, genesis)
+    about["seed"] = genesis.seed
     return file_content(module, about, None if whole else home.start, plain=genesis.ends_certified)
 
 

@@ -2,11 +2,11 @@
 
 import csv
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
-from typing import Any, TextIO
+from typing import Any, TextIO, TypeAlias
 
 import numpy as np
 import pyarrow as pa
@@ -33,6 +33,9 @@ _GUESSES = {
 }
 _FORMULA = re.compile(r"(^|(?<=[,;]))(?=[ \"]*[-=+@＝＋－＠])")
 """Also after a comma or semicolon: a spreadsheet may split the line at either."""
+
+Addition: TypeAlias = tuple[dict[str, pa.Array], str]
+"""An addition is some further columns for the predictions, by name, and a note that explains them."""
 
 
 @dataclass(frozen=True)
@@ -76,7 +79,7 @@ class Predictions:
             for row in self._rows():
                 cells = [WriteOnlyCell(sheet, value) for value in row]
                 for cell in cells:
-                    cell.data_type = "s" if isinstance(cell.value, str) else "n"
+                    cell.data_type = {str: "s", bool: "b"}.get(type(cell.value), "n")
                 sheet.append(cells)
             book.save(file)
 
@@ -104,14 +107,16 @@ def predict(
     encoding: str | None = None,
     *,
     rounded: bool = True,
+    add: Callable[[Values, Numbers, Numbers, bool], Addition] | None = None,
 ) -> Predictions:
     """Each row's number in the file, its cells in the columns to `keep`, the prediction, and the probabilities.
 
     Args:
         rounded: whether the numbers have only the digits that a reader needs.
+        add: makes further columns from the file's values, its rows, the model's outputs, and `rounded`.
 
     Raises:
-        ConfigError: if the file does not fit the model's schema.
+        ConfigError: if the file does not fit the model's schema, or a column to keep has the name of a further one.
     """
     values, target = open_table(path, model.schema, decimal, encoding), target_of(model.schema)
     rows = _rows(model, values)
@@ -121,21 +126,43 @@ def predict(
     if target.classes:
         found[f"predicted {target.name}"] = pa.array(target.classes).take(outputs.argmax(1))
         numbers = {f"probability of {name}": outputs[:, i] for i, name in enumerate(target.classes)}
+        found |= _columns(model, numbers, rounded)
     else:
-        numbers = _numbers(model, values, outputs[:, 0])
-    found |= {name: pa.array(_round(model, one) if rounded else one, from_pandas=True) for name, one in numbers.items()}
+        found |= number_columns(model, values, outputs[:, 0], rounded)
     notes = [*values.cells.notes, *_doubts(model, values, rows), *_quality(model, values, outputs)]
+    if add is not None:
+        added, note = add(values, rows, outputs, rounded)
+        if taken := [name for name in kept if name in added]:
+            raise ConfigError(
+                f"--keep {taken[0]}: the predictions have a column of this name",
+                remedy="rename the column in the table",
+                code="predict.column-name-taken",
+            )
+        found, notes = found | added, [*notes, note]
     empty_cells = missing_values.summary(model.schema.columns, rows) if np.isnan(rows).any() else None
     return Predictions(pa.table(found), notes, empty_cells)
 
 
-def _numbers(model: TableModel, values: Values, predictions: Numbers) -> dict[str, Numbers]:
+def read_rows(model: TableModel, path: Path) -> Numbers:
+    """Returns the rows of a table's file as the model takes them.
+
+    Raises:
+        ConfigError: if the file does not fit the model's schema.
+    """
+    return _rows(model, open_table(path, model.schema, None))
+
+
+def number_columns(model: TableModel, values: Values, predictions: Numbers, rounded: bool) -> dict[str, pa.Array]:
     """The columns of a model without classes. Where a row has an exposure, its rate also gives a count."""
     found, exposure = {model.meaning: predictions}, model.schema.exposure
     if exposure is not None and values.cells.has(exposure.name):
         outcomes.require_period(values, exposure, lengths := values.of(exposure))
         found[f"predicted {target_of(model.schema).name}"] = predictions * lengths
-    return found
+    return _columns(model, found, rounded)
+
+
+def _columns(model: TableModel, numbers: dict[str, Numbers], rounded: bool) -> dict[str, pa.Array]:
+    return {name: pa.array(_round(model, one) if rounded else one, from_pandas=True) for name, one in numbers.items()}
 
 
 def _round(model: TableModel, numbers: Numbers) -> Numbers:

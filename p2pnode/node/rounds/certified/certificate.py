@@ -12,6 +12,7 @@ from pydantic import Field
 
 from p2pnode.config.genesis import Digest, Genesis, Name
 from p2pnode.config.identity.keys import SignatureVerifier
+from p2pnode.config.leave_one_out import allows_steps, without
 from p2pnode.config.settings import Settings, check
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError, P2PNodeError, WireError, disk_errors
@@ -19,13 +20,16 @@ from p2pnode.node.membership.decisions import decision_of, successor
 from p2pnode.node.rounds.certified.manifest import Manifest
 from p2pnode.protocols.header import PeerId
 from p2pnode.protocols.rounds.messages import ModelCertificate
+from p2pnode.storage.homes.run_sets import RunSet
+from p2pnode.storage.homes.runs import Runs
 from p2pnode.system.files import replace_file, write_all
 from p2pnode.system.formats import Format
 from p2pnode.system.json_text import dump_json
 from p2pnode.system.user_files import read_json
 from p2pnode.training.parameters import weights
 
-FORMAT = Format("certificate")
+FORMAT = Format("certificate", 2)
+"""Version 2 has `left_out`. All other certificates keep version 1, which earlier releases read."""
 
 _BYTES_MAX = 2**24
 """Enough for 100,000 named weights."""
@@ -41,29 +45,57 @@ class NotCertified(P2PNodeError):
     code = "certificate.does-not-hold"
 
 
+class LeftOutRun(Settings):
+    """A LeftOutRun names the member that had no effect on a model, and the main run whose set has that model.
+
+    The run's genesis follows from these values and the main run's last genesis. Every signature is on its hash, so no
+    signature holds with other values.
+
+    Args:
+        member: the name of the member.
+        main: the hash of the network with which the main run finished.
+        steps: the rounds with which the run began. It has fewer if it stopped early.
+    """
+
+    member: Name
+    main: Digest
+    steps: Annotated[int, Field(ge=1, le=10**9)]
+
+    @classmethod
+    def of(cls, genesis: Genesis) -> Self | None:
+        """Returns the values of the run that has this genesis, or None if that run leaves nobody out."""
+        if genesis.left_out is None:
+            return None
+        return cls(member=genesis.left_out.member, main=genesis.left_out.main, steps=genesis.planned_steps)
+
+
 class Certificate(Settings):
     """A quorum's signatures on a manifest.
 
     Args:
         network: the hash of the network that finished.
         signatures: by member.
-        changes: the encoded decisions that led to this network, by the hash of the network that each ended.
+        changes: the encoded decisions that led to this network, by the hash of the network that each ended. A run
+            that leaves a member out also has those of its main run.
+        left_out: who had no effect on the model; None if it is the network's model.
     """
 
     network: Digest
     manifest: Manifest
     signatures: dict[Name, Hex]
     changes: dict[Digest, Hex]
+    left_out: Annotated[LeftOutRun | None, Field(exclude_if=lambda run: run is None)] = None
 
     @classmethod
     def of(cls, home: Home, genesis: Genesis, manifest: Manifest, signed: ModelCertificate) -> Self:
-        with disk_errors(home.changes):
-            changes = {path.name: path.read_bytes().hex() for path in sorted(home.changes.glob("[0-9a-f]" * 64))}
+        runs = None if genesis.left_out is None else RunSet.of(Runs(Home(home.path)), genesis)
+        changes = ({} if runs is None or runs.main is None else _decisions(runs.main.files)) | _decisions(home)
         return cls(
             network=genesis.network.hex(),
             manifest=manifest,
             signatures={genesis.members[member].name: signature.hex() for member, signature in signed.signatures},
             changes={network: decision for network, decision in changes.items() if decision},
+            left_out=LeftOutRun.of(genesis),
         )
 
     @classmethod
@@ -76,20 +108,41 @@ class Certificate(Settings):
         return check(cls, FORMAT.content(read_json(path, _BYTES_MAX, missing, _AGAIN), path), path)
 
     def save(self, path: Path) -> None:
-        text = dump_json({"version": FORMAT.version, **self.model_dump()}, indent=2) + "\n"
+        version = 1 if self.left_out is None else FORMAT.version
+        text = dump_json({"version": version, **self.model_dump()}, indent=2) + "\n"
         replace_file(path, lambda fd: write_all(fd, text.encode()))
 
     def networks_from(self, genesis: Genesis) -> list[Genesis]:
         """Returns this network and those that its members changed it into, up to the network of the certificate.
 
+        If the model leaves a member out, the genesis may also be one of the main run. The result then begins with the
+        first network of the run without that member.
+
         Raises:
-            NotCertified: if the certificate's decisions do not lead there.
+            NotCertified: if the certificate's decisions do not lead there, or it names another member as left out.
         """
+        stated, given = self.left_out, genesis.left_out
+        if given is not None and (stated is None or (stated.member, stated.main) != (given.member, given.main)):
+            raise NotCertified(
+                f"the genesis is that of a run without {given.member}, and the certificate does not name that run",
+                remedy="name the genesis of the main run. A home has it in runs/N/genesis.json, where `p2pnode runs "
+                "HOME` shows N",
+                code="certificate.other-network",
+            )
+        if stated is not None and given is None:
+            genesis = _first_without(self._way(genesis, stated.main)[-1], stated)
+        networks = self._way(genesis, self.network)
+        if LeftOutRun.of(networks[-1]) != stated:
+            raise _false_run()
+        return networks
+
+    def _way(self, genesis: Genesis, end: str) -> list[Genesis]:
+        """Returns this network and those into which the certificate's decisions changed it, up to the hash `end`."""
         networks = [genesis]
-        while (network := genesis.network.hex()) != self.network:
+        while (network := genesis.network.hex()) != end:
             if network not in self.changes:
                 raise NotCertified(
-                    f"the certificate is of network {self.network[:8]}, and shows no way there from {network[:8]}",
+                    f"the certificate is of network {end[:8]}, and shows no way there from {network[:8]}",
                     remedy="name the genesis with which the model's network finished. A home has that of an earlier "
                     "run in runs/N/genesis.json",
                     code="certificate.other-network",
@@ -130,6 +183,26 @@ class Certificate(Settings):
         return genesis
 
 
+def _decisions(home: Home) -> dict[str, str]:
+    with disk_errors(home.changes):
+        return {path.name: path.read_bytes().hex() for path in sorted(home.changes.glob("[0-9a-f]" * 64))}
+
+
+def _first_without(main: Genesis, run: LeftOutRun) -> Genesis:
+    """Returns the first genesis of a run in the set of the main run that finished with this genesis."""
+    if run.member not in {member.name for member in main.members} or not allows_steps(main, run.steps):
+        raise _false_run()
+    return without(main, run.member, run.steps)
+
+
+def _false_run() -> NotCertified:
+    return NotCertified(
+        "the certificate states a member that is left out, or a number of rounds, that the run cannot have had",
+        remedy=_AGAIN,
+        code="certificate.false-left-out",
+    )
+
+
 @dataclass(frozen=True, slots=True)
 class Verified:
     """What a certificate proves of a file or a folder.
@@ -140,6 +213,9 @@ class Verified:
         adapter: whether a folder holds only an adapter. Its base model is then not checked.
         unsigned_files: all else in a folder, except the record of contributions.
         absent: signed weights that a folder leaves to its loader: copies of others, or biases of an adapter's base.
+        left_out: the member that had no effect on the model. It is None only for the network's model.
+        main_network: with `left_out`, the hash of the network with which the main run finished.
+        planned_steps: with `left_out`, the rounds with which the run began.
     """
 
     model: str
@@ -154,6 +230,9 @@ class Verified:
     adapter: bool
     unsigned_files: list[str]
     absent: list[str]
+    left_out: str | None = None
+    main_network: str | None = None
+    planned_steps: int | None = None
 
 
 def beside(model: Path) -> Path:
@@ -168,6 +247,8 @@ def record_beside(model: Path) -> Path:
 
 def verify_model(model: Path, genesis: Genesis, certificate: Path | None = None) -> Verified:
     """Check that a quorum signed a file, or the weights in a folder. It needs no network, and no code of the model.
+
+    It also accepts a model that leaves a member out, by its own genesis or its main run's; see `Verified.left_out`.
 
     Raises:
         ConfigError: if a file is missing or unreadable.
@@ -186,7 +267,7 @@ def verify_model(model: Path, genesis: Genesis, certificate: Path | None = None)
         part, difference, absent = folders.compare(manifest, file, tensors, trained)
     if difference:
         raise NotCertified(f"{model}: {difference}", remedy=f"{_AGAIN}", code="certificate.other-model")
-    accounted_for = file, beside(model), record_beside(model)
+    accounted_for, run = (file, beside(model), record_beside(model)), proof.left_out
     return Verified(
         model=str(model),
         digest=manifest.digest.hex(),
@@ -200,4 +281,7 @@ def verify_model(model: Path, genesis: Genesis, certificate: Path | None = None)
         adapter=file != model and folders.is_adapter(file),
         unsigned_files=sorted(path.name for path in model.glob("*") if path not in accounted_for),
         absent=absent,
+        left_out=None if run is None else run.member,
+        main_network=None if run is None else run.main,
+        planned_steps=None if run is None else run.steps,
     )

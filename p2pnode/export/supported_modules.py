@@ -1,0 +1,201 @@
+"""Computes the answers of a torch module with their support, by loading the models of a set into it one by one.
+
+The weights come from the files piece by piece, so the process holds one model. A module's outputs do not show whether
+they are logits, probabilities or numbers. The caller states that, and this module refuses outputs that contradict it.
+"""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from itertools import chain
+from pathlib import Path
+from typing import Any, Literal, TypeAlias
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from p2pnode.errors import ConfigError
+from p2pnode.export import set_files
+from p2pnode.export.support import SupportedClasses, SupportedNumbers, range_of, support_of
+from p2pnode.node.final_weights import pretrained
+from p2pnode.sitedata.site import read_metadata
+from p2pnode.sitedata.statistics import Numbers, Scaler
+from p2pnode.training.datasets.batches import Batch, call, map_tensors, tensors_in
+from p2pnode.training.parameters import weights
+
+Outputs: TypeAlias = Literal["logits", "probabilities", "numbers"]
+Forward: TypeAlias = Callable[[Any, Batch], Any]
+
+_SUM_TOLERANCE = 0.02
+"""Probabilities in bfloat16 may miss the sum 1 by almost this much."""
+
+_FORWARD = "give forward=, a function of (module, batch) that returns one tensor with a row for each sample"
+
+
+@dataclass(frozen=True)
+class Question:
+    """A Question holds the samples for which each model of a set answers, and says how to read the answers.
+
+    Args:
+        batches: the samples, which are the same for each model.
+        outputs: what the module's outputs mean.
+        forward: the function that applies the module to a batch, or None to call the module as training does.
+        scale: whether each model first scales the batches by its own statistics.
+    """
+
+    batches: Sequence[Batch]
+    outputs: Outputs
+    forward: Forward | None
+    scale: bool
+
+
+def answers(module: nn.Module, files: set_files.ModelSet, question: Question) -> SupportedClasses | SupportedNumbers:
+    """Returns the main model's answers with their support or range. The set must be complete.
+
+    The module keeps the mode of each layer, and ends with the main model's weights, also if a later step fails.
+
+    Raises:
+        ConfigError: if the weights do not fit the module, or its outputs do not fit the question.
+    """
+    loader = _Loader(module)
+    metadata = loader.load(files.main)
+    try:
+        with _evaluating(module):
+            main = _outputs(module, files.main, metadata, question)
+            others = ((name, _outputs(module, at, loader.load(at), question)) for name, at in files.without.items())
+            if question.outputs == "numbers":
+                return range_of(main, (one for _, one in others))
+            classes = read_metadata(metadata, files.main)[0].classes
+            return replace(support_of(main, others), classes=tuple(classes) if len(classes) == main.shape[1] else ())
+    finally:
+        loader.load(files.main)
+
+
+class _Loader:
+    """A loader copies exported weights into one module. It hashes a frozen base only once."""
+
+    def __init__(self, module: nn.Module) -> None:
+        if any(getattr(layer, "merged", False) is True for layer in module.modules()):
+            raise ConfigError(
+                "module: its adapter is merged into the base model, so another adapter would have no effect",
+                remedy="call unmerge_adapter() first",
+                code="predict.adapter-merged",
+            )
+        self._module = module
+        self._base: str | None = None
+
+    def load(self, model: Path) -> Mapping[str, str]:
+        """Gives the module the weights of an exported file or folder, and returns their metadata."""
+        stored = weights.Stored(set_files.weights_in(model))
+        base = stored.metadata.get(weights.BASE)
+        if model.is_dir():
+            self._load_folder(model, stored)
+        elif weights.lacks_running_statistics(self._module, stored):  # The module would keep another model's.
+            raise _misfit(model, "it lacks running statistics of the module")
+        else:
+            weights.load_weights(self._module, stored, model, check_base=base != self._base)
+        self._base = base
+        torch.clear_autocast_cache()  # The caller's `autocast` would go on with its copies of the former weights.
+        return stored.metadata
+
+    def _load_folder(self, folder: Path, stored: weights.Stored) -> None:
+        """A folder has the names that transformers or peft save. The module keeps all weights that it leaves out."""
+        description = pretrained.describe(self._module, folder / "no initial weights")
+        names = {} if description is None else description.names
+        own = {weights.plain_name(name): weights.plain_name(inside) for name, inside in names.items()}
+        if own.keys() != stored.keys():
+            raise _misfit(folder, "its weights have other names than transformers or peft would save for the module")
+        kept = {weights.plain_name(name) for name in weights.untied(self._module)} - set(own.values())
+        weights.load_weights(self._module, {own[name]: stored[name] for name in own}, folder, brought=kept)
+
+
+def _misfit(model: Path, cause: str) -> ConfigError:
+    return ConfigError(
+        f"{model}: {cause}",
+        remedy="give the module as your script builds it, and the file that `p2pnode export HOME FILE` writes",
+        code="weights.do-not-fit",
+    )
+
+
+@contextmanager
+def _evaluating(module: nn.Module) -> Iterator[None]:
+    modes = [(layer, layer.training) for layer in module.modules()]
+    try:
+        module.eval()
+        with torch.no_grad():
+            yield
+    finally:
+        module.train(modes[0][1])  # A layer may do more in `train` than to set its flag.
+        for layer, training in modes:
+            layer.training = training
+
+
+def _outputs(module: nn.Module, model: Path, metadata: Mapping[str, str], question: Question) -> Numbers:
+    """Returns the loaded model's numbers, or its probabilities of shape (samples, classes)."""
+    scaler = read_metadata(metadata, model)[1] if question.scale else None
+    parts = [_of_batch(module, _prepared(batch, module, scaler), question.forward) for batch in question.batches]
+    if len({part.shape[1:] for part in parts}) > 1:
+        raise _unlike(f"their shape differs between the batches, such as {tuple(parts[0].shape)}", _FORWARD)
+    outputs = torch.cat(parts)
+    return (outputs if question.outputs == "numbers" else _probabilities(outputs, question.outputs)).numpy()
+
+
+def _prepared(batch: Batch, module: nn.Module, scaler: Scaler | None) -> Batch:
+    """Returns a copy of the batch on the module's device. A module that changes its inputs then spoils no others."""
+    first = next((one for one in chain(module.parameters(), module.buffers()) if one.is_floating_point()), None)
+    device = "cpu" if first is None else first.device
+    if isinstance(batch, np.ndarray) and batch.dtype.kind in "biuf":
+        batch = torch.tensor(batch if scaler is None else scaler(batch), device="cpu")
+        batch = batch.to(first.dtype) if first is not None and batch.is_floating_point() else batch
+    elif scaler is not None:
+        if not isinstance(batch, Tensor):
+            raise ConfigError(
+                f"scale=True: the statistics apply to a tensor or an array, and a batch is a {type(batch).__name__}",
+                remedy="give the raw features alone, with the columns last",
+                code="predict.cannot-scale",
+            )
+        batch = scaler(batch)
+    return map_tensors(lambda at: at[0].to(device, copy=True) if isinstance(at[0], Tensor) else at[0].to(device), batch)
+
+
+def _of_batch(module: nn.Module, batch: Batch, forward: Forward | None) -> Tensor:
+    result = (forward or call)(module, batch)
+    if not isinstance(result, Tensor):
+        kind = type(result).__name__
+        result = result.get("logits") if isinstance(result, Mapping) else getattr(result, "logits", None)
+        if not isinstance(result, Tensor):
+            raise _unlike(f"they are a {kind} without `logits`", _FORWARD)
+    sizes = {part.shape[:1] for part in tensors_in(batch)}
+    if not result.dim() or (forward is None and sizes and result.shape[:1] not in sizes):
+        raise _unlike(
+            f"their shape {tuple(result.shape)} has no row for each sample of the batch",
+            f"give batches whose first dimension counts the samples, or {_FORWARD}",
+        )
+    return result.detach().to("cpu", copy=True).double()
+
+
+def _probabilities(outputs: Tensor, meaning: Outputs) -> Tensor:
+    """Returns the probability of each class. A single output is that of the second of two classes."""
+    if outputs.dim() > 2:
+        raise _unlike(f"their shape is {tuple(outputs.shape)}, and classes need (samples, classes)", _FORWARD)
+    outputs = outputs[:, None] if outputs.dim() == 1 else outputs
+    is_single, known = outputs.shape[1] == 1, outputs[~outputs.isnan().any(dim=1)]
+    in_range = bool(((known >= 0) & (known <= 1)).all())
+    sum_to_one = bool(((known.sum(dim=1) - 1).abs() <= _SUM_TOLERANCE).all())
+    if meaning == "probabilities":
+        if not (in_range and (is_single or sum_to_one)):
+            raise _unlike(
+                "they are no probabilities of classes that exclude each other",
+                'choose outputs="logits" for logits and log-probabilities, and "numbers" for anything else',
+            )
+        return torch.cat([1 - outputs, outputs], dim=1) if is_single else outputs
+    if is_single:
+        return torch.cat([-outputs, outputs], dim=1).sigmoid()
+    if len(known) > 1 and in_range and sum_to_one:
+        raise _unlike("each row lies in [0, 1] and sums to 1, unlike logits", 'choose outputs="probabilities"')
+    return outputs.softmax(dim=1)
+
+
+def _unlike(cause: str, remedy: str) -> ConfigError:
+    return ConfigError(f"the module's outputs: {cause}", remedy=remedy, code="predict.unexpected-outputs")
