@@ -172,6 +172,7 @@ class History:
         seed: for the sampled coordinates; None for unpredictable ones.
         time_share: limit of the time share spent on examining vectors; 0 disables it.
         lap: monotonic seconds.
+        left_out: the member whose updates are not meant to count, so that no warning says that they do not.
     """
 
     def __init__(
@@ -185,6 +186,7 @@ class History:
         seed: int | None = None,
         time_share: float = math.inf,
         lap: Callable[[], float] = time.monotonic,
+        left_out: PeerId | None = None,
     ) -> None:
         self._names = list(names)
         self._me = me
@@ -194,6 +196,7 @@ class History:
         self._f = f
         self._exchanging = recipe.exchanging(Committee(len(names), f))
         self.usage = UsageBook(me, len(names), f)
+        self._training = {PeerId(member) for member in range(len(names))} - {left_out}
         self._learning = next((i for i, one in enumerate(recipe.exchanges) if one.what != "parameters"), 0)
         """The exchange that carries what the members learned from their data."""
         self._length = length
@@ -258,7 +261,7 @@ class History:
 
     def record_round(self, step: int, used: Mapping[PeerId, tuple[float | None, float]], loss: float | None) -> None:
         """Record a round of consensus: the share and the distance of each update that counted, as the rule found."""
-        self.usage.record({peer: share for peer, (share, _) in used.items()})
+        self.usage.record({peer: share for peer, (share, _) in used.items()}, self._training)
         distances, excluded = np.full((2, len(self._names)), np.nan)
         for peer, (share, distance) in used.items():
             distances[peer], excluded[peer] = distance, np.nan if share is None else max(0.0, 1 - share)

@@ -3,7 +3,10 @@
 import pytest
 
 from p2pnode.config.changes import ChangeDocument, next_genesis
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.leave_one_out import later_runs
 from p2pnode.storage.homes import run_changes
+from p2pnode.storage.homes.run_sets import enter_due_run, enter_run
 from p2pnode.storage.homes.runs import Runs
 from tests.faults.disk import Disk, Machine
 from tests.loopback import found_network
@@ -103,3 +106,23 @@ def test_deletion_takes_all_of_a_run_or_nothing_across_any_crash(site, crashes):
         assert contents(home) in (wanted, {})
         run_changes.delete(home, 1)
         assert (list(home.path.rglob("*.safetensors")), home.journal.read_bytes()) == ([], journal)
+
+
+@pytest.mark.parametrize("finished", [1, 3], ids=["to the first run without a site", "back to the main run"])
+def test_home_goes_on_in_its_set_across_any_crash(tmp_path, crashes, finished):
+    genesis, (home, _) = found_network(tmp_path, 2, recipe={"name": "consensus"}, scoring={"leave_one_out": True})
+    main = variant(genesis, 1, "a")
+    order, wanted = [main, *later_runs(main), main], {}
+    home.start.write_text("weights")
+    for number, one in enumerate(order[:finished], 1):
+        enter_run(home, one)
+        run_changes.keep_inputs(home, one)
+        wanted[number] = leave_files(home, one)
+    cases = 0
+    for _ in crashes(home, lambda: enter_due_run(home)):
+        cases += 1
+        enter_due_run(home)
+        assert (Genesis.load(home.genesis).network, home.start.read_text()) == (order[finished].network, "weights")
+        assert contents(home) == ({2: {}} | wanted)
+        assert at_top(home) == ({} if finished == 1 else wanted[1])
+    assert cases >= 10

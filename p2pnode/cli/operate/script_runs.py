@@ -18,6 +18,7 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import EXIT_FAILED, EXIT_GOOD, ConfigError
 from p2pnode.loop import environment
 from p2pnode.storage.homes.run_sets import enter_due_run, has_left
+from p2pnode.system import interrupts
 
 
 class _Script:
@@ -84,6 +85,7 @@ def run_script(home: Home, command: Sequence[str]) -> int:
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             if signal.getsignal(number) != signal.SIG_IGN:
                 handlers.callback(signal.signal, number, signal.signal(number, script.stop))
+        script.stopped |= interrupts.came()
         _advance(home)
         while not script.stopped:
             genesis = load_genesis(home, config)

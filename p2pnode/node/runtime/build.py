@@ -178,7 +178,9 @@ def build_node(
     vectors = _vector_store(home, genesis, length, outbox, log)
     phases = PhaseTimer(PHASES, rest="idle")
     names = [member.name for member in genesis.members]
-    history = History(names, me, recipe, genesis.f, length, time_share=config.monitoring_time_share)
+    history = History(
+        names, me, recipe, genesis.f, length, time_share=config.monitoring_time_share, left_out=genesis.left_out_index
+    )
     checkpoint = load_checkpoint(home.checkpoint, genesis.first_network, report, COPIED if recipe.consensus else ())
     watchers = Watchers(phases, history, log, on_step, stopped.is_set)
     round_worker = partial(RoundWorker, home, genesis, config, trainer, *watchers, opening=opening, examiner=examiner)

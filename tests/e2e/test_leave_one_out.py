@@ -1,0 +1,97 @@
+"""Real processes take all runs of a set, by one command at each site."""
+
+import json
+import sys
+
+import pytest
+import uvloop
+
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.site.home import Home
+from p2pnode.storage.homes.run_sets import RunSet
+from p2pnode.storage.homes.runs import Runs
+from tests.loopback import found_network, free_ports
+from tests.running_nodes import run_homes
+
+SCRIPT = """
+import os, sys, torch, p2pnode
+
+torch.manual_seed(0)
+model = torch.nn.Linear(2, 1)
+optimizer = torch.optim.Adam(model.parameters(), 0.1)
+x = torch.randn(8, 2) + ord(os.environ["P2PNODE_HOME"][-1]) % 2
+with p2pnode.attach(model, optimizer, steps=4) as network:
+    for _ in range(4):
+        (model(x) - 1).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+print("saves", model.bias.item())
+"""
+
+
+@pytest.fixture
+def start(forks, tmp_path):
+    with forks.within(tmp_path) as started:
+        yield started
+
+
+def models(home):
+    """The certified models of a home's set, by the site that each leaves out. The main run must be the present one."""
+    genesis = Genesis.load(home.genesis)
+    found = RunSet.of(Runs(home), genesis)
+    assert (genesis.left_out, found.main.present) == (None, True)
+    runs = {name: run.files for name, run in {"": found.main, **found.begun}.items() if run.finished}
+    assert all(json.loads(files.result.read_bytes())["certified"] for files in runs.values())
+    return {name: files.model.read_bytes() for name, files in runs.items()}
+
+
+def four_sites(folder, steps, **settings):
+    options = {"recipe": {"name": "consensus", "local_steps": 1}, "scoring": {"leave_one_out": True}}
+    return found_network(folder, 4, 1, steps=steps, **options, **settings)[1]
+
+
+def test_site_that_is_killed_in_the_third_run_comes_back_and_has_the_whole_set(tmp_path, start):
+    homes = four_sites(tmp_path, 5, start_wait_s=100.0, shutdown_grace_s=0.0)
+    *others, killed = (start("run", home.path) for home in homes)
+    killed.wait_for(r"(?s)site=node1.*connected.*connected.*connected")
+    killed.kill()
+    for node in (start("run", homes[3].path), *others):
+        node.ends()
+    first, *rest = map(models, homes)
+    assert (list(first), len(set(first.values()))) == (["", "node0", "node1", "node2", "node3"], 5)
+    assert rest == [first] * 3
+
+
+def test_site_that_was_away_for_a_whole_run_follows_its_peers(tmp_path, start):
+    homes = four_sites(tmp_path, 1, shutdown_grace_s=0.0)
+    uvloop.run(run_homes(homes[:3]))
+    for home in homes:
+        home.config.write_text(home.config.read_text().replace("start_wait_s = 0.0", "start_wait_s = 100.0"))
+    *others, late = (start("run", home.path) for home in homes)
+    assert "lacks the models of the runs that it missed" in late.ends(1).err
+    for node in others:
+        node.ends()
+    whole, own = models(homes[0]), models(homes[3])
+    assert (len(whole), own) == (5, {name: model for name, model in whole.items() if name})
+
+
+@pytest.mark.usefixtures("warm")
+def test_finished_script_gets_its_set_by_one_approval_and_keeps_its_own_results(tmp_path, start):
+    (tmp_path / "train.py").write_text(SCRIPT)
+    script, homes = ("--", sys.executable, "train.py"), [Home(tmp_path / "net" / name) for name in "ab"]
+    addresses = (f"--address={name}=127.0.0.1:{port}" for name, port in zip("ab", free_ports(2), strict=True))
+    start("init", "net", *addresses, "--local-steps=2", *script).ends()
+    assert "a script starts its node itself" in start("run", "net/a", "--stay", *script).ends(2).err
+    assert all(node.ends().out.count("saves") == 1 for node in [start("run", home.path, *script) for home in homes])
+    main = homes[0].model.read_bytes()
+
+    proposing = start("next", "propose", "net/a", "--leave-one-out")
+    assert "up to 2 times the time" in " ".join(start("next", "approve", "net/b", "--yes").ends().err.split())
+    assert "p2pnode run net/a -- python" in proposing.ends().out
+    unset = ("--", "env", "-u", "P2PNODE_LEFT_OUT", *script[1:])
+    assert "start the script by `p2pnode run" in start("run", "net/a", *unset).wait_for("(?s)ConfigError.*SCRIPT")[0]
+
+    assert not any("saves" in node.ends().out for node in [start("run", home.path, *script) for home in homes])
+    first, second = map(models, homes)
+    assert (first == second, list(first), first[""], len(set(first.values()))) == (True, ["", "a", "b"], main, 3)
+    assert "has begun the runs" in start("next", "propose", "net/a", "--leave-one-out").ends(2).err
