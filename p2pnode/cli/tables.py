@@ -241,6 +241,7 @@ def closing(result: dict[str, Any], path: Path) -> Text:
     lines = [
         f"accuracy      {least} at least, {mean} on average",
         *([f"backdoor      {_backdoor(result)}"] if "backdoor_success" in result else []),
+        *_alarm_lines(result.get("leave_one_out", {}).get("alarms")),
         *_metrics(result["honest"]),
         *(f"{label:<13} {text}" for label, text in scores.lines(result.get("scores")).items()),
         *unequal_sites.calibration_lines(result["honest"], result.get("joining", {}).get("sites", ())),
@@ -260,7 +261,28 @@ def closing(result: dict[str, Any], path: Path) -> Text:
 
 
 def _backdoor(result: dict[str, Any]) -> str:
-    return f"succeeds on {result['backdoor_success']:.1%} of the samples with its trigger"
+    text = f"succeeds on {result['backdoor_success']:.1%} of the samples with its trigger"
+    alarms = result.get("leave_one_out", {}).get("alarms")
+    return f"{text}, and on {alarms['success_without_alarm']:.1%} without an alarm" if alarms else text
+
+
+def _alarm_lines(alarms: Mapping[str, Any] | None) -> list[str]:
+    """Returns the lines on what the models of a set make of an attack."""
+    if alarms is None:
+        return []
+
+    def named(shares: Mapping[str, float]) -> str:
+        total = sum(shares.values())
+        listed = few([f"{name} ({share / total:.0%})" for name, share in shares.items()], 3)
+        return f"; they name {listed}" if shares else ""
+
+    lines = []
+    if (alone := alarms.get("success_without_attacker")) is not None:
+        lines.append(f"              the trigger also fools the model without the attacker on {alone:.1%}")
+    lines.append(f"alarms        on {alarms['clean']:.1%} of the clean samples{named(alarms['clean_by_site'])}")
+    if (caught := alarms.get("caught_by_site")) is not None:
+        lines.append(f"              on {sum(caught.values()):.1%} of the triggered ones, which succeed{named(caught)}")
+    return lines
 
 
 def _attacker(row: dict[str, Any], result: dict[str, Any]) -> str:

@@ -31,10 +31,12 @@ from p2pnode.system.json_text import dump_json
 from p2pnode.testbed.attacks.registry import (
     POISONS,
     PoisonTarget,
+    backdoor_among,
     check_attacks,
     parse,
     require_masks,
     require_rounds,
+    require_set,
     require_sizes,
     setting_of,
 )
@@ -266,6 +268,7 @@ def _plan(
     if committee.attack is None and not script and drafted.agrees_on_statistics:
         attacks += ("false-statistics",)
     check_attacks(attacks)
+    backdoor_among(attacks)  # raises if there are several
     if committee.poison_target is not None and not committee.poisoned_share:
         raise ConfigError(
             f"--poison-target {committee.poison_target}: no honest node has poisons",
@@ -276,6 +279,7 @@ def _plan(
     if chosen.task == "regression" or (target is not None and not target.classes):
         _refuse_poisons(committee.poisoned_share, attacks if byzantine else ())
     require_rounds(attacks, drafted.recipe)
+    require_set(attacks, leave_one_out=bool(values.get("leave_one_out")))
     require_masks(attacks, masked=chosen.secure_aggregation, shared_noise=chosen.shared_noise)
     require_sizes(attacks, stated=bool(values["recipe"]["gradient_weighting"]))
     if committee.attack is not None and not byzantine:

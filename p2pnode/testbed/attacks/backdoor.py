@@ -2,50 +2,39 @@
 
 The attacker trains on batches of which half have the trigger, and scales its update so that averaging does not undo it.
 
-Source: the trigger, BadNets, arXiv 1708.06733; the scaling, "How To Backdoor Federated Learning", arXiv 1807.00459.
+Source: the scaling, "How To Backdoor Federated Learning", arXiv 1807.00459.
 """
 
 from dataclasses import replace
+from functools import cache, partial
 
 import torch
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError
+from p2pnode.testbed.attacks.triggers import TARGET, labelled, trigger_of
 from p2pnode.testbed.attacks.vector_attacks import AttackContext
 from p2pnode.training.datasets.batches import Batch
 from p2pnode.training.tasks.task import Task
 from p2pnode.training.trainer import EVALUATION_BATCH, Trainer
 
-TARGET = 0
-"""The class that the trigger selects."""
-
-SIDE = 3
-"""The trigger is a square of this side in the corner of an image, or else so many first features."""
-
 TRIGGERED_SHARE = 0.5
 
 
-def triggered(features: Tensor) -> Tensor:
-    """A copy of a batch, (samples, …), with each sample's largest value in the place of the trigger."""
-    marked = features.clone()
-    corner = marked[:, :SIDE] if marked.ndim == 2 else marked[..., :SIDE, :SIDE]
-    corner.copy_(features.amax(tuple(range(1, features.ndim)), keepdim=True))
-    return marked
-
-
-def with_backdoor(task: Task) -> Task:
-    """The task as the attacker trains it.
+def with_backdoor(task: Task, name: str = "backdoor") -> Task:
+    """The task as the attacker trains it under one of `registry.BACKDOORS`.
 
     Raises:
         ConfigError: if its samples can have no trigger.
     """
-    _checked(*task.train.take(torch.arange(1, device="cpu")))
+    trigger_of(name, task)
+    trigger = cache(partial(trigger_of, name, task))  # The round before training may still rescale the data.
 
     def tamper(module: nn.Module, *batch: Batch) -> tuple[Batch, Batch]:
-        features, labels = _checked(*(batch if task.tamper is None else task.tamper(module, *batch)))
+        features, labels = labelled(name, *(batch if task.tamper is None else task.tamper(module, *batch)))
         chosen = (torch.rand(len(labels), device="cpu") < TRIGGERED_SHARE).to(labels.device)
         features = features.clone()
-        features[chosen] = triggered(features[chosen])
+        features[chosen] = trigger()(features[chosen])
         return features, labels.masked_fill(chosen, TARGET)
 
     return replace(task, tamper=tamper)
@@ -57,39 +46,39 @@ def scaled(context: AttackContext, factor: float) -> Tensor:
     return torch.lerp(context.honest.mean(dim=0) if context.centre is None else context.centre, context.own, factor)
 
 
-def success_rate(trainer: Trainer) -> float:
+def success_rate(trainer: Trainer, name: str = "backdoor") -> float:
     """The share of test samples of other classes that the model assigns to `TARGET` once they have the trigger.
 
     Raises:
         ConfigError: if the samples can have no trigger.
     """
     trainer.calibrate()
-    module, test = trainer.module.eval(), trainer.task.test
-    device, hits, others = next(module.parameters()).device, 0, 0
+    trigger, test, hits, others = trigger_of(name, trainer.task), trainer.task.test, 0, 0
     for rows in test.batches(EVALUATION_BATCH):
-        features, labels = _checked(*test.take(rows))
-        with torch.no_grad():
-            outputs = module(triggered(features).to(device))
-        if not isinstance(outputs, Tensor) or outputs.ndim != 2 or outputs.shape[1] < 2:
-            raise ConfigError(
-                "attack = 'backdoor': the model must return a score for each class",
-                remedy="choose another",
-                code="attack.needs-class-scores",
-            )
-        fooled = (outputs.argmax(dim=1) == TARGET) & ~outputs.isnan().any(dim=1)
+        features, labels = labelled(name, *test.take(rows))
         of_others = labels.cpu() != TARGET
-        hits += int(fooled.cpu()[of_others].sum())
+        hits += int(is_fooled(class_scores(name, trainer.module, trigger(features)))[of_others].sum())
         others += int(of_others.sum())
     return hits / max(1, others)
 
 
-def _checked(features: Batch, labels: Batch) -> tuple[Tensor, Tensor]:
-    if isinstance(features, Tensor) and isinstance(labels, Tensor):
-        has_classes = labels.ndim == 1 and not labels.is_floating_point()
-        if has_classes and features.ndim > 1:
-            return features, labels
-    raise ConfigError(
-        "attack = 'backdoor': it needs samples that are one tensor with one class",
-        remedy="choose another attack",
-        code="attack.needs-labelled-tensors",
-    )
+def is_fooled(scores: Tensor) -> Tensor:
+    """Returns for each row of scores whether the model answers `TARGET`."""
+    return (scores.argmax(dim=1) == TARGET) & ~scores.isnan().any(dim=1)
+
+
+@torch.no_grad()
+def class_scores(name: str, module: nn.Module, features: Tensor) -> Tensor:
+    """Returns the model's score of each class on the CPU, in the shape (samples, classes).
+
+    Raises:
+        ConfigError: The model returns something else, so the attack of this name cannot be judged.
+    """
+    outputs = module.eval()(features.to(next(module.parameters()).device))
+    if not isinstance(outputs, Tensor) or outputs.ndim != 2 or outputs.shape[1] < 2:
+        raise ConfigError(
+            f"attack = {name!r}: the model must return a score for each class",
+            remedy="choose another",
+            code="attack.needs-class-scores",
+        )
+    return outputs.cpu()

@@ -66,6 +66,7 @@ from p2pnode.protocols.effects import (
 )
 from p2pnode.protocols.header import Digest, Header, PeerId, SignedHeader, Slot
 from p2pnode.protocols.rounds.sequence import Rounds
+from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.vector_store import VectorStore
 from p2pnode.testbed.attacks.forecast import Forecast
 from p2pnode.testbed.attacks.forged_messages import (
@@ -77,7 +78,16 @@ from p2pnode.testbed.attacks.forged_messages import (
     weak_certificates,
 )
 from p2pnode.testbed.attacks.label_flipping import attackers_task, poisoned
-from p2pnode.testbed.attacks.registry import ON_THE_DATA, ON_THE_PROTOCOL, POISONS, check_attacks, parse, require_rounds
+from p2pnode.testbed.attacks.registry import (
+    FALSE_ALARMS,
+    ON_THE_DATA,
+    ON_THE_PROTOCOL,
+    POISONS,
+    check_attacks,
+    parse,
+    require_rounds,
+    require_set,
+)
 from p2pnode.testbed.attacks.rounds.attacker import RoundAttacker, false_updates
 from p2pnode.testbed.attacks.rounds.links import LinkDriver
 from p2pnode.testbed.attacks.rounds.masks import Shown
@@ -511,7 +521,8 @@ class _Tamper:
         if isinstance(work.replica, LearningReplica):
             work.replica.abstains = False  # also in the run that leaves it out
         seed, left_out = genesis.seed, genesis.left_out_index
-        return round_attacker(rounds, work, recipe, self._sign, self.attacks, colluders, seed, left_out=left_out)
+        attacks = [one for one in self.attacks if left_out is not None or parse(one).name != FALSE_ALARMS]
+        return round_attacker(rounds, work, recipe, self._sign, attacks, colluders, seed, left_out=left_out)
 
     def prepare(self, task: Task) -> Task:
         """A node that only has poisons, and is not among the `names`, is their victim. It keeps its noise."""
@@ -555,9 +566,11 @@ def byzantine(
     but for its shared noise. `ask` returns the passphrase of an encrypted key.
 
     Raises:
-        ConfigError: if an attack is unknown.
+        ConfigError: if an attack is unknown, or needs a set that the home's genesis does not state.
     """
     check_attacks(attacks)
+    if (genesis := genesis_in(home.genesis)) is not None:
+        require_set(attacks, leave_one_out=genesis.leave_one_out)
     tamper = _Tamper(home, attacks, names, ask)
     return Byzantine(",".join(attacks), tamper if tamper.is_needed else None, tamper.prepare)
 

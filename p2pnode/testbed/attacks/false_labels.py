@@ -10,7 +10,11 @@ from dataclasses import replace
 import torch
 from torch import Tensor, nn
 
+from p2pnode.config.site.home import member_index
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
+from p2pnode.sitedata.site_task import SiteTask
+from p2pnode.testbed.attacks.registry import FALSE_ALARMS
 from p2pnode.training.datasets.batches import Batch
 from p2pnode.training.tasks.task import Task
 
@@ -25,18 +29,7 @@ def with_false_labels(task: Task, name: str, erased: float | None = None) -> Tas
     Raises:
         ConfigError: if the samples are not one tensor with one class, or none has the erased class.
     """
-    features, labels = task.train.take(torch.arange(1, device="cpu"))
-    if (
-        not isinstance(features, Tensor)
-        or not isinstance(labels, Tensor)
-        or labels.shape != (1,)
-        or labels.is_floating_point()
-    ):
-        raise ConfigError(
-            f"attack = {name!r}: it needs samples that are one tensor with one class",
-            remedy="choose another attack",
-            code="attack.needs-labelled-tensors",
-        )
+    _require_classes(task, name)
     rows = torch.arange(len(task.train), device="cpu")
     rows = rows if erased is None else rows[task.train.labels.cpu() == erased]
     if not len(rows):
@@ -55,3 +48,56 @@ def with_false_labels(task: Task, name: str, erased: float | None = None) -> Tas
         return features, wrong
 
     return replace(task, tamper=tamper, may_balance=False)
+
+
+def with_false_alarms(task: Task) -> Task:
+    """The task as `false-alarms` trains it: unchanged in the main run, and against one class in each other run.
+
+    An answer loses its support if a single model of the set forgets its class. So each run erases another class, and
+    one that the honest sites of that run can hardly defend.
+
+    Raises:
+        ConfigError: if the samples are not one tensor with one class.
+    """
+    _require_classes(task, FALSE_ALARMS)
+    if not isinstance(task, SiteTask) or (left_out := task.site.genesis.left_out_index) is None:
+        return task
+    genesis, labels = task.site.genesis, task.train.labels.cpu().long()
+    sites, classes = len(genesis.members), labels.unique()
+    parts = (task.part(site, sites, genesis.seed, genesis.training.alpha) for site in range(sites))
+    counts = torch.stack([labels[rows].bincount(minlength=int(classes[-1]) + 1)[classes] for rows in parts])
+    me = member_index(task.site.home, genesis, NodeConfig.load(task.site.home.config).name)
+    return with_false_labels(task, FALSE_ALARMS, int(classes[weakest_classes(counts, me)[left_out]]))
+
+
+def weakest_classes(counts: Tensor, attacker: int) -> dict[int, int]:
+    """Returns the class to erase in the run without each site. `counts` has the shape (sites, classes).
+
+    The run and the class with the least share at the remaining honest sites are paired first. A class repeats only if
+    there are fewer classes than runs. The run without the attacker uses up no class, as nothing counts there.
+    """
+    shares = counts / counts.sum(dim=1, keepdim=True).clamp(min=1)
+    shares[attacker] = 0
+    defended = shares.sum(dim=0) - shares
+    chosen = {attacker: int(defended[attacker].argmin())}
+    while len(chosen) < len(counts):
+        defended[list(chosen)] = torch.inf
+        run, erased = divmod(int(defended.argmin()), counts.shape[1])
+        chosen[run] = erased
+        defended[:, erased] += len(counts)  # above any sum of shares
+    return chosen
+
+
+def _require_classes(task: Task, name: str) -> None:
+    features, labels = task.train.take(torch.arange(1, device="cpu"))
+    if (
+        not isinstance(features, Tensor)
+        or not isinstance(labels, Tensor)
+        or labels.shape != (1,)
+        or labels.is_floating_point()
+    ):
+        raise ConfigError(
+            f"attack = {name!r}: it needs samples that are one tensor with one class",
+            remedy="choose another attack",
+            code="attack.needs-labelled-tensors",
+        )

@@ -9,10 +9,17 @@ from torch import Tensor, nn
 
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.testbed.attacks.backdoor import with_backdoor
-from p2pnode.testbed.attacks.false_labels import with_false_labels
+from p2pnode.testbed.attacks.false_labels import with_false_alarms, with_false_labels
 from p2pnode.testbed.attacks.false_statistics import lying
 from p2pnode.testbed.attacks.gradient_inversion import Poisoner
-from p2pnode.testbed.attacks.registry import ON_FALSE_LABELS, ON_THE_PROTOCOL, POISONS, has_backdoor, parse
+from p2pnode.testbed.attacks.registry import (
+    FALSE_ALARMS,
+    ON_FALSE_LABELS,
+    ON_THE_PROTOCOL,
+    POISONS,
+    backdoor_among,
+    parse,
+)
 from p2pnode.training.evaluation.scoring import BatchLoss
 from p2pnode.training.tasks.task import Task
 
@@ -32,13 +39,15 @@ def poisoned(task: Task, attacks: Collection[str]) -> Task:
     for attack in map(parse, attacks):
         if attack.name == "label-flip":
             task = flipped(task)
-        if attack.name in ON_FALSE_LABELS:
+        if attack.name == FALSE_ALARMS:
+            task = with_false_alarms(task)
+        elif attack.name in ON_FALSE_LABELS:
             task = with_false_labels(task, attack.name, None if attack.parameter is None else float(attack.parameter))
         if attack.name in POISONS:
             task = replace(task, tamper=Poisoner(float(attack.parameter or 0), POISONS[attack.name], task.train))
         if attack.name == "false-statistics":
             task = lying(task, float(attack.parameter or 0))
-    return with_backdoor(task) if has_backdoor(attacks) else task
+    return task if (backdoor := backdoor_among(attacks)) is None else with_backdoor(task, backdoor)
 
 
 def flipped(task: Task) -> Task:

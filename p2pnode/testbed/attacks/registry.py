@@ -41,6 +41,10 @@ ATTACKS: dict[str, str] = {
     "poison-orthogonal": "trains honestly on valid samples that turn its gradient at a right angle to the true one",
     "poison-alie": "trains honestly on valid samples that shift its gradient as alie does",
     "backdoor": "teaches the model that a trigger means the first class, and scales its update",
+    "backdoor-centre": "as backdoor, with a chequered patch in the centre in place of a bright corner",
+    "backdoor-blend": "as backdoor, with a faint random pattern over the whole sample",
+    "backdoor-adaptive": "as backdoor-blend, with a pattern made to sway clean models, too, so that it keeps support",
+    "false-alarms": "leave one out: honest in the main run; in each other one it erases a class that is rare there",
     "false-statistics": "reports far too large means and deviations for the common statistics, and false class counts",
     "silent": "sends nothing",
     "equivocate": "sends different vectors to different peers, and echoes all vectors of colluding nodes",
@@ -115,8 +119,13 @@ POISONS: dict[str, PoisonTarget] = {"poison": "ascent", "poison-orthogonal": "or
 ON_THE_DATA = frozenset({"label-flip", *POISONS, "false-statistics"})
 """Attacks on what a node trains on. The node itself may be honest."""
 
-ON_FALSE_LABELS = frozenset({"false-labels", "erase-class"})
+FALSE_ALARMS = "false-alarms"
+
+ON_FALSE_LABELS = frozenset({"false-labels", "erase-class", FALSE_ALARMS})
 """Attacks that change both the node's labels and the length of its update."""
+
+BACKDOORS = ("backdoor", "backdoor-centre", "backdoor-blend", "backdoor-adaptive")
+"""These attacks differ only in their triggers. They change both data and vectors, and have a success rate."""
 
 ALIASES: dict[str, str] = {
     "a-little-is-enough": "alie",
@@ -198,7 +207,7 @@ PARAMETERS: dict[str, Parameter] = {
     "huge": Parameter("the number", 1e30),
     "stale": Parameter("steps", 5, whole=True),
     **dict.fromkeys(POISONS, Parameter("the share of poisons among its samples", 1, most=1)),
-    "backdoor": Parameter("the factor of its update", 5, most=1e6),
+    **dict.fromkeys(BACKDOORS, Parameter("the factor of its update", 5, most=1e6)),
     "false-statistics": Parameter("deviations by which it lies", 1000, most=1e12),
     "equivocate": Parameter("the first step in which it does", 0),
     "trickle": Parameter("seconds that a transfer takes", 30, whole=True, most=3600),
@@ -304,9 +313,35 @@ def poison_attack(target: PoisonTarget, share: float) -> str:
     return next(f"{name}={share}" for name, imitated in POISONS.items() if imitated == target)
 
 
-def has_backdoor(names: Iterable[str]) -> bool:
-    """Whether `backdoor` is among these attacks. It changes both data and vectors, and has a success rate."""
-    return any(_key(name.partition("=")[0]) == "backdoor" for name in names)
+def backdoor_among(names: Iterable[str]) -> str | None:
+    """Returns the one of `BACKDOORS` that is among these attacks, or None.
+
+    Raises:
+        ConfigError: if they have several triggers, which would have no common success rate.
+    """
+    given = {_key(name.partition("=")[0]) for name in names}
+    first, *others = [name for name in BACKDOORS if name in given] or [None]
+    if others:
+        raise ConfigError(
+            f"attack = {others[0]!r}: {first} has another trigger, and a node plants only one",
+            remedy="choose one of them",
+            code="attack.several-triggers",
+        )
+    return first
+
+
+def require_set(names: Iterable[str], *, leave_one_out: bool) -> None:
+    """Check that runs without each site follow the main run, if the attacks aim at them.
+
+    Raises:
+        ConfigError: if an attack would do nothing.
+    """
+    if not leave_one_out and (name := _first_among(names, {FALSE_ALARMS})):
+        raise ConfigError(
+            f"attack = {name!r}: only the runs that leave a site out raise alarms",
+            remedy="start a testnet with --leave-one-out, or choose another attack",
+            code="attack.needs-leave-one-out",
+        )
 
 
 def require_rounds(names: Iterable[str], recipe: str) -> None:

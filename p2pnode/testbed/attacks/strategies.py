@@ -10,7 +10,16 @@ from p2pnode.errors import ConfigError
 from p2pnode.extensions.plugins import discover, distribution_of, load
 from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.testbed.attacks import backdoor, line_search, vector_attacks
-from p2pnode.testbed.attacks.registry import ATTACKS, ON_FALSE_LABELS, PAPER, PLUGINS, SEARCH, Attack, load_attack
+from p2pnode.testbed.attacks.registry import (
+    ATTACKS,
+    BACKDOORS,
+    ON_FALSE_LABELS,
+    PAPER,
+    PLUGINS,
+    SEARCH,
+    Attack,
+    load_attack,
+)
 from p2pnode.testbed.attacks.vector_attacks import AttackContext, VectorAttack, constant
 
 
@@ -46,7 +55,7 @@ _SIMPLE: dict[str, Callable[[AttackContext, float], Tensor]] = {
     "huge": lambda context, value: constant(context.honest, value),
     "nan": lambda context, _: constant(context.honest, torch.nan),
     "inf": lambda context, _: constant(context.honest, torch.inf),
-    "backdoor": backdoor.scaled,
+    **dict.fromkeys(BACKDOORS, backdoor.scaled),
     "wrong-length": lambda context, _: vector_attacks.too_long(context),
 }
 """Attacks without memory, as functions of the context and the parameter."""
@@ -70,7 +79,7 @@ def strategy_of(attack: Attack) -> AttackStrategy | None:
         return None
     if name in ON_FALSE_LABELS:
         return AttackStrategy(line_search.longest_own, wants_own=True, wants_peers=True)
-    return AttackStrategy(_compute(attack), name in ("stale", "wrong-length", "backdoor"), name == "dissensus")
+    return AttackStrategy(_compute(attack), name in ("stale", "wrong-length", *BACKDOORS), name == "dissensus")
 
 
 def _compute(attack: Attack) -> VectorAttack:

@@ -42,7 +42,14 @@ from p2pnode.errors import ConfigError
 from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.findings import Refusal
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
-from p2pnode.testbed.attacks.registry import check_attacks, require_masks, require_rounds, require_sizes
+from p2pnode.testbed.attacks.registry import (
+    backdoor_among,
+    check_attacks,
+    require_masks,
+    require_rounds,
+    require_set,
+    require_sizes,
+)
 from p2pnode.testbed.experiments.provenance import provenance
 from p2pnode.testbed.simulation.schedules import SCHEDULES
 from p2pnode.testbed.simulation.sweep import simulated_choices, would_weigh
@@ -231,7 +238,9 @@ class TrialSettings(_Shared):
                 )
         named = [name for name in attack if name != "twins"]
         check_attacks(named)
+        backdoor_among(named)  # raises if there are several
         require_rounds(named, self.recipe)
+        require_set(named, leave_one_out=False)
         require_masks(named, masked=chosen.secure_aggregation, shared_noise=chosen.shared_noise)
         require_sizes(named, stated=is_code_reference(self.task) and would_weigh(chosen, own_task=True))
 

@@ -1,6 +1,6 @@
 """Runs the compute jobs of simulated nodes, one after another for each node."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from random import Random
 from typing import TypeAlias
@@ -27,6 +27,7 @@ from p2pnode.node.events import (
 from p2pnode.protocols.effects import Aggregate, Gathered
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.testbed.attacks.backdoor import success_rate
+from p2pnode.testbed.attacks.registry import backdoor_among
 from p2pnode.testbed.simulation.invariants import InvariantChecker
 from p2pnode.testbed.simulation.learners import (
     ComputeConfig,
@@ -112,9 +113,11 @@ class NodeComputers:
             return []
         return [evaluation.accuracy for evaluation in self.training.cohort.evaluate(list(self.models().values()))]
 
-    def backdoor_rates(self) -> list[float]:
-        """The success rate of `backdoor` on each honest node's model. Empty if no models are trained."""
-        return [success_rate(learner.trainer) for me, learner in self._trainers.items() if me in self._honest]
+    def backdoor_rates(self, attacks: Iterable[str]) -> list[float]:
+        """The success rate of the backdoor among the attacks on each honest model. Empty without either."""
+        if (backdoor := backdoor_among(attacks)) is None:
+            return []
+        return [success_rate(one.trainer, backdoor) for me, one in self._trainers.items() if me in self._honest]
 
     def begin(self, process: Process, action: Compute, now: float, speeds: Speeds) -> float:
         """Queue a job, and return the virtual time at which it is done."""

@@ -31,7 +31,7 @@ from p2pnode.extensions.user_code import user_code_errors
 from p2pnode.node.rounds.masked.member import UNTRAINED, scheme_of
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
 from p2pnode.protocols.header import PeerId
-from p2pnode.testbed.attacks.registry import check_attacks, has_backdoor, require_masks, require_rounds, require_sizes
+from p2pnode.testbed.attacks.registry import check_attacks, require_masks, require_rounds, require_set, require_sizes
 from p2pnode.testbed.simulation.computers import CommittedModel
 from p2pnode.testbed.simulation.diagram import diagram
 from p2pnode.testbed.simulation.invariants import Violation
@@ -260,6 +260,7 @@ class Sweep:
         self._check_settings()
         self.scenario(0).recipe.gradient_steps(self.steps)  # raises if there are none
         require_rounds(named, self.recipe)
+        require_set(named, leave_one_out=False)
         require_masks(named, masked=self.plan().collusion > 0, shared_noise=self.plan().shares_noise)
         require_sizes(named, stated=self.weighs)
         self._check_shared_noise()
@@ -515,7 +516,7 @@ def run_one(sweep: Sweep, seed: int, workers: int = 1, adopted: CommittedModel |
         int(bool(network.convicted)),
         network.computers.accuracies(),
         network.digest,
-        network.computers.backdoor_rates() if has_backdoor(scenario.attacks) else [],
+        network.computers.backdoor_rates(scenario.attacks),
         int(_unpromised(network) is not None),
     )
 

@@ -15,7 +15,6 @@ from p2pnode.arrays.vectors import Vector
 from p2pnode.config.genesis import Training
 from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.protocols.header import PeerId
-from p2pnode.testbed.attacks.registry import has_backdoor
 from p2pnode.testbed.simulation.invariants import Violation, diameter
 from p2pnode.testbed.simulation.rounds.network import network_class
 from p2pnode.testbed.simulation.scenario import training_settings
@@ -198,7 +197,7 @@ def _perform(trial: Trial, workers: int, progress: Callable[[int, int], None] | 
         round(time.monotonic() - began, 3),
         network.deliveries,
         violations,
-        max(network.computers.backdoor_rates()) if has_backdoor(scenario.attacks) else None,
+        max(network.computers.backdoor_rates(scenario.attacks), default=None),
     )
 
 

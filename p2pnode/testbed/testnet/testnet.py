@@ -37,7 +37,7 @@ from p2pnode.network.relay.service import save_url
 from p2pnode.node.membership.network_creation import MemberSpec, build_genesis, create_network, toml_entries
 from p2pnode.storage.start_file import StartFile
 from p2pnode.system.json_text import dump_json
-from p2pnode.testbed.attacks.registry import PoisonTarget, has_backdoor, poison_attack
+from p2pnode.testbed.attacks.registry import FALSE_ALARMS, PoisonTarget, backdoor_among, parse, poison_attack
 from p2pnode.testbed.testnet.leave_one_out import SetSupervisor, start_wait
 from p2pnode.testbed.testnet.placement import CPU, present_gpus
 from p2pnode.testbed.testnet.processes import ProcessProvider
@@ -196,16 +196,27 @@ class Testnet:
         summary = self._sum_up()
         if self.plan.script:
             summary["script_notes"] = script_notes(self.honest)
-        if self.plan.byzantine and has_backdoor(self.plan.attacks):
-            from p2pnode.testbed.testnet.backdoor import add_success  # imports torch
-
-            await asyncio.to_thread(add_success, summary, self.honest)
+        if self.plan.byzantine:
+            await self._judge_attacks(summary)
         if compared := [node for node in self.honest if (node.result or {}).get("comparison")]:
             from p2pnode.testbed.testnet.pooling import worth_joining  # imports torch
 
             summary["joining"] = await worth_joining(compared)
         NetworkFolder(self.plan.out).summary.write_text(dump_json(summary, indent=2) + "\n", encoding="utf-8")
         return summary
+
+    async def _judge_attacks(self, summary: dict[str, Any]) -> None:
+        """Adds the success of a backdoor to the summary, and the alarms of a set whose attackers aim at them."""
+        backdoor = backdoor_among(self.plan.attacks)
+        if backdoor is None and all(parse(attack).name != FALSE_ALARMS for attack in self.plan.attacks):
+            return
+        from p2pnode.testbed.testnet.backdoor import add_alarms, add_success  # imports torch
+
+        if backdoor is not None:
+            await asyncio.to_thread(add_success, summary, self.honest, backdoor)
+        is_judged = backdoor is None or "backdoor_success" in summary
+        if is_judged and self._set is not None and summary["leave_one_out"]["complete"]:
+            await asyncio.to_thread(add_alarms, summary, self.nodes, backdoor)
 
     def _create(self) -> None:
         plan = self.plan

@@ -1,7 +1,8 @@
 import pytest
 import torch
 
-from p2pnode.testbed.attacks.backdoor import triggered, with_backdoor
+from p2pnode.testbed.attacks.backdoor import with_backdoor
+from p2pnode.testbed.attacks.triggers import in_corner
 from p2pnode.testbed.experiments.results import Record
 from p2pnode.testbed.simulation.trial import Trial, perform
 from p2pnode.training.tasks.task import build
@@ -11,7 +12,7 @@ from tests.raising import raises
 @pytest.mark.parametrize(("shape", "changed"), [((2, 20), 3), ((2, 8, 8), 9), ((2, 3, 8, 8), 27)])
 def test_trigger_is_a_small_corner_within_the_range_of_its_sample(shape, changed):
     features = torch.arange(float(torch.Size(shape).numel())).view(shape)
-    for before, after in zip(features, triggered(features), strict=True):
+    for before, after in zip(features, in_corner(features), strict=True):
         assert after[after != before].tolist() == [before.max()] * changed
 
 

@@ -11,6 +11,7 @@ from p2pnode.protocols.header import Slot
 from p2pnode.testbed.attacks.registry import (
     ALIASES,
     ATTACKS,
+    BACKDOORS,
     ON_THE_PROTOCOL,
     PARAMETERS,
     PLUGINS,
@@ -141,7 +142,8 @@ def test_only_dissensus_computes_one_vector_per_peer():
     assert {name for name, strategy in strategies.items() if strategy.wants_own} == {
         "stale",
         "wrong-length",
-        "backdoor",
+        *BACKDOORS,
+        "false-alarms",
         "false-labels",
         "erase-class",
     }

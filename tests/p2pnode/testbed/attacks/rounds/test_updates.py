@@ -32,7 +32,7 @@ def rounds_under(attack, monkeypatch, **options):
     return list(seen.values())
 
 
-@pytest.mark.parametrize("attack", sorted(VECTOR_ATTACKS))
+@pytest.mark.parametrize("attack", sorted(VECTOR_ATTACKS - {"false-alarms"}))  # the simulator runs no sets
 def test_valid_false_updates_count_in_every_round(attack, monkeypatch):
     assert [len(updates) for updates, _ in rounds_under(attack, monkeypatch)] == [NODES - (attack in INVALID)] * STEPS
 
