@@ -45,6 +45,7 @@ from benchmarks import (  # noqa: F401  registers its commands
     trace,
 )
 from benchmarks.app import run
+from benchmarks.backdoors import sets  # noqa: F401  registers its command
 from benchmarks.quality import attacked, gap, weighting_cost  # noqa: F401  registers its commands
 
 run()
