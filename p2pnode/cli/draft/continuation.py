@@ -113,11 +113,14 @@ class Certified:
 
 
 def certified_models(home: Home) -> Iterator[Certified]:
-    """Those of a home, the latest first. A run that has got more steps keeps the one that it had."""
+    """Those of a home, the latest first. A run that has got more steps keeps the one that it had.
+
+    The model of a run that leaves a site out is not the network's, and so is not among them.
+    """
     for run in sorted(Runs(home).all, key=lambda run: (run.present, run.number), reverse=True):
         for files in () if run.entry.deleted else (run.files, *reversed(run.earlier_ends().values())):
             genesis = run.genesis if files is run.files else Genesis.load(files.genesis)
-            if genesis is not None and files.model.exists() and files.model_certificate.exists():
+            if genesis and not genesis.left_out and files.model.exists() and files.model_certificate.exists():
                 yield Certified(run.number, files, genesis, extended=files is not run.files)
 
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from p2pnode.cli.draft.continuation import certified_models
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.leave_one_out import later_runs, without
 from p2pnode.config.site.node_config import NodeConfig
@@ -71,6 +72,14 @@ def test_mended_address_holds_in_all_later_runs(tmp_path):
     first.model_copy(update={"members": moved}).save(home.genesis)
     remaining(home)
     assert Genesis.load(home.genesis) == main.model_copy(update={"members": moved})
+
+
+def test_no_experiment_continues_a_model_without_a_site(tmp_path):
+    _, home = begun(tmp_path)
+    finish(home)
+    enter_due_run(home)
+    finish(home)
+    assert [model.number for model in certified_models(home)] == [1]
 
 
 def test_next_experiment_ends_an_incomplete_set(tmp_path):
