@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from statistics import median_high
 
+from p2pnode.aggregation import registry as rules
 from p2pnode.aggregation.weight_cap import weight_cap
 from p2pnode.config import class_shares as shares
 from p2pnode.config.consensus import COORDINATE_RULES
@@ -42,7 +43,7 @@ def gradient_weighting(c: Choices, _tell: Tell) -> bool | None:
 
 def weighs_by_default(c: Choices) -> bool:
     """A trimmed mean or a median would drop the one site that knows a weight, after its peers have made room for it."""
-    trims = c.rule is not None and c.rule.rpartition("+")[2] in COORDINATE_RULES
+    trims = c.rule is not None and rules.find(c.rule).name.rpartition("+")[2] in COORDINATE_RULES
     return bool(c.rounds and c.facts.coded and not (c.secure_aggregation or c.privacy or trims))
 
 

@@ -28,7 +28,7 @@ class Factors:
     The f largest and the f smallest sizes of each row and of each column are replaced by the next, but never the site's
     own. So a false size of a row or a column counts as one between two honest ones. All factors are then lowered alike,
     if the sites' mean size over the whole model is below the site's own. With n sites of equal weight, each factor lies
-    between 0 and n. It is 1 where the honest sites are alike.
+    between 0 and n. All are 1 if the honest sites are alike everywhere.
 
     The object is the `Scaling` of one update; see `p2pnode.training.parameters.transfers`.
 
@@ -53,7 +53,7 @@ class Factors:
         ]
         self._parts = [part for part, is_whole in shared if not is_whole]
         self._stops = [part.weights.stop for part in self._parts]
-        self._codes = _winsorized(stated, f)
+        self._codes = _winsorized(form.aligned(stated), f)
         self._inflation = self._own_over_mean([part for part, _ in shared])
         self._memory: dict[int, Tensor] = {}
         self._squares: list[tuple[float, float]] = []
@@ -62,8 +62,9 @@ class Factors:
     def _own_over_mean(self, parts: Sequence[Part]) -> float:
         """Returns the sum of the site's own sizes in these tensors, divided by that of the mean sizes, or else 1.
 
-        Each site scales its sizes to the same mean. So more than 1 results from replacing sizes, above all beside tiny
-        false ones. It would lengthen all honest updates at once, which acts as a learning rate that nobody has tuned.
+        Each site scales its sizes to the same mean. So more than 1 results from replacing sizes: beside tiny false
+        ones, and also where honest sites have large sizes in rows of their own. It would lengthen all honest updates
+        at once, which acts as a learning rate that nobody has tuned.
         """
         own = mean = 0.0
         for part in parts:

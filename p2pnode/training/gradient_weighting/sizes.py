@@ -104,6 +104,35 @@ class SizeFormat:
             codes[part.columns] = _coded(sizes[part.columns])
         return codes
 
+    def aligned(self, stated: Codes) -> Codes:
+        """Returns statements, of shape (sites, nbytes), on the scale of the first.
+
+        `encode` scales a site's sizes by all tensors that it knows. So a site that freezes a tensor, or trains it by
+        SGD, has another scale than its peers. A statement with other tensors than the first is shifted, so that both
+        have the same total over the tensors that they share. All others stay as they are.
+        """
+        is_stated = np.stack([stated[:, part.rows].all(axis=1) for part in self.parts], axis=1)
+        shared = is_stated & is_stated[0]
+        unlike = np.flatnonzero((is_stated != is_stated[0]).any(axis=1) & shared.any(axis=1))
+        if not len(unlike):
+            return stated
+        totals, aligned = np.stack([_totals(part, stated) for part in self.parts], axis=1), stated.copy()
+        for site in unlike:
+            own, theirs = totals[0, shared[site]].sum(), totals[site, shared[site]].sum()
+            shift = round(CODES_PER_OCTAVE * math.log2(own / theirs)) if theirs else 0
+            for part in self.parts:
+                rows = aligned[site, part.rows]
+                rows[:] = np.where(rows == UNSTATED, UNSTATED, (rows.astype(int) + shift).clip(1, len(SIZES) - 1))
+        return aligned
+
+
+def _totals(part: Part, stated: Codes) -> NDArray[np.float64]:
+    """Returns the sum of the sizes of a tensor's weights in each of these statements."""
+    rows = SIZES.take(stated[:, part.rows]).mean(axis=1, dtype=np.float64)
+    columns = SIZES.take(stated[:, part.columns]).mean(axis=1, dtype=np.float64) if part.has_columns else 1.0
+    totals: NDArray[np.float64] = part.length * rows * columns
+    return totals
+
 
 def bytes_max(length: int) -> int:
     """Returns the most bytes that the sizes of a model with so many weights take, unless it has more tensors."""

@@ -270,3 +270,8 @@ def test_summary_contains_all_counts():
         "trace_digest": tally.trace_digest,
         "broken": [{"seed": 7, "found": "found", "replay": "command"}],
     }
+
+
+@pytest.mark.parametrize(("rule", "weighs"), [(None, True), ("median", False), ("cwtm", False), ("nnm+cwmed", False)])
+def test_rule_that_trims_turns_weighting_off_under_any_of_its_names(rule, weighs):
+    assert sweeping.would_weigh(sweeping.simulated_choices("consensus", rule=rule), own_task=True) == weighs

@@ -23,7 +23,27 @@ def weighed(form, stated, update, f=1, prior=None, written=None, cuts=()):
     return result.numpy()
 
 
+def on_own_scale(form, stated):
+    def total(codes, parts):
+        rows, columns = (
+            [SIZES[codes[getattr(part, side)]].astype(float) for part in parts] for side in ("rows", "columns")
+        )
+        return sum(
+            p.length * r.mean() * (c.mean() if len(c) else 1) for p, r, c in zip(parts, rows, columns, strict=True)
+        )
+
+    known, result = [[part for part in form.parts if codes[part.rows].all()] for codes in stated], stated.copy()
+    for site, codes in enumerate(stated):
+        if known[site] != known[0] and (shared := [part for part in known[site] if part in known[0]]):
+            shift = round(8 * np.log2(total(stated[0], shared) / total(codes, shared)))
+            for part in known[site]:
+                result[site, part.rows] = (codes[part.rows].astype(int) + shift).clip(1, 255)
+    return result
+
+
 def reference(form, stated, update, f, prior, written):
+    stated = on_own_scale(form, stated)
+
     def cut(place):
         codes = stated[:, place].astype(int)
         known = sorted(codes[codes != UNSTATED])
@@ -71,6 +91,18 @@ def alike(n=5):
 def test_sites_that_are_alike_keep_their_update():
     update = np.arange(32.0)
     np.testing.assert_allclose(weighed(FORM, alike(), update), update, rtol=1e-6)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_sites_with_equal_gradients_keep_their_updates_whichever_tensors_each_of_them_states(seed):
+    form, draws = SizeFormat([(40, 6), (3, 5), (3,), (7, 2)]), np.random.default_rng(seed)
+    moments = draws.uniform(0.5, 2, form.nbytes)
+    for part in form.parts:
+        moments[part.rows.start : part.columns.stop] *= 10 ** draws.uniform(-3, 3)
+    stated = np.stack([form.encode(moments, draws.random(4) < 0.7) for _ in range(4)])
+    for site in range(4):
+        found = weighed(form, np.roll(stated, -site, axis=0), np.ones(272), f=0)
+        np.testing.assert_allclose(found, 1, rtol=0.1)  # two codes differ by 9 %
 
 
 def with_own_rows():
