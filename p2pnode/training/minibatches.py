@@ -158,6 +158,12 @@ class MiniBatches:
             else:
                 yield *self._placed(ahead.batch(t)), len(whole[t])
 
+    def trained(self, most: int) -> Iterator[tuple[Batch, Batch, int]]:
+        """Yields the same for one pass over this node's training samples, each of which comes once."""
+        train = self._task.train
+        for numbers in torch.split(self._indices, len(train.batches(most)[0])):
+            yield *self._placed(train.take(numbers)), len(numbers)
+
     def _numbers(self, t: int) -> Tensor:
         if self._private:
             return batch(len(self._open), min(self._size, len(self._open)), self._seed, self._node, t, None)

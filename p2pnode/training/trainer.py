@@ -568,12 +568,20 @@ class Trainer:
         self.calibrate()
         return self.measure(limit, abort)
 
-    def measure(self, limit: int | None = None, abort: Callable[[], bool] = lambda: False) -> Evaluation:
+    def measure(
+        self,
+        limit: int | None = None,
+        abort: Callable[[], bool] = lambda: False,
+        *,
+        train: bool = False,
+        test: bool = True,
+    ) -> Evaluation:
         """Evaluate θ on the test set with the module's present running statistics.
 
         Args:
             limit: use only so many samples, from all over the test set, ≥ 1. None: all.
             abort: called after every batch of samples; true ends the evaluation early.
+            train, test: whether to take all of this node's training samples, and whether to take the test set.
         """
         assert limit is None or limit >= 1, f"limit={limit} leaves nothing to evaluate"
         self.take_outcome()
@@ -582,7 +590,8 @@ class Trainer:
         self._model.module.eval()
         noise = self._seeded(Stream.EVALUATION)
         with nullcontext() if self.built_in else noise, self._constant():  # simulations do so in several threads
-            for features, labels, samples in self._batches.tests(most, limit):
+            parts = self._batches.trained(most) if train else (), self._batches.tests(most, limit) if test else ()
+            for features, labels, samples in chain(*parts):
                 with self._task.defaults_on(self._device):
                     scorer.add(self._model.module, features, labels, samples)
                 if abort():

@@ -148,6 +148,17 @@ def _of_scores(genesis: Genesis, config: NodeConfig | None) -> Iterator[tuple[st
             f"members.{uncovered} "
             "`share_scores = false` in node.toml keeps them at the site.",
         )
+        if genesis.leave_one_out:
+            table = (
+                " For a table, also any AUC, a standard error, the calibration slope, the mean prediction, and the "
+                "mean outcome, such as the share of ill patients."
+            )
+            yield (
+                "validation",
+                "Once, in the run without this site: the same scores of its model on this site's training and test "
+                f"data together, and their number.{table * genesis.training.is_of_tables} "
+                "`share_scores = false` keeps them at the site, too.",
+            )
 
 
 def _of_data(genesis: Genesis) -> Iterator[tuple[str, str]]:

@@ -31,7 +31,8 @@ function drawScores(section, scores, me, members = [], missed = []) {
 
   const row = (label, score) => [label, String(score?.samples ?? "–"), ...measures.map((measure) => shown(score, measure))];
   const label = (name, score) => {
-    const remarks = [name === me && "this site", !score && "no score", score && !(name in last.sites) && "not shared", score?.held_out === false && "on its training data"].filter(Boolean);
+    const isLeftOut = name === scores.left_out?.member;
+    const remarks = [name === me && "this site", isLeftOut && "left out", !score && !isLeftOut && "no score", score && !isLeftOut && !(name in last.sites) && "not shared", score?.held_out === false && "on its training data"].filter(Boolean);
     return remarks.length ? `${name} (${remarks.join(", ")})` : name;
   };
   const sites = names.map((name) => [name, ofSites(last)[name]]).filter(([, score]) => score || last.all);

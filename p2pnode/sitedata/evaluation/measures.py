@@ -58,6 +58,19 @@ class Estimate:
         """
         from scipy.special import stdtrit
 
+        if (found := self._spread(patients)) is None:
+            return None
+        observations, spread, rows = found
+        half = float(stdtrit(observations - 1, 0.975) * spread / rows)
+        return self.value - half, self.value + half
+
+    def standard_error(self, patients: Numbers | None = None) -> float | None:
+        """Returns the standard error of the value, or None if it has no `interval`, which explains `patients`."""
+        found = self._spread(patients)
+        return None if found is None else found[1] / found[2]
+
+    def _spread(self, patients: Numbers | None) -> tuple[int, float, int] | None:
+        """Returns the number of observations, the standard error of the sum of the influences, and the rows' number."""
         if self.influence is None:
             return None
         sums = self.influence
@@ -65,8 +78,7 @@ class Estimate:
             sums = np.asarray(np.bincount(np.unique(patients, return_inverse=True)[1], self.influence), float)
         if (count := len(sums)) < 2:
             return None
-        half = float(stdtrit(count - 1, 0.975) * math.sqrt(count / (count - 1) * (sums**2).sum()) / len(self.influence))
-        return self.value - half, self.value + half
+        return count, math.sqrt(count / (count - 1) * (sums**2).sum()), len(self.influence)
 
 
 def ranks(values: Numbers) -> Numbers:

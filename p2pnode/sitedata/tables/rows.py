@@ -38,6 +38,8 @@ class SiteTable:
         patients: for each test row a number that the rows of one patient share; None if the schema has no group.
         split: None if the rows have no marks.
         tests_are_copies: whether the test table is the training table once more, so that the model has all rows.
+        train_patients: the same as `patients`, for the training rows.
+        tests_repeat: whether every test row is also a training row.
     """
 
     train: Numbers
@@ -47,6 +49,8 @@ class SiteTable:
     patients: Numbers | None = None
     split: Split | None = None
     tests_are_copies: bool = False
+    train_patients: Numbers | None = None
+    tests_repeat: bool = False
 
 
 @dataclass(frozen=True, eq=False)
@@ -152,7 +156,9 @@ def load_table(
                 f"{path}: {what} are too few to train and to test", remedy="add rows", code="table.too-few-rows"
             )
         split = Split(own.marks[order[tested:]], own.marks[order[:tested]], own.idle) if marked else None
-        return SiteTable(rows[order[tested:]], rows[order[:tested]], own.samples, own.notes, patients, split)
+        trained = None if own.patients is None else own.patients[order[tested:]]
+        train, held_out = rows[order[tested:]], rows[order[:tested]]
+        return SiteTable(train, held_out, own.samples, own.notes, patients, split, train_patients=trained)
     other = read(test)
     notes, copies = [*own.notes, *other.notes], np.isin(_lots(other.rows, schema), _lots(rows, schema))
     if copies.all():
@@ -169,7 +175,8 @@ def load_table(
     tests = np.argsort(other.lots) if schema.loss == "cox" else slice(None)
     patients = None if other.patients is None else other.patients[tests]
     samples, is_copy = own.samples + other.samples, bool(copies.all()) and own.samples == other.samples
-    return SiteTable(rows[order], other.rows[tests], samples, tuple(notes), patients, split, is_copy)
+    trained, repeat = None if own.patients is None else own.patients[order], bool(copies.all())
+    return SiteTable(rows[order], other.rows[tests], samples, tuple(notes), patients, split, is_copy, trained, repeat)
 
 
 def _labelled(values: Values, schema: DataSchema, *, by_schema: bool, marked: bool) -> _Labelled:

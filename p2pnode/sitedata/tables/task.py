@@ -89,12 +89,17 @@ class TableTask(SiteTask):
     Attributes:
         outcome, patients: of the test rows: the columns after the features, and as in `SiteTable`.
         marks: of the rows in the files, in a private run.
+        train_outcome, train_patients: the same as `outcome` and `patients`, of the training rows.
+        tests_repeat: as in `SiteTable`.
     """
 
     schema: DataSchema
     outcome: Numbers
     patients: Numbers | None
     marks: Split | None = None
+    train_outcome: Numbers
+    train_patients: Numbers | None = None
+    tests_repeat: bool = False
 
     def split(self) -> Split | None:
         return self.marks
@@ -118,11 +123,20 @@ class TableTask(SiteTask):
         rows = torch.cat([*self.test.batches(_ROWS_AT_ONCE, limit)]).numpy()
         return scores_of(self.schema, self._predictions(module, limit), self.outcome[rows])
 
+    def row_scores(self, module: nn.Module, *, train: bool, test: bool) -> Scores:
+        """Returns the scores on the site's training rows, on its test rows, or on both together."""
+        parts = [(self.train, self.train_outcome, self.train_patients)] * train
+        parts += [(self.test, self.outcome, self.patients)] * test
+        predictions = np.concatenate([self._predictions(module, samples=samples) for samples, _, _ in parts])
+        patients = [patients for _, _, patients in parts if patients is not None]
+        outcome = np.concatenate([outcome for _, outcome, _ in parts])
+        return scores_of(self.schema, predictions, outcome, np.concatenate(patients) if patients else None)
+
     @torch.no_grad()
-    def _predictions(self, module: nn.Module, limit: int | None = None) -> Numbers:
-        device = next(module.eval().parameters()).device
-        batches = self.test.batches(_ROWS_AT_ONCE, limit)
-        parts = [module(self.test.take(rows)[0].to(device)).cpu() for rows in batches]
+    def _predictions(self, module: nn.Module, limit: int | None = None, samples: Samples | None = None) -> Numbers:
+        device, samples = next(module.eval().parameters()).device, samples or self.test
+        batches = samples.batches(_ROWS_AT_ONCE, limit)
+        parts = [module(samples.take(rows)[0].to(device)).cpu() for rows in batches]
         outputs = torch.cat(parts).double().numpy()
         if self.schema.loss == "cox":  # only their order counts, and their level may be anywhere
             return outputs
@@ -308,4 +322,7 @@ def table_task(home: Home, genesis: Genesis, config: NodeConfig) -> TableTask:
         outcome=table.test[:, len(schema.columns) :].copy(),
         patients=table.patients,
         marks=table.split,
+        train_outcome=table.train[:, len(schema.columns) :].copy(),
+        train_patients=table.train_patients,
+        tests_repeat=table.tests_repeat,
     )

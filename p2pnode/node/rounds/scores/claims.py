@@ -5,7 +5,7 @@ import struct
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple, TypeAlias, get_args
 
 from p2pnode.config.consensus import REVISION
 from p2pnode.protocols.committee import one_honest_quorum
@@ -15,7 +15,7 @@ from p2pnode.training.evaluation.scoring import Evaluation
 METRICS_MAX, NAME_BYTES_MAX = 6, 31
 """Of the metrics that a site shares beside its loss."""
 
-_HEAD, _METRIC = struct.Struct("<BxIid"), struct.Struct(f"<{NAME_BYTES_MAX}sd")
+_HEAD, _METRIC = struct.Struct("<BBIid"), struct.Struct(f"<{NAME_BYTES_MAX}sd")
 _SCORED, _HELD_OUT, _COMPARED = 1, 2, 4
 
 TRAILER_BYTES = 256
@@ -23,6 +23,12 @@ TRAILER_BYTES = 256
 
 WORST = 2**30
 """The `change` from any loss to one that is not finite."""
+
+Data: TypeAlias = Literal["all", "part", "test", "common", "personal", "script"]
+"""The data on which a site scores the model that left it out; `docs/reference/results.md` explains each name."""
+
+_DATA: tuple[Data | None, ...] = (None, *get_args(Data))
+"""A trailer has the position in this tuple."""
 
 
 @dataclass(frozen=True)
@@ -49,10 +55,19 @@ class Score:
 
 
 class Claim(NamedTuple):
-    """What a site states about a model. `change` is that of its loss since the best round, if it knows both."""
+    """What a site states about a model. `change` is that of its loss since the best round, if it knows both.
+
+    Only the site that a run leaves out states its `data`, and only for the exported model.
+    """
 
     score: Score
     change: int | None = None
+    data: Data | None = None
+
+
+def error_name(measure: str) -> str:
+    """Returns the name of the metric that holds the standard error of this measure."""
+    return f"SE of {measure}"
 
 
 def encode(claim: Claim | None) -> bytes:
@@ -61,14 +76,14 @@ def encode(claim: Claim | None) -> bytes:
         return bytes(TRAILER_BYTES)
     score = claim.score
     flags = _SCORED | _HELD_OUT * score.held_out | _COMPARED * (claim.change is not None)
-    head = _HEAD.pack(flags, min(score.samples or 0, 2**32 - 1), claim.change or 0, score.loss)
+    head = _HEAD.pack(flags, _DATA.index(claim.data), min(score.samples or 0, 2**32 - 1), claim.change or 0, score.loss)
     metrics = (_METRIC.pack(name.encode(errors="replace"), value) for name, value in score.metrics.items())
     return (head + b"".join(islice(metrics, METRICS_MAX))).ljust(TRAILER_BYTES, b"\0")
 
 
 def decode(trailer: bytes) -> Claim | None:
     """Any `TRAILER_BYTES` are a claim, or none. So false scores never make an update invalid."""
-    flags, samples, changed, loss = _HEAD.unpack_from(trailer)
+    flags, data, samples, changed, loss = _HEAD.unpack_from(trailer)
     if not flags & _SCORED:
         return None
     metrics = {}
@@ -76,7 +91,8 @@ def decode(trailer: bytes) -> Claim | None:
         if name := "".join(filter(str.isprintable, raw.decode(errors="ignore"))):
             metrics[name] = value
     score = Score(loss, samples or None, metrics, bool(flags & _HELD_OUT))
-    return Claim(score, max(-WORST, min(changed, WORST)) if flags & _COMPARED else None)
+    compared = max(-WORST, min(changed, WORST)) if flags & _COMPARED else None
+    return Claim(score, compared, _DATA[data] if data < len(_DATA) else None)
 
 
 def over_all(scores: Collection[Score]) -> Score | None:

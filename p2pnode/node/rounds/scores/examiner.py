@@ -5,7 +5,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from p2pnode.errors import Interrupted
-from p2pnode.node.rounds.scores.claims import Score
+from p2pnode.node.rounds.scores.claims import Claim, Score
 from p2pnode.sitedata.evaluation.comparison import Scores
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.training.evaluation.scoring import Evaluation
@@ -66,6 +66,12 @@ class TrainerExaminer:
             scores = task.table_scores(self._trainer.module, limit)
         metrics = dict(seen.metrics) if scores is None else _means(scores)
         return Score(seen.loss, seen.samples, metrics, held_out=task.test is not task.train)
+
+    def validate(self) -> Claim | None:
+        """Returns the score of the live model on this site's rows, in the run that leaves this site out."""
+        from p2pnode.node.rounds.scores.validation import validate
+
+        return validate(self._trainer, self._stopped) if isinstance(self._trainer, Trainer) else None
 
     def local_score(self, step: int) -> None:
         """The trainer is back at θ. `compare` trains a model at the site alone."""

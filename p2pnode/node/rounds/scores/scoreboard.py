@@ -10,6 +10,9 @@ list while they still hold θ. After training come up to three closing rounds:
 
 A network that shares no scores has only the second. Its sites still score the model for themselves.
 
+In the third, a site that the run leaves out sends its `validation`. That score may be of other rows than its earlier
+ones, so it is kept apart from them, from the mean of all sites, and from every verdict.
+
 A site compares only scores of the same data. Data and code may change between two `Examiner`s, as at any restart. So
 a new one scores the best model again. Verdicts leave out earlier scores if that model, or the final one, gets another
 score than it had, or if the number of samples has changed.
@@ -33,7 +36,7 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.node.rounds.scores import verdicts
 from p2pnode.node.rounds.scores.best import BestRound
 from p2pnode.node.rounds.scores.claims import TRAILER_BYTES, Claim, Score, change, decode, encode
-from p2pnode.node.rounds.scores.examiner import Examiner
+from p2pnode.node.rounds.scores.examiner import Examiner, TrainerExaminer
 from p2pnode.node.rounds.scores.record import Entry, Record
 from p2pnode.node.rounds.scores.verdicts import ModelVerdict
 from p2pnode.protocols.committee import one_honest_quorum
@@ -114,6 +117,7 @@ class Scoreboard:
         best: None without `keep_best`.
         pooling: the kind of the round of `FinalModel`, if there is one.
         exported: this site's score of the exported model, on all its held-out data.
+        validation: its score of that model on the rows that did not train it, if the run leaves this site out.
         summary: all scores as JSON. It is replaced, never changed, so any thread may read it.
     """
 
@@ -142,6 +146,7 @@ class Scoreboard:
         """The model to export, and each member's trailer on the exported model."""
         self.record = Record()
         self.exported: Score | None = None
+        self.validation: Claim | None = None
         self._own: Score | None = None
         self._began: tuple[int, tuple[int, float] | None] = 0, None
         """The examiner's first round, and `at_best` as the previous one left it."""
@@ -166,9 +171,12 @@ class Scoreboard:
 
     @property
     def final_claims(self) -> dict[str, Score]:
-        """The agreed scores of the exported model."""
+        """The agreed scores of the exported model on held-out data. A member that is left out has none."""
+        return {name: claim.score for name, claim in self._closing_claims().items() if name != self._terms.left_out}
+
+    def _closing_claims(self) -> dict[str, Claim]:
         claims = (decode(row.tobytes()) for row in self._closed[1:].reshape(-1, TRAILER_BYTES))
-        return {name: claim.score for name, claim in zip(self._names, claims, strict=False) if claim is not None}
+        return {name: claim for name, claim in zip(self._names, claims, strict=False) if claim is not None}
 
     def is_due(self, step: int) -> bool:
         """Whether this site scores the model after so many rounds."""
@@ -193,6 +201,8 @@ class Scoreboard:
                 self._recall_best(model)
         elif kind == self.pooling and self._learner.norm_layers:
             self.record.unpooled = self._score(step)
+        elif kind == self._exporting and self._is_left_out:
+            self._validate()
         elif kind == self._exporting:
             self._own = self.exported = self._score(step, whole=True)
 
@@ -206,7 +216,7 @@ class Scoreboard:
                     self.record.local = self._examiner.local_score(step)
         if slot.exchange not in self.trailers:
             return b""
-        claim = None
+        claim = self.validation if slot.exchange == self._exporting and self._terms.shares else None
         if self._own is not None and self._terms.shares:
             compared = self.best is not None and at_best is not None and at_best[0] == self.best.round
             claim = Claim(self._own, change(self._own.loss, at_best[1]) if at_best and compared else None)
@@ -251,6 +261,8 @@ class Scoreboard:
             known_loss: of that model in the site's result, if the node had finished before.
         """
         self.exported = self.exported or self._score(self._steps, whole=True)
+        if self._is_left_out and self.validation is None:
+            self._validate()
         if not self._examiner.has_begun and self.exported and _differs(self.exported.loss, known_loss):
             self.record.begin_anew(self._steps + 1)
         self._publish(position, final=True)
@@ -324,6 +336,20 @@ class Scoreboard:
             return self._examiner.score(step, whole=whole, common=common)
 
     @property
+    def _is_left_out(self) -> bool:
+        return self._terms.me == self._terms.left_out
+
+    def _validate(self) -> None:
+        """Sets `validation`. A script has only its own evaluation, which also gives `exported`."""
+        if isinstance(self._examiner, TrainerExaminer):
+            with self._timed():
+                self.validation = self._examiner.validate()
+            return
+        self.exported = self.exported or self._score(self._steps, whole=True)
+        if self.exported is not None:
+            self.validation = Claim(self.exported, data="script" if self._learner.personal is None else "personal")
+
+    @property
     def _best_round(self) -> int | None:
         return None if self.best is None else self.best.round
 
@@ -359,6 +385,11 @@ class Scoreboard:
     def _publish(self, position: Slot, *, final: bool = False) -> None:
         best, last = self.best, Entry(self.exported, self.final_claims)
         chosen = best and (self.exported_round if position > Slot(self._steps, CLOSING) else best.round)
+        left_out = {}
+        if (name := self._terms.left_out) is not None:
+            claims = {"claim": self._closing_claims().get(name), "own": self.validation}
+            shown = {key: one and one.score.shown() | {"data": one.data} for key, one in claims.items()}
+            left_out = {"left_out": {"member": name, **shown}}
         self.summary: dict[str, Any] = {
             "every": self.every,
             "shared": self._shared,
@@ -366,6 +397,7 @@ class Scoreboard:
             "final": last.shown(min(self.exported_round, position.step)) if final and last != Entry() else None,
             "best": None if best is None or best.round is None else {"round": chosen, "note": FLATTERING},
             "stopped_after": best and best.stopped_after,
+            **left_out,
         }
 
 
