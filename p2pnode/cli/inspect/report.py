@@ -13,12 +13,15 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode import compat
-from p2pnode.cli.inspect import site_page, study
+from p2pnode.cli.inspect import left_out, left_out_page, site_page, study
 from p2pnode.cli.inspect.runs import chosen_run, refuse_choice
 from p2pnode.cli.inspect.site_report import read_results, site_report
+from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home, NetworkFolder
 from p2pnode.errors import ConfigError
 from p2pnode.monitoring.dashboard import ASSETS, plotly_file
+from p2pnode.storage.homes.run_files import genesis_in
+from p2pnode.storage.homes.run_sets import RunSet
 from p2pnode.storage.homes.runs import Runs
 from p2pnode.system.json_text import dump_json
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_bytes
@@ -48,10 +51,13 @@ def write(folder: Path, out: Path | None = None, run: int | None = None, step: i
 def make(
     folder: Path, out: Path | None = None, run: int | None = None, step: int | None = None, csv: Path | None = None
 ) -> dict[str, Any]:
-    """As `write`, and write the study's first table to `csv`. Returns the paths, and that table if there is one."""
+    """As `write`, and write the study's first table to `csv`.
+
+    Returns the paths, and any such table and figures on the runs that each leave a site out.
+    """
     home = Home(folder)
     if home.config.exists():
-        home = chosen_run(folder, run, step)
+        home = chosen_run(folder, run or _main_run(home), step)
     else:
         refuse_choice(folder, run, step)
     data = _load(folder, home)
@@ -71,8 +77,27 @@ def make(
         raise ConfigError(
             f"--out {out}: {error.strerror}", remedy="choose another file", code="file.not-writable"
         ) from error
-    made = {"report": str(out), "csv": csv and str(csv), "study_table": table}
+    made = {"report": str(out), "csv": csv and str(csv), "study_table": table, "left_out": data.get("left_out")}
     return {key: value for key, value in made.items() if value is not None}
+
+
+def _main_run(home: Home) -> int | None:
+    """Returns the number of the main run, if the home's genesis is that of a run which leaves a site out.
+
+    Raises:
+        ConfigError: if the home no longer has that run.
+    """
+    genesis = genesis_in(home.genesis)
+    if genesis is None or genesis.left_out is None:
+        return None
+    found = RunSet.of(Runs(home), genesis)
+    if found is None or found.main is None:
+        raise ConfigError(
+            f"{home.path}: it is in the run without {genesis.left_out.member}, and does not have the main run",
+            remedy=f"choose a run by --run; `p2pnode runs {home.path}` lists them",
+            code="report.no-main-run",
+        )
+    return found.main.number
 
 
 def _load(folder: Path, home: Home) -> dict[str, Any]:
@@ -82,7 +107,8 @@ def _load(folder: Path, home: Home) -> dict[str, Any]:
     if (folder / FILE).exists():
         return {"kind": "experiment", "title": folder.name, **_experiment(folder / FILE)}
     if home.result.exists():
-        return {"kind": "site", **site_report(home)}
+        genesis = genesis_in(home.genesis)
+        return {"kind": "site", **site_report(home), **_left_out([Home(folder)], genesis)}
     if home.config.exists():
         remedy = f"run the node to its end{Runs(Home(folder)).or_finished()}"
         raise ConfigError(
@@ -101,12 +127,28 @@ def _testnet(folder: Path) -> dict[str, Any]:
 
     summary = read(NetworkFolder(folder).summary)
     histories = {node["name"]: Home(folder / node["name"]).history for node in summary["honest"]}
+    homes = [Home(folder / name) for name in histories]
     # A node that was killed has none.
     return {
         "summary": summary,
         "histories": {name: compat.upgrade_history(read(file)) for name, file in histories.items() if file.exists()},
         "study_table": study.of_testnet(folder, list(histories)),
+        **_left_out(homes, _last_genesis(folder, homes)),
     }
+
+
+def _last_genesis(folder: Path, homes: Sequence[Home]) -> Genesis | None:
+    """Returns the genesis with which a testnet's run has ended. It differs from the first one after an early stop."""
+    first = genesis_in(NetworkFolder(folder).genesis)
+    if first is None:
+        return None
+    runs = (run for home in homes if (run := Runs(home).of(first)) is not None and run.finished)
+    return next((run.genesis for run in runs), first)
+
+
+def _left_out(homes: Sequence[Home], genesis: Genesis | None) -> dict[str, Any]:
+    content = None if genesis is None else left_out.of_homes(homes, genesis)
+    return {} if content is None else {"left_out": content}
 
 
 def _experiment(file: Path) -> dict[str, Any]:
@@ -191,6 +233,7 @@ def _page(data: Mapping[str, Any]) -> str:
         "SETTING": "",
         "NOSCRIPT": "This report needs JavaScript.",
         "OPENING": page[page.index(_section("scores")) : page.index(_section("course"))],
+        "LEFTOUT": left_out_page.sections(data.get("left_out")),
         "STUDY": site_page.study_table(data.get("study_table")),
         "CLOSING": "",
         "POLICY": f"default-src 'none'; script-src {hashes}; style-src 'unsafe-inline'; img-src data: blob:",

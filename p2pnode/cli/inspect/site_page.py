@@ -1,14 +1,11 @@
-"""Writes the content of a site's report as HTML that needs no script. Scripts add only charts and the comparison.
-
-Names and warnings may come from peers, so all text is escaped unless it is `Html`.
-"""
+"""Writes the content of a site's report as HTML that needs no script. Scripts add only charts and the comparison."""
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from html import escape
 from statistics import median_low
 from typing import Any, TypeAlias
 
+from p2pnode.cli.inspect.markup import Html, html_table, joined, section, tag
 from p2pnode.cli.inspect.study import SOURCES
 from p2pnode.export import contribution_words
 from p2pnode.node.runtime.spans import in_words
@@ -18,25 +15,20 @@ from p2pnode.sitedata.wording import counted
 Json: TypeAlias = Mapping[str, Any]
 
 
-class Html(str):
-    """Markup in which all text is escaped."""
-
-    __slots__ = ()
-
-
 def setting(site: Json) -> str:
     """The line below the title, as text."""
-    return f"Task: {site['task']}. Network: {site['network']}"
+    run = "" if site["left_out"] is None else f". This is the run without {site['left_out']}, and not the main run"
+    return f"Task: {site['task']}. Network: {site['network']}{run}"
 
 
 def opening(name: str, site: Json, joining: Json | None) -> Html:
     """The result, the scores, the warnings and the site's curves, of the parts of a `site_report`."""
-    return _joined(_result(site, joining), _scores(name, site), _warnings(site), _curves())
+    return joined(_result(site, joining), _scores(name, site), _warnings(site), _curves())
 
 
 def closing(name: str, site: Json) -> Html:
     """The members, the certificate, and what left the site."""
-    return _joined(_members(name, site), _certificate(site["certificate"]), _leaves(site))
+    return joined(_members(name, site), _certificate(site["certificate"]), _leaves(site))
 
 
 def study_table(content: Json | None) -> Html:
@@ -44,16 +36,16 @@ def study_table(content: Json | None) -> Html:
     if content is None:
         return Html()
     groups, (first, *notes) = content["groups"], content["notes"]
-    head = ["", *(_joined(group["site"], " ", _tag("small", SOURCES[group["source"]])) for group in groups)]
-    table = [_table("study", head, _study_rows(groups))] if groups else []
-    opening = _tag("p", first, class_="state late" if groups else "")
-    return _section("study", "The study’s first table", opening, *table, *(_tag("p", one) for one in notes), id="study")
+    head = ["", *(joined(group["site"], " ", tag("small", SOURCES[group["source"]])) for group in groups)]
+    table = [html_table("study", head, _study_rows(groups))] if groups else []
+    opening = tag("p", first, class_="state late" if groups else "")
+    return section("study", "The study’s first table", opening, *table, *(tag("p", one) for one in notes), id="study")
 
 
 def _study_rows(groups: Sequence[Json]) -> Iterable[list[str]]:
     def part(label: str, counts: Iterable[float | str]) -> list[str]:
         cells = (_count(count, group["rows"]) for count, group in zip(counts, groups, strict=True))
-        return [_tag("span", label, class_="part"), *cells]
+        return [tag("span", label, class_="part"), *cells]
 
     yield ["rows", *(_count(group["rows"]) for group in groups)]
     yield ["rows left out for lack of a target", *(_count(group["left_out"]) for group in groups)]
@@ -72,7 +64,7 @@ def _study_rows(groups: Sequence[Json]) -> Iterable[list[str]]:
 def _count(count: float | str, rows: float | str = 0) -> str:
     """A count with its share of the rows, if they are known. A text in its place says why there is no count."""
     if isinstance(count, str):
-        return _tag("span", count, class_="gap")
+        return tag("span", count, class_="gap")
     return f"{count:,}" if isinstance(rows, str) or not (rows and count) else f"{count:,} ({_percent(count / rows, 1)})"
 
 
@@ -89,7 +81,7 @@ def _means_and_deviations(columns: Sequence[Json], groups: Sequence[Json]) -> li
 def _mean_and_deviation(mean: float | str, deviation: float | str, usual: float) -> str:
     """A deviation far below the usual one keeps two digits. Extreme numbers get an exponent."""
     if isinstance(mean, str):
-        return _tag("span", mean, class_="gap")
+        return tag("span", mean, class_="gap")
     if isinstance(deviation, str):
         return f"{mean:.6g} (–)"
     if min(deviation, usual) < 1e-4 or deviation >= 1e9 or abs(mean) >= 1e12:
@@ -115,17 +107,20 @@ def _result(site: Json, joining: Json | None) -> Html:
         "ended": site["ended"],
         "privacy spent": privacy and _spent(privacy),
     }
-    pairs = (_tag("div", _tag("dt", term), _tag("dd", text)) for term, text in facts.items() if text)
+    pairs = (tag("div", tag("dt", term), tag("dd", text)) for term, text in facts.items() if text)
     words, state = _outcome(site)
     lacking = contribution_words.rarely_counted(site["contributions"]) if site["contributions"] else []
+    if site["left_out"] is not None:
+        purpose = "It voted and scored, and had no effect on this model. The network’s model is that of the main run"
+        lacking.insert(0, f"This run leaves {site['left_out']} out, as the members agreed. {purpose}")
     remarks = [one["comparison"].get("summary") for one in (joining["sites"] if joining else ())]
-    return _section(
+    return section(
         "summary",
         "Result",
-        _tag("p", words, id="outcome", class_=f"state {state}"),
-        _tag("dl", *pairs, id="facts"),
-        *(_tag("p", _sentence(text)) for text in (*remarks, *_absences(site)) if text),
-        *(_tag("p", _sentence(text), class_="state late") for text in lacking),
+        tag("p", words, id="outcome", class_=f"state {state}"),
+        tag("dl", *pairs, id="facts"),
+        *(tag("p", _sentence(text)) for text in (*remarks, *_absences(site)) if text),
+        *(tag("p", _sentence(text), class_="state late") for text in lacking),
     )
 
 
@@ -179,8 +174,9 @@ def _scores(me: str, site: Json) -> Html:
     def label(name: str) -> str:
         remarks = {
             "this site": name == me,
-            "no score": name not in sites,
-            "not shared": name in sites and name not in last["sites"],
+            "left out": name == site["left_out"],
+            "no score": name not in sites and name != site["left_out"],
+            "not shared": name in sites and name not in (*last["sites"], site["left_out"]),
             "on its training data": name in sites and not sites[name]["held_out"],
         }
         found = ", ".join(remark for remark, holds in remarks.items() if holds)
@@ -196,12 +192,12 @@ def _scores(me: str, site: Json) -> Html:
         "Each score is a signed claim, which nobody else can check. The figure for all sites is their mean, weighted "
         "by samples, so one false claim can move it. "
     )
-    return _section(
+    return section(
         "scores",
         "Scores of the common model",
-        _tag("p", f"{model} round {last['round']}, as {by}.{stopped}"),
-        _table("scores", ["site", "samples", "loss", *measures], rows, class_="summed" if together else ""),
-        _tag("p", claims if together else "", scores["best"]["note"] if scores["best"] else "", class_="note"),
+        tag("p", f"{model} round {last['round']}, as {by}.{stopped}"),
+        html_table("scores", ["site", "samples", "loss", *measures], rows, class_="summed" if together else ""),
+        tag("p", claims if together else "", scores["best"]["note"] if scores["best"] else "", class_="note"),
         _charts({"scores-loss": "Loss at each site, by round", "scores-metric": "First metric at each site, by round"}),
         id="scores",
     )
@@ -211,18 +207,18 @@ def _warnings(site: Json) -> Html:
     def item(warning: Json) -> Html:
         step, times, text = warning["step"], warning["times"], warning["text"]
         when = ", ".join(filter(None, [step and f"from {site['unit']} {step}", times > 1 and f"{times} times"]))
-        words = _tag("strong", warning["event"]), when and f" ({when})", _sentence(text and f": {text}")
-        return _tag("li", *words, " ", _tag("code", warning["code"]))
+        words = tag("strong", warning["event"]), when and f" ({when})", _sentence(text and f": {text}")
+        return tag("li", *words, " ", tag("code", warning["code"]))
 
     note = "" if site["warnings"] else "None."
     if not site["all_warnings"]:
         note = "The node’s log does not cover the whole run, so there may have been more."
-    return _section("warnings", "Warnings", _tag("ul", *map(item, site["warnings"]), id="warnings"), _tag("p", note))
+    return section("warnings", "Warnings", tag("ul", *map(item, site["warnings"]), id="warnings"), tag("p", note))
 
 
 def _curves() -> Html:
     charts = _charts({"own-loss": "Loss by step", "own-accuracy": "Accuracy by step"})
-    return _section("own", "Learning at this site", charts, id="own-curves", hidden="")
+    return section("own", "Learning at this site", charts, id="own-curves", hidden="")
 
 
 def _members(me: str, site: Json) -> Html:
@@ -232,8 +228,8 @@ def _members(me: str, site: Json) -> Html:
     record = site["contributions"]
     rows = [
         [
-            one["name"] + " (this site)" * (one["name"] == me),
-            _tag("code", one["key"]) if one["key"] else "it has left",
+            one["name"] + " (this site)" * (one["name"] == me) + " (left out)" * (one["name"] == site["left_out"]),
+            tag("code", one["key"]) if one["key"] else "it has left",
             f"{one['counted']}{of}",
             *_part_in_model(one, record),
             *(["yes" if one["name"] in signers else "no"] if signers else []),
@@ -256,8 +252,8 @@ def _members(me: str, site: Json) -> Html:
         note += f" {contribution_words.for_the_report(record)}"
     if signers:
         note += " A certificate needs only a quorum, so a missing signature is no objection."
-    table = _table("members", head, rows, id="members")
-    return _section("members", "Members, and how much each counted", _tag("p", note, id="members-note"), table)
+    table = html_table("members", head, rows, id="members")
+    return section("members", "Members, and how much each counted", tag("p", note, id="members-note"), table)
 
 
 def _part_in_model(member: Json, record: Json | None) -> list[str]:
@@ -271,9 +267,9 @@ def _part_in_model(member: Json, record: Json | None) -> list[str]:
 
 def _certificate(found: Json | None) -> Html:
     if found is None:
-        parts = [_tag("p", "This network signs no final model, and its members’ models may differ slightly.")]
+        parts = [tag("p", "This network signs no final model, and its members’ models may differ slightly.")]
     elif found["problem"]:
-        parts = [_tag("p", f"The model is not certified: {_sentence(found['problem'])}", class_="state banned")]
+        parts = [tag("p", f"The model is not certified: {_sentence(found['problem'])}", class_="state banned")]
     else:
         signed = f"{', '.join(found['signers'])} signed the model. The signatures were checked for this report."
         own = f"Not signed, as each site has its own: {', '.join(found['own'])}."
@@ -282,12 +278,12 @@ def _certificate(found: Json | None) -> Html:
             "exported copy by "
         )
         parts = [
-            _tag("p", signed, class_="state good"),
-            _tag("p", "Its digest, which is the same at every site: ", _tag("code", found["digest"])),
-            *([_tag("p", own)] if found["own"] else []),
-            _tag("p", check, _tag("code", "p2pnode verify-model"), ".", class_="note"),
+            tag("p", signed, class_="state good"),
+            tag("p", "Its digest, which is the same at every site: ", tag("code", found["digest"])),
+            *([tag("p", own)] if found["own"] else []),
+            tag("p", check, tag("code", "p2pnode verify-model"), ".", class_="note"),
         ]
-    return _section("certificate", "Certificate", _tag("div", *parts, id="certificate"))
+    return section("certificate", "Certificate", tag("div", *parts, id="certificate"))
 
 
 def _leaves(site: Json) -> Html:
@@ -295,42 +291,14 @@ def _leaves(site: Json) -> Html:
     if site["bytes_sent"]:
         note += f" In all, the node sent {_number(site['bytes_sent'] / 1e6)} MB."
     rows = [[one["topic"], one["text"]] for one in site["leaves"]]
-    table = _table("leaves", ["what", "in detail"], rows, cells="words", id="leaves")
-    return _section("leaves", "What left this site", _tag("p", note), table)
-
-
-def _joined(*parts: str) -> Html:
-    return Html("".join(part if isinstance(part, Html) else escape(part) for part in parts))
-
-
-def _tag(name: str, /, *parts: str, **attributes: str) -> Html:
-    """An element. `aria_label` stands for `aria-label`, and `class_` for `class`."""
-    stated = "".join(f' {key.rstrip("_").replace("_", "-")}="{escape(value)}"' for key, value in attributes.items())
-    return Html(f"<{name}{stated}>{_joined(*parts)}</{name}>")
-
-
-def _section(name: str, heading: str, /, *parts: str, **attributes: str) -> Html:
-    title = _tag("h2", heading, id=f"{name}-heading")
-    return _joined(_tag("section", title, *parts, aria_labelledby=f"{name}-heading", **attributes), "\n")
-
-
-def _table(
-    section: str, head: Sequence[str], rows: Iterable[Sequence[str]], cells: str = "", **attributes: str
-) -> Html:
-    """Each row starts with its heading. `cells` is the class of all further columns."""
-    top = _tag("tr", *(_tag("th", text, scope="col", class_=cells) for text in head))
-    lines = (
-        _tag("tr", _tag("th", first, scope="row"), *(_tag("td", text, class_=cells) for text in rest))
-        for first, *rest in rows
-    )
-    table = _tag("table", _tag("thead", top), _tag("tbody", *lines), **attributes)
-    return _tag("div", table, class_="scroll", tabindex="0", role="region", aria_labelledby=f"{section}-heading")
+    table = html_table("leaves", ["what", "in detail"], rows, cells="words", id="leaves")
+    return section("leaves", "What left this site", tag("p", note), table)
 
 
 def _charts(labels: Mapping[str, str]) -> Html:
     """Places for charts, by id. They take no room until a script shows them."""
-    charts = (_tag("div", id=name, class_="chart", role="img", aria_label=label) for name, label in labels.items())
-    return _tag("div", *charts, class_="pair", hidden="")
+    charts = (tag("div", id=name, class_="chart", role="img", aria_label=label) for name, label in labels.items())
+    return tag("div", *charts, class_="pair", hidden="")
 
 
 def _sentence(text: str) -> str:

@@ -108,6 +108,7 @@ def _setting(genesis: Genesis, plain: Callable[[str], str]) -> dict[str, Any]:
         "recipe": recipe.name,
         "rule": "secure aggregation of bounded updates" if recipe.collusion else recipe.exchanges[0].rule,
         "f": genesis.f,
+        "left_out": None if genesis.left_out is None else genesis.left_out.member,
         "unit": "step" if recipe.consensus is None else "round",
         "steps": training.steps,
         "local_steps": recipe.local_steps,
