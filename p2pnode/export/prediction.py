@@ -1,6 +1,7 @@
 """Defines `p2pnode.predict`, which gives an exported model's answers with their support."""
 
 import os
+import warnings
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import get_args
@@ -10,6 +11,7 @@ from torch.utils.data import DataLoader
 
 from p2pnode.config.data_schema import TABLE_TASK
 from p2pnode.config.genesis import Genesis
+from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.export import set_files, supported_modules
 from p2pnode.export.checked_set import checked_set
@@ -54,10 +56,11 @@ def predict(
 
     Args:
         model: This is the file or folder that `p2pnode export` wrote. Its folder `.leave-one-out` must lie beside it.
-        inputs: For a table's model, give the path of a CSV, TSV, xlsx or Parquet file. For any other, give one batch,
-            or a list or `DataLoader` of batches, which is read once and held in memory. The module gets a dict as
-            keyword arguments, a tuple as positional ones, and a tensor or array as its only argument. A built-in task
-            takes the features as its data set has them, that is, normalised.
+        inputs: For a table's model, give the path of a CSV, TSV, xlsx or Parquet file. Its blank rows get no answer,
+            and doubtful cells give Python warnings. For any other model, give one batch, or a list or `DataLoader` of
+            batches, which is read once and held in memory. The module gets a dict as keyword arguments, a tuple as
+            positional ones, and a tensor or array as its only argument. A built-in task takes the features as its data
+            set has them, that is, normalised.
         module: Give your own model, as your script or task builds it. A table or a built-in task needs none. The module
             takes the weights of each model in turn, so no other thread may use it meanwhile. It ends with the weights
             of the network's model, and keeps its mode.
@@ -75,6 +78,14 @@ def predict(
     """
     path = Path(model)
     refuse_onnx(path)
+    if Home(path).config.exists():
+        raise ConfigError(
+            f"{path}: a node's home, and not an exported model",
+            remedy=f"name the file that `p2pnode export {path} FILE` writes",
+            code="model.not-a-model-file",
+        )
+    if not isinstance(module, nn.Module | None):
+        raise TypeError(f"module must be a torch.nn.Module, and not a {type(module).__name__}")
     if genesis is not None:
         verify_model(path, trusted := Genesis.load(Path(genesis)))
         checked_set(path, trusted).require_complete()
@@ -96,7 +107,25 @@ def predict(
     _refuse_given(path, "a built-in task", outputs=outputs, scale=scale)
     factory, meaning = BUILT_IN[name]
     parts = [part for batch in _batches(inputs) for part in _in_parts(batch)]
-    return supported_modules.answers(task.initial(factory, 0), files, Question(parts, meaning, forward, has_statistics))
+    question = Question(parts, meaning, forward or _call_built_in, has_statistics)
+    return supported_modules.answers(task.initial(factory, 0), files, question)
+
+
+def _call_built_in(module: nn.Module, batch: Batch) -> Tensor:
+    """Returns the outputs of a built-in model. The user has not written it, so torch's own errors would not help."""
+    cause = "a batch must be a tensor or an array of floats, whose first dimension counts the samples"
+    if isinstance(batch, Tensor) and batch.is_floating_point() and batch.dim() > 1:
+        try:
+            outputs: Tensor = module(batch.float())
+        except RuntimeError as error:
+            cause = f"the task's model takes no batch of shape {tuple(batch.shape)} ({error})"
+        else:
+            return outputs
+    raise ConfigError(
+        f"inputs: {cause}",
+        remedy="give the features as the task's data set has them, normalised and without their labels",
+        code="predict.needs-batches",
+    )
 
 
 def _complete_set(path: Path) -> set_files.ModelSet:
@@ -139,7 +168,9 @@ def _of_table(files: set_files.ModelSet, table: object) -> SupportedClasses | Su
             code="predict.needs-table",
         )
     models = TableSet.load(TableModel.load(files.main), files)
-    rows = read_rows(models.main, Path(table))
+    rows, notes = read_rows(models.main, Path(table))
+    for note in notes:
+        warnings.warn(note, stacklevel=3)
     return models.answers(rows, models.main.predict(rows))
 
 

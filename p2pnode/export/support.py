@@ -21,7 +21,7 @@ class SupportedClasses:
     Args:
         answer: the index of the class to which the network's model gives the highest probability.
         support: the least probability that any model without one site gives this class.
-        alarm: whether the support is below `SUPPORT_MIN`.
+        alarm: whether the support is below `SUPPORT_MIN`, which is 0.2.
         rests_on: where there is an alarm, the name of the site without which the answer has that support; else "".
             An alarm accuses nobody: an answer also rests on an honest site that alone has such samples.
         classes: the name of each class by its index, if the model's file has them; else it is empty.

@@ -28,12 +28,14 @@ from p2pnode.config.changes import ChangeDocument, next_genesis
 from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.identity import keys
 from p2pnode.config.identity.keys import NodeKey, certificate_der, certified_key
+from p2pnode.config.leave_one_out import without
 from p2pnode.config.settings import check
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, JournalCorrupt, Malformed, NonCanonical
 from p2pnode.export import contribution_words
 from p2pnode.export.checked_contributions import contradiction
 from p2pnode.export.contributions import Contributions
+from p2pnode.export.set_files import find_set
 from p2pnode.network.channels import ControlChannel, VectorChannel
 from p2pnode.network.codec import (
     EVIDENCE_MAGIC,
@@ -54,7 +56,7 @@ from p2pnode.node.membership.founding import invitation
 from p2pnode.node.membership.founding import messages as founding
 from p2pnode.node.membership.founding.invitation import Invitation
 from p2pnode.node.membership.founding.roll import Memory, Roll, Seat
-from p2pnode.node.rounds.certified.certificate import Certificate, NotCertified
+from p2pnode.node.rounds.certified.certificate import Certificate, NotCertified, beside
 from p2pnode.node.rounds.scores import claims
 from p2pnode.protocols.ballots import Votes
 from p2pnode.protocols.faults import Fault
@@ -79,6 +81,7 @@ from p2pnode.training.parameters import weights
 from p2pnode.updates.codecs import CODECS
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX
 from p2pnode.updates.payload import Claim, UpdateFormat
+from tests import model_sets
 from tests.fuzz import cohorts, masks, relays, run_files
 from tests.p2pnode.config.test_genesis import GENESIS, VALUES, member
 from tests.p2pnode.export import test_contributions
@@ -654,6 +657,25 @@ def _reads_model_certificate(data):
     return True
 
 
+_SET = model_sets.network()
+
+
+def _set_samples(of_file):
+    """The bytes of a model without a site, or of its certificate."""
+    model = model_sets.write_signed(_FOLDER / "sample", without(_SET, "b"), torch.nn.Linear(1, 1))
+    return [of_file(model).read_bytes()]
+
+
+def _reads_left_out_certificate(data):
+    try:
+        certificate = Certificate.load(_file(data))
+        genesis = certificate.signed_in(_SET)
+    except (ConfigError, NotCertified) as error:
+        return _rejected(error)
+    assert (certificate.left_out.member, genesis) == ("b", without(_SET, "b"))
+    return True
+
+
 def _reads_contributions(data):
     try:
         record = Contributions.load(_file(data))
@@ -751,6 +773,8 @@ TARGETS = {
     "model-certificate": Target(
         _reads_model_certificate, lambda: [test_certificate.CERTIFICATE.model_dump_json().encode()], _JSON
     ),
+    "left-out-certificate": Target(_reads_left_out_certificate, lambda: _set_samples(beside), _JSON),
+    "set-label": Target(_accepted(find_set), lambda: _set_samples(Path), _TENSORS),
     "contributions": Target(_reads_contributions, lambda: [json.dumps(test_contributions.RECORD).encode()], _JSON),
     "cohort": Target(_accepted(cohorts.read_cohort), run_files.samples(cohorts.RECORD), _JSON),
     "runs": Target(_accepted(run_files.read_index), run_files.samples(run_files.INDEX), _JSON),

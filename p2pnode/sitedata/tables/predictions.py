@@ -143,13 +143,15 @@ def predict(
     return Predictions(pa.table(found), notes, empty_cells)
 
 
-def read_rows(model: TableModel, path: Path) -> Numbers:
-    """Returns the rows of a table's file as the model takes them.
+def read_rows(model: TableModel, path: Path) -> tuple[Numbers, list[str]]:
+    """Returns the rows of a table's file as the model takes them, and the notes on what looks doubtful in them.
 
     Raises:
         ConfigError: if the file does not fit the model's schema.
     """
-    return _rows(model, open_table(path, model.schema, None))
+    values = open_table(path, model.schema, None)
+    rows = _rows(model, values)
+    return rows, [*values.cells.notes, *_doubts(model, values, rows)]
 
 
 def number_columns(model: TableModel, values: Values, predictions: Numbers, rounded: bool) -> dict[str, pa.Array]:

@@ -11,6 +11,7 @@ from typer.testing import CliRunner
 from p2pnode.cli import app
 from p2pnode.cli.inspect import report
 from p2pnode.config.changes import ChangeDocument, next_genesis
+from p2pnode.config.leave_one_out import without
 from p2pnode.config.site.home import Home
 from p2pnode.export import contribution_words
 from p2pnode.export.checked_contributions import contradiction
@@ -197,9 +198,26 @@ def test_impossible_record_is_refused_without_control_characters(tmp_path, chang
 
 
 def test_record_of_a_later_release_is_refused_by_name(tmp_path):
-    (file := tmp_path / "record").write_text('{"version": 2}')
+    (file := tmp_path / "record").write_text('{"version": 3}')
     with pytest.raises(NewerFormat):
         Contributions.load(file)
+
+
+def test_member_that_is_left_out_gets_no_warning_and_cannot_be_hidden_or_credited(tmp_path):
+    genesis = without(GENESIS, "a")
+    members = RECORD["members"] | {"a": {"counted": 0, "eligible": 3, "weight": None}}
+    values = RECORD | {"network": genesis.network.hex(), "members": members, "missed": 1}
+    record, hiding = Contributions(**values, left_out="a"), Contributions(**values)
+    assert contradiction(record, DIGEST, [genesis]) is None
+    assert contradiction(hiding, DIGEST, [genesis])
+    text = contribution_words.after_verification(record.as_json())
+    assert ("a in 0 of 3 rounds (0%); this run leaves it out" in text, "warning" in text) == (True, False)
+    with pytest.raises(ValueError, match="b is left out"):
+        Contributions(**values, left_out="b")
+    for one, version in ((record, 2), (hiding, 1)):
+        one.save(file := tmp_path / "record")
+        saved = json.loads(file.read_text())
+        assert (saved["version"], "left_out" in saved, Contributions.load(file)) == (version, version == 2, one)
 
 
 def test_large_network_shows_the_members_that_counted_least():

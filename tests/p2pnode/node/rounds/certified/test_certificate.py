@@ -112,6 +112,6 @@ def test_newest_genesis_rejects_a_quorum_of_replaced_keys(file):
 def test_missing_and_newer_certificates_are_refused(file):
     with raises("file.unreadable", match="`p2pnode export`"):
         verify_model(file, GENESIS, file.with_name("none"))
-    beside(file).write_text('{"version": 2}')
+    beside(file).write_text('{"version": 3}')
     with pytest.raises(NewerFormat):
         verify_model(file, GENESIS)
