@@ -156,7 +156,7 @@ def _certified(summary: dict[str, Any]) -> dict[str, Any]:
 def figures(summary: Mapping[str, Any], alarms: Mapping[str, Any], accuracy: float) -> dict[str, float]:
     """Returns the figures of a testnet's summary and of its alarms, by the names of `Row`."""
     runs = summary["leave_one_out"]["runs"]
-    counts = [count for run in runs for name, count in run["aggregated"].items() if name != run["left_out"]]
+    counts = [count for run in runs for count in run["aggregated"].values()]
     shares = {"accuracy": accuracy, "clean_alarms": alarms["clean"]}
     shares["counted"] = sum(counts) / (len(counts) * summary["steps"])
     if "success" in alarms:

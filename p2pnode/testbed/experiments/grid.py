@@ -499,6 +499,12 @@ class _Reader:
         for key, value in settings.items():
             if value == OMITTED:
                 continue
+            if key in OPTIONS and OPTIONS[key].section != "recipe" and key not in TrialSettings.model_fields:
+                raise ConfigError(
+                    f"{self._file}: {key}: the trials of an experiment cannot have this setting",
+                    remedy=f"remove it, or run `p2pnode testnet` with {OPTIONS[key].flag}",
+                    code="experiment.setting-not-simulated",
+                )
             if key.startswith(f"{_OPTIONS}."):
                 table[_OPTIONS][key.removeprefix(f"{_OPTIONS}.")] = value
             else:

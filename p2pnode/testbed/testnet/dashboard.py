@@ -22,7 +22,8 @@ class TestnetDashboard:
     """Serves the page while a testnet runs.
 
     `/status` has the latest status of all nodes, and its age in seconds. `/history?node=NAME` has what that node
-    recorded: from the node itself, or from its home after it ended. It reaches no other address.
+    recorded: from the node itself, or from its home after it ended. It reaches no other address. In a set, both are of
+    the present run.
 
     Args:
         nodes: the list that the testnet updates.
@@ -31,7 +32,7 @@ class TestnetDashboard:
     def __init__(self, nodes: list[NodeView]) -> None:
         self.address = ""
         self._nodes = nodes
-        self._began = time.monotonic()
+        self._began, self._run = time.monotonic(), 0
         self._runner: web.AppRunner | None = None
         self._session: aiohttp.ClientSession | None = None
 
@@ -55,6 +56,8 @@ class TestnetDashboard:
 
     async def _status(self, _: web.Request) -> web.Response:
         now = time.monotonic()
+        if (run := min((node.run for node in self._nodes if node.exit is None), default=0)) > self._run:
+            self._began, self._run = now, run  # The page drops its curves when the seconds begin anew.
         nodes = [
             {
                 "name": node.name,

@@ -169,6 +169,7 @@ class SetSupervisor:
             "aggregated": {
                 node.name: max((result["aggregated"].get(node.name, 0) for result in results), default=0)
                 for node in self._nodes
+                if node.name != left_out
             },
         }
 

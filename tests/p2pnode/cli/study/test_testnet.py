@@ -30,6 +30,8 @@ from p2pnode.cli.study import testnet
         (["--perturb", "random", "--recipe", "consensus", "--stop-after", 3], ["--stop-after may end the network"]),
         (["--task", "regression", "--nodes", 6, "--poisoned-share", 0.1], ["--poisoned-share 0.1: poisons need"]),
         (["--task", "regression", "--nodes", 6, "--attack", "poison"], ["--attack poison: poisons need classes"]),
+        (["--attack", "false-alarms"], ["attack = 'false-alarms'", "--leave-one-out"]),
+        (["--attack", "backdoor,backdoor-blend"], ["backdoor has another trigger", "choose one"]),
         (["--perturb-seed", 3], ["--perturb-seed 3: no random faults", "add --perturb random"]),
     ],
 )

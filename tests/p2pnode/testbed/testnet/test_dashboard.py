@@ -63,3 +63,12 @@ def test_page_of_another_host_is_refused(tmp_path, path):
 def test_wrong_step_is_refused_with_a_remedy(tmp_path, since):
     status, text = get(tmp_path, f"history?node=node0&since={since}", running=True)
     assert (status, "Remedy" in text) == (400, True)
+
+
+def test_seconds_begin_anew_with_each_run_of_a_set_so_that_the_page_drops_its_curves(tmp_path):
+    nodes = [NodeView(name, Home(tmp_path / name), honest=True, runs=3) for name in ("node0", "node1")]
+    dashboard, seconds = TestnetDashboard(nodes), []
+    for node in nodes:
+        node.run = 1
+        seconds.append(json.loads(asyncio.run(dashboard._status(None)).text)["seconds"])
+    assert seconds[0] > seconds[1] == 0
