@@ -44,6 +44,7 @@ nav:
       - how-to/speed.md
       - how-to/large-models.md
       - how-to/scores.md
+      - how-to/leave-one-out.md
       - how-to/use-elsewhere.md
       - how-to/privacy.md
       - how-to/runs.md

@@ -21,6 +21,9 @@ from p2pnode.storage.homes.run_sets import enter_due_run, has_left
 from p2pnode.system import interrupts
 
 
+_OWN_FILES = f"Files that the script saves while it trains are of this model; {environment.LEFT_OUT} tells it so"
+
+
 class _Script:
     """Runs the user's command, and passes signals on to it.
 
@@ -92,7 +95,7 @@ def run_script(home: Home, command: Sequence[str]) -> int:
             left_out = "" if genesis.left_out is None else genesis.left_out.member
             if left_out:
                 place, sites = [one.name for one in genesis.members].index(left_out) + 1, len(genesis.members)
-                print_status("[bold]leaves out[/]", f"{left_out}, site {place} of {sites}")
+                print_status("[bold]leaves out[/]", f"{left_out}, site {place} of {sites}. {_OWN_FILES}")
             code = script.run(left_out)
             if script.stopped or not has_left(home, genesis):
                 return code if code or script.stopped else _unfinished(home, command)
