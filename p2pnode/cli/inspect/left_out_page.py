@@ -40,7 +40,7 @@ _METHODS = {
     "interval. Any interval is a 95 % confidence interval of that mean.",
 }
 
-_WIDTH, _MARGIN, _HEIGHT = 340, 22, 28
+_WIDTH, _MARGIN, _HEIGHT = 280, 22, 28
 """The size of one row of the plot, in pixels."""
 
 _OUTLYING = 8
