@@ -184,3 +184,12 @@ def test_set_that_was_approved_later_is_checked_if_it_is_there_and_must_have_one
         write_signed(model_without(model, "a"), without(last, "a", steps), layer())
         found = checked_set(model, first)
         assert (found.complete, list(found.valid)) == (False, ["b", "c", "d"])
+
+
+def test_set_that_agrees_with_itself_must_still_have_this_main_run_and_its_steps(model):
+    longer, decision = with_steps(MAIN, 40)
+    for main, steps in ((longer, 40), (MAIN, 29)):
+        for name in "abcd":
+            write_signed(model_without(model, name), without(main, name, steps), layer(), changes=decision)
+        found = checked_set(model, MAIN)
+        assert (found.valid, len(found.false)) == ({}, 4)
