@@ -26,8 +26,8 @@ from p2pnode.config.site.home import Home
 from p2pnode.config.site.threads import THREADS
 from p2pnode.testbed.attacks.registry import BACKDOORS, FALSE_ALARMS
 from p2pnode.testbed.attacks.triggers import TARGET
-from p2pnode.testbed.testnet.backdoor import Alarms
-from p2pnode.testbed.testnet.leave_one_out import set_of
+from p2pnode.testbed.testnet.sets.alarms import Alarms
+from p2pnode.testbed.testnet.sets.supervisor import set_of
 
 SEEDS = (3, 4, 5)
 

@@ -38,12 +38,12 @@ from p2pnode.node.membership.network_creation import MemberSpec, build_genesis, 
 from p2pnode.storage.start_file import StartFile
 from p2pnode.system.json_text import dump_json
 from p2pnode.testbed.attacks.registry import FALSE_ALARMS, PoisonTarget, backdoor_among, parse, poison_attack
-from p2pnode.testbed.testnet.leave_one_out import SetSupervisor, start_wait
 from p2pnode.testbed.testnet.placement import CPU, present_gpus
 from p2pnode.testbed.testnet.processes import ProcessProvider
 from p2pnode.testbed.testnet.provider import NodeView, Provider, TestnetFailed, free_ports
 from p2pnode.testbed.testnet.relaying import FOLDER, relaying
 from p2pnode.testbed.testnet.scripts import script_notes, script_order
+from p2pnode.testbed.testnet.sets.supervisor import SetSupervisor, start_wait
 from p2pnode.testbed.testnet.supervision import BUSY_STALLS, work_of
 
 __all__ = ("EVALUATIONS", "Ask", "NodeView", "Testnet", "TestnetConfig", "TestnetFailed", "Watcher", "free_ports")
@@ -210,7 +210,8 @@ class Testnet:
         backdoor = backdoor_among(self.plan.attacks)
         if backdoor is None and all(parse(attack).name != FALSE_ALARMS for attack in self.plan.attacks):
             return
-        from p2pnode.testbed.testnet.backdoor import add_alarms, add_success  # imports torch
+        from p2pnode.testbed.testnet.backdoor import add_success  # imports torch
+        from p2pnode.testbed.testnet.sets.alarms import add_alarms
 
         if backdoor is not None:
             await asyncio.to_thread(add_success, summary, self.honest, backdoor)

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from p2pnode.sitedata.statistics import Scaler
-from p2pnode.testbed.testnet.backdoor import Alarms, rescaled
+from p2pnode.testbed.testnet.sets.alarms import Alarms, rescaled
 from tests.raising import raises
 
 

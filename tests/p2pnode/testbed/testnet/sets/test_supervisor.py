@@ -13,7 +13,7 @@ from p2pnode.loop import environment
 from p2pnode.storage.homes.run_changes import keep_inputs, take_up
 from p2pnode.storage.homes.run_sets import enter_due_run
 from p2pnode.testbed.testnet import testnet
-from p2pnode.testbed.testnet.leave_one_out import SHORT_WAIT_S, SetSupervisor, set_of
+from p2pnode.testbed.testnet.sets.supervisor import SHORT_WAIT_S, SetSupervisor, set_of
 from p2pnode.testbed.testnet.supervision import describe_run
 
 NAMES = ["node0", "node1", "node2", "node3"]
