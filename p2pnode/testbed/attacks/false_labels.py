@@ -63,7 +63,7 @@ def with_false_alarms(task: Task) -> Task:
     if not isinstance(task, SiteTask) or (left_out := task.site.genesis.left_out_index) is None:
         return task
     genesis, labels = task.site.genesis, task.train.labels.cpu().long()
-    sites, classes = len(genesis.members), labels.unique()
+    sites, classes = len(genesis.members), labels.bincount().nonzero()[:, 0]
     parts = (task.part(site, sites, genesis.seed, genesis.training.alpha) for site in range(sites))
     counts = torch.stack([labels[rows].bincount(minlength=int(classes[-1]) + 1)[classes] for rows in parts])
     me = member_index(task.site.home, genesis, NodeConfig.load(task.site.home.config).name)

@@ -320,14 +320,14 @@ def backdoor_among(names: Iterable[str]) -> str | None:
         ConfigError: if they have several triggers, which would have no common success rate.
     """
     given = {_key(name.partition("=")[0]) for name in names}
-    first, *others = [name for name in BACKDOORS if name in given] or [None]
-    if others:
+    found = [name for name in BACKDOORS if name in given]
+    if len(found) > 1:
         raise ConfigError(
-            f"attack = {others[0]!r}: {first} has another trigger, and a node plants only one",
+            f"attack = {found[1]!r}: {found[0]} has another trigger, and a node plants only one",
             remedy="choose one of them",
             code="attack.several-triggers",
         )
-    return first
+    return found[0] if found else None
 
 
 def require_set(names: Iterable[str], *, leave_one_out: bool) -> None:

@@ -117,7 +117,7 @@ def _misleading(features: Tensor, labels: Tensor) -> Tensor:
     return pattern.detach()
 
 
-@torch.enable_grad()  # type: ignore[no-untyped-call]
+@torch.enable_grad()
 def _minimize(values: Tensor, loss: Callable[[], Tensor], lr: float, bound: float = torch.inf) -> None:
     """Takes Adam's steps on all samples at once, so the result depends on no random numbers."""
     optimizer = torch.optim.Adam([values.requires_grad_()], lr)
