@@ -262,8 +262,13 @@ def _with_own_data(
 
 
 def _changes(present: Genesis, draft: Genesis) -> list[str]:
-    """A new run continues no network, so the present one's link to its predecessor is not a term that changes."""
-    return changes(present.model_copy(update={"previous": None}), draft)
+    """A new run continues no network, so the present one's link to its predecessor is not a term that changes.
+
+    Nor is the site that a run leaves out. The offer describes such runs in a line of their own.
+    """
+    unchanged: dict[str, Any] = {"previous": None, "left_out": draft.left_out}
+    unchanged |= {} if draft.left_out is None else {"leave_one_out": True}
+    return changes(present.model_copy(update=unchanged), draft)
 
 
 def _require_new(applicant: Applicant, draft: Genesis, *, moves: bool) -> None:
