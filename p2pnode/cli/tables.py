@@ -585,7 +585,7 @@ def _long_work(node: "NodeView") -> str | None:
 
 def _line(nodes: "list[NodeView]", plan: "TestnetConfig") -> str:
     known = [node for node in nodes if node.honest and node.exit is None and node.status]
-    if not known and any(node.result for node in nodes):
+    if not known and any(node.honest and node.result for node in nodes):
         return "finishing"
     if not known:
         return "starting" + "".join(f", {one.name} {work}" for one in nodes[:1] if (work := _long_work(one)))
