@@ -23,8 +23,6 @@ def without(genesis: Genesis, member: str, steps: int | None = None) -> Genesis:
             "left_out": LeftOut(member=member, main=main),
             "training": genesis.training.model_copy(update={"steps": steps or genesis.planned_steps}),
             "previous": None,
-            # All runs of a set have the same members. A proven equivocator is still banned.
-            "expel": False,
         }
     )
 

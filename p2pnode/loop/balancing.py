@@ -174,7 +174,9 @@ def join(correction: Balance | None, genesis: Genesis, warn: Callable[[Finding],
     shares, correction.floor = genesis.training.class_shares, genesis.training.balance_floor or FLOOR
     if shares == AGREED:
         counts = CommonCounts(
-            correction.counts.tolist(), lambda doubt: warn(Finding.of("attach.class-counts-limited", "note", doubt))
+            correction.counts.tolist(),
+            lambda doubt: warn(Finding.of("attach.class-counts-limited", "note", doubt)),
+            of_all=genesis.left_out is None,
         )
         correction.shares = counts.shares
         return counts

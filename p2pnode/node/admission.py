@@ -92,13 +92,17 @@ def _of_own_settings(config: NodeConfig, genesis: Genesis) -> Iterator[Finding]:
 
 
 def _of_main_run(runs: Runs | None, genesis: Genesis) -> Iterator[Finding]:
-    """A run that leaves a site out must repeat a run of this home, or its model would say nothing about that one."""
+    """A run that leaves a site out must repeat a run of this home, or its model would say nothing about that one.
+
+    An offer must also be the first run of its set. A proposer could otherwise pass over the run without itself.
+    """
     known = (run.genesis for run in ([] if runs is None else runs.all) if not run.entry.deleted)
-    if not any(main is not None and belongs_to(genesis, main) for main in known):
+    if genesis.left_out_index != 0 or not any(main is not None and belongs_to(genesis, main) for main in known):
         yield Finding(
             "leave-one-out.other-main-run",
             "bad",
-            "the network leaves a site out, but it repeats no run of this home with the same members and settings",
+            "the network leaves a site out, but it does not begin the set of a run of this home: it must leave the "
+            "first member out, and have that run's members and settings",
             "finish the main run at this site first. If you have, ask the proposer why the terms differ",
         )
 

@@ -66,11 +66,12 @@ class CommonCounts:
 
     Args:
         counts: the site's training samples of each class. They stand for the network's until the round is over.
+        of_all: whether the result is meant to count all sites. It is not in a run that leaves a site out.
     """
 
-    def __init__(self, counts: Sequence[float], warn: Callable[[str], None]) -> None:
+    def __init__(self, counts: Sequence[float], warn: Callable[[str], None], *, of_all: bool = True) -> None:
         self._own = self._common = tuple(counts)
-        self._warn = warn
+        self._warn, self._of_all = warn, of_all
         self.length, self.result_length = REPORT_BYTES, CLASSES_MAX * _SUM.itemsize
 
     def shares(self) -> tuple[float, ...]:
@@ -95,7 +96,7 @@ class CommonCounts:
     def apply(self, result: bytes) -> None:
         counted = np.frombuffer(result, _SUM)
         self._common = tuple(map(float, np.trim_zeros(counted, "b").tolist())) or self._own
-        if len(lost := np.flatnonzero(counted[: len(self._own)] < np.array(self._own) / 2)):
+        if self._of_all and len(lost := np.flatnonzero(counted[: len(self._own)] < np.array(self._own) / 2)):
             self._doubt(
                 f"this site has {self._own[lost[0]]:,.0f} samples of class {lost[0]}, but the network counts "
                 f"{counted[lost[0]]:,} in all: this site's report came late, or was limited"

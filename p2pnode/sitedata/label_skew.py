@@ -43,7 +43,7 @@ def with_balance(task: SiteTask) -> SiteTask:
         task.site.notes.append(EQUAL_SHARES)
     if training.class_shares != AGREED:
         return task
-    counts = CommonCounts(counts_of(classes).tolist(), task.site.note)
+    counts = CommonCounts(counts_of(classes).tolist(), task.site.note, of_all=task.site.genesis.left_out is None)
     return replace(task, opening=joined(task.opening, counts), class_shares=counts.shares)
 
 

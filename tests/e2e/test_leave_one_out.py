@@ -11,7 +11,7 @@ from p2pnode.config.site.home import Home
 from p2pnode.storage.homes.run_sets import RunSet
 from p2pnode.storage.homes.runs import Runs
 from tests.loopback import found_network, free_ports
-from tests.running_nodes import run_homes
+from tests.running_nodes import make, run_all, run_homes
 
 SCRIPT = """
 import os, sys, torch, p2pnode
@@ -62,8 +62,13 @@ def test_site_that_is_killed_in_the_third_run_comes_back_and_has_the_whole_set(t
     assert rest == [first] * 3
 
 
-def test_site_that_was_away_for_a_whole_run_follows_its_peers(tmp_path, start):
+def test_site_that_was_away_for_a_whole_run_and_its_change_follows_its_peers(tmp_path, start, call):
     homes = four_sites(tmp_path, 1, shutdown_grace_s=0.0)
+    uvloop.run(run_homes(homes[:3]))
+    assert [call("members", "propose", home.path, "--steps=2")[0] for home in homes[:3]] == [0] * 3
+    nodes = [make(home) for home in homes[:3]]
+    uvloop.run(run_all(*nodes))
+    assert all(node.move_on() for node in nodes)
     uvloop.run(run_homes(homes[:3]))
     for home in homes:
         home.config.write_text(home.config.read_text().replace("start_wait_s = 0.0", "start_wait_s = 100.0"))

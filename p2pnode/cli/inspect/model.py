@@ -144,6 +144,10 @@ def verify_model(
     no_set: Annotated[
         bool, typer.Option("--no-set", help="Check this model alone, and not those that each leave a site out.")
     ] = False,
+    without: Annotated[
+        str | None,
+        typer.Option(metavar="NAME", help="The file is not the network's model, but that without this site."),
+    ] = None,
 ) -> None:
     """Check offline that a quorum of the members signed a model.
 
@@ -167,6 +171,7 @@ def verify_model(
         )
     network = Genesis.load(genesis)
     found = verify(file, network, certificate)
+    _require_expected(file, found.left_out, without or (network.left_out.member if network.left_out else None))
     checked = checked_contributions(file, network, certificate)
     record = None if checked is None else checked.as_json()
     result = {name: value for name, value in asdict(found).items() if value is not None} | {"contributions": record}
@@ -197,6 +202,24 @@ def verify_model(
     print_result(result, lambda _: text, as_json=as_json)
     if others is not None:
         others.require_complete(". The network's model itself is valid; add --no-set to check only that")
+
+
+def _require_expected(file: Path, left_out: str | None, expected: str | None) -> None:
+    """Raises `NotCertified` unless a valid model leaves out the site that the user expects, or none as expected.
+
+    A program that reads only the exit code must not take a model without a site for the network's.
+    """
+    from p2pnode.node.rounds.certified.certificate import NotCertified
+
+    if left_out != expected:
+        found = "the network's model" if left_out is None else f"the model without {left_out}"
+        wanted = "the network's" if expected is None else f"that without {expected}"
+        option = "leave --without out" if left_out is None else f"give --without {left_out}"
+        raise NotCertified(
+            f"{file}: this is {found}, and not {wanted}",
+            remedy=f"get {wanted}, or {option} if you mean this one",
+            code="certificate.other-left-out",
+        )
 
 
 def _uncovered(names: list[str]) -> str:

@@ -49,7 +49,8 @@ class Owner:
         """
         self._equivocators.update(self._genesis.members[peer].name for peer in proven)
         wanted = {digest: one for digest, one in self._approved().items() if not unproven(one, self._equivocators)}
-        if self._genesis.expel:
+        # All runs of a set have the same members. In a run that leaves a site out, an equivocator is only banned.
+        if self._genesis.expel and self._genesis.left_out is None:
             changes = [expulsion(self._genesis, name) for name in sorted(self._equivocators)]
             wanted |= {change.digest: change for change in changes}
         if stop_at is not None:

@@ -211,6 +211,9 @@ def build_node(
     if any((recovered := counts(kept)).values()):
         log.info("rounds recovered", **recovered)
     start = _core_start(genesis, config, me, vectors, resumed, kept, faults, changes)
+    if genesis.leave_one_out and not home.result.exists():
+        # The members would wait for an absent peer in their next run anyway. Here that peer still gets this model.
+        start = replace(start, grace_s=max(start.grace_s, config.first_wait))
     sign_batch = _batch_signing(signer, phases) if batch_signatures.enabled_for(genesis.committee.n) else None
     partials: PartialTransfers[Any] = PartialTransfers(None if rounds is None else rounds.folders)
     engines = assemble(genesis, start, timed_signer, verify, vectors, partials, faults.scores, sign_batch, tamper)
@@ -356,8 +359,7 @@ def _core_start(
         first_step=resumed.first_step,
         proposed=resumed.proposed,
         proofs=dict(faults.proofs),
-        # In a set, the peers would wait for an absent member in their next run anyway. Here it still gets this model.
-        grace_s=max(config.shutdown_grace_s, config.first_wait if genesis.leave_one_out else 0),
+        grace_s=config.shutdown_grace_s,
         spare_vectors=_SPARE_BYTES // vectors.nbytes,
         own_in_memory=_own_fit_in_memory(genesis, vectors.nbytes),
         ban_s=config.ban_s,

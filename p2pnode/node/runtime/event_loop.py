@@ -72,7 +72,7 @@ from p2pnode.protocols.rounds.effects import (
 )
 from p2pnode.protocols.rounds.messages import RoundMessage
 from p2pnode.sitedata.site import SiteData
-from p2pnode.storage.homes.run_sets import enter_run
+from p2pnode.storage.homes.run_sets import enter_run, main_run_files
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.vector_store import Admission
 from p2pnode.system.files import replace_file, write_all
@@ -184,6 +184,8 @@ class NodeRuntime:
         self._result: Result | None = None
         self._ahead = PeersAhead(genesis)
         self._follows_peers = False
+        self._ended_in = list(filter(None, (home, main_run_files(home, genesis))))
+        """The runs whose decisions the node serves. A late peer needs those of the main run to find its set."""
 
     @property
     def decision(self) -> Decision | None:
@@ -473,10 +475,10 @@ class NodeRuntime:
             self.stop()
 
     def decision_after(self, network: bytes) -> bytes | None:
-        return load_decision(self.home, network)
+        return next(filter(None, (load_decision(files, network) for files in self._ended_in)), None)
 
     def last_vouch(self, network: bytes) -> bytes | None:
-        return load_vouch(self.home, network)
+        return next(filter(None, (load_vouch(files, network) for files in self._ended_in)), None)
 
     # The end.
 

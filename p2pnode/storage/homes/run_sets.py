@@ -12,7 +12,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.leave_one_out import left_out_runs
 from p2pnode.config.site.home import Home
 from p2pnode.storage.homes.run_changes import replace_genesis
-from p2pnode.storage.homes.run_files import genesis_in
+from p2pnode.storage.homes.run_files import genesis_in, step_of
 from p2pnode.storage.homes.runs import Run, Runs
 
 
@@ -55,7 +55,7 @@ class RunSet:
         is not due again, because its peers have left it.
         """
         if not self.begun:
-            return next(iter(self.planned.values())) if self.main is not None and self.main.finished else None
+            return next(iter(self.planned.values())) if self.main is not None and _took_last_step(self.main) else None
         names = list(self.planned)
         name, run = list(self.begun.items())[-1]
         if not (run.finished or run.entry.deleted):
@@ -99,6 +99,18 @@ def enter_run(home: Home, genesis: Genesis) -> None:
     present, given = Runs(home).present, genesis_in(home.genesis)
     if present is None or given is None or not (present.entry.is_of(genesis) and present.entry.is_of(given)):
         replace_genesis(home, genesis, home.start if home.start.exists() else None)
+
+
+def _took_last_step(run: Run) -> bool:
+    """Return whether the run has finished at its end. It finishes earlier at a site that the members have removed."""
+    step, genesis = step_of(run.files.checkpoint), run.genesis
+    return run.finished and (step is None or genesis is None or step >= genesis.training.steps)
+
+
+def main_run_files(home: Home, genesis: Genesis) -> Home | None:
+    """Return the files of the main run, if this genesis leaves a site out and the home still has that run."""
+    found = None if genesis.left_out is None else RunSet.of(Runs(Home(home.path)), genesis)
+    return None if found is None or found.main is None else found.main.files
 
 
 def _present_set(home: Home) -> RunSet | None:

@@ -6,8 +6,10 @@ from p2pnode.config.changes import ChangeDocument, next_genesis
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.leave_one_out import belongs_to, later_runs, left_out_runs, without
 from p2pnode.config.site.disclosure import disclosures
+from p2pnode.config.site.home import Home
+from p2pnode.node.membership.owner import Owner
 from p2pnode.node.peers_ahead import PeersAhead
-from tests.loopback import found_network
+from tests.loopback import LogBook, found_network
 from tests.raising import raises
 
 CONSENSUS = {"name": "consensus"}
@@ -28,7 +30,7 @@ def hashes(geneses):
 
 
 def test_each_run_of_a_set_leads_to_the_same_later_ones(tmp_path):
-    main = network(tmp_path, expel=True)
+    main = network(tmp_path)
     runs = list(left_out_runs(main).values())
     assert [one.left_out.member for one in runs] == [member.name for member in main.members]
     assert len({main.network, *hashes(runs)}) == 5
@@ -37,7 +39,6 @@ def test_each_run_of_a_set_leads_to_the_same_later_ones(tmp_path):
         one.save(tmp_path / "stored.json")
         assert Genesis.load(tmp_path / "stored.json").network == one.network
         assert belongs_to(one, main)
-        assert not one.expel
 
 
 def test_network_without_the_option_states_nothing_of_it(tmp_path):
@@ -79,6 +80,12 @@ def test_run_with_other_terms_does_not_belong_to_the_main_run(tmp_path, other):
 def test_run_without_a_site_takes_no_change_but_an_early_stop(tmp_path, change):
     with raises("change.run-leaves-a-site-out"):
         changed(without(network(tmp_path, **STOPS), "node0"), **change)
+
+
+def test_only_the_main_run_expels_an_equivocator(tmp_path):
+    main = network(tmp_path, 5, expel=True)
+    owners = (Owner(Home(tmp_path / "node0"), one, LogBook()) for one in (main, without(main, "node0")))
+    assert [len(owner.new_approvals([4], None)) for owner in owners] == [1, 0]
 
 
 @pytest.mark.parametrize(

@@ -49,8 +49,18 @@ def test_only_the_certificate_of_a_model_without_a_site_has_a_new_key_and_versio
     assert (other["version"], other["left_out"]) == (2, {"member": "b", "main": MAIN.network.hex(), "steps": 30})
 
 
+def test_command_takes_no_model_for_another_one_of_its_set(call, model):
+    for file, more in (
+        (model_without(model, "b"), ()),
+        (model_without(model, "b"), ("--without=c",)),
+        (model, ("--without=b",)),
+    ):
+        code, out, _ = call("verify-model", file, "--genesis", model.with_name("genesis.json"), "--json", *more)
+        assert (code, "certificate.other-left-out" in out) == (1, True)
+
+
 def test_command_says_who_was_left_out(call, model):
-    words = "verify-model", model_without(model, "b"), "--genesis", model.with_name("genesis.json")
+    words = "verify-model", model_without(model, "b"), "--genesis", model.with_name("genesis.json"), "--without=b"
     code, out, _ = call(*words)
     assert (code, "left out b: this is not the network's model" in out) == (0, True)
     assert json.loads(call(*words, "--json")[1])["left_out"] == "b"

@@ -1,4 +1,8 @@
-"""The rules of the closing round. They take more than 2f inputs, of which f may hold any bits."""
+"""The rules of the closing round. They take more than 2f inputs, of which f may hold any bits.
+
+A run that leaves one of 3f+1 sites out has only 2f inputs if f honest sites miss the round. The result is then still
+the same at all members, but the Byzantine ones can move it anywhere.
+"""
 
 from collections import Counter
 from collections.abc import Sequence

@@ -99,3 +99,12 @@ def test_gate_admits_only_a_run_that_repeats_one_of_this_home(tmp_path, other):
     assert admit(home, config, offered) == []
     with raises("leave-one-out.other-main-run"):
         admit(home, config, offered.model_copy(update=other))
+    with raises("leave-one-out.other-main-run"):
+        admit(home, config, without(main, "node1"))
+
+
+def test_site_that_was_removed_before_the_last_step_takes_no_further_run(tmp_path):
+    _, home = begun(tmp_path)
+    finish(home, step=2)
+    home.result.write_text("{}")
+    assert remaining(home) == []
