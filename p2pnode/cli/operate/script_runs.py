@@ -20,7 +20,6 @@ from p2pnode.loop import environment
 from p2pnode.storage.homes.run_sets import enter_due_run, has_left
 from p2pnode.system import interrupts
 
-
 _OWN_FILES = f"Files that the script saves while it trains are of this model; {environment.LEFT_OUT} tells it so"
 
 
