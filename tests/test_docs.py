@@ -32,7 +32,7 @@ COMMAND = re.compile(r"(?:\S*/)?(?:p2pnode|scripts/(?P<script>\w+))")
 BEFORE = re.compile(r"\$|sudo|nice|-n|\d+|[A-Z0-9_]+=.*")
 """Words that may precede it."""
 
-SEPARATORS = re.compile(r"&&|[|;>()]")
+SEPARATORS = re.compile(r"&&|&(?= |$)|[|;>()]")
 """Separate commands in one line."""
 
 of_each_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
@@ -89,8 +89,8 @@ def programs():
     """Program → its typer command."""
     for module in (ROOT / "benchmarks").glob("[a-z]*.py"):
         import_module(f"benchmarks.{module.stem}")  # registers its commands
-    for name in ("attacked", "gap", "weighting_cost"):
-        import_module(f"benchmarks.quality.{name}")
+    for name in ("quality.attacked", "quality.gap", "quality.weighting_cost", "backdoors.sets"):
+        import_module(f"benchmarks.{name}")
     main = typer.main.get_command(app)
     return {
         "p2pnode": main,

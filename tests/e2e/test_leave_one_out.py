@@ -6,11 +6,12 @@ import sys
 import pytest
 import uvloop
 
+from p2pnode.cli.inspect.site_report import site_report
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.storage.homes.run_sets import RunSet
 from p2pnode.storage.homes.runs import Runs
-from tests.loopback import found_network, free_ports
+from tests.loopback import found_network, free_ports, until
 from tests.running_nodes import make, run_all, run_homes
 
 SCRIPT = """
@@ -73,9 +74,12 @@ def test_site_that_was_away_for_a_whole_run_and_its_change_follows_its_peers(tmp
     for home in homes:
         home.config.write_text(home.config.read_text().replace("start_wait_s = 0.0", "start_wait_s = 100.0"))
     *others, late = (start("run", home.path) for home in homes)
-    assert "lacks the models of the runs that it missed" in late.ends(1).err
     for node in others:
         node.ends()
+    # This node stops in the middle of its handshakes, for which uvloop may print a traceback. `ends` would refuse that.
+    late.wait_for("(?s)lacks the models of the runs that it missed.*site=node3.*node stops")
+    uvloop.run(until(lambda: late.code is not None))
+    assert late.code == 1
     whole, own = models(homes[0]), models(homes[3])
     assert (len(whole), own) == (5, {name: model for name, model in whole.items() if name})
 
@@ -99,4 +103,5 @@ def test_finished_script_gets_its_set_by_one_approval_and_keeps_its_own_results(
     assert not any("saves" in node.ends().out for node in [start("run", home.path, *script) for home in homes])
     first, second = map(models, homes)
     assert (first == second, list(first), first[""], len(set(first.values()))) == (True, ["", "a", "b"], main, 3)
+    assert "further runs" in {one["topic"] for one in site_report(homes[0])["site"]["leaves"]}
     assert "has begun the runs" in start("next", "propose", "net/a", "--leave-one-out").ends(2).err

@@ -100,6 +100,8 @@ def run_script(home: Home, command: Sequence[str]) -> int:
                 return code if code or script.stopped else _unfinished(home, command)
             worst = worst or code
             if not _advance(home):
+                if left_out:
+                    print_status("[bold]ended[/]", f"all runs. `p2pnode export {home.path} FILE` writes their models")
                 break
     return worst
 

@@ -310,7 +310,9 @@ def _configured_task(home: Home, genesis: Genesis, config: NodeConfig) -> Task:
         raise ConfigError(
             f"task = {name!r}: {home.genesis} names a task of somebody's own, and its code is not configured",
             remedy=f'add --task FILE.py:NAME, or task = "FILE.py:NAME" to {home.config}, where NAME is a '
-            "p2pnode.task(model, data, loss); or run the node by p2pnode.fit, or by your script with P2PNODE_HOME",
+            "p2pnode.task(model, data, loss); or run the node by p2pnode.fit, or by your script with P2PNODE_HOME"
+            + f", as `p2pnode run {home.path} -- python SCRIPT` does for each run"
+            * genesis.leave_one_out,
             code="task.code-not-given",
         )
     return build(name, data_dir)
