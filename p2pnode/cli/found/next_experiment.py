@@ -69,9 +69,8 @@ def propose(
     --no-secure-aggregation or --no-clip. With a script, or another task, model, recipe or --privacy, the steps, batch
     and rates take their defaults again. With masks, each run gets a new seed. Each home keeps its earlier runs.
 
-    After a finished run, --leave-one-out as the only option adds the runs without each site to that run.
-
-    --add prints an invitation for `p2pnode join`, also for a member that has lost its home.
+    --add prints an invitation for `p2pnode join`, also for a member that has lost its home. --leave-one-out alone
+    adds its runs to a finished one.
 
     Examples:
 

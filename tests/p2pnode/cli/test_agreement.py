@@ -8,6 +8,7 @@ from pydantic import BaseModel
 from p2pnode.cli.agreement import print_offer
 from p2pnode.cli.console import people
 from p2pnode.config.genesis import PreviousEpoch
+from p2pnode.config.leave_one_out import without
 from p2pnode.config.settings import harmless
 from p2pnode.config.settings.table import SETTINGS
 from p2pnode.config.site.node_config import NodeConfig
@@ -23,7 +24,7 @@ MODEL = {"parameters": 10, "layout": "a" * 64, "start": "b" * 64}
 SCALING = {"centre": [50.0, 0.0], "scale": [10.0, 1.0]}
 EARLIER = PreviousEpoch(network="c" * 64, steps=3, first="c" * 64)
 
-OTHER_VALUES = ("monna", "circles", 1, 5, 0.5, True, ("x", "y"), {"x": "y"})
+OTHER_VALUES = ("monna", "circles", "m2", "d" * 64, 1, 5, 0.5, True, ("x", "y"), {"x": "y"})
 """For a field without an example."""
 
 
@@ -39,6 +40,7 @@ NETWORKS = (
     network({"name": "consensus"}, task="table", data=TABLE, model=MODEL | {"scaling": SCALING}),
     *(network({"name": "consensus"}, task="table", data=TABLE | outcome) for outcome in (SURVIVAL, COUNTS)),
     network({"name": "consensus", "secure_aggregation": True}, privacy=2.0),
+    without(network({"name": "consensus"}), "m0").model_copy(update={"previous": EARLIER}),
     *(network({"name": name}) for name in ("trimmed", "resam", "circles")),
 )
 
@@ -79,7 +81,7 @@ def is_shown(genesis, path):
 
 
 TABLES = {("training", "data"), ("training", "model"), ("training", "model", "scaling")}
-TABLES |= {("training", "data", "time"), ("training", "data", "exposure")}
+TABLES |= {("training", "data", "time"), ("training", "data", "exposure"), ("left_out",)}
 FIELDS = {path for genesis in NETWORKS for path in leaves(genesis)} - TABLES
 
 
