@@ -62,9 +62,9 @@ class Factors:
     def _own_over_mean(self, parts: Sequence[Part]) -> float:
         """Returns the sum of the site's own sizes in these tensors, divided by that of the mean sizes, or else 1.
 
-        Each site scales its sizes to the same mean. So more than 1 results from replacing sizes: beside tiny false
-        ones, and also where honest sites have large sizes in rows of their own. It would lengthen all honest updates
-        at once, which acts as a learning rate that nobody has tuned.
+        Each site scales its sizes to the same mean. So more than 1 mostly results from replacing sizes: beside tiny
+        false ones, and also where honest sites have large sizes in rows of their own. It would lengthen all honest
+        updates at once, which acts as a learning rate that nobody has tuned.
         """
         own = mean = 0.0
         for part in parts:

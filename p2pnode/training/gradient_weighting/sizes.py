@@ -8,6 +8,7 @@ are a valid statement, so a receiver has nothing to check.
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import compress
 from typing import TypeAlias
 
 import numpy as np
@@ -120,9 +121,8 @@ class SizeFormat:
         for site in unlike:
             own, theirs = totals[0, shared[site]].sum(), totals[site, shared[site]].sum()
             shift = round(CODES_PER_OCTAVE * math.log2(own / theirs)) if theirs else 0
-            for part in self.parts:
-                rows = aligned[site, part.rows]
-                rows[:] = np.where(rows == UNSTATED, UNSTATED, (rows.astype(int) + shift).clip(1, len(SIZES) - 1))
+            for part in compress(self.parts, is_stated[site]):
+                aligned[site, part.rows] = (stated[site, part.rows].astype(int) + shift).clip(1, len(SIZES) - 1)
         return aligned
 
 

@@ -105,6 +105,13 @@ def test_sites_with_equal_gradients_keep_their_updates_whichever_tensors_each_of
         np.testing.assert_allclose(found, 1, rtol=0.1)  # two codes differ by 9 %
 
 
+def test_rows_of_a_partly_stated_tensor_mean_the_same_to_every_site():
+    form = SizeFormat([(8, 4), ()])
+    stated = np.full((2, form.nbytes), CODE_OF_ONE, np.uint8)
+    stated[1, 0], stated[1, -1] = UNSTATED, CODE_OF_ONE - 16
+    assert form.aligned(stated)[1].tolist() == [UNSTATED, *[CODE_OF_ONE] * (form.nbytes - 1)]
+
+
 def with_own_rows():
     """Each of five sites has one row that no other uses. All use the last three rows."""
     stated = alike()
