@@ -5,7 +5,7 @@ import json
 import os
 import shutil
 from contextlib import ExitStack, suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from random import Random
 from unittest.mock import patch
 
@@ -75,7 +75,7 @@ def draw(seed):
     adam = coded and random.random() < 0.7
     kinds = [ON_UPDATES + INVALID * f, ON_SCORES, *[ON_SIZES] * adam]
     kinds += {"table": [ON_DATA], "task": [ON_DATA + ON_FEATURES], "script": []}[source]
-    return Case(
+    case = Case(
         seed,
         source,
         nodes,
@@ -90,6 +90,8 @@ def draw(seed):
         keep_best=random.random() < 0.6,
         behaviours=(OTHER_DATA, *(random.choice(kind) for kind in random.sample(kinds, 2))),
     )
+    # That attack needs something to lie about.
+    return replace(case, balance=True) if "false-statistics" in case.behaviours and source == "task" else case
 
 
 def samples(case, site, *, other=False):
@@ -119,7 +121,9 @@ def found(case, folder):
     """Returns the genesis of the main run. The folder gets the homes."""
     training = {"average_samples": 100.0 if case.by_samples else None, "local_batch": 8}
     training |= {"balance": True, "class_shares": "agreed"} if case.balance else {}
-    recipe = {"name": "consensus", "local_steps": 3, "rule": case.rule, "codec": case.codec, "patience": PATIENCE_S}
+    # An update of the wrong length never arrives, so the peers wait for it as long as their patience lasts.
+    patience = 2.0 if "wrong-length" in case.behaviours else PATIENCE_S
+    recipe = {"name": "consensus", "local_steps": 3, "rule": case.rule, "codec": case.codec, "patience": patience}
     scoring, start, settings = {"score_every": 1, "keep_best": case.keep_best, "leave_one_out": True}, None, {}
     if case.source == "table":
         target = {"name": "y", "categories": list(map(str, range(CLASSES)))}
