@@ -484,6 +484,11 @@ class Genesis(NetworkFields):
         return max(self.training.steps, (self.previous and self.previous.planned) or 0)
 
     @property
+    def left_out_name(self) -> str | None:
+        """The name of the member that is left out, or None if all members train."""
+        return None if self.left_out is None else self.left_out.member
+
+    @property
     def left_out_index(self) -> PeerId | None:
         """The position among the members of the one that is left out, or None if all members train."""
         names = [member.name for member in self.members]

@@ -27,21 +27,20 @@ def without(genesis: Genesis, member: str, steps: int | None = None) -> Genesis:
     )
 
 
-def left_out_runs(genesis: Genesis, steps: int | None = None) -> dict[str, Genesis]:
+def left_out_runs(genesis: Genesis) -> dict[str, Genesis]:
     """Returns the first genesis of each run that leaves a member out, by that member's name, in the order of running.
 
-    The arguments are those of `without`.
+    `genesis` is as for `without`.
     """
-    return {member.name: without(genesis, member.name, steps) for member in genesis.members}
+    return {member.name: without(genesis, member.name) for member in genesis.members}
 
 
 def later_runs(genesis: Genesis) -> list[Genesis]:
     """Returns the first genesis of each run that the members begin after this one, in the order of running."""
     if not genesis.leave_one_out:
         return []
-    runs = left_out_runs(genesis)
-    first = 0 if genesis.left_out is None else list(runs).index(genesis.left_out.member) + 1
-    return list(runs.values())[first:]
+    first = 0 if (place := genesis.left_out_index) is None else place + 1
+    return list(left_out_runs(genesis).values())[first:]
 
 
 def allows_steps(main: Genesis, steps: int) -> bool:

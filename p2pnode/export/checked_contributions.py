@@ -60,7 +60,7 @@ def contradiction(record: Contributions, digest: str, networks: Sequence[Genesis
     settings = recipe.consensus is not None, bool(recipe.collusion), last.training.average_samples is not None
     if (record.unit == "round", record.masked, record.by_samples) != settings:
         return "it states another recipe or weighting than the genesis has"
-    if record.left_out != (last.left_out and last.left_out.member):
+    if record.left_out != last.left_out_name:
         return "it does not name the member that the run leaves out" if last.left_out else "the run leaves nobody out"
     if record.stated_by not in members:
         return f"its author {record.stated_by} is no member"

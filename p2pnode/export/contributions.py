@@ -190,7 +190,7 @@ def contributions_of(home: Home, genesis: Genesis, name: str, step: int, model: 
         "masked": bool(recipe.collusion),
         "by_samples": genesis.training.average_samples is not None,
         "members": {member: _part(counts, member) for member in names},
-        "left_out": genesis.left_out and genesis.left_out.member,
+        "left_out": genesis.left_out_name,
     }
     try:
         return Contributions.model_validate(values)

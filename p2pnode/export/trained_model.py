@@ -29,7 +29,7 @@ from p2pnode.sitedata.site import export_metadata
 from p2pnode.storage.checkpoint import Checkpoint, load_checkpoint
 from p2pnode.storage.homes.run_files import about as about_file
 from p2pnode.storage.homes.run_files import genesis_in, network_of, step_of
-from p2pnode.storage.homes.run_sets import RunSet
+from p2pnode.storage.homes.run_sets import RunSet, main_run
 from p2pnode.storage.homes.runs import Runs
 from p2pnode.system.json_text import finite
 from p2pnode.training.devices import resolve_devices
@@ -173,14 +173,14 @@ def of_one_run(home: Home, step: int | None = None) -> Home:
     runs, genesis = Runs(home), genesis_in(home.genesis)
     if genesis is None or genesis.left_out is None:
         return runs.home_of(step=step)
-    if (found := RunSet.of(runs, genesis)) is None or found.main is None:
+    if (main := main_run(home, genesis)) is None:
         raise ConfigError(
             f"{home.path}: its present run leaves {genesis.left_out.member} out, and it does not have the main run",
             remedy=f"take the network's model from another site, or choose a run by --run; `p2pnode runs {home.path}` "
             "lists them",
             code="home.no-main-run",
         )
-    return runs.home_of(found.main.number, step)
+    return runs.home_of(main.number, step)
 
 
 def _left_out(metadata: Mapping[str, str]) -> dict[str, str]:

@@ -171,7 +171,7 @@ def verify_model(
         )
     network = Genesis.load(genesis)
     found = verify(file, network, certificate)
-    _require_expected(file, found.left_out, without or (network.left_out.member if network.left_out else None))
+    _require_expected(file, found.left_out, without or network.left_out_name)
     checked = checked_contributions(file, network, certificate)
     record = None if checked is None else checked.as_json()
     result = {name: value for name, value in asdict(found).items() if value is not None} | {"contributions": record}

@@ -21,7 +21,7 @@ from p2pnode.config.site.home import Home, NetworkFolder
 from p2pnode.errors import ConfigError
 from p2pnode.monitoring.dashboard import ASSETS, plotly_file
 from p2pnode.storage.homes.run_files import genesis_in
-from p2pnode.storage.homes.run_sets import RunSet
+from p2pnode.storage.homes.run_sets import main_run
 from p2pnode.storage.homes.runs import Runs
 from p2pnode.system.json_text import dump_json
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_bytes
@@ -90,14 +90,13 @@ def _main_run(home: Home) -> int | None:
     genesis = genesis_in(home.genesis)
     if genesis is None or genesis.left_out is None:
         return None
-    found = RunSet.of(Runs(home), genesis)
-    if found is None or found.main is None:
+    if (main := main_run(home, genesis)) is None:
         raise ConfigError(
             f"{home.path}: it is in the run without {genesis.left_out.member}, and does not have the main run",
             remedy=f"choose a run by --run; `p2pnode runs {home.path}` lists them",
             code="report.no-main-run",
         )
-    return found.main.number
+    return main.number
 
 
 def _load(folder: Path, home: Home) -> dict[str, Any]:

@@ -111,7 +111,7 @@ def _described(run: Run) -> dict[str, Any]:
         "began": None if began is None else datetime.fromtimestamp(began, UTC).isoformat(),
         "task": about(files.model).get("task") if genesis is None else genesis.training.task,
         "recipe": genesis and genesis.recipe.name,
-        "left_out": genesis and genesis.left_out and genesis.left_out.member,
+        "left_out": genesis and genesis.left_out_name,
         "step": step_of(files.checkpoint) or step_of(files.model) or 0,
         "steps": genesis and genesis.training.steps,
         "best_round": best_round(result),

@@ -116,7 +116,7 @@ def _setting(genesis: Genesis, plain: Callable[[str], str]) -> dict[str, Any]:
         "recipe": recipe.name,
         "rule": "secure aggregation of bounded updates" if recipe.collusion else recipe.exchanges[0].rule,
         "f": genesis.f,
-        "left_out": None if genesis.left_out is None else genesis.left_out.member,
+        "left_out": genesis.left_out_name,
         "unit": "step" if recipe.consensus is None else "round",
         "steps": training.steps,
         "local_steps": recipe.local_steps,

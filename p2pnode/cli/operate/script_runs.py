@@ -91,9 +91,9 @@ def run_script(home: Home, command: Sequence[str]) -> int:
         _advance(home)
         while not script.stopped:
             genesis = load_genesis(home, config)
-            left_out = "" if genesis.left_out is None else genesis.left_out.member
-            if left_out:
-                place, sites = [one.name for one in genesis.members].index(left_out) + 1, len(genesis.members)
+            left_out = genesis.left_out_name or ""
+            if (index := genesis.left_out_index) is not None:
+                place, sites = index + 1, len(genesis.members)
                 print_status("[bold]leaves out[/]", f"{left_out}, site {place} of {sites}. {_OWN_FILES}")
             code = script.run(left_out)
             if script.stopped or not has_left(home, genesis):

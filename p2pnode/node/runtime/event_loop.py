@@ -72,7 +72,7 @@ from p2pnode.protocols.rounds.effects import (
 )
 from p2pnode.protocols.rounds.messages import RoundMessage
 from p2pnode.sitedata.site import SiteData
-from p2pnode.storage.homes.run_sets import enter_run, main_run_files
+from p2pnode.storage.homes.run_sets import enter_run, main_run
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.vector_store import Admission
 from p2pnode.system.files import replace_file, write_all
@@ -184,7 +184,7 @@ class NodeRuntime:
         self._result: Result | None = None
         self._ahead = PeersAhead(genesis)
         self._follows_peers = False
-        self._ended_in = list(filter(None, (home, main_run_files(home, genesis))))
+        self._ended_in = [home] if (main := main_run(home, genesis)) is None else [home, main.files]
         """The runs whose decisions the node serves. A late peer needs those of the main run to find its set."""
 
     @property

@@ -107,10 +107,10 @@ def _took_last_step(run: Run) -> bool:
     return run.finished and (step is None or genesis is None or step >= genesis.training.steps)
 
 
-def main_run_files(home: Home, genesis: Genesis) -> Home | None:
-    """Return the files of the main run, if this genesis leaves a site out and the home still has that run."""
+def main_run(home: Home, genesis: Genesis) -> Run | None:
+    """Return the main run, if this genesis leaves a site out and the home still has that run."""
     found = None if genesis.left_out is None else RunSet.of(Runs(Home(home.path)), genesis)
-    return None if found is None or found.main is None else found.main.files
+    return None if found is None else found.main
 
 
 def _present_set(home: Home) -> RunSet | None:

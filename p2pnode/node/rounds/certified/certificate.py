@@ -20,7 +20,7 @@ from p2pnode.node.membership.decisions import decision_of, successor
 from p2pnode.node.rounds.certified.manifest import Manifest
 from p2pnode.protocols.header import PeerId
 from p2pnode.protocols.rounds.messages import ModelCertificate
-from p2pnode.storage.homes.run_sets import main_run_files
+from p2pnode.storage.homes.run_sets import main_run
 from p2pnode.system.files import replace_file, write_all
 from p2pnode.system.formats import Format
 from p2pnode.system.json_text import dump_json
@@ -87,8 +87,8 @@ class Certificate(Settings):
 
     @classmethod
     def of(cls, home: Home, genesis: Genesis, manifest: Manifest, signed: ModelCertificate) -> Self:
-        main = main_run_files(home, genesis)
-        changes = ({} if main is None else _decisions(main)) | _decisions(home)
+        main = main_run(home, genesis)
+        changes = ({} if main is None else _decisions(main.files)) | _decisions(home)
         return cls(
             network=genesis.network.hex(),
             manifest=manifest,

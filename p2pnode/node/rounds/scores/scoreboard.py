@@ -99,7 +99,7 @@ class Terms:
             genesis.revision,
             genesis.training.task not in (TABLE_TASK, *TASKS),
             genesis.training.privacy is not None,
-            None if genesis.left_out is None else genesis.left_out.member,
+            genesis.left_out_name,
         )
 
 

@@ -60,9 +60,9 @@ class SetSupervisor:
         if text != self._texts.get(node.name) and (genesis := genesis_in(node.home.genesis)) is not None:
             self._texts[node.name], self._geneses[node.name] = text, genesis
             node.runs = 1 + len(genesis.members)  # the main run may have expelled a member
-            if genesis.left_out is not None and genesis.left_out.member != node.left_out:
-                node.run = 1 + [member.name for member in genesis.members].index(genesis.left_out.member)
-                node.left_out, node.status, node.result = genesis.left_out.member, {}, None
+            if (place := genesis.left_out_index) is not None and genesis.left_out_name != node.left_out:
+                node.run = 1 + place
+                node.left_out, node.status, node.result = genesis.left_out_name, {}, None
             elif genesis.left_out is None and (index := Index.load(node.home)) is not None and len(index.runs) > 1:
                 node.run = node.runs - 1  # the home has returned to the main run
         return self._geneses[node.name]
