@@ -11,7 +11,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.storage.homes.run_sets import RunSet
 from p2pnode.storage.homes.runs import Runs
-from tests.loopback import found_network, free_ports, until
+from tests.loopback import found_network, free_ports
 from tests.running_nodes import make, run_all, run_homes
 
 SCRIPT = """
@@ -76,10 +76,8 @@ def test_site_that_was_away_for_a_whole_run_and_its_change_follows_its_peers(tmp
     *others, late = (start("run", home.path) for home in homes)
     for node in others:
         node.ends()
-    # This node stops in the middle of its handshakes, for which uvloop may print a traceback. `ends` would refuse that.
     late.wait_for("(?s)lacks the models of the runs that it missed.*site=node3.*node stops")
-    uvloop.run(until(lambda: late.code is not None))
-    assert late.code == 1
+    late.ends(1)
     whole, own = models(homes[0]), models(homes[3])
     assert (len(whole), own) == (5, {name: model for name, model in whole.items() if name})
 

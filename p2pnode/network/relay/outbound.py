@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from ipaddress import ip_address, ip_network
-from typing import Any, Self, TypeVar
+from typing import Any, Self, TypeVar, cast
 from urllib.parse import unquote_to_bytes, urlsplit
 from weakref import WeakSet
 
@@ -114,13 +114,34 @@ async def open_direct(ip: str, port: int) -> socket.socket:
     return connection
 
 
+class _Opening(asyncio.Protocol):
+    """Keeps the transport of a new connection, and passes the connection on to its real protocol."""
+
+    def __init__(self, speaker: asyncio.BaseProtocol) -> None:
+        self._speaker = speaker
+        self.transport: asyncio.Transport | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+        transport.set_protocol(self._speaker)
+        self._speaker.connection_made(transport)
+
+
 async def hand_over(
     connection: socket.socket, protocol: Callable[[], _Speaker], options: Mapping[str, Any]
 ) -> tuple[asyncio.Transport, _Speaker]:
     """As the loop's `create_connection`, which takes the socket over, also if it fails or is cancelled."""
     loop, is_open = asyncio.get_running_loop(), False
+    opening = _Opening(speaker := protocol())
     try:
-        transport, speaker = await loop.create_connection(protocol, sock=connection, **options)
+        transport, _ = await loop.create_connection(lambda: opening, sock=connection, **options)
+    except asyncio.CancelledError:
+        # A fast peer can complete the TLS handshake before `create_connection` begins to wait for it. If that call is
+        # then cancelled, uvloop closes only the socket, and its TLS layer would fail on writing the last message.
+        if opening.transport is not None and not opening.transport.is_closing():
+            opening.transport.abort()
+        raise
+    else:
         is_open = not transport.is_closing()
         return transport, speaker
     finally:

@@ -1,12 +1,14 @@
 import asyncio
 import socket
 import ssl
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 
 import pytest
 import uvloop
 
 from p2pnode.network.relay.outbound import hand_over
+from p2pnode.network.tls import client_context, server_context
+from tests.loopback import found_network
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
@@ -30,6 +32,32 @@ def test_cancelled_connection_closes_its_descriptor_exactly_once(run, turns, tls
         return near.fileno()
 
     assert run(work()) == -1
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
+def test_handshake_that_is_cancelled_in_any_turn_reports_no_error_although_the_peer_answers_at_once(run, tmp_path):
+    genesis, [home] = found_network(tmp_path, 1, 0)
+    options, accepting = {"ssl": client_context(home, genesis), "server_hostname": ""}, server_context(home, genesis)
+
+    async def work(turns):
+        errors = []
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
+        near, far = socket.socketpair()
+        far.setblocking(False)
+        with accepting.wrap_socket(far, server_side=True, do_handshake_on_connect=False) as peer:
+            connecting = asyncio.create_task(hand_over(near, asyncio.Protocol, options))
+            for _ in range(turns):
+                await asyncio.sleep(0)
+                with suppress(ssl.SSLWantReadError):
+                    peer.do_handshake()
+            if not connecting.cancel():
+                connecting.result()[0].abort()
+            await asyncio.wait([connecting])
+        return errors, connecting.cancelled()
+
+    errors, cancelled = zip(*(run(work(turns)) for turns in range(1, 9)), strict=True)
+    assert not any(errors)
+    assert (cancelled[0], cancelled[-1]) == (True, False), "the turns cover the whole handshake"
 
 
 class Leaving(asyncio.Protocol):
