@@ -85,7 +85,8 @@ class P2PNodeCallback(Callback):
         steps, optimizers = trainer.estimated_stepping_batches, max(1, len(trainer.optimizers))
         if trainer.max_steps > 0:  # it counts the steps of all optimizers, as global_step does
             steps = min(steps, math.ceil(trainer.max_steps / optimizers))
-        steps -= trainer.global_step // optimizers
+        restored = trainer.global_step // optimizers
+        steps -= restored
         known: dict[str, Any] = {
             "steps": steps if isinstance(steps, int) and steps > 0 else None,
             "samples": len(data) if isinstance(data, Sized) else None,
@@ -95,7 +96,7 @@ class P2PNodeCallback(Callback):
         judges = _kinds(trainer, "ModelCheckpoint|EarlyStopping")
         criteria = [_criterion(trainer, each) for each in judges if each.monitor not in (None, "step", "epoch")]
         self._run = run = Run(
-            criteria, partial(_measured, trainer) if trainer.enable_validation else None, self._options
+            criteria, partial(_measured, trainer) if trainer.enable_validation else None, self._options, restored
         )
         options = known | run.options
         self.network = run.attach(LIGHTNING, pl_module, trainer.optimizers, options)

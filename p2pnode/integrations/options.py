@@ -125,6 +125,9 @@ def refuse(options: Mapping[str, ConfigError | bool | None]) -> None:
 class Run:
     """One training in a network. `measure` runs the script's validation, and the user has `given` options of `attach`.
 
+    The trainer has `restored` optimizer steps from a checkpoint, and the callback plans only the remaining ones.
+    A user's own `steps=` are those of the whole training, as for `attach`.
+
     Attributes:
         options: for `attach`.
         named: the options that were reported.
@@ -137,6 +140,7 @@ class Run:
         criteria: Sequence[BestModelOption],
         measure: Callable[[], dict[str, Any]] | None,
         given: Mapping[str, Any],
+        restored: int = 0,
     ) -> None:
         asking = [criterion for criterion in criteria if criterion.asks and criterion.metric]
         self.options: dict[str, Any] = {
@@ -149,6 +153,7 @@ class Run:
         self._criteria, self._given, self.named = criteria, given, set[str]()
         self._judge: BestModelOption | None = None  # before the first score, and with the user's own function
         self._showing = ExitStack()
+        self._restored = 0 if "steps" in given else restored
 
     def attach(
         self, entry: EntryPoint, model: nn.Module, optimizers: Sequence[object], options: Mapping[str, Any]
@@ -156,7 +161,7 @@ class Run:
         """The network to enter. It reports only the options that the user has given it; `compare` names the others."""
         self.network = p2pnode.attach(model, None, **options)
         stopping = StoppingOptions(self._given.get("keep_best", False), self._given.get("patience"))
-        self.network._serve_callback(entry, stopping, optimizers)
+        self.network._serve_callback(entry, stopping, optimizers, self._restored)
         return self.network
 
     @property

@@ -82,7 +82,7 @@ class P2PNodeCallback(TrainerCallback):
         self._stoppers = [each for each in others if isinstance(each, EarlyStoppingCallback)]
         evaluates = trainer is not None and (trainer.eval_dataset is not None or args.eval_strategy != "no")
         measure = partial(_evaluated, trainer) if trainer and evaluates else None
-        run = Run(_criteria(args, state, self._stoppers), measure, self._options)
+        run = Run(_criteria(args, state, self._stoppers), measure, self._options, state.global_step)
         shrunk = args.auto_find_batch_size and (state.train_batch_size or 0) < args.train_batch_size
         run.named, self._run = self._run.named if shrunk else set(), run  # the trainer begins again after each try
         network = self._enter(given["model"], given.get("optimizer"), known | run.options)

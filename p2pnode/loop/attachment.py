@@ -336,7 +336,9 @@ class Network:
             self.report(loss=score.loss, **score.metrics)
         return common
 
-    def _serve_callback(self, entry: EntryPoint, stopping: StoppingOptions, optimizers: Sequence[object]) -> None:
+    def _serve_callback(
+        self, entry: EntryPoint, stopping: StoppingOptions, optimizers: Sequence[object], restored_steps: int
+    ) -> None:
         """Prepares this network for use by a trainer's callback, before the callback enters it.
 
         Args:
@@ -344,12 +346,14 @@ class Network:
             stopping: Entering warns only if the network does not follow these options. The callback reports the
                 trainer's own.
             optimizers: These optimizers of the trainer are checked against the model.
+            restored_steps: The trainer's checkpoint holds this many optimizer steps, which `steps=` has left out.
 
         Raises:
             ConfigError: An optimizer has parameters outside the model. Since this check comes before entering, the
                 command that creates a network from the script refuses it too.
         """
         self._exchange.model.entry, self._stopping = entry, stopping
+        self._exchange.restored_steps = restored_steps
         # A validation may have left gathered weights in the place of the shards.
         self._exchange.model.shards.reshard()
         for optimizer in optimizers:

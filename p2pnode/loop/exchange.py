@@ -68,6 +68,7 @@ class Exchange:
         inside: This is True while the block runs.
         will_ask: This is True if the script has read `network.finished`, and was last told to go on. It will probably
             ask again, so it may complete its epoch without a warning.
+        restored_steps: A trainer's callback sets this before `enter`; see `Backend.restored_steps`.
     """
 
     def __init__(
@@ -81,6 +82,7 @@ class Exchange:
         )
         self.scaler: Scaler | None = None
         self.inside = self.will_ask = self.scaler_used = self._stepped = False
+        self.restored_steps = 0
         self._first_step, self._advanced_at = True, 0.0
         self._refusal: ConfigError | None = None
         self._observer: Observer | None = None
@@ -289,6 +291,7 @@ class Exchange:
     def _open_backend(self) -> Position:
         """Creates the real backend at rank 0, and returns a position that lets all ranks go on."""
         self.backend = self._make_backend() if self._ranks.leads else self.backend
+        self.backend.restored_steps = self.restored_steps
         return Position(State.TRAINS, written=False)
 
     def _other(self, optimizer: Optimizer) -> None:

@@ -88,6 +88,8 @@ class Backend:
     """The result of the run. It is None until the network has finished."""
     keeps_common = False
     """This is True if the vector that `common` returns stays available and unchanged until the next `exchange`."""
+    restored_steps = 0
+    """A trainer has restored this many optimizer steps from its checkpoint, and plans only those after them."""
 
     def start(self, evaluate: Callable[[int, bool], Score | None] | None) -> Position:
         """Starts the backend, gives the model the network's weights, and returns the position at which the loop begins.

@@ -13,43 +13,64 @@ from p2pnode.config.site.node_config import NodeConfig
 class StepsPerRound:
     """Divides the optimizer steps that a script plans evenly among the rounds of a run.
 
+    A script that resumes at the end of a round takes the same steps in each later round as without the interruption.
+
     Args:
-        steps: The script plans this many optimizer steps in all.
+        steps: The script plans this many optimizer steps.
         rounds: The run has this many rounds.
+        first_round: The present network has begun with this round, after a change of the members.
+        resumed: If this is True, `steps` are those that remain after the script's checkpoint, so they all belong to the
+            remaining rounds. Otherwise the completed rounds have had their share of them.
+        usual: A round has this many steps, as long as the remaining steps then end in the last round.
     """
 
     steps: int
     rounds: int
+    first_round: int = 0
+    resumed: bool = False
+    usual: int | None = None
     _before: int | None = None
 
     @classmethod
-    def of(cls, genesis: Genesis, config: NodeConfig, steps: int | None) -> "StepsPerRound | None":
+    def of(cls, genesis: Genesis, config: NodeConfig, steps: int | None, restored: int = 0) -> "StepsPerRound | None":
         """Returns the division of a script's `steps` among the network's rounds, or None if every round has a fixed
         number.
 
         The number is fixed if the script has not stated its steps, if `node.toml` sets `local_steps`, or if the
         network's rounds are not those that the founder's script needed. It is also fixed if the recipe's `local_steps`
-        already fit the script.
+        already fit the script, unless that has `restored` earlier steps from a checkpoint, which `steps` leaves out.
         """
-        rounds = genesis.training.steps
+        rounds, usual = genesis.training.steps, genesis.resolved_recipe.local_steps
         if steps is None or config.local_steps is not None or genesis.training.loop_rounds != rounds:
             return None
-        return None if math.ceil(steps / genesis.resolved_recipe.local_steps) == rounds else cls(steps, rounds)
+        fits = math.ceil((restored + steps) / usual) == rounds
+        if restored:
+            return cls(steps, rounds, resumed=True, usual=usual if fits else None)
+        return None if fits else cls(steps, rounds, genesis.first_step)
 
-    def left(self, first_round: int) -> int:
-        """Returns the number of planned optimizer steps that belong to `first_round` and all later rounds."""
-        return self.steps - self.steps * first_round // self.rounds
+    def left(self, t: int) -> int:
+        """Returns the number of planned optimizer steps that belong to round t and all later rounds."""
+        if self.resumed:
+            return self.steps
+        in_network = self.steps - self.steps * self.first_round // self.rounds
+        # The first rounds of a network each take one step of the remainder, as `local_steps` rounds up.
+        each, remainder = divmod(in_network, max(1, self.rounds - self.first_round))
+        completed = t - self.first_round
+        return in_network - each * completed - min(completed, remainder)
 
     def local_steps(self, t: int, counted: int) -> int:
         """Returns the number of optimizer steps to take in round t, after this process has taken `counted` steps.
 
         The remaining steps are spread over the remaining rounds, so a site whose earlier rounds were cut short catches
-        up. The result is at least 1.
+        up. So does a resumed script whose checkpoint is older than the last round. The result is at least 1.
         """
         # After a restart, the steps of the completed rounds count as taken by earlier processes.
         if self._before is None:
-            self._before = self.steps - self.left(t) - counted
-        return max(1, math.ceil((self.steps - self._before - counted) / max(1, self.rounds - t)))
+            self._before = 0 if self.resumed else self.steps - self.left(t) - counted
+        steps, rounds = self.steps - self._before - counted, max(1, self.rounds - t)
+        if self.usual is not None and math.ceil(steps / self.usual) == rounds:
+            return self.usual
+        return max(1, math.ceil(steps / rounds))
 
 
 Pace = StepsPerRound  # Earlier releases used this name.

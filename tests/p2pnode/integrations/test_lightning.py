@@ -256,3 +256,51 @@ def test_trainer_runs_ahead_and_each_accumulated_step_counts_once(tmp_path):
     assert [each["own"]["loss"] for each in callback.network.result.scores["rounds"]] == [20, 16, 12, 8]
     assert model.weight == Counting.load_from_checkpoint(trainer.checkpoint_callback.best_model_path).weight == 12
     assert (load_file(home.model)["weight"], callback.network.result.certified, warnings_of(home)) == (12, True, [])
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize(
+    ("steps", "saved", "crash", "options", "expected"),
+    [
+        (10, 4, 6, {}, [0, 4, 2]),
+        (20, 7, 9, {}, [0, 7, 6]),
+        (10, 1, 6, {}, [0, 5, 4]),
+        (20, 7, 9, {"steps": 20}, [0, 7, 6]),
+        (15, 5, None, {}, [4, 4, 2]),
+    ],
+    ids=["fixed rounds", "spread steps", "older checkpoint", "stated steps", "checkpoint from before the network"],
+)
+def test_resumed_trainer_takes_its_remaining_steps_in_the_remaining_rounds(
+    tmp_path, steps, saved, crash, options, expected
+):
+    import lightning
+
+    from p2pnode.integrations.lightning import P2PNodeCallback
+
+    class Summing(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.layers = a_model()
+
+        def training_step(self, x):
+            if self.global_step == saved and not resumes:
+                self.trainer.save_checkpoint(tmp_path / "saved.ckpt")
+            assert resumes or self.global_step < (crash or saved), "a crash"
+            rounds.append(callback.network and callback.network.round)
+            return self.layers(x).sum()
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters())
+
+    def fit(callbacks, **resuming):
+        trainer = lightning.Trainer(callbacks=callbacks, max_steps=steps, barebones=True, accelerator="cpu")
+        trainer.fit(Summing(), DataLoader(torch.ones(30, 4)), **resuming)
+
+    [home] = homes_for(Summing(), tmp_path, training={"loop_rounds": 3})
+    callback, resumes, rounds = P2PNodeCallback(home.path, **options), False, []
+    with pytest.raises(AssertionError, match="a crash"):
+        fit([callback] if crash else [])
+    resumes, rounds = True, []
+    fit([callback], ckpt_path=tmp_path / "saved.ckpt")
+    assert [rounds.count(t) for t in range(3)] == expected
+    assert options or "attach.too-few-rounds" not in codes_of(home)

@@ -196,3 +196,24 @@ def test_trainer_runs_ahead_and_resumes_and_each_accumulated_step_counts_once(tm
     kept = load_file(f"{trainer.state.best_model_checkpoint}/model.safetensors")
     assert trainer.model.weight == kept["weight"] == load_file(home.model)["weight"] == 16
     assert callback.network.result.certified
+
+
+def test_resumed_trainer_takes_its_remaining_steps_in_the_remaining_rounds(tmp_path):
+    from transformers import Trainer, TrainingArguments
+
+    from p2pnode.integrations.transformers import P2PNodeCallback
+
+    class Wrapper(torch.nn.Sequential):
+        def forward(self, x):
+            assert len(rounds) != 6, "a crash"
+            rounds.append(callback.network.round)
+            return {"loss": super().forward(x).square().mean()}
+
+    [home] = homes_for(model := Wrapper(a_model()), tmp_path, training={"loop_rounds": 3})
+    arguments = TrainingArguments(tmp_path / "out", max_steps=10, use_cpu=True, save_steps=4)
+    callback, data, rounds = P2PNodeCallback(home.path), [{"x": x} for x in torch.ones(8, 4)], []
+    with pytest.raises(AssertionError, match="a crash"):
+        Trainer(model, arguments, None, data, callbacks=[callback]).train()
+    rounds.clear()
+    assert Trainer(model, arguments, None, data, callbacks=[callback]).train(True).global_step == 10
+    assert rounds == [1, 1, 1, 1, 2, 2]

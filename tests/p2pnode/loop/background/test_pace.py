@@ -19,6 +19,19 @@ def test_hurried_site_catches_up_and_a_restarted_one_does_not():
     assert StepsPerRound(100, 5).local_steps(3, 0) == 20
 
 
+@pytest.mark.parametrize(("steps", "rounds", "first"), [(80, 32, 0), (80, 32, 5), (101, 7, 0), (101, 7, 3), (7, 7, 0)])
+def test_script_that_restarts_in_any_round_takes_the_same_steps_in_the_later_ones(steps, rounds, first):
+    def spread(start):
+        pace, taken = StepsPerRound(steps, rounds, first), []
+        for t in range(start, rounds):
+            taken.append(pace.local_steps(t, sum(taken)))
+        return taken
+
+    whole = spread(first)
+    assert sum(whole) == steps - steps * first // rounds
+    assert all(spread(t) == whole[t - first :] for t in range(first, rounds))
+
+
 def train(home, model, steps):
     """The rounds in which each step fell."""
     loop, rounds = Loop(model, steps), []
