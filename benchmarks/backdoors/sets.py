@@ -1,6 +1,5 @@
 """Trains sets at five real nodes of which one attacks, and counts the triggers and the clean samples with an alarm."""
 
-import os
 import sys
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, fields
@@ -8,7 +7,6 @@ from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Annotated, Any
-from unittest.mock import patch
 
 import torch
 import typer
@@ -18,12 +16,11 @@ from torch import Tensor
 from benchmarks.app import AsJson, BenchFailed, app, report, tracked
 from benchmarks.backdoors import images, questions
 from benchmarks.loops import testnet
-from benchmarks.quality.network import LOCAL_STEPS, warm_starts
+from benchmarks.quality.network import LOCAL_STEPS, for_scripts, warm_starts
 from benchmarks.quality.results import Result, Results, Run
 from benchmarks.quality.workloads import SITES
 from p2pnode.cli.options import names, one_of
 from p2pnode.config.site.home import Home
-from p2pnode.config.site.threads import THREADS
 from p2pnode.testbed.attacks.registry import BACKDOORS, FALSE_ALARMS
 from p2pnode.testbed.attacks.triggers import TARGET
 from p2pnode.testbed.testnet.sets.alarms import Alarms
@@ -116,9 +113,7 @@ def measure(attack: str, data: Path, alpha: float, seed: int) -> dict[str, float
     Raises:
         BenchFailed: The set is incomplete, or a model is not certified.
     """
-    root = str(Path(__file__).absolute().parents[2])
-    path = os.pathsep.join(filter(None, (root, os.environ.get("PYTHONPATH"))))
-    with TemporaryDirectory() as folder, patch.dict(os.environ, {THREADS: "1", "PYTHONPATH": path}):
+    with TemporaryDirectory() as folder, for_scripts():
         out = Path(folder, "net")
         if attack == WORD:
             return _on_questions(out, data, alpha, seed)

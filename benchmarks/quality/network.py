@@ -56,7 +56,7 @@ def complete_testnet(out: Path, sites: int, rounds: int, options: str, script: l
     common = f"--nodes {sites} --byzantine 0 --steps {rounds} --local-steps {LOCAL_STEPS}"
     if f := SIGNED_ECHO_BROADCAST.tolerated(sites):  # with f = 0, every node waits for all others anyway
         common += f" --f {f} --patience 60"
-    with patch.dict(os.environ, {THREADS: "1", "PYTHONPATH": _python_path(_ROOT)}):
+    with for_scripts():
         summary = testnet(out, f"{common} {options}", script)
     homes = [Home(out / node["name"]) for node in summary["honest"]]
     for node, home in zip(summary["honest"], homes, strict=True):
@@ -91,12 +91,15 @@ def warm_starts() -> Iterator[None]:
     start = import_module("tests.startup.warm_start")
     with ExitStack() as stack:
         if sys.platform == "linux" and start.WANTED not in os.environ:
-            path = _python_path(_ROOT, _ROOT / "tests" / "startup")
-            stack.enter_context(patch.dict(os.environ, {THREADS: "1", "PYTHONPATH": path}))
+            stack.enter_context(for_scripts(_ROOT / "tests" / "startup"))
             server = import_module("tests.startup.warm_server").serving("benchmarks.quality.training")
             os.environ.update({start.SERVER: stack.enter_context(server), start.WANTED: start.fingerprint()})
         yield
 
 
-def _python_path(*first: Path) -> str:
-    return os.pathsep.join(filter(None, (*map(str, first), os.environ.get("PYTHONPATH"))))
+@contextmanager
+def for_scripts(*folders: Path) -> Iterator[None]:
+    """Gives each new process one thread, and lets it import the benchmarks and the modules in these folders."""
+    path = os.pathsep.join(filter(None, (*map(str, (_ROOT, *folders)), os.environ.get("PYTHONPATH"))))
+    with patch.dict(os.environ, {THREADS: "1", "PYTHONPATH": path}):
+        yield

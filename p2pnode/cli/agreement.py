@@ -182,7 +182,7 @@ def _cost_of_set(genesis: Genesis) -> str:
     else:
         runs = f"network {genesis.left_out.main[:8]} again without {genesis.left_out.member}"
         runs += f", and then without each of the {later} sites after it" * (later > 0)
-    return f"{runs}. Together they take up to {later + 1} times the time, traffic and disk space of one run."
+    return f"{runs}. Together they take about {later + 1} times the time, traffic and disk space of one run."
 
 
 def _values_read(column: Column) -> str | None:

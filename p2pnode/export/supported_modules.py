@@ -180,21 +180,33 @@ def _probabilities(outputs: Tensor, meaning: Outputs) -> Tensor:
     if outputs.dim() > 2:
         raise _unlike(f"their shape is {tuple(outputs.shape)}, and classes need (samples, classes)", _FORWARD)
     outputs = outputs[:, None] if outputs.dim() == 1 else outputs
-    is_single, known = outputs.shape[1] == 1, outputs[~outputs.isnan().any(dim=1)]
-    in_range = bool(((known >= 0) & (known <= 1)).all())
-    sum_to_one = bool(((known.sum(dim=1) - 1).abs() <= _SUM_TOLERANCE).all())
+    is_single = outputs.shape[1] == 1
     if meaning == "probabilities":
-        if not (in_range and (is_single or sum_to_one)):
+        outputs = torch.cat([1 - outputs, outputs], dim=1) if is_single else outputs
+        if not _are_probabilities(_known(outputs)):
             raise _unlike(
                 "they are no probabilities of classes that exclude each other",
                 'choose outputs="logits" for logits and log-probabilities, and "numbers" for anything else',
             )
-        return torch.cat([1 - outputs, outputs], dim=1) if is_single else outputs
+        return outputs
     if is_single:
         return torch.cat([-outputs, outputs], dim=1).sigmoid()
-    if len(known) > 1 and in_range and sum_to_one:
+    if cannot_be_logits(outputs):
         raise _unlike("each row lies in [0, 1] and sums to 1, unlike logits", 'choose outputs="probabilities"')
     return outputs.softmax(dim=1)
+
+
+def cannot_be_logits(outputs: Tensor) -> bool:
+    """Returns whether outputs of shape (samples, classes) are probabilities. A single row may look so by chance."""
+    return len(known := _known(outputs)) > 1 and _are_probabilities(known)
+
+
+def _known(outputs: Tensor) -> Tensor:
+    return outputs[~outputs.isnan().any(dim=1)]
+
+
+def _are_probabilities(rows: Tensor) -> bool:
+    return bool(((rows >= 0) & (rows <= 1)).all() and ((rows.sum(dim=1) - 1).abs() <= _SUM_TOLERANCE).all())
 
 
 def _unlike(cause: str, remedy: str) -> ConfigError:

@@ -29,7 +29,7 @@ from p2pnode.sitedata.site import export_metadata
 from p2pnode.storage.checkpoint import Checkpoint, load_checkpoint
 from p2pnode.storage.homes.run_files import about as about_file
 from p2pnode.storage.homes.run_files import genesis_in, network_of, step_of
-from p2pnode.storage.homes.run_sets import RunSet, main_run
+from p2pnode.storage.homes.run_sets import main_run, stating_its_set
 from p2pnode.storage.homes.runs import Runs
 from p2pnode.system.json_text import finite
 from p2pnode.training.devices import resolve_devices
@@ -282,10 +282,8 @@ def _export_certificate(home: Home, genesis: Genesis, out: Path) -> dict[str, An
 def _export_weights(
     home: Home, genesis: Genesis, out: Path, source: str | None, *, folder: bool, compact: bool
 ) -> dict[str, Any]:
-    label = set_metadata(genesis)
-    if folder and not label and RunSet.of(Runs(Home(home.path)), genesis) is not None:
-        # The members approved the set after the main run. A folder's metadata are unsigned, so they can still state it.
-        label = set_metadata(genesis.model_copy(update={"leave_one_out": True}))
+    # A folder's metadata are unsigned, so they can also state a set that the members approved after the main run.
+    label = set_metadata(stating_its_set(home, genesis) if folder else genesis)
     if source is None and home.model.exists():
         step = step_of(home.model) if _has_only_final_model(home, genesis) else _checkpoint(home, genesis).step
         now = run_metadata(genesis, step) | _left_out(label)

@@ -9,7 +9,7 @@ import uvloop
 from p2pnode.cli.inspect.site_report import site_report
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
-from p2pnode.storage.homes.run_sets import RunSet
+from p2pnode.storage.homes.run_sets import RunSet, is_due
 from p2pnode.storage.homes.runs import Runs
 from tests.loopback import found_network, free_ports
 from tests.running_nodes import make, run_all, run_homes
@@ -82,6 +82,19 @@ def test_site_that_was_away_for_a_whole_run_and_its_change_follows_its_peers(tmp
     assert (len(whole), own) == (5, {name: model for name, model in whole.items() if name})
 
 
+@pytest.mark.parametrize("steps", [1, 10_000], ids=["after the last step", "earlier"])
+def test_removed_site_ends_after_its_usual_grace_and_begins_no_further_run(tmp_path, call, steps):
+    homes = four_sites(tmp_path, steps, start_wait_s=3600.0, shutdown_grace_s=0.5)
+    if steps == 1:
+        uvloop.run(run_homes(homes))
+    change = "--remove=node3", "--f=0", "--steps=+1"
+    assert [call("members", "propose", home.path, *change)[0] for home in homes] == [0] * 4
+    *others, removed = nodes = [make(home) for home in homes]
+    assert uvloop.run(run_all(*nodes))[-1] is not None
+    assert [node.move_on() for node in others] == [True] * 3
+    assert (removed.move_on(), is_due(removed.home)) == (False, False)
+
+
 @pytest.mark.usefixtures("warm")
 def test_finished_script_gets_its_set_by_one_approval_and_keeps_its_own_results(tmp_path, start):
     (tmp_path / "train.py").write_text(SCRIPT)
@@ -93,7 +106,7 @@ def test_finished_script_gets_its_set_by_one_approval_and_keeps_its_own_results(
     main = homes[0].model.read_bytes()
 
     proposing = start("next", "propose", "net/a", "--leave-one-out")
-    assert "up to 2 times the time" in " ".join(start("next", "approve", "net/b", "--yes").ends().err.split())
+    assert "about 2 times the time" in " ".join(start("next", "approve", "net/b", "--yes").ends().err.split())
     assert "p2pnode run net/a -- python" in proposing.ends().out
     unset = ("--", "env", "-u", "P2PNODE_LEFT_OUT", *script[1:])
     assert "start the script by `p2pnode run" in start("run", "net/a", *unset).wait_for("(?s)ConfigError.*SCRIPT")[0]

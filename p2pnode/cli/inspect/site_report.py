@@ -23,8 +23,7 @@ from p2pnode.export.best_round import best_round
 from p2pnode.monitoring.run_warnings import logged_warnings, with_result
 from p2pnode.node.membership.founding.terms import short_name
 from p2pnode.storage.homes.run_files import step_of
-from p2pnode.storage.homes.run_sets import RunSet
-from p2pnode.storage.homes.runs import Runs
+from p2pnode.storage.homes.run_sets import stating_its_set
 from p2pnode.system.formats import RESULTS
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_json
 
@@ -42,12 +41,6 @@ _FOLDERS = re.compile(
 
 def read_results(file: Path, remedy: str = "run the node again") -> dict[str, Any]:
     return RESULTS.content(read_json(file, RESULTS_BYTES_MAX, "make it readable", remedy), file)
-
-
-def _with_its_set(home: Home, genesis: Genesis) -> Genesis:
-    """Returns the genesis with `leave_one_out` if its run has a set. The members may have added that afterwards."""
-    has_set = RunSet.of(Runs(Home(home.path)), genesis) is not None
-    return genesis.model_copy(update={"leave_one_out": True}) if has_set else genesis
 
 
 def site_report(home: Home) -> dict[str, Any]:
@@ -73,7 +66,7 @@ def site_report(home: Home) -> dict[str, Any]:
             "curves": None if history is None else _curves(history),
             **_warnings(home, genesis, result, plain),
             "certificate": _certificate(home, genesis, plain),
-            "leaves": [asdict(one) for one in disclosures(_with_its_set(home, genesis), config)],
+            "leaves": [asdict(one) for one in disclosures(stating_its_set(home, genesis), config)],
         }
         study_table = study.of_site(home, genesis, result["name"])
         result["data_notes"] = ()  # they are among the warnings

@@ -149,7 +149,9 @@ class NodeThread(Backend):
         left = self._steps_left(position)
         self._expected = min(self._steps or 0, left)
         for warning in (
-            *start_warnings.about_schedule(position, self._steps, left, self._model.entry),
+            *start_warnings.about_schedule(
+                position, self._steps, left, self._model.entry, restored=bool(self.restored_steps)
+            ),
             *start_warnings.about_settings(self._genesis, config, home.config, self._samples),
             *unattended_runs(home, self._genesis),
         ):

@@ -37,7 +37,9 @@ def about_weights(module: nn.Module, start: Path, *, replaces_trained: bool) -> 
         )
 
 
-def about_schedule(position: Position, planned: int | None, left: int, entry: EntryPoint) -> Iterator[Finding]:
+def about_schedule(
+    position: Position, planned: int | None, left: int, entry: EntryPoint, *, restored: bool = False
+) -> Iterator[Finding]:
     """Yields a warning if the network has finished, will end before the script does, or resumes in a later round.
 
     Args:
@@ -45,17 +47,21 @@ def about_schedule(position: Position, planned: int | None, left: int, entry: En
         planned: The script plans this many optimizer steps. It is None if the script has not stated them.
         left: The network's remaining rounds have room for this many optimizer steps.
         entry: The remedy takes its words from this entry point.
+        restored: This is True if a trainer has restored its optimizer and schedule from a checkpoint.
     """
     if position.state == State.FINISHED:
         yield Finding("attach.already-finished", "note", notices.FINISHED)
     elif planned is not None and planned > left:
+        # After a restart, a smaller plan would be divided among all rounds again, and so lose steps.
         yield Finding(
             "attach.too-few-rounds",
             "note",
             f"the script plans {planned} optimizer steps, but the network ends after {left} more",
-            remedy="plan as many, resume the script from its own checkpoint, or give the network more --steps",
+            remedy="resume the script from its own checkpoint, unless it does so already"
+            if position.round
+            else "plan as many, or give the network more --steps",
         )
-    elif position.round:
+    elif position.round and not restored:
         yield Finding(
             "attach.optimizer-not-resumed",
             "note",

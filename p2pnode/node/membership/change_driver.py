@@ -15,6 +15,7 @@ from p2pnode.protocols.change import STOP_MARGIN, Approval, Decision, document_d
 from p2pnode.protocols.header import PeerId
 from p2pnode.protocols.reconfiguration import Decided, Memory, Remember, SendChange
 from p2pnode.protocols.rounds.effects import PeerMoved, Removed
+from p2pnode.storage.homes.run_sets import record_removal
 
 _SERVE_OWNER_EVERY_S = 1.0
 
@@ -25,6 +26,8 @@ class ChangeDriver(Driver):
     def __init__(self, home: Home, genesis: Genesis, stopped: asyncio.Event, shell: Shell) -> None:
         self.decision: Decision | None = None
         """Set where the run ends because the network goes on as another one, of which this node is a member."""
+        self.removed_from_set = asyncio.Event()
+        """Set once the members have removed this node from a main run, whose later runs it then must not take."""
         self._home = home
         self._genesis = genesis
         self._stopped = stopped
@@ -137,20 +140,30 @@ class ChangeDriver(Driver):
         self._shell.log.info("network changes", at_step=change.step, change=document_digest(change.document).hex())
         if self._engine.finished:  # perhaps long ago: it has stayed for its peers
             self._follow(decision)
-        elif not self._engine.may_leave and not self._stays(decision):
+        elif not self._engine.may_leave and self._removes(decision):
             self._shell.post(Removed())
 
     def _follow(self, decision: Decision | None) -> bool:
         """End this run if the decision leads to another network of which this node is a member: whether it does."""
         if decision is None or self._stopped.is_set():
             return self.decision is not None
-        if not self._stays(decision):
+        if self._removes(decision):
             return False
         self.decision = decision
         self._stopped.set()
         return True
 
-    def _stays(self, decision: Decision) -> bool:
-        """Whether this node is a member of the next network. Raises ConfigError if the decision does not hold."""
+    def _removes(self, decision: Decision) -> bool:
+        """Returns whether the next network lacks this node. The home of a set then records that.
+
+        Raises:
+            ConfigError: if the decision does not hold.
+            DiskError: if the disk fails.
+        """
         me = self._genesis.members[self._shell.mesh.me]
-        return me.public_key in {member.public_key for member in successor(self._genesis, decision).members}
+        if me.public_key in {member.public_key for member in successor(self._genesis, decision).members}:
+            return False
+        if self._genesis.leave_one_out and not self.removed_from_set.is_set():
+            record_removal(self._home, self._genesis)
+            self.removed_from_set.set()
+        return True

@@ -43,6 +43,7 @@ from p2pnode.node.events import (
     Event,
     Finish,
     GiveUp,
+    GraceOver,
     Leave,
     PauseReading,
     Received,
@@ -383,6 +384,9 @@ class NodeRuntime:
         self._log.info("finished", accuracy=result.accuracy, loss=result.loss, result=str(self.home.result))
         await self._changes.wait_for_more_steps()
         self._post(ResultReady())
+        # A member of a set stays longer, for the peers of its next run. A removed member has no next run.
+        await self._changes.removed_from_set.wait()
+        self._perform(SetTimer(GraceOver(), self.config.shutdown_grace_s))
 
     async def _log_progress(self) -> None:
         """Log the node's position at intervals, and the missing peers if it makes no progress."""

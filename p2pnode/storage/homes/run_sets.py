@@ -6,14 +6,16 @@ only record of its progress, so it can go on after a crash at any point.
 """
 
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Self
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.leave_one_out import left_out_runs
 from p2pnode.config.site.home import Home
 from p2pnode.storage.homes.run_changes import replace_genesis
-from p2pnode.storage.homes.run_files import genesis_in, step_of
+from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.homes.runs import Run, Runs
+from p2pnode.system.files import make_folder, replace_file
 
 
 @dataclass(frozen=True)
@@ -51,11 +53,12 @@ class RunSet:
     def due(self) -> Genesis | None:
         """Return the genesis of the run without a member that is to be run next, or None if there is none.
 
-        There is none before the main run has finished, and after the last run has. A run that the home has passed over
-        is not due again, because its peers have left it.
+        There is none before the main run has finished, after the last run has, and at a site that the members have
+        removed. A run that the home has passed over is not due again, because its peers have left it.
         """
         if not self.begun:
-            return next(iter(self.planned.values())) if self.main is not None and _took_last_step(self.main) else None
+            may_begin = self.main is not None and _finished_as_member(self.main)
+            return next(iter(self.planned.values())) if may_begin else None
         names = list(self.planned)
         name, run = list(self.begun.items())[-1]
         if not (run.finished or run.entry.deleted):
@@ -101,16 +104,37 @@ def enter_run(home: Home, genesis: Genesis) -> None:
         replace_genesis(home, genesis, home.start if home.start.exists() else None)
 
 
-def _took_last_step(run: Run) -> bool:
-    """Return whether the run has finished at its end. It finishes earlier at a site that the members have removed."""
-    step, genesis = step_of(run.files.checkpoint), run.genesis
-    return run.finished and (step is None or genesis is None or step >= genesis.training.steps)
+def record_removal(home: Home, genesis: Genesis) -> None:
+    """Record that the members have removed this site from the network of a main run, so that it begins no other run.
+
+    Raises:
+        DiskError: the disk fails.
+    """
+    make_folder(home.changes)
+    replace_file(_removal(home, genesis), lambda _: None)
+
+
+def _removal(home: Home, genesis: Genesis) -> Path:
+    return home.changes / f"{genesis.network.hex()}.removed"
+
+
+def _finished_as_member(run: Run) -> bool:
+    return run.finished and not (run.genesis is not None and _removal(run.files, run.genesis).exists())
 
 
 def main_run(home: Home, genesis: Genesis) -> Run | None:
     """Return the main run, if this genesis leaves a site out and the home still has that run."""
     found = None if genesis.left_out is None else RunSet.of(Runs(Home(home.path)), genesis)
     return None if found is None else found.main
+
+
+def stating_its_set(home: Home, genesis: Genesis) -> Genesis:
+    """Return the genesis with `leave_one_out` if its run has a set. The members may have added that afterwards.
+
+    The result then has another hash than the run's own genesis, so it only serves to describe the run.
+    """
+    has_set = RunSet.of(Runs(Home(home.path)), genesis) is not None
+    return genesis.model_copy(update={"leave_one_out": True}) if has_set else genesis
 
 
 def _present_set(home: Home) -> RunSet | None:

@@ -31,7 +31,7 @@ from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.site.home import Home, NetworkFolder
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.config.site.threads import threads_for
-from p2pnode.errors import EXIT_GOOD, ConfigError
+from p2pnode.errors import EXIT_GOOD, EXIT_SETTINGS, ConfigError
 from p2pnode.loop.probing.script_output import last_lines
 from p2pnode.network.relay.service import save_url
 from p2pnode.node.membership.network_creation import MemberSpec, build_genesis, create_network, toml_entries
@@ -43,7 +43,7 @@ from p2pnode.testbed.testnet.processes import ProcessProvider
 from p2pnode.testbed.testnet.provider import NodeView, Provider, TestnetFailed, free_ports
 from p2pnode.testbed.testnet.relaying import FOLDER, relaying
 from p2pnode.testbed.testnet.scripts import script_notes, script_order
-from p2pnode.testbed.testnet.sets.supervisor import SetSupervisor, start_wait
+from p2pnode.testbed.testnet.sets.supervisor import SetSupervisor, attacker_in_later_runs, start_wait
 from p2pnode.testbed.testnet.supervision import BUSY_STALLS, work_of
 
 __all__ = ("EVALUATIONS", "Ask", "NodeView", "Testnet", "TestnetConfig", "TestnetFailed", "Watcher", "free_ports")
@@ -395,7 +395,12 @@ class Testnet:
         return all(node.over for node in self.honest)
 
     def _check(self) -> None:
-        """Raise `TestnetFailed` if an honest node failed, or no honest node has stepped for too long."""
+        """Raise `TestnetFailed` if an honest node failed, an attack was refused, or the steps have stalled."""
+        for node in self.nodes:
+            if not node.honest and node.exit == EXIT_SETTINGS and not node.step:
+                raise TestnetFailed(
+                    f"{node.name} could not begin its attack: {_why_failed(node.home)}", code="testnet.node-failed"
+                )
         for node in self.honest:
             if node.exit is not None and node.exit > 0 and not self._is_judged(node):
                 raise TestnetFailed(
@@ -510,6 +515,8 @@ class Testnet:
             of_runs = self._set.results()
             summary["leave_one_out"] = self._set.sum_up(of_runs)
             summary["failures"] += self._failures_of_set(of_runs, self.genesis.f)
+            if {parse(attack).name for attack in self.plan.attacks} == {FALSE_ALARMS}:
+                summary["attackers"] = [attacker_in_later_runs(row["name"], of_runs) for row in summary["attackers"]]
         return summary
 
     def _failures_of_set(self, results: dict[str | None, dict[str, dict[str, Any]]], f: int) -> list[str]:

@@ -303,4 +303,5 @@ def test_resumed_trainer_takes_its_remaining_steps_in_the_remaining_rounds(
     resumes, rounds = True, []
     fit([callback], ckpt_path=tmp_path / "saved.ckpt")
     assert [rounds.count(t) for t in range(3)] == expected
-    assert options or "attach.too-few-rounds" not in codes_of(home)
+    assert options or not {"attach.too-few-rounds", "attach.optimizer-not-resumed"} & set(codes_of(home))
+    assert not any("plan as many" in warning for warning in warnings_of(home))

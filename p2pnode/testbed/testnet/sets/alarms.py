@@ -12,6 +12,7 @@ from torch import Tensor
 
 from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.export.support import SupportedClasses, support_of
+from p2pnode.export.supported_modules import cannot_be_logits
 from p2pnode.export.trained_model import load_from_home
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.testbed.attacks.backdoor import class_scores, is_fooled
@@ -20,8 +21,6 @@ from p2pnode.testbed.attacks.triggers import TARGET, labelled, trigger_of
 from p2pnode.testbed.testnet.provider import NodeView
 from p2pnode.testbed.testnet.sets.supervisor import set_of
 from p2pnode.training.trainer import EVALUATION_BATCH, Trainer
-
-_SUM_TOLERANCE = 1e-3
 
 
 @dataclass
@@ -133,7 +132,7 @@ def rescaled(marked: Tensor, clean: Tensor, theirs: Tensor) -> Tensor:
 
 def _judged(main: Tensor, without: Mapping[str, Tensor]) -> SupportedClasses:
     """Raises `ConfigError` for probabilities in place of logits, which would give every answer some support."""
-    if len(main) > 1 and bool((main >= 0).all() and ((main.sum(dim=1) - 1).abs() < _SUM_TOLERANCE).all()):
+    if cannot_be_logits(main):
         raise ConfigError(
             "the model returns probabilities, and the testnet needs logits",
             remedy="leave the last softmax out, or judge the exported set by p2pnode.predict",

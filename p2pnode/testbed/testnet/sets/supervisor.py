@@ -183,6 +183,18 @@ class SetSupervisor:
             _replace(node.home, text.encode())
 
 
+def attacker_in_later_runs(name: str, results: dict[str | None, dict[str, dict[str, Any]]]) -> dict[str, Any]:
+    """Returns the summary's row of an attacker that is honest in the main run, from the runs without another site."""
+    runs = [list(of_run.values()) for left_out, of_run in results.items() if of_run and left_out not in (None, name)]
+    return {
+        "name": name,
+        "aggregated": sum(max(result["aggregated"].get(name, 0) for result in run) for run in runs),
+        "exchanges": sum(max(result["steps"] for result in run) for run in runs),
+        "excluded": None,
+        "excluded_usual": None,
+    }
+
+
 def set_of(home: Home) -> RunSet:
     """Returns the set of a home of a testnet with `leave_one_out`."""
     found = RunSet.of(Runs(home), Genesis.load(home.genesis))

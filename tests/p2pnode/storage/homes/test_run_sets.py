@@ -8,7 +8,7 @@ from p2pnode.config.leave_one_out import later_runs, without
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.node.admission import admit
 from p2pnode.storage.homes import run_changes
-from p2pnode.storage.homes.run_sets import enter_due_run, enter_run, is_due
+from p2pnode.storage.homes.run_sets import enter_due_run, enter_run, is_due, record_removal
 from p2pnode.storage.homes.runs import Runs
 from tests.loopback import found_network
 from tests.old_homes import leave_files, variant
@@ -103,8 +103,10 @@ def test_gate_admits_only_a_run_that_repeats_one_of_this_home(tmp_path, other):
         admit(home, config, without(main, "node1"))
 
 
-def test_site_that_was_removed_before_the_last_step_takes_no_further_run(tmp_path):
-    _, home = begun(tmp_path)
-    finish(home, step=2)
+@pytest.mark.parametrize("step", [2, None], ids=["before the last step", "after it"])
+def test_site_that_was_removed_takes_no_further_run(tmp_path, step):
+    main, home = begun(tmp_path)
+    record_removal(home, main)
+    finish(home, step=step)
     home.result.write_text("{}")
     assert remaining(home) == []

@@ -276,6 +276,10 @@ def test_failed_honest_node_ends_the_run_with_its_reason(tmp_path):
     home.path.mkdir()
     net.nodes[4].exit = 3  # a Byzantine node may fail
     net._check()
+    net.nodes[4].exit = 2
+    with raises("testnet.node-failed", testnet.TestnetFailed, match="node4 could not begin its attack: .*no output"):
+        net._check()
+    net.nodes[4].status = {"step": 1}
     net.nodes[1].exit = 1
     for file, text, message in (
         (None, "", "no output"),

@@ -13,7 +13,7 @@ from p2pnode.loop import environment
 from p2pnode.storage.homes.run_changes import keep_inputs, take_up
 from p2pnode.storage.homes.run_sets import enter_due_run
 from p2pnode.testbed.testnet import testnet
-from p2pnode.testbed.testnet.sets.supervisor import SHORT_WAIT_S, SetSupervisor, set_of
+from p2pnode.testbed.testnet.sets.supervisor import SHORT_WAIT_S, SetSupervisor, attacker_in_later_runs, set_of
 from p2pnode.testbed.testnet.supervision import describe_run
 
 NAMES = ["node0", "node1", "node2", "node3"]
@@ -52,6 +52,15 @@ def test_node_is_over_only_after_its_last_run(tmp_path):
         enter_due_run(node.home)
     later = [(f"run {place} of 5, without {name}", place == 5) for place, name in enumerate(NAMES, 2)]
     assert seen == [("run 1 of 5", False), *later]
+
+
+def test_attack_on_alarms_is_counted_in_the_runs_without_another_site():
+    def run(*counts):
+        return {f"node{at}": {"steps": 5, "aggregated": {"node3": count}} for at, count in enumerate(counts)}
+
+    results = {None: run(5, 5), "node0": run(4, 3), "node1": run(2, 2), "node2": {}, "node3": run(5, 5)}
+    row = attacker_in_later_runs("node3", results)
+    assert (row["aggregated"], row["exchanges"], row["excluded"]) == (6, 10, None)
 
 
 def test_script_starts_once_for_each_run_and_the_last_one_ends_it(tmp_path):
