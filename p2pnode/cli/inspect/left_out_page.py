@@ -78,7 +78,9 @@ def _validation(content: Json) -> Html:
             *(cell for cell, is_shown in zip(cells, further.values(), strict=True) if is_shown),
         ]
 
-    total = _gap("too few sites") if summary["value"] is None else _estimate(summary)
+    total: str = _gap("too few sites") if summary["value"] is None else _estimate(summary)
+    if content["f"] and summary["interval"]:
+        total = joined(total, " ", tag("small", "a typical site’s interval"))
     label = joined("pooled ", tag("small", f"{summary['method']} of {summary['sites']}"))
     last = [label, "", axis.row(summary, is_pooled=True), total, *[""] * sum(further.values())]
     title = measure + " (95 % CI)" * any(one["interval"] for one in scored)
