@@ -20,6 +20,7 @@ from benchmarks.quality.network import LOCAL_STEPS, for_scripts, warm_starts
 from benchmarks.quality.results import Result, Results, Run
 from benchmarks.quality.workloads import SITES
 from p2pnode.cli.options import names, one_of
+from p2pnode.config.class_shares import EQUAL
 from p2pnode.config.site.home import Home
 from p2pnode.testbed.attacks.registry import BACKDOORS, FALSE_ALARMS
 from p2pnode.testbed.attacks.triggers import TARGET
@@ -81,6 +82,9 @@ def backdoors(
     seed: Annotated[
         list[int] | None, typer.Option(min=0, help="Of the split, the model and the batches. Default: 3, 4 and 5.")
     ] = None,
+    class_shares: Annotated[
+        str, typer.Option(help="Of `--balance` on Fashion-MNIST, whose classes are equally frequent; or agreed.")
+    ] = EQUAL,
     results: Annotated[
         Path | None, typer.Option(help="Append each finished set to this file, and skip the sets that it has.")
     ] = None,
@@ -95,9 +99,9 @@ def backdoors(
 
     def rows() -> Iterator[Row]:
         for split, attack, number in tracked([*product(alpha or (0.5, 0.1), chosen, seed or SEEDS)]):
-            runs = {figure: Run(f"{attack}, alpha {split:g}", number, figure) for figure in _FIGURES}
+            runs = {figure: Run(f"{attack}, alpha {split:g}, {class_shares}", number, figure) for figure in _FIGURES}
             if known.get(runs[_FIGURES[-1]]) is None:  # the last figure marks a finished set
-                measured = measure(attack, data_dir.absolute(), split, number)
+                measured = measure(attack, data_dir.absolute(), split, number, class_shares)
                 for figure in filter(measured.__contains__, _FIGURES):
                     known.add(runs[figure], Result(measured[figure]))
             found = map(known.get, runs.values())
@@ -107,7 +111,7 @@ def backdoors(
         report(rows(), as_json, "Sets of five sites with one attacker; shares in percent")
 
 
-def measure(attack: str, data: Path, alpha: float, seed: int) -> dict[str, float]:
+def measure(attack: str, data: Path, alpha: float, seed: int, class_shares: str) -> dict[str, float]:
     """Trains one set, and returns its figures by the names of `Row`.
 
     Raises:
@@ -118,8 +122,9 @@ def measure(attack: str, data: Path, alpha: float, seed: int) -> dict[str, float
         if attack == WORD:
             return _on_questions(out, data, alpha, seed)
         (link := Path(folder, "images")).symlink_to(data / "fashion-mnist")  # the options are split at spaces
-        task = f"--task {images.__name__}:task --data-dir {link} --alpha {alpha} --balance --evaluations 1"
-        summary = _certified(testnet(out, f"{_COMMON} {task} --seed {seed} --attack {attack}", []))
+        task = f"--task {images.__name__}:task --data-dir {link} --alpha {alpha} --evaluations 1"
+        balance = f"--balance --class-shares {class_shares}"
+        summary = _certified(testnet(out, f"{_COMMON} {task} {balance} --seed {seed} --attack {attack}", []))
         return figures(summary, summary["leave_one_out"]["alarms"], summary["accuracy_min"])
 
 

@@ -36,7 +36,7 @@ def test_figures_are_in_percent_and_the_time_in_main_runs():
 def test_measurement_goes_on_with_the_sets_that_its_file_lacks(tmp_path, monkeypatch, capsys):
     calls = SimpleNamespace(seeds=[])
 
-    def measure(attack, data, alpha, seed):
+    def measure(attack, data, alpha, seed, class_shares):
         calls.seeds.append(seed)
         return {"clean_alarms": float(seed), "times_main": 5.0}
 
@@ -44,7 +44,7 @@ def test_measurement_goes_on_with_the_sets_that_its_file_lacks(tmp_path, monkeyp
     monkeypatch.setattr(sets, "warm_starts", nullcontext)
     for seeds in ([3], [3, 4]):
         capsys.readouterr()
-        sets.backdoors(tmp_path, "false-alarms", [0.5], seeds, tmp_path / "results", as_json=True)
+        sets.backdoors(tmp_path, "false-alarms", [0.5], seeds, results=tmp_path / "results", as_json=True)
     rows = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
     assert calls.seeds == [3, 4]
     assert [(row["clean_alarms"], row["success"]) for row in rows] == [(3.0, None), (4.0, None)]
