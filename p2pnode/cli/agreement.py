@@ -156,7 +156,7 @@ def _terms(genesis: Genesis) -> Iterator[Row]:
     steps += f" of {recipe.local_steps} local steps" * (recipe.local_steps > 1)
     yield "steps", steps + f", from {genesis.first_step:,} on" * (genesis.first_step > 0)
     if genesis.leave_one_out:
-        yield from _wrapped("runs", _cost_of_set(genesis))
+        yield from _wrapped("runs", cost_of_set(genesis))
     decay = f", divided by 2, 3, … every {training.lr_decay_every:,} steps" * (training.lr_decay_every > 0)
     if cooldown := training.lr_cooldown:
         decay += ", falling to 0" + f" in the last {100 * cooldown:g} % of the run" * (cooldown < 1)
@@ -174,7 +174,7 @@ def _terms(genesis: Genesis) -> Iterator[Row]:
     yield from _wrapped("settings", settings)
 
 
-def _cost_of_set(genesis: Genesis) -> str:
+def cost_of_set(genesis: Genesis) -> str:
     """Returns the text that tells the owner of all runs that follow from a genesis with `leave_one_out`."""
     n, later = len(genesis.members), len(later_runs(genesis))
     if genesis.left_out is None:

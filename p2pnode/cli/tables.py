@@ -281,7 +281,7 @@ def _alarm_lines(alarms: Mapping[str, Any] | None) -> list[str]:
         lines.append(f"              the trigger also fools the model without the attacker on {alone:.1%}")
     lines.append(f"alarms        on {alarms['clean']:.1%} of the clean samples{named(alarms['clean_by_site'])}")
     if (caught := alarms.get("caught_by_site")) is not None:
-        lines.append(f"              on {sum(caught.values()):.1%} of the triggered ones, which succeed{named(caught)}")
+        lines.append(f"              on {sum(caught.values()):.1%} of the triggered ones, all successes{named(caught)}")
     return lines
 
 

@@ -140,7 +140,7 @@ def _complete_set(path: Path) -> set_files.ModelSet:
             code="set.not-the-main-model",
         )
     raise ConfigError(
-        f"{path}: the model has no set in {set_files.set_beside(path)}, so its answers have no support",
+        f"{path}: the model has no set in {set_files.set_beside(path)}, so nothing can check its answers",
         remedy="copy that folder with the model. A finished run gets a set by `p2pnode next propose HOME "
         "--leave-one-out`",
         code="set.missing",

@@ -95,7 +95,7 @@ class ModelSet:
             return None
         return ConfigError(
             f"{set_beside(self.main)} has {len(self.without)} of the {len(self.members)} models that each leave a site "
-            f"out, and none without {listed(missing)}",
+            f"out. It lacks the model without each of these sites: {listed(missing)}",
             remedy=AGAIN,
             code="set.incomplete",
         )

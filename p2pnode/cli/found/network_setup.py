@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import typer
 
 from p2pnode.cli import options
-from p2pnode.cli.agreement import note_f, note_loopback, print_genesis
+from p2pnode.cli.agreement import cost_of_set, note_f, note_loopback, print_genesis
 from p2pnode.cli.console import answer, print_result, print_status
 from p2pnode.cli.draft.data_options import Compare, Data, Decimal, Encoding
 from p2pnode.cli.draft.drafting import data_folder, draft_network
@@ -222,6 +222,8 @@ def init(
         table = member.settings.get("table")
         has = f"has a copy of {table}" if table else 'needs table = "FILE" in its node.toml'
         print_status("[bold]home[/]", f"{out / member.name} {has}")
+    if genesis.leave_one_out:
+        print_status("[bold]runs[/]", cost_of_set(genesis))
     note_f(genesis)
     note_loopback(genesis)
     homes = [str(out / member.name) for member in genesis.members]

@@ -138,11 +138,12 @@ def _notes(content: Json) -> Iterator[str]:
     if any(one["interval"] for one in scored.values()):
         yield "A site’s interval covers the choice of its samples, but not the randomness of training."
     if any("predicted" in one["metrics"] for one in scored.values()):
-        yield "In a calibrated model, the mean prediction equals the observed mean, and the slope is 1."
+        slope = ", and the slope is 1" * any("calibration slope" in one["metrics"] for one in scored.values())
+        yield f"In a calibrated model, the mean prediction equals the observed mean{slope}."
     if names := [name for name, one in scored.items() if one["value"] is not None and not one["interval"]]:
         yield (
-            f"No interval for {listed(names)}: a script and a task’s own metric have no standard error. Neither has a "
-            "perfect score, or an AUC with fewer than five rows of a class."
+            f"No interval for {listed(names)}: there is no standard error for a perfect score, for an AUC with fewer "
+            "than five rows of a class, and for the metric of a script or a task."
         )
     if names := [name for name, one in scored.items() if one["value"] is None]:
         yield f"No {measure} for {listed(names)}: the rows lack a class or an event, or the claim is no finite number."

@@ -124,7 +124,7 @@ def _onnx_text(result: dict[str, Any]) -> str:
         lines.append("unsigned this file and that export have no certificate")
     if "set" in result:
         lines.append(
-            "set      none for ONNX, so this file's answers have no support. Export to safetensors for the set, or "
+            "set      none for ONNX, so nothing checks this file's answers. Export to safetensors for the set, or "
             "convert each model without a site by --run"
         )
     return "\n".join(lines) + contribution_words.after_export(result)

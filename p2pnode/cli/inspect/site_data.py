@@ -125,7 +125,7 @@ def _set_of(model: Path, loaded: "TableModel") -> "TableSet | None":
     if (files := find_set(model)) is None:
         return None
     if (gap := files.gap) is not None:
-        print_status("[yellow]warning[/]", f"these answers have no support, and raise no alarm: {gap}")
+        print_status("[yellow]warning[/]", f"these answers are not checked, so none can raise an alarm: {gap}")
         return None
     return TableSet.load(loaded, files)
 

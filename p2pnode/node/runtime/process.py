@@ -117,9 +117,9 @@ def _run_in_network(
         return node.log_context() if node is not None else {}
 
     log = open_log(home.log, config.name, console, shown, where, config.log_bytes_max)
-    if (genesis := genesis_in(home.genesis)) is not None and genesis.left_out is not None:
-        log.info("leaves out", site=genesis.left_out.member)
-        tensorboard = tensorboard and tensorboard / f"without-{genesis.left_out.member}"
+    if (genesis := genesis_in(home.genesis)) is not None and (place := genesis.left_out_index) is not None:
+        log.info("leaves out", site=genesis.left_out_name, run=f"{place + 2} of {len(genesis.members) + 1}")
+        tensorboard = tensorboard and tensorboard / f"without-{genesis.left_out_name}"
     tamper, prepare = None, None
     if byzantine is not None:
         tamper, prepare = byzantine.tamper, byzantine.prepare

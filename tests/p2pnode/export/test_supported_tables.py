@@ -112,7 +112,7 @@ def test_incomplete_set_gives_the_plain_predictions_and_a_warning(call, tmp_path
     for remove in (model_without(case.model, "d").unlink, lambda: shutil.rmtree(set_beside(case.model))):
         remove()
         code, out, err = call("predict", case.model, case.table)
-        assert (code, "have no support" in err, "'d'" in err) == (0, True, True)
+        assert (code, "are not checked" in err, "'d'" in err) == (0, True, True)
         assert list(csv.reader(io.StringIO(out))) == [row[:-3] for row in whole]
         with raises("set.incomplete"):
             p2pnode.predict(case.model, case.table)
