@@ -381,9 +381,6 @@ class NodeThread(Backend):
             node.complete_result = partial(with_earlier_report, self._home)
         self._genesis = load_genesis(self._home, self._config)
         self._learner.local_steps = self._config.local_steps or self._genesis.resolved_recipe.local_steps
-        if not node.worker.model_step:
-            # No round has had any of the checkpoint's steps, so the remaining ones are the script's whole plan.
-            self.restored_steps = 0
         self._steps_per_round, self._learner.next_steps = (
             StepsPerRound.of(self._genesis, self._config, self._steps, self.restored_steps),
             None,

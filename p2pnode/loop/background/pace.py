@@ -43,7 +43,8 @@ class StepsPerRound:
         rounds, usual = genesis.training.steps, genesis.resolved_recipe.local_steps
         if steps is None or config.local_steps is not None or genesis.training.loop_rounds != rounds:
             return None
-        fits = math.ceil((restored + steps) / usual) == rounds
+        # The checkpoint may be older than the network, whose rounds then fit the remaining steps alone.
+        fits = rounds in (math.ceil((restored + steps) / usual), math.ceil(steps / usual))
         if restored:
             return cls(steps, rounds, resumed=True, usual=usual if fits else None)
         return None if fits else cls(steps, rounds, genesis.first_step)

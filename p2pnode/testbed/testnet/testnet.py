@@ -31,7 +31,7 @@ from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.site.home import Home, NetworkFolder
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.config.site.threads import threads_for
-from p2pnode.errors import EXIT_GOOD, EXIT_SETTINGS, ConfigError
+from p2pnode.errors import EXIT_GOOD, ConfigError
 from p2pnode.loop.probing.script_output import last_lines
 from p2pnode.network.relay.service import save_url
 from p2pnode.node.membership.network_creation import MemberSpec, build_genesis, create_network, toml_entries
@@ -395,9 +395,10 @@ class Testnet:
         return all(node.over for node in self.honest)
 
     def _check(self) -> None:
-        """Raise `TestnetFailed` if an honest node failed, an attack was refused, or the steps have stalled."""
-        for node in self.nodes:
-            if not node.honest and node.exit == EXIT_SETTINGS and not node.step:
+        """Raise `TestnetFailed` if an honest node failed, an attack could not begin, or the steps have stalled."""
+        # Once its peers have finished a run, an attacker that they shut out fails for that reason.
+        for node in () if any(node.run or node.result for node in self.honest) else self.nodes:
+            if not node.honest and (node.exit or 0) > 0 and not (node.step or node.result):
                 raise TestnetFailed(
                     f"{node.name} could not begin its attack: {_why_failed(node.home)}", code="testnet.node-failed"
                 )

@@ -270,8 +270,9 @@ def test_trainer_runs_ahead_and_each_accumulated_step_counts_once(tmp_path):
     ],
     ids=["fixed rounds", "spread steps", "older checkpoint", "stated steps", "checkpoint from before the network"],
 )
+@pytest.mark.parametrize("is_killed", [False, True], ids=["stopped", "killed before the node's checkpoint"])
 def test_resumed_trainer_takes_its_remaining_steps_in_the_remaining_rounds(
-    tmp_path, steps, saved, crash, options, expected
+    tmp_path, steps, saved, crash, options, expected, is_killed
 ):
     import lightning
 
@@ -300,6 +301,8 @@ def test_resumed_trainer_takes_its_remaining_steps_in_the_remaining_rounds(
     callback, resumes, rounds = P2PNodeCallback(home.path, **options), False, []
     with pytest.raises(AssertionError, match="a crash"):
         fit([callback] if crash else [])
+    if is_killed:  # the node then replays its recorded rounds
+        home.checkpoint.unlink(missing_ok=True)
     resumes, rounds = True, []
     fit([callback], ckpt_path=tmp_path / "saved.ckpt")
     assert [rounds.count(t) for t in range(3)] == expected

@@ -274,12 +274,15 @@ def test_failed_honest_node_ends_the_run_with_its_reason(tmp_path):
     net = a_testnet(tmp_path)
     home = net.nodes[1].home
     home.path.mkdir()
-    net.nodes[4].exit = 3  # a Byzantine node may fail
+    net.nodes[4].exit = -9
     net._check()
-    net.nodes[4].exit = 2
+    net.nodes[4].exit = 1
     with raises("testnet.node-failed", testnet.TestnetFailed, match="node4 could not begin its attack: .*no output"):
         net._check()
-    net.nodes[4].status = {"step": 1}
+    net.nodes[0].run = 1  # its peers have left it behind
+    net._check()
+    net.nodes[0].run, net.nodes[4].status = 0, {"step": 1}  # a Byzantine node may fail later
+    net._check()
     net.nodes[1].exit = 1
     for file, text, message in (
         (None, "", "no output"),
