@@ -87,9 +87,9 @@ def testnet(out: Path, options: str, script: Sequence[str]) -> dict[str, Any]:
     """The summary of a testnet of this script."""
     command = [sys.executable, "-m", "p2pnode", "testnet", "--json", "--out", str(out), *options.split(), "--", *script]
     done = subprocess.run(command, stdout=subprocess.PIPE, check=False)
-    if not done.stdout:
+    if "honest" not in (summary := json.loads(done.stdout or "{}")):
         raise BenchFailed("the testnet failed; its error is above")
-    return dict(json.loads(done.stdout))
+    return dict(summary)
 
 
 def _run_plain(command: Sequence[str], nodes: int) -> None:
