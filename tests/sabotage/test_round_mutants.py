@@ -65,7 +65,7 @@ def serves_for_free(patch):
 
 
 MUTANTS = [
-    (asks_in_ring_order_with_doubling_pauses, "--nodes 25 --byzantine 8 --steps 1", 44, "round time"),
+    (asks_in_ring_order_with_doubling_pauses, "--nodes 25 --byzantine 8 --steps 1", 129, "round time"),
     (trusts_the_head_of_a_transfer, "--steps 4", 19, "inclusion|round time"),
     (forgives_all_who_are_in_time, "--steps 16", 23, "total time"),
     (serves_for_free, "--steps 4", 25, "bytes served"),
