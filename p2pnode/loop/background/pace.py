@@ -3,7 +3,7 @@ epochs.
 """
 
 import math
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.node_config import NodeConfig
@@ -18,7 +18,7 @@ class StepsPerRound:
     Args:
         steps: The script plans this many optimizer steps.
         rounds: The run has this many rounds.
-        first_round: The present network has begun with this round, after a change of the members.
+        network_start: The present network has begun with this round, after a change of the members.
         resumed: If this is True, `steps` are those that remain after the script's checkpoint, so they all belong to the
             remaining rounds. Otherwise the completed rounds have had their share of them.
         usual: A round has this many steps, as long as the remaining steps then end in the last round.
@@ -26,10 +26,11 @@ class StepsPerRound:
 
     steps: int
     rounds: int
-    first_round: int = 0
+    _before: int | None = None
+    _: KW_ONLY
+    network_start: int = 0
     resumed: bool = False
     usual: int | None = None
-    _before: int | None = None
 
     @classmethod
     def of(cls, genesis: Genesis, config: NodeConfig, steps: int | None, restored: int = 0) -> "StepsPerRound | None":
@@ -47,16 +48,16 @@ class StepsPerRound:
         fits = rounds in (math.ceil((restored + steps) / usual), math.ceil(steps / usual))
         if restored:
             return cls(steps, rounds, resumed=True, usual=usual if fits else None)
-        return None if fits else cls(steps, rounds, genesis.first_step)
+        return None if fits else cls(steps, rounds, network_start=genesis.first_step)
 
-    def left(self, t: int) -> int:
-        """Returns the number of planned optimizer steps that belong to round t and all later rounds."""
+    def left(self, first_round: int) -> int:
+        """Returns the number of planned optimizer steps that belong to `first_round` and all later rounds."""
         if self.resumed:
             return self.steps
-        in_network = self.steps - self.steps * self.first_round // self.rounds
+        in_network = self.steps - self.steps * self.network_start // self.rounds
         # The first rounds of a network each take one step of the remainder, as `local_steps` rounds up.
-        each, remainder = divmod(in_network, max(1, self.rounds - self.first_round))
-        completed = t - self.first_round
+        each, remainder = divmod(in_network, max(1, self.rounds - self.network_start))
+        completed = first_round - self.network_start
         return in_network - each * completed - min(completed, remainder)
 
     def local_steps(self, t: int, counted: int) -> int:

@@ -22,7 +22,7 @@ def test_hurried_site_catches_up_and_a_restarted_one_does_not():
 @pytest.mark.parametrize(("steps", "rounds", "first"), [(80, 32, 0), (80, 32, 5), (101, 7, 0), (101, 7, 3), (7, 7, 0)])
 def test_script_that_restarts_in_any_round_takes_the_same_steps_in_the_later_ones(steps, rounds, first):
     def spread(start):
-        pace, taken = StepsPerRound(steps, rounds, first), []
+        pace, taken = StepsPerRound(steps, rounds, network_start=first), []
         for t in range(start, rounds):
             taken.append(pace.local_steps(t, sum(taken)))
         return taken
@@ -30,6 +30,11 @@ def test_script_that_restarts_in_any_round_takes_the_same_steps_in_the_later_one
     whole = spread(first)
     assert sum(whole) == steps - steps * first // rounds
     assert all(spread(t) == whole[t - first :] for t in range(first, rounds))
+
+
+def test_released_arguments_keep_their_places_and_names():
+    assert StepsPerRound(100, 5).left(first_round=2) == 60
+    assert StepsPerRound(100, 5, 40).local_steps(t=0, counted=0) == 12
 
 
 def train(home, model, steps):
