@@ -133,8 +133,9 @@ def stating_its_set(home: Home, genesis: Genesis) -> Genesis:
 
     The result then has another hash than the run's own genesis, so it only serves to describe the run.
     """
-    has_set = RunSet.of(Runs(Home(home.path)), genesis) is not None
-    return genesis.model_copy(update={"leave_one_out": True}) if has_set else genesis
+    if genesis.leave_one_out or RunSet.of(Runs(Home(home.path)), genesis) is None:
+        return genesis
+    return genesis.model_copy(update={"leave_one_out": True})
 
 
 def _present_set(home: Home) -> RunSet | None:

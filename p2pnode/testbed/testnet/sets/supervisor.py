@@ -166,11 +166,7 @@ class SetSupervisor:
             "finished": len(results),
             "certified": sum(bool(result["certified"]) for result in results),
             "accuracy_min": None if None in accuracies else min(accuracies, default=None),
-            "aggregated": {
-                node.name: max((result["aggregated"].get(node.name, 0) for result in results), default=0)
-                for node in self._nodes
-                if node.name != left_out
-            },
+            "aggregated": {node.name: _aggregated(node.name, results) for node in self._nodes if node.name != left_out},
         }
 
     def _set_start_wait(self, seconds: float) -> None:
@@ -188,11 +184,16 @@ def attacker_in_later_runs(name: str, results: dict[str | None, dict[str, dict[s
     runs = [list(of_run.values()) for left_out, of_run in results.items() if of_run and left_out not in (None, name)]
     return {
         "name": name,
-        "aggregated": sum(max(result["aggregated"].get(name, 0) for result in run) for run in runs),
+        "aggregated": sum(_aggregated(name, run) for run in runs),
         "exchanges": sum(max(result["steps"] for result in run) for run in runs),
         "excluded": None,
         "excluded_usual": None,
     }
+
+
+def _aggregated(name: str, results: list[dict[str, Any]]) -> int:
+    """Returns the number of rounds in which this node's update reached the rule, from the honest results of one run."""
+    return max((int(result["aggregated"].get(name, 0)) for result in results), default=0)
 
 
 def set_of(home: Home) -> RunSet:
