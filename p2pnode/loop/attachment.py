@@ -22,7 +22,7 @@ from p2pnode.loop.background.node_thread import NodeThread
 from p2pnode.loop.distributed.ranks import explain_lost_rank
 from p2pnode.loop.entry_points import EntryPoint
 from p2pnode.loop.evaluation import Evaluate, score_of
-from p2pnode.loop.exchange import Exchange, Options
+from p2pnode.loop.exchange import AttachSession, Options
 from p2pnode.loop.guesses.copies import Copies
 from p2pnode.loop.guesses.unfreezing import Unfreeze
 from p2pnode.loop.left_out import end_script_if_left_out
@@ -140,10 +140,10 @@ def attach(
     if environment.PROBE in os.environ:
         probe = partial(Probe, place, live, int(os.environ[environment.PROBE]), steps, shown, stopping)
         return Network(
-            Exchange(live, attached, place, probe, options._replace(evaluate=None)), counted, StoppingOptions()
+            AttachSession(live, attached, place, probe, options._replace(evaluate=None)), counted, StoppingOptions()
         )
     node = partial(NodeThread, place, live, steps, samples, console, shown)
-    return Network(Exchange(live, attached, place, node, options), counted, stopping)
+    return Network(AttachSession(live, attached, place, node, options), counted, stopping)
 
 
 class Network:
@@ -152,7 +152,7 @@ class Network:
     `attach` returns this context manager. It serves one `with` block, during which the node runs.
     """
 
-    def __init__(self, exchange: Exchange, optimizer: Optimizer | None, stopping: StoppingOptions) -> None:
+    def __init__(self, exchange: AttachSession, optimizer: Optimizer | None, stopping: StoppingOptions) -> None:
         self._exchange, self._optimizer, self._stopping = exchange, optimizer, stopping
         self._entered = False
         if optimizer is not None:

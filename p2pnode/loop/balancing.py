@@ -24,7 +24,7 @@ from p2pnode.sitedata.label_skew import EQUAL_SHARES
 from p2pnode.training.balance import Balance, require_classes
 from p2pnode.training.devices import CPU
 from p2pnode.training.evaluation.scoring import BatchLoss
-from p2pnode.training.opening import Opening
+from p2pnode.training.extra_round import ExtraRound
 
 _last = threading.local()
 """This thread-local state remembers the label corrections that `balance` has created.
@@ -163,7 +163,7 @@ def require_active(genesis: Genesis) -> Balance | None:
     return active()
 
 
-def join(correction: Balance | None, genesis: Genesis, warn: Callable[[Finding], None]) -> Opening | None:
+def join(correction: Balance | None, genesis: Genesis, warn: Callable[[Finding], None]) -> ExtraRound | None:
     """Sets up the script's label correction with the class shares of this network.
 
     If the members agree on the shares in an opening round, it returns this site's part in that round. It returns None

@@ -54,7 +54,7 @@ class Options(NamedTuple):
     show_common: bool
 
 
-class Exchange:
+class AttachSession:
     """Connects a script's model and optimizer to the network for the time of one `with` block of `attach`.
 
     Every process (rank) of the script has one and makes the same calls. Only rank 0 has a real backend, such as a node.
@@ -356,3 +356,6 @@ class Exchange:
         if self.position.state != State.FINISHED:
             self.position = self.position._replace(state=State.STOPPED)
             self.backend.stop()
+
+
+Exchange = AttachSession  # Earlier releases used this name.

@@ -62,7 +62,7 @@ def _after(f: int, values: NDArray[np.generic]) -> NDArray[np.float64]:
 
 
 class CommonCounts:
-    """A site's part in the opening round; see `p2pnode.training.opening`.
+    """A site's part in the opening round; see `p2pnode.training.extra_round`.
 
     Args:
         counts: the site's training samples of each class. They stand for the network's until the round is over.

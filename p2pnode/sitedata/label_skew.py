@@ -11,7 +11,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.sitedata.class_counts import CommonCounts
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.training.datasets.samples import Samples
-from p2pnode.training.opening import joined
+from p2pnode.training.extra_round import joined
 
 _SKEWED = 0.35
 """The share of a site's samples that would have to change their class to make all classes equally frequent."""

@@ -121,7 +121,7 @@ def read_metadata(metadata: Mapping[str, str], file: Path) -> tuple[DataSchema, 
 
 
 class CommonStatistics:
-    """A site's part in the opening round; see `p2pnode.training.opening`.
+    """A site's part in the opening round; see `p2pnode.training.extra_round`.
 
     Args:
         names, columns: the site's training data.

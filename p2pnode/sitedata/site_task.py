@@ -18,7 +18,7 @@ from p2pnode.sitedata.site import SiteData
 from p2pnode.sitedata.trained_rows import Marks, Split
 from p2pnode.training.datasets.batches import tensors_in
 from p2pnode.training.datasets.samples import Samples
-from p2pnode.training.opening import Opening
+from p2pnode.training.extra_round import ExtraRound
 from p2pnode.training.parameters.flat_model import copied
 from p2pnode.training.tasks.task import Task
 
@@ -36,7 +36,7 @@ class SiteTask(Task):
 
     site: SiteData
     rows: Tensor
-    opening: Opening | None
+    opening: ExtraRound | None
     classes: tuple[str, ...] = ()
     untrained: nn.Module | None = None
 

@@ -6,7 +6,7 @@ import pytest
 
 from p2pnode.masking.payload import Payload
 from p2pnode.masking.scheme import Scheme
-from p2pnode.node.rounds.masked.record import Toss
+from p2pnode.node.rounds.masked.record import CoinRecord
 from p2pnode.protocols.ballots import Votes
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.rounds.effects import (
@@ -91,7 +91,7 @@ def test_search_finds_a_piece_that_is_served_outside_its_set(monkeypatch):
 
 
 def test_search_finds_shares_that_a_restart_loses(monkeypatch):
-    monkeypatch.setattr("p2pnode.node.rounds.masked.record.toss_in", lambda record: Toss())
+    monkeypatch.setattr("p2pnode.node.rounds.masked.record.toss_in", lambda record: CoinRecord())
     broken = broken_by(COIN, Scope(0), 0)
     assert (broken.guarantee, broken.trace[-1]) == ("no veto", "the member restarts")
 

@@ -6,7 +6,7 @@ from typing import Annotated, Any
 
 import typer
 
-from p2pnode.cli import tables
+from p2pnode.cli import rendering
 from p2pnode.cli.console import print_result, print_status
 from p2pnode.cli.inspect.runs import EndStep, RunNumber, chosen_run, refuse_choice
 from p2pnode.cli.options import AsJson, DataDir, HomeFolder, UserCode
@@ -116,7 +116,7 @@ def _onnx_text(result: dict[str, Any]) -> str:
     lines = [f"onnx     {result['onnx']}: {_which_model(result)}" + set_words.left_out_line(result.get("left_out"))]
     for side in ("inputs", "outputs"):
         values = [f"{one['name']} {one['type']}[{', '.join(map(str, one['shape']))}]" for one in result[side]]
-        lines.append(f"{side:8} {tables.few(values, 3)}")
+        lines.append(f"{side:8} {rendering.few(values, 3)}")
     lines.append(f"source   the safetensors export with the SHA-256 {result['source_sha256']}")
     if result["source_certified"]:
         lines.append("unsigned the certificate covers that export, and not this file")
@@ -264,6 +264,6 @@ def evaluate(
     if "left_out" in result:
         result_of = f"{result['task']} without {result['left_out']}"
         print_status("[yellow]warning[/]", f"{what}: {set_words.not_the_networks(result['left_out'])}")
-        print_result(result, lambda _: tables.evaluation(result | {"task": result_of}), as_json=as_json)
+        print_result(result, lambda _: rendering.evaluation(result | {"task": result_of}), as_json=as_json)
     else:
-        print_result(result, tables.evaluation, as_json=as_json)
+        print_result(result, rendering.evaluation, as_json=as_json)

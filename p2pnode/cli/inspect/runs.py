@@ -10,7 +10,7 @@ from rich.table import Table
 
 from p2pnode.cli.console import print_result, print_status
 from p2pnode.cli.options import AsJson, HomeFolder
-from p2pnode.cli.tables import ID_DIGITS
+from p2pnode.cli.rendering import ID_DIGITS
 from p2pnode.config.site.home import Home, load_genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError

@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from p2pnode import compat
-from p2pnode.cli import options, tables
+from p2pnode.cli import options, rendering
 from p2pnode.cli.console import answer, print_result, print_status
 from p2pnode.cli.operate.top import EVERY_S, homes_of
 from p2pnode.cli.operate.top import show as show_nodes
@@ -65,7 +65,9 @@ def doctor(
         from p2pnode.cli.operate.doctor import examine
 
         findings = examine(Home(home), patience, passphrase_prompt(passphrase_file))
-    print_result([compat.with_former_keys(finding.as_json()) for finding in findings], tables.findings, as_json=as_json)
+    print_result(
+        [compat.with_former_keys(finding.as_json()) for finding in findings], rendering.findings, as_json=as_json
+    )
     if any(finding.verdict == "bad" for finding in findings):
         raise typer.Exit(EXIT_FAILED)
 
@@ -172,7 +174,7 @@ def status(
         result = query_node(Home(home), PROBES[one_of("probe", probe, PROBES)])
         print(dump_json(result))
         raise typer.Exit(0 if result.get("ready", True) else EXIT_FAILED)
-    print_result(query_node(Home(home), "/status"), tables.status, as_json=as_json)
+    print_result(query_node(Home(home), "/status"), rendering.status, as_json=as_json)
 
 
 @commands.command()

@@ -17,7 +17,7 @@ from rich.table import Table
 from rich.text import Text
 
 from p2pnode import compat
-from p2pnode.cli.tables import ID_DIGITS, few, number
+from p2pnode.cli.rendering import ID_DIGITS, few, number
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.monitoring.client import query_node

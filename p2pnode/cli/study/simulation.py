@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from p2pnode.cli import options, tables
+from p2pnode.cli import options, rendering
 from p2pnode.cli.console import answer, people, print_result
 from p2pnode.cli.draft.data_options import refuse_unread_pictures
 from p2pnode.cli.draft.drafting import data_folder, draft_network
@@ -228,12 +228,12 @@ def _simulate(sweep: "Sweep", seeds: range, *, show: bool, as_json: bool) -> Non
 
     began = time.monotonic()
     unit, each = ("runs", 1) if sweep.train is None else ("steps", sweep.steps)
-    with tables.Bar(people, len(seeds) * each, quiet=as_json, unit=unit) as bar:
+    with rendering.Bar(people, len(seeds) * each, quiet=as_json, unit=unit) as bar:
         stepped = None if sweep.train is None else bar.advance
         tally = run_all(sweep, seeds, lambda so_far: bar.show(so_far.runs * each, len(so_far.broken)), stepped)
     result = summary(sweep, tally, began)
-    print_result(result, tables.simulation, as_json=as_json)
-    lines = tables.violations(result)
+    print_result(result, rendering.simulation, as_json=as_json)
+    lines = rendering.violations(result)
     if tally.excused:
         lines.append(
             f"In {tally.excused:,} of {tally.runs:,} runs, a guarantee failed that the change had given up: more "

@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 import typer
 from rich.progress import Progress
 
-from p2pnode.cli import tables
+from p2pnode.cli import rendering
 from p2pnode.cli.console import people, print_result, print_status
 from p2pnode.cli.options import AsJson, DataDir
 from p2pnode.training.tasks.registry import TASKS
@@ -54,7 +54,7 @@ def sign(
         )
     if result["note"]:
         print_status("[yellow]note[/]", result["note"])
-    print_result(result, tables.signed_data, as_json=as_json)
+    print_result(result, rendering.signed_data, as_json=as_json)
 
 
 @taggants.command()
@@ -80,4 +80,4 @@ def audit(
     """
     from p2pnode.taggants.suspects import audit_models
 
-    print_result(audit_models(model, keys, task, data_dir), tables.audits, as_json=as_json)
+    print_result(audit_models(model, keys, task, data_dir), rendering.audits, as_json=as_json)

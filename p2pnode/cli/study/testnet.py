@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from p2pnode.aggregation.registry import own_rule_file
-from p2pnode.cli import scores, tables
+from p2pnode.cli import rendering, scores
 from p2pnode.cli.console import answer, people, print_status
 from p2pnode.cli.draft import scripts
 from p2pnode.cli.draft.data_options import Compare, Data
@@ -202,12 +202,12 @@ def run_testnet(
     if as_json:
         print(dump_json(summary, indent=2))
     else:
-        answer.print(tables.summary(summary, answer.width))
+        answer.print(rendering.summary(summary, answer.width))
         if perturbations is not None:
-            answer.print(tables.perturbations(summary))
+            answer.print(rendering.perturbations(summary))
         if "joining" in summary:
             answer.print(site_data.joining(summary["joining"], answer.width))
-        answer.print(tables.closing(summary, NetworkFolder(plan.out).summary), soft_wrap=True)
+        answer.print(rendering.closing(summary, NetworkFolder(plan.out).summary), soft_wrap=True)
     notes.print_after(summary)
     if script and not as_json:
         print_status("[bold]output[/]", f"of each script in {out}/NODE/output.txt; network.report(…) fills the table")
@@ -461,7 +461,7 @@ def _run(
                 plan.provider.signal(node, signal.SIGKILL)
 
     async def run() -> dict[str, Any]:
-        with tables.Progress(people, plan, quiet=quiet) as progress:
+        with rendering.Progress(people, plan, quiet=quiet) as progress:
             task = asyncio.current_task()
             assert task is not None
             for number in stop_signals():

@@ -10,7 +10,7 @@ from p2pnode.errors import ConfigError, WireError
 from p2pnode.node.events import Action, ChangeReceived, OwnerApproves
 from p2pnode.node.membership.decisions import decision_of, save_memory, save_vouch, successor, vouch_of
 from p2pnode.node.membership.owner import Owner
-from p2pnode.node.runtime.driver import Driver, Shell
+from p2pnode.node.runtime.driver import Driver, DriverContext
 from p2pnode.protocols.change import STOP_MARGIN, Approval, Decision, document_digest
 from p2pnode.protocols.header import PeerId
 from p2pnode.protocols.reconfiguration import Decided, Memory, Remember, SendChange
@@ -23,7 +23,7 @@ _SERVE_OWNER_EVERY_S = 1.0
 class ChangeDriver(Driver):
     """Connects the core's votes with the disk, the owner and members that have left. It sets `stopped` to follow."""
 
-    def __init__(self, home: Home, genesis: Genesis, stopped: asyncio.Event, shell: Shell) -> None:
+    def __init__(self, home: Home, genesis: Genesis, stopped: asyncio.Event, context: DriverContext) -> None:
         self.decision: Decision | None = None
         """Set where the run ends because the network goes on as another one, of which this node is a member."""
         self.removed_from_set = asyncio.Event()
@@ -31,10 +31,10 @@ class ChangeDriver(Driver):
         self._home = home
         self._genesis = genesis
         self._stopped = stopped
-        self._shell = shell
-        self._core = core = shell.core
+        self._context = context
+        self._core = core = context.core
         self._engine = core.engine
-        self._owner = Owner(home, genesis, shell.log)
+        self._owner = Owner(home, genesis, context.log)
         self._began_finished = core.engine.position.step >= genesis.training.steps
         self._unsaved: Memory | None = None
         self._stop_at: int | None = None
@@ -60,7 +60,7 @@ class ChangeDriver(Driver):
     def perform(self, action: Action) -> bool:
         match action:
             case SendChange(message, to):
-                self._shell.mesh.broadcast(message, None if to is None else (to,))
+                self._context.mesh.broadcast(message, None if to is None else (to,))
             case Remember():
                 pass  # it is durable
             case Decided(decision):
@@ -74,17 +74,17 @@ class ChangeDriver(Driver):
         if len(self._proven) > self._proofs_seen:
             self._proofs_seen = len(self._proven)
             self._approve()
-        scores = self._shell.worker.scores
+        scores = self._context.worker.scores
         if self._stop_at is None and scores is not None and (stop_at := scores.stop_at) is not None:
             self._stop_at = stop_at
-            self._shell.log.info("stops early", reason=f"{self._genesis.stop_after} scores in a row were no better")
+            self._context.log.info("stops early", reason=f"{self._genesis.stop_after} scores in a row were no better")
             self._approve()
 
     def _approve(self) -> None:
-        able = 1 + self._shell.mesh.reach(Approval) >= self._genesis.committee.gather_quorum
+        able = 1 + self._context.mesh.reach(Approval) >= self._genesis.committee.gather_quorum
         stop_at = self._stop_at if self._engine.position.step + STOP_MARGIN < self._genesis.training.steps else None
         for document in self._owner.new_approvals(self._proven, stop_at) if able else ():
-            self._shell.post(OwnerApproves(document))
+            self._context.post(OwnerApproves(document))
 
     def save_last_state(self, *, finished: bool) -> None:
         if self.decision is not None and (held := self._engine.held) is not None:
@@ -105,22 +105,22 @@ class ChangeDriver(Driver):
         An approval waits until n−f members know how to change the network: fewer could stop for a change, and never
         decide it. The caller adds to `proven` the members that equivocate.
         """
-        shell, owner, self._proven = self._shell, self._owner, proven
+        context, owner, self._proven = self._context, self._owner, proven
         while (changes := self._core.changes) is not None:
             self._approve()
-            await shell.threads.in_journal(partial(owner.tell, changes.approvals, self._engine.position.step))
+            await context.threads.in_journal(partial(owner.tell, changes.approvals, self._engine.position.step))
             await asyncio.sleep(_SERVE_OWNER_EVERY_S)
 
     def in_other_network(self, peer: PeerId) -> None:
         if peer not in self._asked:
             self._asked.add(peer)
-            self._shell.threads.spawn(self._ask(peer))
+            self._context.threads.spawn(self._ask(peer))
 
     async def _ask(self, peer: PeerId) -> None:
         """Go on with a member that has left this network, if a decision proves that it may."""
-        shell = self._shell
-        data = await shell.mesh.ask_for_decision(peer)
-        vouch = None if data is None or self._engine.may_leave else await shell.mesh.ask_for_vouch(peer)
+        context = self._context
+        data = await context.mesh.ask_for_decision(peer)
+        vouch = None if data is None or self._engine.may_leave else await context.mesh.ask_for_vouch(peer)
         self._asked.discard(peer)
         if data is None or self.decision is not None:
             return
@@ -130,18 +130,18 @@ class ChangeDriver(Driver):
                 self._follow(decision)
                 return
             successor(self._genesis, decision)
-            shell.post(ChangeReceived(peer, decision))
-            shell.post(PeerMoved(peer, vouch_of(vouch)))  # one member's word must not make the node leave
+            context.post(ChangeReceived(peer, decision))
+            context.post(PeerMoved(peer, vouch_of(vouch)))  # one member's word must not make the node leave
         except (WireError, ConfigError) as error:
-            shell.log.warning("no proof of a change", peer=shell.names[peer], reason=str(error))
+            context.log.warning("no proof of a change", peer=context.names[peer], reason=str(error))
 
     def _decided(self, decision: Decision) -> None:
         change = decision.change
-        self._shell.log.info("network changes", at_step=change.step, change=document_digest(change.document).hex())
+        self._context.log.info("network changes", at_step=change.step, change=document_digest(change.document).hex())
         if self._engine.finished:  # perhaps long ago: it has stayed for its peers
             self._follow(decision)
         elif not self._engine.may_leave and self._removes(decision):
-            self._shell.post(Removed())
+            self._context.post(Removed())
 
     def _follow(self, decision: Decision | None) -> bool:
         """End this run if the decision leads to another network of which this node is a member: whether it does."""
@@ -160,7 +160,7 @@ class ChangeDriver(Driver):
             ConfigError: if the decision does not hold.
             DiskError: if the disk fails.
         """
-        me = self._genesis.members[self._shell.mesh.me]
+        me = self._genesis.members[self._context.mesh.me]
         if me.public_key in {member.public_key for member in successor(self._genesis, decision).members}:
             return False
         if self._genesis.leave_one_out and not self.removed_from_set.is_set():

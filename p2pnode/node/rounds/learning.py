@@ -21,8 +21,8 @@ from p2pnode.protocols.rounds.plan import CLOSING, OPENING, TRAINING, Plan
 from p2pnode.protocols.rounds.transfers.retention import log_room
 from p2pnode.storage.checkpoint import Checkpoint
 from p2pnode.storage.cold_vectors import Allocate, in_memory
+from p2pnode.training.extra_round import ExtraRound
 from p2pnode.training.learner import Learner
-from p2pnode.training.opening import Opening
 from p2pnode.training.trainer import Trainer
 from p2pnode.updates.common_model import Contribution
 from p2pnode.updates.payload import Claim
@@ -79,8 +79,8 @@ class LearningReplica:
         network: bytes = b"",
         first_step: int = 0,
         *,
-        opening: Opening | None = None,
-        closing: Opening | None = None,
+        opening: ExtraRound | None = None,
+        closing: ExtraRound | None = None,
         scores: Scoreboard | None = None,
         masked: "MaskedUpdates | None" = None,
         weighting: "Weighting | None" = None,

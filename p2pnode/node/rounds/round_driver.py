@@ -9,7 +9,7 @@ from p2pnode.arrays.vectors import WireVector
 from p2pnode.node.events import Action, VectorSend
 from p2pnode.node.rounds.payloads import Outcome, RoundWork
 from p2pnode.node.rounds.round_engine import RoundEngine
-from p2pnode.node.runtime.driver import Driver, Shell
+from p2pnode.node.runtime.driver import Driver, DriverContext
 from p2pnode.protocols.header import Digest, PeerId
 from p2pnode.protocols.rounds.effects import (
     ApplyChoice,
@@ -29,9 +29,9 @@ from p2pnode.storage.round_log import Forgotten, RoundLog
 class RoundDriver(Driver):
     """Enough for the closing round of an asynchronous recipe, whose steps own the journal and the checkpoint."""
 
-    def __init__(self, work: RoundWork, engine: RoundEngine, shell: Shell) -> None:
+    def __init__(self, work: RoundWork, engine: RoundEngine, context: DriverContext) -> None:
         self._work = work
-        self._shell = shell
+        self._context = context
         self._downloads = engine.rounds.downloads
         self._turns = defaultdict[PeerId, asyncio.Lock](asyncio.Lock)
 
@@ -50,49 +50,49 @@ class RoundDriver(Driver):
     def perform(self, action: Action) -> bool:
         match action:
             case SendRound(message, to):
-                self._shell.mesh.broadcast(message, to)
+                self._context.mesh.broadcast(message, to)
             case SendUpdate():
-                self._shell.threads.spawn(self._serve(action))
+                self._context.threads.spawn(self._serve(action))
             case Hurry():
                 self._work.hurry()
             case Forget(step):
-                self._shell.threads.spawn(self._shell.threads.write(partial(self._forget, step)))
+                self._context.threads.spawn(self._context.threads.write(partial(self._forget, step)))
             case Keep():
                 pass  # it is durable
             case _ if isinstance(action, RoundJob):
-                self._shell.threads.in_worker(self._work.job(action), partial(self._computed, action))
+                self._context.threads.in_worker(self._work.job(action), partial(self._computed, action))
             case _:
                 return False
         return True
 
     def receiving(self, peer: PeerId, digest: Digest, filled: int) -> None:
         if peer in self._downloads.incoming:
-            self._shell.post(Receiving(peer, digest, filled))
+            self._context.post(Receiving(peer, digest, filled))
 
     def take_vector(self, peer: PeerId, digest: Digest, vector: WireVector) -> bool:
         if (incoming := self._downloads.incoming.get(peer)) is not None:
-            self._shell.post(self._work.arrived(incoming, vector))
+            self._context.post(self._work.arrived(incoming, vector))
         return incoming is not None
 
     async def _serve(self, action: SendUpdate) -> None:
         """Read one update for each peer at a time. A peer that asks for many then delays another by one read."""
-        shell, log, read = self._shell, self._work.log, partial(self._work.sending, action)
+        context, log, read = self._context, self._work.log, partial(self._work.sending, action)
         async with self._turns[action.to]:
             try:
                 at_hand = isinstance(log, RoundLog) and log.is_in_memory(action.slot, action.digest)
-                shell.stream(read() if at_hand else await shell.threads.read(read))
+                context.stream(read() if at_hand else await context.threads.read(read))
             except Forgotten:
-                shell.mesh.send(action.to, RoundMessage(action.slot, Lacks(action.digest)))
+                context.mesh.send(action.to, RoundMessage(action.slot, Lacks(action.digest)))
 
     def _computed(self, job: RoundJob, outcome: Outcome) -> None:
-        shell = self._shell
+        context = self._context
         if isinstance(job, ApplyChoice) and job.slot.exchange == TRAINING:
-            shell.record_step(job.slot.step)
+            context.record_step(job.slot.step)
         if isinstance(result := self._work.finished(outcome), VectorSend):
-            shell.stream(result)
+            context.stream(result)
         else:
-            shell.post(result)
-        shell.job_done()
+            context.post(result)
+        context.job_done()
 
     def _forget(self, step: int) -> None:
         """A single round has none before it."""
@@ -102,11 +102,11 @@ class ConsensusDriver(RoundDriver):
     """For a node whose steps are all rounds."""
 
     def close(self) -> None:
-        self._shell.worker.trainer.overlap(None)
+        self._context.worker.trainer.overlap(None)
 
     def save_last_state(self, *, finished: bool) -> None:
-        self._shell.worker.save_checkpoint()
+        self._context.worker.save_checkpoint()
 
     def _forget(self, step: int) -> None:
-        self._shell.signer.forget(step)
+        self._context.signer.forget(step)
         self._work.log.forget(step)

@@ -33,8 +33,8 @@ from p2pnode.storage.checkpoint import Checkpoint
 from p2pnode.storage.cold_vectors import cold_vector
 from p2pnode.storage.homes.run_files import about
 from p2pnode.training.evaluation.scoring import Evaluation
+from p2pnode.training.extra_round import ExtraRound
 from p2pnode.training.learner import Learner
-from p2pnode.training.opening import Opening
 from p2pnode.training.overlap import Overlap
 from p2pnode.training.parameters.weights import tensor_digest
 
@@ -70,7 +70,7 @@ class RoundWorker(Worker, LearningReplica):
         on_step: OnStep | None,
         stopped: Callable[[], bool],
         *,
-        opening: Opening | None = None,
+        opening: ExtraRound | None = None,
         examiner: Examiner | None = None,
         masked: "MaskedUpdates | None" = None,
     ) -> None:

@@ -40,7 +40,7 @@ from p2pnode.node.rounds.learning import COPIED
 from p2pnode.node.rounds.payloads import CorruptsRounds, counts, recover
 from p2pnode.node.rounds.round_worker import RoundWorker
 from p2pnode.node.rounds.scores.examiner import Examiner
-from p2pnode.node.runtime.driver import Driver, Shell
+from p2pnode.node.runtime.driver import Driver, DriverContext
 from p2pnode.node.runtime.event_loop import PHASES, NodeRuntime
 from p2pnode.node.runtime.fault_log import FaultLog
 from p2pnode.node.runtime.resume import Resumed, Watchers, resume_rounds
@@ -59,9 +59,9 @@ from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.spill_file import SpillFile
 from p2pnode.storage.vector_store import VectorStore
 from p2pnode.training.devices import resolve_devices, stay_on, wait_for
+from p2pnode.training.extra_round import ExtraRound, joined
 from p2pnode.training.learner import Learner
 from p2pnode.training.notices import Notices
-from p2pnode.training.opening import Opening, joined
 from p2pnode.training.rehearsal import on_a_device_that_works, rehearse
 from p2pnode.training.tasks.task import Task
 from p2pnode.training.trainer import Trainer
@@ -88,7 +88,7 @@ TaskTransform: TypeAlias = Callable[[Task], Task]
 class DrivesLinks(Protocol):
     """The part of a Byzantine node that has actions of its own."""
 
-    def driver(self, shell: Shell) -> Driver: ...
+    def driver(self, context: DriverContext) -> Driver: ...
 
 
 def build_node(
@@ -102,7 +102,7 @@ def build_node(
     learner: Learner | None = None,
     check_data: Callable[[Home, Genesis, NodeConfig], SiteData] | None = None,
     examiner: Examiner | None = None,
-    opens: Callable[[Genesis], Opening | None] = lambda _: None,
+    opens: Callable[[Genesis], ExtraRound | None] = lambda _: None,
     placed: torch.device | None = None,
 ) -> NodeRuntime:
     """The node of a home, ready to run.
@@ -153,7 +153,7 @@ def build_node(
     stages = ["loads its task"]
 
     @user_code_errors()
-    def build_and_rehearse() -> tuple[Learner, SiteData | None, Opening | None]:
+    def build_and_rehearse() -> tuple[Learner, SiteData | None, ExtraRound | None]:
         if learner is not None:
             checked = None if check_data is None else check_data(home, genesis, config)
             return learner, checked, joined(None if checked is None else checked.opening, opens(genesis))
@@ -294,7 +294,7 @@ def _built_in_learner(
     stopped: Callable[[], bool],
     begins: Callable[[str], None],
     log: Log,
-) -> tuple[Learner, SiteData, Opening | None]:
+) -> tuple[Learner, SiteData, ExtraRound | None]:
     """The trainer of a task, after a rehearsal. `begins` is told of each stage, as they may take minutes."""
     stay_on(resolve_devices(config.device)[0])  # the user's code may name "cuda" before there is a trainer
     given = task() if callable(task) else task
@@ -407,15 +407,15 @@ def _retained_steps(genesis: Genesis, nbytes: int) -> int:
 class _LastTally(Driver):
     """Saves the tally when the node stops."""
 
-    def __init__(self, shell: Shell) -> None:
-        self._shell = shell
+    def __init__(self, context: DriverContext) -> None:
+        self._context = context
 
     def perform(self, action: Action) -> bool:
         return False
 
     def save_last_state(self, *, finished: bool) -> None:
-        self._shell.status.record_totals()
-        self._shell.worker.tally.save(stops=True)
+        self._context.status.record_totals()
+        self._context.worker.tally.save(stops=True)
 
 
 class _UnusableFiles:

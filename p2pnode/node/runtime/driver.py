@@ -18,7 +18,7 @@ from p2pnode.storage.signer import DurableSigner
 
 
 @dataclass(frozen=True, slots=True)
-class Shell:
+class DriverContext:
     """What a driver may use of its runtime. `post` queues an event for the core, and `stream` sends a vector."""
 
     core: NodeCore
@@ -80,3 +80,6 @@ class Driver:
 
     def save_last_state(self, *, finished: bool) -> None:
         """The node stops, and its threads have ended."""
+
+
+Shell = DriverContext  # Earlier releases used this name.

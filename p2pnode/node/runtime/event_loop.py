@@ -60,7 +60,7 @@ from p2pnode.node.events import Log as LogAction
 from p2pnode.node.membership.change_driver import ChangeDriver
 from p2pnode.node.membership.decisions import enter, load_decision, load_vouch
 from p2pnode.node.peers_ahead import PeersAhead
-from p2pnode.node.runtime.driver import Driver, Shell
+from p2pnode.node.runtime.driver import Driver, DriverContext
 from p2pnode.node.runtime.fault_log import FaultLog
 from p2pnode.node.runtime.status import NodeStatus, Result
 from p2pnode.node.runtime.threads import Threads
@@ -128,7 +128,7 @@ class NodeRuntime:
         log: Log,
         stopped: asyncio.Event,
         worker_thread: ThreadPoolExecutor,
-        drivers: Sequence[Callable[[Shell], Driver]],
+        drivers: Sequence[Callable[[DriverContext], Driver]],
     ) -> None:
         self.home = home
         self.config = config
@@ -155,7 +155,7 @@ class NodeRuntime:
         self._status = NodeStatus(home, config.name, genesis, core, self.mesh, faults, worker, phases)
         self._admin = HomeServer(home, config, self.status, self._status.not_ready_reason, self.history)
         self._threads = Threads(worker_thread, self._activity, phases, self.stop)
-        shell = Shell(
+        context = DriverContext(
             core,
             worker,
             self.mesh,
@@ -169,8 +169,8 @@ class NodeRuntime:
             self._post,
             self._stream,
         )
-        self._changes = ChangeDriver(home, genesis, stopped, shell)
-        self._drivers = [*(make(shell) for make in drivers), self._changes]
+        self._changes = ChangeDriver(home, genesis, stopped, context)
+        self._drivers = [*(make(context) for make in drivers), self._changes]
         self._inbox: list[Event] = []
         self._unread: defaultdict[PeerId, int] = defaultdict(int)
         self._paused: set[PeerId] = set()

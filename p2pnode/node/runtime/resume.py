@@ -19,13 +19,13 @@ from p2pnode.node.rounds.payloads import RoundWork
 from p2pnode.node.rounds.round_driver import ConsensusDriver
 from p2pnode.node.rounds.round_engine import RoundEngine
 from p2pnode.node.rounds.round_worker import RoundWorker
-from p2pnode.node.runtime.driver import Driver, Shell
+from p2pnode.node.runtime.driver import Driver, DriverContext
 from p2pnode.node.runtime.worker import OnStep, Worker
 from p2pnode.protocols.header import Digest, Slot
 from p2pnode.storage.checkpoint import Checkpoint
 from p2pnode.storage.round_log import RoundLog
 
-DriverFactory: TypeAlias = Callable[[Assembly, VerificationCache, Shell], Driver]
+DriverFactory: TypeAlias = Callable[[Assembly, VerificationCache, DriverContext], Driver]
 """A function that makes the driver of one engine, once the node's engines and its event loop exist."""
 
 _Work = TypeVar("_Work", bound=RoundWork)
@@ -58,17 +58,17 @@ class Resumed:
     factories: Sequence[DriverFactory]
     proposed: dict[Slot, Digest] = field(default_factory=dict)
 
-    def drivers(self, engines: Assembly, keys: VerificationCache) -> list[Callable[[Shell], Driver]]:
+    def drivers(self, engines: Assembly, keys: VerificationCache) -> list[Callable[[DriverContext], Driver]]:
         """Returns, for each engine of the node, the function by which the event loop makes its driver."""
         return [partial(factory, engines, keys) for factory in self.factories]
 
 
-def driving(driver: Callable[[_Work, RoundEngine, Shell], Driver], work: _Work) -> DriverFactory:
+def driving(driver: Callable[[_Work, RoundEngine, DriverContext], Driver], work: _Work) -> DriverFactory:
     """Returns the factory of a driver of this class, which performs the jobs of the node's rounds by `work`."""
 
-    def make(engines: Assembly, _keys: VerificationCache, shell: Shell) -> Driver:
+    def make(engines: Assembly, _keys: VerificationCache, context: DriverContext) -> Driver:
         assert engines.rounds is not None
-        return driver(work, engines.rounds, shell)
+        return driver(work, engines.rounds, context)
 
     return make
 

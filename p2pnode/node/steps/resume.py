@@ -11,7 +11,7 @@ from p2pnode.node.rounds.certified.closing import ClosingReplica
 from p2pnode.node.rounds.certified.final_model import FinalModel
 from p2pnode.node.rounds.payloads import RoundWork
 from p2pnode.node.rounds.round_driver import RoundDriver
-from p2pnode.node.runtime.driver import Driver, Shell
+from p2pnode.node.runtime.driver import Driver, DriverContext
 from p2pnode.node.runtime.resume import Resumed, Watchers, driving
 from p2pnode.node.steps.own_proposals import ProposalStore
 from p2pnode.node.steps.step_driver import StepDriver
@@ -54,9 +54,9 @@ def resume_steps(
         worker.model_step = worker.saved_step = checkpoint.step
     first_step = max(last_proposed, min_step, worker.model_step)
 
-    def step_driver(engines: Assembly, keys: VerificationCache, shell: Shell) -> Driver:
+    def step_driver(engines: Assembly, keys: VerificationCache, context: DriverContext) -> Driver:
         assert engines.steps is not None
-        return StepDriver(worker, engines.steps, keys, shell)
+        return StepDriver(worker, engines.steps, keys, context)
 
     if not genesis.certify:
         return Resumed(worker, first_step, None, [step_driver], proposed)

@@ -7,7 +7,7 @@ from functools import partial
 from p2pnode.arrays.vectors import Vector, WireVector
 from p2pnode.config.identity.keys import VerificationCache
 from p2pnode.node.events import Action, CommitModel, Compute, Event, VectorStored
-from p2pnode.node.runtime.driver import Driver, Shell
+from p2pnode.node.runtime.driver import Driver, DriverContext
 from p2pnode.node.steps.reserved_steps import ReservedSteps
 from p2pnode.node.steps.signature_checks import ParallelVerifier
 from p2pnode.node.steps.step_engine import StepEngine
@@ -18,11 +18,13 @@ from p2pnode.protocols.header import Digest, PeerId
 class StepDriver(Driver):
     """Hands jobs to the worker and vectors to the store, and reserves steps with the signer."""
 
-    def __init__(self, worker: ComputeWorker, engine: StepEngine, keys: VerificationCache, shell: Shell) -> None:
+    def __init__(
+        self, worker: ComputeWorker, engine: StepEngine, keys: VerificationCache, context: DriverContext
+    ) -> None:
         self._engine = engine
-        self._verifier = ParallelVerifier(keys, shell.phases)
+        self._verifier = ParallelVerifier(keys, context.phases)
         self._worker = worker
-        self._shell = shell
+        self._context = context
         protocol = engine.protocol
         last_pass = protocol.recipe.last_pass(protocol.steps)
         self._reserved = ReservedSteps(protocol.position.step, last_pass, time.monotonic())
@@ -36,30 +38,30 @@ class StepDriver(Driver):
         if not isinstance(action, Compute):
             return False
         if isinstance(action.job, CommitModel):
-            self._shell.record_step(action.job.step)
+            self._context.record_step(action.job.step)
             self._latest_model = action.job.step + 1, action.vectors[0]
-        self._shell.threads.in_worker(partial(self._worker.perform, action), self._computed)
+        self._context.threads.in_worker(partial(self._worker.perform, action), self._computed)
         return True
 
     def batch_ended(self) -> None:
         """Reserve further steps in time, so that no signature waits for the disk."""
-        shell, protocol = self._shell, self._engine.protocol
+        context, protocol = self._context, self._engine.protocol
         if self._reserving or (until := self._reserved.next(protocol.position.step, time.monotonic())) is None:
             return
         oldest, self._reserving = protocol.oldest_retained_step, True
 
         async def reserve() -> None:
-            await shell.threads.in_journal(lambda: shell.signer.reserve_steps(until, oldest))
+            await context.threads.in_journal(lambda: context.signer.reserve_steps(until, oldest))
             self._reserving = False
 
-        shell.threads.spawn(reserve())
+        context.threads.spawn(reserve())
 
     def take_vector(self, peer: PeerId, digest: Digest, vector: WireVector) -> bool:
-        shell, vectors = self._shell, self._engine.vectors
+        context, vectors = self._context, self._engine.vectors
         finite = vectors.take(digest, vector.view(vectors.array))
         if not finite:
-            shell.log.info("vector not finite", peer=shell.names[peer])
-        shell.post(VectorStored(digest, finite))
+            context.log.info("vector not finite", peer=context.names[peer])
+        context.post(VectorStored(digest, finite))
         return True
 
     def close(self) -> None:
@@ -76,5 +78,5 @@ class StepDriver(Driver):
     def _computed(self, computed: Computed | None) -> None:
         if computed is not None:
             self._engine.vectors.keep_computed(computed.into, computed.digest, computed.vector)
-            self._shell.post(computed.event)
-        self._shell.job_done()
+            self._context.post(computed.event)
+        self._context.job_done()

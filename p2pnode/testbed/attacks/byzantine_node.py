@@ -40,7 +40,7 @@ from p2pnode.node.events import (
 from p2pnode.node.events import StepEvent as Event
 from p2pnode.node.rounds.learning import LearningReplica
 from p2pnode.node.rounds.payloads import RoundWork
-from p2pnode.node.runtime.driver import Driver, Shell
+from p2pnode.node.runtime.driver import Driver, DriverContext
 from p2pnode.node.runtime.process import Byzantine
 from p2pnode.node.steps.meeting import RESERVED_STEPS_MAX
 from p2pnode.node.steps.step_protocol import StepProtocol
@@ -546,8 +546,8 @@ class _Tamper:
         only_poisons = all(parse(attack).name in POISONS for attack in self.attacks)
         return only_poisons and NodeConfig.load(self.home.config).name not in self.names
 
-    def driver(self, shell: Shell) -> Driver:
-        return LinkDriver(shell)
+    def driver(self, context: DriverContext) -> Driver:
+        return LinkDriver(context)
 
     @cached_property
     def _sign(self) -> Sign:

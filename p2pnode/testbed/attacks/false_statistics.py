@@ -9,14 +9,14 @@ from p2pnode.errors import ConfigError
 from p2pnode.sitedata import class_counts
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.sitedata.statistics import REPORT
-from p2pnode.training.opening import Joined, Opening
+from p2pnode.training.extra_round import ExtraRound, Joined
 from p2pnode.training.tasks.task import Task
 
 
 class _Lie:
     """An honest part in the opening round, but for its payload."""
 
-    def __init__(self, honest: Opening, factor: float) -> None:
+    def __init__(self, honest: ExtraRound, factor: float) -> None:
         self._honest, self._factor = honest, factor
         self.length, self.result_length = honest.length, honest.result_length
 

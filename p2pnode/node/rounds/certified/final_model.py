@@ -30,7 +30,7 @@ from p2pnode.training.parameters.weights import Stored, content, plain_names, te
 
 
 class FinalModel:
-    """A node's part in the closing round; see `Opening`.
+    """A node's part in the closing round; see `ExtraRound`.
 
     Payload and result are the shared running statistics as float32, a digest for each compared weight, and the outline
     of the file. Nothing of a personal layer is in them.

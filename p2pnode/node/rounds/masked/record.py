@@ -24,24 +24,24 @@ class Head(NamedTuple):
     sealed: bytes
 
 
-class Toss(NamedTuple):
+class CoinRecord(NamedTuple):
     """The member's shares of a round's coin, and the coin. Both are empty without shared noise."""
 
     shares: tuple[Digest, ...] = ()
     coin: bytes = b""
 
 
-def pack(pieces: Sequence[Digest], heads: Sequence[Head], toss: Toss | None = None) -> Payload:
+def pack(pieces: Sequence[Digest], heads: Sequence[Head], toss: CoinRecord | None = None) -> Payload:
     tossed = [bytes([0, len(toss.shares)]), *toss.shares, toss.coin] if toss is not None and toss.coin else []
     parts = (_LENGTHS.pack(origin, len(data), len(sealed)) + data + sealed for origin, data, sealed in heads)
     return np.frombuffer(b"".join([*tossed, bytes([len(pieces)]), *pieces, *parts]), np.uint8)
 
 
-def toss_in(record: Payload) -> Toss:
+def toss_in(record: Payload) -> CoinRecord:
     if record[0]:
-        return Toss()
+        return CoinRecord()
     shares, rest = _digests(record[1:])
-    return Toss(shares, rest[:DIGEST_BYTES].tobytes())
+    return CoinRecord(shares, rest[:DIGEST_BYTES].tobytes())
 
 
 def pieces_in(record: Payload) -> tuple[Digest, ...]:
@@ -64,3 +64,6 @@ def _digests(data: Payload) -> tuple[tuple[Digest, ...], Payload]:
     """The digests after their number, and the bytes that follow."""
     end = 1 + DIGEST_BYTES * int(data[0])
     return tuple(digest.tobytes() for digest in data[1:end].reshape(-1, DIGEST_BYTES)), data[end:]
+
+
+Toss = CoinRecord  # Earlier releases used this name.

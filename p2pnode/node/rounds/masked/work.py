@@ -15,7 +15,7 @@ from p2pnode.masking.scheme import NoisyScheme
 from p2pnode.masking.seeds import Seeds
 from p2pnode.node.events import VectorSend
 from p2pnode.node.rounds import replica
-from p2pnode.node.rounds.masked.record import Head, Toss, heads_in, pack, toss_in
+from p2pnode.node.rounds.masked.record import CoinRecord, Head, heads_in, pack, toss_in
 from p2pnode.node.rounds.masked.updates import MaskedUpdates, Opened
 from p2pnode.node.rounds.payloads import PIECE, SUMMED, Outcome, Records, RoundWork, sending
 from p2pnode.protocols.header import Digest, PeerId, Slot
@@ -153,25 +153,25 @@ class MaskedWork(RoundWork):
         own = MasksSummed(slot, pieces, record=record.digest, shares=toss.shares)
         return _OwnPieces(own, tuple(map(PeerId, payloads)), opening, record)
 
-    def _toss(self, job: SumMasks, payloads: dict[int, Payload], seeds: dict[int, Seeds]) -> Toss:
+    def _toss(self, job: SumMasks, payloads: dict[int, Payload], seeds: dict[int, Seeds]) -> CoinRecord:
         """With shared noise, the member's shares, and the coin if the job has the others."""
         me, scheme = self.member.me, self.member.scheme
         if not isinstance(scheme, NoisyScheme):
-            return Toss()
+            return CoinRecord()
         if job.slot in self._summed:  # before a restart
             return self._recorded(self._summed[job.slot])[2]
         own = {index: coin.share(payloads, seeds, index) for index in scheme.held_by(me)}
         if not job.shares:
-            return Toss(tuple(own.values()))
+            return CoinRecord(tuple(own.values()))
         shares = own | dict(zip(scheme.lacked_by(me), job.shares, strict=True))
         updates = (digest for _, digest in job.choice.updates)
-        return Toss(tuple(own.values()), coin.toss((shares[index] for index in sorted(shares)), updates))
+        return CoinRecord(tuple(own.values()), coin.toss((shares[index] for index in sorted(shares)), updates))
 
     def _head(self, payload: Payload, seeds: Seeds, given: Seeds) -> Head:
         sealed = b"" if seeds == given else self._seal(payload, seeds, self.member.me)
         return Head(PeerId(payload.place.origin), payload.data[: payload.scheme.layout.low.start].tobytes(), sealed)
 
-    def _recorded(self, own: MasksSummed) -> tuple[dict[int, Payload], dict[int, Seeds], Toss]:
+    def _recorded(self, own: MasksSummed) -> tuple[dict[int, Payload], dict[int, Seeds], CoinRecord]:
         """The summed payloads without their y, the member's seeds of each, and the coin."""
         assert own.record is not None
         member, record = self.member, self.log.read(own.slot, own.record)

@@ -5,7 +5,7 @@ from typing import Any, cast
 
 from p2pnode.errors import LinkError
 from p2pnode.node.events import Action
-from p2pnode.node.runtime.driver import Driver, Shell
+from p2pnode.node.runtime.driver import Driver, DriverContext
 from p2pnode.testbed.attacks.rounds.delays import HangUp, Throttle
 
 _TICK_S = 0.05
@@ -52,8 +52,8 @@ class SlowTransport:
 class LinkDriver(Driver):
     """Only a Byzantine node has this driver."""
 
-    def __init__(self, shell: Shell) -> None:
-        self._mesh = shell.mesh
+    def __init__(self, context: DriverContext) -> None:
+        self._mesh = context.mesh
 
     def perform(self, action: Action | Throttle | HangUp) -> bool:
         if isinstance(action, HangUp):

@@ -1,6 +1,6 @@
 from random import Random
 
-from p2pnode.node.rounds.masked.record import Head, Toss, heads_in, pack, pieces_in, toss_in
+from p2pnode.node.rounds.masked.record import CoinRecord, Head, heads_in, pack, pieces_in, toss_in
 
 
 def test_record_comes_back_from_its_bytes():
@@ -16,8 +16,8 @@ def test_record_with_a_toss_comes_back_and_one_without_has_none():
     random = Random(0)
     for count in (2, 254):
         pieces, shares = (tuple(random.randbytes(32) for _ in range(count)) for _ in range(2))
-        heads, toss = [Head(3, random.randbytes(70), b"sealed")], Toss(shares, bytes(32))
+        heads, toss = [Head(3, random.randbytes(70), b"sealed")], CoinRecord(shares, bytes(32))
         record = pack(pieces, heads, toss)
         assert (pieces_in(record), list(heads_in(record)), toss_in(record)) == (pieces, heads, toss)
-        assert pack(pieces, heads, Toss()).tobytes() == pack(pieces, heads).tobytes()
-        assert toss_in(pack(pieces, heads)) == Toss()
+        assert pack(pieces, heads, CoinRecord()).tobytes() == pack(pieces, heads).tobytes()
+        assert toss_in(pack(pieces, heads)) == CoinRecord()

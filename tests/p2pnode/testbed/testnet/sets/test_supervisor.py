@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from p2pnode.cli import tables
+from p2pnode.cli import rendering
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.loop import environment
@@ -139,6 +139,6 @@ def test_set_under_attack_survives_a_kill_and_reports_its_alarms(call, warm, tmp
     assert found["alarms"]["success_without_alarm"] <= found["alarms"]["success"] == summary["backdoor_success"]
     assert summary["perturbations"][0]["outcome"]["missing"] == []
     assert set_of(testnet.Home(tmp_path / "net" / "node0")).main.present
-    shown = tables.closing(summary, tmp_path).plain
+    shown = rendering.closing(summary, tmp_path).plain
     assert f"{found['alarms']['success_without_alarm']:.1%} without an alarm" in shown
     assert "leave one out complete and certified" in shown

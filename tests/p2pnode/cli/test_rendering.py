@@ -7,7 +7,7 @@ import pytest
 from rich.console import Console
 
 from p2pnode.aggregation.limits import limits
-from p2pnode.cli import tables
+from p2pnode.cli import rendering
 from p2pnode.config.site.home import Home
 from p2pnode.testbed.testnet.testnet import NodeView, TestnetConfig
 from tests.p2pnode.monitoring import test_metrics as metrics
@@ -31,7 +31,7 @@ def rows(result):
     """The lines of each row by its name."""
     console = Console(width=160)
     with console.capture() as capture:
-        console.print(tables.status(result))
+        console.print(rendering.status(result))
     lines = [line.strip("│ ") for line in capture.get().splitlines() if "│" in line]
     read = {}
     for key, value in ((key.strip(), value.strip()) for key, _, value in (line.partition("│") for line in lines)):
@@ -77,7 +77,7 @@ SUMMARY = {
 def test_summary_fits_narrow_terminals(width):
     console = Console(width=width)
     with console.capture() as capture:
-        console.print(tables.summary(SUMMARY, width))
+        console.print(rendering.summary(SUMMARY, width))
     (row,) = (line for line in capture.get().splitlines() if "node0" in line)
     assert [cell.strip() for cell in row.strip("│ ").split("│")] == [
         "node0", "0.9750", "0.0756", "200", "80%", "100%", "23.0", "22.0", "240", "0",
@@ -92,7 +92,7 @@ def test_finished_node_shows_done_or_its_exit_code(code, result, shown):
     plan = TestnetConfig(Path("out"), {"training": {"steps": 200}}, 1, 0, (), None, 60.0)
     console = Console(width=120)
     with console.capture() as capture:
-        console.print(tables._live_table([node], plan))
+        console.print(rendering._live_table([node], plan))
     (row,) = (line for line in capture.get().splitlines() if "node0" in line)
     cells = [cell.strip() for cell in row.strip("│ ").split("│")]
     assert f"{cells[1]} {cells[4]}" == shown
@@ -146,7 +146,7 @@ def test_status_tells_the_verdict_and_the_least_error():
 def test_plan_without_any_bound_says_so():
     console = Console(width=120)
     with console.capture() as capture:
-        console.print(tables._limits([asdict(limit) for limit in (*limits(7, 1), *limits(4, 2))]))
+        console.print(rendering._limits([asdict(limit) for limit in (*limits(7, 1), *limits(4, 2))]))
     text = capture.get()
     assert text.count("no bound") == 3
     assert "0.447 G" in text
@@ -154,9 +154,9 @@ def test_plan_without_any_bound_says_so():
 
 def test_unchanged_progress_is_repeated_ever_more_rarely(monkeypatch):
     now, file = 0, StringIO()
-    monkeypatch.setattr(tables, "time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(rendering, "time", SimpleNamespace(monotonic=lambda: now))
     plan = TestnetConfig(Path("out"), {"training": {"steps": 60}}, 1, 0, (), None, 60.0)
-    progress = tables.Progress(Console(file=file), plan, quiet=True)
+    progress = rendering.Progress(Console(file=file), plan, quiet=True)
     for now in range(300):
         status = {"step": min(now // 5, 2), "accuracy": None, "waiting_for": [], "phase": "evaluating"}
         progress.show([NodeView("node0", Home(Path("node0")), honest=True, status=status)])

@@ -1,12 +1,12 @@
-"""What a network agrees on in a round before training, such as the statistics that scale its data."""
+"""A round before or after the training, in which a network agrees on a result such as the scales of its data."""
 
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
 from typing import Protocol
 
 
-class Opening(Protocol):
-    """One node's part in the opening round. The round's protocol knows only the lengths of these bytes."""
+class ExtraRound(Protocol):
+    """One node's part in the opening or the closing round. The protocol knows only the lengths of these bytes."""
 
     @property
     def length(self) -> int:
@@ -29,7 +29,7 @@ class Opening(Protocol):
 class Joined:
     """Several openings in one round: their payloads and their results follow each other."""
 
-    def __init__(self, parts: Sequence[Opening]) -> None:
+    def __init__(self, parts: Sequence[ExtraRound]) -> None:
         self.parts = tuple(parts)
         self.length, self.result_length = sum(one.length for one in parts), sum(one.result_length for one in parts)
 
@@ -45,9 +45,12 @@ class Joined:
             part.apply(result[place])
 
 
-def joined(first: Opening | None, second: Opening | None) -> Opening | None:
+def joined(first: ExtraRound | None, second: ExtraRound | None) -> ExtraRound | None:
     return (first or second) if first is None or second is None else Joined((first, second))
 
 
 def _slices(lengths: Sequence[int]) -> list[slice]:
     return [slice(*ends) for ends in pairwise(accumulate(lengths, initial=0))]
+
+
+Opening = ExtraRound  # Earlier releases used this name.
