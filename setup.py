@@ -11,7 +11,7 @@ from setuptools import find_packages, setup
 ALIAS = {"protocols": folder} if Path(folder := "p2pnode/compat/toplevel").is_dir() else {}
 
 # The first release installed `python -m p2pnode.bench`, which finds its code here. An image has none.
-BENCH = {"p2pnode.compat.tools.benchmarks": "benchmarks"} if Path("benchmarks").is_dir() else {}
+BENCH = {f"p2pnode.compat.tools.{name}": name.replace(".", "/") for name in find_packages(include=["benchmarks*"])}
 
 setup(
     packages=[

@@ -1,51 +1,7 @@
 """`python -m benchmarks`, which `scripts/bench` runs."""
 
-from benchmarks import (  # noqa: F401  registers its commands
-    balance,
-    busy,
-    changes,
-    circles,
-    crypto,
-    delays,
-    devices,
-    disk,
-    false_scores,
-    flood,
-    flower,
-    goodhart,
-    hospitals,
-    large_model,
-    limits,
-    link,
-    local_sgd,
-    loops,
-    marks,
-    monitoring,
-    nonlinear,
-    outcomes,
-    overlap,
-    own_optimizer,
-    passes,
-    poisons,
-    pretrained,
-    privacy_audit,
-    private_tables,
-    relay,
-    rounds,
-    rules,
-    scale,
-    scores,
-    secure_aggregation,
-    shared_noise,
-    slow_links,
-    sorted_labels,
-    step_cost,
-    tables,
-    taggants,
-    trace,
-)
 from benchmarks.app import run
-from benchmarks.backdoors import sets  # noqa: F401  registers its command
-from benchmarks.quality import attacked, gap, weighting_cost  # noqa: F401  registers its commands
+from benchmarks.commands import register_commands
 
+register_commands()
 run()

@@ -210,8 +210,8 @@ def tracked(items: Sequence[Item], describe: Callable[[Item], str] = str) -> Ite
 
 @asynccontextmanager
 async def running(module: str, *arguments: object) -> AsyncIterator[tuple[StreamReader, StreamWriter]]:
-    """Run `python -m benchmarks.MODULE`, and kill it at the end; yields its standard output and input."""
-    command = (sys.executable, "-m", f"benchmarks.{module}", *map(str, arguments))
+    """Run `python -m MODULE`, and kill it at the end; yields its standard output and input."""
+    command = (sys.executable, "-m", module, *map(str, arguments))
     process = await asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=PIPE)
     assert process.stdout is not None
     assert process.stdin is not None

@@ -11,7 +11,7 @@ ROOT = Path(__file__).parents[1]
 ALLOWED = {
     "msgpack": ("p2pnode/network/codec.py",),
     "nacl": ("p2pnode/config/identity/keys.py", "p2pnode/masking/seeds.py"),
-    "cryptography": ("p2pnode/config/identity/keys.py", "p2pnode/masking/seeds.py", "benchmarks/flower.py"),
+    "cryptography": ("p2pnode/config/identity/keys.py", "p2pnode/masking/seeds.py", "benchmarks/overhead/flower.py"),
     "llvmlite": ("p2pnode/aggregation/", "p2pnode/masking/kernels.py", "p2pnode/updates/"),
     "pickle": (),
     "marshal": (),
@@ -59,7 +59,7 @@ def test_torch_load_reads_only_optimisers_and_only_data():
 
 def test_no_folder_has_more_than_twenty_modules():
     """A larger folder needs rooms: subpackages that are named by their job."""
-    sizes = Counter(str(file.parent.relative_to(ROOT)) for file in sources("p2pnode", "protocols"))
+    sizes = Counter(str(file.parent.relative_to(ROOT)) for file in sources("p2pnode", "protocols", "benchmarks"))
     assert {folder: size for folder, size in sizes.items() if size > 20} == {}
 
 

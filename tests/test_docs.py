@@ -6,7 +6,6 @@ import subprocess
 from collections import Counter
 from contextlib import suppress
 from functools import cache
-from importlib import import_module
 from itertools import pairwise
 from pathlib import Path
 
@@ -15,6 +14,7 @@ import typer
 from markdown_it import MarkdownIt
 
 from benchmarks.app import app as measurements
+from benchmarks.commands import register_commands
 from p2pnode.cli import app
 from p2pnode.testbed.testnet import soak
 from scripts import reference
@@ -87,10 +87,7 @@ def command_lines(text):
 @cache
 def programs():
     """Program → its typer command."""
-    for module in (ROOT / "benchmarks").glob("[a-z]*.py"):
-        import_module(f"benchmarks.{module.stem}")  # registers its commands
-    for name in ("quality.attacked", "quality.gap", "quality.weighting_cost", "backdoors.sets"):
-        import_module(f"benchmarks.{name}")
+    register_commands()
     main = typer.main.get_command(app)
     return {
         "p2pnode": main,

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from benchmarks.app import AsJson, BenchFailed, app, report, tracked
 from benchmarks.backdoors import images, questions
-from benchmarks.loops import testnet
+from benchmarks.overhead.loops import testnet
 from benchmarks.quality.network import LOCAL_STEPS, for_scripts, warm_starts
 from benchmarks.quality.results import Result, Results, Run
 from benchmarks.quality.workloads import SITES

@@ -13,9 +13,9 @@ import torch
 from torch import nn
 
 import p2pnode
-from benchmarks import memory
-from benchmarks.measured_site import Meter
 from benchmarks.quality.workloads import AdamW
+from benchmarks.support import memory
+from benchmarks.support.measured_site import Meter
 from p2pnode.config.site.home import Home
 from p2pnode.loop import environment
 from p2pnode.monitoring.client import query_node

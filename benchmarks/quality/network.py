@@ -15,7 +15,7 @@ from unittest.mock import patch
 from safetensors import deserialize
 
 from benchmarks.app import BenchFailed
-from benchmarks.loops import testnet
+from benchmarks.overhead.loops import testnet
 from benchmarks.quality.script import SCORE
 from benchmarks.quality.workloads import SITES
 from p2pnode.config.site.home import Home

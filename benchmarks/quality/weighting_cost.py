@@ -15,7 +15,7 @@ from typing import Annotated
 import typer
 
 from benchmarks.app import AsJson, Quick, app, report, tracked
-from benchmarks.large_model import MB, Millions, Usage
+from benchmarks.overhead.large_model import MB, Millions, Usage
 from benchmarks.quality.measured_transformer import METER
 from benchmarks.quality.network import LOCAL_STEPS, UNWEIGHTED, complete_testnet
 

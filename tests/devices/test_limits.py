@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from benchmarks import devices
+from benchmarks.overhead import devices
 
 ROUND_WAITS_MAX = 20
 

@@ -1,4 +1,4 @@
-"""The limits against enumeration. `benchmarks/limits.py` tries to beat them with every rule."""
+"""The limits against enumeration. `benchmarks/attacks/limits.py` tries to beat them with every rule."""
 
 from math import inf, sqrt
 

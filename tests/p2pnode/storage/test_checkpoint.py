@@ -11,7 +11,7 @@ import pytest
 from safetensors.numpy import load as load_tensors
 from safetensors.numpy import save
 
-from benchmarks import memory
+from benchmarks.support import memory
 from p2pnode.arrays.vectors import digest_of
 from p2pnode.protocols.header import STEP_MAX, Slot
 from p2pnode.storage.checkpoint import Checkpoint, Outbox, _checksum, load_checkpoint, save_checkpoint

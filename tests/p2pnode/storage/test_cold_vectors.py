@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 
-from benchmarks import memory
+from benchmarks.support import memory
 from p2pnode.arrays import scratch
 from p2pnode.protocols.rounds.transfers.retention import HOME_MODELS
 from p2pnode.storage.cold_vectors import COLD_BYTES_MIN, cold_vector

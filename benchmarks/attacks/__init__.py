@@ -1,0 +1,1 @@
+"""How much harm attackers do, and how much of it the defences prevent. `benchmarks.backdoors` plants triggers."""

@@ -1,0 +1,1 @@
+"""What differential privacy and secure aggregation hide, and what they cost."""

@@ -1,0 +1,155 @@
+"""torch's DDP, or its local SGD, over gloo: the same task and batch, without Byzantine tolerance.
+
+`python -m benchmarks.support.ddp_baseline RUN`, with a `Run` as JSON, forks one process with one thread per rank. It
+prints an `Outcome` as JSON. Warm-up steps and evaluations do not count.
+"""
+
+import json
+import os
+import sys
+import time
+from dataclasses import asdict, dataclass
+from datetime import timedelta
+from pathlib import Path
+
+import torch
+from torch import distributed, nn
+from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
+from torch.multiprocessing.spawn import start_processes
+from torch.nn.parallel import DistributedDataParallel
+
+from p2pnode.testbed.testnet import netns
+from p2pnode.training.datasets.partition import batch
+from p2pnode.training.tasks.task import Task, build
+
+LR, MOMENTUM = 0.05, 0.9
+WIRES = {"float32": torch.float32, "float16": torch.float16, "bfloat16": torch.bfloat16}
+
+_WARM_STEPS = 3
+_EVALUATE_EVERY = 10
+_TIMEOUT = timedelta(seconds=120)
+
+
+@dataclass(frozen=True, slots=True)
+class Run:
+    """What to run.
+
+    Args:
+        task, data_dir: the learning task, and its files.
+        world: ranks.
+        batch: samples of a rank in a step.
+        steps: most steps.
+        store: host:port where the ranks meet.
+        hosts: a network namespace for each rank; by default all are on loopback.
+        accuracy: ends the run once the model is so accurate on the test set.
+        local_steps: after so many, `PeriodicModelAverager` averages the models. None: DDP averages each gradient.
+        wire: the number format in which those models travel, one of `WIRES`.
+        channels_last: the layout of the convolutions.
+        evaluate: whether to measure the last model's accuracy.
+        lr, momentum, lr_decay_every: as in a genesis.
+    """
+
+    task: str
+    data_dir: Path | str | None
+    world: int
+    batch: int
+    steps: int
+    store: str
+    hosts: tuple[str, ...] = ()
+    accuracy: float | None = None
+    local_steps: int | None = None
+    wire: str = "float32"
+    channels_last: bool = False
+    evaluate: bool = False
+    lr: float = LR
+    momentum: float = MOMENTUM
+    lr_decay_every: int = 0
+
+    @property
+    def warm_steps(self) -> int:
+        """Steps before those that are timed."""
+        return self.local_steps or _WARM_STEPS
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """The seconds of a step, or those until the model was accurate enough; and its accuracy if the run evaluates it."""
+
+    seconds: float
+    accuracy: float | None
+
+
+def main() -> None:
+    """Run all ranks, and fail if one of them does."""
+    run = Run(**json.loads(sys.argv[1]))
+    torch.set_num_threads(1)  # a thread pool does not survive a fork
+    task = build(run.task, Path(run.data_dir) if run.data_dir else None)
+    start_processes(_train, (run, task), run.world, start_method="fork")  # type: ignore[no-untyped-call]
+
+
+def _train(rank: int, run: Run, task: Task) -> None:
+    if run.hosts:
+        netns.enter(run.hosts[rank])
+        os.environ["GLOO_SOCKET_IFNAME"] = "eth0"
+    distributed.init_process_group(
+        "gloo", init_method=f"tcp://{run.store}", rank=rank, world_size=run.world, timeout=_TIMEOUT
+    )
+    model = task.model(0)
+    if run.channels_last:
+        model.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+    if run.local_steps is None:
+        model = DistributedDataParallel(model)
+    warm, every = run.warm_steps, run.local_steps or _EVALUATE_EVERY
+    optimizer = torch.optim.SGD(model.parameters(), lr=run.lr, momentum=run.momentum)
+    part = task.part(rank, run.world, 0, None)
+    evaluating = 0.0
+    for step in range(warm + run.steps):
+        if step == warm:
+            began = time.perf_counter()
+        rows = part[batch(len(part), run.batch, 0, rank, step)]
+        optimizer.zero_grad()
+        features, labels = task.train.take(rows)
+        loss = task.loss(model(features), labels)
+        loss.backward()  # type: ignore[no-untyped-call]
+        if run.lr_decay_every:
+            optimizer.param_groups[0]["lr"] = run.lr / (1 + step // (run.local_steps or 1) // run.lr_decay_every)
+        optimizer.step()
+        if run.local_steps and (step + 1) % run.local_steps == 0:
+            average_models(model, WIRES[run.wire])
+        if run.accuracy is not None and step > warm and (step + 1) % every == 0:
+            paused = time.perf_counter()
+            enough = torch.tensor(rank == 0 and _accuracy(model, task) >= run.accuracy)
+            distributed.broadcast(enough, 0)
+            evaluating += time.perf_counter() - paused
+            if enough:
+                break
+    else:
+        if run.accuracy is not None:
+            sys.exit(f"torch did not reach an accuracy of {run.accuracy:g} in {run.steps} steps")
+    distributed.barrier()
+    if rank == 0:
+        seconds = time.perf_counter() - began - evaluating
+        accuracy = _accuracy(model, task) if run.evaluate else None
+        print(json.dumps(asdict(Outcome(seconds if run.accuracy is not None else seconds / run.steps, accuracy))))
+    distributed.destroy_process_group()
+
+
+@torch.no_grad()
+def average_models(model: nn.Module, dtype: torch.dtype) -> None:
+    """Average stand-ins of the parameters: the averager would change their layout, and has no other number format."""
+    sent = [nn.Parameter(parameter.to(dtype)) for parameter in model.parameters()]
+    for parameter in sent:
+        parameter.grad = parameter.detach()  # it skips those without a gradient
+    PeriodicModelAverager(period=2).average_parameters(iter(sent))  # its first call averages
+    for parameter, mean in zip(model.parameters(), sent, strict=True):
+        parameter.copy_(mean)
+
+
+def _accuracy(model: nn.Module, task: Task) -> float:
+    with torch.no_grad():
+        features, labels = task.test.take(torch.arange(len(task.test)))
+        return float((model(features).argmax(1) == labels).float().mean())
+
+
+if __name__ == "__main__":
+    main()
