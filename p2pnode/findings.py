@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Literal, Self
+from typing import Literal, NotRequired, Self, TypedDict
 
 from p2pnode.errors import ConfigError, P2PNodeError, with_remedy
 
@@ -10,6 +10,26 @@ Verdict = Literal["good", "note", "bad"]
 """The severity of a finding: the check passed, it has a remark, or it failed."""
 
 _REMEDY = ". Remedy: "
+
+
+class FindingJson(TypedDict):
+    """A refusal, a warning or a note."""
+
+    check: str
+    """The code's first part, and in `doctor` the member or file that the finding concerns."""
+    verdict: Verdict
+    """`bad`: the command was refused, or a check or the run failed. `note`: it can go on. `good`: a check passed."""
+    message: str
+    """The text and the remedy together."""
+    code: str
+    """One of [the codes](findings.md). The terminal shows it in brackets, or as `code=`, except for `command.refused`,
+    `command.failed` and `command.usage`."""
+    text: str
+    """The cause."""
+    remedy: str
+    """What you can do about it. It may be empty."""
+    former_code: NotRequired[str]
+    """The code that earlier releases gave a [warning of `attach`](findings.md#warnings-of-attach-and-its-callbacks)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,9 +77,18 @@ class Finding:
         """The text that people read: the cause, and then the remedy if there is one."""
         return with_remedy(self.text, self.remedy)
 
-    def as_json(self) -> dict[str, str]:
-        fields = {key: getattr(self, key) for key in ("check", "verdict", "message", "code", "text", "remedy")}
-        return fields | ({"former_code": self.former_code} if self.former_code else {})
+    def as_json(self) -> FindingJson:
+        fields = FindingJson(
+            check=self.check,
+            verdict=self.verdict,
+            message=self.message,
+            code=self.code,
+            text=self.text,
+            remedy=self.remedy,
+        )
+        if self.former_code:
+            fields["former_code"] = self.former_code
+        return fields
 
     def __str__(self) -> str:
         return f"{self.message} [{self.code}]"

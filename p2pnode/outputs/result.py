@@ -1,0 +1,118 @@
+"""The type of `result.json`, which a node writes at the end of its run."""
+
+from collections.abc import Mapping
+from typing import NotRequired, TypedDict, cast
+
+from p2pnode.findings import FindingJson
+from p2pnode.outputs.comparison import CalibrationJson, ComparisonJson
+from p2pnode.outputs.insight import UsedByPeersJson
+from p2pnode.outputs.scores import ScoresJson
+
+
+class PrivacyJson(TypedDict):
+    """What all that the node has sent reveals about any one of its samples, by differential privacy."""
+
+    epsilon: float
+    """The ε that the node has spent."""
+    delta: float
+    """The δ at which this ε holds."""
+    budget: float
+    """The ε that the node may reach."""
+    rests_on_shared_noise: NotRequired[bool]
+    """True if ε holds only under the [assumption of shared noise](shared-noise.md)."""
+
+
+class SamplesJson(TypedDict):
+    """The sizes of a site's data."""
+
+    has: int
+    """The number of samples that the site has."""
+    trains_on: int
+    """The number of samples on which it trains."""
+    tests_on: int
+    """The number of samples on which it tests. Without test data, it tests on its training data."""
+
+
+class VerdictJson(TypedDict):
+    """A problem of the exported model."""
+
+    kind: str
+    """One of the [verdicts](#verdicts), such as `no better`."""
+    text: str
+    """The figures, the likely cause and the remedy."""
+
+
+class ResultJson(TypedDict):
+    """The result of a node's run.
+
+    Counts, bytes and seconds add up over restarts and changes of the network, but a power cut may lose those since the
+    last checkpoint.
+    """
+
+    name: str
+    """The node's name."""
+    accuracy: float | None
+    """The final model's accuracy or first metric on the whole test set; null if it is no finite number."""
+    loss: float | None
+    """The final model's loss on the whole test set; null if it is no finite number."""
+    privacy: PrivacyJson | None
+    """The privacy that the node has spent; null without differential privacy."""
+    steps: int
+    """The number of steps in which the node took part. Steps that it skipped to catch up are not among them."""
+    first_step_at: float
+    """The time of its first step, in seconds since the epoch."""
+    last_step_at: float
+    """The time of its last step, in seconds since the epoch."""
+    aggregated: dict[str, int]
+    """For each member, how often its vector was among those that were aggregated, in the steps of `seen`."""
+    included: dict[str, int]
+    """For each member, how often the rule gave its vector a part in the aggregate."""
+    bytes_sent: int
+    """The bytes that the node sent over all links, without the overhead of TLS."""
+    bytes_received: int
+    """The bytes that it received, counted in the same way."""
+    peak_rss_mib: float
+    """The most memory that a process of the run held, in MiB."""
+    seconds: float
+    """How long the node ran until its result."""
+    phases: dict[str, float]
+    """These seconds by [what the node did or waited for](../how-to/speed.md)."""
+    skipped: int
+    """The number of steps that the node missed."""
+    discarded: int
+    """The number of steps whose update or aggregate was not finite."""
+    seen: list[list[int]] | None
+    """The rounds whose contributors the node recorded, as ranges that count from 1: `[[1, 17], [51, 60]]`. It is null
+    if there are over 64 ranges, or if an earlier release began the run."""
+    missed: list[list[int]] | None
+    """The rounds that the node skipped, in the same form."""
+    failure: str | None
+    """The cause and the remedy if the run failed, such as when most steps were skipped or discarded, or the certificate
+    is missing. Skipped steps do not count if the model is certified. It is null for a successful run."""
+    certified: bool | None
+    """Whether a quorum signed this site's final model; null if the network signs none."""
+    computing_share: float | None
+    """The share of the time that went to local steps, between the first and the last step after the latest start."""
+    used_by_peers: UsedByPeersJson
+    """[Whether the peers used this site](#do-the-peers-use-this-site)."""
+    metrics: dict[str, float | None]
+    """The final model's metrics on the whole test set, by name."""
+    samples: SamplesJson | None
+    """The sizes of the node's data; null if only your own loop knows them."""
+    data_notes: list[str]
+    """The node's warnings about its data."""
+    comparison: ComparisonJson | None
+    """[The final model beside one that the site trained alone](#was-it-worth-joining); null unless `compare` is on."""
+    calibration: CalibrationJson | None
+    """The calibration of the final model on this site's test rows; null unless the site has a table."""
+    scores: ScoresJson | None
+    """The sites' [scores](#scores) of the common model; null if the recipe has none."""
+    verdicts: list[VerdictJson]
+    """The problems that these scores show."""
+    findings: list[FindingJson]
+    """The run's first 100 different warnings up to its result, its verdicts, and its failure."""
+
+
+def as_result(content: Mapping[str, object]) -> ResultJson:
+    """Returns a parsed `result.json` with its type. It checks nothing: any release may have written it."""
+    return cast(ResultJson, content)
