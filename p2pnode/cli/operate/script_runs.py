@@ -12,12 +12,13 @@ import typer
 
 from p2pnode.cli.console import print_status
 from p2pnode.cli.draft.inheritance import given_of
+from p2pnode.config.genesis import Genesis
 from p2pnode.config.identity import passphrase
 from p2pnode.config.site.home import Home, load_genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import EXIT_FAILED, EXIT_GOOD, ConfigError
 from p2pnode.loop import environment
-from p2pnode.storage.homes.run_sets import enter_due_run, has_left
+from p2pnode.storage.homes.run_sets import RunSequence
 from p2pnode.system import interrupts
 
 _OWN_FILES = f"Files that the script saves while it trains are of this model; {environment.LEFT_OUT} tells it so"
@@ -77,8 +78,6 @@ def refuse_options(context: typer.Context) -> None:
 def run_script(home: Home, command: Sequence[str]) -> int:
     """Runs the script for the home's present run, and then for each further run of its set. Returns the exit code.
 
-    A run that has finished as a failure does not keep the site out of the later ones, in which its peers wait for it.
-
     Raises:
         ConfigError: if the home is invalid or in use, or the script cannot start, or ends without finishing its run.
     """
@@ -88,27 +87,27 @@ def run_script(home: Home, command: Sequence[str]) -> int:
             if signal.getsignal(number) != signal.SIG_IGN:
                 handlers.callback(signal.signal, number, signal.signal(number, script.stop))
         script.stopped |= interrupts.came()
-        _advance(home)
-        while not script.stopped:
-            genesis = load_genesis(home, config)
-            left_out = genesis.left_out_name or ""
-            if (index := genesis.left_out_index) is not None:
-                place, sites = index + 1, len(genesis.members)
-                print_status("[bold]leaves out[/]", f"{left_out}, site {place} of {sites}. {_OWN_FILES}")
+        runs, left_out = RunSequence(home), ""
+        for _ in runs:
+            if script.stopped:
+                return worst
+            left_out = _announce(load_genesis(home, config))
             code = script.run(left_out)
-            if script.stopped or not has_left(home, genesis):
+            if script.stopped or not runs.has_left:
                 return code if code or script.stopped else _unfinished(home, command)
             worst = worst or code
-            if not _advance(home):
-                if left_out:
-                    print_status("[bold]ended[/]", f"all runs. `p2pnode export {home.path} FILE` writes their models")
-                break
+        if left_out:
+            print_status("[bold]ended[/]", f"all runs. `p2pnode export {home.path} FILE` writes their models")
     return worst
 
 
-def _advance(home: Home) -> bool:
-    with home.lock():
-        return enter_due_run(home) is not None
+def _announce(genesis: Genesis) -> str:
+    """Prints which site this run leaves out, and returns its name. That is empty in a main run."""
+    left_out = genesis.left_out_name or ""
+    if (index := genesis.left_out_index) is not None:
+        place, sites = index + 1, len(genesis.members)
+        print_status("[bold]leaves out[/]", f"{left_out}, site {place} of {sites}. {_OWN_FILES}")
+    return left_out
 
 
 def _unfinished(home: Home, command: Sequence[str]) -> int:

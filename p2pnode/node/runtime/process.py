@@ -29,7 +29,7 @@ from p2pnode.node.runtime.build import TaskTransform, build_node
 from p2pnode.node.runtime.event_loop import NodeRuntime
 from p2pnode.node.runtime.stop_signals import StopSignals
 from p2pnode.storage.homes.run_files import genesis_in
-from p2pnode.storage.homes.run_sets import enter_due_run, has_left, is_due
+from p2pnode.storage.homes.run_sets import RunSequence
 from p2pnode.training.tasks.user_task import built_own
 
 _WRITE_EVERY_S = 1.0
@@ -51,6 +51,19 @@ class Byzantine:
     prepare: TaskTransform
 
 
+@dataclass(frozen=True, slots=True)
+class _Options:
+    """The arguments of `run_node` that apply to each of the node's networks."""
+
+    byzantine: Byzantine | None
+    console: Console
+    ask: PassphrasePrompt
+    source: str | None
+    shown: Level
+    tensorboard: Path | None
+    stay: bool
+
+
 def run_node(
     home: Home,
     byzantine: Byzantine | None = None,
@@ -64,8 +77,7 @@ def run_node(
 ) -> int:
     """Run the node of a home until it finishes or a signal stops it. Returns the exit code.
 
-    With `leave_one_out`, the node takes all runs of its set. It goes on after one that has finished as a failure,
-    because its peers wait for it in the next.
+    With `leave_one_out`, the node takes all runs of its set; see `RunSequence`.
 
     Args:
         home: the node's files.
@@ -83,40 +95,29 @@ def run_node(
         DiskError: if the disk is full at the start.
     """
     config = NodeConfig.load(home.config)
-    ask = cache(ask)  # for each network that it takes part in
+    options = _Options(byzantine, console, cache(ask), source, shown, tensorboard, stay)  # it asks for the key once
+    worst = EXIT_GOOD
     with home.lock(), StopSignals(ends_process) as signals:
-        run = partial(_run_in_network, home, config, byzantine, console, ask, source, shown, tensorboard, signals, stay)
-        worst = EXIT_GOOD
-        enter_due_run(home)
-        while True:
-            began = genesis_in(home.genesis)
-            while (code := run()) is None:
+        for place, _ in enumerate(RunSequence(home, locked=True)):
+            if place:
+                gc.unfreeze()  # The node of the previous run is garbage now.
+            while (code := _run_in_network(home, config, options, signals)) is None:
                 gc.unfreeze()
             worst = worst or code
-            if signals.received or not has_left(home, began) or enter_due_run(home) is None:
-                return worst
-            gc.unfreeze()
+            if signals.received:
+                break
+    return worst
 
 
-def _run_in_network(
-    home: Home,
-    config: NodeConfig,
-    byzantine: Byzantine | None,
-    console: Console,
-    ask: PassphrasePrompt,
-    source: str | None,
-    shown: Level,
-    tensorboard: Path | None,
-    signals: StopSignals,
-    stay: bool,
-) -> int | None:
+def _run_in_network(home: Home, config: NodeConfig, options: _Options, signals: StopSignals) -> int | None:
     """Run the node until its network ends. Returns the exit code, or None if another network follows."""
     node: NodeRuntime | None = None
 
     def where() -> dict[str, Any]:
         return node.log_context() if node is not None else {}
 
-    log = open_log(home.log, config.name, console, shown, where, config.log_bytes_max)
+    byzantine, source, tensorboard = options.byzantine, options.source, options.tensorboard
+    log = open_log(home.log, config.name, options.console, options.shown, where, config.log_bytes_max)
     if (genesis := genesis_in(home.genesis)) is not None and (place := genesis.left_out_index) is not None:
         log.info("leaves out", site=genesis.left_out_name, run=f"{place + 2} of {len(genesis.members) + 1}")
         tensorboard = tensorboard and tensorboard / f"without-{genesis.left_out_name}"
@@ -131,7 +132,7 @@ def _run_in_network(
         with user_code_errors():
             data_dir = Path(config.data_dir) if config.data_dir else None
             task = None if source is None else partial(built_own, source, data_dir)
-            node = build_node(home, log, tamper, prepare, ask, task)
+            node = build_node(home, log, tamper, prepare, options.ask, task)
     except ConfigError as error:
         log.error("refused", reason=str(error))  # noqa: TRY400  users need no traceback
         raise
@@ -142,7 +143,7 @@ def _run_in_network(
         log.exception("failed", reason=describe_error(error), exc_info=True)
         return EXIT_FAILED
     gc.freeze()  # keeps torch's many objects out of garbage collection, which slows steps
-    code = uvloop.run(_run(node, log, signals, tensorboard, stay))
+    code = uvloop.run(_run(node, log, signals, tensorboard, options.stay))
     return None if code == EXIT_GOOD and node.move_on() else code
 
 
@@ -154,8 +155,9 @@ async def _run(node: NodeRuntime, log: Log, signals: StopSignals, tensorboard: P
         if metrics is not None:
             metrics.cancel()
             await metrics
-        if stay and result is not None and node.decision is None and not is_due(node.home):
-            enter_due_run(node.home)  # after the last run of a set, the main run is the present one again
+        runs = RunSequence(node.home, locked=True)
+        if stay and result is not None and node.decision is None and not runs.has_due_run:
+            runs.enter()  # after the last run of a set, the main run is the present one again
             stopped = asyncio.Event()
             signals.call(stopped.set)
             if result.failure is not None:  # a restart would fail again, for ever

@@ -5,6 +5,8 @@ takes them in the order of the members, and then makes the main run its present 
 only record of its progress, so it can go on after a crash at any point.
 """
 
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
@@ -66,6 +68,61 @@ class RunSet:
         return next((self.planned[later] for later in names[names.index(name) + 1 :]), None)
 
 
+class RunSequence:
+    """Takes a home through the runs that it has to do: its present run, and then the rest of that run's set.
+
+    A caller that waits for each run iterates over the sequence. One that watches several homes at once calls `enter`
+    before each run, and reads `goes_on` after it. A run that has finished as a failure does not end the sequence,
+    because the peers wait for this site in the next run.
+
+    Args:
+        locked: whether the caller holds the home's lock. Otherwise the sequence takes it while it moves the home.
+    """
+
+    def __init__(self, home: Home, *, locked: bool = False) -> None:
+        self._home = home
+        self._lock: Callable[[], AbstractContextManager[object]] = nullcontext if locked else home.lock
+        self._entered = genesis_in(home.genesis)
+
+    def __iter__(self) -> Iterator[Genesis | None]:
+        """Yield the genesis of each run once the home has entered it, or None if that genesis cannot be read.
+
+        The iteration ends after the last run, or at the first run that the node has not left. Raises as `enter`.
+        """
+        self.enter()
+        yield self._entered
+        while self.has_left and self.enter():
+            yield self._entered
+
+    def enter(self) -> bool:
+        """Move the home to the run that is due, and return whether one is. Raises as `enter_due_run`."""
+        with self._lock():
+            due = enter_due_run(self._home)
+            self._entered = genesis_in(self._home.genesis)
+        return due is not None
+
+    @property
+    def has_left(self) -> bool:
+        """Return whether the node has finished the run that it entered last, or has followed its peers out of it."""
+        return has_left(self._home, self._entered)
+
+    @property
+    def has_due_run(self) -> bool:
+        """Return whether `enter` would begin or resume a run that leaves a member out."""
+        return is_due(self._home)
+
+    @property
+    def goes_on(self) -> bool:
+        """Return whether the node has left its run, and another one follows."""
+        return self.has_left and self.has_due_run
+
+    def return_to_main(self) -> None:
+        """Make the set's main run the present one again, also if runs are still due. Raises as `enter`."""
+        with self._lock():
+            if (found := _present_set(self._home)) is not None:
+                _enter_main_run(self._home, found)
+
+
 def is_due(home: Home) -> bool:
     """Return whether the home has a run without a member that `enter_due_run` would begin or resume."""
     found = _present_set(home)
@@ -92,9 +149,14 @@ def enter_due_run(home: Home) -> Genesis | None:
         return None
     if (due := found.due) is not None:
         enter_run(home, due)
-    elif found.begun and found.main is not None and (main := found.main.genesis) is not None:
-        enter_run(home, _with_routes(main, next(iter(found.planned.values()))))
+    elif found.begun:
+        _enter_main_run(home, found)
     return due
+
+
+def _enter_main_run(home: Home, found: RunSet) -> None:
+    if found.main is not None and (main := found.main.genesis) is not None:
+        enter_run(home, _with_routes(main, next(iter(found.planned.values()))))
 
 
 def enter_run(home: Home, genesis: Genesis) -> None:

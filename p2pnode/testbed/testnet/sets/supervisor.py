@@ -17,7 +17,7 @@ from p2pnode.config.site.home import Home
 from p2pnode.errors import EXIT_GOOD
 from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.homes.run_index import Index
-from p2pnode.storage.homes.run_sets import RunSet, enter_due_run, enter_run, has_left, is_due
+from p2pnode.storage.homes.run_sets import RunSequence, RunSet
 from p2pnode.storage.homes.runs import Runs
 from p2pnode.system.files import replace_file, write_all
 from p2pnode.testbed.testnet.provider import NodeView
@@ -46,6 +46,7 @@ class SetSupervisor:
         self._nodes = nodes
         self._usual_wait = self._wait = start_wait(stall_s)
         self._geneses = {node.name: genesis for node in nodes}
+        self._runs = {node.name: RunSequence(node.home) for node in nodes}
         self._texts: dict[str, bytes] = {}
         self._finished: tuple[int, float] | None = None
         """The latest run that all honest nodes have finished, and when the testnet saw that."""
@@ -92,18 +93,18 @@ class SetSupervisor:
     def enter(self, node: NodeView) -> None:
         """Moves the home of a node that is about to start to the run that is due."""
         self._stopped.discard(node.name)
-        with node.home.lock():
-            enter_due_run(node.home)
+        self._runs[node.name].enter()
         self.genesis_of(node)
 
     def goes_on(self, node: NodeView, code: int) -> bool:
         """Returns whether a node whose process has ended with this exit code must start again, for a later run."""
+        runs = self._runs[node.name]
         if node.name in self._stopped:
-            return is_due(node.home)
+            return runs.has_due_run
         if not node.script:
             return False
         has_failed_by_itself = code != EXIT_GOOD and node.result is not None and not node.result.get("failure")
-        return not has_failed_by_itself and has_left(node.home, self._geneses[node.name]) and is_due(node.home)
+        return not has_failed_by_itself and runs.goes_on
 
     def is_through(self, node: NodeView) -> bool:
         """Returns whether the node has finished the last run of the set."""
@@ -117,10 +118,7 @@ class SetSupervisor:
     def return_to_main(self) -> None:
         """Makes the main run the present one of each home, and reads its results. All nodes must have ended."""
         for node in self._nodes:
-            with node.home.lock():
-                found = set_of(node.home)
-                if found.main is not None and (main := found.main.genesis) is not None:
-                    enter_run(node.home, main)
+            self._runs[node.name].return_to_main()
             node.result = None
             node.read_result()
 

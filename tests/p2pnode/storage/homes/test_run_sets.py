@@ -8,7 +8,7 @@ from p2pnode.config.leave_one_out import later_runs, without
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.node.admission import admit
 from p2pnode.storage.homes import run_changes
-from p2pnode.storage.homes.run_sets import enter_due_run, enter_run, is_due, record_removal
+from p2pnode.storage.homes.run_sets import RunSequence, enter_due_run, enter_run, is_due, record_removal
 from p2pnode.storage.homes.runs import Runs
 from tests.loopback import found_network
 from tests.old_homes import leave_files, variant
@@ -44,6 +44,27 @@ def test_runs_follow_only_a_finished_main_run_and_only_once(tmp_path):
     finish(home)
     assert remaining(home) == ["node0", "node1", "node2"]
     assert (Genesis.load(home.genesis), Runs(home).present.number, remaining(home)) == (main, 1, [])
+
+
+def test_sequence_stops_at_an_unfinished_run_resumes_there_and_ends_in_the_main_run(tmp_path):
+    main, home = begun(tmp_path)
+    seen, runs = [], RunSequence(home)
+    for genesis in runs:
+        seen.append(genesis.left_out_name)
+        finish(home, step=2 if genesis.left_out_name == "node1" else None)
+        assert runs.goes_on == (genesis.left_out_name != "node1")
+    assert (seen, runs.has_left, runs.has_due_run) == ([None, "node0", "node1"], False, True)
+    with home.lock():
+        for genesis in RunSequence(home, locked=True):
+            seen.append(genesis.left_out_name)
+            finish(home)
+    assert (seen[3:], Genesis.load(home.genesis)) == (["node1", "node2"], main)
+
+
+def test_sequence_of_a_run_without_a_set_has_that_run_alone(tmp_path):
+    main, home = begun(tmp_path, leave_one_out=False)
+    finish(home)
+    assert list(RunSequence(home)) == [main]
 
 
 def test_runs_that_were_approved_later_lead_back_to_their_main_run(tmp_path):
