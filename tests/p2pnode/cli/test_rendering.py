@@ -92,7 +92,7 @@ def test_finished_node_shows_done_or_its_exit_code(code, result, shown):
     plan = TestnetConfig(Path("out"), {"training": {"steps": 200}}, 1, 0, (), None, 60.0)
     console = Console(width=120)
     with console.capture() as capture:
-        console.print(rendering._live_table([node], plan))
+        console.print(rendering.progress._live_table([node], plan))
     (row,) = (line for line in capture.get().splitlines() if "node0" in line)
     cells = [cell.strip() for cell in row.strip("│ ").split("│")]
     assert f"{cells[1]} {cells[4]}" == shown
@@ -146,7 +146,7 @@ def test_status_tells_the_verdict_and_the_least_error():
 def test_plan_without_any_bound_says_so():
     console = Console(width=120)
     with console.capture() as capture:
-        console.print(rendering._limits([asdict(limit) for limit in (*limits(7, 1), *limits(4, 2))]))
+        console.print(rendering.plan._limits([asdict(limit) for limit in (*limits(7, 1), *limits(4, 2))]))
     text = capture.get()
     assert text.count("no bound") == 3
     assert "0.447 G" in text
@@ -154,7 +154,7 @@ def test_plan_without_any_bound_says_so():
 
 def test_unchanged_progress_is_repeated_ever_more_rarely(monkeypatch):
     now, file = 0, StringIO()
-    monkeypatch.setattr(rendering, "time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(rendering.progress, "time", SimpleNamespace(monotonic=lambda: now))
     plan = TestnetConfig(Path("out"), {"training": {"steps": 60}}, 1, 0, (), None, 60.0)
     progress = rendering.Progress(Console(file=file), plan, quiet=True)
     for now in range(300):

@@ -1,0 +1,64 @@
+"""Formats the values that several tables show."""
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from rich.table import Table
+from rich.text import Text
+
+ID_DIGITS = 8
+"""Hexadecimal digits by which a proposal is shown. Fewer are enough to name one."""
+
+
+def pairs(title: str, rows: Mapping[str, "str | Text"]) -> Table:
+    """A table of names and values."""
+    table = Table(show_header=False, title=title, title_justify="left")
+    for name, value in rows.items():
+        table.add_row(name, value)
+    return table
+
+
+def number(value: float | None, form: str) -> str:
+    """The formatted number, in scientific notation if it would read 0 but is not, or a dash for None."""
+    if value is None:
+        return "–"
+    text = f"{value:{form}}"
+    return text if not value or text.strip("-0.") else f"{value:.1e}"
+
+
+def few(words: Sequence[str], most: int = 2) -> str:
+    """The first words, and the number of further ones."""
+    return ", ".join([*words[:most], *([f"+{len(words) - most}"] if len(words) > most else [])])
+
+
+def mib(value: int | None) -> str:
+    return "–" if value is None else f"{value / 2**20:.1f}"
+
+
+def backdoor_success(share: float) -> str:
+    return f"succeeds on {share:.1%} of the samples with its trigger"
+
+
+def exit_code(code: int | None) -> str:
+    return "–" if code is None else f"signal {-code}" if code < 0 else str(code)
+
+
+def privacy_spent(found: dict[str, float] | None) -> str:
+    if found is None:
+        return "none"
+    return f"ε = {found['epsilon']:.3g} of {found['budget']:g}, δ = {found['delta']:g}"
+
+
+def used_by_peers(used: dict[str, Any] | None, form: str) -> Text:
+    """How often and how much the peers used a site."""
+    if not used or used["counted"] is None:
+        return Text("–")
+    shares = ("–" if used[key] is None else f"{used[key]:.0%}" for key in ("counted", "weight"))
+    return Text(form.format(*shares), "yellow" if used["problem"] else "")
+
+
+def least_value(limit: Mapping[str, Any]) -> str:
+    """The value with its unit."""
+    value = limit["value"]
+    return "no bound" if value is None or value == math.inf else f"{value:.3g} {limit['unit']}".strip()

@@ -1,0 +1,78 @@
+"""Shows one node's status."""
+
+from typing import Any
+
+from rich.table import Table
+from rich.text import Text
+
+from p2pnode.cli import scores
+from p2pnode.cli.rendering.cells import ID_DIGITS, least_value, mib, number, pairs, privacy_spent, used_by_peers
+
+
+def status(found: dict[str, Any]) -> Table:
+    """One node's status."""
+    from p2pnode.monitoring.activity import describe_start_wait, describe_work
+
+    used = found.get("used_by_peers") or {}
+    faults = ", ".join(f"{row['peer']} {row['fault']} ({row['count']})" for row in found["faults"])
+    rows: dict[str, str | Text] = {
+        "step": f"{found['step']} of {found['steps']}",
+        "phase": f"{found['phase']} for {found['phase_seconds']:.1f} s, in slot {_slot(found)}",
+        "work": describe_work(found) or "none",
+        "used by peers": used_by_peers(used, "in {} of their steps, with weight {}"),
+        **({used["problem"]: Text(used["warning"], "yellow")} if used.get("problem") else {}),
+        "waiting for": _waiting(found["waiting"]),
+        **({"start": Text(start_wait, "yellow")} if (start_wait := describe_start_wait(found)) else {}),
+        "late": "\n".join(map(_late, found["late"])) or "none",
+        "connected": ", ".join(found["connected"]) or "none",
+        "no link": "\n".join(f"{row['peer']}: {row['obstacle']}" for row in found["links"] if row["obstacle"])
+        or "none",
+        "accuracy": number(found["accuracy"], ".4f"),
+        "loss": number(found["loss"], ".4f"),
+        **{label: Text(text) for label, text in scores.lines(found.get("scores")).items()},
+        "privacy": privacy_spent(found["privacy"]),
+        "Goodhart's law": f"{found['goodhart']['verdict']}, from {found['goodhart']['pairs']} evaluations",
+        **{
+            f"least {row['name']}": f"{least_value(row)} = {row['formula']}, {row['status']}" for row in found["limits"]
+        },
+        "faults": faults or "none",
+        "banned": ", ".join(found["banned"]) or "none",
+        "proven to equivocate": ", ".join(found["evidence"]) or "none",
+        "network": f"{found['network'][:16]}, from step {found['first_step']} on",
+        "open changes": "\n".join(map(_open_change, found["proposals"])) or "none",
+        "sent, received": f"{mib(found['bytes_sent'])} MiB, {mib(found['bytes_received'])} MiB",
+        "peak memory": f"{found['peak_rss_mib']:.0f} MiB",
+    }
+    return pairs(f"{found['name']}, recipe {found['recipe']}", rows)
+
+
+def _open_change(row: dict[str, Any]) -> str:
+    return f"{row['proposal'][:ID_DIGITS]}, approved by {', '.join(row['approved'])}"
+
+
+def _late(row: dict[str, Any]) -> str:
+    waited = f"waited {row['seconds']:.1f} s, expected {row['deadline']:.1f} s"
+    return f"{row['peer']}, slot {_slot(row)}: {waited}; {_last_message(row['last_message'])}"
+
+
+def _waiting(found: dict[str, Any] | None) -> str:
+    """How many vectors have arrived, and a line for each missing one."""
+    if found is None:
+        return "none"
+    lines = [f"{found['received']} of {found['needed']} vectors received"]
+    for row in found["missing"]:
+        state = "".join([", late" if row["late"] else "", "" if row["connected"] else ", not connected"])
+        lines.append(f"{row['peer']}{state}: no {row['missing_part']} yet; {_last_message(row['last_message'])}")
+    return "\n".join(lines)
+
+
+def _last_message(message: dict[str, Any] | None) -> str:
+    if message is None:
+        return "no message yet"
+    slot = f" of slot {_slot(message)}" if "step" in message else ""
+    return f"last message: {message['what']}{slot}, {message['seconds']:.1f} s ago"
+
+
+def _slot(place: dict[str, Any]) -> str:
+    """Step, exchange and sub-round."""
+    return f"{place['step']}.{place['exchange']}.{place['sub_round']}"

@@ -1,0 +1,137 @@
+"""Shows the progress of a testnet or a simulation while it runs."""
+
+import time
+from typing import TYPE_CHECKING, Self
+
+from rich.console import Console, Group
+from rich.live import Live
+from rich.progress import BarColumn, MofNCompleteColumn, TextColumn, TimeRemainingColumn
+from rich.progress import Progress as RichProgress
+from rich.table import Table
+from rich.text import Text
+
+from p2pnode.cli.rendering.cells import exit_code, few, number
+
+if TYPE_CHECKING:
+    from p2pnode.testbed.testnet.testnet import NodeView, TestnetConfig
+
+_LINE_EVERY_S = 5.0
+"""Interval of progress lines without a terminal."""
+
+
+_REPEAT_AFTER_S = 60.0
+"""The time after which an unchanged progress line is first repeated. It doubles with each repeat."""
+
+
+class _Display:
+    """Progress: a live display on a terminal, and lines elsewhere or if `quiet`."""
+
+    def __init__(self, console: Console, live: Live | RichProgress, *, quiet: bool) -> None:
+        self._console = console
+        self._live = live if console.is_terminal and not quiet else None
+        self._began = self._printed = time.monotonic()
+        self._last_line, self._repeat_after_s = "", _REPEAT_AFTER_S
+
+    def __enter__(self) -> Self:
+        if self._live is not None:
+            self._live.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._live is not None:
+            self._live.stop()
+
+    def _print(self, line: str, clock: str = "") -> None:
+        """Print the line behind the clock, unless the last one is too recent. An unchanged line waits ever longer."""
+        now, unchanged = time.monotonic(), line == self._last_line
+        if now - self._printed >= (self._repeat_after_s if unchanged else _LINE_EVERY_S):
+            self._printed, self._last_line = now, line
+            self._repeat_after_s = 2 * self._repeat_after_s if unchanged else _REPEAT_AFTER_S
+            self._console.print(clock + line, highlight=False, soft_wrap=True)
+
+
+class Progress(_Display):
+    """The progress of a testnet."""
+
+    def __init__(self, console: Console, plan: "TestnetConfig", *, quiet: bool) -> None:
+        super().__init__(console, Live(console=console, transient=True, refresh_per_second=4), quiet=quiet)
+        self._plan = plan
+
+    def show(self, nodes: "list[NodeView]") -> None:
+        from p2pnode.testbed.testnet.supervision import describe_run
+
+        seconds, run = time.monotonic() - self._began, describe_run([node for node in nodes if node.honest])
+        if isinstance(self._live, Live):
+            clock = f"{seconds:.0f} s" + (f", {run}" if run else "")
+            self._live.update(Group(_live_table(nodes, self._plan), Text(clock, style="dim")))
+        else:
+            self._print((f"{run}: " if run else "") + _line(nodes, self._plan), f"{seconds:4.0f} s  ")
+
+
+class Bar(_Display):
+    """The progress of a simulation of `total` units."""
+
+    def __init__(self, console: Console, total: int, *, quiet: bool, unit: str = "runs") -> None:
+        columns = (BarColumn(), MofNCompleteColumn(), TextColumn("{task.description}"), TimeRemainingColumn())
+        self._bar = RichProgress(*columns, console=console, transient=True)
+        super().__init__(console, self._bar, quiet=quiet)
+        self._task = self._bar.add_task(unit, total=total)
+        self._total, self._unit, self._violations = total, unit, 0
+
+    def show(self, done: int, violations: int) -> None:
+        self._violations = violations
+        self.advance(done)
+
+    def advance(self, done: int) -> None:
+        words = f"{self._unit}, {self._violations} violations"
+        if self._live is not None:
+            self._bar.update(self._task, completed=done, description=words)
+        else:
+            self._print(f"{done} of {self._total} {words}")
+
+
+def _live_table(nodes: "list[NodeView]", plan: "TestnetConfig") -> Table:
+    table = Table(title=f"{plan.nodes} nodes, {plan.byzantine} Byzantine", title_justify="left")
+    for name in ("node", "step", "loss", "accuracy", "phase", "waiting for"):
+        table.add_column(name, justify="right" if name in ("step", "loss", "accuracy") else "left")
+    for node in nodes:
+        found = node.status
+        table.add_row(
+            Text(node.name) if node.honest else Text(f"{node.name} (Byzantine)", style="red"),
+            f"{node.result['steps'] if node.result else found.get('step', 0)} / {plan.values['training']['steps']}",
+            number(found.get("loss"), ".4f"),
+            number(found.get("accuracy"), ".4f"),
+            _end(node.exit) if node.exit is not None else _long_work(node) or found.get("phase", "starting"),
+            "" if node.exit is not None else few(found.get("waiting_for", [])),
+        )
+    return table
+
+
+def _long_work(node: "NodeView") -> str | None:
+    """What a node does, if it starts or its phase is long enough to read about."""
+    from p2pnode.testbed.testnet.supervision import work_of
+
+    if not node.status and node.pid is None:
+        return "waits for torch and the task to load"
+    return work_of(node) if not node.status or node.status.get("phase_seconds", 0) >= 1 else None
+
+
+def _line(nodes: "list[NodeView]", plan: "TestnetConfig") -> str:
+    known = [node for node in nodes if node.honest and node.exit is None and node.status]
+    if not known and any(node.honest and node.result for node in nodes):
+        return "finishing"
+    if not known:
+        return "starting" + "".join(f", {one.name} {work}" for one in nodes[:1] if (work := _long_work(one)))
+    slowest = min(known, key=lambda node: node.step)
+    accuracies = [node.status["accuracy"] for node in known if node.status["accuracy"] is not None]
+    accuracy = f", accuracy {number(min(accuracies), '.4f')} at least" if accuracies else ""
+    missing = slowest.status["waiting_for"]
+    waiting = f", {slowest.name} waits for {few(missing)}" if missing else ""
+    waiting += next((f", {node.name} {work}" for node in (slowest, *known) if (work := _long_work(node))), "")
+    if slowest.status["phase"] == "evaluating":
+        waiting = f", {slowest.name} tests its final model"
+    return f"step {slowest.step} of {plan.values['training']['steps']}{accuracy}{waiting}"
+
+
+def _end(code: int) -> str:
+    return "done" if code == 0 else f"ended: {exit_code(code)}"

@@ -1,0 +1,86 @@
+"""Shows the short results of `evaluate`, `taggants`, `doctor` and `simulate`."""
+
+from typing import Any
+
+from rich.table import Table
+from rich.text import Text
+
+from p2pnode.cli.rendering.cells import backdoor_success, number, pairs
+
+_VIOLATIONS_MAX = 5
+"""Violations shown; `--json` has all."""
+
+
+def evaluation(result: dict[str, Any]) -> Table:
+    """The accuracy and loss of a model."""
+    rows = {
+        "steps": "unknown" if result["step"] is None else f"{result['step']:,}",
+        "parameters": f"{result['parameters']:,}",
+        **{name: number(value, ".4f") for name, value in result["metrics"].items()},
+        "loss": number(result["loss"], ".4f"),
+        "test samples": f"{result['samples']:,}",
+    }
+    if result["averaged"]:
+        rows["note"] = "your metric is a mean over parts of the samples"
+    return pairs(f"{result['model']}, {result['task']}", rows)
+
+
+def signed_data(result: dict[str, Any]) -> str:
+    """A signed data set and its keys."""
+    return (
+        f"data        {result['data']}: {result['signed']:,} of {result['samples']:,} samples signed\n"
+        f"keys        {result['keys']}: keep it secret\n"
+        f"commitment  {result['commitment']}: publish it before the data"
+    )
+
+
+def audits(result: dict[str, Any]) -> Table:
+    """The audit of models by taggants."""
+    caption = "Below 1e-06 is strong evidence. A high probability does not clear a model."
+    table = Table("model", "hits", "probability by chance", caption=caption, caption_justify="left")
+    for row in result["models"]:
+        table.add_row(row["model"], f"{row['hits']} of {row['keys']}", f"{row['corrected']:.2g}")
+    return table
+
+
+def findings(found: list[dict[str, str]]) -> Table:
+    """What `doctor` found."""
+    table = Table(show_header=False, box=None)
+    for finding in found:
+        style = {"good": "green", "note": "yellow", "bad": "bold red"}[finding["verdict"]]
+        code = f" [{finding['code']}]" if "." in finding["code"] else ""  # else the check's name is the code
+        table.add_row(Text(finding["verdict"], style), finding["check"], Text(finding["message"] + code))
+    return table
+
+
+def simulation(result: dict[str, Any]) -> Table:
+    """The result of many simulated runs."""
+    rows: dict[str, str | Text] = {
+        "runs": f"{result['runs']:,}",
+        "violations": Text(str(result["violations"]), style="bold red" if result["violations"] else "green"),
+        "deliveries": f"{result['deliveries']:,}",
+        "messages": _relative(result["messages"], result["quiet_messages"]),
+        "bytes": _relative(result["bytes"], result["quiet_bytes"]),
+        "virtual time": f"{result['virtual_seconds']:,.0f} s",
+        "time": f"{result['wall_seconds']:.1f} s",
+        "equivocation proven": f"in {result['convicted']:,} runs",
+    }
+    if result["accuracy_min"] is not None:
+        least, mean = (number(result[key], ".4f") for key in ("accuracy_min", "accuracy_mean"))
+        rows["accuracy"] = f"{least} at least, {mean} on average"
+    if "backdoor_success" in result:
+        rows["backdoor"] = backdoor_success(result["backdoor_success"])
+    rows["trace digest"] = result["trace_digest"]
+    title = f"{result['recipe']}: {result['nodes']} nodes, {result['byzantine']} Byzantine, f = {result['f']}"
+    return pairs(title, rows)
+
+
+def violations(result: dict[str, Any]) -> list[str]:
+    """The first runs that broke a guarantee, with the commands that repeat them."""
+    lines = [f"seed {one['seed']}: {one['found']}\n  {one['replay']}" for one in result["broken"][:_VIOLATIONS_MAX]]
+    more = len(result["broken"]) - _VIOLATIONS_MAX
+    return lines + ([f"and {more} more"] if more > 0 else [])
+
+
+def _relative(count: int, fault_free: int) -> str:
+    return f"{count:,} ({count / fault_free:.2f} × fault-free runs)"

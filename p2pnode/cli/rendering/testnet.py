@@ -1,0 +1,190 @@
+"""Shows the summary of a finished testnet."""
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from rich.table import Table
+from rich.text import Text
+
+from p2pnode.cli import scores, unequal_sites
+from p2pnode.cli.console import fits
+from p2pnode.cli.rendering.cells import backdoor_success, exit_code, few, mib, number, privacy_spent, used_by_peers
+
+
+def summary(result: dict[str, Any], width: int) -> Table:
+    """The honest nodes of a finished testnet, for a terminal of `width` columns."""
+    byzantine = f"{result['byzantine']} Byzantine ({result['attack']})" if result["byzantine"] else "all honest"
+    exchanges = "\n".join(
+        f"each {one['what']} travels by {one['broadcast']}, and the rule {one['rule']} combines them"
+        for one in result["exchanges"]
+    )
+    if t := result.get("collusion"):
+        exchanges = f"mean of masked, bounded updates, hidden from t = {t}"
+        exchanges += ", with shared noise" * bool(result.get("shared_noise"))
+    title = f"{result['recipe']} on {result['task']}: {result['nodes']} nodes, {byzantine}, f = {result['f']}"
+    legend = (
+        "used: the share of the steps in which the peers used the node's update\n"
+        "weight: how much of it their rule kept; 100% is an equal weight"
+    )
+    table = Table(title=f"{title}\n{exchanges}", title_justify="left", caption=legend, caption_justify="left")
+    for name in ("node", "accuracy", "loss", "steps", "used", "weight", "MiB\nout", "MiB\nin", "MiB\npeak", "exit"):
+        table.add_column(name, justify="left" if name == "node" else "right")
+    for node in result["honest"]:
+        table.add_row(
+            node["name"],
+            number(node["accuracy"], ".4f"),
+            number(node["loss"], ".4f"),
+            str(node["steps"]),
+            used_by_peers(node.get("used_by_peers"), "{0}"),
+            used_by_peers(node.get("used_by_peers"), "{1}"),
+            mib(node["bytes_sent"]),
+            mib(node["bytes_received"]),
+            number(node["peak_rss_mib"], ".0f"),
+            exit_code(node["exit"]),
+        )
+    if not fits(table, width):
+        table.padding = (0, 0)
+    return table
+
+
+def _usage_warnings(nodes: list[dict[str, Any]]) -> list[str]:
+    """One line for each kind of problem."""
+    affected: dict[str, list[dict[str, Any]]] = {}
+    for node in nodes:
+        if problem := (node.get("used_by_peers") or {}).get("problem"):
+            affected.setdefault(problem, []).append(node)
+    return [
+        f"{problem:<13} {first['name']}: {first['used_by_peers']['warning']}"
+        + (f". Likewise {few([node['name'] for node in others])}" if others else "")
+        for problem, (first, *others) in affected.items()
+    ]
+
+
+def perturbations(result: dict[str, Any]) -> Table:
+    """The injected faults, and how long the healthy nodes took to resume after each."""
+    table = Table(title="faults, in order", title_justify="left")
+    for name in ("fault", "began", "lasted", "first step after", "all nodes stepped after"):
+        table.add_column(name, justify="left" if name == "fault" else "right")
+    for one in result["perturbations"]:
+        outcome = one["outcome"]
+        fault = f"{one['kind']} of {', '.join(one['nodes'])}"
+        began = f"step {one['at_step']}" if "at_step" in one else f"{one['at_s']:g} s"
+        lasted = f"{one['for_s']:g} s" if "for_s" in one else "–"
+        if outcome is None:
+            table.add_row(fault, began, lasted, "–", Text("never began", "red"))
+            continue
+        all_after = Text("not all", "red") if outcome["missing"] else number(outcome["seconds"], ".1f") + " s"
+        first_after = number(outcome["first_s"], ".1f") + " s"
+        table.add_row(fault + _partition(outcome["split"]), began, lasted, first_after, all_after)
+    return table
+
+
+def _partition(split: dict[str, Any] | None) -> str:
+    """The sizes of both sides, and whether one of them could go on."""
+    if split is None:
+        return ""
+    sides = " | ".join(map(str, split["sides"]))
+    if max(split["sides"]) >= split["quorum"]:
+        return f"\n{sides} nodes; one side has a quorum of {split['quorum']}"
+    stepped = f"stepped: {', '.join(split['stepped'])}" if split["stepped"] else "no node stepped"
+    return f"\n{sides} nodes; no side has a quorum of {split['quorum']}: {stepped}"
+
+
+def closing(result: dict[str, Any], path: Path) -> Text:
+    """The result of a finished testnet in a few lines."""
+    rate = number(result["steps_per_second"], ".1f")
+    accused = sorted({row["accused"] for row in result["evidence"]})
+    proof = f"against {', '.join(accused)}, {len(result['evidence'])} files" if accused else "none"
+    least, mean = (number(result[key], ".4f") for key in ("accuracy_min", "accuracy_mean"))
+    lines = [
+        f"accuracy      {least} at least, {mean} on average",
+        *([f"backdoor      {_backdoor(result)}"] if "backdoor_success" in result else []),
+        *_alarm_lines(result.get("leave_one_out", {}).get("alarms")),
+        *_metrics(result["honest"]),
+        *(f"{label:<13} {text}" for label, text in scores.lines(result.get("scores")).items()),
+        *unequal_sites.calibration_lines(result["honest"], result.get("joining", {}).get("sites", ())),
+        f"disagreement  {number(result['disagreement'], '.4f')}",
+        *_certified(result["honest"]),
+        *_set_lines(result.get("leave_one_out")),
+        *[f"privacy       {privacy_spent(node['privacy'])}" for node in result["honest"][:1] if node["privacy"]],
+        *_devices(result.get("devices", {})),
+        f"time          {result['seconds']:.1f} s, first step after {result['startup_seconds']:.1f} s, {rate} steps/s",
+        *[f"{row['name']:<13} {_attacker(row, result)}" for row in result["attackers"]],
+        *_usage_warnings(result["honest"]),
+        *unequal_sites.weight_lines(result["honest"]),
+        f"evidence      {proof}",
+        f"summary       {path}",
+    ]
+    return Text("\n".join(lines))
+
+
+def _certified(nodes: Sequence[Mapping[str, Any]]) -> list[str]:
+    signed = [node["certified"] for node in nodes if node.get("certified") is not None]
+    return [f"certified     the model of {sum(signed)} of {len(nodes)} honest nodes"] if signed else []
+
+
+def _set_lines(found: Mapping[str, Any] | None) -> list[str]:
+    """Returns the line about the runs that each leave one site out, if the testnet has them."""
+    if found is None:
+        return []
+    main, *others = found["runs"]
+    state = "complete" if found["complete"] else "incomplete"
+    state += " and certified" if found["certified"] else ", and not certified at every honest node"
+    seconds = ", ".join(f"{run['seconds']:.1f}" for run in others)
+    times = f"the main run took {main['seconds']:.1f} s, the {len(others)} without a site {seconds} s"
+    return [f"leave one out {state}; {times}"]
+
+
+def _metrics(nodes: list[dict[str, Any]]) -> list[str]:
+    """The range of each named metric over the nodes."""
+    found: dict[str, list[float]] = {}
+    for node in nodes:
+        for name, value in (node.get("metrics") or {}).items():
+            if name != "accuracy" and value is not None:
+                found.setdefault(name, []).append(value)
+    return [f"{name:<13} {min(values):.4f} to {max(values):.4f}" for name, values in found.items()]
+
+
+def _devices(by_node: Mapping[str, str]) -> list[str]:
+    """Returns a line for each device with its nodes, unless all nodes ran on the CPU."""
+    nodes: dict[str, list[str]] = {}
+    for node, device in by_node.items():
+        nodes.setdefault(device, []).append(node)
+    return (
+        [] if set(nodes) == {"cpu"} else [f"{'on ' + device:<13} {', '.join(each)}" for device, each in nodes.items()]
+    )
+
+
+def _backdoor(result: dict[str, Any]) -> str:
+    text = backdoor_success(result["backdoor_success"])
+    alarms = result.get("leave_one_out", {}).get("alarms")
+    return f"{text}, and on {alarms['success_without_alarm']:.1%} without an alarm" if alarms else text
+
+
+def _alarm_lines(alarms: Mapping[str, Any] | None) -> list[str]:
+    """Returns the lines on what the models of a set make of an attack."""
+    if alarms is None:
+        return []
+
+    def named(shares: Mapping[str, float]) -> str:
+        total = sum(shares.values())
+        listed = few([f"{name} ({share / total:.0%})" for name, share in shares.items()], 3)
+        return f"; they name {listed}" if shares else ""
+
+    lines = []
+    if (alone := alarms.get("success_without_attacker")) is not None:
+        lines.append(f"              the trigger also fools the model without the attacker on {alone:.1%}")
+    lines.append(f"alarms        on {alarms['clean']:.1%} of the clean samples{named(alarms['clean_by_site'])}")
+    if (caught := alarms.get("caught_by_site")) is not None:
+        lines.append(f"              on {sum(caught.values()):.1%} of the triggered ones, all successes{named(caught)}")
+    return lines
+
+
+def _attacker(row: dict[str, Any], result: dict[str, Any]) -> str:
+    rule = "bounded sum" if result.get("collusion") else result["exchanges"][0]["rule"]
+    unit = "steps" if row["exchanges"] == result["steps"] else "exchanges"
+    text = f"its false vectors reached the {rule} in {row['aggregated']} of {row['exchanges']} {unit}"
+    if row["excluded"] is None:
+        return text
+    return f"{text}; the rule cut {row['excluded']:.0%} of each, and {row['excluded_usual']:.0%} of an average vector"
