@@ -7,12 +7,13 @@ import os
 import shutil
 import signal
 import subprocess
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, ClassVar, Self
+from typing import ClassVar, Self
 
 from p2pnode.errors import ConfigError
 from p2pnode.node.membership.network_creation import MemberSpec
+from p2pnode.testbed.testnet.fork_server import StartOrder
 from p2pnode.testbed.testnet.perturbations import Kind
 from p2pnode.testbed.testnet.provider import NodeView, Provider, TestnetFailed, free_ports, is_abandoned, run_tool
 
@@ -79,15 +80,15 @@ class ContainerProvider(Provider):
     def __exit__(self, *error: object) -> None:
         _remove(self._tool, _containers(self._tool, self._label), [self._network])
 
-    def place(self, nodes: Sequence[NodeView], settings: dict[str, Any]) -> list[MemberSpec]:
-        self._data_dir = settings["data_dir"]
+    def place(self, nodes: Sequence[NodeView], settings: Mapping[str, object]) -> list[MemberSpec]:
+        self._data_dir = None if settings["data_dir"] is None else str(settings["data_dir"])
         self._status_addresses = [f"127.0.0.1:{port}" for port in free_ports(len(nodes))]
         for node, address in zip(nodes, self._status_addresses, strict=True):
             node.status_address = address
         settings = {**settings, "admin": f"0.0.0.0:{_ADMIN_PORT}"}
         return [MemberSpec(node.name, f"{node.name}:{_PORT}", settings, listen=f"0.0.0.0:{_PORT}") for node in nodes]
 
-    def start(self, position: int, order: dict[str, Any]) -> dict[str, Any]:
+    def start(self, position: int, order: StartOrder) -> StartOrder:
         """Order a command that runs the container and prints its output, and others that stop it.
 
         The first must get no signal. Podman dies of one that comes after the container's end, and loses the exit code.

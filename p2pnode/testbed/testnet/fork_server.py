@@ -4,8 +4,7 @@ A node in a container is a fork too, of the command that runs the container. Out
 survive a fork. There the server loads nothing, and each node is a new interpreter.
 
 Run as `python -m p2pnode.testbed.testnet.fork_server`. It reads orders from standard input and writes reports to
-standard output, as JSON lines. When standard input ends, it stops and reports every node. An order may
-name the commands that `stop` its node; other nodes get SIGTERM.
+standard output, as JSON lines. When standard input ends, it stops and reports every node.
 """
 
 import ctypes
@@ -25,7 +24,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, NoReturn, NotRequired, TypedDict, final
 
 from p2pnode.errors import EXIT_FAILED, EXIT_SETTINGS, ConfigError, P2PNodeError
 from p2pnode.system.user_text import prepare_streams
@@ -48,9 +47,75 @@ _PR_SET_PDEATHSIG = 1  # prctl(2)
 _SHARES_MEMORY = sys.platform == "linux"
 
 
+class TaskToLoad(TypedDict):
+    """The task's name, the place of its code if it is the user's own, and the folder of its files."""
+
+    task: str
+    source: str | None
+    data_dir: str | None
+
+
+@final
+class LoadOrder(TypedDict):
+    """Orders the server to load torch and a task. The server answers with a `LoadReport`."""
+
+    load: TaskToLoad
+
+
+@final
+class StartOrder(TypedDict):
+    """Orders the server to start a node. The server sends a `NodeReport` at the node's start, and one at its end."""
+
+    name: str
+    home: str
+    attacks: NotRequired[list[str]]
+    """The node's attacks. An order without a `command` must have this key and `liars`."""
+    liars: NotRequired[list[str]]
+    """The names of all Byzantine nodes."""
+    tensorboard: NotRequired[str | None]
+    """The folder of the node's TensorBoard files."""
+    namespace: NotRequired[str]
+    """The network namespace in which the node runs."""
+    command: NotRequired[list[str]]
+    """The command that runs in place of a plain node: a script, or a container."""
+    variables: NotRequired[dict[str, str]]
+    """Further environment variables of a script."""
+    stop: NotRequired[list[list[str]]]
+    """The commands that stop the node. Without them, the node gets SIGTERM."""
+
+
+class TaskRefusal(TypedDict):
+    """The fields of the error that the testnet raises if the task cannot be loaded."""
+
+    text: str
+    code: str
+    remedy: str
+
+
+class LoadReport(TypedDict, total=False):
+    """Says whether the task was loaded."""
+
+    loaded: bool
+    refused: TaskRefusal
+    gpus: list[str]
+    """The names of the machine's GPUs. A server that loads nothing does not know them."""
+    libraries: list[str]
+    """The installed modules that the task uses. Only the server reads this key and `shared`, from its own fork."""
+    shared: bool
+    """Whether the nodes may share the task's data."""
+
+
+class NodeReport(TypedDict):
+    """Says that a node's process has started with this `pid`, or has ended with this `exit` code."""
+
+    name: str
+    pid: NotRequired[int]
+    exit: NotRequired[int]
+
+
 def main() -> None:
     """Serve orders until standard input ends."""
-    nodes: dict[int, dict[str, Any]] = {}
+    nodes: dict[int, StartOrder] = {}
     wake_read, wake_write = os.pipe()
     os.set_blocking(wake_write, False)
     signal.set_wakeup_fd(wake_write)
@@ -71,12 +136,12 @@ def main() -> None:
     _stop(nodes)
 
 
-def _handle_command(order: dict[str, Any], nodes: dict[int, dict[str, Any]]) -> None:
+def _handle_command(order: LoadOrder | StartOrder, nodes: dict[int, StartOrder]) -> None:
     if "load" in order:
         if _SHARES_MEMORY:
             _load(order["load"])
         else:
-            _report(loaded=True)
+            _report(LoadReport(loaded=True))
         return
     if not _SHARES_MEMORY and order.get("command") is None:
         order["command"] = [sys.executable, "-m", "p2pnode.testbed.testnet.fork_server", json.dumps(order)]
@@ -84,10 +149,10 @@ def _handle_command(order: dict[str, Any], nodes: dict[int, dict[str, Any]]) -> 
     if pid == 0:
         _become_node(order)
     nodes[pid] = order
-    _report(name=order["name"], pid=pid)
+    _report(NodeReport(name=order["name"], pid=pid))
 
 
-def _load(order: dict[str, Any]) -> None:
+def _load(order: TaskToLoad) -> None:
     """Load torch, and the task if all its samples are tensors in memory, for all nodes to share. Report the GPUs.
 
     Nodes must not share what other data sets hold: open files have one position for all, and databases, locks, threads
@@ -107,14 +172,14 @@ def _load(order: dict[str, Any]) -> None:
         import_module(name)
     built_in = order["source"] is None and order["task"] in TASKS
     if order["source"] is None and order["task"] == TABLE_TASK:  # each node reads its own; Arrow loads pandas
-        found: dict[str, Any] = {"loaded": True, "libraries": ["p2pnode.sitedata.tables.task", "pandas"]}
+        found: LoadReport = {"loaded": True, "libraries": ["p2pnode.sitedata.tables.task", "pandas"]}
     else:
         found = _try_task(order) if built_in else _in_a_fork(lambda: _try_task(order))
     # The user's code may ask whether a GPU is available, which spoils later forks. Asking for torch's kind does not.
     built_for_gpus = torch.accelerator.current_accelerator() is not None
     if built_for_gpus and not built_in:
         found |= {"libraries": [], "shared": False}
-    found["gpus"] = _in_a_fork(lambda: {"gpus": present_gpus()}).get("gpus", []) if built_for_gpus else []
+    found["gpus"] = _in_a_fork(lambda: {"gpus": list(present_gpus())}).get("gpus", []) if built_for_gpus else []
     for name in found.pop("libraries", []):
         with suppress(Exception):
             import_module(name)
@@ -122,10 +187,10 @@ def _load(order: dict[str, Any]) -> None:
         _build(order)
     gc.collect()
     gc.freeze()  # a collection writes to every object, and each node would copy the shared pages
-    _report(**found)
+    _report(found)
 
 
-def _try_task(order: dict[str, Any]) -> dict[str, Any]:
+def _try_task(order: TaskToLoad) -> LoadReport:
     """The report, the installed libraries in use, and whether nodes may share the task."""
     import torch
 
@@ -156,18 +221,17 @@ def _try_task(order: dict[str, Any]) -> dict[str, Any]:
     return {"loaded": True, "libraries": libraries, "shared": shared}
 
 
-def _refusal(text: str, code: str, remedy: str) -> dict[str, Any]:
-    """Returns the report that the task cannot be loaded. It holds the fields of the error that the testnet raises."""
+def _refusal(text: str, code: str, remedy: str) -> LoadReport:
     return {"refused": {"text": text, "code": code, "remedy": remedy}}
 
 
-def _build(order: dict[str, Any]) -> "Task":
+def _build(order: TaskToLoad) -> "Task":
     from p2pnode.training.tasks.user_task import load_task
 
     return load_task(order["source"] or order["task"], Path(order["data_dir"]) if order["data_dir"] else None)
 
 
-def _in_a_fork(work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+def _in_a_fork(work: Callable[[], LoadReport]) -> LoadReport:
     """The outcome of some work in a process of its own."""
     read, write = os.pipe()
     pid = os.fork()
@@ -187,11 +251,11 @@ def _in_a_fork(work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
     os.waitpid(pid, 0)
     if not answer:
         return _refusal("task: its code ended the process", "task.code-ended-process", "see its error above")
-    found: dict[str, Any] = json.loads(answer)
+    found: LoadReport = json.loads(answer)
     return found
 
 
-def _become_node(order: dict[str, Any]) -> NoReturn:
+def _become_node(order: StartOrder) -> NoReturn:
     code = 1
     try:
         _become_child()
@@ -213,7 +277,7 @@ def _become_node(order: dict[str, Any]) -> NoReturn:
         os._exit(code)
 
 
-def _prepare_script(order: dict[str, Any]) -> None:
+def _prepare_script(order: StartOrder) -> None:
     os.environ.update(order["variables"])
     os.setpgid(0, 0)  # see `_signal`
     if order.get("namespace") is not None:
@@ -230,7 +294,7 @@ def _signal(pid: int, number: int) -> None:
         os.kill(pid, number)
 
 
-def _run_node(order: dict[str, Any]) -> int:
+def _run_node(order: StartOrder) -> int:
     from p2pnode.config.site.home import Home
     from p2pnode.node.runtime.process import run_node
     from p2pnode.testbed.attacks.byzantine_node import byzantine
@@ -263,16 +327,16 @@ def _become_child() -> None:
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
-def _report_ended(nodes: dict[int, dict[str, Any]]) -> None:
+def _report_ended(nodes: dict[int, StartOrder]) -> None:
     while nodes:
         pid, status = os.waitpid(-1, os.WNOHANG)
         if pid == 0:
             return
         code = os.waitstatus_to_exitcode(status)
-        _report(name=nodes.pop(pid)["name"], exit=code if code <= _SIGNALLED else _SIGNALLED - code)
+        _report(NodeReport(name=nodes.pop(pid)["name"], exit=code if code <= _SIGNALLED else _SIGNALLED - code))
 
 
-def _stop(nodes: dict[int, dict[str, Any]]) -> None:
+def _stop(nodes: dict[int, StartOrder]) -> None:
     """Stop every node, paused ones too."""
     deadline = time.monotonic() + STOP_S
     for pid, order in nodes.items():
@@ -289,16 +353,16 @@ def _stop(nodes: dict[int, dict[str, Any]]) -> None:
     _await_ends(nodes, math.inf)
 
 
-def _await_ends(nodes: dict[int, dict[str, Any]], limit_s: float) -> None:
+def _await_ends(nodes: dict[int, StartOrder], limit_s: float) -> None:
     deadline = time.monotonic() + limit_s
     while nodes and time.monotonic() < deadline:
         _report_ended(nodes)
         time.sleep(0.02)
 
 
-def _report(**fields: object) -> None:
+def _report(report: LoadReport | NodeReport) -> None:
     try:
-        os.write(1, json.dumps(fields).encode() + b"\n")
+        os.write(1, json.dumps(report).encode() + b"\n")
     except BrokenPipeError:  # nobody reads the reports any more
         return
 

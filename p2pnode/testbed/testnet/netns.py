@@ -8,14 +8,15 @@ import ctypes
 import os
 import shutil
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import permutations, product
 from pathlib import Path
-from typing import Any, Self
+from typing import Self
 
 from p2pnode.errors import ConfigError
 from p2pnode.node.membership.network_creation import MemberSpec
 from p2pnode.testbed.testnet.delay_relay import FASTEST_BYTES_PER_S, open_tap, start_relay
+from p2pnode.testbed.testnet.fork_server import StartOrder
 from p2pnode.testbed.testnet.processes import ProcessProvider
 from p2pnode.testbed.testnet.provider import PORTS, NodeView, TestnetFailed, is_abandoned, run_tool
 
@@ -119,7 +120,7 @@ class NetnsProvider(ProcessProvider):
         """The name that `enter` takes."""
         return f"{self._bridge}-{host}"
 
-    def place(self, nodes: Sequence[NodeView], settings: dict[str, Any]) -> list[MemberSpec]:
+    def place(self, nodes: Sequence[NodeView], settings: Mapping[str, object]) -> list[MemberSpec]:
         return [
             MemberSpec(
                 node.name,
@@ -129,7 +130,7 @@ class NetnsProvider(ProcessProvider):
             for host, node in enumerate(nodes)
         ]
 
-    def start(self, position: int, order: dict[str, Any]) -> dict[str, Any]:
+    def start(self, position: int, order: StartOrder) -> StartOrder:
         return {**order, "namespace": self.namespace(position)}
 
     def partition(self, *groups: Sequence[int]) -> None:

@@ -3,9 +3,9 @@
 import os
 import resource
 import signal
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Any, ClassVar
+from typing import ClassVar
 
 from p2pnode.node.membership.network_creation import MemberSpec
 from p2pnode.testbed.testnet.perturbations import Kind
@@ -27,7 +27,7 @@ class ProcessProvider(Provider):
     def __exit__(self, *error: object) -> None:
         """The fork server has ended every process."""
 
-    def place(self, nodes: Sequence[NodeView], settings: dict[str, Any]) -> list[MemberSpec]:
+    def place(self, nodes: Sequence[NodeView], settings: Mapping[str, object]) -> list[MemberSpec]:
         ports = [f"127.0.0.1:{port}" for port in free_ports(2 * len(nodes))]
         return [
             MemberSpec(node.name, address, {**settings, "admin": admin})

@@ -9,7 +9,7 @@ import socket
 import subprocess
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
@@ -19,6 +19,7 @@ from typing import Any, ClassVar, Self
 from p2pnode.config.site.home import Home
 from p2pnode.errors import P2PNodeError
 from p2pnode.node.membership.network_creation import MemberSpec
+from p2pnode.testbed.testnet.fork_server import StartOrder
 from p2pnode.testbed.testnet.perturbations import Kind
 
 PORTS = range(20000, 32000)
@@ -123,10 +124,10 @@ class Provider(ABC):
     def __exit__(self, *error: object) -> None: ...
 
     @abstractmethod
-    def place(self, nodes: Sequence[NodeView], settings: dict[str, Any]) -> list[MemberSpec]:
+    def place(self, nodes: Sequence[NodeView], settings: Mapping[str, object]) -> list[MemberSpec]:
         """Give each node its addresses."""
 
-    def start(self, position: int, order: dict[str, Any]) -> dict[str, Any]:
+    def start(self, position: int, order: StartOrder) -> StartOrder:
         """Complete the fork server's order that starts a node."""
         return order
 

@@ -1,15 +1,15 @@
 """Members of a testnet that are copies of the user's script."""
 
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import Any
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.errors import ConfigError
 from p2pnode.loop import environment
 from p2pnode.monitoring.log import NOT_AS_SET_UP, events_in, finding_of, read_log
 from p2pnode.testbed.attacks.registry import BACKDOORS, ON_FALSE_LABELS, ON_THE_DATA, parse
+from p2pnode.testbed.testnet.fork_server import StartOrder
 from p2pnode.testbed.testnet.placement import script_variables
 from p2pnode.testbed.testnet.provider import NodeView, free_ports
 
@@ -30,18 +30,18 @@ def require_no_attack_on_data(attacks: Iterable[str]) -> None:
 
 def script_order(
     command: Sequence[str],
-    order: Mapping[str, Any],
+    order: StartOrder,
     index: int,
     genesis: Genesis,
     devices: Sequence[str] = (),
     left_out: str | None = None,
-) -> dict[str, Any]:
+) -> StartOrder:
     """The fork server's order that runs the script in place of this node. The nodes are dealt among `devices`.
 
     `left_out` is the site that the node's present run leaves out.
     """
     nodes, [port] = len(genesis.members), free_ports(1)
-    instructions = {key: order[key] for key in ("attacks", "liars", "tensorboard")}
+    instructions = {"attacks": order["attacks"], "liars": order["liars"], "tensorboard": order["tensorboard"]}
     if left_out is not None and order["tensorboard"] is not None:
         instructions["tensorboard"] = str(Path(order["tensorboard"], f"without-{left_out}"))
     variables = {

@@ -38,6 +38,7 @@ from p2pnode.node.membership.network_creation import MemberSpec, build_genesis, 
 from p2pnode.storage.start_file import StartFile
 from p2pnode.system.json_text import dump_json
 from p2pnode.testbed.attacks.registry import FALSE_ALARMS, PoisonTarget, backdoor_among, parse, poison_attack
+from p2pnode.testbed.testnet.fork_server import LoadOrder, LoadReport, NodeReport, StartOrder
 from p2pnode.testbed.testnet.placement import CPU, present_gpus
 from p2pnode.testbed.testnet.processes import ProcessProvider
 from p2pnode.testbed.testnet.provider import NodeView, Provider, TestnetFailed, free_ports
@@ -294,7 +295,7 @@ class Testnet:
         assert self._fork_server.stdin is not None
         return self._fork_server.stdin
 
-    def _order(self, order: dict[str, Any]) -> None:
+    def _order(self, order: LoadOrder | StartOrder) -> None:
         self._orders.write(json.dumps(order).encode() + b"\n")
 
     async def _preload(self, reports: asyncio.StreamReader) -> tuple[str, ...]:
@@ -307,7 +308,7 @@ class Testnet:
             await asyncio.wait([loading], timeout=self.plan.poll_s)
         if not loading.result():
             raise TestnetFailed("the fork server ended; its error is above", code="testnet.fork-server-ended")
-        report = json.loads(loading.result())
+        report: LoadReport = json.loads(loading.result())
         if (refusal := report.get("refused")) is not None:
             raise ConfigError(refusal["text"], code=refusal["code"], remedy=refusal["remedy"])
         # Outside Linux, the fork server loads nothing.
@@ -318,7 +319,7 @@ class Testnet:
             self._set.enter(node)
         folder, share = self.plan.tensorboard, self.plan.poisoned_share
         poisons = [poison_attack(self.plan.poison_target, share)] if share else []
-        order = {
+        order: StartOrder = {
             "name": node.name,
             "home": str(node.home.path),
             "attacks": poisons if node.honest else list(self.plan.attacks),
@@ -335,7 +336,7 @@ class Testnet:
     async def _listen(self, reports: asyncio.StreamReader) -> None:
         by_name = {node.name: node for node in self.nodes}
         while line := await reports.readline():
-            report = json.loads(line)
+            report: NodeReport = json.loads(line)
             node = by_name[report["name"]]
             node.pid = report.get("pid")
             if "exit" in report:

@@ -157,7 +157,7 @@ ends = p2pnode.task(nn.Identity, lambda: [][Records()[1]], nn.CrossEntropyLoss()
 )
 def test_nodes_inherit_tensors_but_no_open_files_or_gpus(tmp_path, monkeypatch, name, shared, report):
     reports, threads = [], torch.get_num_threads()
-    monkeypatch.setattr(fork_server, "_report", lambda **fields: reports.append(fields))
+    monkeypatch.setattr(fork_server, "_report", reports.append)
     monkeypatch.setattr(
         torch.accelerator, "current_accelerator", lambda: torch.device("xpu") if name == "gpu" else None
     )
