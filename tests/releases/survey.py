@@ -68,6 +68,13 @@ OFFLINE = {
     "runs": "runs 8ecb17f/a",
     "testnet": "testnet --nodes 5 --steps 10 --attack equivocate --out t",
     "report of a testnet": "report t",
+    "predict of a Cox model": "predict 5cfcf9a7/cox/model.safetensors 5cfcf9a7/cox/new.csv",
+    "coefficients of a Cox model": "coefficients 5cfcf9a7/cox/model.safetensors",
+    "testnet of a set": "testnet --nodes 3 --byzantine 0 --recipe consensus --steps 2 --leave-one-out --out s",
+    "runs of a set": "runs s/node0",
+    "report of a set": "report s/node0",
+    "export of a set": "export s/node0 s.safetensors",
+    "verify-model of a set": "verify-model s.safetensors --genesis s/genesis.json",
 }
 
 found = set()
@@ -232,7 +239,7 @@ def main():
     gc.freeze()
     gc.enable()
     os.chdir(sys.argv[1])
-    for release in ("ed30eb0", "8ecb17f"):
+    for release in ("ed30eb0", "8ecb17f", "5cfcf9a7"):
         shutil.unpack_archive(HERE / f"{release}.tar.gz")
     Path("e.toml").write_text(EXPERIMENT)
     Path("t.csv").write_text(TABLE)

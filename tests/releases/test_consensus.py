@@ -42,3 +42,13 @@ def test_certified_model_is_accepted_and_predicts_the_same(frozen, call, monkeyp
     assert call("verify-model", "model.safetensors", "--genesis", frozen / "genesis.json")[0] != 0
     assert call("predict", "model.safetensors", "new.csv", "--out", frozen / "now.csv")[0] == 0
     assert (frozen / "now.csv").read_bytes() == (frozen / "finished" / "predictions.csv").read_bytes()
+
+
+@pytest.mark.parametrize("release", ["5cfcf9a7"])
+def test_certified_cox_model_is_accepted_and_predicts_the_same(frozen, call, monkeypatch):
+    monkeypatch.chdir(folder := frozen.with_name("cox"))
+    assert call("verify-model", "model.safetensors", "--genesis", "genesis.json")[0] == 0
+    assert call("predict", "model.safetensors", "new.csv")[:2] == (
+        0,
+        (folder / "predictions.csv").read_bytes().decode(),
+    )

@@ -26,7 +26,7 @@ from tests.running_nodes import make, run_all
 LOSS = 0.104
 """Of the frozen network of 8267d2e, when that release resumes it."""
 
-STEP_SIZES = {"ed30eb0": 0.5, "8267d2e": 0.5, "8ecb17f": 0.5, "e53cc0b": 0.2, "8788f7f": 0.2}
+STEP_SIZES = {"ed30eb0": 0.5, "8267d2e": 0.5, "8ecb17f": 0.5, "e53cc0b": 0.2, "8788f7f": 0.2, "5cfcf9a7": 0.1}
 
 of_trimmed = pytest.mark.parametrize("release", ["ed30eb0", "8267d2e"])
 of_one_release = pytest.mark.parametrize("release", ["8267d2e"])
@@ -65,6 +65,7 @@ def test_genesis_with_shared_noise_keeps_its_hash_when_it_is_saved_again(frozen)
 
 
 @pytest.mark.parametrize(("flag", "value"), [("--steps", "+5"), ("--lr", 0.03), ("--momentum", 0.5)])
+@pytest.mark.parametrize("release", sorted(STEP_SIZES.keys() - {"5cfcf9a7"}))  # a run without a site takes no change
 def test_change_means_the_same_for_every_genesis(frozen, release, call, flag, value):
     home = Home(frozen / "a")
     step_size = {"--steps": STEP_SIZES[release], "--lr": 0.3, "--momentum": STEP_SIZES[release] / 5}[flag]

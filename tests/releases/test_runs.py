@@ -11,6 +11,7 @@ from tests.old_homes import at_top, variant
 from tests.running_nodes import make
 
 
+@pytest.mark.parametrize("release", ["ed30eb0", "8267d2e", "8ecb17f", "e53cc0b", "8788f7f"])  # their homes have one run
 def test_old_run_exports_and_resumes_after_another_genesis(frozen, call):
     home, out = Home(frozen / "a"), frozen / "out.safetensors"
     first, files = Genesis.load(home.genesis), at_top(home)
