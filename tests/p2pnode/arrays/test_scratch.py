@@ -5,7 +5,7 @@ import shutil
 import numpy as np
 import pytest
 
-from benchmarks import memory
+from benchmarks.support import memory
 from p2pnode.arrays import scratch
 
 

@@ -66,3 +66,11 @@ def test_clip_that_no_integer_can_express_is_refused(clip, clip_samples):
     training = Training(**values, noise_multiplier=7.0, clip=clip, clip_samples=clip_samples)
     with raises("conflict.shared-noise.clip", match="--clip"):
         require_sound(5, 1, 1, 1.0, training.noise)
+
+
+@pytest.mark.parametrize(("n", "f", "t"), [(5, 0, 2), (7, 1, 2), (9, 1, 3), (9, 2, 2), (20, 2, 2)])
+def test_shares_that_neither_attackers_nor_colluders_know_add_up_to_the_whole_noise(n, f, t):
+    shares = Shares(n, f, t, 100, Noise(3.0, 4.0, FAILURE))
+    unknown = n - f - f - t  # f are late for the sum, f add no noise, and t subtract their own
+    sensitivity = shares.sample + math.sqrt(100)
+    assert math.sqrt(unknown) * shares.deviation == pytest.approx(3.0 * sensitivity)

@@ -2,9 +2,10 @@ import numpy as np
 import pytest
 
 from p2pnode.arrays.vectors import digest_of
-from p2pnode.masking.opening import Opening, piece, summed
+from p2pnode.masking.opening import Opening, Sum, piece, summed
 from p2pnode.masking.rounding import rounded
-from p2pnode.masking.scheme import Scheme
+from p2pnode.masking.scheme import VOTES, Scheme
+from p2pnode.masking.votes import step_of
 from tests.masking import COMMITTEES, fetched, integers, masked, opened, seeds_of, update
 from tests.noisy_masking import noisy, noisy_integers, opened_under, plain_sum, tossed
 
@@ -106,3 +107,14 @@ def test_sum_with_shared_noise_needs_a_whole_decision_and_a_coin():
     del payloads[3]
     with pytest.raises(ValueError, match="enough members"):
         Opening(payloads, bytes(32))
+
+
+@pytest.mark.parametrize("f", range(1, 6))
+def test_f_members_decide_neither_the_bound_nor_half_of_the_mean_of_a_small_sum(f):
+    """The honest members have sent zeros, and voted for the length 1. The others have sent as much as they may."""
+    scheme = Scheme(3 * f + 2, f, 1, 1)
+    for count in range(scheme.least_summed, scheme.n + 1):
+        histogram = np.bincount([step_of(1)] * (count - f) + [VOTES - 1] * f).tolist()
+        result = Sum(scheme, count, histogram, np.int32([f * scheme.radius]))
+        assert result.next_bound == 1
+        assert 0 < result.mean(1.0)[0] < 0.5

@@ -7,12 +7,12 @@ from contextlib import suppress
 import numpy as np
 import pytest
 
-from benchmarks import memory
+from benchmarks.support import memory
 from p2pnode.arrays.vectors import digest_of
 from p2pnode.errors import DiskError, P2PNodeError
 from p2pnode.protocols.header import Slot
 from p2pnode.storage import round_log
-from p2pnode.storage.round_log import LARGE_BYTES, SHARED_BYTES_MAX, Forgotten, Record, RoundLog
+from p2pnode.storage.round_log import FILE_STEPS, LARGE_BYTES, SHARED_BYTES_MAX, Forgotten, Record, RoundLog
 from tests.raising import raises
 
 NETWORK = bytes(32)
@@ -74,6 +74,24 @@ def test_file_of_the_first_format_is_read_and_continued(file):
     file.write_bytes(file.read_bytes().replace(b"rounds 2", b"rounds 1"))
     reopened(file.parent, 3, 8)
     assert reopened(file.parent)[1] == [0, 1, 2, 3, 8]
+
+
+def test_record_whose_step_does_not_belong_into_its_file_is_reported_and_not_recovered(tmp_path):
+    reopened(tmp_path, FILE_STEPS, FILE_STEPS + 1)
+    (file,), reported = tmp_path.iterdir(), []
+    for first, kept in ((1, FILE_STEPS), (FILE_STEPS + 1, FILE_STEPS + 1)):
+        file = file.rename(tmp_path / f"{first:020}-{NETWORK.hex()}")
+        log = RoundLog(tmp_path, NETWORK, lambda path, why: reported.append(why))
+        assert [one.slot.step for one in log.recover()] == [kept]
+    assert reported == [f"a record of step {step} is damaged" for step in (FILE_STEPS + 1, FILE_STEPS)]
+
+
+def test_release_frees_only_earlier_records_that_are_on_disk(tmp_path):
+    log, _ = reopened(tmp_path, 1, 2)
+    log.add(record(0))
+    log.release(Slot(2))
+    assert [log.is_in_memory(Slot(step), record(step).digest) for step in range(3)] == [True, False, True]
+    assert all(np.array_equal(log.read(Slot(step), record(step).digest), record(step).data) for step in range(3))
 
 
 def large(folder, *steps):

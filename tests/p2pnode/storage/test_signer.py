@@ -189,6 +189,18 @@ def test_nothing_new_is_signed_for_reserved_steps_after_a_power_cut(path, boot):
     assert DurableSigner(KEY, path, OTHER).unsigned_steps == {NETWORK: 9}
 
 
+def test_shorter_reservation_still_covers_what_was_signed_while_it_was_written(path, boot):
+    signer = DurableSigner(KEY, path, NETWORK)
+    signer.reserve_steps(9)
+    rewrite = signer._journal.rewrite
+    signer._journal.rewrite = lambda records: (signer.sign(claim(8)), rewrite(records))
+    signer.reserve_steps(5)
+    assert not signer.dirty, "so the signature may be sent"
+    kill(signer)
+    boot()
+    assert sign(path, claim(8, b"x")) == [None]
+
+
 def damaged(recent):
     data = recent.read_bytes()
     return {
@@ -304,6 +316,18 @@ def test_pruned_steps_get_no_new_signature_and_later_ones_are_remembered(path):
             assert None not in [signer.sign(claim(step)) for step in range(7, 11)]
             reserved = [signer.reserved(claim(step).slot_key) for step in (6, 7)]
             assert reserved == [None, claim(7).statement]
+
+
+@pytest.mark.parametrize(
+    "prune", [lambda signer, step: signer.forget(step), lambda signer, step: signer.reserve_steps(0, step)]
+)
+def test_forgotten_steps_stay_closed_if_a_later_call_names_an_earlier_step(path, prune):
+    sign(path, claim(5))
+    with running(path) as signer:
+        prune(signer, 7)
+        prune(signer, 3)
+        assert signer.sign(claim(5, b"x")) is None
+    assert sign(path, claim(5, b"x")) == [None]
 
 
 def test_each_network_has_its_own_slot_keys_and_floor(path):

@@ -10,13 +10,16 @@ import numpy as np
 import pytest
 
 from p2pnode.arrays import scratch
+from p2pnode.config.consensus import RULES, Consensus
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import build_recipe
-from p2pnode.node.rounds.first_model import first_model
+from p2pnode.node.rounds.first_model import first_model, plain_rule
 from p2pnode.protocols.committee import Committee
+from p2pnode.updates.common_model import CommonModel
 from p2pnode.updates.kernels import CHUNK, SPAN
 from p2pnode.updates.outer_step import Chunks
 from p2pnode.updates.payload import Claim
+from tests.p2pnode.aggregation import oracle
 
 DIGEST = "6370d76a89d9c1c0 7c6c4d8b017fd930 3ee5e6a6b39b2b14"
 """If it changes, nodes of this release and of the last one compute different models from one genesis."""
@@ -154,6 +157,49 @@ def test_stated_samples_count_only_if_the_genesis_says_so(average, share):
     model = common(1, average_samples=average, codec="float32", rule="mean", outer_momentum=0.0)
     advance(model, 0, [1, 0, 0, 0, 0], [Claim(1, samples) for samples in (15, 10, 10, 10, 0)])
     assert model.vector[0] == pytest.approx(share)
+
+
+def one_round(rule, f, rows, claims):
+    """A model that began at zero and has added the aggregate of these updates, and the encoded updates."""
+    settings, start = Consensus("float32", outer_lr=1.0, outer_momentum=0.0), np.zeros(rows.shape[1], np.float32)
+    model = CommonModel(start, settings, plain_rule(rule), f, steps=1, memory=1.0, average_samples=1.0)
+    updates = dict(enumerate(map(model.format.encode, rows, claims)))
+    model.advance(0, updates)
+    return model, updates
+
+
+@pytest.mark.parametrize("f", range(1, 6))
+def test_f_members_that_overstate_their_samples_together_move_a_third_of_the_model(f):
+    """Each member's update is a coordinate of its own, so the model shows the weights."""
+    random = np.random.default_rng(f)
+    for n in (3 * f + 1, 4 * f + 3):
+        samples, liars = random.integers(10**6, 2 * 10**6, n), random.choice(n, f, replace=False)
+        samples[liars] = 10**15
+        model, updates = one_round("mean", f, np.eye(n), [Claim(1, number) for number in samples.tolist()])
+        assert model.vector[liars].sum() == pytest.approx(1 / 3, abs=1e-5)
+        kept = [model.kept_of_size(member, updates) for member in range(n)]
+        assert kept == pytest.approx(model.vector / (samples / samples.sum()), rel=1e-5)
+
+
+@pytest.mark.parametrize("f", range(5))
+@pytest.mark.parametrize("rule", [rule for rule in RULES if rule in oracle.ORACLES])
+def test_round_follows_the_definition_of_its_rule_for_each_f(rule, f):
+    random = np.random.default_rng(f)
+    for q in (2 * f + 1, 3 * f + 2):
+        rows = random.normal(size=(q, 6)) * random.uniform(1, 9, (q, 1))
+        for name, inputs in ((rule, rows.tolist()), (f"arc+nnm+{rule}", oracle.nnm(oracle.arc(rows.tolist(), f), f))):
+            expected, _ = oracle.ORACLES[rule](inputs, f)
+            assert one_round(name, f, rows, [Claim()] * q)[0].vector == pytest.approx(expected, abs=1e-4)
+
+
+@pytest.mark.parametrize("f", range(5))
+def test_round_needs_an_honest_member_that_trained_and_an_honest_majority_of_inputs(f):
+    for q in range(1, 3 * f + 3):
+        for trained in range(q + 1):
+            model, _ = one_round("mean", f, np.eye(q), [Claim(int(member >= q - trained)) for member in range(q)])
+            inputs = max(trained, 2 * f + 1) if trained > f and q > 2 * f else 0
+            assert np.count_nonzero(model.vector) == inputs
+            assert not inputs or model.vector[q - trained :].all()
 
 
 def test_no_update_is_decoded_whole(grant):

@@ -108,3 +108,32 @@ def test_bits_of_revision_5_are_fixed():
 
     assert blake3.blake3(run(sites, 12, revision=5).tobytes()).hexdigest(8) == "d3c7a48a7b46d380"
     assert run(sites, 12, revision=5).tobytes() != run(sites, 12, revision=4).tobytes()
+
+
+def moved_by(outer, step, aggregate, usual_length):
+    """How far each weight moves in a round in which all entries of the aggregate, and of a usual update, are equal."""
+    model = np.full(LENGTH, 1000, np.float32)
+    outer.take(model, step, Chunks(np.full(LENGTH, aggregate, np.float32)), usual_length * LENGTH**0.5)
+    return model - 1000
+
+
+@pytest.mark.parametrize("rate", [0.25, 1.0, 3.0])
+def test_step_without_momentum_is_the_aggregate_times_the_outer_rate(rate):
+    outer = OuterStep(Consensus(outer_lr=rate, outer_momentum=0.0), LENGTH, 3, 1.0)
+    assert all(moved_by(outer, step, 2, 2) == pytest.approx(2 * rate) for step in range(3))
+
+
+@pytest.mark.parametrize(("memory", "reach"), [(0.25, 0.2), (1.0, 0.8), (50.0, 0.8)])
+def test_inherited_momentum_is_shorter_than_a_usual_update_however_long_the_rounds_are(memory, reach):
+    outer = OuterStep(Consensus(), LENGTH, 100, memory)
+    for step in range(10):
+        moved_by(outer, step, 1, 1)
+    assert outer.momentum[:LENGTH] == pytest.approx(0.95 * reach + 1)
+
+
+@pytest.mark.parametrize(("aggregate", "jumps"), [(49, False), (51, True)])
+def test_long_aggregate_is_a_jump_only_if_less_than_half_of_the_updates_cancels(aggregate, jumps):
+    outer = OuterStep(Consensus(), LENGTH, 100, 1.0)
+    moved_by(outer, 1, 1, 1)
+    moved_by(outer, 2, aggregate, 100)
+    assert outer.momentum[:LENGTH] == pytest.approx(0 if jumps else 0.95 + aggregate)

@@ -113,3 +113,21 @@ def test_trimmed_mean_that_trims_nothing_has_exact_shares(rule, last):
     rows = np.eye(5)
     rows[4] = -30 * rows[1]
     assert aggregated(rule, rows, 0)[1].shares == pytest.approx([1, 1, 1, 1, last])
+
+
+@pytest.mark.parametrize("f", range(1, 6))
+@pytest.mark.parametrize("false", [0.0, 1e9])
+def test_f_members_cannot_move_the_usual_length_beyond_the_honest_lengths(f, false):
+    for honest in (f + 1, f + 2, 3 * f):
+        lengths = [false] * f + list(range(1, honest + 1))
+        assert 1 <= aggregated("mean", np.diag(lengths), f)[1].usual_length <= honest
+
+
+@pytest.mark.parametrize("f", range(1, 4))
+def test_mixing_with_neighbours_weights_them_by_their_samples(f):
+    random, q = np.random.default_rng(f), 5 * f
+    rows, samples = random.normal(size=(q, 9)), random.integers(10, 17, q)
+    nearest = [np.argsort(np.linalg.norm(rows - row, axis=1))[: q - f] for row in rows]
+    mixed = [np.average(rows[near], axis=0, weights=samples[near]) for near in nearest]
+    expected = np.average(mixed, axis=0, weights=samples)
+    assert aggregated("nnm+mean", rows, f, samples.tolist())[0] == pytest.approx(expected, abs=1e-5)

@@ -1,8 +1,15 @@
 import math
+from statistics import NormalDist
 
 import pytest
 
-from p2pnode.training.differential_privacy.accountant import Spending, epsilon, largest_rate, noise_multiplier
+from p2pnode.training.differential_privacy.accountant import (
+    Spending,
+    epsilon,
+    largest_rate,
+    noise_multiplier,
+    require_budget_left,
+)
 from tests.raising import raises
 
 DELTA = 1e-5
@@ -73,3 +80,23 @@ def test_largest_rate_lies_between_the_least_and_the_wanted_one_or_is_zero():
     assert largest_rate(1.0, DELTA, Spending(1.0, 5.0, 25), 0.26) == 0
     with raises("privacy.spent"):
         largest_rate(1.0, DELTA, Spending(0.1, 5.0, 25), 1e-3, [Spending(1.0, 1.0, 1)])
+
+
+def exact_delta(budget, noise, sums):
+    """The δ at ε = `budget` of Gaussian sums over all examples, which has a closed form."""
+    mu, below = math.sqrt(sums) / noise, NormalDist().cdf
+    return below(mu / 2 - budget / mu) - math.exp(budget) * below(-mu / 2 - budget / mu)
+
+
+@pytest.mark.parametrize(("budget", "delta", "sums"), [(0.5, 1e-2, 1), (1.0, 1e-8, 4), (3.0, 1e-4, 9)])
+def test_noise_for_all_examples_gives_the_wanted_delta_by_the_exact_formula(budget, delta, sums):
+    noise = noise_multiplier(budget, delta, 1.0, sums)
+    assert exact_delta(budget, noise, sums) <= delta < exact_delta(budget, noise / 1.02, sums)
+
+
+def test_run_needs_two_hundredths_of_the_budget():
+    before = [Spending(1.0, 5.0, 4)]
+    spent = epsilon(before, DELTA)
+    require_budget_left(spent / 0.97, DELTA, before)
+    with raises("privacy.spent"):
+        require_budget_left(spent / 0.99, DELTA, before)
