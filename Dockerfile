@@ -53,7 +53,7 @@ RUN pip install --no-compile -c constraints.txt "$TORCH" \
 # What was built of the empty packages must not stay: it is newer than the code, and would be taken for it.
 COPY pyproject.toml setup.py README.md LICENSE ./
 RUN mkdir p2pnode protocols \
-    && touch p2pnode/__init__.py protocols/__init__.py \
+    && echo '__version__ = "0"' > p2pnode/__init__.py && touch protocols/__init__.py \
     && pip install --no-compile -c constraints.txt . \
     && pip uninstall --yes p2pnode \
     && rm -rf build

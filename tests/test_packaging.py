@@ -12,6 +12,7 @@ from pathlib import Path
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from p2pnode import __version__
 from tests.test_architecture import imported, sources
 
 ROOT = Path(__file__).parents[1]
@@ -35,9 +36,17 @@ BROUGHT_ALONG = {"triton", "pytorch_lightning"}
 """torch's CUDA build requires the one Triton that fits it, and Lightning its other name."""
 
 
-def test_wheel_from_a_zip_file_without_links_has_every_module(tmp_path):
+def build_wheel(folder):
+    """Builds the packages in this folder with the project's settings, and returns the wheel's path."""
     for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
-        shutil.copy(ROOT / name, tmp_path)
+        shutil.copy(ROOT / name, folder)
+    build = "from setuptools.build_meta import build_wheel; build_wheel('dist')"
+    subprocess.run([sys.executable, "-c", build], cwd=folder, check=True)
+    (wheel,) = (folder / "dist").iterdir()
+    return wheel
+
+
+def test_wheel_from_a_zip_file_without_links_has_every_module(tmp_path):
     for name in ("p2pnode", "protocols", "benchmarks"):
         shutil.copytree(ROOT / name, tmp_path / name, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
     link = tmp_path / "p2pnode" / "protocols"
@@ -45,12 +54,22 @@ def test_wheel_from_a_zip_file_without_links_has_every_module(tmp_path):
     files = [file for folder in ("p2pnode", "protocols") for file in (tmp_path / folder).rglob("*") if file.is_file()]
     expected = {"p2pnode/" + str(file.relative_to(tmp_path)).removeprefix("p2pnode/") for file in files}
     link.write_text("../protocols")  # as pip unpacks it
-    build = "from setuptools.build_meta import build_wheel; build_wheel('dist')"
-    subprocess.run([sys.executable, "-c", build], cwd=tmp_path, check=True)
-    (wheel,) = (tmp_path / "dist").iterdir()
+    wheel = build_wheel(tmp_path)
+    assert wheel.name.startswith(f"p2pnode-{__version__}-")
     assert "p2pnode/protocols/gather.py" in expected
     former = {"protocols/__init__.py", "p2pnode/compat/tools/benchmarks/app.py"}
     assert expected | former <= set(zipfile.ZipFile(wheel).namelist())
+
+
+def test_empty_packages_of_the_dockerfile_can_be_built(tmp_path):
+    """The image installs the libraries through them, and the build reads a version from `p2pnode/__init__.py`."""
+    (commands,) = re.findall(r"(?s)RUN (mkdir p2pnode .*?)&& pip install", (ROOT / "Dockerfile").read_text())
+    subprocess.run(["sh", "-c", commands], cwd=tmp_path, check=True)
+    assert "p2pnode/__init__.py" in zipfile.ZipFile(build_wheel(tmp_path)).namelist()
+
+
+def test_changelog_begins_with_the_present_version():
+    assert re.search(r"(?m)^## (.*)", (ROOT / "CHANGELOG.md").read_text())[1] == __version__
 
 
 def requirements(*extras):

@@ -7,11 +7,11 @@ import importlib.util
 import re
 from collections.abc import Iterable
 from functools import cache
-from importlib.metadata import version
 from pathlib import Path
 
 from blake3 import blake3
 
+from p2pnode import __version__
 from p2pnode.aggregation import plugins as rules
 from p2pnode.errors import ConfigError
 from p2pnode.extensions.plugins import discover
@@ -27,7 +27,7 @@ def provenance(trial: Trial) -> dict[str, str]:
     Raises:
         ConfigError: if a file cannot be read.
     """
-    found = {"p2pnode": _version()}
+    found = {"p2pnode": __version__}
     given = (trial.task, (trial.rule or "").rpartition("+")[2], *trial.attack)
     found |= {name: _code(name.rpartition(":")[0]) for name in given if is_code_reference(name)}
     names = " ".join((trial.task, trial.recipe, trial.rule or "", *trial.attack))
@@ -36,11 +36,6 @@ def provenance(trial: Trial) -> dict[str, str]:
     if trial.data_dir is not None:
         found["data"] = _data(trial.data_dir)
     return found
-
-
-@cache
-def _version() -> str:
-    return version("p2pnode")
 
 
 @cache

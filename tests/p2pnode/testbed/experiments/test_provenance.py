@@ -11,7 +11,7 @@ TRIAL = Trial("digits", "trimmed", 7, 1, 1)
 
 
 def key_in_a_new_run(trial):
-    for cached in (module._version, module._code, module._data):
+    for cached in (module._code, module._data):
         cached.cache_clear()
     return key_of(trial)
 
@@ -60,7 +60,7 @@ def test_other_data_and_other_versions_run_again_but_moved_data_do_not(tmp_path,
     assert keys[0] == keys[1]
     assert len(set(keys)) == 3
     before = key_in_a_new_run(TRIAL)
-    monkeypatch.setattr(module, "version", lambda _: "99.0")
+    monkeypatch.setattr(module, "__version__", "99.0")
     assert key_in_a_new_run(TRIAL) != before
 
 
