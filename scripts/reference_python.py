@@ -1,23 +1,24 @@
-"""Writes the page of the Python API from the signatures and docstrings of what `p2pnode` exports."""
+"""Writes the page of the Python API: its names and signatures from `public_api.txt`, and its text from docstrings."""
 
 import inspect
 import re
 import textwrap
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import is_dataclass
 
 import p2pnode
-
-_FIRST = ("attach", "Network", "shard", "fit", "fit_async", "Fitted", "Step", "EarlyStopping", "task")
-"""The order of the page. Other exports follow."""
+from scripts.public_api import Entry, name_in, resolve, sections
 
 _HEAD = """\
 # Python API
 
+This page lists the whole public API. **A name that it does not list is internal**, and may change in any release; see
+[what the version promises](releases.md#what-the-version-promises). The package `p2pnode` itself has the main names, and
+[further ones](#further-names) follow at the end. An unusable value raises `ConfigError`, or `ValueError` in `goodhart`;
+a wrong type may raise `TypeError`.
+
 `scripts/docs reference` writes this page from the code. Other pages show [`attach` and the callbacks for Trainer and
-Lightning](../tutorials/own-loop.md), and [`fit` and `task`](../how-to/own-model.md). `p2pnode.aggregation` applies
-[rules](rules.md) to tensors. The exceptions are in `p2pnode.errors`. An unusable value raises
-`ConfigError`, or `ValueError` in `goodhart`; a wrong type may raise `TypeError`."""
+Lightning](../tutorials/own-loop.md), and [`fit` and `task`](../how-to/own-model.md)."""
 
 _WITH_ERRORS = (p2pnode.attach, p2pnode.fit)
 """A caller handles the exceptions of these. The others raise only for a wrong argument, which the message names."""
@@ -29,35 +30,58 @@ _COLUMNS = 100
 
 def page() -> str:
     """Return the whole page as it must be committed."""
-    names = dict.fromkeys([*_FIRST, *(name for name in p2pnode.__all__ if not name.startswith("_"))])
+    return "\n\n".join(_blocks()) + "\n"
+
+
+def _blocks() -> Iterator[str]:
+    yield _HEAD
+    (_, exports), *further = sections().items()
     described: dict[str, str] = {}
-    return "\n\n".join([_HEAD, *(block for name in names for block in _export(name, described))]) + "\n"
+    for entry in exports:
+        yield from _export(entry, described)
+    yield "## Further names"
+    yield "The public members of a class are indented below it. Where it has no parentheses, you need not construct it."
+    for text, entries in further:
+        yield text
+        yield _code([line for entry in entries for line in _outline(entry)])
 
 
-def _export(name: str, described: dict[str, str]) -> Iterator[str]:
-    thing = getattr(p2pnode, name)
+def _export(entry: Entry, described: dict[str, str]) -> Iterator[str]:
+    name, thing = entry.path.removeprefix("p2pnode."), resolve(entry.path)
     yield f"## {name}"
-    if not is_dataclass(thing) and thing is not p2pnode.Network:  # users get these, and never make them
-        call = "await " * inspect.iscoroutinefunction(thing) + f"p2pnode.{name}{_signature(thing)}"
-        yield f"```text\n{textwrap.fill(call, _COLUMNS, subsequent_indent='    ')}\n```"
+    if "(" in entry.line and not is_dataclass(thing):  # users get the others, and never make them
+        yield _code([_wrapped(_call(entry.line), "", "    ")])
     yield from _docstring(name, described)
-    if inspect.isclass(thing) and (members := list(_members(thing))):
+    in_docstring = {key for keys, _ in _ITEM.findall(inspect.getdoc(thing) or "") for key in keys.split(", ")}
+    if members := [line for line in (*entry.attributes, *entry.methods) if line not in in_docstring]:
         yield "Members:"
-        yield "\n".join(members)
+        yield "\n".join(_member(thing, line) for line in members)
 
 
-def _members(owner: type) -> Iterator[str]:
-    for name, member in vars(owner).items():
-        if not name.startswith("_") and (isinstance(member, property) or inspect.isfunction(member)) and member.__doc__:
-            call = "" if isinstance(member, property) else _signature(member)
-            text = _SECTION.split(inspect.cleandoc(member.__doc__))[0]
-            yield f"- `{name}{call}`: {' '.join(text.split())}"
+def _member(owner: object, line: str) -> str:
+    member = getattr(owner, name_in(line), None)  # an attribute that the constructor sets has no docstring
+    text = _SECTION.split(inspect.getdoc(member) or "")[0] if member else ""
+    return f"- `{_call(line)}`: {' '.join(text.split())}".removesuffix(": ")
 
 
-def _signature(function: Callable[..., object]) -> str:
-    """Without `self` and types."""
-    parameters = inspect.signature(function).parameters.values()
-    return str(inspect.Signature([one.replace(annotation=one.empty) for one in parameters if one.name != "self"]))
+def _outline(entry: Entry) -> Iterator[str]:
+    yield _wrapped(_call(entry.line), "", "        ")
+    if entry.attributes:
+        yield _wrapped(" ".join(f".{name}" for name in entry.attributes), "    ", "    ")
+    yield from (f"    .{_call(line)}" for line in entry.methods)
+
+
+def _call(line: str) -> str:
+    """Returns a line of the list as users write the call."""
+    return re.sub(r"\(self\b(, )?", "(", line).replace("async ", "await ")
+
+
+def _wrapped(text: str, first: str, further: str) -> str:
+    return textwrap.fill(text, _COLUMNS, initial_indent=first, subsequent_indent=further)
+
+
+def _code(lines: list[str]) -> str:
+    return "\n".join(["```text", *lines, "```"])
 
 
 def _docstring(name: str, described: dict[str, str]) -> Iterator[str]:
