@@ -116,7 +116,7 @@ def gather_random_layouts(seeds):
         torch.manual_seed(seed)
         gathering.PIECE = draw.choice([1, 7, 2**20])
         for _ in range(3):
-            shape, mesh = [draw.randint(1, 7) for _ in range(draw.randint(0, 3))], draw.choice(meshes)
+            shape, mesh = [draw.randint(0, 7) for _ in range(draw.randint(0, 3))], draw.choice(meshes)
             placements = [draw.choice([Replicate(), *map(Shard, range(len(shape)))]) for _ in mesh.shape]
             wholes.append(torch.randn(shape).to(draw.choice([torch.float32, torch.bfloat16, torch.float64])))
             spread = distribute_tensor(wholes[-1].clone(), mesh, placements, src_data_rank=None)
@@ -137,8 +137,9 @@ def gather_random_layouts(seeds):
         ranks.tensors(live.changing)
         assert all(map(live.as_parameters(vector).matches, range(3))), seed
         for weight, values in zip(model, vector.split([each.numel() for each in model]), strict=True):
-            whole = weight.full_tensor() if is_sharded(weight) else weight
-            assert whole.flatten().equal(values.to(whole.dtype)), seed
+            if weight.numel():  # Torch cannot gather every tensor without elements.
+                whole = weight.full_tensor() if is_sharded(weight) else weight
+                assert whole.flatten().equal(values.to(whole.dtype)), seed
 
 
 def validate_undeclared(home):

@@ -60,6 +60,9 @@ class Observer:
     It changes neither the model nor an optimizer. Only `read` waits for a GPU. An optimizer whose second moment it
     cannot read, such as SGD, costs nothing after the first round.
 
+    A tensor without elements has no sizes. A process whose shard of a tensor is empty adds nothing to that tensor's
+    sizes, and does not watch it for writes. So the reading of a sharded model has the sizes of the unsharded one.
+
     Args:
         parameters: the exchanged parameters, in the order of the flat vector.
         memory: the tensor that holds each parameter's values for the whole run. By default, that is the parameter.
@@ -186,6 +189,7 @@ class Observer:
             held = [
                 (self._indices[each], group, local(each) if self._memory is None else self._memory[each])
                 for each, group in self._held(optimizer)
+                if local(each).numel()
             ]
             watches = _Watches(held)
             replaced = [key for key, each in self._watches.items() if not each.indices.isdisjoint(watches.indices)]

@@ -72,7 +72,8 @@ def unlike_statistics(module: nn.Module, layers: Collection[nn.Module], own: Ten
     spread, variance = spread + _EPSILON, variance + _EPSILON
     squares = (mean - centre).square() / spread + ((variance / spread).sqrt() - 1).square()
     sizes = [len(layer.get_buffer("running_mean")) for layer in layers]
-    shifts = dict(zip(layers, (float(part.mean().sqrt()) for part in squares.split_with_sizes(sizes)), strict=True))
+    parts = zip(layers, squares.split_with_sizes(sizes), strict=True)
+    shifts = {layer: float(part.mean().sqrt()) for layer, part in parts if len(part)}
     if not any(shift > _SHIFT_MAX for shift in shifts.values()):
         return None
     names = {layer: name for name, layer in module.named_modules() if layer in shifts}

@@ -25,9 +25,8 @@ from tests.sharded_loops import (
 
 def network(folder, script, nodes=2, **settings):
     model, personal = replace(script, mesh=(), checkpointed=False).model(), script.options.get("personal")
-    return homes_for(
-        model, folder, nodes, personal=personal, **{"codec": "float32", "patience": PATIENCE_S, **settings}
-    )
+    usual = {"codec": "float32", "patience": PATIENCE_S, "gradient_weighting": True}
+    return homes_for(model, folder, nodes, personal=personal, **usual | settings)
 
 
 def beside_a_plain_site(folder, script, **settings):

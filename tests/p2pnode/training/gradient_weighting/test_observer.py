@@ -5,12 +5,16 @@ from functools import partial
 import numpy as np
 import pytest
 import torch
-from torch import nn, optim
+from torch import distributed, nn, optim
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.tensor import Replicate, Shard, distribute_tensor
+from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from p2pnode.training.gradient_weighting import writes
 from p2pnode.training.gradient_weighting.observer import Observer
 from p2pnode.training.gradient_weighting.sizes import CODES_PER_OCTAVE, UNSTATED, SizeFormat
 from p2pnode.training.gradient_weighting.writes import sample_of
+from p2pnode.training.parameters.sharded import box_of, local
 
 
 class Site:
@@ -209,3 +213,83 @@ def test_weights_that_are_swapped_and_restored_for_a_validation_are_not_written(
         own = site.weights[0].clone()
         site.weights[0].zero_().copy_(own)
     assert site.round().written == [False, False]
+
+
+def reading_of(weights, gradients, written, add_up=lambda _: None, **options):
+    """Adam takes one step, and the script then writes one tensor."""
+    observer, optimizer = Observer(weights, **options), optim.Adam(weights)
+    observer.follow(optimizer)
+    for weight, gradient in zip(weights, gradients, strict=True):
+        weight.grad = gradient
+    observer.before_step(optimizer)
+    optimizer.step()
+    observer.after_step(optimizer)
+    local(weights[written]).add_(1)
+    return observer.read(add_up)
+
+
+@pytest.mark.parametrize("empty", [(0,), (0, 3), (3, 0), (2, 0, 3)], ids=str)
+def test_tensor_without_elements_is_unstated_and_leaves_the_other_sizes_as_they_are(empty):
+    def read(*shapes, written):
+        weights = [nn.Parameter(torch.ones(shape)) for shape in shapes]
+        reading = reading_of(weights, [each.detach().cumsum(0) for each in weights], written)
+        return reading.sizes.tolist(), reading.written
+
+    sizes, _ = read((3, 2), written=0)
+    assert read(empty, (3, 2), empty, written=1) == ([UNSTATED, *sizes, UNSTATED], [False, True, False])
+    assert read(empty, empty, written=1) == ([UNSTATED] * 2, [False] * 2)
+
+
+@pytest.fixture(scope="module")
+def places():
+    """Maps the shape of a mesh of four ranks to four such meshes, which have this process at each place once."""
+    distributed.init_process_group("fake", store=FakeStore(), rank=0, world_size=4)
+    yield {
+        shape: [DeviceMesh("cpu", torch.arange(4).roll(place).view(shape)) for place in range(4)]
+        for shape in ((4,), (2, 2))
+    }
+    distributed.destroy_process_group()
+
+
+def assert_reads_as_unsharded(meshes, shapes, placements, written):
+    draws, total = torch.Generator().manual_seed(0), []
+    values, gradients = ([torch.randn(shape, generator=draws) for shape in shapes] for _ in range(2))
+    expected = reading_of([nn.Parameter(each.clone()) for each in values], gradients, written)
+    assert expected.written == [index == written and each.numel() > 0 for index, each in enumerate(values)]
+
+    def add_up(numbers):
+        total.append(numbers.copy())
+        numbers[:] = sum(total)
+
+    for mesh in meshes:  # The last rank gets the sum over all.
+        weights, slopes = (
+            [
+                distribute_tensor(each.clone(), mesh, placed, src_data_rank=None)
+                for each, placed in zip(tensors, placements, strict=True)
+            ]
+            for tensors in (values, gradients)
+        )
+        own_box = partial(box_of, place=mesh.get_coordinate())
+        found = reading_of([nn.Parameter(each) for each in weights], slopes, written, add_up, own_box=own_box)
+    assert (found.sizes.tolist(), found.written) == (expected.sizes.tolist(), expected.written)
+
+
+@pytest.mark.parametrize(
+    "shapes",
+    [
+        pytest.param([(1, 5), (6, 2)], id="matrix of one row"),
+        pytest.param([(1,), (8,)], id="empty shard before a written tensor"),
+        pytest.param([(8,), (1,)], id="empty shard at the end"),
+        pytest.param([(1, 5), (2,)], id="ranks without any weight"),
+    ],
+)
+def test_model_with_empty_shards_has_the_sizes_and_writes_of_the_unsharded_one(places, shapes):
+    assert_reads_as_unsharded(places[4,], shapes, [[Shard(0)]] * 2, written=1)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_any_layout_has_the_sizes_and_writes_of_the_unsharded_model(places, seed):
+    draw = random.Random(seed)
+    mesh, shapes = draw.choice(list(places)), [draw.choices([0, 1, 1, 2, 3, 5], k=draw.randint(0, 3)) for _ in range(3)]
+    placements = [[draw.choice([Replicate(), *map(Shard, range(len(shape)))]) for _ in mesh] for shape in shapes]
+    assert_reads_as_unsharded(places[mesh], shapes, placements, draw.randrange(3))

@@ -4,7 +4,12 @@ from torch import nn
 from torch.nn import functional
 
 from p2pnode.training.parameters.flat_model import FlatModel
-from p2pnode.training.parameters.normalisation import norm_layers, recomputed_norm_stats
+from p2pnode.training.parameters.normalisation import (
+    norm_layers,
+    recomputed_norm_stats,
+    running_statistics,
+    unlike_statistics,
+)
 from p2pnode.training.parameters.weights import fingerprint
 
 CPU = torch.device("cpu")
@@ -91,3 +96,9 @@ def test_instance_norm_gets_running_statistics():
             norm(batch)
     assert torch.allclose(norm.running_mean, batches.mean((0, 1, 3)), atol=1e-4)
     assert torch.allclose(norm.running_var, batches.var(3).mean((0, 1)), atol=1e-3)
+
+
+def test_layer_without_channels_is_not_blamed_for_unlike_statistics():
+    module = nn.Sequential(nn.BatchNorm1d(0), nn.BatchNorm1d(2))
+    own = running_statistics(layers := list(module))
+    assert unlike_statistics(module, layers, own, own + 3) == unlike_statistics(module, layers[1:], own, own + 3)
