@@ -139,9 +139,8 @@ def attach(
     attached = None if counted is None else weakref.ref(counted)
     if environment.PROBE in os.environ:
         probe = partial(Probe, place, live, int(os.environ[environment.PROBE]), steps, shown, stopping)
-        return Network(
-            AttachSession(live, attached, place, probe, options._replace(evaluate=None)), counted, StoppingOptions()
-        )
+        session = AttachSession(live, attached, place, lambda _: probe(), options._replace(evaluate=None))
+        return Network(session, counted, StoppingOptions())
     node = partial(NodeThread, place, live, steps, samples, console, shown)
     return Network(AttachSession(live, attached, place, node, options), counted, stopping)
 
@@ -154,7 +153,7 @@ class Network:
 
     def __init__(self, exchange: AttachSession, optimizer: Optimizer | None, stopping: StoppingOptions) -> None:
         self._exchange, self._optimizer, self._stopping = exchange, optimizer, stopping
-        self._entered = False
+        self._entered, self._restored_steps = False, 0
         if optimizer is not None:
             refuse_next_step(optimizer)
 
@@ -352,8 +351,7 @@ class Network:
             ConfigError: An optimizer has parameters outside the model. Since this check comes before entering, the
                 command that creates a network from the script refuses it too.
         """
-        self._exchange.model.entry, self._stopping = entry, stopping
-        self._exchange.restored_steps = restored_steps
+        self._exchange.model.entry, self._stopping, self._restored_steps = entry, stopping, restored_steps
         # A validation may have left gathered weights in the place of the shards.
         self._exchange.model.shards.reshard()
         for optimizer in optimizers:
@@ -369,7 +367,7 @@ class Network:
         if self._optimizer is not None:
             allow_steps(self._optimizer)
         self._entered = True
-        self._exchange.enter()
+        self._exchange.enter(self._restored_steps)
         # Only a weak reference stays, so the checks can see when the script drops its optimizer for another.
         self._optimizer = None
         for warning in self._stopping.unmet(keeps_best=self.keeps_best, stops_early=self.stops_early):

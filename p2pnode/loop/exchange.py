@@ -58,21 +58,20 @@ class AttachSession:
     """Connects a script's model and optimizer to the network for the time of one `with` block of `attach`.
 
     Every process (rank) of the script has one and makes the same calls. Only rank 0 has a real backend, such as a node.
-    The other ranks copy its position and its weights.
+    The other ranks copy its position and its weights. `make_backend` builds it from the `restored_steps` of `enter`.
 
     Attributes:
-        backend: This is the node or the probe at rank 0. It does nothing at other ranks, and before `enter`.
-        position: It says how far the network has come, and is the same at all ranks.
-        swapper: It gives the model the common weights for a validation, and takes them back.
-        changes: It detects what the script has done to the weights since the last round.
-        inside: This is True while the block runs.
-        will_ask: This is True if the script has read `network.finished`, and was last told to go on. It will probably
-            ask again, so it may complete its epoch without a warning.
-        restored_steps: A trainer's callback sets this before `enter`; see `Backend.restored_steps`.
+        backend: The node or the probe at rank 0. It does nothing at other ranks, and before `enter`.
+        position: The network's progress, which is the same at all ranks.
+        swapper: Gives the model the common weights for a validation, and takes them back.
+        changes: Detects what the script has done to the weights since the last round.
+        inside: Whether the block is running.
+        will_ask: Whether the script has read `network.finished`, and was last told to go on. It will probably ask
+            again, so it may complete its epoch without a warning.
     """
 
     def __init__(
-        self, model: LiveModel, attached: Attached, home: Home, make_backend: Callable[[], Backend], options: Options
+        self, model: LiveModel, attached: Attached, home: Home, make_backend: Callable[[int], Backend], options: Options
     ) -> None:
         self.model, self.attached, self._home, self._options = model, attached, home, options
         self.backend, self._make_backend, self._termination = Backend(), make_backend, Termination()
@@ -82,15 +81,16 @@ class AttachSession:
         )
         self.scaler: Scaler | None = None
         self.inside = self.will_ask = self.scaler_used = self._stepped = False
-        self.restored_steps = 0
         self._first_step, self._advanced_at = True, 0.0
         self._refusal: ConfigError | None = None
         self._observer: Observer | None = None
         self._unread: Mapping[str, SupportsFloat] | None = None
 
-    def enter(self) -> None:
-        """Starts the node, gives the model the network's weights, and installs the hooks that count the script's
-        steps.
+    def enter(self, restored_steps: int = 0) -> None:
+        """Starts the node, gives the model the network's weights, and installs the hooks that count the steps.
+
+        Args:
+            restored_steps: The number of optimizer steps that a trainer has restored from its checkpoint.
         """
         model, options, home = self.model, self._options, self._home
         with ExitStack() as cleanup:
@@ -99,7 +99,7 @@ class AttachSession:
             cleanup.callback(self._termination.close)
             cleanup.callback(self._stop_unless_finished)
             with model.settled(), thawed(model, options.unfreeze, home, ranks):
-                self._advance(self._open_backend)
+                self._advance(partial(self._open_backend, restored_steps))
                 backend, brought = self.backend, checksum(model.exchanged)
                 self.evaluator = Evaluator(options.evaluate, model, ranks, backend.warn)
                 with copies.following(model.module, options.copied, home, backend, ranks, model.entry):
@@ -232,8 +232,7 @@ class AttachSession:
             )
 
     def _advance(self, work: Callable[[], Position], *, whole: bool = False) -> None:
-        """Runs a call of the backend at rank 0, and then gives all ranks the position that it returns and its new
-        weights.
+        """Calls the backend at rank 0, and then gives all ranks the returned position and the new weights.
 
         While they wait, the other ranks evaluate the model or serve their shards whenever rank 0 asks.
 
@@ -288,10 +287,9 @@ class AttachSession:
         for check in self._checks:
             check.after_round()
 
-    def _open_backend(self) -> Position:
+    def _open_backend(self, restored_steps: int) -> Position:
         """Creates the real backend at rank 0, and returns a position that lets all ranks go on."""
-        self.backend = self._make_backend() if self._ranks.leads else self.backend
-        self.backend.restored_steps = self.restored_steps
+        self.backend = self._make_backend(restored_steps) if self._ranks.leads else self.backend
         return Position(State.TRAINS, written=False)
 
     def _other(self, optimizer: Optimizer) -> None:

@@ -88,8 +88,6 @@ class Backend:
     """The result of the run. It is None until the network has finished."""
     keeps_common = False
     """This is True if the vector that `common` returns stays available and unchanged until the next `exchange`."""
-    restored_steps = 0
-    """A trainer has restored this many optimizer steps from its checkpoint, and plans only those after them."""
 
     def start(self, evaluate: Callable[[int, bool], Score | None] | None) -> Position:
         """Starts the backend, gives the model the network's weights, and returns the position at which the loop begins.
@@ -120,7 +118,10 @@ class Backend:
         return False
 
     def take_reading(self, reading: "Reading") -> None:
-        """Takes the gradient sizes and the written tensors of the round that has just ended, before `exchange`."""
+        """Takes the gradient sizes and the written tensors of the round that has just ended, before `exchange`.
+
+        The model must just have passed `LiveModel.require_same_parameters`, which the backend then does not repeat.
+        """
 
     def exchange(self, *, trains: bool) -> Position:
         """Gives the node the round's update, or writes the round's outcome into the model, or does both.

@@ -241,7 +241,8 @@ class LoopLearner:
             taken, self.taken, self.stepped = self.taken, 0, False
             reading, self.reading = self.reading, None
             self.before_gradient()
-            self._model.require_same_parameters()
+            if reading is None:  # The loop has checked the model before it took a reading.
+                self._model.require_same_parameters()
             scaling = None if self._weighting is None else self._weighting.factors(t, reading)
             if self._steps_ahead:
                 self._progress.mark(self.exchanged, t)

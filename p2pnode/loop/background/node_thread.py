@@ -79,7 +79,7 @@ class NodeThread(Backend):
     """Runs a real member's node in a background thread, as the `Backend` of a training loop.
 
     It holds the lock of the node's folder from `start` until it is stopped. The arguments mean the same as those of
-    `attach`.
+    `attach`. A trainer that has restored `restored_steps` from its checkpoint plans only the `steps` after them.
 
     Raises:
         ConfigError: The node's folder is invalid, or a training loop cannot join its network.
@@ -93,9 +93,11 @@ class NodeThread(Backend):
         samples: int | None,
         console: Console | None,
         data: LoopData | None,
+        restored_steps: int = 0,
     ) -> None:
         self._scores: Scoreboard | None = None
-        self._home, self._model, self._steps, self._samples, self._console = home, model, steps, samples, console
+        self._home, self._model, self._samples, self._console = home, model, samples, console
+        self._steps, self._restored_steps = steps, restored_steps
         self._config = NodeConfig.load(home.config)
         self._genesis = load_genesis(home, self._config)
         require_loop_network(self._genesis, home)
@@ -150,7 +152,7 @@ class NodeThread(Backend):
         self._expected = min(self._steps or 0, left)
         for warning in (
             *start_warnings.about_schedule(
-                position, self._steps, left, self._model.entry, restored=bool(self.restored_steps)
+                position, self._steps, left, self._model.entry, restored=bool(self._restored_steps)
             ),
             *start_warnings.about_settings(self._genesis, config, home.config, self._samples),
             *unattended_runs(home, self._genesis),
@@ -382,7 +384,7 @@ class NodeThread(Backend):
         self._genesis = load_genesis(self._home, self._config)
         self._learner.local_steps = self._config.local_steps or self._genesis.resolved_recipe.local_steps
         self._steps_per_round, self._learner.next_steps = (
-            StepsPerRound.of(self._genesis, self._config, self._steps, self.restored_steps),
+            StepsPerRound.of(self._genesis, self._config, self._steps, self._restored_steps),
             None,
         )
         loop = asyncio.get_running_loop()

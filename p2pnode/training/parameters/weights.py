@@ -445,8 +445,7 @@ def read(path: Path, *, as_stored: bool = False) -> tuple[dict[str, Tensor], dic
     """Reads a safetensors file, and returns its tensors by name and its metadata.
 
     If the file leaves out frozen weights, their digest is added to the tensors under the name `BASE`, unless
-    `as_stored`
-    is true.
+    `as_stored` is true.
 
     Raises:
         ConfigError: The file is missing or damaged, or a newer release wrote it.
@@ -655,16 +654,13 @@ def _weights(module: nn.Module) -> dict[str, Tensor]:
 
 
 def _unsaved(module: nn.Module) -> dict[str, Tensor]:
-    """Returns the tensors that a model's layers hold outside its `state_dict`, by the names that they get in a weights
-    file.
+    """Returns the tensors that a model's layers hold outside its `state_dict`, by their names in a weights file.
 
     These are non-persistent buffers, tensor attributes, and writeable NumPy arrays of booleans, signed integers or
-    floats.
-    The returned tensors share their memory with the originals.
+    floats. The returned tensors share their memory with the originals.
 
     Some values cannot be written back in place: tensors that are not dense, arrays with negative strides, and tensors
-    in a
-    layer's extra state. Each site keeps its own, and the result has only their digests, under names that contain
+    in a layer's extra state. Each site keeps its own, and the result has only their digests, under names that contain
     `KEPT`.
     """
     found = {}

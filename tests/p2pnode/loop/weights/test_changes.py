@@ -153,3 +153,17 @@ def test_held_out_samples_of_a_loader_do_not_count(tmp_path):
     (x := torch.randn(9, 4))[0] = torch.nan
     loader = DataLoader(TensorDataset(x, x), sampler=SubsetRandomSampler([1, 4, 5]))
     assert loop.run(home, data=loader).result.samples.trains_on == 3
+
+
+@pytest.mark.parametrize("weighs", [False, True])
+def test_layout_that_changes_in_a_round_is_refused_at_its_end(tmp_path, weighs):
+    [home] = homes_for(model := a_model(), tmp_path, gradient_weighting=weighs)
+    loop = Loop(model)
+
+    def extend():
+        loop.train(3).model.register_buffer("new", torch.ones(1))
+        loop.train()
+        pytest.fail("the round has ended")
+
+    with raises("model.layout-changed"), loop.attach(home):
+        extend()
