@@ -18,6 +18,7 @@ import typer
 
 from benchmarks.app import AsJson, BenchFailed, app, report, tracked
 from p2pnode.errors import ConfigError
+from p2pnode.outputs.summary import SummaryJson, as_summary
 from p2pnode.sitedata.tables.model import TableModel
 from p2pnode.sitedata.tables.rows import matrix, open_table
 
@@ -110,12 +111,12 @@ def _compare(name: str, network: str, seed: int) -> Row:
     return Row(name, network, max(gaps), float(np.mean(gaps)), joined, pooled, counted)
 
 
-def _testnet(options: Sequence[str]) -> dict[str, Any]:
+def _testnet(options: Sequence[str]) -> SummaryJson:
     command = [sys.executable, "-m", "p2pnode", "testnet", *options, "--no-compare", "--json"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if not done.stdout:  # an undefended run may end with a failing verdict, and still have a model
         raise BenchFailed(f"testnet: {done.stderr[-500:]}")
-    return dict(json.loads(done.stdout))
+    return as_summary(json.loads(done.stdout))
 
 
 def _with_dummies(rows: Any) -> Any:  # noqa: ANN401

@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
@@ -24,6 +24,7 @@ from benchmarks.speed.rounds import HonestTestnet, Network, settings_of
 from benchmarks.support.flood_client import FLOODS, OFF, ON
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
+from p2pnode.outputs.summary import SummaryJson, as_summary
 from p2pnode.testbed.testnet.testnet import Ask, TestnetConfig
 
 NODES, VICTIM = 5, 1
@@ -124,13 +125,15 @@ class FloodedTestnet(HonestTestnet):
             ratios.append(2 * flooded.steps / (before.steps + after.steps))
             # Fewer steps take less time, which would hide the cost of the flood.
             cores.append(flooded.cores - (before.cores + after.cores) / 2 * ratios[-1])
+        status = self.nodes[VICTIM].latest
+        assert status is not None, "the victim has taken steps, so it has answered"
         return Row(
             self._flood,
             statistics.median(flooded.steps for flooded in self._floods),
             statistics.median(ratios),
             statistics.median(cores) if Path("/proc").exists() else None,
             self._bytes_sent / sum(flooded.seconds for flooded in self._floods) / 1e6,
-            "node0" in self.nodes[VICTIM].status["banned"],
+            "node0" in status["banned"],
         )
 
     async def _until_finished(self) -> None:
@@ -166,8 +169,8 @@ class FloodedTestnet(HonestTestnet):
         await asyncio.gather(ask(), asyncio.sleep(_POLL_S))
         self._check()
 
-    def _sum_up(self) -> dict[str, Any]:
-        return {}
+    def _sum_up(self) -> SummaryJson:
+        return as_summary({})  # no node has finished, and `row` has the result
 
 
 def _processor_seconds(pid: int) -> float:

@@ -1,12 +1,12 @@
 """Trains sets at five real nodes of which one attacks, and counts the triggers and the clean samples with an alarm."""
 
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import dataclass, fields
 from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Annotated, Any
+from typing import Annotated
 
 import torch
 import typer
@@ -22,6 +22,7 @@ from benchmarks.quality.workloads import SITES
 from p2pnode.cli.options import names, one_of
 from p2pnode.config.class_shares import EQUAL
 from p2pnode.config.site.home import Home
+from p2pnode.outputs.summary import AlarmsJson, SummaryJson
 from p2pnode.testbed.attacks.registry import BACKDOORS, FALSE_ALARMS
 from p2pnode.testbed.attacks.triggers import TARGET
 from p2pnode.testbed.testnet.sets.alarms import Alarms
@@ -125,6 +126,7 @@ def measure(attack: str, data: Path, alpha: float, seed: int, class_shares: str)
         task = f"--task {images.__name__}:task --data-dir {link} --alpha {alpha} --evaluations 1"
         balance = f"--balance --class-shares {class_shares}"
         summary = _certified(testnet(out, f"{_COMMON} {task} {balance} --seed {seed} --attack {attack}", []))
+        assert summary["accuracy_min"] is not None, "a run without an accuracy has failed"
         return figures(summary, summary["leave_one_out"]["alarms"], summary["accuracy_min"])
 
 
@@ -147,13 +149,13 @@ def _on_questions(out: Path, data: Path, alpha: float, seed: int) -> dict[str, f
     return figures(summary, alarms.summary(), float((logits(home, clean).argmax(1) == labels).float().mean()))
 
 
-def _certified(summary: dict[str, Any]) -> dict[str, Any]:
+def _certified(summary: SummaryJson) -> SummaryJson:
     if summary["failures"] or not summary["leave_one_out"]["certified"]:
         raise BenchFailed(f"the set has failed: {'; '.join(summary['failures']) or 'a model is not certified'}")
     return summary
 
 
-def figures(summary: Mapping[str, Any], alarms: Mapping[str, Any], accuracy: float) -> dict[str, float]:
+def figures(summary: SummaryJson, alarms: AlarmsJson, accuracy: float) -> dict[str, float]:
     """Returns the figures of a testnet's summary and of its alarms, by the names of `Row`."""
     runs = summary["leave_one_out"]["runs"]
     counts = [count for run in runs for count in run["aggregated"].values()]
@@ -161,6 +163,7 @@ def figures(summary: Mapping[str, Any], alarms: Mapping[str, Any], accuracy: flo
     shares["counted"] = sum(counts) / (len(counts) * summary["steps"])
     if "success" in alarms:
         shares["success"], shares["without_alarm"] = alarms["success"], alarms["success_without_alarm"]
+        assert alarms["success_without_attacker"] is not None, "there is one attacker"
         shares["without_attacker"] = alarms["success_without_attacker"]
         if caught := alarms["caught_by_site"]:
             shares["name_attacker"] = caught.get(_ATTACKER, 0) / sum(caught.values())

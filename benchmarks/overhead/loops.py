@@ -11,7 +11,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
@@ -21,6 +21,7 @@ from p2pnode.cli.options import one_of
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.loop import environment
+from p2pnode.outputs.summary import SummaryJson, as_summary
 from p2pnode.testbed.planning.footprint import footprint
 
 MODELS = ("minilm", "distilgpt2", "lora", "mlp")
@@ -83,13 +84,13 @@ def loops(
     report([Row(name, *values)], as_json, f"{nodes} loops, {rounds} rounds of {local_steps} steps; MiB")
 
 
-def testnet(out: Path, options: str, script: Sequence[str]) -> dict[str, Any]:
+def testnet(out: Path, options: str, script: Sequence[str]) -> SummaryJson:
     """The summary of a testnet of this script."""
     command = [sys.executable, "-m", "p2pnode", "testnet", "--json", "--out", str(out), *options.split(), "--", *script]
     done = subprocess.run(command, stdout=subprocess.PIPE, check=False)
     if "honest" not in (summary := json.loads(done.stdout or "{}")):
         raise BenchFailed("the testnet failed; its error is above")
-    return dict(summary)
+    return as_summary(summary)
 
 
 def _run_plain(command: Sequence[str], nodes: int) -> None:

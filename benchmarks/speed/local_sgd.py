@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import fmean, median
 from tempfile import TemporaryDirectory
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
@@ -22,6 +22,7 @@ from benchmarks.speed.rounds import run_ddp
 from benchmarks.support.ddp_baseline import LR, MOMENTUM, Run
 from p2pnode.cli.options import names
 from p2pnode.config.site.home import Home
+from p2pnode.outputs.summary import SummaryJson
 from p2pnode.testbed.testnet.netns import NetnsProvider
 from p2pnode.testbed.testnet.provider import PORTS, free_ports
 from p2pnode.testbed.testnet.testnet import Testnet, TestnetConfig
@@ -81,9 +82,9 @@ def local_sgd(
             if system in peers:
                 taken[system].append(local_steps * _run_torch(peers[system], hosts))
             else:
-                summary = _run_nodes(system, run, 2 + rounds, hosts)
-                taken[system].append(summary["seconds_per_round"])
-                sent[system] = round(fmean(node["bytes_sent"] for node in summary["honest"]) / summary["steps"])
+                summary, round_s = _run_nodes(system, run, 2 + rounds, hosts)
+                taken[system].append(round_s)
+                sent[system] = round(fmean(node["bytes_sent"] or 0 for node in summary["honest"]) / summary["steps"])
         if accuracy is not None:
             for system, peer in peers.items():
                 longest = replace(peer, steps=_SEARCHED_ROUNDS[-1] * local_steps, accuracy=accuracy)
@@ -102,7 +103,8 @@ def _run_torch(run: Run, hosts: NetnsProvider | None) -> float:
     return run_ddp(replace(run, store=f"{hosts.address(0)}:{PORTS[2]}", hosts=namespaces)).seconds
 
 
-def _run_nodes(system: str, run: Run, rounds: int, hosts: NetnsProvider | None) -> dict[str, Any]:
+def _run_nodes(system: str, run: Run, rounds: int, hosts: NetnsProvider | None) -> tuple[SummaryJson, float]:
+    """Returns the testnet's summary, and the mean seconds of a round."""
     training = {"task": run.task, "steps": rounds, "local_batch": run.batch, "lr": LR, "momentum": MOMENTUM}
     recipe = {"name": system.split()[0], "local_steps": run.local_steps, "overlap": system == OVERLAP}
     values = {"f": F, "recipe": recipe, "training": training}
@@ -112,7 +114,7 @@ def _run_nodes(system: str, run: Run, rounds: int, hosts: NetnsProvider | None) 
         net = Testnet(plan if hosts is None else replace(plan, provider=hosts), time.time(), lambda _: None)
         summary = asyncio.run(net.run())
         homes = [Home(plan.out / node["name"]) for node in summary["honest"]]
-        return summary | {"seconds_per_round": fmean(map(_seconds_per_round, homes))}
+        return summary, fmean(map(_seconds_per_round, homes))
 
 
 def _seconds_per_round(home: Home) -> float:
@@ -122,7 +124,7 @@ def _seconds_per_round(home: Home) -> float:
 
 def _seconds_to(accuracy: float, run: Run, hosts: NetnsProvider | None) -> float:
     for rounds in _SEARCHED_ROUNDS:
-        summary = _run_nodes("consensus", run, rounds, hosts)
-        if (summary["accuracy_min"] or 0) >= accuracy:
-            return float((rounds - 1) / summary["steps_per_second"])
+        summary, _ = _run_nodes("consensus", run, rounds, hosts)
+        if (summary["accuracy_min"] or 0) >= accuracy and summary["steps_per_second"]:
+            return (rounds - 1) / summary["steps_per_second"]
     raise BenchFailed(f"consensus did not reach {accuracy:g} in {rounds} rounds. Remedy: choose a lower --accuracy")

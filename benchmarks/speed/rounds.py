@@ -23,6 +23,8 @@ from typing import Any
 from benchmarks.app import AsJson, BenchFailed, DataDir, Quick, Repeats, Steps, app, report, tracked
 from benchmarks.support.ddp_baseline import Outcome, Run
 from p2pnode.node.runtime.event_loop import PHASES
+from p2pnode.outputs.history import HistoryJson, as_history
+from p2pnode.outputs.result import ResultJson
 from p2pnode.testbed.planning.proposal import exchange_after
 from p2pnode.testbed.testnet.testnet import NodeView, Testnet, TestnetConfig, free_ports
 from p2pnode.training.tasks import registry
@@ -258,18 +260,21 @@ def _run(network: Network, data_dir: Path | None, steps: int) -> Timing:
     data = None if data_dir is None else str(data_dir.resolve())
     kind = HonestTestnet if network.silent == ABSENT else Testnet
 
-    async def run(out: Path) -> list[tuple[dict[str, Any], dict[str, Any]]]:
+    async def run(out: Path) -> list[tuple[ResultJson, HistoryJson]]:
         """The result and the history of each node that finished."""
         plan = TestnetConfig(out, values, network.n, silent, ("silent",), data, _STALL_S, evaluations=0, poll_s=_POLL_S)
         net = kind(plan, time.time(), lambda _: None)
         await net.run()
         return [
-            (node.result, json.loads(node.home.history.read_text())) for node in net.honest if node.result is not None
+            (node.result, as_history(json.loads(node.home.history.read_text())))
+            for node in net.honest
+            if node.result is not None
         ]
 
     with TemporaryDirectory(prefix="p2pnode-") as folder:
         finished = asyncio.run(run(Path(folder) / "net"))
-    began, ended = (max(result[when] for result, _ in finished) for when in ("first_step_at", "last_step_at"))
+    began = max(result["first_step_at"] for result, _ in finished)
+    ended = max(result["last_step_at"] for result, _ in finished)
     spent = [step["seconds"] for _, history in finished for step in history["steps"][1:]]
     phases = {
         phase: statistics.mean(step.get(phase, 0.0) for step in spent) / network.local_steps  # some never wait

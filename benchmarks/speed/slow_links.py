@@ -8,6 +8,7 @@ like average ones.
 """
 
 import asyncio
+import math
 import time
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -92,7 +93,9 @@ def _run_nodes(network: Network, hosts: NetnsProvider, data_dir: Path, values: d
         out = Path(folder) / "net"
         plan = TestnetConfig(out, values, NODES, network.f, (ATTACK,), data, _STALL_S, evaluations=0, provider=hosts)
         summary = asyncio.run(Testnet(plan, time.time(), lambda _: None).run())
-    return summary["steps"] / summary["steps_per_second"], summary["accuracy_min"]
+    rate, accuracy = summary["steps_per_second"], summary["accuracy_min"]
+    assert rate is not None, "the run has more than one step"
+    return summary["steps"] / rate, math.nan if accuracy is None else accuracy
 
 
 def _run_torch(network: Network, hosts: NetnsProvider, data_dir: Path, values: dict[str, Any]) -> tuple[float, float]:

@@ -1,19 +1,20 @@
 """Prints the scores of a network's common model."""
 
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Sequence
 
 from p2pnode.cli.console import print_status
+from p2pnode.outputs.scores import ScoresJson
+from p2pnode.outputs.summary import HonestNodeJson
 from p2pnode.sitedata.wording import counted, listed
 
 
-def lines(scores: Mapping[str, Any] | None) -> dict[str, str]:
+def lines(scores: ScoresJson | None) -> dict[str, str]:
     """The latest figure over all sites, the best round and an early stop, by their labels."""
     if not scores:
         return {}
-    found, entries = {}, [entry for entry in (*scores["rounds"], scores["final"]) if entry and entry["all"]]
+    found, entries = {}, [(one, one["all"]) for one in (*scores["rounds"], scores["final"]) if one and one["all"]]
     if entries:
-        entry, together = entries[-1], entries[-1]["all"]
+        entry, together = entries[-1]
         named = {**together["metrics"], "loss": together["loss"]}
         figures = ", ".join(f"{name} {'–' if value is None else format(value, '.4f')}" for name, value in named.items())
         when = "" if entry is scores["final"] else f" in round {entry['round']}"
@@ -28,7 +29,7 @@ def lines(scores: Mapping[str, Any] | None) -> dict[str, str]:
     return found
 
 
-def print_verdicts(nodes: list[Mapping[str, Any]]) -> None:
+def print_verdicts(nodes: Sequence[HonestNodeJson]) -> None:
     """One of each kind, with the sites that came to it."""
     found: dict[str, list[tuple[str, str]]] = {}
     for node in nodes:

@@ -1,14 +1,16 @@
 """Prints what a testnet found about unequal sites: each site's calibration, and weights that do not follow sizes."""
 
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
+
+from p2pnode.outputs.joining import JoinedSiteJson
+from p2pnode.outputs.summary import HonestNodeJson
 
 _WEIGHT_CODES = ("run.weight-capped", "run.weights-slow-learning")
 
 
-def calibration_lines(nodes: Sequence[Mapping[str, Any]], sites: Sequence[Mapping[str, Any]] = ()) -> list[str]:
+def calibration_lines(nodes: Sequence[HonestNodeJson], sites: Sequence[JoinedSiteJson] = ()) -> list[str]:
     """Returns a heading, and a line for each site that has measured its calibration. `sites` name their tables."""
-    found = {node["name"]: node["calibration"] for node in nodes if node.get("calibration")}
+    found = {node["name"]: one for node in nodes if (one := node.get("calibration"))}
     if not found:
         return []
     from p2pnode.sitedata.evaluation import measures  # it loads numpy
@@ -29,7 +31,7 @@ def calibration_lines(nodes: Sequence[Mapping[str, Any]], sites: Sequence[Mappin
     return lines
 
 
-def weight_lines(nodes: Sequence[Mapping[str, Any]]) -> list[str]:
+def weight_lines(nodes: Sequence[HonestNodeJson]) -> list[str]:
     """Returns one line with the first site's warning, if the weights of any sites do not follow their sizes."""
     warned = {
         node["name"]: finding["message"]

@@ -1,10 +1,9 @@
 """Finds the round whose model a finished run has exported. The model's file states only the steps of the run."""
 
 from collections.abc import Mapping
-from typing import Any
 
 
-def best_round(result: Mapping[str, Any]) -> int | None:
+def best_round(result: Mapping[str, object]) -> int | None:
     """From the content of a `result.json`; None unless the site holds the certified model of a chosen round."""
     scores = result.get("scores") if result.get("certified") else None
     best = scores.get("best") if isinstance(scores, dict) else None

@@ -7,14 +7,17 @@ name and no unsigned statement decides which member a model leaves out, or to wh
 from collections import Counter
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.errors import ConfigError
 from p2pnode.export import set_files
 from p2pnode.export.checked_contributions import checked_contributions
 from p2pnode.node.rounds.certified.certificate import Certificate, NotCertified, Verified, beside, verify_model
+from p2pnode.outputs.export import (
+    CheckedSetJson,
+)
 from p2pnode.sitedata.wording import listed
+from p2pnode.system.json_text import finite
 
 
 @dataclass(frozen=True)
@@ -40,9 +43,17 @@ class CheckedSet:
         """Returns whether the set has a valid model without each member, and no other model."""
         return not (self.missing or self.false)
 
-    def as_json(self) -> dict[str, Any]:
+    def as_json(self) -> CheckedSetJson:
         """Returns the result as `verify-model --json` prints it."""
-        return asdict(self) | {"folder": str(self.folder), "checked": True, "complete": self.complete}
+        return {
+            "folder": str(self.folder),
+            "members": self.members,
+            "valid": {name: finite(asdict(one)) for name, one in self.valid.items()},
+            "missing": self.missing,
+            "false": self.false,
+            "checked": True,
+            "complete": self.complete,
+        }
 
     def require_complete(self, or_else: str = "") -> None:
         """Raises `NotCertified` unless the set is complete. The text `or_else` is appended to the remedy."""

@@ -3,18 +3,14 @@
 A record here is the `as_json` of a `Contributions`. Its validation admits no text but the names of members.
 """
 
-from collections.abc import Mapping
-from typing import Any, TypeAlias
-
 from p2pnode.node.runtime.spans import in_words
+from p2pnode.outputs.export import ContributionsJson, ExportJson, OnnxExportJson
 from p2pnode.sitedata.wording import counted
-
-Record: TypeAlias = Mapping[str, Any]
 
 _MEMBERS_SHOWN_MAX = 16
 
 
-def after_export(result: Mapping[str, Any]) -> str:
+def after_export(result: ExportJson | OnnxExportJson) -> str:
     """Returns the lines that `export` adds to its text."""
     if (record := result["contributions"]) is None:
         return (
@@ -25,7 +21,7 @@ def after_export(result: Mapping[str, Any]) -> str:
     return f"{_lines(record)}\nrecord   {result['contributions_file']}: {signatures}"
 
 
-def after_verification(record: Record | None) -> str:
+def after_verification(record: ContributionsJson | None) -> str:
     """Returns the lines that `verify-model` adds to its text."""
     if record is None:
         return (
@@ -35,7 +31,7 @@ def after_verification(record: Record | None) -> str:
     return f"{_lines(record)}\nrecord   fits the certificate and the genesis, but {_signatures(record, certified=True)}"
 
 
-def for_the_report(record: Record) -> str:
+def for_the_report(record: ContributionsJson) -> str:
     """Returns the sentences below the report's table of members."""
     sentences = [f"Note that {_signatures(record, certified=record['model'] is not None)}."]
     if record["by_samples"] and record["unit"] == "round" and not record["masked"]:
@@ -45,7 +41,7 @@ def for_the_report(record: Record) -> str:
     return " ".join(sentences)
 
 
-def _lines(record: Record) -> str:
+def _lines(record: ContributionsJson) -> str:
     labelled = [
         *(("counted" if place == 0 else "", line) for place, line in enumerate(_member_lines(record))),
         ("weight", _meaning_of_weight(record) if record["aggregations"] else None),
@@ -55,7 +51,7 @@ def _lines(record: Record) -> str:
     return "".join(f"\n{label:<8} {text}" for label, text in labelled if text)
 
 
-def rarely_counted(record: Record) -> list[str]:
+def rarely_counted(record: ContributionsJson) -> list[str]:
     """Returns a sentence on the members that never counted, and one on those that seldom did."""
     members, total, unit = record["members"], record["aggregations"], _unit(record)
     never = [name for name in record["rarely_counted"] if not members[name]["counted"]]
@@ -73,14 +69,14 @@ def rarely_counted(record: Record) -> list[str]:
     return found
 
 
-def _absence(record: Record) -> str | None:
+def _absence(record: ContributionsJson) -> str | None:
     if not record["missed"] or record["stated_by"] == record.get("left_out"):  # The model lacks nothing by that.
         return None
     rounds = counted(record["rounds"], record["unit"])
     return f"{record['stated_by']} did not train in {record['missed']:,} of {rounds}, as it started late or was away"
 
 
-def _coverage(record: Record) -> str | None:
+def _coverage(record: ContributionsJson) -> str | None:
     """Says which rounds the counts cover, unless they cover all of the model's rounds."""
     author, unit, covered = record["stated_by"], record["unit"], record["covered"]
     if not record["rounds"]:
@@ -95,7 +91,7 @@ def _coverage(record: Record) -> str | None:
     )
 
 
-def _meaning_of_weight(record: Record) -> str:
+def _meaning_of_weight(record: ContributionsJson) -> str:
     """Says what the weights are, or why they are unknown."""
     if record["unit"] == "step":
         return f"is not recorded in this recipe. The counts are of {record['stated_by']}'s own aggregates only"
@@ -107,7 +103,7 @@ def _meaning_of_weight(record: Record) -> str:
     return f"is how much of a member's updates the rule kept; 100% is {due}"
 
 
-def _signatures(record: Record, *, certified: bool) -> str:
+def _signatures(record: ContributionsJson, *, certified: bool) -> str:
     """Says what of the record is signed."""
     statement = f"the counts and weights are not signed, and only member {record['stated_by']} states them"
     if not certified:
@@ -115,7 +111,7 @@ def _signatures(record: Record, *, certified: bool) -> str:
     return f"{statement}. The members signed only the model, the run's number of {record['unit']}s, and who is a member"
 
 
-def _member_lines(record: Record) -> list[str]:
+def _member_lines(record: ContributionsJson) -> list[str]:
     """In a large network, only the members that counted least get a line."""
     members, total, unit = record["members"], record["aggregations"], _unit(record)
     if not total:
@@ -148,7 +144,7 @@ def _percent(part: int, total: int) -> str:
     return f"{min(99, max(1, percent)) if 0 < part < total else percent}%"
 
 
-def _unit(record: Record) -> str:
+def _unit(record: ContributionsJson) -> str:
     """A step may have several exchanges, and the record counts each."""
     return "round" if record["unit"] == "round" else "exchange"
 

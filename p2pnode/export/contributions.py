@@ -10,7 +10,7 @@ but not the sites' numbers of samples.
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator
 
@@ -26,6 +26,11 @@ from p2pnode.node.runtime.lost_steps import WorkRecord
 from p2pnode.node.runtime.member_counts import MemberCounts
 from p2pnode.node.runtime.spans import SPANS_MAX, Spans
 from p2pnode.node.runtime.tally import counts_up_to
+from p2pnode.outputs.export import (
+    ContributionsJson,
+    MemberPartJson,
+    RecordedJson,
+)
 from p2pnode.protocols.committee import MEMBERS_MAX
 from p2pnode.storage.homes.run_files import about, network_of
 from p2pnode.system.files import replace_file, write_all
@@ -48,13 +53,7 @@ Span = Annotated[list[Count], Field(min_length=2, max_length=2)]
 
 
 class MemberPart(Settings):
-    """One member's part in a model.
-
-    Args:
-        counted: the aggregations in which its update had a part.
-        eligible: those in which it was a member; None if that is unknown.
-        weight: the mean share of its due that the rule kept when it counted; None if that is unknown.
-    """
+    """One member's part in a model. `MemberPartJson` describes the fields."""
 
     counted: Count
     eligible: Count | None
@@ -62,21 +61,7 @@ class MemberPart(Settings):
 
 
 class Contributions(Settings):
-    """One node's statement on the rounds that led to a model.
-
-    Args:
-        network: the hash of the network in which the model was exported.
-        model: the digest that the members signed; None if the model has no certificate.
-        stated_by: the member that exported it.
-        unit: "round" if all nodes aggregate the same updates, and "step" if each node has aggregates of its own.
-        rounds: the rounds or steps that led to the model. An export of the best round has fewer than its run.
-        seen: the first and the last of each range of them that the node counted; None if there are too many ranges.
-        aggregations: how many the node counted. A round has one, and a step may have several.
-        missed: the rounds or steps that the node knows it skipped, because it started late or was away.
-        masked: whether the updates were masked, so that nobody knows their weights.
-        by_samples: whether a member's due follows its number of samples. If not, all dues are equal.
-        left_out: the member that the run leaves out on purpose, so that it never counts; None if there is none.
-    """
+    """One node's statement on the rounds that led to a model. `ContributionsJson` describes the fields."""
 
     network: Digest
     model: Digest | None
@@ -129,18 +114,41 @@ class Contributions(Settings):
             return self.aggregations
         return None if self.seen is None else _length(self.seen)
 
-    def as_json(self) -> dict[str, Any]:
+    def as_json(self) -> ContributionsJson:
         """Returns the record as the commands show it, with each member's share and the members that rarely counted."""
         total = self.aggregations
-        members = {
-            name: part.model_dump() | {"share": part.counted / total if total else None}
+        members: dict[str, MemberPartJson] = {
+            name: {
+                "counted": part.counted,
+                "eligible": part.eligible,
+                "weight": part.weight,
+                "share": part.counted / total if total else None,
+            }
             for name, part in self.members.items()
         }
         rarely = [
             name for name, part in self.members.items() if part.counted < RARELY * total and name != self.left_out
         ]
-        derived = {"covered": self.covered, "members": members, "rarely_counted": rarely, "signed": False}
-        return self.model_dump() | derived
+        record: ContributionsJson = {
+            "network": self.network,
+            "model": self.model,
+            "stated_by": self.stated_by,
+            "unit": self.unit,
+            "rounds": self.rounds,
+            "seen": self.seen,
+            "aggregations": self.aggregations,
+            "missed": self.missed,
+            "masked": self.masked,
+            "by_samples": self.by_samples,
+            "members": members,
+            "left_out": self.left_out or "",
+            "covered": self.covered,
+            "rarely_counted": rarely,
+            "signed": False,
+        }
+        if self.left_out is None:
+            del record["left_out"]
+        return record
 
 
 def contributions_in(home: Home, genesis: Genesis, step: int) -> Contributions | None:
@@ -161,7 +169,7 @@ def contributions_of(home: Home, genesis: Genesis, name: str, step: int, model: 
     Args:
         name: the name of the home's member.
         step: the completed steps of the model's file.
-        model: as in `Contributions`.
+        model: as in `ContributionsJson`.
     """
     result = about(home.result) if step == genesis.training.steps else {}
     if genesis.keep_best and model is not None and not result.get("certified"):
@@ -198,7 +206,7 @@ def contributions_of(home: Home, genesis: Genesis, name: str, step: int, model: 
         return None
 
 
-def export_contributions(record: Contributions | None, model: Path) -> dict[str, Any]:
+def export_contributions(record: Contributions | None, model: Path) -> RecordedJson:
     """Write the record beside an exported model, and return the entries for the result of the export."""
     path = record_beside(model)
     if record is None:

@@ -8,7 +8,7 @@ import hashlib
 from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from p2pnode.config.data_schema import TABLE_TASK
 from p2pnode.config.site.home import Home, load_genesis
@@ -21,6 +21,11 @@ from p2pnode.export.trained_model import export_from_home, load_from_home
 from p2pnode.extensions.user_code import user_code_errors
 from p2pnode.node.rounds.certified.certificate import beside, record_beside
 from p2pnode.node.task_code import needs_code
+from p2pnode.outputs.export import (
+    ExportJson,
+    ModelJson,
+    OnnxExportJson,
+)
 from p2pnode.sitedata.site import read_metadata
 from p2pnode.training.parameters import weights
 
@@ -28,7 +33,6 @@ if TYPE_CHECKING:
     from p2pnode.export.onnx_file import Converted
 
 _KEPT_METADATA = ("task", "step", "network", "data", "left_out", "main_network")
-_KEPT_RESULT = ("task", "step", "network", "best_round", "left_out")
 
 _SOURCE = (
     "source_sha256 is the hash of the safetensors file that `p2pnode export` writes for this model. The network's "
@@ -36,10 +40,8 @@ _SOURCE = (
 )
 
 
-def export_onnx(home: Home, out: Path, source: str | None = None) -> dict[str, Any]:
+def export_onnx(home: Home, out: Path, source: str | None = None) -> OnnxExportJson:
     """Write a home's model to an ONNX file, and return its metadata, inputs and outputs.
-
-    An ONNX file has no set. If the run has one, the result's entry `set` is None.
 
     Args:
         source: the task's code; None uses the entry in `node.toml`.
@@ -72,16 +74,28 @@ def export_onnx(home: Home, out: Path, source: str | None = None) -> dict[str, A
     with disk_errors(beside(out)):
         beside(out).unlink(missing_ok=True)  # of the weights that the file held before
     remove_set(out)
-    return {
+    result: OnnxExportJson = {
         "onnx": str(out),
-        **{name: exported[name] for name in _KEPT_RESULT if name in exported},
+        **_model_of(exported),
         "inputs": onnx_file.signature(converted.model.graph.input),
         "outputs": onnx_file.signature(converted.model.graph.output),
         "source_sha256": digest,
         "source_certified": "certificate" in exported,
         **export_contributions(record, out),
-        **({} if set_of(home) is None else {"set": None}),
+        "set": None,
     }
+    if set_of(home) is None:
+        del result["set"]
+    return result
+
+
+def _model_of(exported: ExportJson) -> ModelJson:
+    model: ModelJson = {"task": exported["task"], "step": exported["step"], "network": exported["network"]}
+    if "best_round" in exported:
+        model["best_round"] = exported["best_round"]
+    if "left_out" in exported:
+        model["left_out"] = exported["left_out"]
+    return model
 
 
 def _require_libraries() -> None:

@@ -11,6 +11,9 @@ import onnx
 from numpy.typing import NDArray
 
 from p2pnode.errors import ConfigError
+from p2pnode.outputs.export import (
+    TensorJson,
+)
 from p2pnode.system.files import replace_file, write_all
 
 # onnxruntime reports its use to Microsoft, unless this is set before it loads. Nothing may leave a site unasked.
@@ -87,7 +90,7 @@ def _agree(found: NDArray[Any], expected: NDArray[Any], tolerance: float) -> boo
     return np.allclose(found, expected, rtol=0, atol=tolerance * magnitude, equal_nan=True)
 
 
-def signature(values: Sequence[onnx.ValueInfoProto]) -> list[dict[str, Any]]:
+def signature(values: Sequence[onnx.ValueInfoProto]) -> list[TensorJson]:
     """The name, type and shape of a graph's inputs or outputs. An axis of any size has a name."""
     return [
         {

@@ -186,7 +186,7 @@ def _outputs(graph: _Graph, predictions: str, refused: str, classes: tuple[str, 
     ]
 
 
-def _description(column: Column) -> dict[str, Any]:
+def _description(column: Column) -> dict[str, object]:
     if not column.classes:
         return {"name": column.name, "type": "double", "texts": number_texts(column)}
     texts = {text: None if index is None else column.classes[index] for text, index in spellings(column).items()}

@@ -1,13 +1,16 @@
 """Exports a home's model together with the models that each leave one site out; `set_files` has the layout."""
 
 from pathlib import Path
-from typing import Any
 
 from p2pnode.config.site.home import Home
 from p2pnode.errors import DiskError, P2PNodeError, disk_errors
 from p2pnode.export import set_files
 from p2pnode.export.trained_model import export_from_home, of_one_run
 from p2pnode.node.rounds.certified.certificate import beside, record_beside
+from p2pnode.outputs.export import (
+    ExportJson,
+    MissingModelJson,
+)
 from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.homes.run_sets import RunSet
 from p2pnode.storage.homes.runs import Runs
@@ -15,11 +18,10 @@ from p2pnode.storage.homes.runs import Runs
 
 def export_with_set(
     home: Home, out: Path, source: str | None = None, *, folder: bool = False, compact: bool = False
-) -> dict[str, Any]:
+) -> ExportJson:
     """Does what `export_from_home` does, and writes the run's set beside the model, as far as the home has it.
 
-    Only certified models join the set. If the run has a set, the result's entry `set` has its `folder`, whether it is
-    `complete`, the path of each of its `models`, and the `reason` and `remedy` for each one that is `missing`.
+    Only certified models join the set. If the run has a set, the result has the entry `set`.
 
     Raises:
         ConfigError, P2PNodeError: as in `export_from_home`, for the main model only.
@@ -29,17 +31,24 @@ def export_with_set(
     result = export_from_home(home, out, source, folder=folder, compact=compact)
     if (runs := set_of(home)) is None:
         return result
-    models, missing = {}, {}
+    models: dict[str, str] = {}
+    missing: dict[str, MissingModelJson] = {}
     for name in runs.planned:
         path = set_files.model_without(out, name)
         if gap := _gap(runs, name, home) or _export(runs.begun[name].files, path, source, folder, compact):
-            missing[name] = dict(zip(("reason", "remedy"), gap, strict=True))
+            reason, remedy = gap
+            missing[name] = {"reason": reason, "remedy": remedy}
         else:
             models[name] = str(path)
     if not models:
         set_files.remove_set(out)
-    found = {"folder": str(set_files.set_beside(out)), "complete": not missing, "models": models, "missing": missing}
-    return result | {"set": found}
+    result["set"] = {
+        "folder": str(set_files.set_beside(out)),
+        "complete": not missing,
+        "models": models,
+        "missing": missing,
+    }
+    return result
 
 
 def set_of(home: Home) -> RunSet | None:

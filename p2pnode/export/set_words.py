@@ -1,7 +1,6 @@
 """Puts a set of models that each leave one site out into words, for the terminal."""
 
-from collections.abc import Mapping
-from typing import Any
+from p2pnode.outputs.export import CheckedSetJson, ExportedSetJson, UncheckedSetJson
 
 
 def not_the_networks(member: str) -> str:
@@ -14,7 +13,7 @@ def left_out_line(member: str | None) -> str:
     return "" if member is None else f"\nleft out {member}: {not_the_networks(member)}"
 
 
-def after_export(found: Mapping[str, Any] | None) -> str:
+def after_export(found: ExportedSetJson | None) -> str:
     """Returns the lines that `export` adds for the entry `set` of its result."""
     if found is None:
         return ""
@@ -34,11 +33,11 @@ def after_export(found: Mapping[str, Any] | None) -> str:
     return "".join(f"\n{line}" for line in lines)
 
 
-def after_verification(found: Mapping[str, Any] | None) -> str:
+def after_verification(found: CheckedSetJson | UncheckedSetJson | None) -> str:
     """Returns the lines that `verify-model` adds for the entry `set` of its result."""
     if found is None:
         return ""
-    if not found["checked"]:
+    if found["checked"] is False:
         return "\nset      not checked, because of --no-set; nothing here shows that this model's answers have support"
     valid, members = found["valid"], found["members"]
     if found["complete"]:
@@ -55,7 +54,11 @@ def after_verification(found: Mapping[str, Any] | None) -> str:
     if found["missing"]:
         lines.append(f"missing  without {', '.join(found['missing'])}")
     lines += [f"false    {problem}" for problem in found["false"]]
-    for key, remark in (("uncovered", "each site has its own"), ("unsigned_files", "check these, too")):
-        if names := sorted({name for one in valid.values() for name in one[key]}):
-            lines.append(f"unsigned in the set, {', '.join(names)}: {remark}")
+    unsigned = {
+        "each site has its own": {name for one in valid.values() for name in one["uncovered"]},
+        "check these, too": {name for one in valid.values() for name in one["unsigned_files"]},
+    }
+    lines += [
+        f"unsigned in the set, {', '.join(sorted(names))}: {remark}" for remark, names in unsigned.items() if names
+    ]
     return "".join(f"\n{line}" for line in lines)

@@ -4,7 +4,6 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
 
 import torch
 
@@ -24,12 +23,17 @@ from p2pnode.node.final_weights.saving import save_final as save_final
 from p2pnode.node.final_weights.set_labels import left_out_in, set_metadata
 from p2pnode.node.rounds.certified.certificate import Certificate, NotCertified, beside, verify_model
 from p2pnode.node.runtime.task_setup import build_trainer
+from p2pnode.outputs.export import (
+    ExportJson,
+    MeasuredJson,
+)
 from p2pnode.sitedata.own_data import as_exported
 from p2pnode.sitedata.site import export_metadata
 from p2pnode.storage.checkpoint import Checkpoint, load_checkpoint
+from p2pnode.storage.homes.default_run import default_run
 from p2pnode.storage.homes.run_files import about as about_file
-from p2pnode.storage.homes.run_files import genesis_in, network_of, step_of
-from p2pnode.storage.homes.run_sets import main_run, stating_its_set
+from p2pnode.storage.homes.run_files import network_of, step_of
+from p2pnode.storage.homes.run_sets import stating_its_set
 from p2pnode.storage.homes.runs import Runs
 from p2pnode.system.json_text import finite
 from p2pnode.training.devices import resolve_devices
@@ -71,7 +75,7 @@ class TrainedModel:
     start: Path | None = None
     label: Mapping[str, str] = field(default_factory=dict)
 
-    def export(self, out: Path, *, folder: bool = False, compact: bool = False) -> dict[str, Any]:
+    def export(self, out: Path, *, folder: bool = False, compact: bool = False) -> ExportJson:
         """Write the weights by name; see `export_from_home`."""
         module = self.trainer.module
         metadata = {"task": self.task, "step": self.step, "network": self.network}
@@ -83,10 +87,10 @@ class TrainedModel:
         else:
             about = {**metadata, **self.label, **self.data, "seed": self.trainer.seed}
             weights.write_tensors(out, *file_content(module, about, start if compact else None, plain=self.plain))
-        return _exported(out, metadata | _left_out(self.label))
+        return _exported(out, self.task, self.step, self.network, self.label)
 
     @user_code_errors()
-    def measured(self) -> dict[str, Any]:
+    def measured(self) -> MeasuredJson:
         """Loss and accuracy on the whole test set.
 
         Raises:
@@ -95,7 +99,7 @@ class TrainedModel:
         evaluation: Evaluation = self.trainer.measure()
         if evaluation.error is not None:
             raise evaluation.error
-        return {
+        result: MeasuredJson = {
             "model": str(self.where),
             "task": self.task,
             "step": self.step,
@@ -105,7 +109,10 @@ class TrainedModel:
             "metrics": {name: finite(value) for name, value in evaluation.metrics.items()},
             "averaged": evaluation.averaged,
             "samples": evaluation.samples,
-        } | _left_out(self.label)
+        }
+        if "left_out" in self.label:
+            result["left_out"] = self.label["left_out"]
+        return result
 
 
 @user_code_errors()
@@ -160,7 +167,7 @@ def of_one_run(home: Home, step: int | None = None) -> Home:
     """Returns the files of the run whose model a home stands for. The files of a chosen run stay as they are.
 
     That is the run of the home's genesis, which the node may not have taken up yet. While the home runs without one
-    site, it is the main run, so that nobody gets a model that lacks a site without asking for it.
+    site, it is the main run.
 
     Args:
         step: as in `Runs.home_of`.
@@ -170,28 +177,13 @@ def of_one_run(home: Home, step: int | None = None) -> Home:
     """
     if isinstance(home, RunHome):
         return home
-    runs, genesis = Runs(home), genesis_in(home.genesis)
-    if genesis is None or genesis.left_out is None:
-        return runs.home_of(step=step)
-    if (main := main_run(home, genesis)) is None:
-        raise ConfigError(
-            f"{home.path}: its present run leaves {genesis.left_out.member} out, and it does not have the main run",
-            remedy=f"take the network's model from another site, or choose a run by --run; `p2pnode runs {home.path}` "
-            "lists them",
-            code="home.no-main-run",
-        )
-    return runs.home_of(main.number, step)
+    return Runs(home).home_of(default_run(home), step)
 
 
-def _left_out(metadata: Mapping[str, str]) -> dict[str, str]:
-    """Returns the entry by which a result names the member that its model leaves out, if there is one."""
-    return {"left_out": metadata["left_out"]} if "left_out" in metadata else {}
-
-
-def _for_folder(metadata: Mapping[str, Any]) -> dict[str, str]:
+def _for_folder(metadata: Mapping[str, object]) -> dict[str, str]:
     """Returns the metadata of a file that the weights in a folder need too, to be used in a set."""
     kept = ("network", "leave_one_out", "left_out", "main_network", "data")
-    return {name: metadata[name] for name in kept if name in metadata} if "leave_one_out" in metadata else {}
+    return {name: str(metadata[name]) for name in kept if name in metadata} if "leave_one_out" in metadata else {}
 
 
 def _genesis(home: Home, config: NodeConfig) -> Genesis:
@@ -210,13 +202,11 @@ def _has_only_final_model(home: Home, genesis: Genesis) -> bool:
 
 def export_from_home(
     home: Home, out: Path, source: str | None = None, *, folder: bool = False, compact: bool = False
-) -> dict[str, Any]:
+) -> ExportJson:
     """Write a home's model to a safetensors file, and return its metadata. Needs no code after `save_final`.
 
-    The certificate of a final model is written beside the file, or into the folder. `uncertified` says why not.
-    `best_round` is the round of the model, if the network has finished and chose one. `contributions` says whose
-    data the model has, and is written beside it, too. `left_out` names the member that the model leaves out, if it is
-    not the network's. A set beside the former file is deleted; `export_with_set` writes the new one.
+    The certificate of a final model is written beside the file, or into the folder, and so is the record of whose data
+    the model has. A set beside the former file is deleted; `export_with_set` writes the new one.
 
     Args:
         folder: write a folder for `from_pretrained` instead.
@@ -228,21 +218,25 @@ def export_from_home(
     """
     home = of_one_run(home)
     if not home.genesis.exists() and isinstance(home, RunHome) and home.model.exists() and not (source or folder):
-        return _export_as_stored(home, out) | _best_round(home) | export_contributions(None, out)
+        result = _export_as_stored(home, out)
+        _add_best_round(result, home)
+        return {**result, **export_contributions(None, out)}
     genesis = _genesis(home, NodeConfig.load(home.config))
     result = _export_weights(home, genesis, out, source, folder=folder, compact=compact)
     if genesis.ends_certified:
-        result |= _best_round(home) | _export_certificate(home, genesis, out)
-    return result | export_contributions(contributions_in(home, genesis, result["step"]), out)
+        _add_best_round(result, home)
+        _add_certificate(result, home, genesis, out)
+    record = None if result["step"] is None else contributions_in(home, genesis, result["step"])
+    return {**result, **export_contributions(record, out)}
 
 
-def _best_round(home: Home) -> dict[str, int]:
+def _add_best_round(result: ExportJson, home: Home) -> None:
     """Only a finished run has a result."""
-    found = best_round(about_file(home.result))
-    return {} if found is None else {"best_round": found}
+    if (found := best_round(about_file(home.result))) is not None:
+        result["best_round"] = found
 
 
-def _export_as_stored(home: Home, out: Path) -> dict[str, Any]:
+def _export_as_stored(home: Home, out: Path) -> ExportJson:
     """The final model of a run whose genesis is lost. Nothing can check its certificate here."""
     tensors, metadata = weights.read(home.model)
     if weights.BASE in metadata and home.base.exists():
@@ -250,8 +244,7 @@ def _export_as_stored(home: Home, out: Path) -> dict[str, Any]:
     tensors.pop(weights.BASE, None)
     weights.write_tensors(out, tensors, metadata)
     network = metadata.get("network")
-    result = _exported(out, {"task": metadata.get("task"), "step": step_of(home.model), "network": network})
-    result |= _left_out(metadata)
+    result = _exported(out, metadata.get("task"), step_of(home.model), network, metadata)
     if network is None or network_of(home.model_certificate) != network:
         with disk_errors(beside(out)):
             beside(out).unlink(missing_ok=True)
@@ -261,54 +254,63 @@ def _export_as_stored(home: Home, out: Path) -> dict[str, Any]:
 
 
 def _certificate(home: Home, genesis: Genesis) -> Certificate | None:
-    """That of the home's present network. After a change, it may still have an earlier one's."""
+    """Returns the certificate of the home's present network. After a change, the home may still have an earlier one."""
     found = Certificate.load(home.model_certificate) if home.model_certificate.exists() else None
     return found if found is not None and found.network == genesis.network.hex() else None
 
 
-def _export_certificate(home: Home, genesis: Genesis, out: Path) -> dict[str, Any]:
+def _add_certificate(result: ExportJson, home: Home, genesis: Genesis, out: Path) -> None:
+    """Writes the certificate beside the export, and adds its path to the result, or else the reason why not."""
     if (certificate := _certificate(home, genesis)) is None:
         with disk_errors(beside(out)):
             beside(out).unlink(missing_ok=True)  # of the model that the file held before
-        return {"uncertified": "members sign only the final model. Remedy: run the node until it has finished"}
+        result["uncertified"] = "members sign only the final model. Remedy: run the node until it has finished"
+        return
     try:
         verified = verify_model(out, genesis, home.model_certificate)
     except (NotCertified, ConfigError) as error:  # a folder may hold other weights, too
-        return {"uncertified": str(error)}
+        result["uncertified"] = str(error)
+        return
     certificate.save(beside(out))
-    return {"certificate": str(beside(out)), "uncovered": verified.uncovered}
+    result["certificate"], result["uncovered"] = str(beside(out)), verified.uncovered
 
 
 def _export_weights(
     home: Home, genesis: Genesis, out: Path, source: str | None, *, folder: bool, compact: bool
-) -> dict[str, Any]:
+) -> ExportJson:
     # A folder's metadata are unsigned, so they can also state a set that the members approved after the main run.
     label = set_metadata(stating_its_set(home, genesis) if folder else genesis)
     if source is None and home.model.exists():
         step = step_of(home.model) if _has_only_final_model(home, genesis) else _checkpoint(home, genesis).step
-        now = run_metadata(genesis, step) | _left_out(label)
+        now = run_metadata(genesis, step) | ({"left_out": label["left_out"]} if "left_out" in label else {})
         tensors, metadata = weights.read(home.model)
         if {name: str(value) for name, value in now.items()}.items() <= metadata.items():
             if folder:
                 description = pretrained.Description.load(home.description) if home.description.exists() else None
                 pretrained.write_folder(out, _required(description, out), tensors, _for_folder(metadata | label))
-                return _exported(out, now)
+                return _exported(out, genesis.training.task, step, genesis.network.hex(), label)
             if not compact and weights.BASE in metadata and home.base.exists():
                 tensors, metadata = base_files.BaseFiles.load(home.base).complete(tensors), weights.as_whole(metadata)
             too_much = compact and weights.is_whole(metadata) and is_compact(home.start)
             if not too_much and (compact or not code_has_base(home, metadata)):
                 tensors.pop(weights.BASE, None)
                 weights.write_tensors(out, tensors, metadata)
-                return _exported(out, now)
+                return _exported(out, genesis.training.task, step, genesis.network.hex(), label)
     return replace(load_from_home(home, source), label=label).export(out, folder=folder, compact=compact)
 
 
-def _exported(out: Path, about: dict[str, Any]) -> dict[str, Any]:
+def _exported(
+    out: Path, task: str | None, step: int | None, network: str | None, label: Mapping[str, str]
+) -> ExportJson:
     """Deletes the set of the model that `out` held before, and returns the result for the one that it holds now."""
     remove_set(out)
     metadata = {} if out.is_dir() else weights.read_metadata(out)
-    without = "the frozen base" if weights.BASE in metadata else "copies of tied weights"
-    return {"weights": str(out), **about} | ({} if weights.is_whole(metadata) else {"without": without})
+    result: ExportJson = {"weights": str(out), "task": task, "step": step, "network": network}
+    if "left_out" in label:
+        result["left_out"] = label["left_out"]
+    if not weights.is_whole(metadata):
+        result["without"] = "the frozen base" if weights.BASE in metadata else "copies of tied weights"
+    return result
 
 
 def _required(description: pretrained.Description | None, out: Path) -> pretrained.Description:

@@ -1,7 +1,7 @@
 """The types of a report's figures on the runs that each leave one site out."""
 
 from collections.abc import Sequence
-from typing import TypedDict
+from typing import Annotated, TypedDict
 
 
 class EstimateJson(TypedDict):
@@ -42,15 +42,11 @@ class ValidationJson(TypedDict):
     """Whether the peers have received this score."""
 
 
-_With = TypedDict("_With", {"with": float})  # a keyword cannot be a name in a class
+_With = TypedDict("_With", {"with": Annotated[float, "The score in the main run."]})
 
 
 class ChangeJson(_With):
-    """How one site's score changes from the run without another site to the main run.
-
-    Args:
-        with: The score in the main run.
-    """
+    """How one site's score changes from the run without another site to the main run."""
 
     without: float
     """The score in the run without the other site, on the same test data."""

@@ -3,13 +3,12 @@
 from collections.abc import Mapping, Sequence
 from typing import NotRequired, TypedDict, cast
 
+from p2pnode.findings import FindingJson
 from p2pnode.outputs.comparison import CalibrationJson
 from p2pnode.outputs.insight import UsedByPeersJson
+from p2pnode.outputs.joining import JoiningJson
 from p2pnode.outputs.result import PrivacyJson, VerdictJson
 from p2pnode.outputs.scores import ScoresJson
-
-from p2pnode.findings import FindingJson
-from p2pnode.outputs.joining import JoiningJson
 
 
 class RecipeExchangeJson(TypedDict):
@@ -160,8 +159,8 @@ class RecoveryJson(TypedDict):
     lost: Sequence[str]
 
 
-class PerturbationJson(TypedDict):
-    """An injected fault. All keys but `outcome` are those of its table in the file of `--perturb`."""
+class PlannedFaultJson(TypedDict):
+    """A fault as the file of `--perturb` states it."""
 
     kind: str
     """The kind of fault, such as `kill`."""
@@ -175,6 +174,11 @@ class PerturbationJson(TypedDict):
     """Its duration in seconds."""
     megabits: NotRequired[float]
     """The rate of a slow link."""
+
+
+class PerturbationJson(PlannedFaultJson):
+    """An injected fault."""
+
     outcome: RecoveryJson | None
     """How the nodes recovered; null if the fault never began."""
 

@@ -1,20 +1,27 @@
 """The terminal's answer to "was it worth joining?": measures, calibration and coefficients."""
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from collections.abc import Iterator, Sequence
+from typing import Literal
 
 from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
 from p2pnode.cli.console import fits
+from p2pnode.outputs.comparison import CoefficientJson, ComparisonJson, DifferenceJson
+from p2pnode.outputs.joining import AllRowsJson, JoinedSiteJson, JoiningJson
 from p2pnode.sitedata.evaluation.comparison import REFERENCE, format_of
 
 _ANSWERS = {"helped": ("yes", "green"), "hurt": ("no, it hurt", "red"), "unclear": ("not measurably", "yellow")}
 _CHANGE_FORMS = {"accuracy": "+.0%", **dict.fromkeys(("AUC", "C-index"), "+.3f")}
 _GUESSES = {"accuracy": "commonest class", "deviance": "mean rate"}
-_RATIOS = {"odds_ratio": "log-odds", "hazard_ratio": "log-hazard", "rate_ratio": "log-rate"}
+_RATIOS: dict[Literal["odds_ratio", "hazard_ratio", "rate_ratio"], str] = {
+    "odds_ratio": "log-odds",
+    "hazard_ratio": "log-hazard",
+    "rate_ratio": "log-rate",
+}
+_CODES: dict[Literal["missing", "zero"], str] = {"missing": "a missing value", "zero": "0"}
 _TERMS_MAX = 30
 
 
@@ -30,19 +37,19 @@ def _table(first: str, *headings: str) -> Table:
     return table
 
 
-def _answer(comparison: Mapping[str, Any]) -> Text:
+def _answer(comparison: ComparisonJson) -> Text:
     """Names the Brier score if that decided, since the row has only the interval of the AUC or the accuracy."""
     answer, colour = _ANSWERS[verdict := comparison["verdict"]]
     measures = comparison.get("measures", {})
-    low, high = measures.get("AUC", {}).get("interval") or (0, 0)
+    low, high = (measures["AUC"]["interval"] if "AUC" in measures else None) or (0, 0)
     if verdict != "unclear" and "Brier score" in measures and low <= 0 <= high:
         answer = f"{answer.partition(',')[0]}, by Brier"
     return Text(answer, colour)
 
 
-def joining(worth: Mapping[str, Any], width: int) -> Group:
+def joining(worth: JoiningJson, width: int) -> Group:
     """The entry `joining` of a testnet's summary, for a terminal of `width` columns."""
-    sites, everyone = worth["sites"], worth["all"] or {}
+    sites, everyone = worth["sites"], worth["all"]
     # A site whose test rows are of one class has no AUC.
     measure = "AUC" if any("AUC" in site["comparison"].get("measures", {}) for site in sites) else worth["measure"]
     title = Text(f"\nWas it worth joining? {measure[0].upper()}{measure[1:]} on each site's own test data:", "bold")
@@ -50,36 +57,41 @@ def joining(worth: Mapping[str, Any], width: int) -> Group:
     if not fits(parts[-1], width):  # the files' names would break
         parts[-1] = _of_sites(sites, measure, [site["name"] for site in sites])
         parts += [Text(f"{site['name']} has {site['table']}") for site in sites if site["table"]]
-    if "Brier score" in everyone.get("measures", ()):
+    if everyone is None:
+        return Group(*parts, Text())
+    if "Brier score" in everyone.get("measures", {}):
         parts.append(Text("The answer rests on the AUC and the Brier score, the mean squared error of the risks."))
-    if everyone:
-        parts += _on_all_rows(worth)
+    parts += _on_all_rows(everyone, sites, worth["measure"])
     return Group(*parts, *(Text.assemble(("advice ", "yellow"), line) for line in everyone.get("advice", ())), Text())
 
 
-def _of_sites(sites: Sequence[Mapping[str, Any]], measure: str, names: Sequence[str]) -> Table:
+def _of_sites(sites: Sequence[JoinedSiteJson], measure: str, names: Sequence[str]) -> Table:
     table = _table("site", "tests", "alone", "joined", "pooled", "change (95%)")
     table.add_column("helped?", no_wrap=True)
     for site, name in zip(sites, names, strict=True):
         comparison = site["comparison"]
-        one, pooled = comparison["overall"], site["pooled"]
+        one: DifferenceJson | None = comparison["overall"]
+        pooled = site["pooled"]
         if measure == "AUC":
-            one, pooled = comparison["measures"].get(measure, {}), site.get("pooled_measures", {}).get(measure)
+            one, pooled = comparison["measures"].get(measure), site.get("pooled_measures", {}).get(measure)
+        alone, joined, interval = (one["alone"], one["joined"], one["interval"]) if one else (None, None, None)
         table.add_row(
             Text(name),
             f"{comparison['overall']['samples']:,}",
-            *_shown(measure, one.get("alone"), one.get("joined"), pooled),
-            " to ".join(format(end, _CHANGE_FORMS.get(measure, "+.2g")) for end in one.get("interval") or ()),
+            *_shown(measure, alone, joined, pooled),
+            " to ".join(format(end, _CHANGE_FORMS.get(measure, "+.2g")) for end in interval or ()),
             _answer(comparison),
         )
     return table
 
 
-def _on_all_rows(worth: Mapping[str, Any]) -> Iterator[RenderableType]:
-    everyone, sites, main = worth["all"], worth["sites"], worth["measure"]
+def _on_all_rows(everyone: AllRowsJson, sites: Sequence[JoinedSiteJson], main: str) -> Iterator[RenderableType]:
     yield Text(f"\nOn all {everyone['samples']:,} test rows:", "bold")
     table = _table("measure", "joined", "pooled", "alone")
-    rows = {**everyone.get("measures", {}), main: {**everyone, "alone": [site["alone_on_all"] for site in sites]}}
+    alone = [site["alone_on_all"] for site in sites]
+    rows = everyone.get("measures", {}) | {
+        main: {"joined": everyone["joined"], "pooled": everyone["pooled"], "alone": alone}
+    }
     for name, one in rows.items():
         joined, pooled, least, most = _shown(name, one["joined"], one["pooled"], min(one["alone"]), max(one["alone"]))
         table.add_row(name, joined, pooled, f"{least} to {most}")
@@ -101,7 +113,7 @@ def _on_all_rows(worth: Mapping[str, Any]) -> Iterator[RenderableType]:
             yield Text(f"The report and `p2pnode coefficients` have all {len(terms):,}.")
 
 
-def coefficient_table(terms: Sequence[Mapping[str, Any]]) -> Group:
+def coefficient_table(terms: Sequence[CoefficientJson]) -> Group:
     """Shows entries of the form of `Coefficient`, and what `predict` does to the cells before it applies them."""
     digits = _digits(terms)
     kind = next((key for key in _RATIOS if any(term.get(key) is not None for term in terms)), None)
@@ -115,23 +127,23 @@ def coefficient_table(terms: Sequence[Mapping[str, Any]]) -> Group:
     return Group(table, *reference, *_preparation(terms, digits))
 
 
-def _digits(terms: Sequence[Mapping[str, Any]]) -> int:
+def _digits(terms: Sequence[CoefficientJson]) -> int:
     """The significant digits that reproduce the predictions.
 
     A column that lies far from 0, such as a year, needs more of them, because its term and the intercept cancel.
     """
-    bounds = [term["clip"] for term in terms if term.get("clip")]
+    bounds = [clip for term in terms if (clip := term.get("clip"))]
     offset = max((abs(low + high) / (high - low) for low, high in bounds if high > low), default=1)
     return 6 + int(math.log10(max(offset, 1)))
 
 
-def _preparation(terms: Sequence[Mapping[str, Any]], digits: int) -> Iterator[RenderableType]:
+def _preparation(terms: Sequence[CoefficientJson], digits: int) -> Iterator[RenderableType]:
     """The clipping bounds, the fill values and the codes. The results of earlier releases have none."""
-    if numbers := {term["column"]: (*term["clip"], term["fill"]) for term in terms if term.get("clip")}:
+    if numbers := {term["column"]: (*clip, term["fill"]) for term in terms if (clip := term.get("clip"))}:
         yield Text("\nTo predict, clip each number to these bounds, and fill in each missing one:")
         table = _table("column", "clip below", "clip above", "fill with")
         for column, values in numbers.items():
-            table.add_row(Text(column), *(f"{value:.{digits}g}" for value in values))
+            table.add_row(Text(column or ""), *(f"{value:.{digits}g}" for value in values))
         yield table
     if any(term.get("column") for term in terms):
         yield Text("A missing value also adds its column's term 'missing', if there is one.")
@@ -140,7 +152,7 @@ def _preparation(terms: Sequence[Mapping[str, Any]], digits: int) -> Iterator[Re
     has_ratios = {any(term.get(key) is not None for key in _RATIOS) for term in terms if term.get("column")}
     if has_ratios == {True, False}:
         yield Text("A term 'missing' without a ratio is no estimate. It only says how `predict` treats an empty cell.")
-    for key, meaning in (("missing", "a missing value"), ("zero", "0")):
+    for key, meaning in _CODES.items():
         for column, codes in {term["column"]: term[key] for term in terms if term.get(key)}.items():
             texts = " or ".join(repr(code) if code else "an empty cell" for code in codes)
             yield Text(f"In {column}, {texts} means {meaning}.")

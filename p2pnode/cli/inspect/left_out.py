@@ -1,24 +1,27 @@
 """Gathers what the runs of a set say about each site: how the model without it does there, and what it adds.
 
-The content is JSON, which `docs/reference/results.md` describes. It comes from the scores in the runs' results. Those
-of peers are claims, so no claim chooses the measure, and `pooling` makes each summary.
+The content comes from the scores in the runs' results. Those of peers are claims, so no claim chooses the measure, and
+`pooling` makes each summary.
 """
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
-from typing import Any, TypeAlias
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import TypeVar
 
 from p2pnode.cli.inspect.site_report import read_results
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.node.rounds.scores.claims import Claim, Score, decode, encode, error_name
+from p2pnode.outputs.left_out import AddsJson, ChangeJson, EstimateJson, LeftOutJson, ValidationJson
+from p2pnode.outputs.result import as_result
+from p2pnode.outputs.scores import ScoreJson, ValidationScoreJson
 from p2pnode.protocols.committee import one_honest_quorum
-from p2pnode.sitedata.evaluation.pooling import Figure, mean_change, pooled
+from p2pnode.sitedata.evaluation.pooling import Figure, Summary, mean_change, pooled
 from p2pnode.storage.homes.run_sets import RunSet
 from p2pnode.storage.homes.runs import Run, Runs
 
-Json: TypeAlias = Mapping[str, Any]
+_Score = TypeVar("_Score", ScoreJson, ValidationScoreJson)
 
 _HIGHER_IS_BETTER = {
     **dict.fromkeys(("AUC", "C-index", "accuracy"), True),
@@ -40,12 +43,12 @@ class _RunScores:
 
     state: str
     number: int | None = None
-    tests: dict[str, Json] = field(default_factory=dict)
-    validation: Json | None = None
+    tests: dict[str, ScoreJson] = field(default_factory=dict)
+    validation: ValidationScoreJson | None = None
     own: set[str] = field(default_factory=set)
 
 
-def of_homes(homes: Sequence[Home], genesis: Genesis) -> Json | None:
+def of_homes(homes: Sequence[Home], genesis: Genesis) -> LeftOutJson | None:
     """Returns the content for the set of the run whose last genesis this is, or None if that run has no set.
 
     Args:
@@ -72,7 +75,7 @@ def of_homes(homes: Sequence[Home], genesis: Genesis) -> Json | None:
         "main": {"run": main.number, "state": main.state},
         "given_start": genesis.training.model is not None and not genesis.training.is_of_tables,
         "measure": measure,
-        "pooled": asdict(pooled(list(figures.values()), measure, genesis.f)),
+        "pooled": _as_json(pooled(list(figures.values()), measure, genesis.f)),
         "compared_by": compared,
         "higher_is_better": _HIGHER_IS_BETTER.get(compared),
         "sites": [
@@ -91,7 +94,9 @@ def of_homes(homes: Sequence[Home], genesis: Genesis) -> Json | None:
 def _scores_of(runs: Sequence[Run | None], absent: str) -> _RunScores:
     """Reads one run at each home. `absent` is its state if no home has it."""
     begun = [run for run in runs if run is not None]
-    results = [(run, read_results(run.files.result)) for run in begun if run.finished and not run.entry.deleted]
+    results = [
+        (run, as_result(read_results(run.files.result))) for run in begun if run.finished and not run.entry.deleted
+    ]
     good = [(run, result) for run, result in results if not result.get("failure")]
     if not good:
         if not begun:
@@ -99,23 +104,28 @@ def _scores_of(runs: Sequence[Run | None], absent: str) -> _RunScores:
         state = "failed" if results else "deleted" if begun[0].entry.deleted else "unfinished"
         return _RunScores(state, begun[0].number)
     found = _RunScores("finished", good[0][0].number)
-    stated = [(result["name"], result.get("scores") or {}) for _, result in good]
-    for _, scores in stated:
-        found.tests = dict((scores.get("final") or {}).get("sites", {})) | found.tests
-        found.validation = found.validation or scores.get("left_out", {}).get("claim")
-    for name, scores in stated:
-        left_out = scores.get("left_out", {})
-        if left_out.get("member") == name:
+    stated = [
+        (result["name"], scores.get("final"), scores.get("left_out"))
+        for _, result in good
+        if (scores := result.get("scores"))
+    ]
+    for _, final, left_out in stated:
+        if final:
+            found.tests = final["sites"] | found.tests
+        if left_out:
+            found.validation = found.validation or left_out["claim"]
+    for name, final, left_out in stated:
+        if left_out and left_out["member"] == name:
             if found.validation is None and left_out["own"] is not None:
                 found.validation = _as_claimed(left_out["own"])
                 found.own.add(name)
-        elif name not in found.tests and (own := (scores.get("final") or {}).get("own")) is not None:
-            found.tests[name] = _as_claimed(own)
+        elif name not in found.tests and final and final["own"] is not None:
+            found.tests[name] = _as_claimed(final["own"])
             found.own.add(name)
     return found
 
 
-def _as_claimed(own: Json) -> Json:
+def _as_claimed(own: _Score) -> _Score:
     """Returns a site's own score with the names that its metrics would have in a claim, which cuts long ones."""
     claim = decode(encode(Claim(Score(0.0, metrics=dict.fromkeys(own["metrics"], 0.0)))))
     assert claim is not None
@@ -148,40 +158,55 @@ def _measures(genesis: Genesis, runs: Iterable[_RunScores]) -> tuple[str, str]:
     return measure, measure
 
 
-def _figure(score: Json | None, measure: str) -> Figure:
+def _as_json(summary: Summary) -> EstimateJson:
+    return {
+        "value": summary.value,
+        "interval": summary.interval,
+        "method": summary.method,
+        "sites": summary.sites,
+        "needed": summary.needed,
+    }
+
+
+def _figure(score: ScoreJson | None, measure: str) -> Figure:
     if score is None:
         return Figure(None)
     value = score["loss"] if measure == "loss" else score["metrics"].get(measure)
     return Figure(value, score["metrics"].get(error_name(measure)), score["samples"])
 
 
-def _validation(name: str, run: _RunScores, figure: Figure, measure: str) -> Json | None:
+def _validation(name: str, run: _RunScores, figure: Figure, measure: str) -> ValidationJson | None:
     if (score := run.validation) is None:
         return None
     return {
         "value": figure.usable,
         "interval": figure.interval(measure),
-        **{key: score[key] for key in ("samples", "data", "held_out", "metrics")},
+        "samples": score["samples"],
+        "data": score["data"],
+        "held_out": score["held_out"],
+        "metrics": score["metrics"],
         "shared": name not in run.own,
     }
 
 
-def _adds(main: _RunScores, without: _RunScores, others: Sequence[str], measure: str, f: int) -> Json:
+def _adds(main: _RunScores, without: _RunScores, others: Sequence[str], measure: str, f: int) -> AddsJson:
     """Compares each other site's scores in the two runs. A site whose number of test samples has changed has none."""
-    sites, changes = {}, []
+    sites: dict[str, ChangeJson] = {}
+    changes = []
     for name in others:
         if name not in main.tests or name not in without.tests:
             continue
         one, other = (_figure(run.tests[name], measure) for run in (main, without))
         if one.usable is None or other.usable is None or one.samples != other.samples:
             continue
-        changes.append(change := Figure(one.usable - other.usable, samples=one.samples))
+        change = one.usable - other.usable
+        changes.append(Figure(change, samples=one.samples))
         sites[name] = {
             "with": one.usable,
             "without": other.usable,
-            "change": change.value,
+            "change": change,
             "samples": one.samples,
             "held_out": main.tests[name]["held_out"],
             "shared": name not in main.own | without.own,
         }
-    return {"summary": asdict(mean_change(changes, f)), "sites": sites}
+    return {"summary": _as_json(mean_change(changes, f)), "sites": sites}

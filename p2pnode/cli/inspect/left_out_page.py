@@ -4,17 +4,16 @@ The content is that of `left_out.of_homes`. Its figures are claims, so any of th
 """
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, Self, TypeAlias
+from typing import Self
 
 import numpy as np
 
 from p2pnode.aggregation.trimming import trimmed_mean
 from p2pnode.cli.inspect.markup import Html, html_table, joined, section, tag
+from p2pnode.outputs.left_out import EstimateJson, LeftOutJson, LeftOutSiteJson, ValidationJson
 from p2pnode.sitedata.wording import counted, listed
-
-Json: TypeAlias = Mapping[str, Any]
 
 _DATA = {
     "all": "all its rows",
@@ -47,12 +46,12 @@ _OUTLYING = 8
 """The axis omits a figure whose distance from the centre is more than so many times the usual one."""
 
 
-def sections(content: Json | None) -> Html:
+def sections(content: LeftOutJson | None) -> Html:
     """Returns the forest plot and the table of what each site adds, or nothing for a run without a set."""
     return Html() if content is None else joined(_validation(content), _additions(content))
 
 
-def _validation(content: Json) -> Html:
+def _validation(content: LeftOutJson) -> Html:
     measure, sites, summary = content["measure"], content["sites"], content["pooled"]
     scored = [site["validation"] for site in sites if site["validation"]]
     axis = _Axis.of([one for one in scored if one["value"] is not None], summary, content["f"])
@@ -63,7 +62,7 @@ def _validation(content: Json) -> Html:
         "calibration slope": any("calibration slope" in one["metrics"] for one in scored),
     }
 
-    def row(site: Json) -> list[str]:
+    def row(site: LeftOutSiteJson) -> list[str]:
         one = site["validation"]
         if one is None:
             why = "no score has come" if site["state"] == "finished" else f"its run {_STATES[site['state']]}"
@@ -101,12 +100,12 @@ def _validation(content: Json) -> Html:
     )
 
 
-def _data(validation: Json) -> str:
-    words = _DATA.get(validation["data"], "data that it does not name")
+def _data(validation: ValidationJson) -> str:
+    words = _DATA.get(validation["data"] or "", "data that it does not name")
     return words if validation["held_out"] else words.replace("its test data", "its training data")
 
 
-def _gaps(content: Json) -> Iterator[str]:
+def _gaps(content: LeftOutJson) -> Iterator[str]:
     """Yields what the reader must know before the figures: which runs are missing, and whether a summary is."""
     runs = [("the main run", content["main"]), *((f"the run without {one['name']}", one) for one in content["sites"])]
     if lacking := [f"{name} {_STATES[run['state']]}" for name, run in runs if run["state"] != "finished"]:
@@ -120,8 +119,8 @@ def _gaps(content: Json) -> Iterator[str]:
         )
 
 
-def _notes(content: Json) -> Iterator[str]:
-    measure, f, sites, summary = (content[key] for key in ("measure", "f", "sites", "pooled"))
+def _notes(content: LeftOutJson) -> Iterator[str]:
+    measure, f, sites, summary = content["measure"], content["f"], content["sites"], content["pooled"]
     scored = {site["name"]: site["validation"] for site in sites if site["validation"]}
     if summary["value"] is not None and f:
         diamond = (
@@ -163,18 +162,18 @@ def _notes(content: Json) -> Iterator[str]:
         yield "All runs begin with the same initial weights. If a site’s data trained these, its figure is flattering."
 
 
-def _additions(content: Json) -> Html:
+def _additions(content: LeftOutJson) -> Html:
     sites, f, measure = content["sites"], content["f"], content["compared_by"]
     names = [site["name"] for site in sites]
 
-    def cell(site: Json, other: str) -> str:
+    def cell(site: LeftOutSiteJson, other: str) -> str:
         if (one := site["adds"]["sites"].get(other)) is None:
             return "" if other == site["name"] else "–"
         remarks = ", not shared" * (not one["shared"]) + ", on training data" * (not one["held_out"])
         both = tag("small", f"{_number(one['without'])} → {_number(one['with'])}{remarks}")
         return joined(_change(one["change"]), " ", both)
 
-    def summary(of: Json) -> str:
+    def summary(of: EstimateJson) -> str:
         if of["value"] is None:
             return _gap(f"has {of['sites']} of {counted(of['needed'], 'site')}")
         return tag("strong", _change(of["value"]))
@@ -216,7 +215,7 @@ class _Axis:
     pooled: float | None
 
     @classmethod
-    def of(cls, figures: Sequence[Json], summary: Json, f: int) -> Self:
+    def of(cls, figures: Sequence[ValidationJson], summary: EstimateJson, f: int) -> Self:
         """Returns an axis that holds all figures, but for any that f liars could have put far from the others."""
         spans = np.array([one["interval"] or (one["value"],) * 2 for one in figures] or [(0.0, 1.0)], float)
         centre = trimmed_mean(spans, f).mean()
@@ -241,7 +240,7 @@ class _Axis:
         )
         return self._svg(*parts)
 
-    def row(self, figure: Json | None = None, *, is_pooled: bool = False) -> Html:
+    def row(self, figure: ValidationJson | EstimateJson | None = None, *, is_pooled: bool = False) -> Html:
         """Returns a site's square and whiskers, or the pooled diamond. An arrow stands for what is beyond the axis."""
         parts = (
             [] if self.pooled is None else [tag("path", d=f"M{self._x(self.pooled):.1f} 0V{_HEIGHT}", class_="mean")]
@@ -276,7 +275,7 @@ def _extremes(f: int) -> str:
     return "the lowest and the highest" if f == 1 else f"the {f} lowest and the {f} highest"
 
 
-def _estimate(figure: Json) -> str:
+def _estimate(figure: ValidationJson | EstimateJson) -> str:
     ends = f" ({' to '.join(map(_number, figure['interval']))})" if figure["interval"] else ""
     return _number(figure["value"]) + ends
 

@@ -2,7 +2,7 @@
 
 from dataclasses import asdict
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
@@ -16,6 +16,12 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.export import contribution_words, set_words
 from p2pnode.export.file_formats import ExportFormat, is_onnx, misleading_name, refuse_onnx
+from p2pnode.outputs.export import (
+    CheckedSetJson,
+    ModelJson,
+    OnnxExportJson,
+    UncheckedSetJson,
+)
 
 commands = typer.Typer()
 
@@ -86,7 +92,7 @@ def _chosen_model(folder: Path, run: int | None, step: int | None) -> Home:
     return of_one_run(Home(folder), step)
 
 
-def _which_model(result: dict[str, Any]) -> str:
+def _which_model(result: ModelJson) -> str:
     if "best_round" in result:
         return f"{result['task']} of round {result['best_round']}, the best of {result['step']}"
     return f"{result['task']} after {result['step']} steps"
@@ -112,10 +118,10 @@ def _require_one_whole_file(out: str, *, folder: bool, compact: bool) -> None:
         )
 
 
-def _onnx_text(result: dict[str, Any]) -> str:
+def _onnx_text(result: OnnxExportJson) -> str:
     lines = [f"onnx     {result['onnx']}: {_which_model(result)}" + set_words.left_out_line(result.get("left_out"))]
-    for side in ("inputs", "outputs"):
-        values = [f"{one['name']} {one['type']}[{', '.join(map(str, one['shape']))}]" for one in result[side]]
+    for side, tensors in (("inputs", result["inputs"]), ("outputs", result["outputs"])):
+        values = [f"{one['name']} {one['type']}[{', '.join(map(str, one['shape']))}]" for one in tensors]
         lines.append(f"{side:8} {rendering.few(values, 3)}")
     lines.append(f"source   the safetensors export with the SHA-256 {result['source_sha256']}")
     if result["source_certified"]:
@@ -176,9 +182,11 @@ def verify_model(
     record = None if checked is None else checked.as_json()
     result = {name: value for name, value in asdict(found).items() if value is not None} | {"contributions": record}
     others = None
+    of_set: CheckedSetJson | UncheckedSetJson | None = None
     if has_set(file, network, certificate):
         others = None if no_set else checked_set(file, network, certificate)
-        result["set"] = {"checked": False} if others is None else others.as_json()
+        of_set = UncheckedSetJson(checked=False) if others is None else others.as_json()
+        result["set"] = of_set
     run = f"network {found.network[:8]}"
     if found.main_network is not None:
         run = f"the run without {found.left_out}, which belongs to network {found.main_network[:8]}"
@@ -198,7 +206,7 @@ def verify_model(
         text += f"\nunsigned {', '.join(found.unsigned_files)}: check these as you would the model's code"
     trusted = f"\nkeys     those of {genesis}; if any was replaced since, check again with the newest genesis"
     text += _uncovered(found.uncovered) + contribution_words.after_verification(record)
-    text += set_words.after_verification(result.get("set")) + trusted
+    text += set_words.after_verification(of_set) + trusted
     print_result(result, lambda _: text, as_json=as_json)
     if others is not None:
         others.require_complete(". The network's model itself is valid; add --no-set to check only that")

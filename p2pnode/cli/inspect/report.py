@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from hashlib import sha256
 from html import escape
 from pathlib import Path
-from typing import Any
+from typing import TypeAlias
 
 from p2pnode import compat
 from p2pnode.cli.inspect import left_out, left_out_page, site_page, study
@@ -20,13 +20,26 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home, NetworkFolder
 from p2pnode.errors import ConfigError
 from p2pnode.monitoring.dashboard import ASSETS, plotly_file
+from p2pnode.outputs.history import as_history
+from p2pnode.outputs.left_out import LeftOutJson
+from p2pnode.outputs.report import (
+    CellJson,
+    ExperimentReportJson,
+    ReportJson,
+    SiteReportJson,
+    TestnetReportJson,
+)
+from p2pnode.outputs.study import StudyTableJson
+from p2pnode.outputs.summary import as_summary
+from p2pnode.storage.homes.default_run import NoMainRun, default_run
 from p2pnode.storage.homes.run_files import genesis_in
-from p2pnode.storage.homes.run_sets import main_run
 from p2pnode.storage.homes.runs import Runs
 from p2pnode.system.json_text import dump_json
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_bytes
 from p2pnode.testbed.experiments.results import FILE, Record, records_in
 from p2pnode.testbed.experiments.summary import Spread
+
+_Data: TypeAlias = SiteReportJson | TestnetReportJson | ExperimentReportJson
 
 _SCRIPTS = ("draw.js", "joining.js", "scores.js", "site.js", "report.js")
 
@@ -50,18 +63,16 @@ def write(folder: Path, out: Path | None = None, run: int | None = None, step: i
 
 def make(
     folder: Path, out: Path | None = None, run: int | None = None, step: int | None = None, csv: Path | None = None
-) -> dict[str, Any]:
-    """As `write`, and write the study's first table to `csv`.
-
-    Returns the paths, and any such table and figures on the runs that each leave a site out.
-    """
+) -> ReportJson:
+    """As `write`, and write the study's first table to `csv`. Returns what `--json` prints."""
     home = Home(folder)
     if home.config.exists():
-        home = chosen_run(folder, run or _main_run(home), step)
+        home = chosen_run(folder, run or _default_run(home), step)
     else:
         refuse_choice(folder, run, step)
     data = _load(folder, home)
-    html, table = _page(data), data.get("study_table")
+    table, left = (None, None) if data["kind"] == "experiment" else (data["study_table"], data.get("left_out"))
+    html = _page(data, table, left)
     out = out or home.result.with_name(home.report.name)
     if csv is not None:
         if csv.resolve() == out.resolve():
@@ -77,37 +88,46 @@ def make(
         raise ConfigError(
             f"--out {out}: {error.strerror}", remedy="choose another file", code="file.not-writable"
         ) from error
-    made = {"report": str(out), "csv": csv and str(csv), "study_table": table, "left_out": data.get("left_out")}
-    return {key: value for key, value in made.items() if value is not None}
+    made: ReportJson = {"report": str(out)}
+    if csv is not None:
+        made["csv"] = str(csv)
+    if table is not None:
+        made["study_table"] = table
+    if left is not None:
+        made["left_out"] = left
+    return made
 
 
-def _main_run(home: Home) -> int | None:
-    """Returns the number of the main run, if the home's genesis is that of a run which leaves a site out.
-
-    Raises:
-        ConfigError: if the home no longer has that run.
-    """
-    genesis = genesis_in(home.genesis)
-    if genesis is None or genesis.left_out is None:
-        return None
-    if (main := main_run(home, genesis)) is None:
+def _default_run(home: Home) -> int | None:
+    """Returns `default_run`. Its refusal gets this command's own code, and a remedy that suits a report."""
+    try:
+        return default_run(home)
+    except NoMainRun as error:
         raise ConfigError(
-            f"{home.path}: it is in the run without {genesis.left_out.member}, and does not have the main run",
+            f"{home.path}: it is in the run without {error.member}, and does not have the main run",
             remedy=f"choose a run by --run; `p2pnode runs {home.path}` lists them",
             code="report.no-main-run",
-        )
-    return main.number
+        ) from error
 
 
-def _load(folder: Path, home: Home) -> dict[str, Any]:
+def _load(folder: Path, home: Home) -> _Data:
     summary = NetworkFolder(folder).summary
     if summary.exists():
-        return {"kind": "testnet", "title": folder.name, **_testnet(folder)}
+        return _testnet(folder)
     if (folder / FILE).exists():
-        return {"kind": "experiment", "title": folder.name, **_experiment(folder / FILE)}
+        return _experiment(folder)
     if home.result.exists():
         genesis = genesis_in(home.genesis)
-        return {"kind": "site", **site_report(home), **_left_out([Home(folder)], genesis)}
+        content = site_report(home)
+        data: SiteReportJson = {
+            "kind": "site",
+            "title": content["title"],
+            "joining": content["joining"],
+            "site": content["site"],
+            "study_table": content["study_table"],
+        }
+        _add_left_out(data, [Home(folder)], genesis)
+        return data
     if home.config.exists():
         remedy = f"run the node to its end{Runs(Home(folder)).or_finished()}"
         raise ConfigError(
@@ -120,20 +140,23 @@ def _load(folder: Path, home: Home) -> dict[str, Any]:
     )
 
 
-def _testnet(folder: Path) -> dict[str, Any]:
-    def read(file: Path) -> dict[str, Any]:
-        return read_results(file, "run the testnet again")
-
-    summary = read(NetworkFolder(folder).summary)
-    histories = {node["name"]: Home(folder / node["name"]).history for node in summary["honest"]}
-    homes = [Home(folder / name) for name in histories]
-    # A node that was killed has none.
-    return {
+def _testnet(folder: Path) -> TestnetReportJson:
+    remedy = "run the testnet again"
+    summary = as_summary(read_results(NetworkFolder(folder).summary, remedy))
+    homes = {node["name"]: Home(folder / node["name"]) for node in summary["honest"]}
+    data: TestnetReportJson = {
+        "kind": "testnet",
+        "title": folder.name,
         "summary": summary,
-        "histories": {name: compat.upgrade_history(read(file)) for name, file in histories.items() if file.exists()},
-        "study_table": study.of_testnet(folder, list(histories)),
-        **_left_out(homes, _last_genesis(folder, homes)),
+        "histories": {
+            name: as_history(compat.upgrade_history(read_results(home.history, remedy)))
+            for name, home in homes.items()
+            if home.history.exists()  # a node that was killed has none
+        },
+        "study_table": study.of_testnet(folder, list(homes)),
     }
+    _add_left_out(data, [*homes.values()], _last_genesis(folder, [*homes.values()]))
+    return data
 
 
 def _last_genesis(folder: Path, homes: Sequence[Home]) -> Genesis | None:
@@ -145,14 +168,14 @@ def _last_genesis(folder: Path, homes: Sequence[Home]) -> Genesis | None:
     return next((run.genesis for run in runs), first)
 
 
-def _left_out(homes: Sequence[Home], genesis: Genesis | None) -> dict[str, Any]:
-    content = None if genesis is None else left_out.of_homes(homes, genesis)
-    return {} if content is None else {"left_out": content}
+def _add_left_out(data: SiteReportJson | TestnetReportJson, homes: Sequence[Home], genesis: Genesis | None) -> None:
+    if genesis is not None and (content := left_out.of_homes(homes, genesis)) is not None:
+        data["left_out"] = content
 
 
-def _experiment(file: Path) -> dict[str, Any]:
+def _experiment(folder: Path) -> ExperimentReportJson:
     """The cells of the grid, each with its accuracies over the seeds."""
-    records = _records(file)
+    records = _records(folder / FILE)
     flat = [_flat(record.trial) for record in records]
     names = sorted({name for trial in flat for name in trial})
     varying = [name for name in names if len({trial.get(name, "–") for trial in flat}) > 1]
@@ -163,6 +186,8 @@ def _experiment(file: Path) -> dict[str, Any]:
         down = ", ".join(f"{name} {trial[name]}" for name in varied if name != across and name in trial)
         cells[down, trial.get(across, "")].append(record)
     return {
+        "kind": "experiment",
+        "title": folder.name,
         "setting": {name: flat[0][name] for name in names if name not in varying} if flat else {},
         "across": across,
         "cells": [_cell(down, column, found) for (down, column), found in sorted(cells.items())],
@@ -190,7 +215,7 @@ def _records(file: Path) -> list[Record]:
     return list(latest.values())
 
 
-def _flat(trial: Mapping[str, Any], prefix: str = "") -> dict[str, str]:
+def _flat(trial: Mapping[str, object], prefix: str = "") -> dict[str, str]:
     """The settings as texts, with dotted names."""
     flat: dict[str, str] = {}
     for name, value in trial.items():
@@ -203,7 +228,7 @@ def _flat(trial: Mapping[str, Any], prefix: str = "") -> dict[str, str]:
     return flat
 
 
-def _cell(down: str, column: str, records: Sequence[Record]) -> dict[str, Any]:
+def _cell(down: str, column: str, records: Sequence[Record]) -> CellJson:
     results = [record.outcome for record in records if record.outcome is not None]
     return {
         "down": down,
@@ -220,7 +245,7 @@ def _pair(spread: Spread | None) -> tuple[float, float | None] | None:
     return None if spread is None else (spread.mean, spread.std)
 
 
-def _page(data: Mapping[str, Any]) -> str:
+def _page(data: _Data, table: StudyTableJson | None, left: LeftOutJson | None) -> str:
     """The HTML with all data and scripts, and a policy that allows only these scripts."""
     scripts = filter(None, [plotly_file()])
     texts = [file.read_text(encoding="utf-8") for file in (*scripts, *(ASSETS / name for name in _SCRIPTS))]
@@ -232,15 +257,15 @@ def _page(data: Mapping[str, Any]) -> str:
         "SETTING": "",
         "NOSCRIPT": "This report needs JavaScript.",
         "OPENING": page[page.index(_section("scores")) : page.index(_section("course"))],
-        "LEFTOUT": left_out_page.sections(data.get("left_out")),
-        "STUDY": site_page.study_table(data.get("study_table")),
+        "LEFTOUT": left_out_page.sections(left),
+        "STUDY": site_page.study_table(table),
         "CLOSING": "",
         "POLICY": f"default-src 'none'; script-src {hashes}; style-src 'unsafe-inline'; img-src data: blob:",
         "STYLE": (ASSETS / "page.css").read_text(encoding="utf-8"),
         "DATA": dump_json(data).replace("<", "\\u003c"),  # no text can end the script element
         "SCRIPTS": "\n".join(f"<script>{text}</script>" for text in texts),
     }
-    if site := data.get("site"):
+    if data["kind"] == "site" and (site := data["site"]):
         parts |= {
             "SETTING": escape(site_page.setting(site)),
             "NOSCRIPT": "The charts, and the details of a comparison with training alone, need JavaScript.",

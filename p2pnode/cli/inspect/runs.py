@@ -2,7 +2,7 @@
 
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, TypedDict
 
 import typer
 from rich.filesize import decimal
@@ -28,6 +28,44 @@ RunNumber = Annotated[
 EndStep = Annotated[
     int | None, typer.Option("--step", min=0, help="Take the run as it had finished at this step, before it got more.")
 ]
+
+
+class RunJson(TypedDict):
+    """One run of a home. A value is null if the home's files do not have it."""
+
+    run: int
+    """The number by which `--run` chooses it."""
+    present: bool
+    state: str
+    """`running`, `finished`, `failed`, `stopped` or `overwritten`."""
+    network: str | None
+    began: str | None
+    task: str | None
+    recipe: str | None
+    left_out: str | None
+    step: int
+    """The number of completed steps, of the `steps` that were planned."""
+    steps: int | None
+    best_round: int | None
+    skipped: float | None
+    accuracy: float | None
+    loss: float | None
+    certified: bool
+    earlier_ends: list[int]
+    """The steps at which the run had finished before it got more."""
+    bytes: int
+    """The size of its files."""
+    folder: str
+
+
+class RunsJson(TypedDict):
+    """What `runs --json` prints."""
+
+    home: str
+    runs: list[RunJson]
+    deleted: list[int]
+    not_begun: str | None
+    """The hash of the home's genesis, if its run has not begun."""
 
 
 def chosen_run(folder: Path, run: int | None, step: int | None) -> Home:
@@ -81,7 +119,7 @@ def list_runs(
     print_result(_listing(place), _table, as_json=as_json)
 
 
-def _listing(home: Home) -> dict[str, Any]:
+def _listing(home: Home) -> RunsJson:
     runs, given = Runs(home), genesis_in(home.genesis)
     waiting = given is not None and runs.of(given) is None
     return {
@@ -92,7 +130,7 @@ def _listing(home: Home) -> dict[str, Any]:
     }
 
 
-def _described(run: Run) -> dict[str, Any]:
+def _described(run: Run) -> RunJson:
     files, genesis, began = run.files, run.genesis, run.entry.began
     result = about(files.result)
     network = (network_of(files.model) or run.entry.network) if genesis is None else genesis.network.hex()
@@ -110,10 +148,10 @@ def _described(run: Run) -> dict[str, Any]:
         "network": network,
         "began": None if began is None else datetime.fromtimestamp(began, UTC).isoformat(),
         "task": about(files.model).get("task") if genesis is None else genesis.training.task,
-        "recipe": genesis and genesis.recipe.name,
-        "left_out": genesis and genesis.left_out_name,
+        "recipe": None if genesis is None else genesis.recipe.name,
+        "left_out": None if genesis is None else genesis.left_out_name,
         "step": step_of(files.checkpoint) or step_of(files.model) or 0,
-        "steps": genesis and genesis.training.steps,
+        "steps": None if genesis is None else genesis.training.steps,
         "best_round": best_round(result),
         "skipped": _number(result.get("skipped")),
         "accuracy": _number(result.get("accuracy")),
@@ -136,7 +174,7 @@ def _size(path: Path) -> int:
         return 0
 
 
-def _table(listing: dict[str, Any]) -> Table | str:
+def _table(listing: RunsJson) -> Table | str:
     notes = [
         f"run {run['run']} had also finished at step {', '.join(map(str, run['earlier_ends']))}; see `export --step`"
         for run in listing["runs"]

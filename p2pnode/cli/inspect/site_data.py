@@ -17,9 +17,10 @@ from p2pnode.cli.repeats import CommaList
 from p2pnode.errors import ConfigError
 from p2pnode.export import set_words
 from p2pnode.export.file_formats import refuse_onnx, wrong_suffix
+from p2pnode.outputs.comparison import CoefficientJson
 from p2pnode.sitedata.schema_file import schema_text
 from p2pnode.sitedata.wording import counted
-from p2pnode.system.json_text import dump_json
+from p2pnode.system.json_text import dump_json, finite
 
 if TYPE_CHECKING:
     from p2pnode.export.supported_tables import TableSet
@@ -144,7 +145,7 @@ def coefficients(
     from p2pnode.sitedata.tables.model import TableModel
 
     refuse_onnx(model)
-    found = [asdict(one) for one in TableModel.load(model).coefficients()]
+    found: list[CoefficientJson] = [finite(asdict(one)) for one in TableModel.load(model).coefficients()]
     if not found:
         raise ConfigError(
             f"{model}: an MLP has no coefficients", remedy="train with --model linear", code="model.no-coefficients"

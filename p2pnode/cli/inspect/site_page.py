@@ -3,35 +3,46 @@
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from statistics import median_low
-from typing import Any, TypeAlias
 
 from p2pnode.cli.inspect.markup import Html, html_table, joined, section, tag
 from p2pnode.cli.inspect.study import SOURCES
 from p2pnode.export import contribution_words
 from p2pnode.node.runtime.spans import in_words
+from p2pnode.outputs.comparison import CalibrationJson
+from p2pnode.outputs.export import (
+    ContributionsJson,
+)
+from p2pnode.outputs.joining import JoiningJson
+from p2pnode.outputs.report import (
+    CertificateJson,
+    MemberJson,
+    SiteJson,
+    WarningJson,
+)
+from p2pnode.outputs.result import PrivacyJson
+from p2pnode.outputs.scores import ScoreJson
+from p2pnode.outputs.study import GroupJson, QuantityJson, StudyTableJson
 from p2pnode.sitedata.evaluation.measures import number_format
 from p2pnode.sitedata.wording import counted
 
-Json: TypeAlias = Mapping[str, Any]
 
-
-def setting(site: Json) -> str:
+def setting(site: SiteJson) -> str:
     """The line below the title, as text."""
     run = "" if site["left_out"] is None else f". This is the run without {site['left_out']}, and not the main run"
     return f"Task: {site['task']}. Network: {site['network']}{run}"
 
 
-def opening(name: str, site: Json, joining: Json | None) -> Html:
+def opening(name: str, site: SiteJson, joining: JoiningJson | None) -> Html:
     """The result, the scores, the warnings and the site's curves, of the parts of a `site_report`."""
     return joined(_result(site, joining), _scores(name, site), _warnings(site), _curves())
 
 
-def closing(name: str, site: Json) -> Html:
+def closing(name: str, site: SiteJson) -> Html:
     """The members, the certificate, and what left the site."""
     return joined(_members(name, site), _certificate(site["certificate"]), _leaves(site))
 
 
-def study_table(content: Json | None) -> Html:
+def study_table(content: StudyTableJson | None) -> Html:
     """The study's first table, of a site or a testnet. The first note says what has not been shared."""
     if content is None:
         return Html()
@@ -42,7 +53,7 @@ def study_table(content: Json | None) -> Html:
     return section("study", "The study’s first table", opening, *table, *(tag("p", one) for one in notes), id="study")
 
 
-def _study_rows(groups: Sequence[Json]) -> Iterable[list[str]]:
+def _study_rows(groups: Sequence[GroupJson]) -> Iterable[list[str]]:
     def part(label: str, counts: Iterable[float | str]) -> list[str]:
         cells = (_count(count, group["rows"]) for count, group in zip(counts, groups, strict=True))
         return [tag("span", label, class_="part"), *cells]
@@ -50,13 +61,14 @@ def _study_rows(groups: Sequence[Json]) -> Iterable[list[str]]:
     yield ["rows", *(_count(group["rows"]) for group in groups)]
     yield ["rows left out for lack of a target", *(_count(group["left_out"]) for group in groups)]
     *_, target = groups[0]["columns"]
-    for name, first in groups[0]["columns"].items():
+    for name in groups[0]["columns"]:
         columns, label = [group["columns"][name] for group in groups], name + " (the target)" * (name == target)
-        if "counts" in first:
+        if counts := [column["counts"] for column in columns if "counts" in column]:
             yield [label, *[""] * len(groups)]
-            yield from (part(one, (column["counts"][one] for column in columns)) for one in first["counts"])
+            yield from (part(one, (each[one] for each in counts)) for one in counts[0])
         else:
-            yield [f"{label}, mean (SD)", *_means_and_deviations(columns, groups)]
+            numbers = [column for column in columns if "mean" in column]
+            yield [f"{label}, mean (SD)", *_means_and_deviations(numbers, groups)]
         if name != target:
             yield part("empty cells", (column["empty"] for column in columns))
 
@@ -68,7 +80,7 @@ def _count(count: float | str, rows: float | str = 0) -> str:
     return f"{count:,}" if isinstance(rows, str) or not (rows and count) else f"{count:,} ({_percent(count / rows, 1)})"
 
 
-def _means_and_deviations(columns: Sequence[Json], groups: Sequence[Json]) -> list[str]:
+def _means_and_deviations(columns: Sequence[QuantityJson], groups: Sequence[GroupJson]) -> list[str]:
     """The cells of one row. They have the same decimals, which give the row's median deviation three digits."""
     deviations = [
         column["sample_sd" if group["source"] == "exact" else "population_sd"]
@@ -90,7 +102,7 @@ def _mean_and_deviation(mean: float | str, deviation: float | str, usual: float)
     return f"{mean:z,.{decimals}f} ({deviation:,.{decimals}f})"
 
 
-def _result(site: Json, joining: Json | None) -> Html:
+def _result(site: SiteJson, joining: JoiningJson | None) -> Html:
     unit, samples, privacy = site["unit"], site["samples"], site["privacy"]
     metrics = {"accuracy": site["accuracy"], "loss": site["loss"]} | dict(site["metrics"] or {})
     if site["metrics"] and "accuracy" not in site["metrics"]:  # it only repeats the first metric, such as a C-index
@@ -124,12 +136,12 @@ def _result(site: Json, joining: Json | None) -> Html:
     )
 
 
-def _calibration(calibration: Json) -> str:
+def _calibration(calibration: CalibrationJson) -> str:
     mean, form = calibration["overall"], number_format(calibration["of"])
     return f"{calibration['of']}: {mean['predicted']:{form}} predicted, {mean['observed']:{form}} observed"
 
 
-def _outcome(site: Json) -> tuple[str, str]:
+def _outcome(site: SiteJson) -> tuple[str, str]:
     """The first words of the report, and the state whose colour they have."""
     if site["failure"]:
         return f"The run failed: {_sentence(site['failure'])}", "banned"
@@ -147,7 +159,7 @@ def _outcome(site: Json) -> tuple[str, str]:
     return words, "good"
 
 
-def _absences(site: Json) -> Iterable[str]:
+def _absences(site: SiteJson) -> Iterable[str]:
     unit, seen = site["unit"], site["seen"]
     if site["skipped"]:
         which = f": {in_words(site['missed'], unit)}" if site["missed"] else ""
@@ -156,8 +168,9 @@ def _absences(site: Json) -> Iterable[str]:
         yield f"The model is from before round {seen[0][0]}, the first that this site saw"
 
 
-def _scores(me: str, site: Json) -> Html:
-    scores = site["scores"] or {}
+def _scores(me: str, site: SiteJson) -> Html:
+    if not (scores := site["scores"]):
+        return Html()
     entries = [entry for entry in (*scores.get("rounds", ()), scores.get("final")) if entry]
     if not entries:
         return Html()
@@ -165,7 +178,7 @@ def _scores(me: str, site: Json) -> Html:
     together, sites = last["all"], ({me: last["own"]} if last["own"] else {}) | last["sites"]
     measures = list(dict.fromkeys(name for one in (together, *sites.values()) if one for name in one["metrics"]))
 
-    def row(label: str, score: Json | None) -> list[str]:
+    def row(label: str, score: ScoreJson | None) -> list[str]:
         if score is None:
             return [label, *["–"] * (2 + len(measures))]
         figures = (_figure(name, score["metrics"].get(name)) for name in measures)
@@ -203,10 +216,10 @@ def _scores(me: str, site: Json) -> Html:
     )
 
 
-def _warnings(site: Json) -> Html:
-    def item(warning: Json) -> Html:
+def _warnings(site: SiteJson) -> Html:
+    def item(warning: WarningJson) -> Html:
         step, times, text = warning["step"], warning["times"], warning["text"]
-        when = ", ".join(filter(None, [step and f"from {site['unit']} {step}", times > 1 and f"{times} times"]))
+        when = ", ".join(filter(None, [f"from {site['unit']} {step}" * bool(step), f"{times} times" * (times > 1)]))
         words = tag("strong", warning["event"]), when and f" ({when})", _sentence(text and f": {text}")
         return tag("li", *words, " ", tag("code", warning["code"]))
 
@@ -221,8 +234,12 @@ def _curves() -> Html:
     return section("own", "Learning at this site", charts, id="own-curves", hidden="")
 
 
-def _members(me: str, site: Json) -> Html:
-    unit, seen, signers = site["unit"], site["seen"], (site["certificate"] or {}).get("signers")
+def _members(me: str, site: SiteJson) -> Html:
+    unit, seen, signers = (
+        site["unit"],
+        site["seen"],
+        site["certificate"].get("signers") if site["certificate"] else None,
+    )
     total = sum(last - first + 1 for first, last in seen or ())
     of = f" of {total}" if seen and unit == "round" else ""  # a step may have several exchanges
     record = site["contributions"]
@@ -256,16 +273,17 @@ def _members(me: str, site: Json) -> Html:
     return section("members", "Members, and how much each counted", tag("p", note, id="members-note"), table)
 
 
-def _part_in_model(member: Json, record: Json | None) -> list[str]:
+def _part_in_model(member: MemberJson, record: ContributionsJson | None) -> list[str]:
     """Returns the cells of share and weight. The history's weight stands in where the record has none."""
     if record is None:
         return [_percent(member["weight"], 0)]
-    part = record["members"].get(member["name"], {})
-    weight = member["weight"] if part.get("weight") is None and part.get("counted") else part.get("weight")
-    return [_percent(part.get("share"), 0), _percent(weight, 0)]
+    if (part := record["members"].get(member["name"])) is None:
+        return ["–", "–"]
+    weight = member["weight"] if part["weight"] is None and part["counted"] else part["weight"]
+    return [_percent(part["share"], 0), _percent(weight, 0)]
 
 
-def _certificate(found: Json | None) -> Html:
+def _certificate(found: CertificateJson | None) -> Html:
     if found is None:
         parts = [tag("p", "This network signs no final model, and its members’ models may differ slightly.")]
     elif found["problem"]:
@@ -286,7 +304,7 @@ def _certificate(found: Json | None) -> Html:
     return section("certificate", "Certificate", tag("div", *parts, id="certificate"))
 
 
-def _leaves(site: Json) -> Html:
+def _leaves(site: SiteJson) -> Html:
     note = "No sample and no code was sent. The other members received the following, unless a row names someone else."
     if site["bytes_sent"]:
         note += f" In all, the node sent {_number(site['bytes_sent'] / 1e6)} MB."
@@ -309,7 +327,7 @@ def _figure(measure: str, value: float | None) -> str:
     return _percent(value, 1) if measure == "accuracy" else _number(value)
 
 
-def _spent(privacy: dict[str, Any]) -> str:
+def _spent(privacy: PrivacyJson) -> str:
     caveat = "; with shared noise, which rests on the other members and has no outside audit"
     return f"ε = {_number(privacy['epsilon'])}, δ = {privacy['delta']}" + caveat * ("rests_on_shared_noise" in privacy)
 

@@ -4,9 +4,8 @@ The report leaves the site's machine, so it names no folder of it.
 """
 
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from contextlib import suppress
-from dataclasses import asdict
 from datetime import UTC, datetime
 from pathlib import Path
 from statistics import fmean
@@ -20,8 +19,24 @@ from p2pnode.config.site.home import Home, load_genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import P2PNodeError
 from p2pnode.export.best_round import best_round
-from p2pnode.monitoring.run_warnings import logged_warnings, with_result
+from p2pnode.monitoring.run_warnings import RunWarning, logged_warnings, with_result
 from p2pnode.node.membership.founding.terms import short_name
+from p2pnode.outputs.export import (
+    ContributionsJson,
+)
+from p2pnode.outputs.history import HistoryJson, as_history
+from p2pnode.outputs.joining import JoinedSiteJson, JoiningJson
+from p2pnode.outputs.report import (
+    CertificateJson,
+    CurvesJson,
+    MemberJson,
+    SiteContentJson,
+    SiteJson,
+    SiteOutcomeJson,
+    SiteSettingJson,
+    WarningJson,
+)
+from p2pnode.outputs.result import ResultJson, as_result
 from p2pnode.storage.homes.run_files import step_of
 from p2pnode.storage.homes.run_sets import stating_its_set
 from p2pnode.system.formats import RESULTS
@@ -43,33 +58,39 @@ def read_results(file: Path, remedy: str = "run the node again") -> dict[str, An
     return RESULTS.content(read_json(file, RESULTS_BYTES_MAX, "make it readable", remedy), file)
 
 
-def site_report(home: Home) -> dict[str, Any]:
+def site_report(home: Home) -> SiteContentJson:
     """The data of the report on a finished run. A part is None if the home has no files for it.
 
     Raises:
         ConfigError: if a file is damaged.
     """
-    result = {compat.FIELDS["Result"].get(key, key): value for key, value in read_results(home.result).items()}
+    stored = read_results(home.result)
+    result = as_result({compat.FIELDS["Result"].get(key, key): value for key, value in stored.items()})
     config = NodeConfig.load(home.config) if home.config.exists() else None
     plain = _without_folders(home, config)
     result.setdefault("name", home.path.resolve().name if config is None else config.name)
     saved = read_results(home.history) if home.history.exists() else {}
-    history = compat.upgrade_history(saved) if "steps" in saved else None
-    site = study_table = None
+    history = as_history(compat.upgrade_history(saved)) if "steps" in saved else None
+    site: SiteJson | None = None
+    study_table = None
     if home.genesis.exists():
         genesis = load_genesis(home, config)
+        logged = logged_warnings(home, genesis)
         site = {
             **_setting(genesis, plain),
             **_outcome(result, plain),
             "members": _members(genesis, result, history),
             "contributions": _contributions(home, genesis),
             "curves": None if history is None else _curves(history),
-            **_warnings(home, genesis, result, plain),
+            "warnings": _warnings(logged.found, result, plain),
+            "all_warnings": logged.whole,
             "certificate": _certificate(home, genesis, plain),
-            "leaves": [asdict(one) for one in disclosures(stating_its_set(home, genesis), config)],
+            "leaves": [
+                {"topic": one.topic, "text": one.text} for one in disclosures(stating_its_set(home, genesis), config)
+            ],
         }
         study_table = study.of_site(home, genesis, result["name"])
-        result["data_notes"] = ()  # they are among the warnings
+        result["data_notes"] = []  # they are among the warnings
     return {"title": result["name"], "joining": _joining(result, plain), "site": site, "study_table": study_table}
 
 
@@ -88,10 +109,10 @@ def _without_folders(home: Home, config: NodeConfig | None) -> Callable[[str], s
     return plain
 
 
-def _joining(result: Mapping[str, Any], plain: Callable[[str], str]) -> dict[str, Any] | None:
+def _joining(result: ResultJson, plain: Callable[[str], str]) -> JoiningJson | None:
     if not isinstance(comparison := result.get("comparison"), dict):
         return None
-    site = {
+    site: JoinedSiteJson = {
         "name": result["name"],
         "samples": result.get("samples"),
         "comparison": comparison | {"advice": [plain(line) for line in comparison.get("advice") or ()]},
@@ -100,7 +121,7 @@ def _joining(result: Mapping[str, Any], plain: Callable[[str], str]) -> dict[str
     return {"measure": comparison.get("measure"), "sites": [site], "all": None}
 
 
-def _setting(genesis: Genesis, plain: Callable[[str], str]) -> dict[str, Any]:
+def _setting(genesis: Genesis, plain: Callable[[str], str]) -> SiteSettingJson:
     training, recipe = genesis.training, genesis.resolved_recipe
     target = None if training.data is None else training.data.target
     return {
@@ -116,7 +137,7 @@ def _setting(genesis: Genesis, plain: Callable[[str], str]) -> dict[str, Any]:
     }
 
 
-def _outcome(result: Mapping[str, Any], plain: Callable[[str], str]) -> dict[str, Any]:
+def _outcome(result: ResultJson, plain: Callable[[str], str]) -> SiteOutcomeJson:
     failure = result.get("failure")
     return {
         "began": _date(result.get("first_step_at")),
@@ -124,11 +145,16 @@ def _outcome(result: Mapping[str, Any], plain: Callable[[str], str]) -> dict[str
         "failure": None if failure is None else plain(failure),
         "round": best_round(result),
         "calibration": result.get("calibration"),
-        **{key: result.get(key) for key in ("skipped", "seen", "missed")},
-        **{
-            key: result.get(key)
-            for key in ("accuracy", "loss", "metrics", "samples", "privacy", "bytes_sent", "scores")
-        },
+        "skipped": result.get("skipped"),
+        "seen": result.get("seen"),
+        "missed": result.get("missed"),
+        "accuracy": result.get("accuracy"),
+        "loss": result.get("loss"),
+        "metrics": result.get("metrics"),
+        "samples": result.get("samples"),
+        "privacy": result.get("privacy"),
+        "bytes_sent": result.get("bytes_sent"),
+        "scores": result.get("scores"),
     }
 
 
@@ -136,7 +162,7 @@ def _date(seconds: float | None) -> str | None:
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d %H:%M UTC") if seconds else None
 
 
-def _members(genesis: Genesis, result: Mapping[str, Any], history: Mapping[str, Any] | None) -> list[dict[str, Any]]:
+def _members(genesis: Genesis, result: ResultJson, history: HistoryJson | None) -> list[MemberJson]:
     """The present members, and then those that left during the run."""
     keys = {member.name: member.public_key[:_KEY_DIGITS] for member in genesis.members}
     aggregated, weights = result.get("aggregated", {}), {} if history is None else _weights(history)
@@ -148,7 +174,7 @@ def _members(genesis: Genesis, result: Mapping[str, Any], history: Mapping[str, 
     ]
 
 
-def _contributions(home: Home, genesis: Genesis) -> dict[str, Any] | None:
+def _contributions(home: Home, genesis: Genesis) -> ContributionsJson | None:
     """Returns the record that `export` writes beside the model."""
     from p2pnode.export.contributions import contributions_in  # it loads torch
 
@@ -159,30 +185,27 @@ def _contributions(home: Home, genesis: Genesis) -> dict[str, Any] | None:
     return None
 
 
-def _weights(history: Mapping[str, Any]) -> dict[str, float]:
+def _weights(history: HistoryJson) -> dict[str, float]:
     """The mean share of each member's vectors that the rule kept, over the steps in the history."""
     views = [view for step in history["steps"] if (view := step["exchanges"][0]) is not None]
     kept = {
-        name: [1 - view["excluded"][place] for view in views if view["excluded"][place] is not None]
+        name: [1 - share for view in views if (share := view["excluded"][place]) is not None]
         for place, name in enumerate(history["members"])
     }
     return {name: fmean(shares) for name, shares in kept.items() if shares}
 
 
-def _curves(history: Mapping[str, Any]) -> dict[str, list[tuple[int, float]]]:
-    def points(records: Iterable[Mapping[str, Any]], what: str, later: int = 0) -> list[tuple[int, float]]:
-        return [(one["step"] + later, one[what]) for one in records if one[what] is not None]
-
+def _curves(history: HistoryJson) -> CurvesJson:
+    measured, steps = history["measured"], history["steps"]
     return {
-        "loss": points(history["measured"], "loss"),
-        "accuracy": points(history["measured"], "accuracy"),
-        "batches": points(history["steps"], "loss", 1),
+        "loss": [(one["step"], one["loss"]) for one in measured if one["loss"] is not None],
+        "accuracy": [(one["step"], one["accuracy"]) for one in measured if one["accuracy"] is not None],
+        "batches": [(one["step"] + 1, one["loss"]) for one in steps if one["loss"] is not None],
     }
 
 
-def _warnings(home: Home, genesis: Genesis, result: Mapping[str, Any], plain: Callable[[str], str]) -> dict[str, Any]:
-    logged = logged_warnings(home, genesis)
-    warnings = [
+def _warnings(logged: Iterable[RunWarning], result: ResultJson, plain: Callable[[str], str]) -> list[WarningJson]:
+    return [
         {
             "event": one.event,
             "code": one.finding.code,
@@ -190,13 +213,12 @@ def _warnings(home: Home, genesis: Genesis, result: Mapping[str, Any], plain: Ca
             "step": one.step,
             "times": one.times,
         }
-        for one in with_result(logged.found, result)
+        for one in with_result(logged, result)
         if one.finding.verdict != "bad"  # the report opens with it
     ]
-    return {"warnings": warnings, "all_warnings": logged.whole}
 
 
-def _certificate(home: Home, genesis: Genesis, plain: Callable[[str], str]) -> dict[str, Any] | None:
+def _certificate(home: Home, genesis: Genesis, plain: Callable[[str], str]) -> CertificateJson | None:
     """It is checked against the home's model now, so that the report does not vouch for a changed file."""
     if not genesis.ends_certified:
         return None

@@ -1,18 +1,18 @@
 """Gathers the study's first table for the report of a site or a testnet, and writes it as CSV.
 
-The content is JSON: `groups` has the fields of each `study_table.Group`, and `notes` says how to read them. A run on
-tables without a record has no groups, and one note. Any other run has no content.
+A run on tables without a record has no groups, and one note. Any other run has no table.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Literal
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home, NetworkFolder
 from p2pnode.errors import ConfigError
 from p2pnode.export.file_formats import suffix_error
+from p2pnode.outputs.study import GroupJson, StudyTableJson
 from p2pnode.sitedata import study_table
 from p2pnode.sitedata.cohort import Cohort, read_record
 from p2pnode.sitedata.statistics import VALUES_MIN
@@ -20,8 +20,7 @@ from p2pnode.sitedata.study_table import Gap, Group
 from p2pnode.sitedata.wording import listed
 from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.homes.runs import Runs
-
-Json: TypeAlias = Mapping[str, Any]
+from p2pnode.system.json_text import finite
 
 SOURCES = {
     "exact": "all rows, exact",
@@ -33,11 +32,10 @@ SOURCES = {
 
 _CSV_HEAD = ("column", "category", "figure")
 
-_CSV_FIGURES = {
+_CSV_FIGURES: dict[Literal["mean", "sample_sd", "population_sd"], str] = {
     "mean": "mean",
     "sample_sd": "sample standard deviation",
     "population_sd": "population standard deviation",
-    "empty": "empty cells",
 }
 
 _NO_RECORD = "This run has no such table: an earlier release ran it, or its cohort.json is gone."
@@ -57,7 +55,7 @@ _GAPS = {
 }
 
 
-def of_site(home: Home, genesis: Genesis, name: str) -> Json | None:
+def of_site(home: Home, genesis: Genesis, name: str) -> StudyTableJson | None:
     """The content for the site of this name.
 
     Raises:
@@ -88,7 +86,7 @@ def of_site(home: Home, genesis: Genesis, name: str) -> Json | None:
     return _content(genesis, groups, notes)
 
 
-def of_testnet(folder: Path, honest: Sequence[str]) -> Json | None:
+def of_testnet(folder: Path, honest: Sequence[str]) -> StudyTableJson | None:
     """The content for the testnet in this folder, from the homes of its honest nodes.
 
     Raises:
@@ -115,8 +113,9 @@ def _cohort(home: Home, genesis: Genesis) -> Cohort | None:
     return None if record is None else record.own
 
 
-def _content(genesis: Genesis, groups: Sequence[Group], notes: list[str]) -> Json:
-    schema, described = genesis.training.data, [asdict(group) for group in groups]
+def _content(genesis: Genesis, groups: Sequence[Group], notes: list[str]) -> StudyTableJson:
+    schema = genesis.training.data
+    described: list[GroupJson] = [finite(asdict(group)) for group in groups]
     if schema is not None and schema.target is not None and schema.target.events:
         name, events = schema.target.name, listed(schema.target.events)
         notes.append(f"The mean of {name!r} is the share of rows with the event {events}. Censored rows count as 0.")
@@ -128,20 +127,20 @@ def _content(genesis: Genesis, groups: Sequence[Group], notes: list[str]) -> Jso
     return {"groups": described, "notes": notes}
 
 
-def _lines(groups: Sequence[Json]) -> Iterator[list[Any]]:
+def _lines(groups: Sequence[GroupJson]) -> Iterator[list[float | str]]:
     """A line for each figure: the cells of `_CSV_HEAD`, and then its value in each group."""
     yield ["", "", "rows", *(group["rows"] for group in groups)]
     yield ["", "", "rows left out for lack of a target", *(group["left_out"] for group in groups)]
-    for name, first in groups[0]["columns"].items():
+    for name in groups[0]["columns"]:
         columns = [group["columns"][name] for group in groups]
-        for category in first.get("counts", ()):
-            yield [name, category, "count", *(column["counts"][category] for column in columns)]
-        for key, words in _CSV_FIGURES.items():
-            if key in first:
-                yield [name, "", words, *(column[key] for column in columns)]
+        if counts := [column["counts"] for column in columns if "counts" in column]:
+            yield from ([name, category, "count", *(each[category] for each in counts)] for category in counts[0])
+        if numbers := [column for column in columns if "mean" in column]:
+            yield from ([name, "", words, *(each[key] for each in numbers)] for key, words in _CSV_FIGURES.items())
+        yield [name, "", "empty cells", *(column["empty"] for column in columns)]
 
 
-def write_csv(content: Json | None, folder: Path, file: Path) -> None:
+def write_csv(content: StudyTableJson | None, folder: Path, file: Path) -> None:
     """Write the table of the report on this folder, with unrounded figures.
 
     Raises:

@@ -2,10 +2,12 @@
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 from rich.table import Table
 from rich.text import Text
+
+from p2pnode.outputs.insight import LimitJson, UsedByPeersJson
+from p2pnode.outputs.result import PrivacyJson
 
 ID_DIGITS = 8
 """Hexadecimal digits by which a proposal is shown. Fewer are enough to name one."""
@@ -44,21 +46,21 @@ def exit_code(code: int | None) -> str:
     return "–" if code is None else f"signal {-code}" if code < 0 else str(code)
 
 
-def privacy_spent(found: dict[str, float] | None) -> str:
+def privacy_spent(found: PrivacyJson | None) -> str:
     if found is None:
         return "none"
     return f"ε = {found['epsilon']:.3g} of {found['budget']:g}, δ = {found['delta']:g}"
 
 
-def used_by_peers(used: dict[str, Any] | None, form: str) -> Text:
+def used_by_peers(used: UsedByPeersJson | None, form: str) -> Text:
     """How often and how much the peers used a site."""
     if not used or used["counted"] is None:
         return Text("–")
-    shares = ("–" if used[key] is None else f"{used[key]:.0%}" for key in ("counted", "weight"))
+    shares = ("–" if share is None else f"{share:.0%}" for share in (used["counted"], used["weight"]))
     return Text(form.format(*shares), "yellow" if used["problem"] else "")
 
 
-def least_value(limit: Mapping[str, Any]) -> str:
+def least_value(limit: LimitJson) -> str:
     """The value with its unit."""
     value = limit["value"]
     return "no bound" if value is None or value == math.inf else f"{value:.3g} {limit['unit']}".strip()

@@ -1,26 +1,25 @@
 """Shows one node's status."""
 
-from typing import Any
-
 from rich.table import Table
 from rich.text import Text
 
 from p2pnode.cli import scores
 from p2pnode.cli.rendering.cells import ID_DIGITS, least_value, mib, number, pairs, privacy_spent, used_by_peers
+from p2pnode.outputs.status import LastMessageJson, LatePeerJson, ProposalJson, SlotJson, StatusJson, WaitingJson
 
 
-def status(found: dict[str, Any]) -> Table:
+def status(found: StatusJson) -> Table:
     """One node's status."""
     from p2pnode.monitoring.activity import describe_start_wait, describe_work
 
-    used = found.get("used_by_peers") or {}
+    used = found.get("used_by_peers")
     faults = ", ".join(f"{row['peer']} {row['fault']} ({row['count']})" for row in found["faults"])
     rows: dict[str, str | Text] = {
         "step": f"{found['step']} of {found['steps']}",
         "phase": f"{found['phase']} for {found['phase_seconds']:.1f} s, in slot {_slot(found)}",
         "work": describe_work(found) or "none",
         "used by peers": used_by_peers(used, "in {} of their steps, with weight {}"),
-        **({used["problem"]: Text(used["warning"], "yellow")} if used.get("problem") else {}),
+        **({used["problem"]: Text(used["warning"] or "", "yellow")} if used and used["problem"] else {}),
         "waiting for": _waiting(found["waiting"]),
         **({"start": Text(start_wait, "yellow")} if (start_wait := describe_start_wait(found)) else {}),
         "late": "\n".join(map(_late, found["late"])) or "none",
@@ -46,16 +45,16 @@ def status(found: dict[str, Any]) -> Table:
     return pairs(f"{found['name']}, recipe {found['recipe']}", rows)
 
 
-def _open_change(row: dict[str, Any]) -> str:
+def _open_change(row: ProposalJson) -> str:
     return f"{row['proposal'][:ID_DIGITS]}, approved by {', '.join(row['approved'])}"
 
 
-def _late(row: dict[str, Any]) -> str:
+def _late(row: LatePeerJson) -> str:
     waited = f"waited {row['seconds']:.1f} s, expected {row['deadline']:.1f} s"
     return f"{row['peer']}, slot {_slot(row)}: {waited}; {_last_message(row['last_message'])}"
 
 
-def _waiting(found: dict[str, Any] | None) -> str:
+def _waiting(found: WaitingJson | None) -> str:
     """How many vectors have arrived, and a line for each missing one."""
     if found is None:
         return "none"
@@ -66,13 +65,13 @@ def _waiting(found: dict[str, Any] | None) -> str:
     return "\n".join(lines)
 
 
-def _last_message(message: dict[str, Any] | None) -> str:
+def _last_message(message: LastMessageJson | None) -> str:
     if message is None:
         return "no message yet"
     slot = f" of slot {_slot(message)}" if "step" in message else ""
     return f"last message: {message['what']}{slot}, {message['seconds']:.1f} s ago"
 
 
-def _slot(place: dict[str, Any]) -> str:
+def _slot(place: SlotJson | LastMessageJson) -> str:
     """Step, exchange and sub-round."""
     return f"{place['step']}.{place['exchange']}.{place['sub_round']}"

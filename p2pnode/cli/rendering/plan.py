@@ -12,6 +12,7 @@ from p2pnode.cli.rendering.cells import (
     mib,
     pairs,
 )
+from p2pnode.outputs.insight import LimitJson
 from p2pnode.protocols.committee import revealing_coalition
 
 _PRIVATE = {
@@ -54,7 +55,7 @@ def _guarantees(found: Mapping[str, Sequence[Mapping[str, str]]]) -> Table:
     return table
 
 
-def _limits(found: Sequence[Mapping[str, Any]]) -> Table:
+def _limits(found: Sequence[LimitJson]) -> Table:
     """What nobody can beat: see `p2pnode.aggregation.limits.Limit`."""
     about = "G: how far honest vectors are from their mean (root mean square)"
     table = Table(title="limits that no rule can beat", title_justify="left", caption=about, caption_justify="left")

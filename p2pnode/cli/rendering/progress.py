@@ -95,14 +95,14 @@ def _live_table(nodes: "list[NodeView]", plan: "TestnetConfig") -> Table:
     for name in ("node", "step", "loss", "accuracy", "phase", "waiting for"):
         table.add_column(name, justify="right" if name in ("step", "loss", "accuracy") else "left")
     for node in nodes:
-        found = node.status
+        found = node.latest
         table.add_row(
             Text(node.name) if node.honest else Text(f"{node.name} (Byzantine)", style="red"),
-            f"{node.result['steps'] if node.result else found.get('step', 0)} / {plan.values['training']['steps']}",
-            number(found.get("loss"), ".4f"),
-            number(found.get("accuracy"), ".4f"),
-            _end(node.exit) if node.exit is not None else _long_work(node) or found.get("phase", "starting"),
-            "" if node.exit is not None else few(found.get("waiting_for", [])),
+            f"{node.result['steps'] if node.result else node.step} / {plan.values['training']['steps']}",
+            number(found.get("loss") if found else None, ".4f"),
+            number(found.get("accuracy") if found else None, ".4f"),
+            _end(node.exit) if node.exit is not None else _long_work(node) or (found["phase"] if found else "starting"),
+            "" if node.exit is not None else few(node.waiting_for),
         )
     return table
 
@@ -113,22 +113,23 @@ def _long_work(node: "NodeView") -> str | None:
 
     if not node.status and node.pid is None:
         return "waits for torch and the task to load"
-    return work_of(node) if not node.status or node.status.get("phase_seconds", 0) >= 1 else None
+    return work_of(node) if not node.latest or node.latest.get("phase_seconds", 0) >= 1 else None
 
 
 def _line(nodes: "list[NodeView]", plan: "TestnetConfig") -> str:
-    known = [node for node in nodes if node.honest and node.exit is None and node.status]
+    known = [(node, node.latest) for node in nodes if node.honest and node.exit is None and node.latest]
     if not known and any(node.honest and node.result for node in nodes):
         return "finishing"
     if not known:
         return "starting" + "".join(f", {one.name} {work}" for one in nodes[:1] if (work := _long_work(one)))
-    slowest = min(known, key=lambda node: node.step)
-    accuracies = [node.status["accuracy"] for node in known if node.status["accuracy"] is not None]
+    slowest, its_status = min(known, key=lambda pair: pair[0].step)
+    accuracies = [status["accuracy"] for _, status in known if status["accuracy"] is not None]
     accuracy = f", accuracy {number(min(accuracies), '.4f')} at least" if accuracies else ""
-    missing = slowest.status["waiting_for"]
+    missing = its_status["waiting_for"]
     waiting = f", {slowest.name} waits for {few(missing)}" if missing else ""
-    waiting += next((f", {node.name} {work}" for node in (slowest, *known) if (work := _long_work(node))), "")
-    if slowest.status["phase"] == "evaluating":
+    in_turn = (slowest, *(node for node, _ in known))
+    waiting += next((f", {node.name} {work}" for node in in_turn if (work := _long_work(node))), "")
+    if its_status["phase"] == "evaluating":
         waiting = f", {slowest.name} tests its final model"
     return f"step {slowest.step} of {plan.values['training']['steps']}{accuracy}{waiting}"
 

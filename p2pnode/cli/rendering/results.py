@@ -6,12 +6,13 @@ from rich.table import Table
 from rich.text import Text
 
 from p2pnode.cli.rendering.cells import backdoor_success, number, pairs
+from p2pnode.outputs.export import MeasuredJson
 
 _VIOLATIONS_MAX = 5
 """Violations shown; `--json` has all."""
 
 
-def evaluation(result: dict[str, Any]) -> Table:
+def evaluation(result: MeasuredJson) -> Table:
     """The accuracy and loss of a model."""
     rows = {
         "steps": "unknown" if result["step"] is None else f"{result['step']:,}",

@@ -2,7 +2,6 @@
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
 
 from rich.table import Table
 from rich.text import Text
@@ -10,9 +9,17 @@ from rich.text import Text
 from p2pnode.cli import scores, unequal_sites
 from p2pnode.cli.console import fits
 from p2pnode.cli.rendering.cells import backdoor_success, exit_code, few, mib, number, privacy_spent, used_by_peers
+from p2pnode.outputs.summary import (
+    AlarmsJson,
+    AttackerJson,
+    HonestNodeJson,
+    LeaveOneOutJson,
+    SplitJson,
+    SummaryJson,
+)
 
 
-def summary(result: dict[str, Any], width: int) -> Table:
+def summary(result: SummaryJson, width: int) -> Table:
     """The honest nodes of a finished testnet, for a terminal of `width` columns."""
     byzantine = f"{result['byzantine']} Byzantine ({result['attack']})" if result["byzantine"] else "all honest"
     exchanges = "\n".join(
@@ -48,20 +55,19 @@ def summary(result: dict[str, Any], width: int) -> Table:
     return table
 
 
-def _usage_warnings(nodes: list[dict[str, Any]]) -> list[str]:
+def _usage_warnings(nodes: Sequence[HonestNodeJson]) -> list[str]:
     """One line for each kind of problem."""
-    affected: dict[str, list[dict[str, Any]]] = {}
+    affected: dict[str, list[tuple[str, str | None]]] = {}
     for node in nodes:
-        if problem := (node.get("used_by_peers") or {}).get("problem"):
-            affected.setdefault(problem, []).append(node)
+        if (used := node.get("used_by_peers")) and used["problem"]:
+            affected.setdefault(used["problem"], []).append((node["name"], used["warning"]))
     return [
-        f"{problem:<13} {first['name']}: {first['used_by_peers']['warning']}"
-        + (f". Likewise {few([node['name'] for node in others])}" if others else "")
-        for problem, (first, *others) in affected.items()
+        f"{problem:<13} {name}: {warning}" + (f". Likewise {few([other for other, _ in others])}" if others else "")
+        for problem, ((name, warning), *others) in affected.items()
     ]
 
 
-def perturbations(result: dict[str, Any]) -> Table:
+def perturbations(result: SummaryJson) -> Table:
     """The injected faults, and how long the healthy nodes took to resume after each."""
     table = Table(title="faults, in order", title_justify="left")
     for name in ("fault", "began", "lasted", "first step after", "all nodes stepped after"):
@@ -80,7 +86,7 @@ def perturbations(result: dict[str, Any]) -> Table:
     return table
 
 
-def _partition(split: dict[str, Any] | None) -> str:
+def _partition(split: SplitJson | None) -> str:
     """The sizes of both sides, and whether one of them could go on."""
     if split is None:
         return ""
@@ -91,19 +97,21 @@ def _partition(split: dict[str, Any] | None) -> str:
     return f"\n{sides} nodes; no side has a quorum of {split['quorum']}: {stepped}"
 
 
-def closing(result: dict[str, Any], path: Path) -> Text:
+def closing(result: SummaryJson, path: Path) -> Text:
     """The result of a finished testnet in a few lines."""
     rate = number(result["steps_per_second"], ".1f")
     accused = sorted({row["accused"] for row in result["evidence"]})
     proof = f"against {', '.join(accused)}, {len(result['evidence'])} files" if accused else "none"
-    least, mean = (number(result[key], ".4f") for key in ("accuracy_min", "accuracy_mean"))
+    least, mean = number(result["accuracy_min"], ".4f"), number(result["accuracy_mean"], ".4f")
+    alarms = result["leave_one_out"].get("alarms") if "leave_one_out" in result else None
+    compared = result["joining"]["sites"] if "joining" in result else ()
     lines = [
         f"accuracy      {least} at least, {mean} on average",
-        *([f"backdoor      {_backdoor(result)}"] if "backdoor_success" in result else []),
-        *_alarm_lines(result.get("leave_one_out", {}).get("alarms")),
+        *([f"backdoor      {_backdoor(result['backdoor_success'], alarms)}"] if "backdoor_success" in result else []),
+        *_alarm_lines(alarms),
         *_metrics(result["honest"]),
         *(f"{label:<13} {text}" for label, text in scores.lines(result.get("scores")).items()),
-        *unequal_sites.calibration_lines(result["honest"], result.get("joining", {}).get("sites", ())),
+        *unequal_sites.calibration_lines(result["honest"], compared),
         f"disagreement  {number(result['disagreement'], '.4f')}",
         *_certified(result["honest"]),
         *_set_lines(result.get("leave_one_out")),
@@ -119,12 +127,12 @@ def closing(result: dict[str, Any], path: Path) -> Text:
     return Text("\n".join(lines))
 
 
-def _certified(nodes: Sequence[Mapping[str, Any]]) -> list[str]:
-    signed = [node["certified"] for node in nodes if node.get("certified") is not None]
+def _certified(nodes: Sequence[HonestNodeJson]) -> list[str]:
+    signed = [bool(node["certified"]) for node in nodes if node.get("certified") is not None]
     return [f"certified     the model of {sum(signed)} of {len(nodes)} honest nodes"] if signed else []
 
 
-def _set_lines(found: Mapping[str, Any] | None) -> list[str]:
+def _set_lines(found: LeaveOneOutJson | None) -> list[str]:
     """Returns the line about the runs that each leave one site out, if the testnet has them."""
     if found is None:
         return []
@@ -136,7 +144,7 @@ def _set_lines(found: Mapping[str, Any] | None) -> list[str]:
     return [f"leave one out {state}; {times}"]
 
 
-def _metrics(nodes: list[dict[str, Any]]) -> list[str]:
+def _metrics(nodes: Sequence[HonestNodeJson]) -> list[str]:
     """The range of each named metric over the nodes."""
     found: dict[str, list[float]] = {}
     for node in nodes:
@@ -156,13 +164,12 @@ def _devices(by_node: Mapping[str, str]) -> list[str]:
     )
 
 
-def _backdoor(result: dict[str, Any]) -> str:
-    text = backdoor_success(result["backdoor_success"])
-    alarms = result.get("leave_one_out", {}).get("alarms")
+def _backdoor(success: float, alarms: AlarmsJson | None) -> str:
+    text = backdoor_success(success)
     return f"{text}, and on {alarms['success_without_alarm']:.1%} without an alarm" if alarms else text
 
 
-def _alarm_lines(alarms: Mapping[str, Any] | None) -> list[str]:
+def _alarm_lines(alarms: AlarmsJson | None) -> list[str]:
     """Returns the lines on what the models of a set make of an attack."""
     if alarms is None:
         return []
@@ -181,7 +188,7 @@ def _alarm_lines(alarms: Mapping[str, Any] | None) -> list[str]:
     return lines
 
 
-def _attacker(row: dict[str, Any], result: dict[str, Any]) -> str:
+def _attacker(row: AttackerJson, result: SummaryJson) -> str:
     rule = "bounded sum" if result.get("collusion") else result["exchanges"][0]["rule"]
     unit = "steps" if row["exchanges"] == result["steps"] else "exchanges"
     text = f"its false vectors reached the {rule} in {row['aggregated']} of {row['exchanges']} {unit}"

@@ -27,6 +27,9 @@ from p2pnode.config.site.home import NetworkFolder
 from p2pnode.errors import EXIT_FAILED, EXIT_INTERRUPTED, ConfigError, P2PNodeError
 from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.findings import Finding
+from p2pnode.outputs.summary import (
+    SummaryJson,
+)
 from p2pnode.system.json_text import dump_json
 from p2pnode.testbed.attacks.registry import (
     POISONS,
@@ -211,10 +214,10 @@ def run_testnet(
     notes.print_after(summary)
     if script and not as_json:
         print_status("[bold]output[/]", f"of each script in {out}/NODE/output.txt; network.report(…) fills the table")
-    scores.print_verdicts(summary.get("honest", ()))
-    for failure in summary.get("failures", ()):
+    scores.print_verdicts(summary["honest"])
+    for failure in summary["failures"]:
         print_status("[bold red]broken[/]", failure)
-    if summary.get("failures"):
+    if summary["failures"]:
         raise typer.Exit(EXIT_FAILED)
 
 
@@ -431,7 +434,7 @@ def stop_signals() -> list[signal.Signals]:
 
 def _run(
     plan: "TestnetConfig", perturbations: "Perturbations | None", began: float, *, quiet: bool, page: bool
-) -> dict[str, Any]:
+) -> SummaryJson:
     """Run the testnet with a live display, and return its summary."""
     import asyncio
 
@@ -460,7 +463,7 @@ def _run(
             with suppress(OSError, P2PNodeError):  # it has ended
                 plan.provider.signal(node, signal.SIGKILL)
 
-    async def run() -> dict[str, Any]:
+    async def run() -> SummaryJson:
         with rendering.Progress(people, plan, quiet=quiet) as progress:
             task = asyncio.current_task()
             assert task is not None

@@ -6,11 +6,13 @@ can only print them. A testnet of tables also trains on the pooled rows, so it c
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
 
 from p2pnode.cli.console import print_findings, print_status
 from p2pnode.config.class_shares import SKEWED_LABELS
 from p2pnode.findings import Finding
+from p2pnode.outputs.summary import (
+    SummaryJson,
+)
 
 _FORECASTS = ("default.unweighted",)
 
@@ -33,7 +35,7 @@ class Notes:
         else:
             print_findings([finding])
 
-    def print_after(self, summary: Mapping[str, Any]) -> None:
+    def print_after(self, summary: SummaryJson) -> None:
         unharmed = _is_as_good_as_pooled(summary)
         if not unharmed:
             print_findings(self._forecasts)
@@ -46,9 +48,10 @@ class Notes:
             print_status("[yellow]note[/]", note)
 
 
-def _is_as_good_as_pooled(summary: Mapping[str, Any]) -> bool:
+def _is_as_good_as_pooled(summary: SummaryJson) -> bool:
     """Whether the run has measured that on all test rows, and has found no bias there."""
-    everyone = summary.get("joining", {}).get("all") or {}
+    if "joining" not in summary or (everyone := summary["joining"].get("all")) is None:
+        return False
     calibration, measures = everyone.get("calibration"), everyone.get("measures", {}).values()
     if not measures or not calibration or calibration["biased"]:
         return False

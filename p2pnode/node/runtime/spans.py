@@ -1,5 +1,6 @@
 """Sets of rounds as ranges, so that a node can say which rounds it saw or missed. Step 0 is round 1."""
 
+from collections.abc import Sequence
 from typing import TypeAlias
 
 Spans: TypeAlias = tuple[tuple[int, int], ...]
@@ -18,7 +19,7 @@ def extended(spans: Spans | None, first: int, last: int) -> Spans | None:
     return (*spans, (first, last)) if len(spans) < SPANS_MAX else None
 
 
-def in_words(spans: Spans, unit: str = "round") -> str:
+def in_words(spans: Sequence[Sequence[int]], unit: str = "round") -> str:
     """As in "rounds 3, 18 to 50"."""
     parts = [str(first) if first == last else f"{first} to {last}" for first, last in spans]
     return f"{unit}{'' if spans[0][0] == spans[-1][1] else 's'} {', '.join(parts)}"

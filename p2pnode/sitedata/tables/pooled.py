@@ -2,21 +2,23 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import asdict
-from typing import Any
 
 from torch import nn
 
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import NonFinite
-from p2pnode.sitedata.evaluation.comparison import Scores
+from p2pnode.outputs.comparison import ModelsJson
+from p2pnode.outputs.joining import AllRowsJson, PooledAtSiteJson
+from p2pnode.sitedata.evaluation.comparison import Models, Scores
 from p2pnode.sitedata.site_task import scaled_as
 from p2pnode.sitedata.tables.task import TableTask
+from p2pnode.system.json_text import finite
 from p2pnode.training.parameters import weights
 
 
 def on_all_rows(
     tasks: Sequence[TableTask], models: Sequence[nn.Module], config: NodeConfig, stopped: Callable[[], bool]
-) -> tuple[list[dict[str, Any]], dict[str, Any]]:
+) -> tuple[list[PooledAtSiteJson], AllRowsJson]:
     """Entries for each site and for `all` in the summary's `joining`. `models` are the sites' final ones."""
     first = tasks[0]
 
@@ -40,32 +42,40 @@ def on_all_rows(
     pooled = _together(pooled_at) if pooled_at else None
     kinds = first.models(pooled, _together(other_at)) if pooled and other_at else None
     at_sites: Sequence[Scores | None] = pooled_at or [None for _ in tasks]
-    sites = [
-        {"pooled": _mean(at_site), "pooled_measures": _values(at_site), "alone_on_all": _mean(own)}
+    sites: list[PooledAtSiteJson] = [
+        {
+            "pooled": None if at_site is None else _mean(at_site),
+            "pooled_measures": _values(at_site),
+            "alone_on_all": _mean(own),
+        }
         for at_site, own in zip(at_sites, alone, strict=True)
     ]
     of_pooled, of_alone = _values(pooled), [_values(own) for own in alone]
     return sites, {
         "samples": len(joined.values),
         "joined": _mean(joined),
-        "pooled": _mean(pooled),
+        "pooled": None if pooled is None else _mean(pooled),
         "measures": {
             name: {"joined": value, "pooled": of_pooled.get(name), "alone": [own[name] for own in of_alone]}
             for name, value in _values(joined).items()
         },
         "guessing": joined.guessing,
-        "calibration": calibration and asdict(calibration),
-        "models": kinds and asdict(kinds),
+        "calibration": finite(calibration and asdict(calibration)),
+        "models": None if kinds is None else _as_json(kinds),
         "advice": kinds.advice(first.schema.model, "on the pooled rows") if kinds else [],
     }
+
+
+def _as_json(kinds: Models) -> ModelsJson:
+    return {"measure": kinds.measure, "linear": kinds.linear, "mlp": kinds.mlp, "better": kinds.better}
 
 
 def _together(parts: Sequence[Scores]) -> Scores:
     return parts[0].together(parts)
 
 
-def _mean(scores: Scores | None) -> float | None:
-    return None if scores is None else float(scores.values.mean())
+def _mean(scores: Scores) -> float:
+    return float(scores.values.mean())
 
 
 def _values(scores: Scores | None) -> dict[str, float]:

@@ -1,12 +1,12 @@
 """Runs trials on real networks, one after another, in place of the simulator."""
 
 import asyncio
+import math
 import time
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
 
 from safetensors.numpy import load_file
 
@@ -14,6 +14,9 @@ from p2pnode.aggregation import find
 from p2pnode.errors import ConfigError
 from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.node.runtime.task_setup import describe_task
+from p2pnode.outputs.summary import (
+    SummaryJson,
+)
 from p2pnode.testbed.experiments.engine import Event, Perform, local
 from p2pnode.testbed.simulation.invariants import diameter
 from p2pnode.testbed.simulation.trial import Outcome, Trial
@@ -51,9 +54,9 @@ def on_testnet(trial: Trial, progress: Callable[[int, int], None] | None = None)
         summary = asyncio.run(_run(_plan(trial, net), progress))
         models = [load_file(net / node["name"] / "checkpoint.safetensors")["model"] for node in summary["honest"]]
     return Outcome(
-        {node["name"]: node["accuracy"] for node in summary["honest"]},
-        mean=summary["accuracy_mean"],
-        worst=summary["accuracy_min"],
+        {node["name"]: _or_nan(node["accuracy"]) for node in summary["honest"]},
+        mean=_or_nan(summary["accuracy_mean"]),
+        worst=_or_nan(summary["accuracy_min"]),
         honest_diameter=diameter(models),
         curve=[],
         seconds=round(time.monotonic() - began, 3),
@@ -63,7 +66,12 @@ def on_testnet(trial: Trial, progress: Callable[[int, int], None] | None = None)
     )
 
 
-async def _run(plan: TestnetConfig, progress: Callable[[int, int], None] | None) -> dict[str, Any]:
+def _or_nan(accuracy: float | None) -> float:
+    """A model that diverged has no accuracy. `Record.of` then counts the trial as failed."""
+    return math.nan if accuracy is None else accuracy
+
+
+async def _run(plan: TestnetConfig, progress: Callable[[int, int], None] | None) -> SummaryJson:
     steps = plan.values["training"]["steps"]
 
     def watch(nodes: list[NodeView]) -> None:

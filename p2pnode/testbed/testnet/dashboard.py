@@ -2,13 +2,14 @@
 
 import json
 import time
-from typing import Any, Self
+from typing import Self
 
 import aiohttp
 from aiohttp import web
 
 from p2pnode.monitoring.dashboard import add_page, since_of
 from p2pnode.monitoring.host_check import check_host_header
+from p2pnode.outputs.history import HistoryJson, as_history
 from p2pnode.system.json_text import dump_json
 from p2pnode.testbed.testnet.provider import NodeView
 
@@ -80,20 +81,21 @@ class TestnetDashboard:
             raise web.HTTPServiceUnavailable(text=f"{name} does not answer, and stored no history\n")
         return web.json_response(history, dumps=dump_json)
 
-    async def _fetch_history(self, node: NodeView, since: int) -> dict[str, Any] | None:
+    async def _fetch_history(self, node: NodeView, since: int) -> HistoryJson | None:
         assert self._session is not None
         try:
             async with self._session.get(node.url("history"), params={"since": since}) as answer:
-                history: dict[str, Any] = await answer.json()
+                history = as_history(await answer.json())
         except (OSError, aiohttp.ClientError, TimeoutError, ValueError):
             return None
         return history
 
 
-def _stored_history(node: NodeView, since: int) -> dict[str, Any] | None:
+def _stored_history(node: NodeView, since: int) -> HistoryJson | None:
     try:
-        history: dict[str, Any] = json.loads(node.home.history.read_text(encoding="utf-8"))
-        recent = {key: [row for row in history[key] if row["step"] >= since] for key in ("steps", "measured")}
+        history = as_history(json.loads(node.home.history.read_text(encoding="utf-8")))
+        steps = [step for step in history["steps"] if step["step"] >= since]
+        measured = [evaluation for evaluation in history["measured"] if evaluation["step"] >= since]
     except (OSError, ValueError, TypeError, KeyError):
         return None
-    return {**history, **recent}
+    return {**history, "steps": steps, "measured": measured}

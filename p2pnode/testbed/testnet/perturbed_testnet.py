@@ -6,12 +6,14 @@ import signal
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import asdict, replace
+from dataclasses import replace
 from itertools import chain, zip_longest
-from typing import Any
 
 from p2pnode.config.site.home import NetworkFolder
 from p2pnode.errors import EXIT_FAILED, EXIT_GOOD
+from p2pnode.outputs.summary import (
+    SummaryJson,
+)
 from p2pnode.storage.homes.run_sets import has_left
 from p2pnode.testbed.testnet.containers import ContainerProvider
 from p2pnode.testbed.testnet.netns import NetnsProvider
@@ -254,7 +256,7 @@ class PerturbedTestnet(Testnet):
                 )
             await asyncio.sleep(POLL_S)
 
-    def _sum_up(self) -> dict[str, Any]:
+    def _sum_up(self) -> SummaryJson:
         summary = super()._sum_up()
         planned = self.perturbations
         byzantine = [node.name for node in self.nodes if not node.honest]
@@ -263,11 +265,11 @@ class PerturbedTestnet(Testnet):
         return summary | {
             "recover_s": planned.recover_s,
             "perturbations": [
-                {**one.model_dump(exclude_none=True), "outcome": asdict(outcome) if outcome else None}
+                {**one.as_json(), "outcome": outcome.as_json() if outcome else None}
                 for one, outcome in zip_longest(planned.perturbation, self.recovered)
             ],
             "failures": summary["failures"]
-            + verdict(planned, self.recovered, accused, byzantine, summary["disagreement"]),
+            + verdict(planned, self.recovered, accused, byzantine, summary["disagreement"] or 0.0),
         }
 
 

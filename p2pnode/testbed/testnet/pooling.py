@@ -14,12 +14,13 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import NonFinite
 from p2pnode.export.trained_model import load_from_home
 from p2pnode.node.runtime.task_setup import site_task
+from p2pnode.outputs.joining import JoinedSiteJson, JoiningJson, PooledAtSiteJson
 from p2pnode.sitedata.evaluation.baseline import train_alone
 from p2pnode.sitedata.site_task import SiteTask, scaled_as
 from p2pnode.testbed.testnet.provider import NodeView
 
 
-async def worth_joining(nodes: Sequence[NodeView]) -> dict[str, Any]:
+async def worth_joining(nodes: Sequence[NodeView]) -> JoiningJson:
     """The entry `joining` of the summary, for honest nodes whose results have a comparison."""
     cancelled = threading.Event()
     try:
@@ -28,7 +29,7 @@ async def worth_joining(nodes: Sequence[NodeView]) -> dict[str, Any]:
         cancelled.set()
 
 
-def _worth_joining(nodes: Sequence[NodeView], stopped: Callable[[], bool]) -> dict[str, Any]:
+def _worth_joining(nodes: Sequence[NodeView], stopped: Callable[[], bool]) -> JoiningJson:
     configs = [NodeConfig.load(node.home.config) for node in nodes]
     genesis = load_genesis(nodes[0].home, configs[0])
     torch.set_num_threads(configs[0].threads or 1)
@@ -46,16 +47,21 @@ def _worth_joining(nodes: Sequence[NodeView], stopped: Callable[[], bool]) -> di
             entries = [
                 {"pooled": None if pooled is None else float(task.score(pooled).values.mean())} for task in tasks
             ]
-    sites: list[dict[str, Any]] = [
-        {
-            "name": node.name,
-            "table": config.table and Path(config.table).name,
-            **{key: (node.result or {})[key] for key in ("samples", "data_notes", "comparison")},
-            **entry,
-        }
-        for node, config, entry in zip(nodes, configs, entries, strict=True)
-    ]
+    sites = [_site(node, config, entry) for node, config, entry in zip(nodes, configs, entries, strict=True)]
     return {"measure": sites[0]["comparison"]["measure"], "sites": sites, "all": everyone}
+
+
+def _site(node: NodeView, config: NodeConfig, pooled: PooledAtSiteJson) -> JoinedSiteJson:
+    assert node.result is not None
+    assert node.result["comparison"] is not None
+    return {
+        "name": node.name,
+        "table": config.table and Path(config.table).name,
+        "samples": node.result["samples"],
+        "data_notes": node.result["data_notes"],
+        "comparison": node.result["comparison"],
+        **pooled,
+    }
 
 
 def _pooled_model(tasks: Sequence[SiteTask], config: NodeConfig, stopped: Callable[[], bool]) -> nn.Module | None:

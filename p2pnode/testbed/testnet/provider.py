@@ -14,11 +14,13 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
 from itertools import cycle, islice
-from typing import Any, ClassVar, Self
+from typing import ClassVar, Self, TypedDict, final
 
 from p2pnode.config.site.home import Home
 from p2pnode.errors import P2PNodeError
 from p2pnode.node.membership.network_creation import MemberSpec
+from p2pnode.outputs.result import ResultJson, as_result
+from p2pnode.outputs.status import StatusJson, as_status
 from p2pnode.testbed.testnet.fork_server import StartOrder
 from p2pnode.testbed.testnet.perturbations import Kind
 
@@ -30,6 +32,11 @@ class TestnetFailed(P2PNodeError):
     """The testnet did not reach its end, or a tool of the system failed; the message gives the cause. Exit code 1."""
 
     code = "testnet.failed"
+
+
+@final
+class NoStatus(TypedDict):
+    """The empty status of a node that has not answered in its present run."""
 
 
 @dataclass(slots=True)
@@ -55,9 +62,9 @@ class NodeView:
     name: str
     home: Home
     honest: bool
-    status: dict[str, Any] = field(default_factory=dict)
+    status: StatusJson | NoStatus = field(default_factory=NoStatus)
     heard_at: float = field(default_factory=time.monotonic)
-    result: dict[str, Any] | None = None
+    result: ResultJson | None = None
     pid: int | None = None
     exit: int | None = None
     status_address: str | None = None
@@ -69,8 +76,23 @@ class NodeView:
     left_out: str | None = None
 
     @property
+    def latest(self) -> StatusJson | None:
+        """The node's `status`, or None while that is empty."""
+        return as_status(self.status) if self.status else None
+
+    @property
     def step(self) -> int:
-        return int(self.status.get("step", 0))
+        return self.latest.get("step", 0) if self.latest else 0
+
+    @property
+    def waiting_for(self) -> list[str]:
+        """The peers for which the node waits, by its latest status."""
+        return self.latest.get("waiting_for", []) if self.latest else []
+
+    @property
+    def has_failed_run(self) -> bool:
+        """Whether the node's result says that its run has failed."""
+        return self.result is not None and bool(self.result.get("failure"))
 
     @property
     def over(self) -> bool:
@@ -94,7 +116,7 @@ class NodeView:
         """Read `result.json`, if the node has written it."""
         if self.result is None or self.script:
             with suppress(FileNotFoundError):
-                self.result = json.loads(self.home.result.read_text(encoding="utf-8"))
+                self.result = as_result(json.loads(self.home.result.read_text(encoding="utf-8")))
 
 
 class Provider(ABC):

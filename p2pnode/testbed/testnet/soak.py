@@ -20,7 +20,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
-from typing import IO, Annotated, Any
+from typing import IO, Annotated
 
 import typer
 from rich.console import Console
@@ -28,6 +28,10 @@ from rich.table import Table
 
 from p2pnode.config.site.home import Home
 from p2pnode.errors import EXIT_FAILED, EXIT_GOOD, EXIT_SETTINGS, ConfigError, P2PNodeError
+from p2pnode.outputs.summary import (
+    SummaryJson,
+    as_summary,
+)
 from p2pnode.system.json_text import dump_json
 from p2pnode.testbed.attacks.registry import parse
 from p2pnode.testbed.testnet import netns
@@ -79,7 +83,7 @@ class SoakReport:
     failures: list[str] = field(default_factory=list)
     models: dict[int, str] = field(default_factory=dict)
 
-    def add(self, seed: int, summary: dict[str, Any], growth: Sequence[str]) -> None:
+    def add(self, seed: int, summary: SummaryJson, growth: Sequence[str]) -> None:
         """Judge a network by its summary and the growth of its memory."""
         self.accuracy[seed] = accuracy = summary["accuracy_min"] or 0.0  # None: a model diverged
         for one in summary["perturbations"]:
@@ -89,7 +93,7 @@ class SoakReport:
         failures += [f"{node['name']} did not finish" for node in summary["honest"] if node["accuracy"] is None]
         if accuracy < self.undisturbed - ACCURACY_LOSS_MAX:
             failures.append(f"a node learned to {accuracy:.4f} only; without faults to {self.undisturbed:.4f}")
-        attacks = summary["attack"].split(",") if summary["byzantine"] else ()
+        attacks = summary["attack"].split(",") if summary["byzantine"] and summary["attack"] else ()
         if any(parse(attack).name == ATTACK for attack in attacks) and not summary["evidence"]:
             failures.append("no node has evidence against the Byzantine node")
         if summary["recipe"] == "consensus":
@@ -171,7 +175,7 @@ class Network:
     seed: int
     options: tuple[str, ...]
 
-    def run(self, report: Report, watch: Callable[[Path], None] = lambda _: None) -> dict[str, Any]:
+    def run(self, report: Report, watch: Callable[[Path], None] = lambda _: None) -> SummaryJson:
         """Run it, and return its summary. `report` gets each line that it prints, and `watch` its folder every second.
 
         Raises:
@@ -199,8 +203,7 @@ class Network:
             raise TestnetFailed(
                 last_line.result() or f"the testnet ended with exit code {testnet.returncode}", code="soak.no-summary"
             )
-        summary: dict[str, Any] = json.loads(answer.result())
-        return summary
+        return as_summary(json.loads(answer.result()))
 
     def with_options(self, *more: str) -> "Network":
         return replace(self, options=(*self.options, *more))
@@ -293,7 +296,7 @@ def command(
         else:
             _refuse(context.args, "--minutes sets the length of the network", "--steps")
             calibration = replace(network(seed, byzantine=F, steps=CALIBRATION_STEPS), out=out / "calibration")
-            rate = calibration.run(report)["steps_per_second"]
+            rate = calibration.run(report)["steps_per_second"] or 0.0
             undisturbed, long = (
                 network(seed, byzantine=F, steps=max(CALIBRATION_STEPS, int(rate * 60 * length)))
                 for length in (min(minutes, UNDISTURBED_MINUTES_MAX), minutes)

@@ -22,8 +22,8 @@ def work_of(node: NodeView) -> str | None:
         return None
     if node.script and node.home.result.exists():
         return "runs the rest of its script"
-    if node.status:
-        return describe_work(node.status)
+    if node.latest:
+        return describe_work(node.latest)
     return None if node.pid is None else _start_stage(node)
 
 

@@ -12,7 +12,7 @@ import signal
 import statistics
 import sys
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from importlib.util import find_spec
@@ -35,6 +35,15 @@ from p2pnode.errors import EXIT_GOOD, ConfigError
 from p2pnode.loop.probing.script_output import last_lines
 from p2pnode.network.relay.service import save_url
 from p2pnode.node.membership.network_creation import MemberSpec, build_genesis, create_network, toml_entries
+from p2pnode.outputs.history import as_history
+from p2pnode.outputs.result import ResultJson, as_result
+from p2pnode.outputs.status import as_status
+from p2pnode.outputs.summary import (
+    AttackerJson,
+    EvidenceFileJson,
+    HonestNodeJson,
+    SummaryJson,
+)
 from p2pnode.storage.start_file import StartFile
 from p2pnode.system.json_text import dump_json
 from p2pnode.testbed.attacks.registry import FALSE_ALARMS, PoisonTarget, backdoor_among, parse, poison_attack
@@ -44,7 +53,7 @@ from p2pnode.testbed.testnet.processes import ProcessProvider
 from p2pnode.testbed.testnet.provider import NodeView, Provider, TestnetFailed, free_ports
 from p2pnode.testbed.testnet.relaying import FOLDER, relaying
 from p2pnode.testbed.testnet.scripts import script_notes, script_order
-from p2pnode.testbed.testnet.sets.supervisor import SetSupervisor, attacker_in_later_runs, start_wait
+from p2pnode.testbed.testnet.sets.supervisor import RunResults, SetSupervisor, attacker_in_later_runs, start_wait
 from p2pnode.testbed.testnet.supervision import BUSY_STALLS, work_of
 
 __all__ = ("EVALUATIONS", "Ask", "NodeView", "Testnet", "TestnetConfig", "TestnetFailed", "Watcher", "free_ports")
@@ -107,7 +116,7 @@ class TestnetConfig:
     start: bytes | StartFile | None = None
     tensorboard: Path | None = None
     poisoned_share: float = 0.0
-    sites: Sequence[dict[str, Any]] = ()
+    sites: Sequence[Mapping[str, object]] = ()
     compare: bool | None = None
     script: tuple[str, ...] = ()
     poison_target: PoisonTarget = "ascent"
@@ -162,7 +171,7 @@ class Testnet:
     def honest(self) -> list[NodeView]:
         return [node for node in self.nodes if node.honest]
 
-    async def run(self) -> dict[str, Any]:
+    async def run(self) -> SummaryJson:
         """Run to the end, and return the summary that is also in `summary.json`.
 
         Raises:
@@ -199,14 +208,14 @@ class Testnet:
             summary["script_notes"] = script_notes(self.honest)
         if self.plan.byzantine:
             await self._judge_attacks(summary)
-        if compared := [node for node in self.honest if (node.result or {}).get("comparison")]:
+        if compared := [node for node in self.honest if node.result and node.result.get("comparison")]:
             from p2pnode.testbed.testnet.pooling import worth_joining  # imports torch
 
             summary["joining"] = await worth_joining(compared)
         NetworkFolder(self.plan.out).summary.write_text(dump_json(summary, indent=2) + "\n", encoding="utf-8")
         return summary
 
-    async def _judge_attacks(self, summary: dict[str, Any]) -> None:
+    async def _judge_attacks(self, summary: SummaryJson) -> None:
         """Adds the success of a backdoor to the summary, and the alarms of a set whose attackers aim at them."""
         backdoor = backdoor_among(self.plan.attacks)
         if backdoor is None and all(parse(attack).name != FALSE_ALARMS for attack in self.plan.attacks):
@@ -414,7 +423,7 @@ class Testnet:
             raise TestnetFailed("every honest node was killed", code="testnet.all-nodes-killed")
         self._check_fork_server()
         progress = sum(node.step + 1 for node in self.honest if node.status) + sum(n.over for n in self.honest)
-        progress += sum(node.status.get("gradients", 0) for node in self.honest)
+        progress += sum(node.latest.get("gradients", 0) for node in self.honest if node.latest)
         now, limit = time.monotonic(), self.plan.stall_s
         alive = (node for node in self.nodes if node.script or not node.status or now - node.heard_at <= limit)
         if any(work_of(node) for node in alive if node.honest or self._is_awaited(node)):
@@ -433,14 +442,14 @@ class Testnet:
         """Returns whether the summary explains why this node has ended with an error: one of its runs has failed."""
         if self._set is not None and not node.script:
             return self._set.is_through(node)
-        return bool((node.result or {}).get("failure"))
+        return node.has_failed_run
 
     def _was_given_a_gpu(self, node: NodeView) -> bool:
         """Returns whether the node was dealt a GPU that the user did not ask for, and has never answered."""
         return not (self.plan.devices or node.status) and node.device not in (None, CPU)
 
     def _is_awaited(self, node: NodeView) -> bool:
-        return any(node.name in other.status.get("waiting_for", ()) for other in self.honest)
+        return any(node.name in other.waiting_for for other in self.honest)
 
     def _check_fork_server(self) -> None:
         assert self._fork_server is not None
@@ -449,9 +458,9 @@ class Testnet:
 
     def _why_stalled(self) -> str:
         causes = [
-            f"{node.name} waits at step {node.step} for {', '.join(node.status['waiting_for'])}"
+            f"{node.name} waits at step {node.step} for {', '.join(node.waiting_for)}"
             for node in self.honest
-            if not node.over and node.status.get("waiting_for")
+            if not node.over and node.waiting_for
         ]
         causes += [f"{node.name} {work}" for node in self.nodes if (work := work_of(node))]
         if dead := [node.name for node in self.nodes if node.exit is not None]:
@@ -460,14 +469,14 @@ class Testnet:
 
     # Summing up.
 
-    def _sum_up(self) -> dict[str, Any]:
+    def _sum_up(self) -> SummaryJson:
         assert self.genesis is not None
         finished = [node for node in self.honest if node.result is not None]
         if not finished:
             raise TestnetFailed("no honest node finished", code="testnet.no-node-finished")
         results = [node.result for node in finished if node.result is not None]
-        accuracies = [result["accuracy"] for result in results]
-        measured = None not in accuracies  # a model that diverged has none
+        accuracies = [result["accuracy"] for result in results if result["accuracy"] is not None]
+        measured = len(accuracies) == len(results)  # a model that diverged has none
         first = max(result["first_step_at"] for result in results)
         last = max(result["last_step_at"] for result in results)
         recipe, steps = self.genesis.resolved_recipe, self.genesis.training.steps
@@ -475,13 +484,13 @@ class Testnet:
         timed = latest["steps"] + latest["skipped"]
         warned = (finding for result in results for finding in result.get("findings", ()))
         left = next((one["message"] for one in warned if one["code"] == "run.left-the-gpu"), None)
-        summary: dict[str, Any] = {
+        summary: SummaryJson = {
             "nodes": self.plan.nodes,
             "byzantine": self.plan.byzantine,
             "f": self.genesis.f,
             "recipe": self.genesis.recipe.name,
             "collusion": recipe.collusion,
-            **({"shared_noise": True} if recipe.shares_noise else {}),
+            "shared_noise": recipe.shares_noise,
             "exchanges": [
                 {
                     "what": exchange.what,
@@ -495,7 +504,7 @@ class Testnet:
             "task": self.genesis.training.task,
             "attack": ",".join(self.plan.attacks) if self.plan.byzantine else None,
             "engine": self.plan.provider.engine,
-            "relay": self._relay and str(self._relay),
+            "relay": None if self._relay is None else str(self._relay),
             "seed": self.genesis.seed,
             "steps": steps,
             "devices": {node.name: CPU if left else node.device for node in self.nodes if node.device is not None},
@@ -513,6 +522,8 @@ class Testnet:
             "evidence": [row for node in self.honest for row in _evidence_rows(node)],
             "failures": failed_runs(results, self.genesis.f),
         }
+        if not recipe.shares_noise:
+            del summary["shared_noise"]
         if self._set is not None:
             of_runs = self._set.results()
             summary["leave_one_out"] = self._set.sum_up(of_runs)
@@ -521,7 +532,7 @@ class Testnet:
                 summary["attackers"] = [attacker_in_later_runs(row["name"], of_runs) for row in summary["attackers"]]
         return summary
 
-    def _failures_of_set(self, results: dict[str | None, dict[str, dict[str, Any]]], f: int) -> list[str]:
+    def _failures_of_set(self, results: RunResults, f: int) -> list[str]:
         """Returns a sentence for each run that an honest node lacks, and for each failure in a later run."""
         failures = []
         for left_out, by_node in results.items():
@@ -532,7 +543,7 @@ class Testnet:
                 failures += [f"{run}: {failure}" for failure in failed_runs(list(by_node.values()), f)]
         return failures
 
-    def _new_notes(self, result: dict[str, Any]) -> list[str]:
+    def _new_notes(self, result: ResultJson) -> list[str]:
         """A node's notes on its data. Those on its table's file were shown when the network was created."""
         return [note for note in result.get("data_notes", ()) if not note.startswith(str(self.plan.out))]
 
@@ -540,14 +551,15 @@ class Testnet:
 async def _poll(session: aiohttp.ClientSession, node: NodeView) -> None:
     try:
         async with session.get(node.url("status")) as answer:
-            node.status, node.heard_at = await answer.json(), time.monotonic()
+            status = as_status(await answer.json())
     except (OSError, aiohttp.ClientError, TimeoutError, ValueError):
         return  # not up yet, ended, or paused
-    if node.status["finished"]:
+    node.status, node.heard_at = status, time.monotonic()
+    if status["finished"]:
         node.read_result()
 
 
-def failed_runs(results: list[dict[str, Any]], f: int) -> list[str]:
+def failed_runs(results: Sequence[ResultJson], f: int) -> list[str]:
     """Why honest nodes' runs failed. Empty if only f or fewer were away, while the others took the steps."""
     failed = [result for result in results if result.get("failure")]
     only_away = all(one["skipped"] and not one["discarded"] and one.get("certified") is not False for one in failed)
@@ -601,56 +613,56 @@ def _why_failed(home: Home) -> str:
     return f"{home.path} has no output"
 
 
-def _node_row(node: NodeView) -> dict[str, Any]:
-    result = node.result or {"steps": node.step}
-    keys = (
-        "accuracy",
-        "loss",
-        "metrics",
-        "privacy",
-        "steps",
-        "failure",
-        "certified",
-        "bytes_sent",
-        "bytes_received",
-        "peak_rss_mib",
-        "used_by_peers",
-        "calibration",
-        "verdicts",
-        "findings",
-    )
+def _node_row(node: NodeView) -> HonestNodeJson:
+    result = node.result or as_result({"steps": node.step})  # a node that was killed has no other key
     model = digest_of(np.fromfile(node.home.model, np.uint8)).hex() if result.get("certified") else None
-    return {"name": node.name, **{key: result.get(key) for key in keys}, "model_file": model, "exit": node.exit}
+    return {
+        "name": node.name,
+        "accuracy": result.get("accuracy"),
+        "loss": result.get("loss"),
+        "metrics": result.get("metrics"),
+        "privacy": result.get("privacy"),
+        "steps": result["steps"],
+        "failure": result.get("failure"),
+        "certified": result.get("certified"),
+        "bytes_sent": result.get("bytes_sent"),
+        "bytes_received": result.get("bytes_received"),
+        "peak_rss_mib": result.get("peak_rss_mib"),
+        "used_by_peers": result.get("used_by_peers"),
+        "calibration": result.get("calibration"),
+        "verdicts": result.get("verdicts"),
+        "findings": result.get("findings"),
+        "model_file": model,
+        "exit": node.exit,
+    }
 
 
-def _attacker_row(name: str, honest: list[NodeView], recipe: Recipe) -> dict[str, Any]:
-    """How often honest nodes aggregated a Byzantine node's vector, and which share of it the rule excluded, on average.
-
-    `excluded_usual` is the share of an average vector. It and `excluded` are None if no node examined a vector.
-    """
-    results = [node.result or {} for node in honest]
+def _attacker_row(name: str, honest: list[NodeView], recipe: Recipe) -> AttackerJson:
+    results = [node.result for node in honest if node.result is not None]
     # A round may lack the update of a late node. The other recipes have a node's own vector in each of its aggregates.
     exchanges = [one["steps"] if recipe.consensus else one["aggregated"].get(one["name"], 0) for one in results]
     shares = []
     for node in honest:
-        history = (
-            json.loads(node.home.history.read_text(encoding="utf-8")) if node.home.history.exists() else {"steps": []}
-        )
+        if not node.home.history.exists():
+            continue
+        history = as_history(json.loads(node.home.history.read_text(encoding="utf-8")))
         if name not in history.get("members", ()):  # the others have expelled it
             continue
         views = [view for step in history["steps"] for view in step["exchanges"] if view and view["looked"]]
         member = history["members"].index(name)
         shares += [(view["excluded"][member], view["usual"]) for view in views if view["excluded"][member] is not None]
-    excluded, usual = zip(*shares, strict=True) if shares else (None, None)
+    excluded, usual = (
+        (round(statistics.mean(each), 3) for each in zip(*shares, strict=True)) if shares else (None, None)
+    )
     return {
         "name": name,
         "aggregated": round(statistics.mean(one["aggregated"].get(name, 0) for one in results)),
         "exchanges": round(statistics.mean(exchanges)),
-        "excluded": excluded and round(statistics.mean(excluded), 3),
-        "excluded_usual": usual and round(statistics.mean(usual), 3),
+        "excluded": excluded,
+        "excluded_usual": usual,
     }
 
 
-def _evidence_rows(node: NodeView) -> list[dict[str, str]]:
+def _evidence_rows(node: NodeView) -> list[EvidenceFileJson]:
     files = [(file, file.stem.partition(".")) for file in sorted(node.home.evidence.glob("*.evidence"))]
     return [{"accused": accused, "fault": fault, "file": str(file)} for file, (accused, _, fault) in files]

@@ -3,7 +3,6 @@
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
 import numpy as np
 import torch
@@ -14,6 +13,10 @@ from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.export.support import SupportedClasses, support_of
 from p2pnode.export.supported_modules import cannot_be_logits
 from p2pnode.export.trained_model import load_from_home
+from p2pnode.outputs.summary import (
+    AlarmsJson,
+    SummaryJson,
+)
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.testbed.attacks.backdoor import class_scores, is_fooled
 from p2pnode.testbed.attacks.registry import FALSE_ALARMS
@@ -55,17 +58,15 @@ class Alarms:
         self.caught.update(judged.rests_on[judged.alarm & fooled].tolist())
         self.fooled_without.update({name: int(is_fooled(scores).sum()) for name, scores in without.items()})
 
-    def summary(self) -> dict[str, Any]:
-        """Returns the entry `alarms` of a testnet's summary. Each figure is a share of the clean or triggered samples.
-
-        With several attackers, no model is without all of them, and `success_without_attacker` is None.
-        """
-        found: dict[str, Any] = {
+    def summary(self) -> AlarmsJson:
+        """Returns the entry `alarms` of a testnet's summary."""
+        found: AlarmsJson = {
             "clean": self.clean_alarms.total() / max(1, self.clean),
             "clean_by_site": {name: count / self.clean for name, count in self.clean_alarms.most_common()},
         }
         if not self.triggered:
             return found
+        # With several attackers, no model is without all of them.
         alone = self.fooled_without.get(self.attackers[0]) if len(self.attackers) == 1 else None
         return found | {
             "success": self.successes / self.triggered,
@@ -75,7 +76,7 @@ class Alarms:
         }
 
 
-def add_alarms(summary: dict[str, Any], nodes: Sequence[NodeView], backdoor: str | None) -> None:
+def add_alarms(summary: SummaryJson, nodes: Sequence[NodeView], backdoor: str | None) -> None:
     """Adds the alarms of a complete set to the summary, or else a failure.
 
     They are those of the most affected honest node: it has the most successes without an alarm, and then the most

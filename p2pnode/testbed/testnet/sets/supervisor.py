@@ -10,11 +10,17 @@ import re
 import time
 from collections.abc import Sequence
 from itertools import pairwise
-from typing import Any
+from typing import TypeAlias
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.errors import EXIT_GOOD
+from p2pnode.outputs.result import ResultJson, as_result
+from p2pnode.outputs.summary import (
+    AttackerJson,
+    LeaveOneOutJson,
+    SetRunJson,
+)
 from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.homes.run_index import Index
 from p2pnode.storage.homes.run_sets import RunSequence, RunSet
@@ -27,6 +33,15 @@ SHORT_WAIT_S = 2.0
 start of a run while the process of a Byzantine member has ended."""
 
 _START_WAIT = re.compile(r"^start_wait_s = .*$", re.MULTILINE)
+
+
+class SavedResult(ResultJson):
+    saved_at: float
+    """The time of the result's file."""
+
+
+RunResults: TypeAlias = dict[str | None, dict[str, SavedResult]]
+"""The honest nodes' results by their names, for each run by the site that it leaves out, or None."""
 
 
 def start_wait(stall_s: float) -> float:
@@ -122,32 +137,25 @@ class SetSupervisor:
             node.result = None
             node.read_result()
 
-    def results(self) -> dict[str | None, dict[str, dict[str, Any]]]:
-        """Returns the honest nodes' results by their names, for each run by the site that it leaves out, or None.
-
-        Each result also has `saved_at`, the time of its file.
-        """
+    def results(self) -> RunResults:
+        """Reads the results of all runs that the honest nodes have finished."""
         sets = {node.name: set_of(node.home) for node in self._nodes if node.honest}
         planned = min((found.planned for found in sets.values()), key=len)
-        results: dict[str | None, dict[str, dict[str, Any]]] = {left_out: {} for left_out in (None, *planned)}
+        results: RunResults = {left_out: {} for left_out in (None, *planned)}
         for name, found in sets.items():
             for left_out, run in ((None, found.main), *found.begun.items()):
                 if run is not None and run.finished:
                     text, saved_at = run.files.result.read_text(encoding="utf-8"), run.files.result.stat().st_mtime
-                    results[left_out][name] = json.loads(text) | {"saved_at": saved_at}
+                    results[left_out][name] = {**as_result(json.loads(text)), "saved_at": saved_at}
         return results
 
-    def sum_up(self, results: dict[str | None, dict[str, dict[str, Any]]]) -> dict[str, Any]:
-        """Returns the entry `leave_one_out` of the summary.
-
-        A run's seconds last from the end of the run before, or from the start of the nodes, to its last honest result.
-        So they include the time between two runs.
-        """
+    def sum_up(self, results: RunResults) -> LeaveOneOutJson:
+        """Returns the entry `leave_one_out` of the summary. A run's seconds include the time between two runs."""
         ends = [self._began]
         for of_run in results.values():
             ends.append(max([ends[-1], *(result["saved_at"] for result in of_run.values())]))
         runs = [
-            self._row(left_out, list(of_run.values())) | {"seconds": round(end - start, 2)}
+            self._row(left_out, list(of_run.values()), round(end - start, 2))
             for (left_out, of_run), (start, end) in zip(results.items(), pairwise(ends), strict=True)
         ]
         honest = sum(node.honest for node in self._nodes)
@@ -157,14 +165,15 @@ class SetSupervisor:
             "runs": runs,
         }
 
-    def _row(self, left_out: str | None, results: list[dict[str, Any]]) -> dict[str, Any]:
-        accuracies = [result["accuracy"] for result in results]
+    def _row(self, left_out: str | None, results: Sequence[ResultJson], seconds: float) -> SetRunJson:
+        accuracies = [result["accuracy"] for result in results if result["accuracy"] is not None]
         return {
             "left_out": left_out,
             "finished": len(results),
             "certified": sum(bool(result["certified"]) for result in results),
-            "accuracy_min": None if None in accuracies else min(accuracies, default=None),
+            "accuracy_min": min(accuracies, default=None) if len(accuracies) == len(results) else None,
             "aggregated": {node.name: _aggregated(node.name, results) for node in self._nodes if node.name != left_out},
+            "seconds": seconds,
         }
 
     def _set_start_wait(self, seconds: float) -> None:
@@ -177,7 +186,7 @@ class SetSupervisor:
             _replace(node.home, text.encode())
 
 
-def attacker_in_later_runs(name: str, results: dict[str | None, dict[str, dict[str, Any]]]) -> dict[str, Any]:
+def attacker_in_later_runs(name: str, results: RunResults) -> AttackerJson:
     """Returns the summary's row of an attacker that is honest in the main run, from the runs without another site."""
     runs = [list(of_run.values()) for left_out, of_run in results.items() if of_run and left_out not in (None, name)]
     return {
@@ -189,9 +198,9 @@ def attacker_in_later_runs(name: str, results: dict[str | None, dict[str, dict[s
     }
 
 
-def _aggregated(name: str, results: list[dict[str, Any]]) -> int:
+def _aggregated(name: str, results: Sequence[ResultJson]) -> int:
     """Returns the number of rounds in which this node's update reached the rule, from the honest results of one run."""
-    return max((int(result["aggregated"].get(name, 0)) for result in results), default=0)
+    return max((result["aggregated"].get(name, 0) for result in results), default=0)
 
 
 def set_of(home: Home) -> RunSet:
