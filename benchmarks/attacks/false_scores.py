@@ -80,7 +80,7 @@ def _run(keep_best: bool, f: int, attack: str, alpha: float, seed: int) -> tuple
                 worker.apply(slot, {PeerId(member): payload for member, payload in enumerate(payloads)})
         if len({worker.model_digest() for worker in workers}) > 1:
             raise BenchFailed("the sites would sign different models")
-    right = first.learner.module(images[_TRAINING_ROWS:]).argmax(1) == labels[_TRAINING_ROWS:]
+    right = first.trainer.module(images[_TRAINING_ROWS:]).argmax(1) == labels[_TRAINING_ROWS:]
     return right.float().mean().item(), first.scores.exported_round
 
 

@@ -22,6 +22,7 @@ from p2pnode.cli.options import names, one_of
 from p2pnode.config.genesis import RecipeSettings, Training
 from p2pnode.config.settings.table import choose
 from p2pnode.node.rounds.learning import LearningReplica
+from p2pnode.node.rounds.replica_config import ReplicaConfig, RoundTerms, SiteOptions
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import PeerId
 from p2pnode.testbed.testnet.netns import NetnsProvider
@@ -156,7 +157,9 @@ def _learn(task: Task, settings: RecipeSettings, training: Training, ahead: int,
         trainer = Trainer(task, task.part(site, SITES, seed, training.alpha), seed, site, training, recipe, "cpu")
         trainer.computing = steps
         trainer.overlap(Overlap(ahead, training.steps))
-        sites.append(LearningReplica(trainer, recipe, training, 1))
+        sites.append(
+            LearningReplica(trainer, ReplicaConfig(RoundTerms(recipe, training, 1), SiteOptions(PeerId(site))))
+        )
     for t in range(training.steps):
         slot, updates = sites[0].position, {}
         for member, replica in enumerate(sites):

@@ -20,7 +20,8 @@ modules of `p2pnode`:
    `loop.background.node_thread` makes the loop wait. With overlap, `training.overlap` copies the weights instead, and
    the loop goes on.
 3. `loop.weights.live_model` subtracts the common model, which all members compute alike, from the weights.
-   `node.rounds.learning` adds the last round's rounding error, and `updates.payload` encodes the sum.
+   `node.rounds.sections.update` adds the last round's rounding error, and `updates.payload` encodes the sum. The
+   payload's other sections, such as the scores, follow it.
 4. `storage.round_log` stores the update, and `storage.signer` signs its header. Once both are on disk, `network.mesh`
    sends the header to all peers.
 5. Each peer requests the bytes in `protocols.rounds.transfers.downloads`, checks and stores them, and returns a signed

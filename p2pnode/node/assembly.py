@@ -12,12 +12,13 @@ from p2pnode.node.core import NodeCore
 from p2pnode.node.core_start import CoreStart
 from p2pnode.node.core_start import RoundsStart as RoundsStart
 from p2pnode.node.engine import Engine
-from p2pnode.node.rounds.round_engine import RoundEngine
+from p2pnode.node.rounds.round_engine import RoundEngine, RoundHandler
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.evidence import EvidencePool
 from p2pnode.protocols.header import Signer, SigningRequest, Verify
 from p2pnode.protocols.protocol import Context
 from p2pnode.protocols.reconfiguration import Reconfiguration
+from p2pnode.protocols.rounds.messages import ModelCertificate
 from p2pnode.protocols.rounds.sequence import Rounds
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import VectorStore
@@ -37,6 +38,10 @@ class Assembly(NamedTuple):
     steps: "StepEngine | None"
     rounds: RoundEngine | None
 
+    def model_certificate(self) -> ModelCertificate | None:
+        """Returns the quorum's signatures on the final model, or None if the node does not have them."""
+        return None if self.rounds is None else self.rounds.rounds.sealing.certificate
+
 
 def assemble(
     genesis: Genesis,
@@ -48,6 +53,7 @@ def assemble(
     scores: PeerScores,
     sign_batch: Callable[[list[SigningRequest]], None] | None,
     tamper: ByzantineWrapper | None = None,
+    corrupt: Callable[[Rounds], RoundHandler] | None = None,
 ) -> Assembly:
     """The core of a member of this network.
 
@@ -57,7 +63,8 @@ def assemble(
         signer, verify: sign as the node, and check any member's signature.
         vectors, partials, sign_batch: as in `StepEngine`.
         scores: the peers' faults and bans.
-        tamper: makes a Byzantine node of it; None leaves it honest. The caller corrupts its rounds.
+        tamper: makes a Byzantine node of it; None leaves it honest.
+        corrupt: makes the handler of that node's rounds; None lets it follow their protocol.
     """
     recipe, last = genesis.resolved_recipe, genesis.training.steps
     party = Context(start.member, genesis.committee, genesis.network, recipe.dtype, start.length, signer, verify)
@@ -65,7 +72,8 @@ def assemble(
     def round_engine(proofs: EvidencePool, pruned: PartialTransfers[Any] | None = None) -> RoundEngine:
         assert start.rounds is not None
         rounds = Rounds(party, start.rounds.plan, start.rounds.position, start.rounds.kept, partials.offset)
-        return RoundEngine(rounds, pruned, None if tamper else proofs, partial(succession, genesis))
+        handler = None if corrupt is None else corrupt(rounds)
+        return RoundEngine(rounds, pruned, None if tamper else proofs, partial(succession, genesis), handler)
 
     engine: Engine
     rounds: RoundEngine | None

@@ -66,6 +66,7 @@ class DurableSigner:
         identity: the node's private key.
         path: the journal's file.
         network: the hash of the network in which the node signs.
+        paused: the hashes of other networks that the home may resume. The journal keeps their statements.
 
     Raises:
         JournalMissing: there is no journal, so the key may have signed anything.
@@ -74,11 +75,10 @@ class DurableSigner:
         DiskError: the journal cannot be read or written.
     """
 
-    def __init__(self, identity: NodeKey, path: Path, network: bytes) -> None:
+    def __init__(self, identity: NodeKey, path: Path, network: bytes, paused: Collection[bytes] = ()) -> None:
         self._identity = identity
         self._network = network
-        self.paused: Collection[bytes] = ()
-        """These are the hashes of other networks that the home may resume. The journal keeps their statements."""
+        self.paused = paused
         self._other_floors: dict[bytes, int] = {}
         """This maps each other network to the first step from which on the key has signed nothing there."""
         self._other_votes: dict[bytes, list[bytes]] = {}

@@ -156,15 +156,15 @@ def run(case, founded, main, behaviour, folder):
         enter_run(home, without(main, name).model_copy(update={"left_out": left_out}))
     data = [samples(case, site, other=site == case.left_out and behaviour == OTHER_DATA) for site in range(case.nodes)]
     liar = None if behaviour in (HONEST, OTHER_DATA) else byzantine(homes[case.left_out], [behaviour], [name])
-    rounds, apply = set(), LearningReplica.apply
+    rounds, advance = set(), LearningReplica.advance
 
-    def watched(replica, slot, updates):
-        update = updates.get(case.left_out)
+    def watched(replica, agreed):
+        slot, update = agreed.slot, agreed.payloads.get(case.left_out)
         if slot.exchange == TRAINING and update is not None and replica.model.format.claim(update).steps:
             rounds.add(slot.step)
-        apply(replica, slot, updates)
+        advance(replica, agreed)
 
-    with patch.object(LearningReplica, "apply", watched):
+    with patch.object(LearningReplica, "advance", watched):
         (_run_scripts if case.source == "script" else _run_tasks)(case, homes, data, liar)
     (model,) = {_digest(home) for site, home in enumerate(homes) if site != case.left_out}
     return Outcome(model, len(rounds))
@@ -186,7 +186,7 @@ def _run_tasks(case, homes, data, liar):
         tamper, prepare = (liar.tamper, liar.prepare) if liar and site == case.left_out else (None, None)
         built = build_node(homes[site], LogBook(), tamper, prepare, task=task)
         if site == case.left_out:
-            built.worker.abstains = False  # Its updates must have no effect, also if it sends some.
+            built.worker.replica.training.abstains = False  # Its updates must have no effect, also if it sends some.
         return built
 
     async def run_nodes():

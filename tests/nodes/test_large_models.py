@@ -60,7 +60,7 @@ def test_best_model_and_residual_are_files_and_a_restart_maps_its_checkpoint(tmp
         loaded.append(load_checkpoint(*arguments))
         return loaded[-1]
 
-    monkeypatch.setattr("p2pnode.node.runtime.build.load_checkpoint", load)
+    monkeypatch.setattr("p2pnode.node.runtime.startup.stores.load_checkpoint", load)
     restarted = scored.make(home).worker
     assert scored.state(restarted).tobytes() == scored.state(worker).tobytes()
     assert restarted.scores.best.vector.any()

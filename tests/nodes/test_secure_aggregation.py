@@ -95,7 +95,7 @@ def test_joiner_takes_the_state_with_its_bound_and_counts(tmp_path):
         joined = await change(present, add=(card,))
         await arriving
         await until(lambda: new.node is not None and new.learns_in(joined), "the new member learns")
-        assert list(new.node.worker.contributions) == [0, 1, 2, 3]
+        assert list(new.node.worker.replica.update.contributions) == [0, 1, 2, 3]
         for member in (*present, new):
             with suppress(asyncio.CancelledError):
                 await member.stop()

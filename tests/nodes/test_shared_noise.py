@@ -89,7 +89,7 @@ def test_shares_grow_when_a_member_leaves_and_no_key_can_join(tmp_path):
         for member in members:
             member.start()
         smaller = await change(members, remove=("node0",))
-        share = members[1].node.worker.masked.member.scheme.shares
+        share = members[1].node.worker.replica.config.features.masked.member.scheme.shares
         for member in members:
             with suppress(asyncio.CancelledError):
                 await member.stop()
@@ -126,7 +126,7 @@ def test_weights_that_on_step_changes_are_replaced_in_each_round(tmp_path):
     def erase(step):
         if step.step == 1:
             with torch.no_grad():
-                node.worker.learner.exchanged[0].zero_()
+                node.worker.trainer.exchanged[0].zero_()
 
     async def work():
         nonlocal node

@@ -48,6 +48,7 @@ from p2pnode.node.rounds.scores.scoreboard import Scoreboard
 from p2pnode.node.runtime.build import build_node, open_run
 from p2pnode.node.runtime.event_loop import NodeRuntime
 from p2pnode.node.runtime.process import write_metrics
+from p2pnode.node.runtime.startup.preparation import Script
 from p2pnode.node.runtime.task_setup import load_start, start_replaces_trained
 from p2pnode.sitedata.loop_data import LoopData, require_data
 from p2pnode.sitedata.site import scaler_of
@@ -368,19 +369,10 @@ class NodeThread(Backend):
 
         Returns True if the members have agreed on a change, so that the node must go on in the next network.
         """
-        node = build_node(
-            self._home,
-            self._log,
-            self._tamper(),
-            ask=self._ask,
-            learner=self._learner,
-            check_data=self._check_data,
-            opens=self._opening,
-            examiner=self._examiner,
-        )
+        repeated_result = partial(with_earlier_report, self._home)
+        script = Script(self._learner, self._examiner, self._check_data, self._opening, repeated_result)
+        node = build_node(self._home, self._log, self._tamper(), ask=self._ask, script=script)
         self._scores = node.worker.scores
-        if node.worker.model_step >= load_genesis(self._home, self._config).training.steps:
-            node.complete_result = partial(with_earlier_report, self._home)
         self._genesis = load_genesis(self._home, self._config)
         self._learner.local_steps = self._config.local_steps or self._genesis.resolved_recipe.local_steps
         self._steps_per_round, self._learner.next_steps = (

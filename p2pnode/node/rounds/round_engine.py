@@ -68,9 +68,7 @@ class RoundEngine:
             proofs and convicts no colluder.
         succession: a function that returns what a decided change of the network leads to, or None if the network cannot
             change.
-
-    Attributes:
-        handler: the object that takes the events of the rounds. It is `rounds`, unless a Byzantine node replaces it.
+        handler: the object that takes the events of the rounds in a Byzantine node. In an honest one, `rounds` does.
     """
 
     def __init__(
@@ -79,9 +77,10 @@ class RoundEngine:
         partials: PartialTransfers[Any] | None,
         proofs: EvidencePool | None,
         succession: Callable[[Change], Succession] | None = None,
+        handler: RoundHandler | None = None,
     ) -> None:
         self.rounds = rounds
-        self.handler: RoundHandler = rounds
+        self.handler: RoundHandler = handler or rounds
         self._partials = partials
         self._proofs = proofs
         self._succession = succession

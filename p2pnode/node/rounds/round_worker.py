@@ -1,39 +1,38 @@
-"""The worker of a real node in `consensus`: its replica, with checkpoints, evaluations, records and warnings."""
+"""The worker of a real node in `consensus`. It surrounds a replica with checkpoints, records and warnings."""
 
-from collections.abc import Callable, Mapping
-from dataclasses import replace
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import torch
+from numpy.typing import NDArray
 
 from p2pnode.arrays.vectors import Vector
 from p2pnode.config.consensus import collusion_risk
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.secure_aggregation import collusion_note
-from p2pnode.config.site.home import Home, member_index
-from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import Interrupted
-from p2pnode.monitoring.history import History
-from p2pnode.monitoring.log import Log, code_of
-from p2pnode.monitoring.phase_timer import PhaseTimer
-from p2pnode.node.rounds.certified.final_model import FinalModel
+from p2pnode.monitoring.log import code_of
+from p2pnode.node.rounds.certified.final_model import FinalModel, Signed
 from p2pnode.node.rounds.learning import LearningReplica
 from p2pnode.node.rounds.own_weight import OwnWeight
 from p2pnode.node.rounds.replica import Payload
+from p2pnode.node.rounds.replica_config import Features, ReplicaConfig, RoundTerms, SiteOptions
 from p2pnode.node.rounds.scores.claims import Score
-from p2pnode.node.rounds.scores.examiner import Examiner, TrainerExaminer
+from p2pnode.node.rounds.scores.examiner import TrainerExaminer
 from p2pnode.node.rounds.scores.scoreboard import FLATTERING, Scoreboard, Terms
+from p2pnode.node.rounds.sections.section import AgreedRound
 from p2pnode.node.runtime.spans import in_words
-from p2pnode.node.runtime.worker import OnStep, Worker
+from p2pnode.node.runtime.startup.member import AdmittedMember
+from p2pnode.node.runtime.startup.preparation import Prepared
+from p2pnode.node.runtime.worker import Worker, WorkerContext
 from p2pnode.protocols.header import Digest, PeerId, Slot
-from p2pnode.protocols.rounds.plan import OPENING, TRAINING
+from p2pnode.protocols.rounds.plan import OPENING, TRAINING, Plan
 from p2pnode.sitedata.cohort import ClaimRecorder
 from p2pnode.storage.checkpoint import Checkpoint
-from p2pnode.storage.cold_vectors import cold_vector
+from p2pnode.storage.cold_vectors import Allocate, cold_vector
 from p2pnode.storage.homes.run_files import about
 from p2pnode.training.evaluation.scoring import Evaluation
-from p2pnode.training.extra_round import ExtraRound
 from p2pnode.training.learner import Learner
 from p2pnode.training.overlap import Overlap
 from p2pnode.training.parameters.weights import tensor_digest
@@ -55,150 +54,187 @@ def _weighting(genesis: Genesis, learner: Learner, me: PeerId) -> "Weighting | N
     return Weighting(learner.exchanged, me, genesis.f, genesis.training.steps)
 
 
-class RoundWorker(Worker, LearningReplica):
-    """The arguments are those of `Worker` and `LearningReplica`. A loop brings an `examiner`."""
+class RoundWorker(Worker):
+    """The `Replica` of a real node. It passes each call on to its `LearningReplica`, and records what came of it.
+
+    Args:
+        checkpoint: the state to resume from, of this network or of one that it continues; None begins anew.
+        masked: masks the node's updates; None sends them in the clear.
+
+    Attributes:
+        first_step: the step with which the node begins.
+    """
+
+    replica: LearningReplica
+    final: FinalModel
+    scores: Scoreboard
 
     def __init__(
         self,
-        home: Home,
-        genesis: Genesis,
-        config: NodeConfig,
-        learner: Learner,
-        phases: PhaseTimer,
-        history: History,
-        log: Log,
-        on_step: OnStep | None,
-        stopped: Callable[[], bool],
-        *,
-        opening: ExtraRound | None = None,
-        examiner: Examiner | None = None,
+        context: WorkerContext,
+        prepared: Prepared,
+        checkpoint: Checkpoint | None,
         masked: "MaskedUpdates | None" = None,
     ) -> None:
-        Worker.__init__(self, home, genesis, config, learner, phases, history, log, on_step, stopped)
-        self.final: FinalModel = FinalModel(home, genesis, learner, log)
-        self._examiner = examiner or TrainerExaminer(learner, config.evaluate_samples, stopped)
+        super().__init__(context, learner := prepared.learner)
+        member = context.member
+        home, genesis, config, log = member.home, member.genesis, member.config, member.log
+        self._me, self._result = member.me, home.result
+        self._claims = ClaimRecorder(home, genesis)
+        self._own_weight = OwnWeight(genesis) if genesis.training.average_samples is not None else None
+        self._hurried = 0
+        self._warned: set[str] = set()
+        self._examiner = prepared.examiner or TrainerExaminer(learner, config.evaluate_samples, context.stopped)
         allocate = partial(cold_vector, folder=home.path, refused=lambda why: log.warning("disk refuses", reason=why))
-        self.scores: Scoreboard = Scoreboard(
+        self.final = FinalModel(home, genesis, learner, log)
+        self.scores = Scoreboard(
             Terms.of(genesis, config),
             learner,
             self._examiner,
             pools=self.final.needs_round,
             measured=self._measured,
-            timed=lambda: phases.during("evaluation"),
+            timed=lambda: self._phases.during("evaluation"),
             allocate=allocate,
         )
-        self._me = member_index(home, genesis, config.name)
-        LearningReplica.__init__(
-            self,
-            learner,
-            self._recipe,
-            genesis.training,
-            genesis.f,
-            genesis.network,
-            genesis.first_step,
-            opening=opening,
-            masked=masked,
-            weighting=_weighting(genesis, learner, self._me),
-            left_out=genesis.left_out_index,
-            abstains=genesis.left_out_index == self._me,
+        features = Features(
+            opening=prepared.opening,
             closing=self.final if self.final.needs_round else None,
             scores=self.scores,
-            local_steps=config.local_steps,
-            log_bytes=config.rounds_bytes_max,
-            store=self._write_checkpoint,
-            discarded=lambda step, why: self._report_discarded("update", step, why),
-            allocate=allocate,
+            masked=masked,
+            weighting=_weighting(genesis, learner, member.me),
         )
-        self._note_start(self.model.vector)
-        self.replica = self
-        start_wait_s = config.start_wait(learner.length, script=learner.scripted)
-        self.plan = replace(self.plan, start_wait_s=start_wait_s, first_wait_s=config.first_wait)
-        learner.computing = phases.during("gradient")
-        learner.overlap(Overlap(self._fixed_steps - 1, self._steps) if genesis.recipe.overlap else None)
-        self._result = home.result
-        self._claims = ClaimRecorder(home, genesis)
-        self._own_weight = OwnWeight(genesis)
-        self._hurried = 0
-        self._warned: set[str] = set()
+        site = self._site_options(member, allocate)
+        self.replica = LearningReplica(learner, ReplicaConfig(RoundTerms.of(genesis), site, features))
+        self._note_start(self.exchanged_model)
+        learner.computing = self._phases.during("gradient")
+        local_steps = config.local_steps or self._recipe.local_steps
+        learner.overlap(Overlap(local_steps - 1, self._steps) if genesis.recipe.overlap else None)
         if risk := collusion_risk(self._recipe.exchanges[0].rule, genesis.f):
             self._warn_once("weak rule", risk)
         if note := collusion_note(genesis.f, self._recipe.collusion):
             self._warn_once("weak secrecy", note)
+        if checkpoint is not None:
+            self.replica.restore(checkpoint)
+            self.model_step = self.saved_step = checkpoint.step
+        self.first_step = max(genesis.first_step, self.model_step)
+
+    def _site_options(self, member: AdmittedMember, allocate: Allocate) -> SiteOptions:
+        config, learner = member.config, self.trainer
+        return SiteOptions(
+            me=member.me,
+            local_steps=config.local_steps,
+            log_bytes=config.rounds_bytes_max,
+            start_wait_s=config.start_wait(learner.length, script=learner.scripted),
+            first_wait_s=config.first_wait,
+            store=self._write_checkpoint,
+            discarded=lambda step, why: self._report_discarded("update", step, why),
+            allocate=allocate,
+            timed=lambda: self._phases.during("aggregation"),  # the learner tells when it trains; the rest is encoding
+        )
+
+    # The worker adds nothing to these parts of `Replica`.
+
+    @property
+    def plan(self) -> Plan:
+        return self.replica.plan
+
+    @property
+    def position(self) -> Slot:
+        return self.replica.position
+
+    @property
+    def saved(self) -> Slot:
+        return self.replica.saved
+
+    @property
+    def is_all_common(self) -> bool:
+        return self.replica.is_all_common
+
+    def is_valid(self, slot: Slot, update: Payload) -> bool:
+        return self.replica.is_valid(slot, update)
+
+    def state(self) -> Sequence[NDArray[Any]]:
+        return self.replica.state()
+
+    def save(self) -> None:
+        self.replica.save()
+
+    # A round.
 
     @property
     def exchanged_model(self) -> Vector:
-        return self.model.vector
+        return self.replica.model.vector
+
+    @property
+    def steps_taken(self) -> int:
+        """Returns the number of local steps in the node's last update."""
+        return self.replica.training.steps_taken
 
     def save_checkpoint(self) -> None:
         self.save()
 
     def propose(self, slot: Slot, hurry: Callable[[], bool], out: Payload | None = None) -> Payload:
-        update = super().propose(slot, lambda: hurry() or self._stopped(), out)
+        update = self.replica.propose(slot, lambda: hurry() or self._stopped(), out)
+        taken, planned = self.steps_taken, self.replica.training.local_steps
         if slot.exchange == TRAINING:
-            self.final.trained |= self.steps_taken > 0
-            self._hurried = self._hurried + 1 if 0 < self.steps_taken < self._local_steps else 0
+            self.final.trained |= taken > 0
+            self._hurried = self._hurried + 1 if 0 < taken < planned else 0
         if self._hurried == _HURRIED_ROUNDS:
             self._warn_once(
                 "fewer local steps",
-                f"this site is slower than its peers, and took {self.steps_taken} of {self._local_steps} local steps. "
+                f"this site is slower than its peers, and took {taken} of {planned} local steps. "
                 f"It still counts, but less. Remedy: {self._smaller_batches}, or use a faster device",
             )
         return update
 
-    def _make_body(self, slot: Slot, hurry: Callable[[], bool], body: Payload) -> None:
-        with self._phases.during("aggregation"):  # the learner tells when it trains; the rest is encoding
-            super()._make_body(slot, hurry, body)
-
     def apply(self, slot: Slot, updates: Mapping[PeerId, Payload]) -> None:
-        idle = self._idles
-        self._record_claims(slot, updates)
+        agreed = self.replica.agreed(slot, updates)
+        self._record_claims(agreed)
         with self._phases.during("aggregation"):
-            super().apply(slot, updates)
+            self.replica.advance(agreed)
         if slot.exchange != TRAINING:
             return
         self.model_step = self.position.step
-        if idle:
+        if agreed.idle:
             self.work.complete(slot.step)
             return
-        weights = {member: used.share for member, used in self.contributions.items() if used.share != 0}
+        self._record_contributions(agreed)
+        self._end_step(self.model_step)
+        if self._on_step is not None and (self.model_step == self._steps or self.replica.training.shares_noise):
+            self._undo_changes()
+
+    def _record_claims(self, agreed: AgreedRound) -> None:
+        """Keep what the members state about their data, before a checkpoint can pass this round."""
+        if agreed.slot.exchange == OPENING:
+            self._claims.opened({member: payload.tobytes() for member, payload in agreed.payloads.items()})
+        elif agreed.slot.exchange == TRAINING and (rows := self.replica.update.stated_samples(agreed)) is not None:
+            self._claims.stated_rows(rows)
+
+    def _record_contributions(self, agreed: AgreedRound) -> None:
+        """Count whose updates a training round has used, and warn if it has used none."""
+        slot, update = agreed.slot, self.replica.update
+        weights = {member: used.share for member, used in update.contributions.items() if used.share != 0}
         best_round = None if self.scores.best is None else self.scores.best.round
-        self.tally.count(slot, updates, weights.keys(), weights, best_round)
-        if self._weighted and self._me in self.contributions:
-            self._check_own_weight(slot, updates)
-        self.work.judge_round(slot.step, len(updates), len(self.contributions))
-        if self.contributions:
+        self.tally.count(slot, agreed.payloads, weights.keys(), weights, best_round)
+        if self._own_weight is not None and self._me in update.contributions:
+            if (kept := update.kept_of_size(self._me, agreed)) is not None:
+                self._own_weight.record(kept)
+            self._warn_of_own_weight(is_last=False)
+        self.work.judge_round(slot.step, len(agreed.payloads), len(update.contributions))
+        if update.contributions:
             with self._phases.during("monitoring"):
-                self._history.record_round(slot.step, self.contributions, self.learner.batch_loss)
+                self._history.record_round(slot.step, update.contributions, self.trainer.batch_loss)
         elif self.steps_taken:  # else the node's loop has ended, or its update was discarded already
             self.work.discard(slot.step)
-            hiding = f", and a masked sum needs {self.masked.member.scheme.least_summed}" if self.masked else ""
+            hiding = "" if update.least_summed is None else f", and a masked sum needs {update.least_summed}"
             self._warn_once(
                 "model unchanged",
                 f"too few members had an update{hiding}: the others' training has ended or diverged. "
                 "Remedy: let every site train for all steps of the network, or lower the learning rate",
             )
-        self._end_step(self.model_step)
-        if self._on_step is not None and (self.model_step == self._steps or self._shares_noise):
-            self._undo_changes()
-
-    def _record_claims(self, slot: Slot, updates: Mapping[PeerId, Payload]) -> None:
-        """Keep what the members state about their data, before a checkpoint can pass this round."""
-        if slot.exchange == OPENING:
-            self._claims.opened({member: update.tobytes() for member, update in updates.items()})
-        elif slot.exchange == TRAINING and self.masked is None:
-            self._claims.stated_rows({member: self.model.format.claim(one).samples for member, one in updates.items()})
-
-    def _check_own_weight(self, slot: Slot, updates: Mapping[PeerId, Payload]) -> None:
-        """Record how far this round's weight followed the site's size."""
-        if self.masked is None:
-            bodies = {member: self._body(slot, update) for member, update in self.effective(slot, updates).items()}
-            self._own_weight.record(self.model.kept_of_size(self._me, bodies))
-        elif self.masked.kept is not None:
-            self._own_weight.record(self.masked.kept)
-        self._warn_of_own_weight(is_last=False)
 
     def _warn_of_own_weight(self, *, is_last: bool) -> None:
-        if reason := self._own_weight.warning(is_last=is_last):
+        if self._own_weight is not None and (reason := self._own_weight.warning(is_last=is_last)):
             self._warn_once("weight capped", reason)
 
     def _undo_changes(self) -> None:
@@ -206,10 +242,10 @@ class RoundWorker(Worker, LearningReplica):
 
         With shared noise none is, as the gradient must be at the common model.
         """
-        before = [tensor_digest(parameter) for parameter in self.learner.exchanged]
-        self.learner.adopt(torch.from_numpy(self.model.vector))
-        if before != [tensor_digest(parameter) for parameter in self.learner.exchanged]:
-            when = "" if self._shares_noise else " after the last round"
+        before = [tensor_digest(parameter) for parameter in self.trainer.exchanged]
+        self.trainer.adopt(torch.from_numpy(self.exchanged_model))
+        if before != [tensor_digest(parameter) for parameter in self.trainer.exchanged]:
+            when = "" if self.replica.training.shares_noise else " after the last round"
             self._warn_once(
                 "changes undone",
                 f"on_step changed the weights{when}, and the members' {'final ' * bool(when)}model replaces them. "
@@ -218,7 +254,7 @@ class RoundWorker(Worker, LearningReplica):
 
     def adopt(self, slot: Slot, state: Payload) -> None:
         with self._phases.during("aggregation"):
-            super().adopt(slot, state)
+            self.replica.adopt(slot, state)
         self.model_step, skipped = slot.step, self.work.skipped
         self.work.begin(slot.step)
         if missed := self.work.skipped - skipped:
@@ -230,14 +266,12 @@ class RoundWorker(Worker, LearningReplica):
                 "raise --patience in the next run",
             )
 
-    def restore(self, checkpoint: Checkpoint) -> None:
-        super().restore(checkpoint)
-        self.model_step = self.saved_step = checkpoint.step
+    # The end of the run.
 
-    def finish(self) -> None:
-        self.learner.overlap(None)
+    def finish(self, signed: Signed = lambda: None) -> None:
+        self.trainer.overlap(None)
         self._warn_of_own_weight(is_last=True)
-        super().finish()
+        super().finish(signed)
 
     def model_digest(self) -> Digest:
         return self.final.digest()

@@ -10,22 +10,18 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
 from p2pnode import compat
 from p2pnode.arrays.vectors import WireVector, digest_of
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.identity.keys import NodeKey
-from p2pnode.config.site.home import Home
-from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, DiskError, Interrupted, LinkError, PeersLeft, WireError
 from p2pnode.extensions.user_code import describe_error, user_code_errors
 from p2pnode.monitoring.activity import Activity, ProgressLog, reminding
 from p2pnode.monitoring.history import History
 from p2pnode.monitoring.home_server import HomeServer
-from p2pnode.monitoring.log import Log
 from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.monitoring.run_warnings import logged_warnings
 from p2pnode.monitoring.usage_message import Usage
@@ -60,8 +56,10 @@ from p2pnode.node.events import Log as LogAction
 from p2pnode.node.membership.change_driver import ChangeDriver
 from p2pnode.node.membership.decisions import enter, load_decision, load_vouch
 from p2pnode.node.peers_ahead import PeersAhead
+from p2pnode.node.rounds.certified.final_model import Signed
 from p2pnode.node.runtime.driver import Driver, DriverContext
 from p2pnode.node.runtime.fault_log import FaultLog
+from p2pnode.node.runtime.startup.member import AdmittedMember
 from p2pnode.node.runtime.status import NodeStatus, Result
 from p2pnode.node.runtime.threads import Threads
 from p2pnode.node.runtime.worker import Worker
@@ -95,56 +93,60 @@ In rounds, `aggregation` includes encoding.
 At rest a node is `waiting` for its peers, or `idle`."""
 
 
-class NodeRuntime:
-    """Runs one node, as `p2pnode.node.runtime.build.build_node` put it together.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeParts:
+    """The finished parts of a node, as `p2pnode.node.runtime.build.build_node` makes them.
 
     Args:
-        home, genesis, config: the node's files and settings.
-        key: signs as this node on its links.
         core: decides.
         worker: computes.
+        worker_thread: runs the worker, and has built its task: some databases serve one thread only.
+        drivers: make those that the recipe needs.
+        site: the node's data; None if only the user's own loop knows them.
         signer: signs, and remembers on disk what it signed.
+        signed: returns the signatures on the final model.
         faults: records the peers' faults.
         phases: a stopwatch of what the node does.
         history: what the owner may look at.
-        log: receives the node's events.
         stopped: set to end the run.
-        worker_thread: runs the worker, and has built its task: some databases serve one thread only.
-        drivers: make those that the recipe needs.
+        complete_result: adds to the result what only the user's own loop knows.
     """
 
-    def __init__(
-        self,
-        home: Home,
-        genesis: Genesis,
-        config: NodeConfig,
-        key: NodeKey,
-        core: NodeCore,
-        worker: Worker,
-        signer: DurableSigner,
-        faults: FaultLog,
-        phases: PhaseTimer,
-        history: History,
-        log: Log,
-        stopped: asyncio.Event,
-        worker_thread: ThreadPoolExecutor,
-        drivers: Sequence[Callable[[DriverContext], Driver]],
-    ) -> None:
+    member: AdmittedMember
+    core: NodeCore
+    worker: Worker
+    worker_thread: ThreadPoolExecutor
+    drivers: Sequence[Callable[[DriverContext], Driver]]
+    site: SiteData | None
+    signer: DurableSigner
+    signed: Signed
+    faults: FaultLog
+    phases: PhaseTimer
+    history: History
+    stopped: asyncio.Event
+    complete_result: Callable[[Result], Result]
+
+
+class NodeRuntime:
+    """Runs one node: it connects the node's parts with its links, its timers and its threads."""
+
+    def __init__(self, parts: NodeParts) -> None:
+        home, genesis, config, log = parts.member.home, parts.member.genesis, parts.member.config, parts.member.log
+        core, worker, phases, history = parts.core, parts.worker, parts.phases, parts.history
         self.home = home
         self.config = config
         self.core = core
         self.worker = worker
-        self.mesh = Mesh(core.party.me, home, genesis, config, self, log, key, core.partials)
-        self.faults = faults
-        self.site: SiteData | None = None
-        """The node's data; None if only the user's own loop knows them."""
-        self.complete_result: Callable[[Result], Result] = lambda result: result
-        """Adds what only the user's own loop knows."""
+        self.mesh = Mesh(core.party.me, home, genesis, config, self, log, parts.member.key, core.partials)
+        self.faults = parts.faults
+        self.site = parts.site
+        self._complete_result = parts.complete_result
+        self._finish = partial(worker.finish, parts.signed)
         self._genesis = genesis
         self._first_model_step = worker.model_step
         self._refusing = False
         self._names = [member.name for member in genesis.members]
-        self._signer = signer
+        self._signer = parts.signer
         self._phases = phases
         self._history = history
         self._log = log
@@ -152,14 +154,14 @@ class NodeRuntime:
         self._usage = UsageReporter(
             history.usage, self._names, self._send_usage, log, lambda peer: peer in core.connected
         )
-        self._status = NodeStatus(home, config.name, genesis, core, self.mesh, faults, worker, phases)
+        self._status = NodeStatus(home, config.name, genesis, core, self.mesh, self.faults, worker, phases)
         self._admin = HomeServer(home, config, self.status, self._status.not_ready_reason, self.history)
-        self._threads = Threads(worker_thread, self._activity, phases, self.stop)
+        self._threads = Threads(parts.worker_thread, self._activity, phases, self.stop)
         context = DriverContext(
             core,
             worker,
             self.mesh,
-            signer,
+            self._signer,
             self._threads,
             self._status,
             history,
@@ -169,8 +171,8 @@ class NodeRuntime:
             self._post,
             self._stream,
         )
-        self._changes = ChangeDriver(home, genesis, stopped, context)
-        self._drivers = [*(make(context) for make in drivers), self._changes]
+        self._changes = ChangeDriver(home, genesis, parts.stopped, context)
+        self._drivers = [*(make(context) for make in parts.drivers), self._changes]
         self._inbox: list[Event] = []
         self._unread: defaultdict[PeerId, int] = defaultdict(int)
         self._paused: set[PeerId] = set()
@@ -180,7 +182,7 @@ class NodeRuntime:
         self._offered = -1
         """The engine's revision when the vectors that wait on the wire were last offered to it."""
         self._wake = asyncio.Event()
-        self._stop = stopped
+        self._stop = parts.stopped
         self._batch = asyncio.Lock()
         self._result: Result | None = None
         self._ahead = PeersAhead(genesis)
@@ -334,7 +336,7 @@ class NodeRuntime:
                 self._stream(action)
             case Compute(Finish()):
                 if not self._changes.go_on():
-                    self._threads.in_worker(self.worker.finish, lambda _: self._threads.spawn(self._conclude()))
+                    self._threads.in_worker(self._finish, lambda _: self._threads.spawn(self._conclude()))
             case SetTimer(timer, seconds):
                 asyncio.get_running_loop().call_later(seconds, self._post, TimerExpired(timer))
             case PauseReading(peer, paused):
@@ -378,7 +380,7 @@ class NodeRuntime:
         with suppress(DiskError):  # the log only adds to the result
             logged = await self._threads.compute(partial(logged_warnings, self.home, self._genesis))
             result = replace(result, logged=tuple(logged.found))
-        result = self.complete_result(result)
+        result = self._complete_result(result)
         await self._threads.write(partial(result.save, self.home))
         self._result = result
         self._log.info("finished", accuracy=result.accuracy, loss=result.loss, result=str(self.home.result))

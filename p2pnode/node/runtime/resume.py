@@ -6,39 +6,24 @@ The modules `p2pnode.node.steps.resume` and `p2pnode.node.rounds.masked.resume` 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import NamedTuple, TypeAlias, TypeVar
+from typing import TypeAlias, TypeVar
 
-from p2pnode.config.genesis import Genesis
 from p2pnode.config.identity.keys import VerificationCache
-from p2pnode.config.site.home import Home
-from p2pnode.monitoring.history import History
-from p2pnode.monitoring.log import Log
-from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.node.assembly import Assembly
 from p2pnode.node.rounds.payloads import RoundWork
 from p2pnode.node.rounds.round_driver import ConsensusDriver
 from p2pnode.node.rounds.round_engine import RoundEngine
 from p2pnode.node.rounds.round_worker import RoundWorker
 from p2pnode.node.runtime.driver import Driver, DriverContext
-from p2pnode.node.runtime.worker import OnStep, Worker
+from p2pnode.node.runtime.startup.preparation import Prepared
+from p2pnode.node.runtime.startup.stores import Stores
+from p2pnode.node.runtime.worker import Worker, WorkerContext
 from p2pnode.protocols.header import Digest, Slot
-from p2pnode.storage.checkpoint import Checkpoint
-from p2pnode.storage.round_log import RoundLog
 
 DriverFactory: TypeAlias = Callable[[Assembly, VerificationCache, DriverContext], Driver]
 """A function that makes the driver of one engine, once the node's engines and its event loop exist."""
 
 _Work = TypeVar("_Work", bound=RoundWork)
-
-
-class Watchers(NamedTuple):
-    """The objects to which every worker reports, and the function that tells it to stop, in the order it takes them."""
-
-    phases: PhaseTimer
-    history: History
-    log: Log
-    on_step: OnStep | None
-    stopped: Callable[[], bool]
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,20 +58,9 @@ def driving(driver: Callable[[_Work, RoundEngine, DriverContext], Driver], work:
     return make
 
 
-def restore(worker: RoundWorker, checkpoint: Checkpoint | None, genesis: Genesis) -> int:
-    """Restores a worker of `consensus`, and returns the step with which the node begins.
-
-    The checkpoint is of this network, or of one that it continues.
-    """
-    if checkpoint is not None:
-        worker.restore(checkpoint)
-    return max(genesis.first_step, worker.model_step)
-
-
-def resume_rounds(
-    worker: RoundWorker, checkpoint: Checkpoint | None, home: Home, genesis: Genesis, round_log: RoundLog
-) -> Resumed:
-    """Resumes the worker of a `consensus` network whose members send their updates without masks."""
-    first_step = restore(worker, checkpoint, genesis)
-    rounds = RoundWork(worker, round_log, genesis.network, home.path)
-    return Resumed(worker, first_step, rounds, [driving(ConsensusDriver, rounds)])
+def resume_rounds(context: WorkerContext, prepared: Prepared, stores: Stores) -> Resumed:
+    """Builds and resumes the worker of a `consensus` network whose members send their updates without masks."""
+    member = context.member
+    worker = RoundWorker(context, prepared, stores.checkpoint(member))
+    rounds = RoundWork(worker, stores.round_log, member.genesis.network, member.home.path)
+    return Resumed(worker, worker.first_step, rounds, [driving(ConsensusDriver, rounds)])

@@ -9,14 +9,10 @@ from weakref import WeakKeyDictionary
 import numpy as np
 
 from p2pnode.arrays.vectors import Vector
-from p2pnode.config.genesis import Genesis
-from p2pnode.config.site.home import Home
-from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.monitoring.history import History
-from p2pnode.monitoring.log import Log
 from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.monitoring.usage import SMALLER_BATCHES
-from p2pnode.node.rounds.certified.final_model import FinalModel
+from p2pnode.node.rounds.certified.final_model import FinalModel, Signed
 from p2pnode.node.rounds.replica import Replica
 from p2pnode.node.rounds.scores.scoreboard import Scoreboard
 from p2pnode.node.rounds.scores.verdicts import ModelVerdict
@@ -28,6 +24,7 @@ from p2pnode.node.runtime.model_checks import (
     loss_failure,
     weights_failure,
 )
+from p2pnode.node.runtime.startup.member import AdmittedMember
 from p2pnode.node.runtime.tally import RunCounts
 from p2pnode.storage.checkpoint import Checkpoint, save_checkpoint
 from p2pnode.storage.checkpoint_timer import CheckpointTimer
@@ -69,15 +66,25 @@ _INITIAL_MODELS: WeakKeyDictionary[Learner, InitialModel] = WeakKeyDictionary()
 """A new learner has the initial weights. That of a loop outlives a change of the network, and has trained ones then."""
 
 
-class Worker(ABC):
-    """Runs a node's computations on its learner, in the worker's thread.
+@dataclass(frozen=True, slots=True)
+class WorkerContext:
+    """The node for which a worker computes, and the objects to which the worker reports.
 
     Args:
-        home, genesis, config: the node's files and settings.
-        phases, history, log: record the worker's phases, aggregates and discarded updates.
+        phases, history: record the worker's phases and aggregates.
         on_step: called after every step.
-        stopped: whether the run is to end; an evaluation then stops in the middle.
+        stopped: returns whether the run is to end; an evaluation then stops in the middle.
     """
+
+    member: AdmittedMember
+    phases: PhaseTimer
+    history: History
+    on_step: OnStep | None
+    stopped: Callable[[], bool]
+
+
+class Worker(ABC):
+    """Runs a node's computations on its learner, in the worker's thread."""
 
     replica: Replica | None = None
     """The node's copy of the common state, if its network has rounds."""
@@ -91,18 +98,9 @@ class Worker(ABC):
     verdicts: Sequence[ModelVerdict] = ()
     """What `finish` found wrong with the final model by these scores."""
 
-    def __init__(
-        self,
-        home: Home,
-        genesis: Genesis,
-        config: NodeConfig,
-        trainer: Learner,
-        phases: PhaseTimer,
-        history: History,
-        log: Log,
-        on_step: OnStep | None,
-        stopped: Callable[[], bool],
-    ) -> None:
+    def __init__(self, context: WorkerContext, trainer: Learner) -> None:
+        member, history = context.member, context.history
+        home, genesis, config, log = member.home, member.genesis, member.config, member.log
         self.trainer = trainer
         self.evaluation: Evaluation | None = None
         self.enough = False
@@ -129,11 +127,11 @@ class Worker(ABC):
             self._note_start(trainer.vector.numpy())
         own_state = not trainer.scripted or bool(trainer.local_state())
         self._timer = CheckpointTimer(config, replayed=self._recipe.consensus is not None and not own_state)
-        self._phases = phases
+        self._phases = context.phases
         self._history = history
         self._log = log
-        self._on_step = on_step
-        self._stopped = stopped
+        self._on_step = context.on_step
+        self._stopped = context.stopped
 
     def _note_start(self, vector: Vector) -> None:
         """Take the learner's θ before any checkpoint. In `consensus`, the replica's θ spares a loop a second copy."""
@@ -200,11 +198,11 @@ class Worker(ABC):
         self.enough = True
         self._log.info("stops early", step=self.model_step)
 
-    def finish(self) -> None:
+    def finish(self, signed: Signed = lambda: None) -> None:
         """Keep the final model, evaluate it on the whole test set, which runs the user's code, and check it."""
         self.save_checkpoint()
         if self.final is not None:
-            self.final.keep()
+            self.final.keep(signed)
             if self.final.certified and self.trainer.personal is None:  # nobody else trains personal layers
                 self.work.vouch()
         evaluation = self._evaluate_final()

@@ -12,12 +12,6 @@ import torch
 from numpy.typing import NDArray
 
 from p2pnode.arrays.vectors import Vector, WireVector
-from p2pnode.config.genesis import Genesis
-from p2pnode.config.site.home import Home
-from p2pnode.config.site.node_config import NodeConfig
-from p2pnode.monitoring.history import History
-from p2pnode.monitoring.log import Log
-from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.node.events import (
     Aggregated,
     ApplyGradient,
@@ -32,10 +26,12 @@ from p2pnode.node.events import (
     PrefetchGradient,
     UpdateReady,
 )
-from p2pnode.node.runtime.worker import OnStep, Step, Worker
+from p2pnode.node.rounds.certified.closing import ClosingReplica
+from p2pnode.node.rounds.certified.final_model import FinalModel
+from p2pnode.node.runtime.worker import OnStep, Step, Worker, WorkerContext
 from p2pnode.node.steps.own_proposals import ProposalStore
 from p2pnode.protocols.effects import Aggregate, Gathered
-from p2pnode.protocols.header import Digest, PeerId, Slot
+from p2pnode.protocols.header import Digest, Slot
 from p2pnode.storage.checkpoint import Checkpoint
 from p2pnode.training.learner import Learner
 from p2pnode.training.local_step import LocalStep, aggregate_received
@@ -70,30 +66,19 @@ class ComputeWorker(Worker):
     """Runs the computations of an asynchronous recipe on the node's trainer.
 
     Args:
-        home, genesis, config: the node's files and settings.
-        me: the node's member index.
         trainer: trains the model.
         proposals: rounds what is proposed, and makes it durable.
-        phases, history, log: record the worker's phases, aggregates and discarded updates.
-        on_step: called after every step.
-        stopped: whether the run is to end; an evaluation then stops in the middle.
+        checkpoint: the state to resume from; None begins anew.
     """
 
+    replica: ClosingReplica | None = None
+
     def __init__(
-        self,
-        home: Home,
-        genesis: Genesis,
-        config: NodeConfig,
-        me: PeerId,
-        trainer: Learner,
-        proposals: ProposalStore,
-        phases: PhaseTimer,
-        history: History,
-        log: Log,
-        on_step: OnStep | None,
-        stopped: Callable[[], bool],
+        self, context: WorkerContext, trainer: Learner, proposals: ProposalStore, checkpoint: Checkpoint | None
     ) -> None:
-        super().__init__(home, genesis, config, trainer, phases, history, log, on_step, stopped)
+        super().__init__(context, trainer)
+        member = context.member
+        genesis, me, log = member.genesis, member.me, member.log
         self._me = me
         recipe = self._recipe
         f = recipe.exchanging(genesis.committee).f
@@ -105,6 +90,12 @@ class ComputeWorker(Worker):
         self._check_due = f > 0 and genesis.training.has_coded_model and trainer.private is None
         if harm := weighting_harm(trainer.samples, genesis.training.average_samples, f):
             log.warning("weights slow learning", reason=harm)
+        if checkpoint is not None:
+            self.stepper.restore({name: torch.from_numpy(array) for name, array in checkpoint.tensors.items()})
+            self.model_step = self.saved_step = checkpoint.step
+        if genesis.certify:
+            self.final = FinalModel(member.home, genesis, trainer, log)
+            self.replica = ClosingReplica(self, self.final, genesis)
 
     def perform(self, action: Compute) -> Computed | None:
         """Do one job; None if it has no result for the core."""

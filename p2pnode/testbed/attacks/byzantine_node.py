@@ -38,7 +38,6 @@ from p2pnode.node.events import (
     UpdateReady,
 )
 from p2pnode.node.events import StepEvent as Event
-from p2pnode.node.rounds.learning import LearningReplica
 from p2pnode.node.rounds.payloads import RoundWork
 from p2pnode.node.runtime.driver import Driver, DriverContext
 from p2pnode.node.runtime.process import Byzantine
@@ -91,6 +90,7 @@ from p2pnode.testbed.attacks.registry import (
 from p2pnode.testbed.attacks.rounds.attacker import RoundAttacker, false_updates
 from p2pnode.testbed.attacks.rounds.links import LinkDriver
 from p2pnode.testbed.attacks.rounds.masks import Shown
+from p2pnode.testbed.attacks.rounds.sections import learning_replica
 from p2pnode.testbed.attacks.strategies import AttackStrategy, strategy_of
 from p2pnode.testbed.attacks.vector_attacks import AttackContext
 from p2pnode.training.tasks.task import Task
@@ -518,8 +518,8 @@ class _Tamper:
 
     def corrupt(self, rounds: Rounds, work: RoundWork, genesis: Genesis) -> RoundAttacker:
         recipe, colluders = genesis.resolved_recipe, self._colluders(genesis)
-        if isinstance(work.replica, LearningReplica):
-            work.replica.abstains = False  # also in the run that leaves it out
+        if (replica := learning_replica(work.replica)) is not None:
+            replica.training.abstains = False  # also in the run that leaves it out
         seed, left_out = genesis.seed, genesis.left_out_index
         attacks = [one for one in self.attacks if left_out is not None or parse(one).name != FALSE_ALARMS]
         return round_attacker(rounds, work, recipe, self._sign, attacks, colluders, seed, left_out=left_out)

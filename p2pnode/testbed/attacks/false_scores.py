@@ -3,22 +3,22 @@
 from collections.abc import Collection
 from dataclasses import replace
 
-import numpy as np
-
-from p2pnode.node.rounds.learning import LearningReplica
 from p2pnode.node.rounds.replica import Payload, Replica
 from p2pnode.node.rounds.scores.claims import WORST, Claim, Score, decode, encode
+from p2pnode.node.rounds.sections.scores import ScoresSection
 from p2pnode.protocols.header import Slot
 from p2pnode.testbed.attacks.registry import ON_SCORES
+from p2pnode.testbed.attacks.rounds.sections import section_of
 
 
 def with_false_scores(replica: Replica, slot: Slot, payload: Payload, attacks: Collection[str]) -> Payload:
     """The node's payload of a round, with the lie of these attacks in its trailer."""
-    length = replica.trailer_bytes(slot) if isinstance(replica, LearningReplica) else 0
-    if not length or ON_SCORES.isdisjoint(attacks):
+    if ON_SCORES.isdisjoint(attacks):
         return payload
-    lie = encode(false_claim(decode(payload[-length:].tobytes()), slot.step, attacks))
-    return np.concatenate([payload[:-length], np.frombuffer(lie, np.uint8)])
+    falsified = payload.copy()
+    if len(trailer := section_of(replica, ScoresSection.name, slot, falsified)):
+        trailer.data[:] = encode(false_claim(decode(trailer.tobytes()), slot.step, attacks))
+    return falsified
 
 
 def false_claim(honest: Claim | None, step: int, attacks: Collection[str]) -> Claim | None:

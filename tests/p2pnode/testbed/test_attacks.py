@@ -57,9 +57,9 @@ def test_attacker_never_abstains_and_raises_no_alarm_in_the_main_run(network, mo
     genesis = genesis if left_out is None else without(genesis, left_out)
     monkeypatch.setattr(byzantine_node, "round_attacker", lambda *given, left_out: (given[4], left_out))
     replica = object.__new__(LearningReplica)
-    replica.abstains = True
+    replica.training = SimpleNamespace(abstains=True)
     found = byzantine(home, [attack], ["node3"]).tamper.corrupt(None, SimpleNamespace(replica=replica), genesis)
-    assert (found, replica.abstains) == ((run, genesis.left_out_index), False)
+    assert (found, replica.training.abstains) == ((run, genesis.left_out_index), False)
 
 
 @pytest.mark.parametrize(("nodes", "left_out", "honest"), [(4, None, [0, 1, 2]), (4, 1, [0, 2]), (2, 0, [0])])

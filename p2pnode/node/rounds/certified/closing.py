@@ -1,7 +1,7 @@
 """The one round with which an asynchronous recipe ends, if the genesis says `certify`."""
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -11,12 +11,14 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.node.rounds.certified.final_model import FinalModel
 from p2pnode.node.rounds.certified.rules import trimmed_mean
 from p2pnode.node.rounds.replica import Payload
-from p2pnode.node.steps.step_worker import ComputeWorker
 from p2pnode.protocols.committee import honest_majority_quorum
 from p2pnode.protocols.header import DIGEST_BYTES, Digest, PeerId, Slot
 from p2pnode.protocols.rounds.plan import CLOSING, Plan
 from p2pnode.storage.checkpoint import Checkpoint
 from p2pnode.updates.rule import counted
+
+if TYPE_CHECKING:
+    from p2pnode.node.steps.step_worker import ComputeWorker
 
 _CLOSED = "closed"
 """Name in a checkpoint of the network's hash, followed by the result of `FinalModel`."""
@@ -35,7 +37,7 @@ class ClosingReplica:
 
     is_all_common = True
 
-    def __init__(self, worker: ComputeWorker, final: FinalModel, genesis: Genesis) -> None:
+    def __init__(self, worker: "ComputeWorker", final: FinalModel, genesis: Genesis) -> None:
         self._worker, self._final, self._genesis = worker, final, genesis
         self._split = 4 * worker.trainer.length
         self._state = np.zeros(self._split + final.length + 1, np.uint8)

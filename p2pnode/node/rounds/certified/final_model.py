@@ -9,6 +9,7 @@ sites happen to agree on it. A buffer is a constant if all but f of the members 
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from typing import TypeAlias
 
 import numpy as np
 import torch
@@ -28,6 +29,9 @@ from p2pnode.training.parameters.normalisation import unlike_statistics
 from p2pnode.training.parameters.personal import is_personal
 from p2pnode.training.parameters.weights import Stored, content, plain_names, tensor_digest
 
+Signed: TypeAlias = Callable[[], ModelCertificate | None]
+"""Returns the quorum's signatures on the final model, or None if the node does not have them."""
+
 
 class FinalModel:
     """A node's part in the closing round; see `ExtraRound`.
@@ -38,7 +42,6 @@ class FinalModel:
     Attributes:
         needs_round: whether the model has anything but exchanged parameters.
         trained: whether this process has taken a local step. The worker sets it.
-        signed: gives the quorum's signatures, if the node has them.
         certified: whether a quorum has signed this site's model.
         failure: cause and remedy, if the network has finished without that.
     """
@@ -61,7 +64,6 @@ class FinalModel:
         self._numbers = int(self._shared.sum())
         self.length = self.result_length = 4 * self._numbers + DIGEST_BYTES * (len(self._compared) + 1)
         self.needs_round = len(tensors) > len(learner.exchanged)
-        self.signed: Callable[[], ModelCertificate | None] = lambda: None
         self.certified = False
         self.failure: str | None = None
         self._agreed: list[str | None] = [None]
@@ -105,9 +107,9 @@ class FinalModel:
         self._manifest = Manifest(outlines=sorted({whole, short or whole}), weights=digests)
         return self._manifest.digest
 
-    def keep(self) -> None:
+    def keep(self, signatures: Signed) -> None:
         """Store the model and its certificate in the home, if the run has ended with one."""
-        home, genesis, manifest, signed = self._home, self._genesis, self._manifest, self.signed()
+        home, genesis, manifest, signed = self._home, self._genesis, self._manifest, signatures()
         if manifest is None:  # the node was removed before the end, or has failed already
             return
         if signed is None or signed.model != manifest.digest:

@@ -11,7 +11,6 @@ import numpy as np
 import torch
 
 from p2pnode.config.recipe import Recipe
-from p2pnode.node.rounds.learning import LearningReplica
 from p2pnode.node.rounds.masked.work import MaskedWork
 from p2pnode.node.rounds.payloads import PEER_UPDATE, RoundWork, own_update
 from p2pnode.node.rounds.replica import Payload
@@ -41,6 +40,7 @@ from p2pnode.testbed.attacks.rounds.coin import steered
 from p2pnode.testbed.attacks.rounds.delays import Delays
 from p2pnode.testbed.attacks.rounds.masks import FalseMaskedUpdates, FalseOpening, Shown
 from p2pnode.testbed.attacks.rounds.noise import FalseNoisyUpdates
+from p2pnode.testbed.attacks.rounds.sections import learning_replica
 from p2pnode.testbed.attacks.rounds.updates import FalseUpdates
 from p2pnode.testbed.attacks.strategies import AttackStrategy
 
@@ -66,7 +66,8 @@ def false_updates(
         ConfigError: if one of them needs what the network lacks.
     """
     require_masks(attacks, masked=isinstance(work, MaskedWork), shared_noise=recipe.shares_noise)
-    require_sizes(attacks, stated=isinstance(work.replica, LearningReplica) and work.replica.weighting is not None)
+    replica = learning_replica(work.replica)
+    require_sizes(attacks, stated=replica is not None and replica.config.features.weighting is not None)
     if isinstance(work, MaskedWork):
         make = FalseNoisyUpdates if recipe.shares_noise else FalseMaskedUpdates
         return make(rounds, work, recipe, strategies, colluders, generator, attacks, shown)

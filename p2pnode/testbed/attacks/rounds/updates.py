@@ -1,20 +1,22 @@
 """False updates. The peers' patience lets an attacker wait for their updates, and still be in time."""
 
 from collections.abc import Collection, Sequence
+from functools import partial
 
 import numpy as np
 import torch
 
 from p2pnode.arrays.vectors import Vector
 from p2pnode.config.recipe import Recipe
-from p2pnode.node.rounds.learning import LearningReplica
 from p2pnode.node.rounds.payloads import RoundWork
 from p2pnode.node.rounds.replica import Payload
+from p2pnode.node.rounds.sections.gradient_sizes import GradientSizesSection
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.messages import PREFIX_BYTES
 from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.protocols.rounds.sequence import Rounds
 from p2pnode.testbed.attacks.false_sizes import false_sizes
+from p2pnode.testbed.attacks.rounds.sections import section_of
 from p2pnode.testbed.attacks.strategies import AttackStrategy
 from p2pnode.testbed.attacks.vector_attacks import AttackContext
 from p2pnode.updates.payload import UpdateFormat
@@ -112,7 +114,7 @@ class FalseUpdates:
         return update
 
     def read(self, slot: Slot, digest: Digest) -> Payload:
-        """An update; of a training round, without the gradient sizes and the scores that follow it."""
+        """An update; of a training round, without the sections that follow it."""
         update = self._whole(slot, digest)
         return update[: self._body_bytes] if slot.exchange == TRAINING else update
 
@@ -130,10 +132,9 @@ class FalseUpdates:
 
     def falsify_sizes(self, slot: Slot, update: Payload, attack: str) -> None:
         """Write a lie about the gradient sizes into a `completed` update, if the `honest` ones are here."""
-        replica = self._work.replica
-        assert isinstance(replica, LearningReplica)
-        if stated := [replica.sizes_in(self._whole(slot, digest)) for digest in self.honest().values()]:
-            replica.sizes_in(update)[:] = false_sizes(attack, np.stack(stated))
+        sizes_in = partial(section_of, self._work.replica, GradientSizesSection.name, slot)
+        if stated := [sizes_in(self._whole(slot, digest)) for digest in self.honest().values()]:
+            sizes_in(update)[:] = false_sizes(attack, np.stack(stated))
 
     @property
     def _body_bytes(self) -> int:

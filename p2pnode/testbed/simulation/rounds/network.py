@@ -21,6 +21,7 @@ from p2pnode.node.rounds.masked.updates import MaskedUpdates, masked_updates
 from p2pnode.node.rounds.masked.work import MaskedWork
 from p2pnode.node.rounds.payloads import Outcome, RoundWork, recover
 from p2pnode.node.rounds.replica import Replica
+from p2pnode.node.rounds.replica_config import Features, ReplicaConfig, RoundTerms, SiteOptions
 from p2pnode.node.rounds.round_engine import RoundEngine
 from p2pnode.protocols.change import Change
 from p2pnode.protocols.effects import Echo
@@ -214,25 +215,27 @@ class RoundNetwork(PacedNetwork):
         scenario, recipe, committee = self.scenario, self.scenario.recipe, self.scenario.committee
         replica = self._replica(member, disk)
         plan = self._nominal_plan(member, replica.plan)
-        if isinstance(replica, LearningReplica):  # `_has_dropped` stands in for the limit of a real log
-            replica.plan = replace(replica.plan, log_bytes=None)
+        masked = replica.masked if isinstance(replica, HashReplica) else None
+        if isinstance(replica, LearningReplica):
+            replica.plan = replace(replica.plan, log_bytes=None)  # `_has_dropped` stands in for the limit of a real log
+            masked = replica.config.features.masked
         party = Context(member, committee, self._network, recipe.dtype, length, disk, self._verify)
         partials: PartialTransfers[Any] = PartialTransfers()
         kept = replace(recover(disk.log), unsigned=disk.unsigned)
-        if isinstance(replica, HashReplica | LearningReplica) and replica.masked is not None:
-            work: RoundWork = MaskedWork(replica, disk.log, replica.masked, kept)
+        if masked is not None:
+            work: RoundWork = MaskedWork(replica, disk.log, masked, kept)
         else:
             work = RoundWork(replica, disk.log, self._network)
         self._work[disk] = work
         rounds = Rounds(party, plan, replica.position, kept, partials.offset)
         scores = PeerScores(committee.n, bans_max(committee, recipe), self._ban_s, SCORE_HALF_LIFE_S)
         attacks = scenario.attacks_of(member)
-        engine = RoundEngine(
-            rounds, partials, None if attacks else EvidencePool(party, disk.evidence), self._succession
-        )
+        handler = None
         if attacks:
             liars, shown = scenario.byzantine_members, None if self.mask_checks is None else self.mask_checks.shown
-            engine.handler = round_attacker(rounds, work, recipe, disk.sign_anything, attacks, liars, self.seed, shown)
+            handler = round_attacker(rounds, work, recipe, disk.sign_anything, attacks, liars, self.seed, shown)
+        proofs = None if attacks else EvidencePool(party, disk.evidence)
+        engine = RoundEngine(rounds, partials, proofs, self._succession, handler)
         return NodeCore(party, engine, partials, scores, self.grace_s, self._changes(engine, disk))
 
     def _changes(self, engine: RoundEngine, disk: RoundDisk) -> Reconfiguration | None:
@@ -271,17 +274,13 @@ class RoundNetwork(PacedNetwork):
         assert isinstance(learner, SimulatedTrainer)
         masked = None if self.mask_checks is None else masked_updates(self.mask_checks.members[member], scenario.train)
         weighs = scenario.weighs and learner.trainer.task.optimiser is not None  # the built-in SGD states no sizes
-        replica = LearningReplica(
-            learner.trainer,
-            scenario.recipe,
-            scenario.train,
-            scenario.f,
-            self._network,
+        features = Features(
+            scores=scoreboard(scenario, member, learner.trainer),
             masked=masked,
             weighting=Weighting(learner.trainer.exchanged, member, scenario.f, scenario.steps) if weighs else None,
-            store=store,
-            scores=scoreboard(scenario, member, learner.trainer),
         )
+        terms = RoundTerms(scenario.recipe, scenario.train, scenario.f, self._network)
+        replica = LearningReplica(learner.trainer, ReplicaConfig(terms, SiteOptions(member, store=store), features))
         if disk.checkpoint is None:
             replica.save()  # the trainer outlives a crash, so a restart must find the first model
         else:

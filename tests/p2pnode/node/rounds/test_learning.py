@@ -9,6 +9,7 @@ import torch
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import build_recipe
 from p2pnode.node.rounds.learning import LearningReplica
+from p2pnode.node.rounds.replica_config import Features, ReplicaConfig, RoundTerms, SiteOptions
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import Slot
 from p2pnode.protocols.rounds.plan import TRAINING
@@ -41,11 +42,12 @@ class Largest:
         self.result = result[0]
 
 
-def replica(task, node, rows=None, rule=None, training=None, codec=None, **options):
+def replica(task, node, rows=None, rule=None, training=None, codec=None, place=(), features=None, **site):
     training = Training(**{"steps": 2, "local_batch": 13, "momentum": 0.9, "lr": 0.03, **(training or {})})
     recipe = build_recipe("consensus", Committee(5, 1), rule=rule, codec=codec)
     rows = task.part(node, 5, 0, None) if rows is None else rows
-    return LearningReplica(Trainer(task, rows, 0, node, training, recipe, "cpu"), recipe, training, 1, **options)
+    config = ReplicaConfig(RoundTerms(recipe, training, 1, *place), SiteOptions(node, **site), features or Features())
+    return LearningReplica(Trainer(task, rows, 0, node, training, recipe, "cpu"), config)
 
 
 def learn(replicas, attack=None):
@@ -114,7 +116,9 @@ def test_checkpoints_and_transfers_carry_the_whole_state(digits):
 
     def made(node=0, **options):
         parts = {"opening": Largest(node), "closing": Largest(10 + node)}
-        return replica(digits, node, store=lambda one: saved.append(deepcopy(one)), **parts, **options), parts
+        return replica(
+            digits, node, store=lambda one: saved.append(deepcopy(one)), features=Features(**parts), **options
+        ), parts
 
     learn(sites := [made(node)[0] for node in range(3)])
     done = sites[0]
@@ -129,7 +133,7 @@ def test_checkpoints_and_transfers_carry_the_whole_state(digits):
         assert torch.equal(site.learner.vector, done.learner.vector)
         assert [part.result for part in parts.values()] == [2, 12]
 
-    continued, parts = made(network=b"next", first_step=2, training={"steps": 4})
+    continued, parts = made(place=(b"next", 2), training={"steps": 4})
     continued.restore(checkpoint)
     assert (continued.position, state(continued)) == (Slot(2, TRAINING), state(done)[:-1] + b"\0")
     assert [part.result for part in parts.values()] == [2, None]

@@ -43,9 +43,9 @@ def test_own_optimizer_learns_one_model_with_personal_layers_or_privacy(tmp_path
     one, other = (load_file(home.checkpoint) for home in homes)
     assert one["model"].tobytes() == other["model"].tobytes()
     restarted = make(homes[0]).worker
-    assert np.array_equal(restarted.model.momentum, other["outer_momentum"])
+    assert np.array_equal(restarted.replica.model.momentum, other["outer_momentum"])
     if personal:
-        assert np.array_equal(restarted.learner.local_state()["personal"], one["personal"])
+        assert np.array_equal(restarted.trainer.local_state()["personal"], one["personal"])
         assert not np.array_equal(one["personal"], other["personal"])
     else:
         assert 3.9 < restarted.privacy["epsilon"] == results[0].privacy["epsilon"] <= privacy

@@ -133,7 +133,7 @@ def test_setting_wins_and_else_torch_gets_no_more_threads_than_it_had(tmp_path, 
     _, (home,) = found_network(tmp_path, 1)
     home.config.write_text(home.config.read_text().replace("threads = 1", f"threads = {setting}"))
     threads = [4]
-    monkeypatch.setattr("p2pnode.node.runtime.build.threads_for", lambda _: chosen)
+    monkeypatch.setattr("p2pnode.node.runtime.startup.preparation.threads_for", lambda _: chosen)
     monkeypatch.setattr("torch.get_num_threads", lambda: threads[-1])
     monkeypatch.setattr("torch.set_num_threads", threads.append)
     make(home)
@@ -154,7 +154,7 @@ def test_setting_gives_threads_to_the_passes_in_a_scripts_loop(tmp_path, monkeyp
 def test_script_keeps_its_threads_and_learns_of_a_smaller_quota(tmp_path, monkeypatch):
     (home,) = homes_for(model := a_model(), tmp_path, rounds=1)
     home.config.write_text(home.config.read_text().replace("threads = 1", ""))
-    monkeypatch.setattr("p2pnode.node.runtime.build.usable_cores", lambda: 1)
+    monkeypatch.setattr("p2pnode.node.runtime.startup.preparation.usable_cores", lambda: 1)
     monkeypatch.setattr("torch.get_num_threads", lambda: 4)
     monkeypatch.setattr("torch.set_num_threads", pytest.fail)
     Loop(model).run(home)

@@ -17,9 +17,9 @@ def test_members_warn_if_the_run_ends_without_a_site_that_they_admitted(tmp_path
 
 
 def test_node_that_missed_steps_cannot_know_who_counted_in_them(tmp_path, monkeypatch):
-    def finish(worker, original=Worker.finish):
+    def finish(worker, signed, original=Worker.finish):
         worker.work.missed = ((1, 1),)
-        original(worker)
+        original(worker, signed)
 
     monkeypatch.setattr(Worker, "finish", finish)
     assert never_counted(tmp_path, {"name": "jungle-rb"}) == [[]] * 4

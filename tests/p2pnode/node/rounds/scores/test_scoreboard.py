@@ -82,7 +82,7 @@ def test_best_round_survives_a_restart_and_a_transfer_and_the_newcomer_scores_it
     assert workers[3].scores.record.at_best[0] == 6
     assert len({worker.model_digest() for worker in workers}) == 1
     assert [worker.scores.exported_round for worker in workers] == [6] * 4
-    assert np.array_equal(workers[3].learner.vector, workers[0].scores.best.vector)
+    assert np.array_equal(workers[3].trainer.vector, workers[0].scores.best.vector)
 
 
 def test_without_keep_best_the_result_says_that_the_model_diverged(tmp_path):

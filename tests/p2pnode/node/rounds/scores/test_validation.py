@@ -69,7 +69,7 @@ def test_score_on_all_rows_reaches_every_site_and_changes_no_model_result_or_ver
     workers = after_the_run(tmp_path, FLIPPED)
     [claim] = {str(worker.scores.summary["left_out"]["claim"]) for worker in workers}
     own = workers[0].scores.summary["left_out"]["own"]
-    model = workers[1].learner.module.eval()
+    model = workers[1].trainer.module.eval()
     right = torch.cat([model(x).argmax(1) == y for x, y in (FLIPPED, TEST)]).numpy()
     assert (claim, own["data"], own["samples"]) == (str(own), "all", 700)
     assert own["metrics"] == pytest.approx({"accuracy": right.mean(), "SE of accuracy": right.std() / 700**0.5})
@@ -79,7 +79,7 @@ def test_score_on_all_rows_reaches_every_site_and_changes_no_model_result_or_ver
     final = workers[1].scores.summary["final"]
     assert (list(final["sites"]), final["all"]["samples"]) == (["node1"], 100)
     assert len({state(worker).tobytes() for worker in workers}) == 1
-    assert np.array_equal(workers[1].model.vector, after_the_run(tmp_path / "other")[1].model.vector)
+    assert np.array_equal(workers[1].exchanged_model, after_the_run(tmp_path / "other")[1].exchanged_model)
 
 
 @pytest.mark.parametrize(
@@ -92,7 +92,7 @@ def test_score_on_all_rows_reaches_every_site_and_changes_no_model_result_or_ver
     ],
 )
 def test_task_is_scored_on_the_data_that_cannot_flatter_or_distort_it(tmp_path, options, data, samples):
-    claim = validate(next(workers_without_first(tmp_path, **options)).learner, lambda: False)
+    claim = validate(next(workers_without_first(tmp_path, **options)).trainer, lambda: False)
     assert (claim.data, claim.score.samples, claim.score.held_out) == (data, samples, True)
 
 

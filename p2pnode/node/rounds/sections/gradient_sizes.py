@@ -1,0 +1,42 @@
+"""The section in which each member states the sizes of its gradients, by which the next updates are weighed."""
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from p2pnode.node.rounds.local_training import LocalTraining
+from p2pnode.node.rounds.replica import Payload
+from p2pnode.node.rounds.sections.section import AgreedRound, Arrays, Section
+from p2pnode.node.rounds.sections.update import PlainUpdateSection
+from p2pnode.protocols.header import Slot
+from p2pnode.protocols.rounds.plan import TRAINING
+
+if TYPE_CHECKING:
+    from p2pnode.training.gradient_weighting.weighting import Weighting
+
+
+class GradientSizesSection(Section):
+    """Carries the statements of `Weighting`. They are no common state: a node that missed them weighs nothing."""
+
+    name = "gradient_sizes"
+
+    def __init__(self, weighting: "Weighting", training: LocalTraining, updates: PlainUpdateSection) -> None:
+        assert training.learner.private is None, "the noise does not cover the sizes"
+        self.lengths = {TRAINING: weighting.format.nbytes}
+        self._weighting, self._training, self._updates = weighting, training, updates
+        training.learner.weigh_by(weighting)
+
+    def write(self, slot: Slot, hurry: Callable[[], bool], out: Payload) -> None:
+        self._weighting.state_sizes(out, trained=self._training.steps_taken > 0)
+
+    def receive(self, agreed: AgreedRound) -> None:
+        self._weighting.receive(agreed.parts(self), self._updates.priors_of_trained(agreed))
+
+    def own_state(self) -> Arrays:
+        return {self.name: state} if len(state := self._weighting.state()) else {}
+
+    def restore(self, saved: Arrays, position: Slot, *, same_network: bool) -> None:
+        if (state := saved.pop(self.name, None)) is not None and same_network:
+            self._weighting.restore(state)
+
+    def forget(self) -> None:
+        self._weighting.forget()

@@ -1,0 +1,39 @@
+"""Lists the sections that a network's rounds have."""
+
+from p2pnode.node.rounds.local_training import LocalTraining
+from p2pnode.node.rounds.replica_config import ReplicaConfig
+from p2pnode.node.rounds.sections.extra_round import ExtraRoundSection
+from p2pnode.node.rounds.sections.gradient_sizes import GradientSizesSection
+from p2pnode.node.rounds.sections.scores import ScoresSection
+from p2pnode.node.rounds.sections.section import Section
+from p2pnode.node.rounds.sections.update import PlainUpdateSection, UpdateSection
+from p2pnode.protocols.rounds.plan import CLOSING, OPENING
+from p2pnode.updates.common_model import CommonModel
+
+
+def list_sections(config: ReplicaConfig, model: CommonModel, training: LocalTraining) -> list[Section]:
+    """Returns the sections in the order of their bytes in a payload, and of their arrays in the common state."""
+    terms, site, features = config.terms, config.site, config.features
+    update = _update_section(config, model, training)
+    sections: list[Section] = [update]
+    if features.opening is not None:
+        sections.append(ExtraRoundSection("opening", OPENING, features.opening, terms.f, site))
+    if features.closing is not None:
+        kind = CLOSING if features.scores is None or features.scores.pooling is None else features.scores.pooling
+        sections.append(ExtraRoundSection("closing", kind, features.closing, terms.f, site))
+    if features.weighting is not None:
+        assert isinstance(update, PlainUpdateSection), "under masks, no size may leave a site"
+        sections.append(GradientSizesSection(features.weighting, training, update))
+    if features.scores is not None:
+        sections.append(ScoresSection(features.scores, training, model))
+    return sections
+
+
+def _update_section(config: ReplicaConfig, model: CommonModel, training: LocalTraining) -> UpdateSection:
+    if (masked := config.features.masked) is None:
+        assert not training.shares_noise, "a share of the noise hides nothing without masks"
+        return PlainUpdateSection(model, training, config.site)
+    from p2pnode.node.rounds.masked.section import MaskedUpdateSection  # Other networks never load the masks.
+
+    assert config.terms.left_out is None, "a masked update cannot be taken out of the sum"
+    return MaskedUpdateSection(model, training, config.site, masked)

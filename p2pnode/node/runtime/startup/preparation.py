@@ -1,0 +1,202 @@
+"""Prepares a node's learner: the built-in trainer of a task after a rehearsal, or that of the user's own script."""
+
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import TYPE_CHECKING, TypeAlias
+
+import torch
+
+from p2pnode.aggregation.kernels.threads import grant
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.site.cores import usable_cores
+from p2pnode.config.site.home import Home
+from p2pnode.config.site.node_config import NodeConfig
+from p2pnode.config.site.threads import threads_for
+from p2pnode.extensions.user_code import user_code_errors
+from p2pnode.monitoring.activity import reminding
+from p2pnode.node.admission import keeps_privacy_ledger
+from p2pnode.node.rounds.scores.examiner import Examiner
+from p2pnode.node.runtime.startup.member import AdmittedMember
+from p2pnode.node.runtime.status import Result
+from p2pnode.node.runtime.task_setup import build_trainer, site_task
+from p2pnode.sitedata.site import SiteData
+from p2pnode.sitedata.site_task import SiteTask
+from p2pnode.storage.homes.run_changes import keep_inputs
+from p2pnode.training.devices import resolve_devices, stay_on, wait_for
+from p2pnode.training.extra_round import ExtraRound, joined
+from p2pnode.training.learner import Learner
+from p2pnode.training.notices import Notices
+from p2pnode.training.rehearsal import on_a_device_that_works, rehearse
+from p2pnode.training.tasks.task import Task
+from p2pnode.training.trainer import Trainer
+
+if TYPE_CHECKING:
+    from p2pnode.training.differential_privacy.private_gradients import PrivateSums
+
+TaskTransform: TypeAlias = Callable[[Task], Task]
+"""Changes the task that the genesis names."""
+
+
+@dataclass(frozen=True, slots=True)
+class TaskSource:
+    """Tells the built-in trainer what to train.
+
+    Args:
+        task: the owner's own task, or what builds it; None leaves it to the home and the registry.
+        prepare: changes that task, as an attacker does; None leaves it as it is.
+    """
+
+    task: Task | Callable[[], Task] | None
+    prepare: TaskTransform | None
+
+
+@dataclass(frozen=True, slots=True)
+class Script:
+    """The parts that the user's own training loop brings, in place of a task.
+
+    Args:
+        learner: trains from the network's initial weights.
+        examiner: scores its model.
+        check_data: checks its data; None if they are unknown.
+        opens: gives what else it takes into the opening round.
+        repeated_result: completes the result of a node whose run had finished before it started.
+    """
+
+    learner: Learner
+    examiner: Examiner | None
+    check_data: Callable[[Home, Genesis, NodeConfig], SiteData] | None
+    opens: Callable[[Genesis], ExtraRound | None]
+    repeated_result: Callable[[Result], Result]
+
+
+@dataclass(frozen=True, slots=True)
+class Prepared:
+    """A learner that is ready for its first step.
+
+    Args:
+        site: the node's data; None if only the user's own loop knows them.
+        opening: the node's part in the opening round; None if there is no such round.
+        examiner: scores the model; None leaves that to the built-in trainer.
+        withholds_scores: whether the site may not share its scores, because an earlier private run has trained on the
+            rows that it would score.
+    """
+
+    learner: Learner
+    site: SiteData | None
+    opening: ExtraRound | None
+    examiner: Examiner | None = None
+    withholds_scores: bool = False
+
+
+def choose_threads(member: AdmittedMember, *, of_a_script: bool) -> None:
+    """Without a setting, torch gets no more threads than it has, and a script keeps its own."""
+    wanted, present = member.config.threads, torch.get_num_threads()
+    grant(wanted)
+    if wanted:
+        torch.set_num_threads(wanted)
+    elif not of_a_script and (threads := threads_for(member.genesis)) < present:
+        torch.set_num_threads(threads)
+    elif (cores := usable_cores()) < present:
+        reason = f"torch has {present} threads, and this process may use {cores} cores, so they wait for each other"
+        member.log.warning("not as set up", reason=f"{reason}. Remedy: set OMP_NUM_THREADS={cores}")
+
+
+def prepare_learner(
+    member: AdmittedMember,
+    source: TaskSource | Script,
+    used_steps: dict[bytes, int],
+    worker_thread: ThreadPoolExecutor,
+    stopped: Callable[[], bool],
+) -> Prepared:
+    """Builds the learner and checks its data. The log names each stage that takes long.
+
+    Args:
+        used_steps: as in `Stores`. A private run has spent the budget of these steps.
+        worker_thread: runs the user's code, now and later, because some databases serve one thread only.
+        stopped: returns whether the run is to end.
+
+    Raises:
+        ConfigError: if the task or the data do not fit the network.
+    """
+    home, genesis, log = member.home, member.genesis, member.log
+    private = record_rows = None
+    if keeps_privacy_ledger(home, genesis):
+        from p2pnode.node.runtime import private_run  # Other nodes never load differential privacy.
+
+        private = partial(private_run.private_sums, home, genesis, member.key, used_steps)
+        record_rows = partial(private_run.record_rows, home, genesis, member.key.public_key, used_steps)
+    stages = ["loads its task"]
+
+    @user_code_errors()
+    def build() -> Prepared:
+        if isinstance(source, Script):
+            return _of_script(member, source)
+        return _of_task(member, source, private, stopped, stages.append)
+
+    with reminding(lambda seconds: log.info("starting", doing=stages[-1], seconds=seconds)):
+        prepared = worker_thread.submit(build).result()
+    keep_inputs(home, genesis)
+    learner = prepared.learner
+    if record_rows is not None and isinstance(learner, Trainer) and isinstance(learner.task, SiteTask):
+        note = record_rows(learner.task)
+        if note is not None and genesis.score_every and member.config.share_scores:
+            log.warning("scores kept", code=note.code, reason=note.message)
+            prepared = replace(prepared, withholds_scores=True)
+    if prepared.site is not None:
+        prepared.site.begin(log)
+    return prepared
+
+
+def _of_script(member: AdmittedMember, script: Script) -> Prepared:
+    site = None if script.check_data is None else script.check_data(member.home, member.genesis, member.config)
+    opening = joined(None if site is None else site.opening, script.opens(member.genesis))
+    return Prepared(script.learner, site, opening, script.examiner)
+
+
+def _of_task(
+    member: AdmittedMember,
+    source: TaskSource,
+    private: "Callable[[int, int], PrivateSums | None] | None",
+    stopped: Callable[[], bool],
+    begins: Callable[[str], None],
+) -> Prepared:
+    """Builds the trainer of a task, and rehearses a step. `begins` is told of each stage, as they may take minutes."""
+    home, genesis, config, me, log = member.home, member.genesis, member.config, member.me, member.log
+    stay_on(resolve_devices(config.device)[0])  # the user's code may name "cuda" before there is a trainer
+    given = source.task() if callable(source.task) else source.task
+    begins("builds its model and data")
+    own = site_task(home, genesis, config, given, me).comparing(config.compare if genesis.left_out is None else False)
+    if source.prepare is not None:
+        changed = source.prepare(own)
+        own = changed if isinstance(changed, SiteTask) else SiteTask.of(changed, own.site, own.rows, own.classes)
+    warnings = Notices()
+    warnings.send_to(lambda text: log.warning("not as set up", reason=text))  # once each, also after a second attempt
+
+    def rehearsed(device: str) -> Trainer:
+        settings = config.model_copy(update={"device": device})
+        trainer = build_trainer(home, genesis, settings, me, own, private=private)
+        if own.untrained is not None:
+            own.site.compare = partial(own.compare, trainer.module, settings, stopped)
+        own.site.calibration = partial(own.calibration, trainer.module)
+        trainer.notices.send_to(warnings.add)
+        trainer.start_workers()
+        begins("rehearses a step")
+        try:
+            rehearse(trainer)
+        except BaseException:
+            trainer.close()
+            raise
+        return trainer
+
+    trainer = on_a_device_that_works(config.device, rehearsed, lambda why: log.warning("left the GPU", reason=why))
+    wait_for(each.device for each in trainer.parameters())  # the caller of `fit` reads them next, on its own stream
+    of_the_loader, of_this_node = trainer.batch_sizes
+    if of_the_loader not in (None, of_this_node):
+        reason = (
+            f"data: the node takes batches of {of_this_node}, not its DataLoader's {of_the_loader}. Remedy: set "
+            "local_batch in node.toml"
+        )
+        log.warning("batch size", reason=reason, of_the_loader=of_the_loader, of_this_node=of_this_node)
+    return Prepared(trainer, own.site, own.opening)
