@@ -5,7 +5,6 @@ import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
 
 from p2pnode.cli.console import people, print_result, print_status
 from p2pnode.config.data_schema import Column
@@ -63,7 +62,7 @@ def print_joined(
     note_loopback(genesis)
 
 
-def facts(genesis: Genesis, file: Path, config: NodeConfig | None) -> dict[str, Any]:
+def facts(genesis: Genesis, file: Path, config: NodeConfig | None) -> dict[str, object]:
     """What `--json` prints of a genesis. It leaves out the secrets of relays."""
     training = genesis.training.model_dump()
     return {
@@ -166,7 +165,7 @@ def _terms(genesis: Genesis) -> Iterator[Row]:
     yield "lr", f"{rate}{decay}; momentum {training.momentum:g}, batches of {training.local_batch:,}"
     if training.has_coded_model:
         yield "", "A script, or a task with an optimizer of its own, uses its own instead."
-    others = {"rule": recipe.exchanges[0].rule}
+    others: dict[str, object] = {"rule": recipe.exchanges[0].rule}
     for table in (genesis.recipe, training, genesis):
         stated = _set_apart(table.model_dump(exclude_defaults=True))
         others |= {key: value for key, value in stated.items() if not harmless(type(table), key)}
@@ -198,7 +197,7 @@ def _wrapped(label: str, text: str) -> list[Row]:
     return labelled(label, textwrap.wrap(text, _WIDTH - _LABEL_WIDTH, break_on_hyphens=False))
 
 
-def _set_apart(values: Mapping[str, Any]) -> dict[str, Any]:
+def _set_apart(values: Mapping[str, object]) -> dict[str, object]:
     return {key: value for key, value in values.items() if key not in _SHOWN_APART and value is not None}
 
 

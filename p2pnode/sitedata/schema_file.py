@@ -3,7 +3,6 @@
 import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
 
 from p2pnode.config.data_schema import HIDDEN, DataSchema
 from p2pnode.config.settings import check
@@ -46,7 +45,7 @@ def schema_text(schema: DataSchema) -> str:
     return head + "".join(f"\n{name}\n{_entries(table)}" for name, table in tables)
 
 
-def _entries(table: Mapping[str, Any]) -> str:
+def _entries(table: Mapping[str, object]) -> str:
     """With = for :, the JSON of printable text is TOML."""
     return "".join(f"{k} = {json.dumps(v, ensure_ascii=False, separators=(', ', ' = '))}\n" for k, v in table.items())
 

@@ -2,10 +2,11 @@
 
 import asyncio
 import time
+from collections.abc import Mapping
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import cache, partial
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
@@ -145,7 +146,7 @@ def _next(site: str) -> str:
     return f"invite it into the next experiment by `p2pnode next propose HOME --add {site}`"
 
 
-def _change(network: NetworkView, card: Member, settings: dict[str, Any]) -> ChangeDocument:
+def _change(network: NetworkView, card: Member, settings: Mapping[str, object]) -> ChangeDocument:
     is_member = any(member.name == card.name for member in network.genesis.members)
     return network.change({"replace" if is_member else "add": [card.model_dump()], **settings})
 

@@ -4,7 +4,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
@@ -119,7 +119,7 @@ class Consent:
         self._require("Do you agree?", kept)
         return decided.digest, notes
 
-    def lasting_policy(self, draft: Genesis, config: NodeConfig, *, ask: bool) -> dict[str, Any]:
+    def lasting_policy(self, draft: Genesis, config: NodeConfig, *, ask: bool) -> dict[str, object]:
         """The entries that the owner wants in `node.toml`."""
         entries = policy_of(draft, config)
         if not entries or self.policy is False or (self.policy is None and (self.yes or not ask)):

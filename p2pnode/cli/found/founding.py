@@ -5,7 +5,7 @@ import shlex
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 from rich.progress import BarColumn, DownloadColumn, Progress, TimeRemainingColumn
@@ -60,7 +60,7 @@ class JoiningSite:
     data_dir: options.DataDir = None
     rule: Annotated[str | None, typer.Option(help="Your copy of the network's own rule: FILE.py:NAME.")] = None
 
-    def settings(self, home: Home) -> dict[str, Any]:
+    def settings(self, home: Home) -> dict[str, object]:
         """The entries of `node.toml` that these options give. A table in the home moves with it."""
         given = {
             "table": self.table and _from_home(self.table, home),
@@ -87,7 +87,7 @@ class JoiningSite:
 
 def load_rule(applicant: Applicant, site: JoiningSite) -> None:
     """Run the owner's file of a rule, without which a genesis that names it is invalid."""
-    if rule := site.rule or applicant.stored.get("rule"):
+    if isinstance(rule := site.rule or applicant.stored.get("rule"), str) and rule:
         if not is_code_reference(rule):
             raise ConfigError(
                 f"--rule {rule}: the genesis chooses the rule",
@@ -97,7 +97,7 @@ def load_rule(applicant: Applicant, site: JoiningSite) -> None:
         find(rule)
 
 
-def settings_for(draft: Genesis, site: JoiningSite, home: Home, script: Sequence[str]) -> dict[str, Any]:
+def settings_for(draft: Genesis, site: JoiningSite, home: Home, script: Sequence[str]) -> dict[str, object]:
     """The changes to `node.toml` for this network: what the options give, and None for what it cannot use."""
     if script:
         scripts.refuse_with_script({"table": site.table, "task": site.task})
@@ -205,7 +205,7 @@ def serve_terms(
     terms: Terms,
     memory: Memory,
     card: Member,
-    settings: Callable[[Genesis], Mapping[str, Any]],
+    settings: Callable[[Genesis], Mapping[str, object]],
     *,
     as_json: bool,
     former_relays: Sequence[RelayUrl] = (),

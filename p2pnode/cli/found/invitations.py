@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -69,12 +69,12 @@ class Node:
             )
         return Applicant(home, name, passphrase_prompt(self.passphrase_file))
 
-    def enrol(self, applicant: Applicant, card: Member, settings: dict[str, Any]) -> None:
+    def enrol(self, applicant: Applicant, card: Member, settings: dict[str, object]) -> None:
         new = self.seal and not applicant.home.key.exists()
         applicant.enrol(card, settings, passphrase_prompt(self.passphrase_file, new=True)() if new else None)
 
     @property
-    def settings(self) -> dict[str, Any]:
+    def settings(self) -> dict[str, object]:
         return {"listen": self.listen or listen_for(self.address)}
 
 
@@ -124,14 +124,14 @@ def invite(
     spec, plan, values = drafted.spec, drafted.plan, drafted.values
     own_relay = hosting.own_relay_url(card, applicant)
     relays = () if chosen.vectors == "plain" else card.relays or (own_relay,)
-    members = [card.model_dump(), *(placeholder(one, relays).model_dump() for one in sites)]
-    draft = genesis_of(values, sorted(members, key=lambda member: member["name"]))
+    members = sorted([card, *(placeholder(one, relays) for one in sites)], key=lambda member: member.name)
+    draft = genesis_of(values, [member.model_dump() for member in members])
     settings = (
         founding.settings_for(draft, JoiningSite.of_founder(draft, chosen, spec, plan), place, script) | node.settings
     )
     config = applicant.config(settings)
 
-    def final_settings(genesis: Genesis) -> dict[str, Any]:
+    def final_settings(genesis: Genesis) -> dict[str, object]:
         return settings | ({"relay": True} if any(own_relay in one.relays for one in genesis.members) else {})
 
     with applicant.held():

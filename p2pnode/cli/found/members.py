@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace as with_fields
 from functools import cache, partial
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, TypedDict
 
 import typer
 
@@ -28,7 +28,7 @@ from p2pnode.config.settings.table import OPTIONS
 from p2pnode.config.site.home import Home, load_member
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
-from p2pnode.findings import Finding
+from p2pnode.findings import Finding, FindingJson
 from p2pnode.node.membership.founding.terms import SHORT_DIGITS
 from p2pnode.node.membership.relay_move import genesis_to_move, move_relay, relay_to_replace
 from p2pnode.storage import proposals as files
@@ -234,7 +234,7 @@ def _confirm(network: NetworkView, change: ChangeDocument, prefix: str) -> None:
     require_yes("Do you approve?", "The home stays as it is")
 
 
-def _cards(paths: Iterable[Path] | None) -> list[dict[str, Any]]:
+def _cards(paths: Iterable[Path] | None) -> list[dict[str, object]]:
     cards = [Member.load(path) for path in paths or ()]
     return [card.model_dump() for card in sorted(cards, key=lambda card: card.name)]
 
@@ -290,7 +290,45 @@ def _fetching(
     return with_fields(network, wanted=network.wanted | {change.digest: change for change in found})
 
 
-def _summary(network: NetworkView) -> dict[str, Any]:
+class MemberJson(TypedDict):
+    """A member of the network."""
+
+    name: str
+    address: str
+    """Its address and relays, without their secrets."""
+
+
+class OpenProposalJson(TypedDict):
+    """A change of the network that has not taken effect."""
+
+    proposal: str
+    """The digest of the change."""
+    changes: list[str]
+    """What it would do, in words."""
+    weakens: list[FindingJson]
+    """How the next network would protect this site less."""
+    approved: list[str]
+    """The members that have approved it."""
+    missing: int
+    """The number of approvals that it still needs."""
+    waits_for_node: bool
+    """Whether this site's owner has approved it, but the node has not sent that yet."""
+
+
+class MembersJson(TypedDict):
+    """What `members show --json` prints. Keys without a description are as in a node's status."""
+
+    network: str
+    step: int | None
+    """The step that the node last recorded; None if it has recorded none."""
+    first_step: int
+    steps: int
+    f: int
+    members: list[MemberJson]
+    proposals: list[OpenProposalJson]
+
+
+def _summary(network: NetworkView) -> MembersJson:
     genesis = network.genesis
     return {
         "network": genesis.network.hex(),
@@ -313,7 +351,7 @@ def _summary(network: NetworkView) -> dict[str, Any]:
     }
 
 
-def _text(found: dict[str, Any]) -> str:
+def _text(found: MembersJson) -> str:
     members = "\n         ".join(f"{member['name']}  {member['address']}" for member in found["members"])
     lines = [
         f"network  {found['network']}",

@@ -3,7 +3,7 @@
 import shlex
 from itertools import zip_longest
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
@@ -237,7 +237,7 @@ def init(
     print_result(result, lambda _: text, as_json=as_json)
 
 
-def _member_spec(text: str, settings: dict[str, Any]) -> MemberSpec:
+def _member_spec(text: str, settings: dict[str, object]) -> MemberSpec:
     name, separator, address = text.partition("=")
     if not separator:
         raise ConfigError(

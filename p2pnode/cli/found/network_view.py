@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Annotated, Any, Self
+from typing import Annotated, Self
 
 import typer
 
@@ -130,7 +130,7 @@ class NetworkView:
             )
         return total
 
-    def change(self, values: Mapping[str, Any]) -> ChangeDocument:
+    def change(self, values: Mapping[str, object]) -> ChangeDocument:
         """A new proposal for this network. Raises `ConfigError` if a value or an address is wrong."""
         change = check(ChangeDocument, {"network": self.genesis.network.hex(), **values}, "the change")
         require_new_addresses(self.genesis, change)

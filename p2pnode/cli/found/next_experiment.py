@@ -5,7 +5,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
@@ -138,7 +138,7 @@ def propose(
             hosting.warn(f"this home has that network already. For a new invitation, add --renew {regrouping.add[0]}")
         own_relay = hosting.own_relay_url(card, applicant)
 
-        def final_settings(genesis: Genesis) -> dict[str, Any]:
+        def final_settings(genesis: Genesis) -> dict[str, object]:
             return settings | ({"relay": True} if any(own_relay in one.relays for one in genesis.members) else {})
 
         if final_settings(draft).get("relay") and not config.relay:
@@ -214,7 +214,7 @@ def _open(home: Home, passphrase_file: Path | None) -> tuple[Applicant, Genesis,
     return Applicant(home, config.name, ask), genesis, config
 
 
-def _schedule(genesis: Genesis) -> dict[str, Any]:
+def _schedule(genesis: Genesis) -> dict[str, object]:
     training = genesis.training
     lr = training.lr * (1 - training.momentum) if training.lr_is_step_size else training.lr
     return {key: getattr(training, key) for key in (*SCHEDULE, "pad_batch")} | {"lr": lr}
@@ -265,7 +265,7 @@ def _changes(present: Genesis, draft: Genesis) -> list[str]:
 
     Nor is the site that a run leaves out. The offer describes such runs in a line of their own.
     """
-    unchanged: dict[str, Any] = {"previous": None, "left_out": draft.left_out}
+    unchanged: dict[str, object] = {"previous": None, "left_out": draft.left_out}
     unchanged |= {} if draft.left_out is None else {"leave_one_out": True}
     return changes(present.model_copy(update=unchanged), draft)
 

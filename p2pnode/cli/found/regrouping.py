@@ -4,7 +4,7 @@ import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
@@ -66,7 +66,7 @@ class Seating:
         present: Genesis,
         regrouping: Regrouping,
         validity: Validity,
-        values: Mapping[str, Any],
+        values: Mapping[str, object],
         repeats: Callable[[Genesis], bool],
     ) -> None:
         self._regrouping, self._validity, self._name = regrouping, validity, applicant.name

@@ -2,7 +2,6 @@
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
 import torch
 from torch import nn
@@ -64,7 +63,7 @@ def final_content(
     return file_content(module, about, None if whole else home.start, plain=genesis.ends_certified)
 
 
-def run_metadata(genesis: Genesis, step: int | None) -> dict[str, Any]:
+def run_metadata(genesis: Genesis, step: int | None) -> dict[str, object]:
     """Returns the metadata that identify the run of an exported model: its task, its step, and its network's hash."""
     return {"task": genesis.training.task, "step": step, "network": genesis.network.hex()}
 
@@ -75,7 +74,7 @@ def is_compact(file: Path) -> bool:
 
 
 def file_content(
-    module: nn.Module, about: dict[str, Any], start: Path | None, *, plain: bool
+    module: nn.Module, about: Mapping[str, object], start: Path | None, *, plain: bool
 ) -> tuple[dict[str, torch.Tensor], dict[str, str]]:
     """Returns the tensors and the metadata for a weights file of this module.
 

@@ -7,7 +7,6 @@ import shutil
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 
 from p2pnode.aggregation.registry import own_rule_file
 from p2pnode.config import scoring
@@ -41,7 +40,7 @@ class MemberSpec:
 
     name: str
     address: str | None
-    settings: Mapping[str, Any]
+    settings: Mapping[str, object]
     listen: str | None = None
     relays: Sequence[str] = ()
 
@@ -61,7 +60,7 @@ def create_home(
     home: Home,
     name: str,
     address: str | None,
-    settings: Mapping[str, Any],
+    settings: Mapping[str, object],
     listen: str,
     passphrase: bytes | None = None,
     relays: Sequence[str] = (),
@@ -100,7 +99,7 @@ def create_home(
     return card
 
 
-def genesis_from_cards(cards: Sequence[Path], values: Mapping[str, Any]) -> Genesis:
+def genesis_from_cards(cards: Sequence[Path], values: Mapping[str, object]) -> Genesis:
     """Create a genesis from the members' cards, sorted by name.
 
     Args:
@@ -118,7 +117,7 @@ def genesis_from_cards(cards: Sequence[Path], values: Mapping[str, Any]) -> Gene
     return genesis_of(values, [member.model_dump() for member in members])
 
 
-def build_genesis(places: Sequence[MemberSpec], values: Mapping[str, Any]) -> tuple[Genesis, list[NodeKey]]:
+def build_genesis(places: Sequence[MemberSpec], values: Mapping[str, object]) -> tuple[Genesis, list[NodeKey]]:
     """Create a genesis with new keys for all members.
 
     Args:
@@ -142,7 +141,7 @@ def build_genesis(places: Sequence[MemberSpec], values: Mapping[str, Any]) -> tu
     return genesis_of(values, members), identities
 
 
-def genesis_of(values: Mapping[str, Any], members: Sequence[Mapping[str, Any]]) -> Genesis:
+def genesis_of(values: Mapping[str, object], members: Sequence[Mapping[str, object]]) -> Genesis:
     """The genesis of these members. If they exchange vectors in circles, it has new random bytes for the deal."""
     values = {"version": GENESIS.version, **values, "members": members, "deal": secrets.token_hex(32)}
     genesis = Genesis.checked(scoring.with_defaults(values), "settings")
@@ -155,7 +154,7 @@ def genesis_of(values: Mapping[str, Any], members: Sequence[Mapping[str, Any]]) 
 
 
 def create_network(
-    folder: Path, places: Sequence[MemberSpec], values: Mapping[str, Any], start: bytes | StartFile | None = None
+    folder: Path, places: Sequence[MemberSpec], values: Mapping[str, object], start: bytes | StartFile | None = None
 ) -> Genesis:
     """Write `folder/genesis.json`, and the home `folder/NAME` of each member.
 
@@ -188,7 +187,7 @@ def create_network(
             genesis.save(home.genesis)
             for key, copy in _copies(place).items():
                 (home.path / key).mkdir()
-                shutil.copyfile(place.settings[key], home.path / copy)
+                shutil.copyfile(str(place.settings[key]), home.path / copy)
             if start is not None:
                 with home.start.open("wb") as file:
                     file.writelines([start] if isinstance(start, bytes) else start)
@@ -217,7 +216,7 @@ def _config(place: MemberSpec) -> str:
     return toml_entries(values)
 
 
-def _settings(place: MemberSpec) -> dict[str, Any]:
+def _settings(place: MemberSpec) -> dict[str, object]:
     entries = {
         "name": place.name,
         "listen": place.listen or place.address or NO_PORT,
@@ -227,7 +226,7 @@ def _settings(place: MemberSpec) -> dict[str, Any]:
     return {key: value for key, value in entries.items() if value is not None}
 
 
-def toml_entries(values: Mapping[str, Any]) -> str:
+def toml_entries(values: Mapping[str, object]) -> str:
     """The lines of a `node.toml`, for the values that are not None."""
     return "".join(f"{key} = {_toml(value)}\n" for key, value in values.items() if value is not None)
 

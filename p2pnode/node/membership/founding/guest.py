@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 import blake3
 
@@ -335,7 +335,7 @@ class Guest:
             raise Blocked(Cause.FOREIGN_CERTIFICATE, "it shows the certificate of another key, so nothing was sent")
 
 
-def _offered(values: dict[str, Any]) -> Genesis:
+def _offered(values: dict[str, object]) -> Genesis:
     """The genesis of an offer, checked as far as that imports no plug-in."""
     GENESIS.refuse_newer(values.get("version"), "the offer")
     recipe = values.get("recipe")

@@ -9,7 +9,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import blake3
 
@@ -56,9 +55,9 @@ class Application(Settings):
 
     invitation: str
     terms: str
-    trusted: dict[str, Any]
-    running: dict[str, Any]
-    settings: dict[str, Any]
+    trusted: dict[str, object]
+    running: dict[str, object]
+    settings: dict[str, object]
 
 
 class Applicant:
@@ -82,7 +81,7 @@ class Applicant:
         self._ticket, self._application = home.founding / "draw.json", home.founding / "application.json"
         home.require_active()
         if home.key.exists():
-            self.stored: dict[str, Any] = NodeConfig.load(home.config).model_dump(exclude_unset=True)
+            self.stored: dict[str, object] = NodeConfig.load(home.config).model_dump(exclude_unset=True)
             if self.stored["name"] != name:
                 raise ConfigError(
                     f"{home.path} is the home of {self.stored['name']}, not of {name}",
@@ -103,7 +102,7 @@ class Applicant:
         values = {"name": self.name, "public_key": self.key.public_key.hex(), "certificate": self._certificate}
         return check(Member, values | {"address": address, "relays": relays}, "settings")
 
-    def config(self, settings: Mapping[str, Any]) -> NodeConfig:
+    def config(self, settings: Mapping[str, object]) -> NodeConfig:
         """The home's settings after these changes, in which None removes one. Nothing is written."""
         values = {key: value for key, value in {**self.stored, **settings}.items() if value is not None}
         return check(NodeConfig, values, "settings")
@@ -181,7 +180,7 @@ class Applicant:
         shutil.rmtree(self._staged.path, ignore_errors=True)
         self.offer = self._kept
 
-    def enrol(self, card: Member, settings: Mapping[str, Any], passphrase: bytes | None) -> None:
+    def enrol(self, card: Member, settings: Mapping[str, object], passphrase: bytes | None) -> None:
         """Store a new key, with all that a home needs. The key comes last: before that, nothing has been signed."""
         home = self.home
         if home.key.exists():
@@ -194,7 +193,7 @@ class Applicant:
         _write(home.config, toml_entries(self.config(settings).model_dump(exclude_unset=True)))
         self.key.save(home.key, passphrase)
 
-    def install(self, genesis: Genesis, settings: Mapping[str, Any]) -> None:
+    def install(self, genesis: Genesis, settings: Mapping[str, object]) -> None:
         """Make this the home's network, with the offer's initial weights. The home keeps its earlier runs."""
         home = self.home
         if not self.has(genesis):
@@ -236,7 +235,9 @@ class Applicant:
         members = tuple(places.get(member.certificate, member) for member in own.members)
         return own.model_copy(update={"members": members})
 
-    def apply(self, invitation: Invitation, terms: str, running: Genesis, settings: Mapping[str, Any]) -> Application:
+    def apply(
+        self, invitation: Invitation, terms: str, running: Genesis, settings: Mapping[str, object]
+    ) -> Application:
         """Keep all that the home needs to wait for its admission, with the offer."""
         application = Application(
             invitation=_digest(invitation),
@@ -256,7 +257,7 @@ class Applicant:
         application = check(Application, self._read(self._application), self._application)
         return application if application.invitation == _digest(invitation) else None
 
-    def follow(self, trusted: Genesis, decisions: Sequence[Decision], settings: Mapping[str, Any]) -> None:
+    def follow(self, trusted: Genesis, decisions: Sequence[Decision], settings: Mapping[str, object]) -> None:
         """As `install`, for the network to which these decisions lead. The home keeps them."""
         replace_genesis(self.home, trusted, self.offer.start if self.offer.start.exists() else None)
         for decision in decisions:
@@ -264,7 +265,7 @@ class Applicant:
         self._keep_card(trusted)
         self.configure(settings)
 
-    def configure(self, settings: Mapping[str, Any]) -> None:
+    def configure(self, settings: Mapping[str, object]) -> None:
         """Change these entries of the home's `node.toml`."""
         _write(self.home.config, _edited(read_text(self.home.config, SETTINGS_BYTES_MAX, "make it readable"), settings))
 
@@ -318,7 +319,7 @@ class Applicant:
                 shutil.rmtree(self._kept.path)
 
     @staticmethod
-    def _read(path: Path) -> dict[str, Any]:
+    def _read(path: Path) -> dict[str, object]:
         return FOUNDING.content(read_json(path, "make it readable", "delete it, and invite the sites again"), path)
 
 
@@ -326,7 +327,7 @@ def _digest(invitation: Invitation) -> str:
     return blake3.blake3(invitation.founder + invitation.secret).hexdigest()
 
 
-def _edited(text: str, settings: Mapping[str, Any]) -> str:
+def _edited(text: str, settings: Mapping[str, object]) -> str:
     """A `node.toml` with these entries, and without those that are None. Other lines and comments stay."""
     replaced = re.compile(rf"""\s*["']?({"|".join(settings) or "(?!)"})["']?\s*=""")
     kept = "".join(f"{line}\n" for line in text.split("\n") if line and not replaced.match(line))

@@ -8,7 +8,7 @@ A message states version 2 only if it needs that, so that sites with version 1 t
 
 import asyncio
 import json
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Literal, TypeVar
 
 from pydantic import Field
 
@@ -101,13 +101,13 @@ class Reply(Settings):
 
     version: int = 1
     refusal: Refusal | None = None
-    genesis: dict[str, Any] | None = None
+    genesis: dict[str, object] | None = None
     start_bytes: Annotated[int, Field(ge=0, le=START_BYTES_MAX)] = 0
     start_digest: Digest | None = None
     waiting: _Names = ()
     renewed: _Names = ()
     relays: Annotated[tuple[RelayText, ...], Field(max_length=RELAYS_MAX, strict=False, fail_fast=True)] = ()
-    running: dict[str, Any] | None = None
+    running: dict[str, object] | None = None
     lot: Digest | None = None
     shares: Annotated[tuple[Digest, ...], Field(max_length=MEMBERS_MAX, strict=False, fail_fast=True)] = ()
     past: _Past = Field(default_factory=dict)

@@ -194,7 +194,7 @@ def _require_relays(staying: Sequence[Member], lost: Sequence[Member]) -> None:
             )
 
 
-def _is_possible(values: Mapping[str, Any], cards: Sequence[Mapping[str, Any]]) -> bool:
+def _is_possible(values: Mapping[str, object], cards: Sequence[Mapping[str, object]]) -> bool:
     with suppress(ConfigError):
         genesis_of(values, cards)
         return True

@@ -7,7 +7,7 @@ offer uses up nothing. An acceptance holds for the terms that the site saw, so n
 import hmac
 import secrets
 from collections.abc import Callable, Collection, Sequence
-from typing import Annotated, Any
+from typing import Annotated
 
 from pydantic import Field
 
@@ -62,7 +62,7 @@ class Memory(Settings):
 
     terms: Digest | None = None
     seats: Annotated[tuple[Seat, ...], Field(strict=False)] = ()
-    final: dict[str, Any] | None = None
+    final: dict[str, object] | None = None
     ticket: Ticket | None = Field(None, exclude_if=lambda one: one is None)
     regrouping: Regrouping | None = Field(None, exclude_if=lambda one: one is None)
     before: Annotated[tuple[Member, ...], Field(strict=False, exclude_if=lambda cards: not cards)] = ()
