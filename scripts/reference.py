@@ -22,7 +22,7 @@ from p2pnode.monitoring.metrics import families
 from p2pnode.node.runtime.event_loop import PHASES
 from p2pnode.testbed.experiments.grid import ExperimentFile, Options, Plot, TrialSettings
 from p2pnode.testbed.testnet.perturbations import Perturbation, Perturbations
-from scripts import reference_guarantees, reference_python
+from scripts import reference_guarantees, reference_outputs, reference_python
 
 ROOT = Path(__file__).parents[1]
 PAGE = ROOT / "docs" / "reference" / "commands.md"
@@ -60,7 +60,8 @@ _SPECIMEN = {
     **dict.fromkeys(("step", "steps", "steps_taken", "loss", "accuracy", "phase_seconds", "peak_rss_mib"), 0),
     **dict.fromkeys(("first_step", "f"), 0),
     "disk": {"free": 0, "needed": 0},
-    "privacy": None,
+    **dict.fromkeys(("privacy", "computing_seconds")),
+    "used_by_peers": dict.fromkeys(("counted", "weight")),
     **dict.fromkeys(("waiting_for", "late", "connected", "faults", "evidence", "banned", "proposals"), ()),
     "aggregated": {},
     "included": {},
@@ -293,6 +294,7 @@ PAGES = {
     PAGE: page,
     PAGE.with_name("guarantees.md"): reference_guarantees.page,
     PAGE.with_name("python.md"): reference_python.page,
+    reference_outputs.PAGE: reference_outputs.page,
 }
 
 if __name__ == "__main__":

@@ -18,7 +18,7 @@ from benchmarks.support import memory
 from benchmarks.support.measured_site import Meter
 from p2pnode.config.site.home import Home
 from p2pnode.loop import environment
-from p2pnode.monitoring.client import query_node
+from p2pnode.monitoring.client import node_status
 
 METER = "meter.json"
 
@@ -68,7 +68,7 @@ def main(parameters: int, rounds: int) -> None:
         for number in range(rounds):
             if number in (1, rounds - 1):
                 await_all_sites(home, number)
-                sent.append(query_node(home, "/status")["bytes_sent"])
+                sent.append(node_status(home)["bytes_sent"])
                 own_seconds.append(own.seconds)
                 peaks.append(memory.peak())
             if number == 1:

@@ -109,7 +109,7 @@ def former_exports(module: str) -> Callable[[str], object]:
     return find
 
 
-def with_former_keys(status: Mapping[str, Any]) -> dict[str, Any]:
+def with_former_keys(status: Mapping[str, object]) -> dict[str, object]:
     """A status, result, row of `top` or check of `doctor` that also has the keys which older scripts read."""
     both = dict(status)
     for key in ("waiting", "waiting_for", "missing", "late"):
@@ -125,13 +125,13 @@ def with_former_plan_keys(plan: Mapping[str, Any]) -> dict[str, Any]:
     return {**plan, "share": {"journal": 0.0, **plan["share"], "mixing": plan["share"]["aggregating"]}}
 
 
-def with_former_history_keys(history: Mapping[str, Any]) -> dict[str, Any]:
+def with_former_history_keys(history: Mapping[str, object]) -> dict[str, object]:
     """A history, or one of its steps, that also has the key which older scripts read."""
     both = dict(history)
-    if "exchanges" in both:
-        both["exchanges"] = [one and {**one, "left_out": one["excluded"]} for one in both["exchanges"]]
-    if "steps" in both:
-        both["steps"] = [with_former_history_keys(step) for step in both["steps"]]
+    if isinstance(exchanges := both.get("exchanges"), list):
+        both["exchanges"] = [one and {**one, "left_out": one["excluded"]} for one in exchanges]
+    if isinstance(steps := both.get("steps"), list):
+        both["steps"] = [with_former_history_keys(step) for step in steps]
     return both
 
 
@@ -145,7 +145,7 @@ def upgrade_history(history: dict[str, Any]) -> dict[str, Any]:
     return history
 
 
-def _renamed(values: Mapping[str, Any], names: Mapping[str, str]) -> dict[str, Any]:
+def _renamed(values: Mapping[str, object], names: Mapping[str, str]) -> dict[str, object]:
     for former, present in names.items():
         if former in values and present in values:
             raise ValueError(f"{former} is the former name of {present}; keep only one")

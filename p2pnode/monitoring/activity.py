@@ -2,11 +2,11 @@
 
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any
 
 from p2pnode.monitoring.log import Log
+from p2pnode.outputs.status import ProgressJson, WorkJson
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.rounds.timing.loading import how_to_begin
 
@@ -43,19 +43,19 @@ class Activity:
         if self._since is not None:
             self._since = time.monotonic()
 
-    def snapshot(self) -> dict[str, Any]:
-        """For `/status`. `computing_seconds` is the age of the current gradient or other job; None at rest."""
+    def snapshot(self) -> WorkJson:
+        """Returns the worker's part of `/status`."""
         since = self._since
         return {"gradients": self.gradients, "computing_seconds": None if since is None else time.monotonic() - since}
 
 
-def incoming(status: Mapping[str, Any]) -> tuple[int, int]:
+def incoming(status: ProgressJson) -> tuple[int, int]:
     """The bytes so far and in all of the vectors that a node is receiving."""
-    parts = [link["receiving"] for link in status.get("links", ()) if link.get("receiving")]
+    parts = [part for link in status.get("links", ()) if (part := link.get("receiving"))]
     return sum(done for done, _ in parts), sum(whole for _, whole in parts)
 
 
-def describe_work(status: Mapping[str, Any]) -> str | None:
+def describe_work(status: ProgressJson) -> str | None:
     """What keeps a node busy, for people; None if it only waits."""
     if (seconds := status.get("computing_seconds")) is not None:
         begun = f", gradients: {status['gradients']}" if status["gradients"] else ""
@@ -64,9 +64,9 @@ def describe_work(status: Mapping[str, Any]) -> str | None:
     return f"receives vectors, {done / whole:.0%} of {whole / 2**20:.1f} MiB" if whole else None
 
 
-def describe_start_wait(status: Mapping[str, Any]) -> str | None:
+def describe_start_wait(status: ProgressJson) -> str | None:
     """How long a node still waits for members that have not started, and how to go on; None if it does not wait."""
-    if (seconds := (status["waiting"] or {}).get("begins_in")) is None:
+    if not (waiting := status["waiting"]) or (seconds := waiting.get("begins_in")) is None:
         return None
     committee = Committee(len(status["links"]) + 1, status["f"])
     return (
@@ -75,10 +75,11 @@ def describe_start_wait(status: Mapping[str, Any]) -> str | None:
     )
 
 
-def causes_of_waiting(status: Mapping[str, Any]) -> dict[str, str]:
+def causes_of_waiting(status: ProgressJson) -> dict[str, str]:
     """For each member that is unconnected or awaited, what a node knows of why. The unconnected ones come first."""
     absent, silent = {}, {}
-    parts = {one["peer"]: one["missing_part"] for one in (status["waiting"] or {}).get("missing", ())}
+    waiting = status["waiting"]
+    parts = {one["peer"]: one["missing_part"] for one in waiting.get("missing", ())} if waiting else {}
     for link in status["links"]:
         if (peer := link["peer"]) in status.get("banned", ()):
             absent[peer] = "this node has banned it"
@@ -102,7 +103,7 @@ class ProgressLog:
         self._step_began = self._step_s = self._busy_at = self._warned_after_s = self._reminded_after_s = 0.0
         self._causes: dict[str, str] = {}
 
-    def note(self, status: Mapping[str, Any]) -> None:
+    def note(self, status: ProgressJson) -> None:
         step, now, awaited = status["step"], status["seconds"], status["waiting_for"]
         before, self._received = self._received, {link["peer"]: link["bulk_received"] for link in status["links"]}
         arriving = any(self._received.get(peer, 0) > before.get(peer, 0) for peer in awaited)
@@ -118,7 +119,7 @@ class ProgressLog:
             return
         self._busy_at, self._warned_after_s, self._reminded_after_s, self._causes = now, 0.0, 0.0, {}
 
-    def _note_wait(self, status: Mapping[str, Any], seconds: float) -> None:
+    def _note_wait(self, status: ProgressJson, seconds: float) -> None:
         """Warn at once if needed peers are away, else after an unusual time; again whenever the wait has doubled.
 
         The cause for each member is logged when it changes. The bounded wait at the start has a warning of its own.
@@ -136,8 +137,13 @@ class ProgressLog:
         elif seconds >= 2 * self._warned_after_s:
             self._warned_after_s = seconds
             reason = "the node waits for its peers. Remedy: check that they run; `p2pnode status` names them"
-            where = {key: status[key] for key in ("step", "phase", "waiting_for")}
-            self._log.warning("no progress", reason=reason, **where)
+            self._log.warning(
+                "no progress",
+                reason=reason,
+                step=status["step"],
+                phase=status["phase"],
+                waiting_for=status["waiting_for"],
+            )
             known, self._causes = self._causes, dict(list(causes_of_waiting(status).items())[:_EXPLAINED_MAX])
             for peer, cause in self._causes.items():
                 if cause != known.get(peer):

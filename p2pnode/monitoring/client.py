@@ -4,10 +4,10 @@ import http.client
 import json
 import urllib.error
 import urllib.request
-from typing import Any
 
 from p2pnode.config.site.home import Home
 from p2pnode.errors import P2PNodeError
+from p2pnode.outputs.status import StatusJson, as_status
 
 _OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 """Uses no proxy, whatever the environment says: the node is on this machine."""
@@ -16,7 +16,16 @@ TIMEOUT_S = 5.0
 """A running node answers within milliseconds."""
 
 
-def query_node(home: Home, path: str, timeout_s: float = TIMEOUT_S) -> dict[str, Any]:
+def node_status(home: Home, timeout_s: float = TIMEOUT_S) -> StatusJson:
+    """Returns the status of the home's running node.
+
+    Raises:
+        P2PNodeError: if no node answers.
+    """
+    return as_status(query_node(home, "/status", timeout_s))
+
+
+def query_node(home: Home, path: str, timeout_s: float = TIMEOUT_S) -> dict[str, object]:
     """The node's answer to a path such as `/status`. `/readyz` may answer that it is not ready.
 
     Raises:
@@ -30,7 +39,7 @@ def query_node(home: Home, path: str, timeout_s: float = TIMEOUT_S) -> dict[str,
     try:
         address = home.admin.read_text(encoding="utf-8").strip()
         with _OPENER.open(f"http://{address}{path}", timeout=timeout_s) as answer:
-            found: dict[str, Any] = json.load(answer)
+            found: dict[str, object] = json.load(answer)
     except urllib.error.HTTPError as error:
         found = json.load(error)
     except FileNotFoundError as error:

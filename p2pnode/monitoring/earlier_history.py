@@ -2,7 +2,6 @@
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 from pydantic import BaseModel, ValidationError
@@ -10,6 +9,7 @@ from pydantic import BaseModel, ValidationError
 from p2pnode import compat
 from p2pnode.errors import ConfigError
 from p2pnode.monitoring.history import ExchangeSnapshot, Step
+from p2pnode.outputs.history import EvaluationJson
 from p2pnode.protocols.header import PeerId
 from p2pnode.system.formats import RESULTS
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_json
@@ -49,6 +49,15 @@ class _Evaluation(BaseModel):
     accuracy: float | None
     training_loss: float | None = None
 
+    def as_json(self) -> EvaluationJson:
+        return {
+            "step": self.step,
+            "time": self.time,
+            "loss": self.loss,
+            "accuracy": self.accuracy,
+            "training_loss": self.training_loss,
+        }
+
 
 class _History(BaseModel):
     members: list[str]
@@ -56,7 +65,7 @@ class _History(BaseModel):
     measured: list[_Evaluation]
 
 
-def read_history(path: Path, names: Sequence[str]) -> tuple[list[Step], list[dict[str, Any]]]:
+def read_history(path: Path, names: Sequence[str]) -> tuple[list[Step], list[EvaluationJson]]:
     """The steps and the evaluations in a file, for `History.resume`. `names` are those of the present members.
 
     Raises:
@@ -72,4 +81,4 @@ def read_history(path: Path, names: Sequence[str]) -> tuple[list[Step], list[dic
             steps.append(Step(one.step, one.time, one.loss, one.seconds, kept))
     except (ValidationError, AttributeError, KeyError, TypeError, ValueError) as error:
         raise ConfigError(f"{path}: it is no history", remedy="delete it", code="home.damaged-history") from error
-    return steps, [one.model_dump() for one in earlier.measured]
+    return steps, [one.as_json() for one in earlier.measured]

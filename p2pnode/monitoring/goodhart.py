@@ -49,9 +49,10 @@ class Top:
     """The pairs with the highest measures.
 
     Args:
-        fraction: of all pairs.
-        correlation: of the ranks of measure and goal, as normal quantiles; None if one of them is constant.
-        goal: the mean.
+        fraction: their share of all pairs.
+        pairs: their number.
+        correlation: that of the ranks of measure and goal, as normal quantiles; None if one of them is constant.
+        goal: the mean of their goals.
     """
 
     fraction: float
@@ -65,7 +66,7 @@ class Goodhart:
     """How a measure and a goal are related.
 
     Args:
-        verdict: see `goodhart`.
+        verdict: "healthy", "weak", "strong" or "insufficient", as `p2pnode.goodhart` explains them.
         pairs: how many were compared.
         tops: the pairs with the highest measures, by fraction.
         tail_index: α of the discrepancy's upper tail, by Hill's estimator: P(discrepancy > t) falls as t^−α. Above 6

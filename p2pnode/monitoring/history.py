@@ -18,7 +18,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from itertools import islice
 from statistics import fmean, median
-from typing import Any, Generic, TypeVar
+from typing import Generic, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -29,6 +29,8 @@ from p2pnode.arrays.vectors import WireVector, from_wire
 from p2pnode.config.recipe import Recipe
 from p2pnode.monitoring.goodhart import Goodhart, goodhart
 from p2pnode.monitoring.usage import UsageBook
+from p2pnode.outputs.history import AggregationJson, EvaluationJson, RecordsJson, StepJson
+from p2pnode.outputs.insight import GoodhartJson, InsightJson, LimitJson
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.effects import Gathered
 from p2pnode.protocols.header import PeerId, Slot
@@ -122,7 +124,7 @@ class ExchangeSnapshot:
         """The median distance. More than half of the members are honest, so it lies within theirs."""
         return float(median(self.distance[peer] for peer in self.aggregated))
 
-    def snapshot(self) -> dict[str, Any]:
+    def snapshot(self) -> AggregationJson:
         distances, shares = self.distance.tolist(), self.excluded.tolist()
         return {
             "looked": self.looked,
@@ -152,7 +154,7 @@ class Step:
     seconds: dict[str, float]
     views: dict[int, ExchangeSnapshot]
 
-    def snapshot(self, exchanges: int) -> dict[str, Any]:
+    def snapshot(self, exchanges: int) -> StepJson:
         return {
             "step": self.step,
             "time": round(self.time, 3),
@@ -210,8 +212,8 @@ class History:
         self._lock = threading.Lock()
         cells = 2 * len(self._exchanges) * len(self._names)
         self._steps: DownsampledSeries[Step] = DownsampledSeries(max(RECENT_MIN, min(RECENT_MAX, CELLS_MAX // cells)))
-        self._evaluated: DownsampledSeries[dict[str, Any]] = DownsampledSeries(RECENT_MAX)
-        self._compared: tuple[list[dict[str, Any]], dict[str, Any]] = [], finite(asdict(_compare([])))
+        self._evaluated: DownsampledSeries[EvaluationJson] = DownsampledSeries(RECENT_MAX)
+        self._compared: tuple[list[EvaluationJson], GoodhartJson] = [], finite(asdict(_compare([])))
         """The verdict, and the last evaluation in it."""
         self._under_way = 0
         self._views: dict[int, ExchangeSnapshot] = {}
@@ -219,7 +221,7 @@ class History:
         self._losses = 0.0, 0
         self._spent: Mapping[str, float] = {}
 
-    def resume(self, steps: Sequence[Step], evaluations: Sequence[dict[str, Any]]) -> None:
+    def resume(self, steps: Sequence[Step], evaluations: Sequence[EvaluationJson]) -> None:
         """Begin with the records of an earlier process."""
         for step in steps:
             self._steps.add(step)
@@ -341,18 +343,13 @@ class History:
                 }
             )
 
-    def insight(self) -> dict[str, Any]:
-        """What the records tell, for `/status` and `/history`.
-
-        `goodhart` compares the training loss with the accuracy over all evaluations, or without one with the test loss.
-        `limits` has what no rule can avoid, for each exchange whose vectors were examined. `used_by_peers` is
-        `UsageBook.summary`.
-        """
+    def insight(self) -> InsightJson:
+        """Returns what the records tell, for `/status` and `/history`."""
         with self._lock:
             evaluated, steps = list(self._evaluated), list(self._steps)
         if evaluated[-1:] != self._compared[0]:
             self._compared = evaluated[-1:], finite(asdict(_compare(evaluated)))
-        limits = []
+        limits: list[LimitJson] = []
         for index, exchange in enumerate(self._exchanges):
             views = (step.views[index] for step in reversed(steps) if index in step.views)
             if scales := [view.scale for view in islice((view for view in views if view.looked), LOOKS)]:
@@ -361,7 +358,7 @@ class History:
                 limits.append(finite(asdict(limit)))
         return {"goodhart": self._compared[1], "limits": limits, "used_by_peers": self.usage.summary()}
 
-    def snapshot(self, since: int = 0) -> dict[str, Any]:
+    def snapshot(self, since: int = 0) -> RecordsJson:
         """Steps and evaluations from step `since` on, as `/history` returns them."""
         with self._lock:
             return {
@@ -388,7 +385,7 @@ class History:
             }
 
 
-def _compare(evaluated: Sequence[Mapping[str, float | None]]) -> Goodhart:
+def _compare(evaluated: Sequence[EvaluationJson]) -> Goodhart:
     """The training loss as a measure of the test results."""
     rated = any(one["accuracy"] is not None for one in evaluated)
     goal = [one["accuracy"] if rated else _negative(one["loss"]) for one in evaluated]

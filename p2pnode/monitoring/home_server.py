@@ -3,12 +3,13 @@
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
 
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import disk_errors
 from p2pnode.monitoring.server import AdminServer
+from p2pnode.outputs.history import HistoryJson
+from p2pnode.outputs.status import StatusJson
 
 
 class HomeServer(AdminServer):
@@ -18,9 +19,9 @@ class HomeServer(AdminServer):
         self,
         home: Home,
         config: NodeConfig,
-        status: Callable[[], dict[str, Any]],
+        status: Callable[[], StatusJson],
         not_ready_reason: Callable[[], str | None],
-        history: Callable[[int], dict[str, Any]],
+        history: Callable[[int], HistoryJson],
     ) -> None:
         super().__init__(config.admin, status, not_ready_reason, history, [config.name, *config.allowed_hosts])
         self._file = home.admin

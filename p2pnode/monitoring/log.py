@@ -51,9 +51,9 @@ def open_log(
     name: str,
     console: Console = "none",
     shown: Level = "info",
-    where: Callable[[], Mapping[str, Any]] = dict,
+    where: Callable[[], Mapping[str, object]] = dict,
     bytes_max: int = 0,
-    watch: Callable[[Mapping[str, Any]], None] = lambda _: None,
+    watch: Callable[[Mapping[str, object]], None] = lambda _: None,
 ) -> Log:
     """A logger that appends to `path`, and also writes to the terminal: text on standard error, or JSON on standard
     output.
@@ -108,7 +108,7 @@ def code_of(group: str, words: object) -> str:
     return f"{group}.{'-'.join(re.findall('[a-z]+', str(words).lower()))}"
 
 
-def finding_of(event: Mapping[str, Any]) -> Finding | None:
+def finding_of(event: Mapping[str, object]) -> Finding | None:
     """The finding of a warning or an error, also of an earlier release. It is a note: the run may yet succeed."""
     if event.get("level") not in ("warning", "error"):
         return None

@@ -5,8 +5,7 @@ number of series.
 """
 
 import math
-from collections.abc import Iterable, Iterator, Mapping
-from typing import Any
+from collections.abc import Iterable, Iterator
 
 from prometheus_client import ProcessCollector
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily, Metric
@@ -14,19 +13,20 @@ from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
 
 from p2pnode import compat
+from p2pnode.outputs.status import StatusJson
 from p2pnode.protocols.faults import Fault
 
 _PHASES_AT_REST = ("waiting", "idle")
 """Phases that may be missing in a young node's status."""
 
 
-def render_metrics(status: Mapping[str, Any], accept: str = "") -> tuple[bytes, str]:
+def render_metrics(status: StatusJson, accept: str = "") -> tuple[bytes, str]:
     """A status in Prometheus' text format or, if the Accept header asks for it, OpenMetrics; and its media type."""
     encode, media_type = choose_encoder(accept)
     return encode(_StatusCollector(status)), media_type
 
 
-def families(status: Mapping[str, Any]) -> Iterator[Metric]:
+def families(status: StatusJson) -> Iterator[Metric]:
     """The metrics of a status and of this process."""
     yield from _node_metrics(status)
     yield from _member_metrics(status)
@@ -35,7 +35,7 @@ def families(status: Mapping[str, Any]) -> Iterator[Metric]:
 
 
 class _StatusCollector(Collector):
-    def __init__(self, status: Mapping[str, Any]) -> None:
+    def __init__(self, status: StatusJson) -> None:
         self._status = status
 
     def collect(self) -> Iterator[Metric]:
@@ -48,7 +48,7 @@ class _StatusCollector(Collector):
                 yield alias
 
 
-def _node_metrics(status: Mapping[str, Any]) -> Iterator[Metric]:
+def _node_metrics(status: StatusJson) -> Iterator[Metric]:
     labels = {"node": status["name"], "network": status["network"], "recipe": status["recipe"]}
     yield InfoMetricFamily("p2pnode_node", "The node's name, network and recipe.", labels)
     yield _gauge("step", "The node's current step.", status["step"])
@@ -60,17 +60,17 @@ def _node_metrics(status: Mapping[str, Any]) -> Iterator[Metric]:
     yield CounterMetricFamily("p2pnode_steps_taken", taken, status["steps_taken"])
     yield _gauge("test_loss", "Loss on test samples, last evaluation.", _or_nan(status["loss"]))
     yield _gauge("test_accuracy_ratio", "Accuracy on test samples, last evaluation.", _or_nan(status["accuracy"]))
-    privacy = status["privacy"] or {"epsilon": math.inf}
-    yield _gauge("privacy_epsilon", "ε of all that the node sent; infinite without privacy.", privacy["epsilon"])
+    epsilon = privacy["epsilon"] if (privacy := status["privacy"]) else math.inf
+    yield _gauge("privacy_epsilon", "ε of all that the node sent; infinite without privacy.", epsilon)
     since = "Seconds in the current phase and slot; for a waiting node, how long it has waited."
     yield _gauge("current_phase_seconds", since, status["phase_seconds"])
     computing = "Age of the gradient or other computation under way; 0 at rest."
-    yield _gauge("computing_seconds", computing, status.get("computing_seconds") or 0.0)
-    used = status.get("used_by_peers", {})
+    yield _gauge("computing_seconds", computing, status["computing_seconds"] or 0.0)
+    used = status["used_by_peers"]
     counted = "Share of the peers' latest steps that had this node's vector, as they report."
-    yield _gauge("counted_by_peers_ratio", counted, _or_nan(used.get("counted")))
+    yield _gauge("counted_by_peers_ratio", counted, _or_nan(used["counted"]))
     weight = "Weight that the peers' rule leaves this node's vectors; 1 is that in a plain mean."
-    yield _gauge("weight_at_peers_ratio", weight, _or_nan(used.get("weight")))
+    yield _gauge("weight_at_peers_ratio", weight, _or_nan(used["weight"]))
     yield _gauge("memory_peak_bytes", "Peak memory of the process.", status["peak_rss_mib"] * 2**20)
     yield _gauge("disk_free_bytes", "Free bytes on the disk of the node's home.", status["disk"]["free"])
     needed = "Free bytes that the node needs, for its next checkpoint, logs and records."
@@ -81,7 +81,7 @@ def _node_metrics(status: Mapping[str, Any]) -> Iterator[Metric]:
     yield _counter("phase_seconds", spent, ["phase"], (([phase], seconds) for phase, seconds in phases.items()))
 
 
-def _proposals(status: Mapping[str, Any]) -> Metric:
+def _proposals(status: StatusJson) -> Metric:
     approved = [status["name"] in one["approved"] for one in status["proposals"]]
     what = "Open changes of the network, by whether this node approves them."
     family = GaugeMetricFamily("p2pnode_proposals", what, labels=["approved"])
@@ -90,24 +90,24 @@ def _proposals(status: Mapping[str, Any]) -> Metric:
     return family
 
 
-def _member_metrics(status: Mapping[str, Any]) -> Iterator[Metric]:
+def _member_metrics(status: StatusJson) -> Iterator[Metric]:
     """Series of every member, including the node itself."""
     names = [status["name"], *(link["peer"] for link in status["links"])]
     counts = {(row["peer"], row["fault"]): row["count"] for row in status["faults"]}
     faults = (([name, fault.value], counts.get((name, fault.value), 0)) for name in names for fault in Fault)
     yield _counter("peer_faults", "Faults of a member, by kind.", ["peer", "kind"], faults)
-    for what, words in (
-        ("aggregated", "Vectors of a member that were aggregated."),
-        ("included", "Of these, those that the rule included."),
+    for what, vectors, words in (
+        ("aggregated", status["aggregated"], "Vectors of a member that were aggregated."),
+        ("included", status["included"], "Of these, those that the rule included."),
     ):
-        counted = (([name], status[what].get(name, 0)) for name in names)
+        counted = (([name], vectors.get(name, 0)) for name in names)
         yield _counter(f"peer_vectors_{what}", words, ["peer"], counted)
     yield _flags(
         "peer_evidence", "Whether the node has a proof that the member equivocated.", names, status["evidence"]
     )
 
 
-def _peer_metrics(status: Mapping[str, Any]) -> Iterator[Metric]:
+def _peer_metrics(status: StatusJson) -> Iterator[Metric]:
     """Series of every other member."""
     names = [link["peer"] for link in status["links"]]
     yield _flags("peer_connected", "Whether the member is connected.", names, status["connected"])
@@ -124,10 +124,14 @@ def _peer_metrics(status: Mapping[str, Any]) -> Iterator[Metric]:
     yield _counter("peer_vectors_received", "Vectors received completely from a member.", ["peer"], whole)
     way = ["peer", "plane", "direction"]
     sent = (
-        ([link["peer"], plane, direction], link[f"{plane}_{direction}"])
+        ([link["peer"], plane, direction], count)
         for link in status["links"]
-        for plane in ("control", "bulk")
-        for direction in ("sent", "received")
+        for plane, direction, count in (
+            ("control", "sent", link["control_sent"]),
+            ("control", "received", link["control_received"]),
+            ("bulk", "sent", link["bulk_sent"]),
+            ("bulk", "received", link["bulk_received"]),
+        )
     )
     yield _counter("peer_link_bytes", "Bytes of messages (control) and vectors (bulk), without TLS.", way, sent)
 

@@ -1,14 +1,14 @@
 """Gathers the findings of one run, from its result and from the home's log, which all runs of the home share."""
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import Any
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.errors import disk_errors
 from p2pnode.findings import Finding
 from p2pnode.monitoring.log import code_of, events_in, finding_of, read_log
+from p2pnode.outputs.result import ResultJson
 
 OPENED = "run opened"
 """The event with which a process names the network of all its further lines."""
@@ -79,7 +79,7 @@ def logged_warnings(home: Home, genesis: Genesis) -> RunWarnings:
         return warnings_of(read_log(home.log), networks)
 
 
-def with_result(logged: Iterable[RunWarning], result: Mapping[str, Any]) -> list[RunWarning]:
+def with_result(logged: Iterable[RunWarning], result: ResultJson) -> list[RunWarning]:
     """All findings of a finished run, each once. Only its failure is bad. The result may be of any release."""
     stated = {one.message: one for one in _findings_in(result)}
     found = [
@@ -98,14 +98,14 @@ def _event_of(finding: Finding) -> str:
     return (finding.former_code or finding.code).partition(".")[2].replace("-", " ")
 
 
-def _findings_in(result: Mapping[str, Any]) -> Iterator[Finding]:
+def _findings_in(result: ResultJson) -> Iterator[Finding]:
     for one in result.get("findings", ()):  # the result outlasts the log
         yield Finding(one["code"], one["verdict"], one["text"], one["remedy"], former_code=one.get("former_code", ""))
     for note in result.get("data_notes", ()):
         yield Finding.of("run.data", "note", note)
-    for one in result.get("verdicts", ()):
-        yield Finding.of(code_of("verdict", one["kind"]), "note", one["text"])
-    if (used := result.get("used_by_peers", {})).get("warning"):
+    for verdict in result.get("verdicts", ()):
+        yield Finding.of(code_of("verdict", verdict["kind"]), "note", verdict["text"])
+    if (used := result.get("used_by_peers")) and used.get("warning"):
         yield Finding.of(code_of("usage", used.get("problem")), "note", used["warning"])
     if result.get("failure"):
         yield Finding.of("run.failed", "bad", result["failure"])

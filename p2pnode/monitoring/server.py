@@ -6,8 +6,8 @@ its peers.
 """
 
 import asyncio
-from collections.abc import Callable, Collection
-from typing import Any
+from collections.abc import Callable, Collection, Mapping
+from typing import NoReturn
 
 from aiohttp import web
 
@@ -17,6 +17,7 @@ from p2pnode.errors import LinkError
 from p2pnode.monitoring.dashboard import add_page, since_of
 from p2pnode.monitoring.host_check import check_host_header
 from p2pnode.monitoring.metrics import render_metrics
+from p2pnode.outputs.status import StatusJson
 from p2pnode.system.json_text import dump_json
 
 _SHUTDOWN_S = 0.5
@@ -28,7 +29,7 @@ class AdminServer:
 
     Args:
         address: host:port to listen on; port 0 picks a free one.
-        status: returns the status as JSON values.
+        status: returns the node's present status.
         not_ready_reason: None if the node is ready.
         history: returns the history from a step on, as JSON values. Called in a thread.
         names: further host names of the node; see `host_check`.
@@ -37,9 +38,9 @@ class AdminServer:
     def __init__(
         self,
         address: str,
-        status: Callable[[], dict[str, Any]],
+        status: Callable[[], StatusJson],
         not_ready_reason: Callable[[], str | None] = lambda: None,
-        history: Callable[[int], dict[str, Any]] = lambda since: {},
+        history: Callable[[int], Mapping[str, object]] = lambda since: {},
         names: Collection[str] = (),
     ) -> None:
         self.address = address
@@ -77,7 +78,7 @@ class AdminServer:
         if self._runner is not None:
             await self._runner.cleanup()
         # aiohttp caches its handlers for ever. Through these functions it would keep the node, with all its vectors.
-        self._status, self._history, self._not_ready_reason = dict, lambda _: {}, lambda: "stopped"
+        self._status, self._history, self._not_ready_reason = _unavailable, lambda _: {}, lambda: "stopped"
 
     async def _get_status(self, _: web.Request) -> web.Response:
         return web.json_response(compat.with_former_keys(self._status()), dumps=dump_json)
@@ -100,3 +101,7 @@ class AdminServer:
     async def _get_readiness(self, _: web.Request) -> web.Response:
         reason = self._not_ready_reason()
         return web.json_response({"ready": reason is None, "reason": reason}, status=503 if reason else 200)
+
+
+def _unavailable() -> NoReturn:
+    raise web.HTTPServiceUnavailable

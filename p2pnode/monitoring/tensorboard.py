@@ -1,11 +1,10 @@
 """Writes a node's loss, accuracy and seconds by phase for TensorBoard, with its own library (extra `tensorboard`)."""
 
-from collections.abc import Mapping
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
 
 from p2pnode.errors import ConfigError, disk_errors
+from p2pnode.outputs.status import StatusJson
 
 
 def require_tensorboard() -> None:
@@ -39,7 +38,7 @@ class Scalars:
             self._writer = SummaryWriter(str(self._folder))
         self._written: tuple[int, float | None, float | None] = -1, None, None
 
-    def note(self, status: Mapping[str, Any]) -> None:
+    def note(self, status: StatusJson) -> None:
         """Write a status, if the node has taken a step or evaluated its model since the last one.
 
         Raises:

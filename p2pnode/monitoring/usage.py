@@ -10,10 +10,10 @@ from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import fmean
-from typing import Any
 
 from p2pnode.monitoring.usage_message import FULL_WEIGHT, RARELY, STEPS_MIN
 from p2pnode.monitoring.usage_message import Usage as Usage
+from p2pnode.outputs.insight import UsedByPeersJson
 from p2pnode.protocols.committee import one_honest_quorum
 from p2pnode.protocols.header import PeerId
 
@@ -96,12 +96,8 @@ class UsageBook:
             if (report := state[peer].report) is not None:
                 self.receive(peer, report)
 
-    def summary(self) -> dict[str, Any]:
-        """`used_by_peers` of the status and the result.
-
-        `counted` is the share of the peers' steps that had this site's vector, and `weight` its weight in those. Each
-        is None until f+1 peers have reported it. `problem` names what is wrong, and `warning` explains it.
-        """
+    def summary(self) -> UsedByPeersJson:
+        """Returns `used_by_peers` of the status and the result."""
         with self._lock:
             reports = list(self._reports.values())
         counted, sure_counted = self._estimate([(one.counted / one.steps, one.steps >= STEPS_MIN) for one in reports])

@@ -4,6 +4,7 @@ The code that builds this JSON and the code that reads it use the same types, so
 here import only the standard library, `p2pnode.findings` and each other.
 
 - The docstring below a key is its meaning. `scripts/docs reference` writes it into `docs/reference/results.md`.
+- A key that is a keyword of Python cannot have a docstring, so it has its meaning in `Annotated`.
 - A type whose docstring is "`module.Class` as JSON." has the fields of that dataclass, whose "Args" describe them.
 - A type describes what this release writes. `NotRequired` marks a key that this release sometimes leaves out.
 - An earlier release lacks the newer keys, so read these with `get` where a file or a node may be of one.

@@ -26,6 +26,7 @@ class LimitJson(TypedDict):
 
     name: str
     value: float | None
+    """The least error that is possible; null if the error has no bound."""
     unit: str
     formula: str
     source: str

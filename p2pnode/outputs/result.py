@@ -76,7 +76,8 @@ class ResultJson(TypedDict):
     seconds: float
     """How long the node ran until its result."""
     phases: dict[str, float]
-    """These seconds by [what the node did or waited for](../how-to/speed.md)."""
+    """These seconds by phase: `gradient`, `aggregation`, `hash`, `evaluation`, `monitoring`, `journal`, `signatures`,
+    `messages`, `waiting` for peers, or `idle`."""
     skipped: int
     """The number of steps that the node missed."""
     discarded: int
@@ -106,7 +107,7 @@ class ResultJson(TypedDict):
     calibration: CalibrationJson | None
     """The calibration of the final model on this site's test rows; null unless the site has a table."""
     scores: ScoresJson | None
-    """The sites' [scores](#scores) of the common model; null if the recipe has none."""
+    """The sites' [scores](#scores) of the common model; null if the recipe has no such model."""
     verdicts: list[VerdictJson]
     """The problems that these scores show."""
     findings: list[FindingJson]

@@ -39,7 +39,7 @@ class RoundScoresJson(TypedDict):
 class BestRoundJson(TypedDict):
     """The round that `--keep-best` has chosen."""
 
-    round: int | None
+    round: int
     """The number of rounds that trained the best model."""
     note: str
     """A reminder that the scores which chose this round flatter it."""

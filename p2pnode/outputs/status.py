@@ -175,7 +175,7 @@ class NodeStateJson(PositionJson):
     loss: float | None
     """The test loss of that evaluation."""
     scores: ScoresJson | None
-    """The sites' [scores](#scores) of the common model; null if the recipe has none."""
+    """The sites' [scores](#scores) of the common model; null if the recipe has no such model."""
     privacy: PrivacyJson | None
     """The privacy that the node has spent; null without differential privacy."""
     faults: list[FaultJson]
@@ -203,7 +203,7 @@ class NodeStateJson(PositionJson):
     seconds: float
     """The time since the node started in this network."""
     phases: dict[str, float]
-    """These seconds by [what the node did or waited for](../how-to/speed.md)."""
+    """These seconds by phase, as in the result."""
     computing_share: float | None
     """The share of the time that has gone to local steps, since the first step after that start."""
     finished: bool

@@ -17,7 +17,7 @@ from p2pnode.config.identity.passphrase import passphrase_prompt
 from p2pnode.config.site.home import Home
 from p2pnode.errors import EXIT_FAILED, ConfigError
 from p2pnode.findings import Finding
-from p2pnode.monitoring.client import query_node
+from p2pnode.monitoring.client import node_status, query_node
 from p2pnode.system.json_text import dump_json
 
 __getattr__ = compat.former_exports(__name__)
@@ -174,7 +174,7 @@ def status(
         result = query_node(Home(home), PROBES[one_of("probe", probe, PROBES)])
         print(dump_json(result))
         raise typer.Exit(0 if result.get("ready", True) else EXIT_FAILED)
-    print_result(query_node(Home(home), "/status"), rendering.status, as_json=as_json)
+    print_result(node_status(Home(home)), rendering.status, as_json=as_json)
 
 
 @commands.command()

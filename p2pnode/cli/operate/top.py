@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
+from typing import TypeAlias, TypedDict, final
 
 from rich.console import Console
 from rich.live import Live
@@ -20,7 +20,8 @@ from p2pnode import compat
 from p2pnode.cli.rendering import ID_DIGITS, few, number
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError, P2PNodeError
-from p2pnode.monitoring.client import query_node
+from p2pnode.monitoring.client import node_status
+from p2pnode.outputs.status import LatePeerJson, MissingPeerJson, ProposalJson, StatusJson
 from p2pnode.system.json_text import dump_json
 
 EVERY_S = 0.5
@@ -32,6 +33,42 @@ _TRAIL = 20
 """Samples for the speed in steps/s."""
 
 _NUMBERS = ("step", "steps/s", "loss", "accuracy", "MiB")
+
+
+@final
+class UnansweredRowJson(TypedDict):
+    """The row of a node that has never answered. It has the name of the node's home."""
+
+    node: str
+    silent: None
+
+
+@final
+class AnsweredRowJson(TypedDict):
+    """The row of a node that has answered. Keys without a description are those of its latest status."""
+
+    node: str
+    silent: float
+    """The seconds since that answer."""
+    seconds: float
+    step: int
+    steps: int
+    loss: float | None
+    accuracy: float | None
+    phase: str
+    phase_seconds: float
+    steps_per_second: float | None
+    """The recent speed, by the node's own clock."""
+    waiting_for: list[MissingPeerJson]
+    """The status has these as `waiting.missing`."""
+    late: list[LatePeerJson]
+    banned: list[str]
+    evidence: list[str]
+    peak_rss_mib: float
+    proposals: list[ProposalJson]
+
+
+RowJson: TypeAlias = AnsweredRowJson | UnansweredRowJson
 
 
 def homes_of(folders: Sequence[Path]) -> list[Home]:
@@ -60,12 +97,12 @@ def _natural_order(name: str) -> list[tuple[int, str]]:
 class Watched:
     """The latest status of one node."""
 
-    def __init__(self, home: Home, query: Callable[[Home], dict[str, Any]]) -> None:
+    def __init__(self, home: Home, query: Callable[[Home], StatusJson]) -> None:
         self.home = home
         self._query = query
-        self._status: dict[str, Any] = {}
-        self._answered: float | None = None
-        self._pending: Future[dict[str, Any]] | None = None
+        self._status: StatusJson | None = None
+        self._answered = 0.0
+        self._pending: Future[StatusJson] | None = None
         self._trail: deque[tuple[float, int]] = deque(maxlen=_TRAIL)
 
     def update(self, threads: ThreadPoolExecutor, now: float) -> None:
@@ -76,26 +113,34 @@ class Watched:
             self._take(self._pending.result(), now)
         self._pending = threads.submit(self._query, self.home)
 
-    def _take(self, status: dict[str, Any], now: float) -> None:
+    def _take(self, status: StatusJson, now: float) -> None:
         if self._trail and status["seconds"] < self._trail[-1][0]:  # the node restarted
             self._trail.clear()
         self._status, self._answered = status, now
         self._trail.append((status["seconds"], status["steps_taken"]))
 
-    def row(self, now: float) -> dict[str, Any]:
-        """Its row for the table; `silent` is the seconds since its last answer, None before the first."""
-        status = self._status
-        silent = None if self._answered is None else round(now - self._answered, 3)
-        if not status:
-            return {"node": self.home.path.name, "silent": silent}
+    def row(self, now: float) -> RowJson:
+        """Returns the node's row for the table."""
+        if (status := self._status) is None:
+            return {"node": self.home.path.name, "silent": None}
         waiting = status["waiting"]
         return {
             "node": status["name"],
-            "silent": silent,
-            **{key: status[key] for key in ("seconds", "step", "steps", "loss", "accuracy", "phase", "phase_seconds")},
+            "silent": round(now - self._answered, 3),
+            "seconds": status["seconds"],
+            "step": status["step"],
+            "steps": status["steps"],
+            "loss": status["loss"],
+            "accuracy": status["accuracy"],
+            "phase": status["phase"],
+            "phase_seconds": status["phase_seconds"],
             "steps_per_second": self._rate(),
             "waiting_for": [] if waiting is None else waiting["missing"],
-            **{key: status[key] for key in ("late", "banned", "evidence", "peak_rss_mib", "proposals")},
+            "late": status["late"],
+            "banned": status["banned"],
+            "evidence": status["evidence"],
+            "peak_rss_mib": status["peak_rss_mib"],
+            "proposals": status["proposals"],
         }
 
     def _rate(self) -> float | None:
@@ -106,9 +151,9 @@ class Watched:
         return round((last - first) / (ended - began), 3)
 
 
-def watch(homes: Sequence[Home], every_s: float = EVERY_S) -> Iterator[list[dict[str, Any]]]:
+def watch(homes: Sequence[Home], every_s: float = EVERY_S) -> Iterator[list[RowJson]]:
     """The rows of all nodes, repeatedly."""
-    nodes = [Watched(home, lambda home: query_node(home, "/status", _TIMEOUT_S)) for home in homes]
+    nodes = [Watched(home, lambda home: node_status(home, _TIMEOUT_S)) for home in homes]
     threads = ThreadPoolExecutor(len(nodes), thread_name_prefix="top")
     try:
         for node in nodes:
@@ -150,14 +195,14 @@ def show(homes: Sequence[Home], console: Console, every_s: float, *, once: bool,
         return
 
 
-def _print(rows: list[dict[str, Any]], console: Console, *, as_json: bool) -> None:
+def _print(rows: list[RowJson], console: Console, *, as_json: bool) -> None:
     if as_json:
         print(dump_json({"at": round(time.time(), 3), "nodes": [*map(compat.with_former_keys, rows)]}), flush=True)
     else:
         console.print(table(rows))
 
 
-def table(rows: list[dict[str, Any]]) -> Table:
+def table(rows: list[RowJson]) -> Table:
     """A table of all nodes, which fits into 80 columns."""
     shown = Table(padding=0)
     for name in ("node", "step", "steps/s", "loss", "accuracy", "MiB", "phase", "peers"):
@@ -178,12 +223,12 @@ def table(rows: list[dict[str, Any]]) -> Table:
             Text(phase, "bold red" if silent else ""),
             _peers(row),
         )
-    if changes := {one["proposal"][:ID_DIGITS] for row in rows for one in row.get("proposals", ())}:
+    if changes := {one["proposal"][:ID_DIGITS] for row in rows if "proposals" in row for one in row["proposals"]}:
         shown.caption = f"members propose {', '.join(sorted(changes))}: see `p2pnode members show HOME`"
     return shown
 
 
-def _peers(row: dict[str, Any]) -> str:
+def _peers(row: AnsweredRowJson) -> str:
     """What is wrong with which peers, a line for each kind of trouble. `--json` has all."""
     kinds = {
         "missing": [f"{one['peer']} ({one['missing_part']})" for one in row["waiting_for"]],

@@ -237,7 +237,8 @@ class NodeThread(Backend):
     @property
     def stopped_early(self) -> bool:
         """Returns True if the network has ended before its last round because its scores stopped improving."""
-        return self.result is not None and (self.result.scores or {}).get("stopped_after") is not None
+        scores = None if self.result is None else self.result.scores
+        return scores is not None and scores.get("stopped_after") is not None
 
     def hand_in(self, step: int, score: Score) -> None:
         if self._learner.ahead:

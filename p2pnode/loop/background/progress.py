@@ -4,7 +4,6 @@ import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
 
 from p2pnode.system.user_text import printable
 
@@ -22,14 +21,14 @@ class Progress:
     shown: bool
     starting: bool = True
 
-    def note(self, event: Mapping[str, Any]) -> None:
+    def note(self, event: Mapping[str, object]) -> None:
         """Prints a line for this event of the log if it explains a wait or a guess. Any thread may call it."""
         if self.shown and (text := self._text(event)):
             # Printing fails if the terminal has hung up, and that must not stop the node.
             with suppress(OSError):
                 print(f"p2pnode: {printable(text)}", file=sys.stderr, flush=True)
 
-    def _text(self, event: Mapping[str, Any]) -> str | None:
+    def _text(self, event: Mapping[str, object]) -> str | None:
         """Returns the line to print for an event of the log, or None if the user need not see the event."""
         match event:
             case {"event": "starting", "doing": doing, "seconds": seconds}:
@@ -38,6 +37,6 @@ class Progress:
                 return doing
             case {"event": "guessed", "note": str(text)}:
                 return text
-            case {"event": "waiting", "waiting_for": peers} if self.starting:
-                return f"waits for {', '.join(peers) or 'its peers'}"
+            case {"event": "waiting", "waiting_for": [*peers]} if self.starting:
+                return f"waits for {', '.join(map(str, peers)) or 'its peers'}"
         return None

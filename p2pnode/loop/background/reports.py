@@ -11,6 +11,7 @@ from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.node.runtime.model_checks import loss_failure
 from p2pnode.node.runtime.status import Result
+from p2pnode.outputs.scores import ScoreJson
 from p2pnode.system.json_text import finite
 from p2pnode.system.user_files import read_json
 
@@ -41,7 +42,7 @@ def with_earlier_report(home: Home, result: Result) -> Result:
     new one is.
     """
     earlier = _saved(home, result)
-    own, fresh = (((each.scores or {}).get("final") or {}).get("own") for each in (earlier, result))
+    own, fresh = _own_final_score(earlier), _own_final_score(result)
     if earlier.certified is False or (own and own.get("loss") is None and result.loss is not None):
         return result
     scored = result if fresh and not own else earlier
@@ -59,6 +60,11 @@ def with_earlier_report(home: Home, result: Result) -> Result:
     )
 
 
+def _own_final_score(result: Result) -> ScoreJson | None:
+    final = result.scores.get("final") if result.scores else None
+    return final.get("own") if final else None
+
+
 def _saved(home: Home, result: Result) -> Result:
     """Returns the result that is saved in the home. Fields that are missing or invalid there come from `result`."""
     try:
@@ -66,7 +72,9 @@ def _saved(home: Home, result: Result) -> Result:
     # The node may have stopped before it wrote a result.
     except ConfigError:
         return result
-    for name, kind in get_type_hints(Result).items():
+    # These parts stay JSON, and keep the keys of the release that wrote them.
+    plain = dict.fromkeys(("privacy", "used_by_peers", "scores"), dict[str, object] | None)
+    for name, kind in (get_type_hints(Result) | plain).items():
         with suppress(KeyError, ValidationError):
             result = replace(result, **{name: TypeAdapter(kind).validate_python(values[name])})
     return result

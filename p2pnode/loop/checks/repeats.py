@@ -5,7 +5,6 @@ its end, or attach again to read the model.
 """
 
 from pathlib import Path
-from typing import Any
 
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
@@ -15,6 +14,7 @@ from p2pnode.loop.site import Backend
 from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.rounds.scores.verdicts import is_much_worse
 from p2pnode.node.runtime.status import Result
+from p2pnode.outputs.scores import RoundScoresJson
 
 _REMEDY = (
     "let each run of the script train one fold or trial, in a new network: another testnet, or `p2pnode next "
@@ -50,14 +50,15 @@ def refusal(
 
 def _has_seen(result: Result | None, score: Score | None) -> bool:
     """Whether this score of the final model is much better than the one with which its run ended."""
-    scores = (result and result.scores) or {}
+    if result is None or not (scores := result.scores):
+        return False
     last, first = _own(scores.get("final")), _own(next(iter(scores.get("rounds", ())), None))
     if score is None or last is None:
         return False
     return last.loss - score.loss > _LOSS_SAVED * abs(last.loss) and is_much_worse(last, score, first)
 
 
-def _own(entry: dict[str, Any] | None) -> Score | None:
-    if (own := entry and entry.get("own")) is None or own["loss"] is None:
+def _own(entry: RoundScoresJson | None) -> Score | None:
+    if entry is None or (own := entry.get("own")) is None or own["loss"] is None:
         return None
     return Score(own["loss"], metrics={name: value for name, value in own["metrics"].items() if value is not None})

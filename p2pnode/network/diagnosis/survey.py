@@ -14,7 +14,7 @@ from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import LinkError, P2PNodeError
-from p2pnode.monitoring.client import query_node
+from p2pnode.monitoring.client import node_status
 from p2pnode.network.diagnosis.probe import ProbeResult, probe_own_address, probe_peers
 from p2pnode.network.health.connectivity import Connectivity
 from p2pnode.network.listener import listen
@@ -85,7 +85,7 @@ def _own_view(home: Home, genesis: Genesis) -> Connectivity | None:
     They come from the node's local status endpoint, because a site behind NAT may not reach its own public address.
     """
     try:
-        status = query_node(home, "/status")
+        status = node_status(home)
     except P2PNodeError:
         return None
     if status["network"] != genesis.network.hex():

@@ -1,7 +1,7 @@
 """Ends a run by its goal, the test results, instead of by its measure, the training loss."""
 
 import math
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from torch import Tensor, nn
 
@@ -38,6 +38,9 @@ class EarlyStopping:
         patience: the number of evaluations without a better one after which the node stops, ≥ 1. `evaluate_every` in
             node.toml has the steps between two of them.
 
+    Attributes:
+        best: the `step`, `accuracy` and `test_loss` of the best evaluation so far, or None before the first.
+
     Raises:
         ConfigError: if the patience is less than 1.
     """
@@ -54,7 +57,7 @@ class EarlyStopping:
         self._model = model
         self._patience = patience
         self._since_best = 0
-        self._weights: dict[str, Any] = {}
+        self._weights: dict[str, object] = {}
 
     def __call__(self, step: Step) -> None:
         """Look at a step's test results, if it has new ones."""

@@ -63,6 +63,8 @@ from p2pnode.node.runtime.startup.member import AdmittedMember
 from p2pnode.node.runtime.status import NodeStatus, Result
 from p2pnode.node.runtime.threads import Threads
 from p2pnode.node.runtime.worker import Worker
+from p2pnode.outputs.history import HistoryJson
+from p2pnode.outputs.status import ProgressJson, StatusJson
 from p2pnode.protocols.change import Decision
 from p2pnode.protocols.effects import Evidence, Hello, Message, ReportFault, Send, SendAll
 from p2pnode.protocols.header import Digest, PeerId, Slot
@@ -258,16 +260,20 @@ class NodeRuntime:
         self._changes.decision = None
         self._stop.set()
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> StatusJson:
         """What the node does right now, as `/status` answers."""
         return {**self._status.snapshot(), **self._activity.snapshot(), **self._history.insight()}
 
-    def history(self, since: int = 0) -> dict[str, Any]:
+    def history(self, since: int = 0) -> HistoryJson:
         """What the node saw from step `since` on, with its proofs, as `/history` answers; in any thread."""
-        seen = {**self._history.snapshot(since), **self._history.insight()}
-        return {**seen, "evidence": self.faults.evidence(), "scores": self._status.scores()}
+        return {
+            **self._history.snapshot(since),
+            **self._history.insight(),
+            "evidence": self.faults.evidence(),
+            "scores": self._status.scores(),
+        }
 
-    def log_context(self) -> dict[str, Any]:
+    def log_context(self) -> dict[str, object]:
         """Step and slot, for each line of the log. Thread-safe."""
         return self._status.log_context()
 
@@ -395,7 +401,7 @@ class NodeRuntime:
         progress = ProgressLog(self._log)
         while True:
             await asyncio.sleep(_LOG_PROGRESS_EVERY_S)
-            status = self._status.snapshot() | self._activity.snapshot()
+            status: ProgressJson = {**self._status.snapshot(), **self._activity.snapshot()}
             progress.note(status)
             if status["step"] == status["first_step"] and status["waiting_for"]:
                 self.mesh.expect_late_starts()

@@ -10,7 +10,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
@@ -20,6 +20,8 @@ from p2pnode.monitoring.log import Log
 from p2pnode.network.codec import decode_evidence, encode_evidence
 from p2pnode.network.peer_scores import PeerScores
 from p2pnode.node.assembly import bans_max
+from p2pnode.outputs.history import EvidenceJson
+from p2pnode.outputs.status import FaultJson
 from p2pnode.protocols.effects import ReportFault
 from p2pnode.protocols.faults import Equivocation, Fault
 from p2pnode.protocols.header import PeerId, Verify
@@ -69,12 +71,12 @@ class FaultLog:
         self.proofs[peer] = proof
         return lambda: self._save_proof(peer, proof)
 
-    def snapshot(self) -> list[dict[str, Any]]:
+    def snapshot(self) -> list[FaultJson]:
         """The fault counts, for `/status`."""
         ordered = sorted(self.faults.items(), key=lambda item: (item[0][0], item[0][1].value))
         return [{"peer": self._name(peer), "fault": fault.value, "count": count} for (peer, fault), count in ordered]
 
-    def evidence(self) -> list[dict[str, Any]]:
+    def evidence(self) -> list[EvidenceJson]:
         """The proofs, for `/history`: the conflicting digests, and the command that verifies them. Thread-safe."""
         return [
             {

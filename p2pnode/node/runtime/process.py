@@ -11,7 +11,6 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
-from typing import Any
 
 import uvloop
 
@@ -113,7 +112,7 @@ def _run_in_network(home: Home, config: NodeConfig, options: _Options, signals: 
     """Run the node until its network ends. Returns the exit code, or None if another network follows."""
     node: NodeRuntime | None = None
 
-    def where() -> dict[str, Any]:
+    def where() -> dict[str, object]:
         return node.log_context() if node is not None else {}
 
     byzantine, source, tensorboard = options.byzantine, options.source, options.tensorboard

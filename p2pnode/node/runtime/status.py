@@ -6,7 +6,6 @@ import time
 from collections import Counter
 from collections.abc import Collection
 from dataclasses import asdict, dataclass, field
-from typing import Any
 
 from p2pnode import compat
 from p2pnode.config.genesis import Genesis
@@ -25,6 +24,19 @@ from p2pnode.node.runtime.fault_log import FaultLog
 from p2pnode.node.runtime.spans import Spans
 from p2pnode.node.runtime.tally import Totals
 from p2pnode.node.runtime.worker import Worker
+from p2pnode.outputs.insight import UsedByPeersJson
+from p2pnode.outputs.result import PrivacyJson, ResultJson
+from p2pnode.outputs.scores import ScoresJson
+from p2pnode.outputs.status import (
+    DiskJson,
+    LastMessageJson,
+    LinkJson,
+    NodeStateJson,
+    PositionJson,
+    ProposalJson,
+    SlotJson,
+    WaitingJson,
+)
 from p2pnode.protocols.change import document_digest
 from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.protocols.rounds.messages import RoundMessage
@@ -41,43 +53,22 @@ VECTOR = "vector"
 _DISK_SPARE_BYTES = 50 * 2**20
 """For logs, evidence and the journal of a node that runs. It is half of what `doctor` wants before the start."""
 
+_NO_REPORTS = UsedByPeersJson(counted=None, weight=None, reports=0, problem=None, warning=None)
+
 
 @compat.former_fields
 @dataclass(frozen=True, slots=True)
 class Result:
-    """The result of a node's run. Counts, bytes and seconds add up over restarts and changes of the network.
+    """The result of a node's run. Its attributes are the keys of `result.json`, which `ResultJson` describes.
 
     Args:
-        accuracy, loss: of the final model, on the whole test set; None where it is no finite number.
-        metrics: the same by name; see `Evaluation`.
-        privacy: what the node's vectors reveal about any of its samples, by `epsilon` and `delta`; None without limit.
-        steps: how many the node took part in. Steps that it skipped to catch up are not among them.
-        first_step_at, last_step_at: when the first and the last step were taken, seconds since the epoch.
-        aggregated: how often each member's vector was among those that were aggregated, in the steps of `seen`.
-        included: how often the rule let it have a part in the aggregate.
-        bytes_sent, bytes_received: over all links, TLS not counted.
-        peak_rss_mib: the most memory that a process of the run held.
-        seconds: for which the node ran until its result.
-        phases: the same, by what the node did or waited for; see `p2pnode.node.runtime.event_loop.PHASES`.
-        skipped, discarded: steps that the node missed, and steps whose update or aggregate was not finite.
-        failure: cause and remedy, if these are most of its steps or the certificate fails; None for a successful run.
-            Skipped steps do not count if the model is certified.
-        seen, missed: the steps whose aggregation the node saw, and those that it skipped, as pairs of the first and the
-            last of a range, from 1. None if there are over 64 ranges, or an earlier release began the run.
-        certified: whether a quorum signed this site's final model; None if the network signs none.
-        samples, data_notes: how many samples the node has, trains on and tests on; and its warnings about them.
-        comparison: of the final model with one that the site trained alone; None unless `compare` is on.
-        calibration: of the final model on this site's test rows; None unless the site has a table.
-        scores, verdicts: the sites' scores of the common model, if there is one; and what they show to be wrong.
-        computing_share: of the time between the latest process's first and last step, spent on local steps; else None.
-        used_by_peers: how often and how much the peers used this site: `counted`, `weight`, and perhaps a `warning`.
         logged: the warnings of the run in the log. The file has them among the `findings`.
     """
 
     name: str
     accuracy: float | None
     loss: float | None
-    privacy: dict[str, float] | None
+    privacy: PrivacyJson | None
     steps: int
     first_step_at: float
     last_step_at: float
@@ -95,26 +86,67 @@ class Result:
     failure: str | None = field(default=None, kw_only=True)
     certified: bool | None = field(default=None, kw_only=True)
     computing_share: float | None = field(default=None, kw_only=True)
-    used_by_peers: dict[str, Any] = field(default_factory=dict, kw_only=True)
+    used_by_peers: UsedByPeersJson = field(default_factory=_NO_REPORTS.copy, kw_only=True)
     metrics: dict[str, float | None] = field(default_factory=dict, kw_only=True)
     samples: Counts | None = field(default=None, kw_only=True)
     data_notes: tuple[str, ...] = field(default=(), kw_only=True)
     comparison: Comparison | None = field(default=None, kw_only=True)
     calibration: Calibration | None = field(default=None, kw_only=True)
-    scores: dict[str, Any] | None = field(default=None, kw_only=True)
+    scores: ScoresJson | None = field(default=None, kw_only=True)
     verdicts: tuple[ModelVerdict, ...] = field(default=(), kw_only=True)
     logged: tuple[RunWarning, ...] = field(default=(), kw_only=True, repr=False, compare=False)
 
     @property
     def findings(self) -> list[Finding]:
         """The run's warnings, verdicts and failure, each with its code and remedy."""
-        return [one.finding for one in with_result(self.logged, asdict(self))]
+        return self._findings(self._without_findings())
+
+    def as_json(self) -> ResultJson:
+        """Returns the content of `result.json`, without the keys of earlier releases."""
+        values = self._without_findings()
+        values["findings"] = [one.as_json() for one in self._findings(values)]
+        return values
+
+    def _findings(self, values: ResultJson) -> list[Finding]:
+        return [one.finding for one in with_result(self.logged, values)]
+
+    def _without_findings(self) -> ResultJson:
+        return {
+            "name": self.name,
+            "accuracy": self.accuracy,
+            "loss": self.loss,
+            "privacy": self.privacy,
+            "steps": self.steps,
+            "first_step_at": self.first_step_at,
+            "last_step_at": self.last_step_at,
+            "aggregated": self.aggregated,
+            "included": self.included,
+            "bytes_sent": self.bytes_sent,
+            "bytes_received": self.bytes_received,
+            "peak_rss_mib": self.peak_rss_mib,
+            "seconds": self.seconds,
+            "phases": self.phases,
+            "skipped": self.skipped,
+            "discarded": self.discarded,
+            "seen": _ranges(self.seen),
+            "missed": _ranges(self.missed),
+            "failure": self.failure,
+            "certified": self.certified,
+            "computing_share": self.computing_share,
+            "used_by_peers": self.used_by_peers,
+            "metrics": self.metrics,
+            "samples": None if self.samples is None else finite(asdict(self.samples)),
+            "data_notes": list(self.data_notes),
+            "comparison": None if self.comparison is None else finite(asdict(self.comparison)),
+            "calibration": None if self.calibration is None else finite(asdict(self.calibration)),
+            "scores": self.scores,
+            "verdicts": [{"kind": one.kind, "text": one.text} for one in self.verdicts],
+            "findings": [],
+        }
 
     def save(self, home: Home) -> None:
         """Write `result.json` durably, with the keys of earlier releases."""
-        values = asdict(self) | {"findings": [one.as_json() for one in self.findings]}
-        del values["logged"]
-        text = dump_json(compat.with_former_keys(values), indent=2) + "\n"
+        text = dump_json(compat.with_former_keys(self.as_json()), indent=2) + "\n"
         replace_file(home.result, lambda fd: write_all(fd, text.encode()))
 
     def require_success(self) -> None:
@@ -216,8 +248,8 @@ class NodeStatus:
 
     # What the node reports.
 
-    def snapshot(self) -> dict[str, Any]:
-        """The response of `/status`."""
+    def snapshot(self) -> NodeStateJson:
+        """Returns the part of `/status` that the event loop knows."""
         now = time.monotonic()
         banned = self._core.scores.all_banned(now)
         self.note_phase()
@@ -235,14 +267,14 @@ class NodeStatus:
             "connected": self._named(self._mesh.connected),
             "accuracy": evaluation.accuracy if evaluation else None,
             "loss": evaluation.loss if evaluation else None,
-            "scores": scores and scores | {"rounds": scores["rounds"][-1:]},
+            "scores": None if scores is None else {**scores, "rounds": scores["rounds"][-1:]},
             "privacy": self._worker.privacy,
             "faults": self._faults.snapshot(),
             "evidence": self._named(sorted(self._faults.proofs)),
-            "links": self._links(),
+            "links": [self._link(peer) for peer in self._genesis.committee.members if peer != self._mesh.me],
             "aggregated": self._worker.tally.aggregated,
             "included": self._worker.tally.included,
-            "missed": None if (missed := self._worker.work.missed) is None else [[*span] for span in missed],
+            "missed": _ranges(self._worker.work.missed),
             "bytes_sent": self._mesh.bytes_sent,
             "bytes_received": self._mesh.bytes_received,
             "peak_rss_mib": _peak_rss_mib(),
@@ -254,7 +286,7 @@ class NodeStatus:
             "finished": self._core.done,
         }
 
-    def scores(self) -> dict[str, Any] | None:
+    def scores(self) -> ScoresJson | None:
         """Of the common model, if there is one. Thread-safe."""
         return None if self._worker.scores is None else self._worker.scores.summary
 
@@ -293,11 +325,11 @@ class NodeStatus:
             return f"{here} of {needed} members that are waited for are here"
         return f"{engine.lag} steps behind" if engine.lag > 1 else None
 
-    def log_context(self) -> dict[str, Any]:
+    def log_context(self) -> dict[str, object]:
         """Where the node is, for each line of its log. Thread-safe."""
         return {"step": self._core.engine.position.step, "phase": self.phase}
 
-    def _position(self, banned: Collection[PeerId], now: float) -> dict[str, Any]:
+    def _position(self, banned: Collection[PeerId], now: float) -> PositionJson:
         """Where the node is, since when, and which peers keep it waiting."""
         engine = self._core.engine
         waiting, late = engine.waiting, [one for one in engine.late(now) if one.peer not in banned]
@@ -319,7 +351,7 @@ class NodeStatus:
             ],
         }
 
-    def _waiting(self, waiting: Waiting, late: Collection[PeerId], now: float) -> dict[str, Any]:
+    def _waiting(self, waiting: Waiting, late: Collection[PeerId], now: float) -> WaitingJson:
         """Counts of received and needed vectors, and details of each missing one."""
         return {
             "received": waiting.received,
@@ -338,14 +370,16 @@ class NodeStatus:
             ],
         }
 
-    def _last_message(self, peer: PeerId, now: float) -> dict[str, Any] | None:
+    def _last_message(self, peer: PeerId, now: float) -> LastMessageJson | None:
         """The kind, slot and age of a peer's last message; None where there was none."""
         if peer not in self._last_messages:
             return None
         message, at = self._last_messages[peer]
-        return {**_subject(message), "seconds": round(now - at, 3)}
+        what, slot = _subject(message)
+        seconds = round(now - at, 3)
+        return {"what": what, "seconds": seconds} if slot is None else {"what": what, **place(slot), "seconds": seconds}
 
-    def _proposals(self) -> list[dict[str, Any]]:
+    def _proposals(self) -> list[ProposalJson]:
         """The open changes of the network, and the members that approve each."""
         changes = self._core.changes
         return [
@@ -353,7 +387,7 @@ class NodeStatus:
             for document, peers in (() if changes is None else changes.approvals.items())
         ]
 
-    def _disk(self) -> dict[str, int]:
+    def _disk(self) -> DiskJson:
         """Free bytes on the home's disk, and how many the node needs: it writes each checkpoint beside the last one."""
         try:
             free = shutil.disk_usage(self._home.path).free
@@ -362,35 +396,38 @@ class NodeStatus:
             free = checkpoint = 0
         return {"free": free, "needed": checkpoint + _DISK_SPARE_BYTES}
 
-    def _links(self) -> list[dict[str, Any]]:
-        """The link to each other member: its wire version, or why there is none; its bytes and whole vectors."""
-        return [
-            {
-                "peer": self._names[peer],
-                "wire_version": self._mesh.wire_version(peer),
-                "obstacle": self._mesh.obstacle(peer),
-                "relay": self._mesh.relay(peer),
-                "unlinked": self._named(sorted(one for one in self._mesh.unlinked(peer) if one < len(self._names))),
-                "receiving": self._mesh.receiving(peer),
-                **self._mesh.traffic(peer),
-                "vectors": self._vectors[peer],
-            }
-            for peer in self._genesis.committee.members
-            if peer != self._mesh.me
-        ]
+    def _link(self, peer: PeerId) -> LinkJson:
+        traffic = self._mesh.traffic(peer)
+        return {
+            "peer": self._names[peer],
+            "wire_version": self._mesh.wire_version(peer),
+            "obstacle": self._mesh.obstacle(peer),
+            "relay": self._mesh.relay(peer),
+            "unlinked": self._named(sorted(one for one in self._mesh.unlinked(peer) if one < len(self._names))),
+            "receiving": self._mesh.receiving(peer),
+            "control_sent": traffic["control_sent"],
+            "control_received": traffic["control_received"],
+            "bulk_sent": traffic["bulk_sent"],
+            "bulk_received": traffic["bulk_received"],
+            "vectors": self._vectors[peer],
+        }
 
     def _named(self, peers: Collection[PeerId]) -> list[str]:
         return [self._names[peer] for peer in peers]
 
 
-def _subject(message: WireMessage | None) -> dict[str, Any]:
+def _subject(message: WireMessage | None) -> tuple[str, Slot | None]:
+    """Returns the kind of a message, and the slot that it is about. None stands for a vector."""
     if isinstance(message, RoundMessage):  # a round is the only exchange of its step
-        return {"what": BODY_KINDS[type(message.body)], **place(Slot(message.slot.step))}
-    slot = getattr(message, "slot", None)
-    return {"what": VECTOR if message is None else KINDS[type(message)], **({} if slot is None else place(slot))}
+        return BODY_KINDS[type(message.body)], Slot(message.slot.step)
+    return VECTOR if message is None else KINDS[type(message)], getattr(message, "slot", None)
 
 
-def place(slot: Slot) -> dict[str, int]:
+def _ranges(spans: Spans | None) -> list[list[int]] | None:
+    return None if spans is None else [[*span] for span in spans]
+
+
+def place(slot: Slot) -> SlotJson:
     """A slot as JSON."""
     return {"step": slot.step, "exchange": slot.exchange, "sub_round": slot.sub_round}
 

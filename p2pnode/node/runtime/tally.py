@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import blake3
 from pydantic import BaseModel, Field, NonNegativeFloat, NonNegativeInt
@@ -251,7 +251,7 @@ def _checksum(body: bytes) -> bytes:
     return blake3.blake3(body).hexdigest().encode()
 
 
-def _write(path: Path, content: Mapping[str, Any]) -> None:
+def _write(path: Path, content: Mapping[str, object]) -> None:
     text = dump_json(content) + "\n"
     replace_file(path, lambda fd: write_all(fd, text.encode()))
 

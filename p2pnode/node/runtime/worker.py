@@ -26,6 +26,7 @@ from p2pnode.node.runtime.model_checks import (
 )
 from p2pnode.node.runtime.startup.member import AdmittedMember
 from p2pnode.node.runtime.tally import RunCounts
+from p2pnode.outputs.result import PrivacyJson
 from p2pnode.storage.checkpoint import Checkpoint, save_checkpoint
 from p2pnode.storage.checkpoint_timer import CheckpointTimer
 from p2pnode.training.evaluation.scoring import Evaluation
@@ -148,15 +149,15 @@ class Worker(ABC):
         """Keep the state on disk, unless it is there already."""
 
     @property
-    def privacy(self) -> dict[str, float] | None:
+    def privacy(self) -> PrivacyJson | None:
         """ε and δ of all that the node has sent, and the ε that it may reach; None without privacy."""
         private = self.trainer.private
         if private is None or not private.adds_noise:
             return None
         budget = private.budget
         shared = any(each.failure for each in (budget.each, *budget.before))
-        spent = {"epsilon": private.spent, "delta": budget.delta, "budget": budget.epsilon}
-        return spent | ({"rests_on_shared_noise": True} if shared else {})
+        spent: PrivacyJson = {"epsilon": private.spent, "delta": budget.delta, "budget": budget.epsilon}
+        return {**spent, "rests_on_shared_noise": True} if shared else spent
 
     def _write_checkpoint(self, checkpoint: Checkpoint) -> None:
         if (privacy := self.privacy) is not None:

@@ -156,8 +156,12 @@ def guessing(outputs: Numbers, truth: Numbers) -> float:
 
 @dataclass(frozen=True)
 class Agreement:
-    """Holds the mean prediction and the mean observed outcome of a group of test rows, and the number of rows in the
-    group.
+    """Compares the predictions for a group of test rows with their observed outcomes.
+
+    Args:
+        samples: the number of rows in the group.
+        predicted: their mean prediction.
+        observed: their mean outcome.
     """
 
     samples: int

@@ -77,8 +77,10 @@ class Summary:
     """Holds the summary of the sites' figures.
 
     Args:
-        value: None if fewer than `needed` sites have a figure.
+        value: the pooled estimate. It is None if fewer than `needed` sites have a figure.
+        method: how the figures were pooled: "trimmed mean", "random effects", "mean" or "mean by samples".
         sites: the number of sites that have a figure.
+        needed: the number of figures that a summary needs.
         interval: for "random effects" and "mean", the 95 % confidence interval of the mean over such sites. For
             "trimmed mean", each end is the trimmed mean of that end of the sites' intervals. That is the interval of a
             typical site, and no confidence interval of the mean.

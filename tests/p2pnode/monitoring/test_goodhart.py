@@ -1,4 +1,7 @@
-"""The verdicts on curves that training runs have. `tests/benchmarks/test_goodhart.py` has known distributions."""
+"""The verdicts on curves that training runs have.
+
+`tests/benchmarks/accuracy/test_goodhart.py` has known distributions.
+"""
 
 import numpy as np
 import pytest

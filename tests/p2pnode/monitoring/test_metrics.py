@@ -13,10 +13,14 @@ from p2pnode import compat
 from p2pnode.aggregation.limits import measured_limit
 from p2pnode.monitoring.metrics import render_metrics
 from p2pnode.node.runtime.build import build_node
+from p2pnode.outputs.history import HistoryJson
+from p2pnode.outputs.result import ResultJson
+from p2pnode.outputs.status import StatusJson
 from p2pnode.protocols.effects import ReportFault
 from p2pnode.protocols.faults import Fault
 from p2pnode.testbed.attacks.byzantine_node import byzantine
 from tests.loopback import LogBook, found_network, until
+from tests.outputs import mismatches
 
 DASHBOARD = Path(__file__).parents[3] / "deploy" / "grafana" / "p2pnode.json"
 NAMES = [f"node{i}" for i in range(5)]
@@ -57,6 +61,8 @@ STATUS = {
     "disk": {"free": 2**30, "needed": 2**20},
     "banned": ["node2"],
     "phases": {"gradient": 0.5, "idle": 1.0},
+    "computing_seconds": None,
+    "used_by_peers": {"counted": None, "weight": None},
     "goodhart": {"verdict": "weak", "pairs": 60},
     "limits": [asdict(measured_limit(7, 1, "model", 0.1))],
 }
@@ -130,10 +136,11 @@ def test_every_series_follows_the_naming_conventions_and_has_a_help_text():
 
 
 def test_peers_cannot_add_series(tmp_path):
-    """Attacks, faults of every kind and bans change only values."""
+    """Attacks, faults of every kind and bans change only values, also in the node's other outputs."""
     _, homes = found_network(tmp_path, 5, 1, steps=6, shutdown_grace_s=0.5, ban_s=0.5)
 
     def scraped(driver):
+        assert mismatches(driver.status(), StatusJson) == mismatches(driver.history(), HistoryJson) == []
         return read(render_metrics(json.loads(json.dumps(driver.status())))[0].decode())
 
     async def work():
@@ -154,6 +161,8 @@ def test_peers_cannot_add_series(tmp_path):
 
     before, after = uvloop.run(work())
     assert set(before) == set(after)
+    assert mismatches(json.loads(homes[0].result.read_text()), ResultJson) == []
+    assert mismatches(json.loads(homes[0].history.read_text()), HistoryJson) == []
     assert {value for _, labels in after for name, value in labels if name == "peer"} == set(NAMES)
     assert value(after, "peer_faults_total", peer="node4", kind="equivocated") > 0
     assert value(after, "steps_taken_total") == 6

@@ -5,9 +5,10 @@ import struct
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import Any, Literal, NamedTuple, TypeAlias, get_args
+from typing import Literal, NamedTuple, TypeAlias, get_args
 
 from p2pnode.config.consensus import REVISION
+from p2pnode.outputs.scores import ScoreJson, ValidationScoreJson
 from p2pnode.protocols.committee import one_honest_quorum
 from p2pnode.system.json_text import finite
 from p2pnode.training.evaluation.scoring import Evaluation
@@ -45,7 +46,7 @@ class Score:
     metrics: Mapping[str, float] = field(default_factory=dict)
     held_out: bool = True
 
-    def shown(self) -> dict[str, Any]:
+    def shown(self) -> ScoreJson:
         """As JSON."""
         metrics = {name: finite(value) for name, value in self.metrics.items()}
         return {"loss": finite(self.loss), "samples": self.samples, "metrics": metrics, "held_out": self.held_out}
@@ -63,6 +64,10 @@ class Claim(NamedTuple):
     score: Score
     change: int | None = None
     data: Data | None = None
+
+    def shown(self) -> ValidationScoreJson:
+        """Returns the score as JSON, with the name of its data."""
+        return {**self.score.shown(), "data": self.data}
 
 
 def error_name(measure: str) -> str:

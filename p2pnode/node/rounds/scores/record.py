@@ -6,6 +6,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from p2pnode.node.rounds.scores.claims import Score, over_all
+from p2pnode.outputs.scores import RoundScoresJson
 
 ROUNDS_MAX = 256
 """Scored rounds that a node remembers. Beyond them it forgets every second one."""
@@ -18,14 +19,14 @@ class Entry:
     own: Score | None = None
     sites: Mapping[str, Score] = field(default_factory=dict)
 
-    def shown(self, step: int) -> dict[str, Any]:
+    def shown(self, step: int) -> RoundScoresJson:
         """As JSON."""
         together = over_all(self.sites.values())
         return {
             "round": step,
-            "own": self.own and self.own.shown(),
+            "own": None if self.own is None else self.own.shown(),
             "sites": {name: score.shown() for name, score in self.sites.items()},
-            "all": together and together.shown(),
+            "all": None if together is None else together.shown(),
         }
 
 

@@ -39,6 +39,7 @@ from p2pnode.node.rounds.scores.claims import TRAILER_BYTES, Claim, Score, chang
 from p2pnode.node.rounds.scores.examiner import Examiner, TrainerExaminer
 from p2pnode.node.rounds.scores.record import Entry, Record
 from p2pnode.node.rounds.scores.verdicts import ModelVerdict
+from p2pnode.outputs.scores import ScoresJson
 from p2pnode.protocols.committee import one_honest_quorum
 from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.protocols.rounds.plan import CLOSING, TRAINING
@@ -384,21 +385,23 @@ class Scoreboard:
 
     def _publish(self, position: Slot, *, final: bool = False) -> None:
         best, last = self.best, Entry(self.exported, self.final_claims)
-        chosen = best and (self.exported_round if position > Slot(self._steps, CLOSING) else best.round)
-        left_out = {}
-        if (name := self._terms.left_out) is not None:
-            claims = {"claim": self._closing_claims().get(name), "own": self.validation}
-            shown = {key: one and one.score.shown() | {"data": one.data} for key, one in claims.items()}
-            left_out = {"left_out": {"member": name, **shown}}
-        self.summary: dict[str, Any] = {
+        summary: ScoresJson = {
             "every": self.every,
             "shared": self._shared,
             "rounds": [entry.shown(step) for step, entry in sorted(self.record.rounds.items())],
             "final": last.shown(min(self.exported_round, position.step)) if final and last != Entry() else None,
-            "best": None if best is None or best.round is None else {"round": chosen, "note": FLATTERING},
-            "stopped_after": best and best.stopped_after,
-            **left_out,
+            "best": None,
+            "stopped_after": None if best is None else best.stopped_after,
         }
+        if best is not None and best.round is not None:
+            chosen = self.exported_round if position > Slot(self._steps, CLOSING) else best.round
+            summary["best"] = {"round": chosen, "note": FLATTERING}
+        if (name := self._terms.left_out) is not None:
+            claim, own = (
+                None if one is None else one.shown() for one in (self._closing_claims().get(name), self.validation)
+            )
+            summary["left_out"] = {"member": name, "claim": claim, "own": own}
+        self.summary = summary
 
 
 def _differs(loss: float, earlier: object) -> bool:

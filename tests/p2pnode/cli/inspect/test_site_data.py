@@ -7,7 +7,9 @@ import pytest
 
 from p2pnode.cli.operate.doctor import examine
 from p2pnode.config.site.home import Home
+from p2pnode.outputs.result import ResultJson
 from p2pnode.testbed.testnet.provider import free_ports
+from tests.outputs import mismatches
 from tests.running_nodes import run_homes
 
 
@@ -162,6 +164,7 @@ def test_site_learns_that_the_mlp_beats_its_linear_model(tables, done, tmp_path)
     (result,) = asyncio.run(run_homes([Home(tmp_path / "n/a")]))
     assert result.comparison.models.linear < 0.2 < 0.9 < result.comparison.models.mlp
     assert "--model mlp" in result.comparison.advice[-1]
+    assert mismatches(json.loads(Home(tmp_path / "n/a").result.read_text()), ResultJson) == []
 
 
 def test_encoding_reaches_the_node(tables, done, tmp_path):

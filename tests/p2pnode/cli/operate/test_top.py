@@ -101,12 +101,12 @@ def test_unresponsive_node_keeps_its_row(tmp_path):
 def test_hanging_node_does_not_delay_others(tmp_path, monkeypatch):
     free = threading.Event()
 
-    def ask(home, what, patience):
+    def ask(home, patience):
         if home.path.name == "node1":
             free.wait()
         return STATUS | {"name": home.path.name}
 
-    monkeypatch.setattr(top, "query_node", ask)
+    monkeypatch.setattr(top, "node_status", ask)
     updates = watch([Home(tmp_path / "node0"), Home(tmp_path / "node1")], 0.01)
     try:
         rows = next(rows for rows in updates if rows[0]["silent"] is not None)
@@ -118,7 +118,7 @@ def test_hanging_node_does_not_delay_others(tmp_path, monkeypatch):
 
 
 def test_table_is_printed_once_without_a_terminal_and_fails_without_an_answer(tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr(top, "query_node", lambda home, what, patience: STATUS)
+    monkeypatch.setattr(top, "node_status", lambda home, patience: STATUS)
     show([Home(tmp_path / "node0")], Console(), 0.05, once=True, as_json=True)
     [line] = capsys.readouterr().out.splitlines()
     assert json.loads(line)["nodes"][0]["late"] == [LATE | {"said": ECHO}]

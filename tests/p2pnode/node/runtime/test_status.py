@@ -1,5 +1,6 @@
 """The status shows why a node waits: missing peers, missing parts of vectors, and last messages."""
 
+from collections import Counter
 from hashlib import sha256
 from types import SimpleNamespace
 
@@ -18,12 +19,14 @@ from p2pnode.node.runtime import status
 from p2pnode.node.runtime.status import NodeStatus
 from p2pnode.node.steps.step_engine import StepEngine
 from p2pnode.node.steps.step_protocol import StepProtocol
+from p2pnode.outputs.status import NodeStateJson
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.effects import HeaderEcho, Hello, Proposal
 from p2pnode.protocols.header import Slot
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import VectorStore
 from tests.ideal import certificate, digest, echo, party, signed
+from tests.outputs import mismatches
 
 SLOT = {"step": 0, "exchange": 0, "sub_round": 0}
 VECTORS = [np.full(1, member, dtype=np.float32) for member in range(4)]
@@ -45,7 +48,8 @@ class Setting:
         genesis = SimpleNamespace(members=members, training=SimpleNamespace(steps=2), **network)
         links = {name: lambda peer: None for name in ("wire_version", "obstacle", "receiving", "relay")}
         links["unlinked"] = lambda peer: frozenset()
-        mesh = SimpleNamespace(me=0, connected=(), traffic=lambda peer: {}, bytes_sent=0, bytes_received=0, **links)
+        links["traffic"] = lambda peer: Counter()
+        mesh = SimpleNamespace(me=0, connected=(), bytes_sent=0, bytes_received=0, **links)
         faults = SimpleNamespace(snapshot=list, proofs={})
         worker = SimpleNamespace(
             evaluation=None,
@@ -132,6 +136,7 @@ def test_straggler_is_late_after_the_deadline_and_has_its_last_message(setting):
         **late,
         "last_message": missing["node2"]["last_message"],
     }
+    assert mismatches(setting.status.snapshot(), NodeStateJson) == []
 
 
 def test_node_that_aggregates_waits_for_nothing(setting):

@@ -1,0 +1,156 @@
+"""Writes the tables of keys at the end of docs/reference/results.md, from the types in `p2pnode.outputs`.
+
+That package's docstring says where a key's meaning stands. The text before the tables is written by hand.
+"""
+
+import ast
+import inspect
+import json
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import pairwise
+from pathlib import Path
+from pkgutil import resolve_name
+from types import NoneType, UnionType
+from typing import Annotated, Literal, Union, get_args, get_origin, get_type_hints, is_typeddict
+
+from p2pnode.outputs.history import HistoryJson
+from p2pnode.outputs.report import ReportJson
+from p2pnode.outputs.result import ResultJson
+from p2pnode.outputs.status import StatusJson
+from p2pnode.outputs.summary import SummaryJson
+
+PAGE = Path(__file__).parents[1] / "docs" / "reference" / "results.md"
+
+OUTPUTS: dict[type, str] = {
+    StatusJson: "`/status` and `p2pnode status --json`",
+    ResultJson: "`result.json`, and the attributes of the result of `fit` and `attach`",
+    HistoryJson: "`/history?since=STEP` and `history.json`",
+    SummaryJson: "`summary.json` and `p2pnode testnet --json`",
+    ReportJson: "`p2pnode report --json`",
+}
+"""Each type that p2pnode hands out → where it appears."""
+
+_HEAD = """## Keys
+
+`scripts/docs reference` writes the rest of this page from the types in `p2pnode/outputs/`. A key that is marked as
+optional may be absent. Output of earlier releases lacks the newer keys, and a renamed key also appears under its
+former name."""
+
+_SIMPLE = {str: "text", int: "integer", float: "number", bool: "boolean", NoneType: "null", object: "any value"}
+
+_MIRROR = re.compile(r"`([\w.]+)` as JSON\.")
+_ARGUMENT = re.compile(r"^    ([\w, ]+): (.*(?:\n {8}.*)*)", re.MULTILINE)
+
+
+def page() -> str:
+    """Return the whole page as it must be committed."""
+    by_hand = PAGE.read_text(encoding="utf-8").partition("\n## Keys\n")[0].rstrip()
+    return "\n\n".join([by_hand, _HEAD, *_sections()]) + "\n"
+
+
+def meanings(kind: type) -> dict[str, str]:
+    """Return the meaning of each documented key of a TypedDict, including the keys that it inherits."""
+    found = _arguments(described_by(kind))
+    hints = get_type_hints(kind, include_extras=True)
+    found |= {key: get_args(hint)[1] for key, hint in hints.items() if get_origin(hint) is Annotated}
+    definition = _definition(kind)
+    for base in definition.bases if definition else ():
+        if is_typeddict(inherited := resolve_name(f"{kind.__module__}:{ast.unparse(base)}")):
+            found |= meanings(inherited)
+    for statement, following in pairwise(definition.body if definition else ()):
+        match statement, following:
+            case ast.AnnAssign(target=ast.Name(key)), ast.Expr(ast.Constant(str(text))):
+                found[key] = _prose(text)
+    return found
+
+
+def listed() -> list[type]:
+    """Return the types on the page: each output, followed by those of its parts that no earlier output has."""
+    shown = set(OUTPUTS)
+    return [kind for output in OUTPUTS for kind in (output, *_parts(output, shown))]
+
+
+def _sections() -> Iterator[str]:
+    for kind in listed():
+        if kind in OUTPUTS:
+            yield f"### {kind.__name__}"
+            yield f"{_summary(kind)} You find it in {OUTPUTS[kind]}."
+        else:
+            yield f"#### {kind.__name__}"
+            yield _summary(kind)
+        yield _table(kind)
+
+
+def _parts(kind: object, shown: set[type]) -> Iterator[type]:
+    """Yield the TypedDicts inside a type that are not in `shown` yet, and add them to it."""
+    for inner in get_type_hints(kind).values() if is_typeddict(kind) else get_args(kind):
+        if not is_typeddict(inner):
+            yield from _parts(inner, shown)
+        elif inner not in shown:
+            shown.add(inner)
+            yield inner
+            yield from _parts(inner, shown)
+
+
+def _summary(kind: type) -> str:
+    return _prose((inspect.getdoc(described_by(kind)) or "").partition("\n\nArgs:")[0])
+
+
+def _table(kind: type) -> str:
+    described, optional = meanings(kind), vars(kind)["__optional_keys__"]
+    rows = [
+        f"| `{key}` | {_words(hint)}{', optional' * (key in optional)} | {described[key]} |"
+        for key, hint in get_type_hints(kind).items()
+    ]
+    return "\n".join(["| key | type | meaning |", "| --- | --- | --- |", *rows])
+
+
+def _words(hint: object) -> str:
+    """Return a type in the words of JSON, with a link to each table that it names."""
+    origin, inner = get_origin(hint), get_args(hint)
+    if isinstance(hint, type) and is_typeddict(hint):
+        return f"[{hint.__name__}](#{hint.__name__.lower()})"
+    if origin in (Union, UnionType):
+        return (", or " if any(map(get_args, inner)) else " or ").join(map(_words, inner))
+    if origin is Literal:
+        return ", ".join(f"`{json.dumps(value)}`" for value in inner)
+    if origin in (list, Sequence) or ... in inner:
+        return f"list of {_item(inner[0])}"
+    if origin is tuple:
+        return f"list: {', '.join(map(_item, inner))}"
+    if origin in (dict, Mapping):
+        return f"map to {_item(inner[1])}"
+    assert isinstance(hint, type), hint
+    return _SIMPLE[hint]
+
+
+def _item(hint: object) -> str:
+    return f"({words})" if re.search(",| or ", words := _words(hint)) else words
+
+
+def described_by(kind: type) -> type:
+    """Return the dataclass that a type mirrors, or else the type itself."""
+    mirror = _MIRROR.fullmatch(kind.__doc__ or "")
+    described: type = resolve_name(mirror[1]) if mirror else kind
+    return described
+
+
+def _definition(kind: type) -> ast.ClassDef | None:
+    """Return the source of a class, or None for a TypedDict that was made by a call."""
+    module = ast.parse(Path(inspect.getfile(kind)).read_text(encoding="utf-8"))
+    return next((one for one in module.body if isinstance(one, ast.ClassDef) and one.name == kind.__name__), None)
+
+
+def _arguments(kind: type) -> dict[str, str]:
+    """Return the "Args" of a class's docstring as sentences."""
+    items = _ARGUMENT.findall((inspect.getdoc(kind) or "").partition("Args:\n")[2])
+    return {key: _prose(_capitalised(text)) for keys, text in items for key in keys.split(", ")}
+
+
+def _capitalised(text: str) -> str:
+    return text[0].upper() + text[1:] if text[0].isascii() else text
+
+
+def _prose(text: str) -> str:
+    return re.sub(r"\bNone\b", "null", " ".join(text.split()))
