@@ -13,8 +13,9 @@ from benchmarks.commands import MODULES, register_commands
 ROOT = Path(__file__).parents[2]
 SOURCES = {file: ast.parse(file.read_text()) for file in sorted((ROOT / "benchmarks").rglob("*.py"))}
 
-RELEASED = Path(__file__).with_name("released_commands.txt")
-"""Each line has a command that a release offered, and its flags."""
+RELEASE = ROOT / "tests/releases/5cfcf9a7.keys"
+NEGATIONS = {("overlap-accuracy", "--no-balance"), ("pretrained", "--no-calm")}
+"""The released flags that the file does not list."""
 
 
 def file_of(module):
@@ -23,12 +24,11 @@ def file_of(module):
 
 def test_released_commands_keep_their_flags():
     register_commands()
-    commands = get_command(app).commands
-    released = {name: flags for name, *flags in map(str.split, RELEASED.read_text().splitlines())}
-    assert len(released) == 51
-    assert released.keys() <= commands.keys()
-    for name, flags in released.items():
-        assert set(flags) <= {flag for one in commands[name].params for flag in one.opts + one.secondary_opts}, name
+    commands = get_command(app).commands.items()
+    now = {(name, flag) for name, one in commands for each in one.params for flag in each.opts + each.secondary_opts}
+    released = {*re.findall(r"^scripts/bench (\S+)\t(\S+)\tflag$", RELEASE.read_text(), re.MULTILINE), *NEGATIONS}
+    assert len({name for name, _ in released}) == 51
+    assert released - now == set()
 
 
 def test_every_module_with_a_command_is_listed():
