@@ -31,9 +31,6 @@ os.environ["PYTHONPATH"] = os.pathsep.join(
 )
 AS_THE_SERVER = warm_start.fingerprint()
 
-LONGEST = ("test_tutorials.py", "test_ray_engine.py", "simulation/test_rounds.py", "nodes/test_reconfiguration.py")
-"""Files with a test that takes very long. Begun late, it would leave the other processes idle at the end."""
-
 built_once = cache(get_command)
 """Typer builds all commands anew for each call, which takes longer than most of them."""
 
@@ -41,7 +38,7 @@ built_once = cache(get_command)
 for module in lazy_commands.MODULES.values():
     import_module(module)
 
-pytest_plugins = ["tests.quick"]
+pytest_plugins = ["tests.durations", "tests.tiers"]
 
 settings.register_profile("explore", settings.get_profile("ci"), derandomize=False)
 
@@ -72,10 +69,6 @@ def pytest_collectstart():
 def pytest_make_parametrize_id(val, argname):
     """A long text may hold a random key, and all test processes must collect the same names."""
     return argname if isinstance(val, str | bytes) and len(val) > 100 else None
-
-
-def pytest_collection_modifyitems(items):
-    items.sort(key=lambda item: not item.path.as_posix().endswith(LONGEST))
 
 
 def pytest_collection_finish():

@@ -46,7 +46,9 @@ def form(text):
     return re.sub(r"\s+|[━─]+", "", _NUMBER.sub("#", text))
 
 
-def follow(steps, folder):
+def follow(page, folder):
+    steps = commands(ROOT / page)
+    assert sum(len(shown) for _, shown in steps) >= 2
     (folder / "examples").symlink_to(ROOT / "examples")
     environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "COLUMNS": "200"}
     ports = dict(zip(("7001", "7002"), map(str, free_ports(2)), strict=True))
@@ -73,8 +75,10 @@ def follow(steps, folder):
             process.kill()
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/tutorials/first-network.md", "docs/how-to/own-model.md"])
+def test_readme_runs_as_written(tmp_path, warm):
+    follow("README.md", tmp_path)
+
+
+@pytest.mark.parametrize("page", ["docs/tutorials/first-network.md", "docs/how-to/own-model.md"])
 def test_page_runs_as_written(page, tmp_path, warm):
-    steps = commands(ROOT / page)
-    assert sum(len(shown) for _, shown in steps) >= 2
-    follow(steps, tmp_path)
+    follow(page, tmp_path)
