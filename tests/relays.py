@@ -11,6 +11,13 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.network.relay.server import Relay, new_token
+from tests.loopback import PATIENCE_S
+
+
+def linger_for_ever(monkeypatch):
+    """Let no timer end a half-closed stream while a test waits, so that only an orderly end can."""
+    for side in ("client", "server"):
+        monkeypatch.setattr(f"p2pnode.network.relay.{side}._LINGER_S", 10 * PATIENCE_S)
 
 
 class MeddlingRelay(Relay):

@@ -8,8 +8,8 @@ from contextlib import suppress
 
 import uvloop
 
-from benchmarks.flood_client import FLOODS, Attacker
-from benchmarks.memory import forget_peak, peak
+from benchmarks.support.flood_client import FLOODS, Attacker
+from benchmarks.support.memory import forget_peak, peak
 from p2pnode.node.runtime.build import build_node
 from tests.loopback import LogBook, found_network, until
 

@@ -124,7 +124,7 @@ def test_testnet_reports_loops_that_end_early(call, tmp_path, warm):
     assert "the loop has ended with 1 rounds to go" in summary["script_notes"][0]
 
 
-def test_testnet_runs_a_script_with_a_byzantine_member(call, tmp_path):
+def test_testnet_runs_a_script_with_a_byzantine_member(call, tmp_path, warm):
     """Two members tolerate nobody, so the attack shows in the loss that the script reports after its block."""
     options = ("--nodes", 2, "--f", 0, "--rule", "mean", "--attack", "random", "--alpha", 1, "--json")
     code, out, err = call("testnet", "--out", tmp_path, *options, "--", sys.executable, "-c", COUNTS)

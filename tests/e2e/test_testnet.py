@@ -20,8 +20,8 @@ from tests.running_nodes import run_homes
 
 PATIENCE_S = 240.0  # only for failing tests
 
-STOP_S = 15.0
-"""Limit for a node to end after SIGTERM. An idle machine needs 5 s."""
+STOP_S = 45.0
+"""Limit for a node to end after SIGTERM. An idle machine needs 5 s, and the grace period is 60 s."""
 
 CHOSEN = ["nodes", "byzantine", "f", "recipe", "collusion", "exchanges", "task", "attack", "engine"]
 CHOSEN += ["relay", "seed", "steps"]

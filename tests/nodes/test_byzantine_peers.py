@@ -8,7 +8,7 @@ import numpy as np
 import torch
 import uvloop
 
-from benchmarks.flood_client import FloodConnection
+from benchmarks.support.flood_client import FloodConnection
 from p2pnode.config.identity.keys import NodeKey, SignatureVerifier
 from p2pnode.network import channels as lane_module
 from p2pnode.network.channels import VectorChannel

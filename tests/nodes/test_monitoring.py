@@ -84,7 +84,7 @@ def test_connected_silent_member_fires_its_alerts_and_no_other_member_does(tmp_p
 def test_status_names_the_part_that_a_member_withholds(tmp_path, recipe, attack, part):
     async def work():
         async with running(tmp_path, recipe, attack, patience=4.0) as (node, *_):
-            await until(lambda: parts(node) == {"node4": part} and settled(node.status()), part, 30)
+            await until(lambda: parts(node) == {"node4": part} and settled(node.status()), part)
             return node.status()
 
     def settled(status):
@@ -99,7 +99,7 @@ def test_status_names_the_part_that_a_member_withholds(tmp_path, recipe, attack,
 def test_status_names_the_leader_that_stalls(tmp_path):
     async def work():
         async with running(tmp_path, "consensus", "stall", patience=4.0) as (node, *_):
-            await until(lambda: parts(node) == {"node4": "decision"} and node.status()["phase_seconds"] > 0.5, "", 30)
+            await until(lambda: parts(node) == {"node4": "decision"} and node.status()["phase_seconds"] > 0.5)
             return node.status()
 
     assert uvloop.run(work())["late"] == [], "its update has arrived"
@@ -108,7 +108,7 @@ def test_status_names_the_leader_that_stalls(tmp_path):
 def test_without_a_quorum_only_the_absent_members_are_missing(tmp_path):
     async def work():
         async with running(tmp_path, "consensus", started=3) as (node, *_):
-            await until(lambda: parts(node) == {"node3": "state", "node4": "state"}, "the vouches", 30)
+            await until(lambda: parts(node) == {"node3": "state", "node4": "state"}, "the vouches")
             return node.status(), node._status.not_ready_reason()
 
     found, reason = uvloop.run(work())

@@ -4,10 +4,12 @@ import asyncio
 import json
 import threading
 import time
+from functools import partial
 
 import numpy as np
 import pytest
 import uvloop
+from aiohttp import web
 from safetensors.numpy import load_file
 
 from p2pnode.arrays.vectors import digest_of
@@ -260,7 +262,8 @@ def test_saved_model_is_not_written_again_at_the_end(tmp_path, monkeypatch):
     assert written == [0]
 
 
-def test_incomplete_http_request_does_not_delay_a_stop(tmp_path):
+def test_incomplete_http_request_does_not_delay_a_stop(tmp_path, monkeypatch):
+    monkeypatch.setattr(web, "AppRunner", partial(web.AppRunner, lingering_time=10 * RUN_S))  # the wait for a body
     _, (home, _) = found_network(tmp_path, 2, steps=40)
 
     async def work():
@@ -272,7 +275,7 @@ def test_incomplete_http_request_does_not_delay_a_stop(tmp_path):
         writer.write(b"GET /status HTTP/1.1\r\nHost: localhost\r\nContent-Length: 10\r\n\r\n")
         assert b" 200 " in await reader.readuntil(b"\r\n\r\n")
         driver.stop()
-        assert await asyncio.wait_for(run, 5) is None
+        assert await asyncio.wait_for(run, RUN_S / 2) is None
         writer.close()
 
     uvloop.run(work())

@@ -18,7 +18,7 @@ import numpy as np
 import pytest
 import uvloop
 
-from benchmarks.flood_client import FloodConnection
+from benchmarks.support.flood_client import FloodConnection
 from p2pnode.arrays.vectors import digest_of
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.identity.keys import NodeKey
@@ -121,6 +121,10 @@ class Member:
 
     def decision_after(self, network):
         return self.decisions.get(network)
+
+    def end_handshakes_after(self, seconds):
+        """Shorten the listener's wait from now on. A test does so after the handshakes that must not fail."""
+        self.mesh._listener._config = self.config.model_copy(update={"handshake_s": seconds})
 
     @property
     def address(self):
@@ -424,9 +428,10 @@ async def send_plain(address, data):
 @pytest.mark.parametrize("stranger", [no_certificate, own_certificate, member_of_another_network, plain_http, silence])
 @on_both_loops
 async def test_non_members_receive_nothing_and_are_logged_once_while_members_are_served(tmp_path, stranger):
-    a, b, c = members_of(tmp_path / "net", 3, handshake_s=0.5)
+    a, b, c = members_of(tmp_path / "net", 3)
     async with running(a, c):
         await until(lambda: c.mesh.connected, "the first link")
+        c.end_handshakes_after(0.5)
         for received in await asyncio.gather(*(stranger(c.address, tmp_path) for _ in range(20))):
             assert len(received) <= 7, "at most a TLS alert"
             assert b"HTTP" not in received
@@ -573,7 +578,7 @@ async def test_listener_survives_a_lack_of_file_descriptors(tmp_path):
 @on_both_loops
 async def test_replayed_handshake_opens_nothing(tmp_path):
     """Both sides draw fresh randomness for each handshake, and no session is resumed."""
-    a, b = members_of(tmp_path, 2, handshake_s=0.5)
+    a, b = members_of(tmp_path, 2)
     recorded = bytearray()
 
     async def record(reader, writer):
@@ -826,10 +831,11 @@ async def test_vector_changed_on_a_path_without_tls_closes_the_link_and_blames_n
 @pytest.mark.parametrize("sent", [b"0" * 32, b"\xff" * 32, b"GET /v1/link/bulk HTTP/1.1\r\nHost: x\r\n\r\n", b""])
 @on_both_loops
 async def test_connection_without_tls_and_without_the_secret_of_a_link_opens_nothing(tmp_path, sent):
-    a, b = members_of(tmp_path, 2, vectors="plain", handshake_s=0.5)
+    a, b = members_of(tmp_path, 2, vectors="plain")
     async with running(b):
         half_open = FloodConnection(a.home, a.genesis, victim=1)
         assert await half_open.open("control")
+        b.end_handshakes_after(0.5)
         assert await send_plain(b.address, sent) == b""
         assert b.links == []
         assert b.mesh._listener._half_open
@@ -875,21 +881,21 @@ def open_sockets():
 
 
 @on_both_loops
-async def test_stop_leaves_no_task_and_no_socket(tmp_path):
-    members = members_of(tmp_path, 4)
+async def test_stop_leaves_no_task_and_no_socket(tmp_path, monkeypatch):
+    """No timer ends anything while the test waits, so only the stop can."""
+    monkeypatch.setattr(link_module, "LINGER_S", 10 * PATIENCE_S)
+    members = members_of(tmp_path, 4, handshake_s=10 * PATIENCE_S)
     absent = members.pop()
     before = open_sockets()
     async with running(*members):
         await until(lambda: all(len(member.mesh.connected) == 2 for member in members), "links")
-        began = time.monotonic()
         _, in_handshake = await asyncio.open_connection(*members[0].address)
         await members[0].dial(members[2])
         members[0].mesh.stream(None, Slot(0), digest_of(vector(0)), vector(0))  # interrupted by the stop
         assert absent.me not in members[0].mesh.connected
-    assert time.monotonic() - began < 5
     in_handshake.close()
-    await until(lambda: asyncio.all_tasks() == {asyncio.current_task()}, "no task but this one", 5)
-    await until(lambda: open_sockets() == before, "no socket of the meshes", 5)
+    await until(lambda: asyncio.all_tasks() == {asyncio.current_task()}, "no task but this one")
+    await until(lambda: open_sockets() == before, "no socket of the meshes")
     for member in members:
         with socket.create_server(member.address):
             pass

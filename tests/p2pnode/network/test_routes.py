@@ -18,7 +18,7 @@ from p2pnode.testbed.testnet.testnet import free_ports
 from tests.loopback import found_network, until
 from tests.p2pnode.network.test_mesh import Member, linked, on_both_loops, running, vector
 from tests.raising import raises
-from tests.relays import MeddlingRelay, behind, certificate_file, relaying
+from tests.relays import MeddlingRelay, behind, certificate_file, linger_for_ever, relaying
 
 
 @pytest.fixture(autouse=True)
@@ -38,7 +38,8 @@ def send(sender, receiver, seed):
 
 
 @on_both_loops
-async def test_members_without_addresses_exchange_messages_vectors_and_requests(tmp_path):
+async def test_members_without_addresses_exchange_messages_vectors_and_requests(tmp_path, monkeypatch):
+    linger_for_ever(monkeypatch)
     async with relaying() as relay:
         a, b, c = members = members_behind(tmp_path, 3, relay)
         async with running(a, b):
@@ -56,7 +57,7 @@ async def test_members_without_addresses_exchange_messages_vectors_and_requests(
             assert (there.member, there.way.relay, absent.failures[0].cause) == (1, relay.url, Cause.ABSENT)
             assert "the peer is not there" in a.mesh.obstacle(c.me)
         assert not any(relay.url.token in str(member.log.events) for member in members)
-        await until(lambda: not len(relay._admitted), "the end of all connections", 8)
+        await until(lambda: not len(relay._admitted), "the end of all connections")
 
 
 @on_both_loops

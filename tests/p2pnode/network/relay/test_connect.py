@@ -21,7 +21,7 @@ from p2pnode.testbed.testnet.testnet import free_ports
 from tests.loopback import until
 from tests.nat import ConnectProxy, copy
 from tests.p2pnode.network.test_mesh import on_both_loops
-from tests.relays import certificate_file, relaying
+from tests.relays import certificate_file, linger_for_ever, relaying
 
 CALLER, CALLEE = NodeKey.of_seed(bytes(32)), NodeKey.of_seed(b"\1" * 32)
 LOOPBACK = ip_address("127.0.0.1")
@@ -125,10 +125,11 @@ def named(url):
 async def test_bytes_arrive_whole_and_the_stream_ends_at_both_sides(tmp_path, monkeypatch, secure):
     pem = certificate_file(tmp_path / "relay.pem", LOOPBACK)
     monkeypatch.setenv("SSL_CERT_FILE", str(pem))
+    linger_for_ever(monkeypatch)
     data = random.Random(0).randbytes(3_000_000)
     async with relaying(tls=relay_context(pem, pem) if secure else None) as relay, echoing(relay.url):
         assert await echoed(route(relay.url), data) == data
-        await until(lambda: len(relay._admitted) == 1, "the end of the stream", 8)
+        await until(lambda: len(relay._admitted) == 1, "the end of the stream")
         assert (relay.streams, relay.bytes_forwarded) == (0, 2 * len(data))
 
 

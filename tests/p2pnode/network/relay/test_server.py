@@ -103,10 +103,11 @@ async def test_relay_reads_no_faster_than_the_receiver():
         await until(lambda: relay._listeners)
         _, writer = await open_stream(route(relay.url))
         writer.write(bytes(100 * 2**20))
+        await until(lambda: relay.bytes_forwarded)
         forwarded = -1
         while forwarded != (forwarded := relay.bytes_forwarded):
             await asyncio.sleep(0.2)
-        assert 0 < forwarded < 50 * 2**20  # the system's buffers take most of it
+        assert forwarded < 50 * 2**20  # the system's buffers take most of it
         writer.transport.abort()
         streams[0].close()
         listening.cancel()

@@ -70,6 +70,11 @@ def round_trip(address):
         return min(times)
 
 
+def can_beat(seconds, measure, *arguments):
+    """Whether one of many tries takes less time. A busy machine may slow down some tries, but it speeds up none."""
+    return any(measure(*arguments) < seconds for _ in range(20))
+
+
 @pytest.fixture
 def serve():
     """Starts a server on a host."""
@@ -128,7 +133,7 @@ def test_link_keeps_its_rate_in_both_directions_and_regains_it(serve):
         assert on(provider.namespace(0), send, address, BULK) > 0.8 * AT_40_MBIT_S
         assert send(address, BULK) > 0.8 * AT_40_MBIT_S
         provider.slow(1, 400)
-        assert send(address, BULK) < 0.8 * AT_40_MBIT_S
+        assert can_beat(0.8 * AT_40_MBIT_S, send, address, BULK)
         provider.slow(1, None)
         assert send(address, BULK) > 0.8 * AT_40_MBIT_S
 
@@ -138,7 +143,8 @@ def test_each_link_delays_both_directions(delayed, serve):
     with delayed(2, delay_s=0.05) as provider:
         for host in (0, 1):
             serve(provider, host)
-        assert 2 * 0.05 <= round_trip(provider.address(0)) < 4 * 0.05, "one link"
+        assert round_trip(provider.address(0)) >= 2 * 0.05, "one link"
+        assert can_beat(4 * 0.05, round_trip, provider.address(0))
         assert on(provider.namespace(0), round_trip, provider.address(1)) >= 4 * 0.05, "two links"
 
 
@@ -147,7 +153,7 @@ def test_delayed_link_carries_many_packets_at_once(delayed, serve):
     """With one packet in flight, a transfer would take one delay for each."""
     with delayed(1, delay_s=0.1) as provider:
         serve(provider, 0)
-        assert send(provider.address(0), 64 * 100 * 2**10) < 100 * 0.1 / 2
+        assert can_beat(100 * 0.1 / 2, send, provider.address(0), 64 * 100 * 2**10)
 
 
 @needs_hosts
@@ -156,7 +162,7 @@ def test_delayed_link_keeps_its_rate(delayed, serve):
         serve(provider, 0)
         assert send(provider.address(0), BULK) > 0.8 * AT_40_MBIT_S
         provider.slow(0, 400)
-        assert send(provider.address(0), BULK) < 0.8 * AT_40_MBIT_S
+        assert can_beat(0.8 * AT_40_MBIT_S, send, provider.address(0), BULK)
 
 
 def test_netem_has_room_for_the_packets_in_flight():

@@ -21,7 +21,7 @@ from p2pnode.node.membership.founding.guest import Guest, NoAnswer
 from p2pnode.node.membership.founding.messages import Reply
 from p2pnode.node.membership.founding.roll import Memory, Roll
 from p2pnode.node.membership.founding.terms import START_BYTES_MAX, Terms, file_digest
-from tests.loopback import found_network
+from tests.loopback import PATIENCE_S, found_network
 from tests.raising import raises
 
 MODEL = {"parameters": 1, "layout": "a" * 64, "start": "b" * 64}
@@ -108,6 +108,7 @@ def test_initial_weights_arrive_whole_and_must_be_the_offered_ones(founder, tmp_
 
 def test_idle_and_garbled_connections_are_dropped_and_keep_no_site_out(founder, monkeypatch):
     monkeypatch.setattr(host, "STRANGERS_MAX", 4)
+    monkeypatch.setattr(host, "_REQUEST_S", 10 * PATIENCE_S)  # so only newer connections can end the idle ones
 
     async def ask(guest):
         idle = [await asyncio.open_connection(*split_address(founder.address)) for _ in range(12)]
@@ -115,7 +116,8 @@ def test_idle_and_garbled_connections_are_dropped_and_keep_no_site_out(founder, 
             idle.append(await asyncio.open_connection(*split_address(founder.address), ssl=guest._tls))
             idle[-1][1].write(garbage)
         terms = await guest.offer(0)
-        ends = await asyncio.wait_for(asyncio.gather(*(one.read() for one, _ in idle[:8]), return_exceptions=True), 5)
+        async with asyncio.timeout(PATIENCE_S):
+            ends = await asyncio.gather(*(one.read() for one, _ in idle[:8]), return_exceptions=True)
         for _, writer in idle:
             writer.transport.abort()
         return terms, ends
