@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import TypedDict
 
 import torch
 from safetensors.torch import save
@@ -102,6 +102,22 @@ def sign(
     return signed
 
 
+class SignedDataJson(TypedDict):
+    """What `taggants sign --json` prints."""
+
+    data: str
+    """The path of the signed data."""
+    samples: int
+    signed: int
+    """The number of samples that the signature has changed."""
+    method: str
+    note: str | None
+    """Why the weaker method was used, if it was."""
+    keys: str
+    """The path of the secret keys."""
+    commitment: str
+
+
 def sign_task(
     text: str,
     data_dir: Path | None,
@@ -111,7 +127,7 @@ def sign_task(
     share: float,
     method: Method | None = None,
     progress: Callable[[float], None] = lambda _: None,
-) -> dict[str, Any]:
+) -> SignedDataJson:
     """Sign the training data of a task, and write a safetensors file with `features` and `labels`, and one of the keys.
 
     Args:

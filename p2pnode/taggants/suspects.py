@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TypedDict
 
 from torch import Tensor
 
@@ -17,7 +17,24 @@ from p2pnode.training.datasets.batches import call
 Answer = Callable[[Tensor], Tensor]
 
 
-def audit_models(models: Sequence[str], keys: Path, task: str | None, data_dir: Path | None) -> dict[str, Any]:
+class AuditJson(TypedDict):
+    """The fields of one model's `Audit`, and its `p` as `audit_models` has corrected it."""
+
+    model: str
+    hits: int
+    keys: int
+    p: float
+    corrected: float
+
+
+class AuditsJson(TypedDict):
+    """What `taggants audit --json` prints."""
+
+    commitment: str
+    models: list[AuditJson]
+
+
+def audit_models(models: Sequence[str], keys: Path, task: str | None, data_dir: Path | None) -> AuditsJson:
     """Audit each model; see `load_suspect`. Whoever asks many models finds many hits somewhere, by chance alone. So
     `corrected` is the probability of such a `p` in any of them, by Bonferroni's bound.
 
@@ -25,7 +42,7 @@ def audit_models(models: Sequence[str], keys: Path, task: str | None, data_dir: 
         ConfigError: if the keys or a model are missing, or the keys belong to other data.
     """
     own = Keys.read(keys)
-    rows = []
+    rows: list[AuditJson] = []
     for text in models:
         found = audit(own, load_suspect(text, task, data_dir))
         corrected = min(1.0, len(models) * found.p)

@@ -1,8 +1,7 @@
 """Shows the forecast of `p2pnode plan`."""
 
 import math
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 from rich.console import Group
 from rich.table import Table
@@ -11,6 +10,12 @@ from p2pnode.cli.rendering.cells import (
     least_value,
     mib,
     pairs,
+)
+from p2pnode.outputs.forecast import (
+    ForecastJson,
+    GuaranteesJson,
+    OverlapAdviceJson,
+    ProposedSettingsJson,
 )
 from p2pnode.outputs.insight import LimitJson
 from p2pnode.protocols.committee import revealing_coalition
@@ -37,7 +42,7 @@ def _duration(seconds: float) -> str:
     return f"{seconds:,.1f} s" if seconds >= 1 else f"{1e3 * seconds:.3g} ms"
 
 
-def forecast(plan: dict[str, Any]) -> Group:
+def forecast(plan: ForecastJson) -> Group:
     """What a network tolerates and costs, and what it cannot have."""
     impossible = f" (not with {plan['nodes']} nodes and f = {plan['f']})"
     recipes = {one["recipe"]: one["when"] + ("" if one["possible"] else impossible) for one in plan["recipes"]}
@@ -45,12 +50,12 @@ def forecast(plan: dict[str, Any]) -> Group:
     return Group(_costs(plan), _guarantees(plan["guarantees"]), advice, _limits(plan["limits"]))
 
 
-def _guarantees(found: Mapping[str, Sequence[Mapping[str, str]]]) -> Table:
-    """See `p2pnode.testbed.planning.guarantees.Guarantees`."""
+def _guarantees(found: GuaranteesJson) -> Table:
     about = "only measured: no proof, and runs of some settings only. Try yours with testnet"
     table = Table(show_header=False, title="guarantees", title_justify="left", caption=about, caption_justify="left")
-    for kind, label in (("proven", "proven"), ("assumed", "assumed"), ("measured", "only measured")):
-        for claim in found[kind]:
+    kinds = {"proven": found["proven"], "assumed": found["assumed"], "only measured": found["measured"]}
+    for label, claims in kinds.items():
+        for claim in claims:
             table.add_row(label, claim["name"], claim["meaning"])
     return table
 
@@ -66,9 +71,9 @@ def _limits(found: Sequence[LimitJson]) -> Table:
     return table
 
 
-def _costs(plan: dict[str, Any]) -> Table:
+def _costs(plan: ForecastJson) -> Table:
     """What a network tolerates and costs."""
-    level, ahead = (plan[key] / 2**20 for key in ("memory_bytes", "memory_ahead_bytes"))
+    level, ahead = plan["memory_bytes"] / 2**20, plan["memory_ahead_bytes"] / 2**20
     needs = {name: mib(nbytes) for name, nbytes in plan["footprint"].items()}
     where = "all on this machine" if plan["link"] is None else f"one machine each, {plan['link'] / 1e6:g} Mbit/s"
     step = "round" if plan["recipe"] == "consensus" else "step"
@@ -110,7 +115,8 @@ def _costs(plan: dict[str, Any]) -> Table:
             f"--{name.replace('_', '-')}" + ("" if value is True else f" {value}")
             for name, value in proposal["settings"].items()
         )
-        rows["proposal"] = f"{choices}: as many gradients in {100 * proposal['ratio']:.2g}% of the time, {_cost(plan)}"
+        cost = _cost(proposal, plan.get("overlap"))
+        rows["proposal"] = f"{choices}: as many gradients in {100 * proposal['ratio']:.2g}% of the time, {cost}"
     for name, figure in (plan["privacy"] or {}).items():
         value = "none" if figure["value"] in (None, math.inf) else f"{figure['value']:.3g}"
         rows[_PRIVATE[name]] = f"{value}\n{figure['formula']} ({figure['source']})"
@@ -119,7 +125,7 @@ def _costs(plan: dict[str, Any]) -> Table:
     return pairs(f"{plan['recipe']} on {plan['task']}: {plan['nodes']} nodes, f = {plan['f']}", rows)
 
 
-def _timed_on(plan: dict[str, Any]) -> str:
+def _timed_on(plan: ForecastJson) -> str:
     """Says where the measured steps ran, and how many GPUs the nodes of one machine share."""
     on_gpus = [device for device in plan["devices"] if device != "cpu"]
     if not on_gpus:
@@ -128,21 +134,21 @@ def _timed_on(plan: dict[str, Any]) -> str:
     return f"the GPU {', '.join(on_gpus)}{shared}. The CPU time below includes the waits for it"
 
 
-def _cost(plan: dict[str, Any]) -> str:
-    """Of the proposal, in accuracy."""
-    found = plan.get("overlap")
-    if not found or found["enough"] or plan["proposal"]["settings"].get("local_steps", 0) >= found["local_steps"]:
+def _cost(proposal: ProposedSettingsJson, overlap: OverlapAdviceJson | None) -> str:
+    """Says what the proposal costs in accuracy."""
+    local_steps = int(proposal["settings"].get("local_steps", 0))
+    if not overlap or overlap["enough"] or local_steps >= (overlap["local_steps"] or 0):
         return "about as accurate"
     return "perhaps less accurate: the run is too short for rounds that hide the exchange"
 
 
-def _overlap(plan: dict[str, Any]) -> str | None:
-    """See `p2pnode.testbed.planning.hiding.Hiding`."""
+def _overlap(plan: ForecastJson) -> str | None:
+    """Says what overlap can do for the network, or returns None if there is nothing to say."""
     if (found := plan.get("overlap")) is None:
         advice = "only consensus can train during an exchange; plan it with --recipe consensus"
         return advice if plan["link"] and plan["recipe"] != "consensus" else None
     state = "on" if found["planned"] else "off"
-    if found["local_steps"] is None:
+    if found["local_steps"] is None or found["exchange_seconds"] is None:
         return f"{state}; it saves time only between machines, so plan it with --link"
     needs = f"an exchange takes {_duration(found['exchange_seconds'])}, and {found['local_steps']} local steps hide it"
     if found["enough"]:

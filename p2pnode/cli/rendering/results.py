@@ -1,12 +1,19 @@
 """Shows the short results of `evaluate`, `taggants`, `doctor` and `simulate`."""
 
-from typing import Any
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 from rich.table import Table
 from rich.text import Text
 
 from p2pnode.cli.rendering.cells import backdoor_success, number, pairs
+from p2pnode.findings import FindingJson
 from p2pnode.outputs.export import MeasuredJson
+
+if TYPE_CHECKING:
+    from p2pnode.taggants.signing import SignedDataJson
+    from p2pnode.taggants.suspects import AuditsJson
+    from p2pnode.testbed.simulation.sweep import SweepJson
 
 _VIOLATIONS_MAX = 5
 """Violations shown; `--json` has all."""
@@ -26,7 +33,7 @@ def evaluation(result: MeasuredJson) -> Table:
     return pairs(f"{result['model']}, {result['task']}", rows)
 
 
-def signed_data(result: dict[str, Any]) -> str:
+def signed_data(result: "SignedDataJson") -> str:
     """A signed data set and its keys."""
     return (
         f"data        {result['data']}: {result['signed']:,} of {result['samples']:,} samples signed\n"
@@ -35,7 +42,7 @@ def signed_data(result: dict[str, Any]) -> str:
     )
 
 
-def audits(result: dict[str, Any]) -> Table:
+def audits(result: "AuditsJson") -> Table:
     """The audit of models by taggants."""
     caption = "Below 1e-06 is strong evidence. A high probability does not clear a model."
     table = Table("model", "hits", "probability by chance", caption=caption, caption_justify="left")
@@ -44,7 +51,7 @@ def audits(result: dict[str, Any]) -> Table:
     return table
 
 
-def findings(found: list[dict[str, str]]) -> Table:
+def findings(found: Sequence[FindingJson]) -> Table:
     """What `doctor` found."""
     table = Table(show_header=False, box=None)
     for finding in found:
@@ -54,7 +61,7 @@ def findings(found: list[dict[str, str]]) -> Table:
     return table
 
 
-def simulation(result: dict[str, Any]) -> Table:
+def simulation(result: "SweepJson") -> Table:
     """The result of many simulated runs."""
     rows: dict[str, str | Text] = {
         "runs": f"{result['runs']:,}",
@@ -67,7 +74,7 @@ def simulation(result: dict[str, Any]) -> Table:
         "equivocation proven": f"in {result['convicted']:,} runs",
     }
     if result["accuracy_min"] is not None:
-        least, mean = (number(result[key], ".4f") for key in ("accuracy_min", "accuracy_mean"))
+        least, mean = number(result["accuracy_min"], ".4f"), number(result["accuracy_mean"], ".4f")
         rows["accuracy"] = f"{least} at least, {mean} on average"
     if "backdoor_success" in result:
         rows["backdoor"] = backdoor_success(result["backdoor_success"])
@@ -76,7 +83,7 @@ def simulation(result: dict[str, Any]) -> Table:
     return pairs(title, rows)
 
 
-def violations(result: dict[str, Any]) -> list[str]:
+def violations(result: "SweepJson") -> list[str]:
     """The first runs that broke a guarantee, with the commands that repeat them."""
     lines = [f"seed {one['seed']}: {one['found']}\n  {one['replay']}" for one in result["broken"][:_VIOLATIONS_MAX]]
     more = len(result["broken"]) - _VIOLATIONS_MAX

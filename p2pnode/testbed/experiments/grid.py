@@ -206,7 +206,7 @@ class TrialSettings(_Shared):
         return Trial(**values)
 
     def _check_theorem(
-        self, byzantine: int, f: int, chosen: declaration.Choices, options: Mapping[str, Any], steps: int
+        self, byzantine: int, f: int, chosen: declaration.Choices, options: Mapping[str, object], steps: int
     ) -> None:
         """Refuse settings before other trials run for hours."""
         remedy = "or set beyond_the_bound = true, to see it break"
@@ -295,10 +295,10 @@ class ExperimentFile(Settings):
     name: Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9-]{0,62}$")] = Field(
         description="use lower-case letters, digits and hyphens, at most 63"
     )
-    base: dict[str, Any] = Field({}, description="write a table of settings")
-    grid: dict[str, Any] = Field({}, description="write a table of lists")
-    also: Annotated[tuple[dict[str, Any], ...], Field(strict=False)] = Field((), description="write [[also]] tables")
-    reference: dict[str, Any] | None = Field(None, description="write a table of settings")
+    base: dict[str, object] = Field({}, description="write a table of settings")
+    grid: dict[str, object] = Field({}, description="write a table of lists")
+    also: Annotated[tuple[dict[str, object], ...], Field(strict=False)] = Field((), description="write [[also]] tables")
+    reference: dict[str, object] | None = Field(None, description="write a table of settings")
     plot: Plot = Plot()
 
 
@@ -349,7 +349,7 @@ class Experiment:
         return list({key_of(trial): trial for cell in self.cells for trial in cell.trials.values()}.values())
 
 
-def canonical(trial: Trial) -> dict[str, Any]:
+def canonical(trial: Trial) -> dict[str, object]:
     """The trial's settings for JSON, without the folder of its data."""
     return {name: value for name, value in asdict(trial).items() if value is not None and name != "data_dir"}
 
@@ -360,7 +360,7 @@ def key_of(trial: Trial) -> str:
     return blake2b(text.encode(), digest_size=16).hexdigest()
 
 
-def read(file: Path, overrides: Mapping[str, Any] | None = None) -> Experiment:
+def read(file: Path, overrides: Mapping[str, object] | None = None) -> Experiment:
     """Read an experiment file. `overrides` replace settings of `[base]`, such as the data folder.
 
     Raises:
@@ -520,7 +520,7 @@ def _effective(key: str, trial: Trial) -> object:
     return OMITTED if value is None else value
 
 
-def _flat(table: Mapping[str, Any]) -> Choices:
+def _flat(table: Mapping[str, object]) -> Choices:
     """The table with keys such as `options.gather` in place of the table `options`."""
     flat: Choices = {}
     for key, value in table.items():

@@ -11,7 +11,6 @@ from collections.abc import Iterator
 from dataclasses import asdict
 from pathlib import Path
 from types import TracebackType
-from typing import Any
 
 from pydantic import ConfigDict, Field, ValidationError
 from pydantic_core import from_json
@@ -48,7 +47,7 @@ class Record(Settings):
     """A finished trial: its key and canonical settings, and either an outcome or an error."""
 
     key: str
-    trial: dict[str, Any]
+    trial: dict[str, object]
     outcome: Result | None
     error: str | None
 

@@ -2,6 +2,7 @@
 
 from p2pnode.config.recipe import build_recipe
 from p2pnode.errors import ConfigError
+from p2pnode.outputs.forecast import RecipeAdviceJson
 from p2pnode.protocols.committee import Committee
 
 _WHEN = {
@@ -12,7 +13,7 @@ _WHEN = {
 }
 
 
-def recipes_for(committee: Committee) -> list[dict[str, str | bool]]:
+def recipes_for(committee: Committee) -> list[RecipeAdviceJson]:
     """The main recipes: when to choose each, and whether it is possible with these n and f."""
     return [{"recipe": name, "when": when, "possible": _is_possible(name, committee)} for name, when in _WHEN.items()]
 

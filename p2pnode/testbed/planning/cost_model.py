@@ -15,6 +15,9 @@ from p2pnode.errors import ConfigError
 from p2pnode.masking.scheme import Scheme
 from p2pnode.node.rounds.learning import default_log_bytes
 from p2pnode.node.rounds.masked.member import scheme_of
+from p2pnode.outputs.forecast import (
+    ToleranceJson,
+)
 from p2pnode.protocols.circle import RISK_MAX, most_byzantine
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.rounds.transfers.retention import Retention
@@ -283,15 +286,24 @@ def exchange_seconds(network: Workload, machine: Calibration, link: float) -> fl
     return one.aggregating + max(ON_A_LINK * 8 * tally(network).bytes / link, one.exchange)
 
 
-def tolerated(network: Workload) -> list[dict[str, object]]:
+def tolerated(network: Workload) -> list[ToleranceJson]:
     """The tolerated Byzantine nodes and the theorem of each exchange."""
     circle = network.recipe.circle
     if circle is not None:
         [exchange] = network.recipe.exchanges
-        names = {"what": exchange.what, "rule": exchange.rule, "broadcast": exchange.broadcast, "sub_rounds": 1}
         needs = f"at most {circle.f} of {circle.n} in each circle, with probability {float(1 - RISK_MAX):.2%}"
         tolerates = most_byzantine(network.committee.n, circle.n - 1)
-        return [{**names, "needs": needs, "tolerates": tolerates, "source": "proof in protocols/circle.py"}]
+        return [
+            {
+                "what": exchange.what,
+                "rule": exchange.rule,
+                "broadcast": exchange.broadcast,
+                "sub_rounds": 1,
+                "needs": needs,
+                "tolerates": tolerates,
+                "source": "proof in protocols/circle.py",
+            }
+        ]
     return [
         {
             "what": exchange.what,

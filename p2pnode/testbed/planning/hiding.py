@@ -17,7 +17,7 @@ _WORTHWHILE = 0.95
 
 
 @dataclass(frozen=True, slots=True)
-class Hiding:
+class OverlapAdvice:
     """What overlap can do for the rounds of a network.
 
     Args:
@@ -33,16 +33,16 @@ class Hiding:
     enough: bool = False
 
 
-def hiding(network: Workload, machine: Calibration, link: float | None) -> Hiding | None:
+def hiding(network: Workload, machine: Calibration, link: float | None) -> OverlapAdvice | None:
     """None for a recipe without rounds."""
     recipe = network.recipe
     if recipe.consensus is None:
         return None
     if link is None:
-        return Hiding(recipe.consensus.overlap)
+        return OverlapAdvice(recipe.consensus.overlap)
     seconds = exchange_seconds(network, machine, link)
     local_steps = max(2, math.ceil(ROUND_PER_EXCHANGE * seconds * recipe.local_steps / machine.gradient))
-    return Hiding(recipe.consensus.overlap, seconds, local_steps, recipe.local_steps >= local_steps)
+    return OverlapAdvice(recipe.consensus.overlap, seconds, local_steps, recipe.local_steps >= local_steps)
 
 
 def propose_overlap(network: Workload, training: Training, machine: Calibration, link: float | None) -> Proposal | None:
@@ -69,3 +69,6 @@ def propose_overlap(network: Workload, training: Training, machine: Calibration,
         if training.lr_decay_every:
             settings["lr_decay_every"] = max(1, training.lr_decay_every * recipe.local_steps // local_steps)
     return Proposal(settings, seconds, ratio)
+
+
+Hiding = OverlapAdvice  # its name in earlier releases

@@ -1,7 +1,6 @@
 """What `plan` says of secure aggregation, and one member's work in a masked round, for the calibration."""
 
 from collections.abc import Callable
-from typing import Any
 
 from p2pnode.arrays.vectors import Vector
 from p2pnode.config.identity.keys import NodeKey
@@ -10,13 +9,16 @@ from p2pnode.masking.opening import Opening, piece
 from p2pnode.masking.payload import Payload
 from p2pnode.masking.scheme import Scheme
 from p2pnode.node.rounds.masked.member import MaskingMember
+from p2pnode.outputs.forecast import (
+    MasksJson,
+)
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import NETWORK_BYTES, PeerId
 
 _COIN = bytes(32)
 
 
-def described(scheme: Scheme) -> dict[str, Any]:
+def described(scheme: Scheme) -> MasksJson:
     """The entry `secure_aggregation` of a plan."""
     return {
         "collusion": scheme.t,

@@ -15,7 +15,12 @@ from p2pnode.config.settings.table import choose, require_compatible
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.loop.probing.description import Description
+from p2pnode.outputs.forecast import (
+    ClosingRoundJson,
+    ForecastJson,
+)
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
+from p2pnode.system.json_text import finite
 from p2pnode.testbed.planning.advice import recipes_for
 from p2pnode.testbed.planning.calibration import calibrate
 from p2pnode.testbed.planning.cost_model import (
@@ -46,7 +51,7 @@ def plan(
     own: str | Description | None = None,
     start_bytes: int = 0,
     devices: Sequence[str] = (),
-) -> dict[str, Any]:
+) -> ForecastJson:
     """Forecast a network's tolerance, traffic, memory and speed.
 
     Args:
@@ -92,7 +97,7 @@ def plan(
     private = None
     if training.privacy is not None:
         figures = privacy_plan(training, recipe, recipe.exchanging(committee), subject.parameters, subject.samples)
-        private = {name: asdict(figure) for name, figure in figures.items()}
+        private = {name: finite(asdict(figure)) for name, figure in figures.items()}
     evaluations = EVALUATIONS if link is None else training.steps // NodeConfig.model_fields["evaluate_every"].default
     length = recipe.vector_length(subject.parameters)
     network = Workload(committee, recipe, length, training.steps, evaluations)
@@ -130,7 +135,7 @@ def plan(
         "task": training.task,
         "parameters": subject.parameters,
         "exchanges": tolerated(network),
-        "guarantees": asdict(guarantees(recipe, committee, training)),
+        "guarantees": finite(asdict(guarantees(recipe, committee, training))),
         "bytes": counts.bytes,
         "words": counts.messages,
         "memory_bytes": level,
@@ -143,20 +148,20 @@ def plan(
         "computing_share": min(1.0, machine.gradient / seconds),
         "seconds_undefended": without,
         "slowdown": seconds / without,
-        "proposal": None if proposal is None else asdict(proposal),
-        "overlap": hidden and asdict(hidden),
+        "proposal": None if proposal is None else finite(asdict(proposal)),
+        "overlap": None if hidden is None else finite(asdict(hidden)),
         "recipes": recipes_for(committee),
         "cores": machine.cores,
         "devices": list(subject.devices),
         "gpus": machine.gpus,
         "share": asdict(share(network, machine)),
         "privacy": private,
-        "secure_aggregation": network.scheme and described(network.scheme),
-        "limits": [asdict(limit) for limit in limits(network.exchanging.n, network.exchanging.f)],
+        "secure_aggregation": None if network.scheme is None else described(network.scheme),
+        "limits": [finite(asdict(limit)) for limit in limits(network.exchanging.n, network.exchanging.f)],
     }
 
 
-def _closing_round(nodes: int, parameters: int, link: float | None) -> dict[str, float | None]:
+def _closing_round(nodes: int, parameters: int, link: float | None) -> ClosingRoundJson:
     """Each node sends its whole model to all others as float32, whatever the recipe's wire, slices and circles."""
     nbytes = 4 * parameters * (nodes - 1)
     return {"bytes": nbytes, "seconds": None if link is None else 8 * nbytes / link}

@@ -13,7 +13,7 @@ from hashlib import blake2b
 from pathlib import Path
 from random import Random
 from statistics import fmean
-from typing import Any
+from typing import Any, NotRequired, TypedDict
 
 import torch
 
@@ -629,16 +629,49 @@ def _run_chunk(sweep: Sweep, seeds: range) -> SweepTotals:
     return total
 
 
-def summary(sweep: Sweep, tally: SweepTotals, began: float) -> dict[str, object]:
+class BrokenRunJson(TypedDict):
+    """A run that broke a guarantee: its seed, the violation that was found, and the command that repeats it."""
+
+    seed: int
+    found: str
+    replay: str
+
+
+class SweepJson(TypedDict):
+    """What `simulate --json` prints. The counts are those of `SweepTotals`."""
+
+    recipe: str
+    nodes: int
+    byzantine: int
+    f: int
+    runs: int
+    violations: int
+    excused: NotRequired[int]
+    deliveries: int
+    messages: int
+    bytes: int
+    quiet_messages: int
+    quiet_bytes: int
+    virtual_seconds: float
+    wall_seconds: float
+    convicted: int
+    accuracy_min: float | None
+    accuracy_mean: float | None
+    backdoor_success: NotRequired[float]
+    trace_digest: str
+    broken: list[BrokenRunJson]
+
+
+def summary(sweep: Sweep, tally: SweepTotals, began: float) -> SweepJson:
     """The result as `--json` prints it. `began` is `time.monotonic()` at the start."""
-    return {
+    result: SweepJson = {
         "recipe": sweep.recipe,
         "nodes": sweep.nodes,
         "byzantine": sweep.byzantine,
         "f": sweep.f,
         "runs": tally.runs,
         "violations": len(tally.broken),
-        **({"excused": tally.excused} if tally.excused else {}),
+        "excused": tally.excused,
         "deliveries": tally.deliveries,
         "messages": tally.messages,
         "bytes": tally.sent_bytes,
@@ -649,10 +682,15 @@ def summary(sweep: Sweep, tally: SweepTotals, began: float) -> dict[str, object]
         "convicted": tally.convicted,
         "accuracy_min": tally.accuracy_min,
         "accuracy_mean": tally.accuracy_mean,
-        **({"backdoor_success": max(tally.backdoor_rates)} if tally.backdoor_rates else {}),
+        "backdoor_success": max(tally.backdoor_rates, default=0.0),
         "trace_digest": tally.trace_digest,
         "broken": [{"seed": one.seed, "found": one.found, "replay": one.command} for one in tally.broken],
     }
+    if not tally.excused:
+        del result["excused"]
+    if not tally.backdoor_rates:
+        del result["backdoor_success"]
+    return result
 
 
 Tally = SweepTotals  # its name in earlier releases
