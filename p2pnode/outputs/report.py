@@ -4,13 +4,12 @@ from collections.abc import Sequence
 from typing import Literal, NotRequired, TypedDict, final
 
 from p2pnode.outputs.comparison import CalibrationJson
-from p2pnode.outputs.history import HistoryJson
-from p2pnode.outputs.result import PrivacyJson, SamplesJson
-from p2pnode.outputs.scores import ScoresJson
-
 from p2pnode.outputs.export import ContributionsJson
+from p2pnode.outputs.history import HistoryJson
 from p2pnode.outputs.joining import JoiningJson
 from p2pnode.outputs.left_out import LeftOutJson
+from p2pnode.outputs.result import PrivacyJson, SamplesJson
+from p2pnode.outputs.scores import ScoresJson
 from p2pnode.outputs.study import StudyTableJson
 from p2pnode.outputs.summary import SummaryJson
 

@@ -13,9 +13,16 @@ from typing import ClassVar, Self
 
 from p2pnode.errors import ConfigError
 from p2pnode.node.membership.network_creation import MemberSpec
-from p2pnode.testbed.testnet.fork_server import StartOrder
 from p2pnode.testbed.testnet.perturbations import Kind
-from p2pnode.testbed.testnet.provider import NodeView, Provider, TestnetFailed, free_ports, is_abandoned, run_tool
+from p2pnode.testbed.testnet.provider import (
+    NodeView,
+    Provider,
+    StartOrder,
+    TestnetFailed,
+    free_ports,
+    is_abandoned,
+    run_tool,
+)
 
 TOOLS = ("docker", "podman")
 

@@ -31,6 +31,7 @@ from p2pnode.system.user_text import prepare_streams
 from p2pnode.testbed.testnet.features import FEATURES
 
 if TYPE_CHECKING:
+    from p2pnode.testbed.testnet.provider import StartOrder
     from p2pnode.training.tasks.task import Task
 
 STOP_S = 120.0
@@ -60,28 +61,6 @@ class LoadOrder(TypedDict):
     """Orders the server to load torch and a task. The server answers with a `LoadReport`."""
 
     load: TaskToLoad
-
-
-@final
-class StartOrder(TypedDict):
-    """Orders the server to start a node. The server sends a `NodeReport` at the node's start, and one at its end."""
-
-    name: str
-    home: str
-    attacks: NotRequired[list[str]]
-    """The node's attacks. An order without a `command` must have this key and `liars`."""
-    liars: NotRequired[list[str]]
-    """The names of all Byzantine nodes."""
-    tensorboard: NotRequired[str | None]
-    """The folder of the node's TensorBoard files."""
-    namespace: NotRequired[str]
-    """The network namespace in which the node runs."""
-    command: NotRequired[list[str]]
-    """The command that runs in place of a plain node: a script, or a container."""
-    variables: NotRequired[dict[str, str]]
-    """Further environment variables of a script."""
-    stop: NotRequired[list[list[str]]]
-    """The commands that stop the node. Without them, the node gets SIGTERM."""
 
 
 class TaskRefusal(TypedDict):
@@ -136,7 +115,7 @@ def main() -> None:
     _stop(nodes)
 
 
-def _handle_command(order: LoadOrder | StartOrder, nodes: dict[int, StartOrder]) -> None:
+def _handle_command(order: "LoadOrder | StartOrder", nodes: dict[int, "StartOrder"]) -> None:
     if "load" in order:
         if _SHARES_MEMORY:
             _load(order["load"])
@@ -255,7 +234,7 @@ def _in_a_fork(work: Callable[[], LoadReport]) -> LoadReport:
     return found
 
 
-def _become_node(order: StartOrder) -> NoReturn:
+def _become_node(order: "StartOrder") -> NoReturn:
     code = 1
     try:
         _become_child()
@@ -277,7 +256,7 @@ def _become_node(order: StartOrder) -> NoReturn:
         os._exit(code)
 
 
-def _prepare_script(order: StartOrder) -> None:
+def _prepare_script(order: "StartOrder") -> None:
     os.environ.update(order["variables"])
     os.setpgid(0, 0)  # see `_signal`
     if order.get("namespace") is not None:
@@ -294,7 +273,7 @@ def _signal(pid: int, number: int) -> None:
         os.kill(pid, number)
 
 
-def _run_node(order: StartOrder) -> int:
+def _run_node(order: "StartOrder") -> int:
     from p2pnode.config.site.home import Home
     from p2pnode.node.runtime.process import run_node
     from p2pnode.testbed.attacks.byzantine_node import byzantine
@@ -327,7 +306,7 @@ def _become_child() -> None:
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
-def _report_ended(nodes: dict[int, StartOrder]) -> None:
+def _report_ended(nodes: dict[int, "StartOrder"]) -> None:
     while nodes:
         pid, status = os.waitpid(-1, os.WNOHANG)
         if pid == 0:
@@ -336,7 +315,7 @@ def _report_ended(nodes: dict[int, StartOrder]) -> None:
         _report(NodeReport(name=nodes.pop(pid)["name"], exit=code if code <= _SIGNALLED else _SIGNALLED - code))
 
 
-def _stop(nodes: dict[int, StartOrder]) -> None:
+def _stop(nodes: dict[int, "StartOrder"]) -> None:
     """Stop every node, paused ones too."""
     deadline = time.monotonic() + STOP_S
     for pid, order in nodes.items():
@@ -353,7 +332,7 @@ def _stop(nodes: dict[int, StartOrder]) -> None:
     _await_ends(nodes, math.inf)
 
 
-def _await_ends(nodes: dict[int, StartOrder], limit_s: float) -> None:
+def _await_ends(nodes: dict[int, "StartOrder"], limit_s: float) -> None:
     deadline = time.monotonic() + limit_s
     while nodes and time.monotonic() < deadline:
         _report_ended(nodes)

@@ -16,9 +16,8 @@ from typing import Self
 from p2pnode.errors import ConfigError
 from p2pnode.node.membership.network_creation import MemberSpec
 from p2pnode.testbed.testnet.delay_relay import FASTEST_BYTES_PER_S, open_tap, start_relay
-from p2pnode.testbed.testnet.fork_server import StartOrder
 from p2pnode.testbed.testnet.processes import ProcessProvider
-from p2pnode.testbed.testnet.provider import PORTS, NodeView, TestnetFailed, is_abandoned, run_tool
+from p2pnode.testbed.testnet.provider import PORTS, NodeView, StartOrder, TestnetFailed, is_abandoned, run_tool
 
 HOSTS_MAX = 250
 

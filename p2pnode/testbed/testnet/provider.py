@@ -14,14 +14,13 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
 from itertools import cycle, islice
-from typing import ClassVar, Self, TypedDict, final
+from typing import ClassVar, NotRequired, Self, TypedDict, final
 
 from p2pnode.config.site.home import Home
 from p2pnode.errors import P2PNodeError
 from p2pnode.node.membership.network_creation import MemberSpec
 from p2pnode.outputs.result import ResultJson, as_result
 from p2pnode.outputs.status import StatusJson, as_status
-from p2pnode.testbed.testnet.fork_server import StartOrder
 from p2pnode.testbed.testnet.perturbations import Kind
 
 PORTS = range(20000, 32000)
@@ -117,6 +116,28 @@ class NodeView:
         if self.result is None or self.script:
             with suppress(FileNotFoundError):
                 self.result = as_result(json.loads(self.home.result.read_text(encoding="utf-8")))
+
+
+@final
+class StartOrder(TypedDict):
+    """Orders the fork server to start a node. It answers with a `NodeReport` at the node's start, and at its end."""
+
+    name: str
+    home: str
+    attacks: NotRequired[list[str]]
+    """The node's attacks. An order without a `command` must have this key and `liars`."""
+    liars: NotRequired[list[str]]
+    """The names of all Byzantine nodes."""
+    tensorboard: NotRequired[str | None]
+    """The folder of the node's TensorBoard files."""
+    namespace: NotRequired[str]
+    """The network namespace in which the node runs."""
+    command: NotRequired[list[str]]
+    """The command that runs in place of a plain node: a script, or a container."""
+    variables: NotRequired[dict[str, str]]
+    """Further environment variables of a script."""
+    stop: NotRequired[list[list[str]]]
+    """The commands that stop the node. Without them, the node gets SIGTERM."""
 
 
 class Provider(ABC):

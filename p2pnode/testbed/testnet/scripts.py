@@ -9,9 +9,8 @@ from p2pnode.errors import ConfigError
 from p2pnode.loop import environment
 from p2pnode.monitoring.log import NOT_AS_SET_UP, events_in, finding_of, read_log
 from p2pnode.testbed.attacks.registry import BACKDOORS, ON_FALSE_LABELS, ON_THE_DATA, parse
-from p2pnode.testbed.testnet.fork_server import StartOrder
 from p2pnode.testbed.testnet.placement import script_variables
-from p2pnode.testbed.testnet.provider import NodeView, free_ports
+from p2pnode.testbed.testnet.provider import NodeView, StartOrder, free_ports
 
 BYZANTINE = "p2pnode.testbed.attacks.byzantine_node:byzantine"
 """The name by which a script's node imports the function that makes it Byzantine, if its member has attacks."""

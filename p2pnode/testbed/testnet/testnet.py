@@ -47,10 +47,10 @@ from p2pnode.outputs.summary import (
 from p2pnode.storage.start_file import StartFile
 from p2pnode.system.json_text import dump_json
 from p2pnode.testbed.attacks.registry import FALSE_ALARMS, PoisonTarget, backdoor_among, parse, poison_attack
-from p2pnode.testbed.testnet.fork_server import LoadOrder, LoadReport, NodeReport, StartOrder
+from p2pnode.testbed.testnet.fork_server import LoadOrder, LoadReport, NodeReport
 from p2pnode.testbed.testnet.placement import CPU, present_gpus
 from p2pnode.testbed.testnet.processes import ProcessProvider
-from p2pnode.testbed.testnet.provider import NodeView, Provider, TestnetFailed, free_ports
+from p2pnode.testbed.testnet.provider import NodeView, Provider, StartOrder, TestnetFailed, free_ports
 from p2pnode.testbed.testnet.relaying import FOLDER, relaying
 from p2pnode.testbed.testnet.scripts import script_notes, script_order
 from p2pnode.testbed.testnet.sets.supervisor import RunResults, SetSupervisor, attacker_in_later_runs, start_wait
