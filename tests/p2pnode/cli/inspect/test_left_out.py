@@ -15,6 +15,7 @@ from p2pnode import cli
 from p2pnode.cli.inspect import left_out, left_out_page, report
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
+from p2pnode.outputs.report import ReportJson
 from p2pnode.sitedata.evaluation.pooling import pooled
 from p2pnode.storage.homes import run_changes
 from p2pnode.storage.homes.run_sets import RunSet, enter_due_run, enter_run
@@ -22,6 +23,7 @@ from p2pnode.storage.homes.runs import Runs
 from tests.browser import chromium, tab
 from tests.clinical_tables import survival
 from tests.continued import homes_in, places, train
+from tests.outputs import mismatches
 from tests.p2pnode.cli.inspect.test_report import EVIL
 from tests.p2pnode.sitedata.evaluation.test_pooling import cases
 from tests.raising import raises
@@ -74,7 +76,9 @@ def edit(home, run, change):
 
 def test_every_site_reports_the_same_figures_of_all_rows(finished, call):
     homes, _ = finished
-    found, *others = (json.loads(call("report", home.path, "--json")[1])["left_out"] for home in homes)
+    printed = [json.loads(call("report", home.path, "--json")[1]) for home in homes]
+    assert mismatches(printed[0], ReportJson) == []
+    found, *others = (one["left_out"] for one in printed)
     assert (others, found["complete"], found["measure"]) == ([found] * 3, True, "AUC")
     validations = [site["validation"] for site in found["sites"]]
     assert [(one["samples"], one["data"]) for one in validations] == [(rows, "all") for rows in ROWS.values()]

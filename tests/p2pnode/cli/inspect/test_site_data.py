@@ -8,6 +8,7 @@ import pytest
 from p2pnode.cli.operate.doctor import examine
 from p2pnode.config.site.home import Home
 from p2pnode.outputs.result import ResultJson
+from p2pnode.outputs.summary import SummaryJson
 from p2pnode.testbed.testnet.provider import free_ports
 from tests.outputs import mismatches
 from tests.running_nodes import run_homes
@@ -46,7 +47,9 @@ def test_testnet_of_tables_withstands_false_statistics(tables, done, tmp_path, w
     shown = done("testnet", *tables, "--target=size", *attack, "--steps=8", "--out=run")
     for words in ("Was it worth joining? AUC", "commonest class", "Calibration", "mass, per unit"):
         assert words in shown
-    worth = json.loads((tmp_path / "run/summary.json").read_text())["joining"]
+    summary = json.loads((tmp_path / "run/summary.json").read_text())
+    assert mismatches(summary, SummaryJson) == []
+    worth = summary["joining"]
     assert min(worth["all"]["joined"], worth["all"]["pooled"]) > 0.85 > worth["sites"][0]["alone_on_all"]
     assert "did not help" in worth["sites"][0]["comparison"]["summary"]
     agreed = json.loads((tmp_path / "run/node0/data.json").read_text())["statistics"]

@@ -12,8 +12,10 @@ from p2pnode.cli.inspect.site_report import site_report
 from p2pnode.monitoring.log import events_in, open_log, read_log
 from p2pnode.monitoring.usage import Usage
 from p2pnode.node.runtime.build import build_node
+from p2pnode.outputs.report import SiteContentJson
 from tests.browser import chromium, tab
 from tests.loopback import found_network
+from tests.outputs import mismatches
 from tests.p2pnode.cli.inspect.test_report import EVIL, data_of
 from tests.p2pnode.node.rounds.scores.test_scoreboard import homes_for, make, play, state, to_the_end
 from tests.running_nodes import run_all
@@ -38,7 +40,9 @@ def homes(tmp_path_factory):
 
 
 def test_every_site_has_the_same_scores_and_certificate(homes):
-    sites = [site_report(home)["site"] for home in homes]
+    contents = [site_report(home) for home in homes]
+    assert mismatches(contents[0], SiteContentJson) == []
+    sites = [content["site"] for content in contents]
     results = [json.loads(home.result.read_text()) for home in homes]
     for site in sites:
         assert site["scores"]["final"]["all"]["loss"] == pytest.approx(sum(one["loss"] for one in results) / 3)

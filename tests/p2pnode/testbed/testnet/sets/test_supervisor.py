@@ -10,11 +10,13 @@ from p2pnode.cli import rendering
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.loop import environment
+from p2pnode.outputs.summary import SummaryJson
 from p2pnode.storage.homes.run_changes import keep_inputs, take_up
 from p2pnode.storage.homes.run_sets import enter_due_run
 from p2pnode.testbed.testnet import testnet
 from p2pnode.testbed.testnet.sets.supervisor import SHORT_WAIT_S, SetSupervisor, attacker_in_later_runs, set_of
 from p2pnode.testbed.testnet.supervision import describe_run
+from tests.outputs import mismatches
 
 NAMES = ["node0", "node1", "node2", "node3"]
 
@@ -131,6 +133,7 @@ def test_set_under_attack_survives_a_kill_and_reports_its_alarms(call, warm, tmp
     code, out, err = call("testnet", "--leave-one-out", "--json", *options)
     assert code == 0, err
     summary = json.loads(out)
+    assert mismatches(summary, SummaryJson) == []
     found = summary["leave_one_out"]
     assert (found["complete"], found["certified"]) == (True, True)
     assert [run["left_out"] for run in found["runs"]] == [None, *NAMES]
