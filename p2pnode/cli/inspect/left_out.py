@@ -111,16 +111,16 @@ def _scores_of(runs: Sequence[Run | None], absent: str) -> _RunScores:
     ]
     for _, final, left_out in stated:
         if final:
-            found.tests = final["sites"] | found.tests
+            found.tests = final.get("sites", {}) | found.tests
         if left_out:
-            found.validation = found.validation or left_out["claim"]
+            found.validation = found.validation or left_out.get("claim")
     for name, final, left_out in stated:
         if left_out and left_out["member"] == name:
             if found.validation is None and left_out["own"] is not None:
                 found.validation = _as_claimed(left_out["own"])
                 found.own.add(name)
-        elif name not in found.tests and final and final["own"] is not None:
-            found.tests[name] = _as_claimed(final["own"])
+        elif name not in found.tests and final and (own := final.get("own")) is not None:
+            found.tests[name] = _as_claimed(own)
             found.own.add(name)
     return found
 

@@ -13,13 +13,14 @@ def status(found: StatusJson) -> Table:
     from p2pnode.monitoring.activity import describe_start_wait, describe_work
 
     used = found.get("used_by_peers")
+    problem = {kind: Text(used["warning"] or "", "yellow")} if used and (kind := used.get("problem")) else {}
     faults = ", ".join(f"{row['peer']} {row['fault']} ({row['count']})" for row in found["faults"])
     rows: dict[str, str | Text] = {
         "step": f"{found['step']} of {found['steps']}",
         "phase": f"{found['phase']} for {found['phase_seconds']:.1f} s, in slot {_slot(found)}",
         "work": describe_work(found) or "none",
         "used by peers": used_by_peers(used, "in {} of their steps, with weight {}"),
-        **({used["problem"]: Text(used["warning"] or "", "yellow")} if used and used["problem"] else {}),
+        **problem,
         "waiting for": _waiting(found["waiting"]),
         **({"start": Text(start_wait, "yellow")} if (start_wait := describe_start_wait(found)) else {}),
         "late": "\n".join(map(_late, found["late"])) or "none",

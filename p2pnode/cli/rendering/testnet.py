@@ -59,8 +59,8 @@ def _usage_warnings(nodes: Sequence[HonestNodeJson]) -> list[str]:
     """One line for each kind of problem."""
     affected: dict[str, list[tuple[str, str | None]]] = {}
     for node in nodes:
-        if (used := node.get("used_by_peers")) and used["problem"]:
-            affected.setdefault(used["problem"], []).append((node["name"], used["warning"]))
+        if (used := node.get("used_by_peers")) and (problem := used.get("problem")):
+            affected.setdefault(problem, []).append((node["name"], used["warning"]))
     return [
         f"{problem:<13} {name}: {warning}" + (f". Likewise {few([other for other, _ in others])}" if others else "")
         for problem, ((name, warning), *others) in affected.items()
