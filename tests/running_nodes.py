@@ -10,9 +10,9 @@ from p2pnode.node.runtime.build import build_node
 from p2pnode.node.runtime.private_run import private_sums
 from p2pnode.protocols.header import FLOAT32, Header, Slot
 from p2pnode.storage.signer import DurableSigner
-from tests.loopback import LogBook
+from tests.loopback import PATIENCE_S, LogBook
 
-RUN_S = 60.0
+RUN_S = PATIENCE_S
 
 
 def make(home, tamper=None):

@@ -275,7 +275,7 @@ def test_incomplete_http_request_does_not_delay_a_stop(tmp_path, monkeypatch):
         writer.write(b"GET /status HTTP/1.1\r\nHost: localhost\r\nContent-Length: 10\r\n\r\n")
         assert b" 200 " in await reader.readuntil(b"\r\n\r\n")
         driver.stop()
-        assert await asyncio.wait_for(run, RUN_S / 2) is None
+        assert await asyncio.wait_for(run, RUN_S / 4) is None
         writer.close()
 
     uvloop.run(work())

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 import numpy as np
 import pytest
@@ -663,12 +663,12 @@ async def test_banned_member_loses_all_connections_and_gets_no_link_until_it_is_
             links, ends, calls = len(judge.links), len(banned.ends), judge.handshakes
             judge.banned.add(banned.me)
             judge.mesh.disconnect_banned(banned.me, LinkError("banned"))
+            judge.mesh._dialer._dial = dial = AsyncMock(wraps=judge.mesh._dialer._dial)  # earlier attempts may go on
             await until(lambda m=banned, n=ends: len(m.ends) > n, "the end of the link")
             await asyncio.wait_for(asyncio.shield(end), PATIENCE_S)
-            dialed = banned.handshakes
             await until(lambda j=judge, n=calls: j.handshakes >= n + 3, "attempts to open it again")
             assert len(judge.links) == links
-            assert banned.handshakes == dialed, "a node does not dial a banned member"
+            assert not dial.called, "a node does not dial a banned member"
             judge.banned.clear()
             await until(lambda j=judge, n=links: len(j.links) > n, "the link again")
             await linked(a, b)
