@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from itertools import takewhile
-from typing import Any
+from typing import TypeVar
 
 from rich.console import Console, ConsoleOptions, Group, RenderableType
 from rich.segment import Segment
@@ -15,6 +15,8 @@ from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.findings import Finding, Refusal
 from p2pnode.system.json_text import dump_json
 from p2pnode.system.user_text import printable
+
+_Result = TypeVar("_Result")
 
 
 class TextConsole(Console):
@@ -54,7 +56,7 @@ def print_findings(findings: Iterable[Finding]) -> None:
         print_status("[yellow]note[/]", one)
 
 
-def print_result(result: Any, show: Callable[[Any], RenderableType], *, as_json: bool) -> None:  # noqa: ANN401
+def print_result(result: _Result, show: Callable[[_Result], RenderableType], *, as_json: bool) -> None:
     """Print a result as JSON, or what `show` makes of it for people."""
     if as_json:
         print(dump_json(result, indent=2))

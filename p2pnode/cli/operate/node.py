@@ -65,9 +65,8 @@ def doctor(
         from p2pnode.cli.operate.doctor import examine
 
         findings = examine(Home(home), patience, passphrase_prompt(passphrase_file))
-    print_result(
-        [compat.with_former_keys(finding.as_json()) for finding in findings], rendering.findings, as_json=as_json
-    )
+    found = [finding.as_json() for finding in findings]
+    print_result([compat.with_former_keys(one) for one in found], lambda _: rendering.findings(found), as_json=as_json)
     if any(finding.verdict == "bad" for finding in findings):
         raise typer.Exit(EXIT_FAILED)
 
