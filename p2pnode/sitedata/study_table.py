@@ -58,14 +58,7 @@ class Categories:
 
 @dataclass(frozen=True)
 class Group:
-    """The figures of one site, or of all sites.
-
-    Args:
-        source: `exact` figures cover all rows with a target, and come from the site's own home. The others cover the
-            training rows: this site has `sent` them, a peer has `claimed` them, or they are `pooled` from these two.
-        left_out: the rows without a target.
-        columns: by name, in the schema's order. The last one is the target.
-    """
+    """The figures of one site, or of all sites. `p2pnode.outputs.study.GroupJson` describes the fields."""
 
     site: str
     source: Literal["exact", "sent", "claimed", "pooled"]

@@ -214,10 +214,10 @@ def run_testnet(
     notes.print_after(summary)
     if script and not as_json:
         print_status("[bold]output[/]", f"of each script in {out}/NODE/output.txt; network.report(…) fills the table")
-    scores.print_verdicts(summary["honest"])
-    for failure in summary["failures"]:
+    scores.print_verdicts(summary.get("honest", ()))
+    for failure in summary.get("failures", ()):
         print_status("[bold red]broken[/]", failure)
-    if summary["failures"]:
+    if summary.get("failures"):
         raise typer.Exit(EXIT_FAILED)
 
 

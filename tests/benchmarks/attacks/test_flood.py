@@ -24,7 +24,7 @@ def test_each_flood_is_compared_with_the_pauses_around_it(banned, expected):
         _pauses=[Period(1.0, steps, 0.5) for steps in (90, 110, 50, 150)],
         _floods=[Period(2.0, steps, 0.6) for steps in (50, 60, 90)],  # 0.5, 0.75 and 0.9 of the pauses' means
         _bytes_sent=12 * 10**6,
-        nodes={VICTIM: SimpleNamespace(status={"banned": banned})},
+        nodes={VICTIM: SimpleNamespace(latest={"banned": banned})},
     )
     row = FloodedTestnet.row(net)
     assert (row.steps_per_second, row.ratio, row.megabytes_per_second, row.banned) == (60, 0.75, 2, expected)
