@@ -298,3 +298,33 @@ def test_member_that_has_decided_says_only_this_also_after_a_restart():
     assert again.start() == [SendChange(memory.decision), Decided(memory.decision)]
     assert again.retransmit(2) == [SendChange(memory.decision, 2)]
     assert again.end == CHANGE.step
+
+
+def test_peers_decision_is_taken_only_with_a_quorum_of_commits():
+    one = member()
+    assert one.handle(1, decision(0, CHANGE, 1, 2)) == [ReportFault(1, Fault.MALFORMED)]
+    assert not one.done
+    assert one.handle(2, decision(0, CHANGE))[-1] == Decided(decision(0, CHANGE))
+
+
+def test_member_prepares_only_the_first_offer_of_a_ballot_and_blames_no_repetition():
+    one = member(3)
+    assert said(one.handle(0, offer(0, CHANGE)), Prepare) == [prepare(3, 0, CHANGE)]
+    assert one.handle(0, offer(0, CHANGE)) == one.handle(0, offer(0, OTHER)) == []
+
+
+def test_repeated_vote_counts_once_and_is_no_fault():
+    one = member(3)
+    one.handle(0, offer(0, CHANGE))
+    assert one.handle(1, prepare(1, 0, CHANGE)) == one.handle(1, prepare(1, 0, CHANGE)) == []
+    assert said(one.handle(2, prepare(2, 0, CHANGE)), Commit)
+
+
+def test_member_whose_signer_refuses_sends_no_approval_no_stop_and_no_vote():
+    signer = Signer(3)
+    signer.sign = lambda claim: None
+    one = member(3, signer=signer)
+    effects = one.approve(ADD) + one.handle(1, stop(1, 20, ADD)) + one.handle(0, offer(0, CHANGE))
+    effects += one.handle(1, commit(1, 0, CHANGE))
+    assert one.votes.lock == prepared(0, CHANGE)
+    assert said(effects) == []

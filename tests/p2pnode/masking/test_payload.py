@@ -76,6 +76,11 @@ def test_answer_holds_only_seeds_that_the_asker_may_know(sent):
     assert sent.unseal(answer, 3, SECRETS[4]) == sent.unseal(answer, 4, SECRETS[4]) == {}
 
 
+def test_answer_of_a_wrong_length_gives_no_seeds(sent):
+    answer = sent.seal(all_seeds(sent), 3, KEYS[3])
+    assert not any(sent.unseal((answer + b"x")[:end], 3, SECRETS[3]) for end in (0, 31, 47, 48, len(answer) + 1))
+
+
 def test_false_seeds_in_an_answer_are_dropped(sent):
     seeds = all_seeds(sent)
     answer = sent.seal({0: seeds[1], 1: bytes(32), 2: seeds[2], 4: b"short"}, 3, KEYS[3])

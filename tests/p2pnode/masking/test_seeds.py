@@ -193,3 +193,8 @@ def test_seeds_do_not_show_in_text():
     seeds = sent.own_seeds(0, SECRETS[0])
     assert (str(seeds), f"{seeds[1]}") == ("{1: <seed>, 2: <seed>}", "<seed>")
     assert "\\x" not in str(vars(Mask(seeds[1], sent.place, 1)))
+
+
+def test_long_read_of_a_stream_gives_the_bytes_of_short_reads():
+    stream = Stream(bytes(32))
+    assert np.array_equal(Stream(bytes(32)).read(150_000), np.concatenate([stream.read(50_000) for _ in range(3)]))

@@ -12,7 +12,16 @@ from p2pnode.arrays.vectors import digest_of
 from p2pnode.errors import DiskError, P2PNodeError
 from p2pnode.protocols.header import Slot
 from p2pnode.storage import round_log
-from p2pnode.storage.round_log import FILE_STEPS, LARGE_BYTES, SHARED_BYTES_MAX, Forgotten, Record, RoundLog
+from p2pnode.storage.round_log import (
+    FILE_STEPS,
+    LARGE_BYTES,
+    SHARED_BYTES_MAX,
+    Forgotten,
+    Head,
+    Record,
+    RoundLog,
+    read_heads,
+)
 from tests.raising import raises
 
 NETWORK = bytes(32)
@@ -84,6 +93,19 @@ def test_record_whose_step_does_not_belong_into_its_file_is_reported_and_not_rec
         log = RoundLog(tmp_path, NETWORK, lambda path, why: reported.append(why))
         assert [one.slot.step for one in log.recover()] == [kept]
     assert reported == [f"a record of step {step} is damaged" for step in (FILE_STEPS + 1, FILE_STEPS)]
+
+
+def test_start_deletes_the_log_of_another_network_and_no_other_file(file):
+    (notes := file.with_name("notes.txt")).touch()
+    assert list(RoundLog(file.parent, b"o" * 32).recover()) == []
+    assert list(file.parent.iterdir()) == [notes]
+
+
+def test_heads_of_the_whole_records_are_read_from_the_latest_on(file):
+    reopened(file.parent, FILE_STEPS)
+    file.write_bytes(file.read_bytes()[:-1])
+    expected = [Head(NETWORK.hex(), 1, Slot(step), record(step).digest) for step in (FILE_STEPS, 1, 0)]
+    assert list(read_heads(file.parent)) == expected
 
 
 def test_release_frees_only_earlier_records_that_are_on_disk(tmp_path):

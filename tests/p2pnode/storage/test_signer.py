@@ -391,6 +391,17 @@ def test_volume_that_loses_writes_without_a_reboot_causes_no_second_signature(pa
     assert not list(path.parent.glob("p2pnode-*"))
 
 
+def test_witness_of_another_user_counts_as_a_power_cut(path, monkeypatch):
+    monkeypatch.setattr(witness, "_MEMORY", path.parent)
+    signer = DurableSigner(KEY, path, NETWORK)
+    signer.reserve_steps(9)
+    signer.sign(claim(3))
+    kill(signer)
+    monkeypatch.setattr("os.geteuid", lambda: path.stat().st_uid + 1)
+    with running(path) as signer:
+        assert signer.min_step == 9
+
+
 def test_crash_without_shared_memory_counts_as_a_power_cut(path, monkeypatch):
     monkeypatch.setattr(witness, "_MEMORY", path.parent / "none")
     signer = DurableSigner(KEY, path, NETWORK)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from p2pnode.errors import DiskError
-from p2pnode.system.files import UNFINISHED, flush, replace_file, write_all
+from p2pnode.system.files import UNFINISHED, flush, make_folder, replace_file, write_all
 
 
 @pytest.fixture
@@ -82,3 +82,10 @@ def test_macos_flushes_the_cache_of_the_drive_and_hides_no_disk_error(monkeypatc
     except OSError:
         calls.append("raised")
     assert calls == expected
+
+
+def test_folder_loses_only_the_files_that_a_crash_left_unfinished(path):
+    path.touch()
+    path.with_name(f"other{UNFINISHED}").touch()
+    make_folder(path.parent)
+    assert list(path.parent.iterdir()) == [path]

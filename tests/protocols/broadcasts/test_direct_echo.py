@@ -57,3 +57,10 @@ def test_availability_missing_vector_is_fetched_from_echoers_first():
 
 def test_votes_of_reliable_broadcast_are_out_of_turn():
     assert at(6).handle(1, ready(ONE)) == [ReportFault(1, Fault.OUT_OF_TURN)]
+
+
+def test_member_that_has_delivered_ignores_further_messages():
+    origin = at(0)
+    origin.start(A)
+    assert receive(origin, range(1, 5), HeaderEcho(ONE)) == [Deliver(ONE.header)]
+    assert origin.handle(5, HeaderEcho(ONE)) == origin.handle(6, ready(ONE)) == []

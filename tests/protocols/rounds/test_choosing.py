@@ -5,11 +5,14 @@ from collections import deque
 import pytest
 
 from p2pnode.protocols.ballots import Votes
+from p2pnode.protocols.effects import ReportFault
+from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import Slot
 from p2pnode.protocols.rounds.choosing import RoundBallots
 from p2pnode.protocols.rounds.effects import Keep, SendRound
+from p2pnode.protocols.rounds.messages import Listing, Missing, listing, round_name
 from p2pnode.protocols.rounds.plan import TRAINING
-from tests.ideal import A, certificate, digest, party, signed
+from tests.ideal import NETWORK, A, certificate, digest, party, sign, signed
 
 N, F, UP = 7, 2, (0, 1, 2, 3, 4)
 
@@ -50,3 +53,34 @@ def test_member_whose_disk_lost_its_lock_signs_nothing_more_in_the_round(lost):
     restarted = ballots(members[0].party, 0, Votes(locked.ballot) if lost else locked)
     assert restarted.abstain_if_votes_are_lost() == lost
     assert (restarted.sign_list() == []) == lost
+
+
+def list_of(sender, origins, step=0):
+    return Listing(origins, sign(sender, listing(round_name(NETWORK, Slot(step, TRAINING)), origins).statement))
+
+
+@pytest.mark.parametrize(
+    "false",
+    [list_of(1, UP[1:]), list_of(1, (0, *UP[:-1])), list_of(1, (*UP[1:], N)), list_of(2, UP), list_of(1, UP, step=1)],
+    ids=["too short", "repeats a member", "names a stranger", "of another member", "of another round"],
+)
+def test_false_list_is_reported_and_its_sender_ignored_for_the_round(false):
+    me = ballots(party(0, N, F), 0)
+    assert me.handle(1, false) == [ReportFault(1, Fault.MALFORMED)]
+    assert me.handle(1, list_of(1, UP)) == me.handle(2, list_of(2, UP)) == []
+    assert list(me.lists) == [2]
+
+
+def test_member_asks_once_for_the_certificates_that_a_list_names():
+    me, longer = ballots(party(0, N, F), 0), list_of(1, (*UP, 6))
+    [request] = me.handle(1, longer)
+    assert (request.message.body, request.to) == (Missing((6,)), (1,))
+    assert me.handle(1, longer) == []
+
+
+def test_peer_gets_each_certificate_once_on_a_link():
+    me = ballots(party(0, N, F), 0)
+    for _ in range(2):
+        assert [one.message.body.origin for one in me.handle(1, Missing((2, 3, 6)))] == [2, 3]
+        assert [one.message.body.origin for one in me.handle(1, Missing((2, 3, 4)))] == [4]
+        me.retransmit(1)

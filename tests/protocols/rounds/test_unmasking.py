@@ -173,3 +173,14 @@ def test_shares_are_repeated_before_the_coin_and_until_the_round_is_forgotten():
 
 def test_shares_are_repeated_after_a_restart():
     assert bodies(member(summed={SLOT: TOSSED}).retransmit(3, SLOT)) == [shares_of(0), Pieces(without(0))]
+
+
+def test_seeds_that_are_sealed_after_their_round_was_forgotten_are_not_sent():
+    kept = Kept({SLOT: {UPDATE: A}})
+    plan, holdings = Plan(0, 9, {TRAINING: 99}, 8, 5.0, collusion=1, piece_bytes=40), Holdings(kept)
+    me = Unmasking(party(0, 5, 1), plan, kept, holdings, {1, 2, 3, 4})
+    me.handle(1, SLOT, WantSeeds(4, UPDATE))
+    for part in (holdings, me):
+        part.forget(SLOT.step + 1)
+    assert me.take(SeedsSealed(1, SLOT, 4, b"sealed")) == []
+    assert not me.slots

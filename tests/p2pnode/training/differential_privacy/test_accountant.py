@@ -100,3 +100,10 @@ def test_run_needs_two_hundredths_of_the_budget():
     require_budget_left(spent / 0.97, DELTA, before)
     with raises("privacy.spent"):
         require_budget_left(spent / 0.99, DELTA, before)
+
+
+def test_run_after_one_that_spent_most_of_the_budget_gets_the_noise_of_the_exact_formula():
+    """Four sums with the noise σ reveal as much as 4·(5/σ)² sums with the noise 5."""
+    noise = noise_multiplier(1.7, DELTA, 1.0, 4, [Spending(1.0, 5.0, 4)])
+    kept, broken = (exact_delta(1.7, 5.0, 4 + 4 * (5 / each) ** 2) for each in (noise, noise / 1.1))
+    assert kept <= DELTA < broken

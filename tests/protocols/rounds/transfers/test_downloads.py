@@ -132,3 +132,28 @@ def test_holder_that_hangs_up_again_and_again_gives_no_hope():
         hopes.append(downloads.updates_are_coming(0.0))
         downloads.interrupted(3)
     assert hopes == [True] * 3 + [False] * 2
+
+
+def asked_peers(downloads, wanted, now=0.0):
+    return [peer for effect in downloads.want(wanted, now) if not isinstance(effect, After) for peer in effect.to]
+
+
+def test_refused_request_is_repeated_only_on_a_new_link():
+    downloads, wanted = Asker().downloads, {A: [Source(1, SLOT, A, MB)]}
+    assert asked_peers(downloads, wanted) == [1]
+    downloads.refused(1, B)
+    assert downloads.requests == wanted[A]
+    downloads.refused(1, A)
+    downloads.interrupted(1, B)
+    assert asked_peers(downloads, wanted) == downloads.requests == []
+    downloads.interrupted(1)
+    assert asked_peers(downloads, wanted) == [1]
+
+
+def test_only_the_requested_bytes_of_the_asked_peer_are_admitted():
+    downloads, source = Asker().downloads, Source(1, SLOT, A, MB)
+    downloads.want({A: [source]}, 0.0)
+    others = Source(2, SLOT, A, MB), Source(1, Slot(1, 1), A, MB), Source(1, SLOT, B, MB), Source(1, SLOT, A, MB + 1)
+    assert not any(map(downloads.admits, others))
+    assert not downloads.incoming
+    assert downloads.admits(source)
