@@ -1,8 +1,11 @@
-"""Asynchronous networks learn. On real links, their accuracy follows the order of arrivals; here a seed fixes it."""
+"""Asynchronous networks learn. On real links, the outcome follows the order of arrivals; here a seed fixes it."""
+
+from itertools import count, islice
 
 import pytest
 
 from p2pnode.testbed.simulation.scenario import training_settings
+from tests.p2pnode.testbed.attacks.test_byzantine_node import observe
 from tests.scenarios import network
 
 
@@ -15,3 +18,12 @@ def test_worst_node_reaches_its_known_accuracy(recipe, nodes, steps, accuracy):
     simulated = network(recipe, nodes=nodes, f=1, steps=steps, train=training)
     simulated.run()
     assert min(simulated.computers.accuracies()) == pytest.approx(accuracy, abs=0.02)
+
+
+def test_hardly_any_vector_of_the_default_attacker_counts_once_it_equivocates(monkeypatch):
+    """It equivocates from step 6 of 16 on. Some seeds draw short bans, which real nodes do not have."""
+    networks = (network("trimmed", ("alie", "equivocate=6"), nodes=7, steps=16, seed=seed) for seed in count())
+    for simulated in islice((one for one in networks if one._ban_s == 60.0), 3):
+        _, aggregated = observe(monkeypatch, simulated)
+        simulated.run()
+        assert 6 <= sum(member == 6 for member, _ in aggregated) <= 6 + 3
