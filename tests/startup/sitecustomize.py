@@ -23,6 +23,19 @@ def imitate_gpus():
         strict_device.install(kind)
 
 
+def hide_handler_of_coverage():
+    """coverage.py saves its data in a handler of SIGTERM, which `attach` and `fit` must not take for the user's own."""
+    import signal
+
+    def getsignal(number, real=signal.getsignal):
+        return signal.SIG_DFL if getattr(real(number), "__module__", "").startswith("coverage.") else real(number)
+
+    signal.getsignal = getsignal
+
+
+if "COVERAGE_PROCESS_START" in os.environ:
+    hide_handler_of_coverage()
+
 gc.set_threshold(50_000)
 atexit.register(gc.freeze)
 
