@@ -1,5 +1,6 @@
 """Parts of the model: layers, odd attributes and buffers, and forward passes that write weights."""
 
+from tests.oracle import empty_layers
 from tests.oracle.parts import Part
 
 WRITES = "each pass writes weights"
@@ -78,6 +79,16 @@ def checkpointed_layer(dice):
     reentrant = dice.choice((True, False))
     call = f"checkpoint(self.second, h, use_reentrant={reentrant})"
     return Part(f"{'reentrant ' * reentrant}checkpointing of a layer", sets={"second": call}, traits=("impure",))
+
+
+def empty_layer(chance):
+    name = empty_layers.draw(chance)
+    adds = {
+        "definitions": "from tests.oracle.empty_layers import LAYERS",
+        "init": f"self.void = LAYERS[{name!r}]()",
+        "hidden": "h = self.void(h)",
+    }
+    return Part(name, adds, traits=("sparse buffer",) if name == empty_layers.SPARSE else ())
 
 
 def sequential(_):

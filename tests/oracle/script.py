@@ -11,6 +11,9 @@ from tests.oracle.parts import Dice, Part
 FEEDING_EVERY = 4
 """One in so many seeds gives a script that feeds back."""
 
+EMPTY_SHARE = 0.4
+"""This share of the scripts draws a layer without elements, after all its other parts."""
+
 COUNTS = ((models, (0, 1, 1, 2)), (training, (0, 1, 1, 2)), (looks, (0, 1, 1, 1, 2)), (weights, (0, 1, 1, 2, 3)))
 """How many parts a script draws from each module."""
 
@@ -45,7 +48,10 @@ def draw(seed):
     while True:
         script = _any_script(seed, chance)
         if script.parts and feeds_back(script) == (seed % FEEDING_EVERY == FEEDING_EVERY - 1):
-            return script
+            break
+    if chance.random() < EMPTY_SHARE and all(map((empty := models.empty_layer(chance)).fits, script.parts)):
+        return replace(script, parts=(*script.parts, empty))
+    return script
 
 
 def _any_script(seed, chance):

@@ -14,7 +14,7 @@ from tests.oracle.feedback import feeds_back
 TOLERANCE = 1e-5
 """For weights of about 1. Rounding moves them by up to a tenth of it, and a step by hundreds of times as much."""
 
-EQUAL, TOLD = "equal", "told"
+EQUAL, TOLD, WEIGHED = "equal", "told", "equal with weighed updates"
 
 COUNTER = "num_batches_tracked"
 """BatchNorm's count of batches is no weight. It is 0 in a final model, which must be the same at all sites."""
@@ -31,7 +31,7 @@ class Verdict:
 
     @property
     def failed(self):
-        return self.kind not in (EQUAL, TOLD)
+        return self.kind not in (EQUAL, TOLD, WEIGHED)
 
 
 def judge(script):
