@@ -45,6 +45,7 @@ class LearningReplica:
     Attributes:
         model: the common model θ, with its outer momentum.
         training: takes the local steps.
+        sections: the sections in their order; see `list_sections`.
         update: the first section, which carries the updates.
         layout: finds a section's bytes in a payload.
     """
@@ -53,11 +54,11 @@ class LearningReplica:
         terms = config.terms
         self.learner, self.config = learner, config
         self.model = first_model(learner.vector.numpy(), terms.recipe, terms.training, terms.f)
-        self.training = LocalTraining(learner, config, self.model.vector, self._idles)
-        self._sections = list_sections(config, self.model, self.training)
-        assert isinstance(self._sections[0], UpdateSection)
-        self.update = self._sections[0]
-        self.layout = Layout(self._sections)
+        self.training = LocalTraining(learner, config, self.model.vector)
+        self.sections = list_sections(config, self.model, self.training)
+        assert isinstance(self.sections[0], UpdateSection)
+        self.update = self.sections[0]
+        self.layout = Layout(self.sections)
         own_bytes = sum(tensor.nbytes for tensor in learner.local_state().values())
         self.is_all_common = not own_bytes
         self.plan = self._plan(own_bytes)
@@ -83,7 +84,7 @@ class LearningReplica:
         return self.update.planned(plan)
 
     def _idles(self) -> bool:
-        return any(section.stops_training for section in self._sections)
+        return any(section.stops_training for section in self.sections)
 
     # A round.
 
@@ -93,7 +94,8 @@ class LearningReplica:
     def propose(self, slot: Slot, hurry: Callable[[], bool], out: Payload | None = None) -> Payload:
         assert slot == self.position
         payload = np.empty(self.plan.update_bytes[slot.exchange], np.uint8) if out is None else out
-        for section in self._sections:
+        self.training.idles = self._idles()
+        for section in self.sections:
             section.begin(slot)
         for section in self.layout.sections(slot):
             section.write(slot, hurry, self.layout.part(section.name, slot, payload))
@@ -143,12 +145,12 @@ class LearningReplica:
 
     def adopt(self, slot: Slot, state: Payload) -> None:
         assert len(state) == self.plan.state_bytes
-        self._unsaved = False  # as in `apply`
+        self._unsaved = False  # as in `advance`
         for array in self.state():
             scratch.copy(state[: array.nbytes], array.view(np.uint8))
             state = state[array.nbytes :]
         self.position, self._unsaved = slot, True
-        for section in self._sections:
+        for section in self.sections:
             section.forget()
         self.learner.adopt(torch.from_numpy(self.model.vector))
         self._resume()
@@ -158,7 +160,7 @@ class LearningReplica:
             return
         own = {name: tensor.numpy() for name, tensor in self.learner.local_state().items()}
         own[ROUND] = np.frombuffer(bytes([self.position.exchange]) + self.config.terms.network, np.uint8)
-        for section in self._sections:
+        for section in self.sections:
             own |= section.own_state()
         self.config.site.store(Checkpoint(self.position.step, own | self._common()))
         self.saved, self._unsaved = self.position, False
@@ -176,7 +178,7 @@ class LearningReplica:
         elif checkpoint.step:
             self.position = self.plan.at(checkpoint.step)
         self.saved = self.position
-        for section in reversed(self._sections):
+        for section in self.sections:
             section.restore(tensors, self.position, same_network=same_network)
         if (model := tensors[MODEL]).shape != self.model.vector.shape:
             raise ShapeMismatch(f"the checkpoint has {model.size} parameters, the model {self.learner.length}")
@@ -193,8 +195,8 @@ class LearningReplica:
         return digest_of(np.frombuffer(b"".join(named), np.uint8))
 
     def _common(self) -> Arrays:
-        return {name: array for one in self._sections for name, array in one.common_state().items() if len(array)}
+        return {name: array for one in self.sections for name, array in one.common_state().items() if len(array)}
 
     def _resume(self) -> None:
-        for section in reversed(self._sections):
+        for section in sorted(self.sections, key=lambda one: min(one.lengths)):  # in the order of their first rounds
             section.resume(self.position)

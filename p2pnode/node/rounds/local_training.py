@@ -18,23 +18,22 @@ class LocalTraining:
 
     Args:
         common_model: θ, from which each round starts. It is no copy.
-        idles: returns whether the network has stopped training. A few empty rounds then pass until it ends.
 
     Attributes:
         abstains: whether the run leaves this member out, so that it sends no update.
+        idles: whether the network has stopped training, and only a few empty rounds remain. The replica sets it.
         shares_noise: whether the members add the noise of differential privacy together. An update is then one
             gradient at the common model.
         steps_taken: the local steps in the member's last update.
     """
 
-    def __init__(
-        self, learner: Learner, config: ReplicaConfig, common_model: Vector, idles: Callable[[], bool]
-    ) -> None:
+    def __init__(self, learner: Learner, config: ReplicaConfig, common_model: Vector) -> None:
         self.learner = learner
         self.abstains = config.terms.left_out == config.site.me
         self.shares_noise = learner.private is not None and learner.private.budget.is_shared
         self.steps_taken = 0
-        self._common_model, self._idles = common_model, idles
+        self.idles = False
+        self._common_model = common_model
         self._fixed_steps = config.site.local_steps or config.terms.recipe.local_steps
         self._states_samples = config.terms.training.average_samples is not None
         self._discarded = config.site.discarded
@@ -61,7 +60,7 @@ class LocalTraining:
     @property
     def _trains(self) -> bool:
         """Returns whether to take local steps. If the member abstains, only a script and personal layers need them."""
-        return not self._idles() and (not self.abstains or self.learner.scripted or self.learner.personal is not None)
+        return not self.idles and (not self.abstains or self.learner.scripted or self.learner.personal is not None)
 
     def _train(self, step: int, hurry: Callable[[], bool], into: Vector) -> int:
         base, update = torch.from_numpy(self._common_model), torch.from_numpy(into)

@@ -43,7 +43,7 @@ class RoundTerms:
 
 @dataclass(frozen=True, slots=True)
 class SiteOptions:
-    """The choices of one member, and its ways to the disk and the log. None of them changes the common state.
+    """The settings in which members may differ, and the functions by which this one stores and reports.
 
     Args:
         me: this member's index.

@@ -55,7 +55,7 @@ def _weighting(genesis: Genesis, learner: Learner, me: PeerId) -> "Weighting | N
 
 
 class RoundWorker(Worker):
-    """The `Replica` of a real node. It passes each call on to its `LearningReplica`, and records what came of it.
+    """The `Replica` of a real node. It lets its `LearningReplica` compute each round, and records the outcome.
 
     Args:
         checkpoint: the state to resume from, of this network or of one that it continues; None begins anew.

@@ -23,10 +23,9 @@ def resume_steps(context: WorkerContext, learner: Learner, stores: Stores, vecto
     whichever is latest. An older checkpoint gives a stale model, which the step's exchanges replace.
     """
     member, signer = context.member, stores.signer
-    genesis, checkpoint = member.genesis, stores.checkpoint(member)
-    dtype = genesis.resolved_recipe.dtype
+    genesis, dtype = member.genesis, member.genesis.resolved_recipe.dtype
     proposals = ProposalStore(stores.outbox, vectors, signer.is_reserved, dtype, context.phases, member.log)
-    worker = ComputeWorker(context, learner, proposals, checkpoint)
+    worker = ComputeWorker(context, learner, proposals, stores.checkpoint(member))
     min_step = signer.min_step
     # Peers must not wait for a proposal that the signer refuses to sign again.
     proposed = {slot: digest for slot, digest in worker.proposals.recover().items() if slot.step >= min_step}
@@ -39,7 +38,5 @@ def resume_steps(context: WorkerContext, learner: Learner, stores: Stores, vecto
 
     if (closing := worker.replica) is None:
         return Resumed(worker, first_step, None, [step_driver], proposed)
-    if checkpoint is not None:
-        closing.restore(checkpoint)
     rounds = RoundWork(closing, stores.round_log, genesis.network, member.home.path)
     return Resumed(worker, first_step, rounds, [driving(RoundDriver, rounds), step_driver], proposed)

@@ -96,6 +96,8 @@ class ComputeWorker(Worker):
         if genesis.certify:
             self.final = FinalModel(member.home, genesis, trainer, log)
             self.replica = ClosingReplica(self, self.final, genesis)
+            if checkpoint is not None:
+                self.replica.restore(checkpoint)
 
     def perform(self, action: Compute) -> Computed | None:
         """Do one job; None if it has no result for the core."""

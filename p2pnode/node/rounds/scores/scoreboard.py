@@ -105,7 +105,7 @@ class Terms:
 
 
 class Scoreboard:
-    """One node's part. For each round, its replica calls `examine`, trains, takes the `trailer`, and later `apply`.
+    """One node's part. In each round, its `ScoresSection` calls `examine`, takes the `trailer`, and later `apply`.
 
     Args:
         pools: whether the network has the round of `FinalModel`.

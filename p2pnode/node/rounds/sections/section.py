@@ -18,12 +18,12 @@ class Section(ABC):
     """A fixed number of bytes that each member states in some kinds of rounds, and the state that follows from them.
 
     In each round, the replica calls `begin` and `write` to make this member's payload. Once the members have agreed on
-    the round's payloads, it calls `receive` and `settle`. A node that catches up skips the first two calls. A section
-    writes and receives only in the kinds of rounds that `lengths` names. Only the worker's thread calls a section,
-    except for `is_valid`.
+    the round's payloads, it calls `receive` and `settle`. A node that catches up may only receive and settle, or may
+    take a peer's state and skip rounds altogether. A section writes, receives and settles only in the kinds of rounds
+    that `lengths` names. Only the worker's thread calls a section, except for `is_valid`.
 
-    Sections write in the order of their list, and receive and resume in the reverse order. The update is the first
-    section. So all others write after the local steps, and receive while the common model is still that of the round.
+    Sections write in the order of their list, and receive in the reverse order. The update is the first section. So all
+    others write after the local steps, and receive while the common model is still the one from which the round began.
 
     Attributes:
         name: identifies the section in a `Layout`.
@@ -65,7 +65,7 @@ class Section(ABC):
         """
 
     def settle(self, slot: Slot) -> None:
-        """Hands the outcome of this round to the learner. That runs the user's code, and so may fail."""
+        """Acts on the round's outcome, once the learner has the new common model. It may run the user's code."""
         return
 
     @property
@@ -105,7 +105,10 @@ class Section(ABC):
         return
 
     def resume(self, position: Slot) -> None:
-        """Hands a restored or fetched state to the learner, which already has the common model."""
+        """Acts on a restored or fetched state, once the learner has its common model.
+
+        Sections resume in the order of their first rounds, as they would have settled.
+        """
         return
 
 
@@ -154,6 +157,10 @@ class AgreedRound:
     idle: bool
 
     def parts(self, section: Section) -> dict[PeerId, Payload]:
-        """Returns each member's bytes of a section. A member that is left out states zeros in a training round."""
+        """Returns each member's bytes of a section.
+
+        Unless the section `hears_left_out`, a member that is left out appears with zeros in a training round, and not
+        at all in another. So zeros must mean that a member states nothing.
+        """
         payloads = self.payloads if section.hears_left_out else self.effective
         return {member: self.layout.part(section.name, self.slot, payload) for member, payload in payloads.items()}

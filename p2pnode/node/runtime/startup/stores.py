@@ -17,7 +17,7 @@ from p2pnode.storage.signer import DurableSigner
 
 @dataclass(frozen=True, slots=True)
 class Stores:
-    """The open files of a node. The node closes the signer when it stops.
+    """The open files of a node, and what it has recovered from them. The node closes the signer when it stops.
 
     Args:
         outbox: the node's latest vectors, in an asynchronous recipe.

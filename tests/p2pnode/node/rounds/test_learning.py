@@ -29,8 +29,8 @@ class Largest:
 
     length = result_length = 1
 
-    def __init__(self, own=0):
-        self.own, self.result = bytes([own]), None
+    def __init__(self, own=0, applied=None):
+        self.own, self.result, self.applied = bytes([own]), None, [] if applied is None else applied
 
     def propose(self):
         return self.own
@@ -40,6 +40,7 @@ class Largest:
 
     def apply(self, result):
         self.result = result[0]
+        self.applied.append(self.result)
 
 
 def replica(task, node, rows=None, rule=None, training=None, codec=None, place=(), features=None, **site):
@@ -115,7 +116,7 @@ def test_checkpoints_and_transfers_carry_the_whole_state(digits):
     saved = []
 
     def made(node=0, **options):
-        parts = {"opening": Largest(node), "closing": Largest(10 + node)}
+        parts = {"opening": Largest(node, applied := []), "closing": Largest(10 + node, applied)}
         return replica(
             digits, node, store=lambda one: saved.append(deepcopy(one)), features=Features(**parts), **options
         ), parts
@@ -131,7 +132,7 @@ def test_checkpoints_and_transfers_carry_the_whole_state(digits):
     for site, parts in (restarted, joined):
         assert (site.position, state(site)) == (done.position, state(done))
         assert torch.equal(site.learner.vector, done.learner.vector)
-        assert [part.result for part in parts.values()] == [2, 12]
+        assert parts["opening"].applied == [2, 12], "in the order of their rounds"
 
     continued, parts = made(place=(b"next", 2), training={"steps": 4})
     continued.restore(checkpoint)

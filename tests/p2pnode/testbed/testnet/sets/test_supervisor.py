@@ -8,14 +8,16 @@ import pytest
 
 from p2pnode.cli import rendering
 from p2pnode.config.genesis import Genesis
+from p2pnode.config.leave_one_out import without
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.loop import environment
 from p2pnode.outputs.summary import SummaryJson
 from p2pnode.storage.homes.run_changes import keep_inputs, take_up
-from p2pnode.storage.homes.run_sets import enter_due_run
+from p2pnode.storage.homes.run_sets import enter_due_run, enter_run
 from p2pnode.testbed.testnet import testnet
 from p2pnode.testbed.testnet.sets.supervisor import SHORT_WAIT_S, SetSupervisor, attacker_in_later_runs, set_of
 from p2pnode.testbed.testnet.supervision import describe_run
+from tests.old_homes import leave_files
 from tests.outputs import mismatches
 
 NAMES = ["node0", "node1", "node2", "node3"]
@@ -86,6 +88,18 @@ def test_script_that_fails_by_itself_is_not_started_again(tmp_path, result, code
         finish(net.nodes[0], **result)
     net._ended(net.nodes[0], code)
     assert (len(orders), net.nodes[0].exit) == ((1, None) if goes_on else (0, code))
+
+
+@pytest.mark.parametrize("polled", [False, True])
+def test_script_that_followed_its_peers_starts_again_whenever_the_testnet_looked(tmp_path, polled):
+    net, orders = without_processes(tmp_path, script=("train",))
+    leave_files((node := net.nodes[0]).home, net.genesis, step=2)
+    node.home.result.unlink(missing_ok=True)
+    enter_run(node.home, without(net.genesis, "node1"))
+    if polled:
+        net._set.follow()
+    net._ended(node, 1)
+    assert ([order["variables"][environment.LEFT_OUT] for order in orders], node.exit) == (["node1"], None)
 
 
 def test_honest_nodes_stay_for_each_other_but_not_for_a_crashed_attacker(tmp_path):
