@@ -15,6 +15,7 @@ from p2pnode.errors import DiskError, JournalCorrupt, JournalMissing
 from p2pnode.network.mesh import Mesh
 from p2pnode.node.runtime import build
 from p2pnode.node.runtime import event_loop as runtime
+from p2pnode.node.runtime.startup import stores
 from p2pnode.protocols.effects import Certificate, Echo, Proposal
 from p2pnode.storage.checkpoint import OUTBOX_STEPS
 from p2pnode.storage.signer import DurableSigner
@@ -72,8 +73,8 @@ def test_no_signature_is_sent_before_it_or_its_step_is_on_disk(tmp_path, monkeyp
     watches = {}
 
     class WatchedSigner(DurableSigner):
-        def __init__(self, identity, path, network):
-            super().__init__(identity, path, network)
+        def __init__(self, identity, path, *more):
+            super().__init__(identity, path, *more)
             self.watch = watches.setdefault(path.parent.name, Watch())
 
         def sign(self, claim):
@@ -100,7 +101,7 @@ def test_no_signature_is_sent_before_it_or_its_step_is_on_disk(tmp_path, monkeyp
             watches[self._config.name].leaves(message, self.me)
             super().broadcast(message, to)
 
-    monkeypatch.setattr(build, "DurableSigner", WatchedSigner)
+    monkeypatch.setattr(stores, "DurableSigner", WatchedSigner)
     monkeypatch.setattr(runtime, "Mesh", WatchedMesh)
     _, homes = found_network(tmp_path, 5, 1, steps=12)
     monkeypatch.setattr("p2pnode.node.steps.reserved_steps.reserved_steps_max", lambda steps: 64)  # as in a long run
@@ -135,7 +136,7 @@ def test_journal_is_not_closed_during_a_write(tmp_path, monkeypatch, writes):
             closed.set()
             super().close()
 
-    monkeypatch.setattr(build, "DurableSigner", SlowDisk)
+    monkeypatch.setattr(stores, "DurableSigner", SlowDisk)
     _, (home,) = found_network(tmp_path, 1, steps=10**6)
 
     async def work():

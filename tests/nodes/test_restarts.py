@@ -17,6 +17,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.recipe import RETAINED_STEPS_MIN
 from p2pnode.node.events import CommitModel
 from p2pnode.node.runtime import build, worker
+from p2pnode.node.runtime.startup import stores
 from p2pnode.protocols.effects import Certificate, Proposal
 from p2pnode.protocols.header import Slot
 from p2pnode.storage.checkpoint import load_checkpoint, save_checkpoint
@@ -199,7 +200,7 @@ def test_stop_during_a_slow_disk_write_loses_no_step(tmp_path, monkeypatch):
                 time.sleep(0.2)  # a shutdown that does not wait would finish first
             super().flush()
 
-    monkeypatch.setattr(build, "DurableSigner", SlowDisk)
+    monkeypatch.setattr(stores, "DurableSigner", SlowDisk)
     _, (home,) = found_network(tmp_path, 1, steps=40, checkpoint_every=0)
 
     async def work():
@@ -325,7 +326,7 @@ def test_late_node_receives_retained_vectors_in_order(tmp_path, monkeypatch, ret
             time.sleep(0.01)  # links come up meanwhile
             super().flush()
 
-    monkeypatch.setattr(build, "DurableSigner", SlowDisk)
+    monkeypatch.setattr(stores, "DurableSigner", SlowDisk)
     monkeypatch.setattr(build, "VectorStore", WatchedVectors)
     _, homes = found_network(tmp_path, 5, 1, steps=14)
 
