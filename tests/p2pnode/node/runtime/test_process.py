@@ -119,7 +119,7 @@ def refuse(monkeypatch, name, number):
     real = getattr(os, name)
 
     def call(first, *more):
-        if not isinstance(first, int) and not str(first).startswith(("/tmp", "/var")):
+        if not isinstance(first, int) and "/pytest-of-" not in str(first):
             return real(first, *more)
         raise OSError(number, os.strerror(number))
 
