@@ -1,11 +1,12 @@
 """The one round with which an asynchronous recipe ends, if the genesis says `certify`."""
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pnode.arrays.vectors import Vector
 from p2pnode.config.consensus import GROWN_PATIENCE_S, PATIENCE_S
 from p2pnode.config.genesis import Genesis
 from p2pnode.node.rounds.certified.final_model import FinalModel
@@ -15,13 +16,25 @@ from p2pnode.protocols.committee import honest_majority_quorum
 from p2pnode.protocols.header import DIGEST_BYTES, Digest, PeerId, Slot
 from p2pnode.protocols.rounds.plan import CLOSING, Plan
 from p2pnode.storage.checkpoint import Checkpoint
+from p2pnode.training.learner import Learner
 from p2pnode.updates.rule import counted
-
-if TYPE_CHECKING:
-    from p2pnode.node.steps.step_worker import ComputeWorker
 
 _CLOSED = "closed"
 """Name in a checkpoint of the network's hash, followed by the result of `FinalModel`."""
+
+
+class StepsWorker(Protocol):
+    """What the closing round needs of the worker that has taken the steps, a `ComputeWorker`."""
+
+    trainer: Learner
+    model_step: int
+
+    @property
+    def exchanged_model(self) -> Vector: ...
+
+    def save_with(self, more: dict[str, NDArray[Any]]) -> None: ...
+
+    def end_with(self, model: Vector) -> None: ...
 
 
 class ClosingReplica:
@@ -37,7 +50,7 @@ class ClosingReplica:
 
     is_all_common = True
 
-    def __init__(self, worker: "ComputeWorker", final: FinalModel, genesis: Genesis) -> None:
+    def __init__(self, worker: StepsWorker, final: FinalModel, genesis: Genesis) -> None:
         self._worker, self._final, self._genesis = worker, final, genesis
         self._split = 4 * worker.trainer.length
         self._state = np.zeros(self._split + final.length + 1, np.uint8)
