@@ -2,12 +2,15 @@
 
 import pytest
 
+from p2pnode.protocols.effects import ReportFault
+from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import Slot
-from p2pnode.protocols.rounds.effects import Kept, MakeUpdate, StateReady
+from p2pnode.protocols.rounds.effects import Kept, MakeUpdate, Notice, RoundReceived, StateReady
+from p2pnode.protocols.rounds.messages import RoundMessage, Vouch
 from p2pnode.protocols.rounds.phases import PHASES, Cause, Phase
 from p2pnode.protocols.rounds.plan import OPENING, TRAINING, Plan
 from p2pnode.protocols.rounds.sequence import Rounds
-from tests.ideal import A, party
+from tests.ideal import A, digest, party
 
 PLAN = Plan(0, 2, {TRAINING: 8}, 8, 5.0)
 
@@ -47,3 +50,18 @@ def test_member_follows_the_table_and_no_transition_that_it_lacks(monkeypatch):
     rounds = member(PLAN.first)
     assert rounds.finished
     assert MakeUpdate(PLAN.first, A) not in rounds.proceed(0.0)
+
+
+def test_message_of_a_round_that_the_network_lacks_is_reported_once():
+    rounds, beyond = member(PLAN.first), Slot(PLAN.steps + 1, PLAN.first.exchange)
+    for _ in range(2):
+        rounds.take(RoundReceived(1, RoundMessage(beyond, Vouch(A, 1))), 0.0)
+    assert rounds.proceed(0.0).count(ReportFault(1, Fault.OUT_OF_TURN)) == 1
+    assert not rounds.vouches.states(beyond)
+
+
+def test_owner_is_warned_once_all_members_have_announced_different_states():
+    rounds = member(PLAN.first)
+    for peer in (1, 2, 3):
+        rounds.take(RoundReceived(peer, RoundMessage(PLAN.first, Vouch(digest(peer), 1))), 0.0)
+        assert any(isinstance(one, Notice) and "same state" in repr(one) for one in rounds.proceed(0.0)) == (peer == 3)
