@@ -28,6 +28,7 @@ from p2pnode.network.codec import (
     WireMessage,
     decode,
     decode_evidence,
+    decode_kept,
     encode,
     encode_evidence,
 )
@@ -401,3 +402,9 @@ def test_errors_do_not_depend_on_the_callers_stack_depth():
         return at_depth(depth - 1) if depth else decodes_only_to_itself(b"\x91" * 600 + b"\x00")
 
     at_depth(sys.getrecursionlimit() - 300)
+
+
+@pytest.mark.parametrize("fields", [[], [0], [0, None, None, None]])
+def test_stored_record_with_another_number_of_fields_is_rejected(fields):
+    with pytest.raises(Malformed, match="neither votes nor a certificate"):
+        decode_kept(msgpack.packb(fields))

@@ -184,3 +184,10 @@ def test_seeds_that_are_sealed_after_their_round_was_forgotten_are_not_sent():
         part.forget(SLOT.step + 1)
     assert me.take(SeedsSealed(1, SLOT, 4, b"sealed")) == []
     assert not me.slots
+
+
+def test_member_that_lacks_seeds_names_the_peers_that_have_not_answered():
+    me = member()
+    me.take(MasksSummed(SLOT, lacking=((4, UPDATE),)))
+    me.handle(2, SLOT, Seeds(4, b"box"))
+    assert me.missing == dict.fromkeys((1, 3, 4), "seeds")
