@@ -162,5 +162,3 @@ _BELOW_P2PNODE = {
 
 MOVED = {f"p2pnode.{former}": f"p2pnode.{present}" for former, present in _BELOW_P2PNODE.items()}
 """Maps each former import path to the present one."""
-
-MOVED |= {f"benchmarks.{name}": f"benchmarks.support.{name}" for name in ("flood_client", "memory")}
