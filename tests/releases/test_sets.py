@@ -5,18 +5,24 @@ from pathlib import Path
 
 import pytest
 
-from p2pnode.export.set_files import model_without
+from tests.commands import PATIENCE_S
 from tests.releases.resuming import assert_one_certified_model
+
+LOSSES = [0.07965, 0.08274, 0.08181, 0.08507]
+"""The losses without `a` to `d` when 5cfcf9a7 resumes the set. Only the first depends on the stopped run."""
 
 
 @pytest.mark.parametrize("release", ["5cfcf9a7"])
 def test_set_resumes_in_its_second_run_and_becomes_complete(homes, frozen, forks, call):
     """The members use Adam and gradient weighting. `verify-model` accepts only a complete set."""
+    for home in homes:  # otherwise a restarted network goes on without the member that starts last
+        home.config.write_text(f"{home.config.read_text()}start_wait_s = {PATIENCE_S}\n")
     with forks.within(Path.cwd()) as start:
         for node in [start("run", home.path) for home in homes]:
-            assert "file unusable" not in node.ends().err
+            node.ends()
+    for home in homes:
+        events = [json.loads(line) for line in home.log.read_text().splitlines()]
+        assert "file unusable" not in {one["event"] for one in events}
+        assert [one["model_step"] for one in events if one["event"] == "node starts"] == [6, 0, 0, 0]
+        assert [one["loss"] for one in events if one["event"] == "finished"] == pytest.approx(LOSSES, abs=1e-5)
     assert_one_certified_model(homes, frozen, call)
-
-    last = model_without(frozen / "a.safetensors", "d")
-    scores = json.loads(call("evaluate", last, "--task", "tiny.py:task", "--json")[1])
-    assert scores["loss"] == pytest.approx(0.08507, abs=1e-5)
