@@ -24,7 +24,7 @@ PAGE = Path(__file__).parents[1] / "docs" / "reference" / "results.md"
 
 OUTPUTS: dict[type, str] = {
     StatusJson: "`/status` and `p2pnode status --json`",
-    ResultJson: "`result.json`, and the attributes of the result of `fit` and `attach`",
+    ResultJson: "`result.json`. The result of `fit` and `attach` has [these attributes](python.md#further-names)",
     HistoryJson: "`/history?since=STEP` and `history.json`",
     SummaryJson: "`summary.json` and `p2pnode testnet --json`",
     ReportJson: "`p2pnode report --json`",

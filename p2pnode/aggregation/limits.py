@@ -28,7 +28,7 @@ class Limit:
     Args:
         name: what is limited.
         value: at least this; infinite if it has no bound.
-        unit: of the value; "G" is the heterogeneity. Empty for the unit of the vectors.
+        unit: the value's unit, where "G" is the heterogeneity. It is empty for the unit of the vectors.
         formula: the value, from the settings.
         source: the proof, or where the formula comes from.
         status: "proven" if the source proves the value; "estimated" if a number in it was measured; else "order of

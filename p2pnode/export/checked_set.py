@@ -13,9 +13,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.export import set_files
 from p2pnode.export.checked_contributions import checked_contributions
 from p2pnode.node.rounds.certified.certificate import Certificate, NotCertified, Verified, beside, verify_model
-from p2pnode.outputs.export import (
-    CheckedSetJson,
-)
+from p2pnode.outputs.export import CheckedSetJson
 from p2pnode.sitedata.wording import listed
 from p2pnode.system.json_text import finite
 

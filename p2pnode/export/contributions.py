@@ -26,11 +26,7 @@ from p2pnode.node.runtime.lost_steps import WorkRecord
 from p2pnode.node.runtime.member_counts import MemberCounts
 from p2pnode.node.runtime.spans import SPANS_MAX, Spans
 from p2pnode.node.runtime.tally import counts_up_to
-from p2pnode.outputs.export import (
-    ContributionsJson,
-    MemberPartJson,
-    RecordedJson,
-)
+from p2pnode.outputs.export import ContributionsJson, MemberPartJson, RecordedJson
 from p2pnode.protocols.committee import MEMBERS_MAX
 from p2pnode.storage.homes.run_files import about, network_of
 from p2pnode.system.files import replace_file, write_all

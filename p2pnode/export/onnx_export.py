@@ -21,11 +21,7 @@ from p2pnode.export.trained_model import export_from_home, load_from_home
 from p2pnode.extensions.user_code import user_code_errors
 from p2pnode.node.rounds.certified.certificate import beside, record_beside
 from p2pnode.node.task_code import needs_code
-from p2pnode.outputs.export import (
-    ExportJson,
-    ModelJson,
-    OnnxExportJson,
-)
+from p2pnode.outputs.export import ExportJson, ModelJson, OnnxExportJson
 from p2pnode.sitedata.site import read_metadata
 from p2pnode.training.parameters import weights
 

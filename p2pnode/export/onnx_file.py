@@ -11,9 +11,7 @@ import onnx
 from numpy.typing import NDArray
 
 from p2pnode.errors import ConfigError
-from p2pnode.outputs.export import (
-    TensorJson,
-)
+from p2pnode.outputs.export import TensorJson
 from p2pnode.system.files import replace_file, write_all
 
 # onnxruntime reports its use to Microsoft, unless this is set before it loads. Nothing may leave a site unasked.

@@ -7,10 +7,7 @@ from p2pnode.errors import DiskError, P2PNodeError, disk_errors
 from p2pnode.export import set_files
 from p2pnode.export.trained_model import export_from_home, of_one_run
 from p2pnode.node.rounds.certified.certificate import beside, record_beside
-from p2pnode.outputs.export import (
-    ExportJson,
-    MissingModelJson,
-)
+from p2pnode.outputs.export import ExportJson, MissingModelJson
 from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.homes.run_sets import RunSet
 from p2pnode.storage.homes.runs import Runs

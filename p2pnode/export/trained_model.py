@@ -23,10 +23,7 @@ from p2pnode.node.final_weights.saving import save_final as save_final
 from p2pnode.node.final_weights.set_labels import left_out_in, set_metadata
 from p2pnode.node.rounds.certified.certificate import Certificate, NotCertified, beside, verify_model
 from p2pnode.node.runtime.task_setup import build_trainer
-from p2pnode.outputs.export import (
-    ExportJson,
-    MeasuredJson,
-)
+from p2pnode.outputs.export import ExportJson, MeasuredJson
 from p2pnode.sitedata.own_data import as_exported
 from p2pnode.sitedata.site import export_metadata
 from p2pnode.storage.checkpoint import Checkpoint, load_checkpoint

@@ -51,7 +51,7 @@ class Top:
     Args:
         fraction: their share of all pairs.
         pairs: their number.
-        correlation: that of the ranks of measure and goal, as normal quantiles; None if one of them is constant.
+        correlation: how the ranks of measure and goal correlate, as normal quantiles; None if one is constant.
         goal: the mean of their goals.
     """
 

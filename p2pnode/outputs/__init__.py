@@ -1,7 +1,8 @@
 """The types of the JSON that p2pnode hands out, such as a node's status and its result.
 
-The code that builds this JSON and the code that reads it use the same types, so mypy checks every key. The modules
-here import only the standard library, `p2pnode.findings` and each other.
+The code that builds this JSON and the code that reads it use the same types, so mypy checks their keys. It cannot
+check a key in `get`, or a converted dataclass; `tests/p2pnode/test_outputs.py` and `tests/outputs.py` do that. The
+modules here import only the standard library, `p2pnode.findings` and each other.
 
 - The docstring below a key is its meaning. `scripts/docs reference` writes it into `docs/reference/results.md`.
 - A key that is a keyword of Python cannot have a docstring, so it has its meaning in `Annotated`.

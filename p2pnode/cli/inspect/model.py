@@ -16,12 +16,7 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.export import contribution_words, set_words
 from p2pnode.export.file_formats import ExportFormat, is_onnx, misleading_name, refuse_onnx
-from p2pnode.outputs.export import (
-    CheckedSetJson,
-    ModelJson,
-    OnnxExportJson,
-    UncheckedSetJson,
-)
+from p2pnode.outputs.export import CheckedSetJson, ModelJson, OnnxExportJson, UncheckedSetJson
 
 commands = typer.Typer()
 

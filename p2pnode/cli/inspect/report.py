@@ -22,13 +22,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.monitoring.dashboard import ASSETS, plotly_file
 from p2pnode.outputs.history import as_history
 from p2pnode.outputs.left_out import LeftOutJson
-from p2pnode.outputs.report import (
-    CellJson,
-    ExperimentReportJson,
-    ReportJson,
-    SiteReportJson,
-    TestnetReportJson,
-)
+from p2pnode.outputs.report import CellJson, ExperimentReportJson, ReportJson, SiteReportJson, TestnetReportJson
 from p2pnode.outputs.study import StudyTableJson
 from p2pnode.outputs.summary import as_summary
 from p2pnode.storage.homes.default_run import NoMainRun, default_run

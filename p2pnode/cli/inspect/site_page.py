@@ -9,16 +9,9 @@ from p2pnode.cli.inspect.study import SOURCES
 from p2pnode.export import contribution_words
 from p2pnode.node.runtime.spans import in_words
 from p2pnode.outputs.comparison import CalibrationJson
-from p2pnode.outputs.export import (
-    ContributionsJson,
-)
+from p2pnode.outputs.export import ContributionsJson
 from p2pnode.outputs.joining import JoiningJson
-from p2pnode.outputs.report import (
-    CertificateJson,
-    MemberJson,
-    SiteJson,
-    WarningJson,
-)
+from p2pnode.outputs.report import CertificateJson, MemberJson, SiteJson, WarningJson
 from p2pnode.outputs.result import PrivacyJson
 from p2pnode.outputs.scores import ScoreJson
 from p2pnode.outputs.study import GroupJson, QuantityJson, StudyTableJson

@@ -21,9 +21,7 @@ from p2pnode.errors import P2PNodeError
 from p2pnode.export.best_round import best_round
 from p2pnode.monitoring.run_warnings import RunWarning, logged_warnings, with_result
 from p2pnode.node.membership.founding.terms import short_name
-from p2pnode.outputs.export import (
-    ContributionsJson,
-)
+from p2pnode.outputs.export import ContributionsJson
 from p2pnode.outputs.history import HistoryJson, as_history
 from p2pnode.outputs.joining import JoinedSiteJson, JoiningJson
 from p2pnode.outputs.report import (

@@ -11,12 +11,7 @@ from p2pnode.cli.rendering.cells import (
     mib,
     pairs,
 )
-from p2pnode.outputs.forecast import (
-    ForecastJson,
-    GuaranteesJson,
-    OverlapAdviceJson,
-    ProposedSettingsJson,
-)
+from p2pnode.outputs.forecast import ForecastJson, GuaranteesJson, OverlapAdviceJson, ProposedSettingsJson
 from p2pnode.outputs.insight import LimitJson
 from p2pnode.protocols.committee import revealing_coalition
 

@@ -9,14 +9,7 @@ from rich.text import Text
 from p2pnode.cli import scores, unequal_sites
 from p2pnode.cli.console import fits
 from p2pnode.cli.rendering.cells import backdoor_success, exit_code, few, mib, number, privacy_spent, used_by_peers
-from p2pnode.outputs.summary import (
-    AlarmsJson,
-    AttackerJson,
-    HonestNodeJson,
-    LeaveOneOutJson,
-    SplitJson,
-    SummaryJson,
-)
+from p2pnode.outputs.summary import AlarmsJson, AttackerJson, HonestNodeJson, LeaveOneOutJson, SplitJson, SummaryJson
 
 
 def summary(result: SummaryJson, width: int) -> Table:

@@ -27,9 +27,7 @@ from p2pnode.config.site.home import NetworkFolder
 from p2pnode.errors import EXIT_FAILED, EXIT_INTERRUPTED, ConfigError, P2PNodeError
 from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.findings import Finding
-from p2pnode.outputs.summary import (
-    SummaryJson,
-)
+from p2pnode.outputs.summary import SummaryJson
 from p2pnode.system.json_text import dump_json
 from p2pnode.testbed.attacks.registry import (
     POISONS,

@@ -10,9 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from p2pnode.cli.console import print_findings, print_status
 from p2pnode.config.class_shares import SKEWED_LABELS
 from p2pnode.findings import Finding
-from p2pnode.outputs.summary import (
-    SummaryJson,
-)
+from p2pnode.outputs.summary import SummaryJson
 
 _FORECASTS = ("default.unweighted",)
 

@@ -145,8 +145,8 @@ class Coefficient:
         term: the term's name for people, such as "intercept" or "age, per unit".
         of: the class whose log-odds the term adds to, or the target's name if the target has no classes.
         value: what the term adds to the predicted number, log-hazard, log-rate, or log-odds against the first class.
-        odds_ratio, hazard_ratio, rate_ratio: e to the power of `value`. Only the one that suits the kind of model is
-            set, and the intercept has none.
+        odds_ratio, hazard_ratio, rate_ratio: `exp(value)`. Only the one that suits the kind of model is set, and the
+            intercept has none.
         column: the name of the term's column, or None for the intercept.
         clip: the bounds to which the model clips the column's numbers, in the column's unit. Only a term per unit has
             them.

@@ -14,9 +14,7 @@ from p2pnode.aggregation import find
 from p2pnode.errors import ConfigError
 from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.node.runtime.task_setup import describe_task
-from p2pnode.outputs.summary import (
-    SummaryJson,
-)
+from p2pnode.outputs.summary import SummaryJson
 from p2pnode.testbed.experiments.engine import Event, Perform, local
 from p2pnode.testbed.simulation.invariants import diameter
 from p2pnode.testbed.simulation.trial import Outcome, Trial

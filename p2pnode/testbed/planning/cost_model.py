@@ -15,9 +15,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.masking.scheme import Scheme
 from p2pnode.node.rounds.learning import default_log_bytes
 from p2pnode.node.rounds.masked.member import scheme_of
-from p2pnode.outputs.forecast import (
-    ToleranceJson,
-)
+from p2pnode.outputs.forecast import ToleranceJson
 from p2pnode.protocols.circle import RISK_MAX, most_byzantine
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.rounds.transfers.retention import Retention

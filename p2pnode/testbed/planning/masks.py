@@ -9,9 +9,7 @@ from p2pnode.masking.opening import Opening, piece
 from p2pnode.masking.payload import Payload
 from p2pnode.masking.scheme import Scheme
 from p2pnode.node.rounds.masked.member import MaskingMember
-from p2pnode.outputs.forecast import (
-    MasksJson,
-)
+from p2pnode.outputs.forecast import MasksJson
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import NETWORK_BYTES, PeerId
 

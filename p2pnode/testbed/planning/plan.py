@@ -15,10 +15,7 @@ from p2pnode.config.settings.table import choose, require_compatible
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.loop.probing.description import Description
-from p2pnode.outputs.forecast import (
-    ClosingRoundJson,
-    ForecastJson,
-)
+from p2pnode.outputs.forecast import ClosingRoundJson, ForecastJson
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
 from p2pnode.system.json_text import finite
 from p2pnode.testbed.planning.advice import recipes_for

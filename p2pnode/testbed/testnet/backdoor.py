@@ -4,9 +4,7 @@ from collections.abc import Sequence
 
 from p2pnode.errors import P2PNodeError
 from p2pnode.export.trained_model import load_from_home
-from p2pnode.outputs.summary import (
-    SummaryJson,
-)
+from p2pnode.outputs.summary import SummaryJson
 from p2pnode.testbed.attacks.backdoor import success_rate
 from p2pnode.testbed.testnet.provider import NodeView
 

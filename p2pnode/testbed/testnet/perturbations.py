@@ -15,11 +15,7 @@ from pydantic import Field
 
 from p2pnode.config.settings import Settings, load
 from p2pnode.errors import ConfigError
-from p2pnode.outputs.summary import (
-    PlannedFaultJson,
-    RecoveryJson,
-    SplitJson,
-)
+from p2pnode.outputs.summary import PlannedFaultJson, RecoveryJson, SplitJson
 
 Kind: TypeAlias = Literal["kill", "restart", "pause", "power-cut", "full", "liar", "disconnect", "partition", "slow"]
 
@@ -256,7 +252,7 @@ class Split:
 
     Args:
         sides: number of nodes on each side.
-        quorum: n−f, the fewest nodes that can take a step.
+        quorum: the fewest nodes that can take a step, which is n−f.
         stepped: nodes that took a step on a side without a quorum.
     """
 

@@ -11,9 +11,7 @@ from itertools import chain, zip_longest
 
 from p2pnode.config.site.home import NetworkFolder
 from p2pnode.errors import EXIT_FAILED, EXIT_GOOD
-from p2pnode.outputs.summary import (
-    SummaryJson,
-)
+from p2pnode.outputs.summary import SummaryJson
 from p2pnode.storage.homes.run_sets import has_left
 from p2pnode.testbed.testnet.containers import ContainerProvider
 from p2pnode.testbed.testnet.netns import NetnsProvider

@@ -28,10 +28,7 @@ from rich.table import Table
 
 from p2pnode.config.site.home import Home
 from p2pnode.errors import EXIT_FAILED, EXIT_GOOD, EXIT_SETTINGS, ConfigError, P2PNodeError
-from p2pnode.outputs.summary import (
-    SummaryJson,
-    as_summary,
-)
+from p2pnode.outputs.summary import SummaryJson, as_summary
 from p2pnode.system.json_text import dump_json
 from p2pnode.testbed.attacks.registry import parse
 from p2pnode.testbed.testnet import netns

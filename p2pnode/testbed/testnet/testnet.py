@@ -38,12 +38,7 @@ from p2pnode.node.membership.network_creation import MemberSpec, build_genesis, 
 from p2pnode.outputs.history import as_history
 from p2pnode.outputs.result import ResultJson, as_result
 from p2pnode.outputs.status import as_status
-from p2pnode.outputs.summary import (
-    AttackerJson,
-    EvidenceFileJson,
-    HonestNodeJson,
-    SummaryJson,
-)
+from p2pnode.outputs.summary import AttackerJson, EvidenceFileJson, HonestNodeJson, SummaryJson
 from p2pnode.storage.start_file import StartFile
 from p2pnode.system.json_text import dump_json
 from p2pnode.testbed.attacks.registry import FALSE_ALARMS, PoisonTarget, backdoor_among, parse, poison_attack

@@ -13,10 +13,7 @@ from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.export.support import SupportedClasses, support_of
 from p2pnode.export.supported_modules import cannot_be_logits
 from p2pnode.export.trained_model import load_from_home
-from p2pnode.outputs.summary import (
-    AlarmsJson,
-    SummaryJson,
-)
+from p2pnode.outputs.summary import AlarmsJson, SummaryJson
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.testbed.attacks.backdoor import class_scores, is_fooled
 from p2pnode.testbed.attacks.registry import FALSE_ALARMS

@@ -16,11 +16,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.errors import EXIT_GOOD
 from p2pnode.outputs.result import ResultJson, as_result
-from p2pnode.outputs.summary import (
-    AttackerJson,
-    LeaveOneOutJson,
-    SetRunJson,
-)
+from p2pnode.outputs.summary import AttackerJson, LeaveOneOutJson, SetRunJson
 from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.homes.run_index import Index
 from p2pnode.storage.homes.run_sets import RunSequence, RunSet
