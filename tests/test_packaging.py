@@ -57,7 +57,8 @@ def test_wheel_from_a_zip_file_without_links_has_every_module(tmp_path):
     wheel = build_wheel(tmp_path)
     assert wheel.name.startswith(f"p2pnode-{__version__}-")
     assert "p2pnode/protocols/gather.py" in expected
-    former = {"protocols/__init__.py", "p2pnode/compat/tools/benchmarks/app.py"}
+    benchmarks = {f"p2pnode/compat/tools/{file.relative_to(ROOT)}" for file in ROOT.glob("benchmarks/**/*.py")}
+    former = {"protocols/__init__.py", *benchmarks}
     assert expected | former <= set(zipfile.ZipFile(wheel).namelist())
 
 

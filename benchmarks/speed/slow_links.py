@@ -72,7 +72,7 @@ def slow_links(
     with NetnsProvider(NODES, link_mbit) as hosts:
         for network in tracked([*taken] * (repeats or REPEATS)):
             seconds, reached = (_run_torch if network in peers else _run_nodes)(network, hosts, data_dir, values)
-            if reached < accuracy:
+            if math.isnan(reached) or reached < accuracy:
                 raise BenchFailed(f"{network.recipe} reached an accuracy of {reached:.3f}. Remedy: more --gradients")
             taken[network].append((seconds, reached))
     medians = {network: [median(each) for each in zip(*runs, strict=True)] for network, runs in taken.items()}

@@ -24,9 +24,10 @@ from tests.own_code import modules_as_before  # noqa: F401  a fixture
 pytest.register_assert_rewrite("tests.releases.resuming")
 
 HERE = Path(__file__).parent
+RELEASES = sorted(file.stem for file in HERE.glob("*.txt"))
 
 
-@pytest.fixture(params=sorted(file.stem for file in HERE.glob("*.txt")))
+@pytest.fixture(params=RELEASES)
 def release(request):
     return request.param
 

@@ -21,6 +21,7 @@ from p2pnode.storage.proposals import approved
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.system.formats import NewerFormat
 from tests.raising import raises
+from tests.releases.conftest import RELEASES
 from tests.running_nodes import make, run_all
 
 LOSS = 0.104
@@ -65,7 +66,7 @@ def test_genesis_with_shared_noise_keeps_its_hash_when_it_is_saved_again(frozen)
 
 
 @pytest.mark.parametrize(("flag", "value"), [("--steps", "+5"), ("--lr", 0.03), ("--momentum", 0.5)])
-@pytest.mark.parametrize("release", sorted(STEP_SIZES.keys() - {"5cfcf9a7"}))  # a run without a site takes no change
+@pytest.mark.parametrize("release", [one for one in RELEASES if one != "5cfcf9a7"])  # its run takes no change
 def test_change_means_the_same_for_every_genesis(frozen, release, call, flag, value):
     home = Home(frozen / "a")
     step_size = {"--steps": STEP_SIZES[release], "--lr": 0.3, "--momentum": STEP_SIZES[release] / 5}[flag]

@@ -8,10 +8,11 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.storage.homes import run_changes
 from tests.old_homes import at_top, variant
+from tests.releases.conftest import RELEASES
 from tests.running_nodes import make
 
 
-@pytest.mark.parametrize("release", ["ed30eb0", "8267d2e", "8ecb17f", "e53cc0b", "8788f7f"])  # their homes have one run
+@pytest.mark.parametrize("release", [one for one in RELEASES if one != "5cfcf9a7"])  # its homes have two runs
 def test_old_run_exports_and_resumes_after_another_genesis(frozen, call):
     home, out = Home(frozen / "a"), frozen / "out.safetensors"
     first, files = Genesis.load(home.genesis), at_top(home)
