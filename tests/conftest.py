@@ -12,6 +12,7 @@ from contextlib import ExitStack, suppress
 from functools import cache
 from importlib import import_module
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 from hypothesis import settings
@@ -19,6 +20,7 @@ from numpy.random import default_rng
 from typer.main import get_command
 
 from p2pnode import cli
+from p2pnode.arrays import scratch
 from p2pnode.cli import lazy_commands
 from p2pnode.testbed.testnet import provider
 from tests.commands import Commands
@@ -94,6 +96,15 @@ def signals_as_before():
     yield
     for number, handler in before.items():
         signal.signal(number, handler)
+
+
+@pytest.fixture
+def on_disk():
+    """A folder for large vectors. `scripts/test` may keep `tmp_path` in memory, where a node maps none from files."""
+    with TemporaryDirectory() as folder:
+        if not scratch.overwrites_in_place(Path(folder)):
+            pytest.skip("needs ext4 or XFS")
+        yield Path(folder)
 
 
 @pytest.fixture(scope="session")

@@ -27,6 +27,13 @@ NEVER_LONG = (
     "tests/sabotage/",
     "tests/search/",
     "tests/releases/",
+    # The next five plant mutants.
+    "tests/simulation/test_changes.py::test_weaker_rule_breaks_a_guarantee_that_the_real_one_keeps",
+    "tests/simulation/test_handover.py::test_weaker_handover_stalls_where_the_real_one_does_not",
+    "tests/simulation/test_noisy_rounds.py::test_simulator_notices_the_mutant",
+    "tests/simulation/test_rounds.py::test_memory_is_bounded_only_because_nodes_forget_old_rounds",
+    "tests/simulation/test_rounds.py::test_quorum_that_is_wrong_by_one_is_caught",
+    "tests/nodes/test_gradient_weighting.py::test_sharded_site_weighs_as_a_plain_one",
     "tests/e2e/test_tutorials.py::test_readme_runs_as_written",
     "tests/e2e/test_testnet.py::test_testnet_survives_and_proves_the_default_attack",
 )
@@ -39,7 +46,7 @@ class Tier(Enum):
     LONG = "long"
 
 
-BUDGETS_S = {Tier.QUICK: 220, Tier.MEDIUM: 830, Tier.LONG: 1500}
+BUDGETS_S = {Tier.QUICK: 220, Tier.MEDIUM: 830, Tier.LONG: 1700}
 """The core-seconds that each tier may take. Two cores need half as many seconds.
 
 With the start and mypy, that is two minutes for `scripts/test --quick`, and ten for `scripts/test`. If a tier outgrows

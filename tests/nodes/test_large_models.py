@@ -14,10 +14,12 @@ from tests.running_nodes import model, run_homes
 
 
 @pytest.fixture
-def enlarge(tmp_path, monkeypatch):
-    if not scratch.overwrites_in_place(tmp_path):
-        pytest.skip("needs ext4 or XFS")
+def tmp_path(on_disk):
+    return on_disk
 
+
+@pytest.fixture
+def enlarge(monkeypatch):
     def enlarge():
         for module in (round_log, payloads):
             monkeypatch.setattr(module, "LARGE_BYTES", 100)
@@ -66,4 +68,4 @@ def test_best_model_and_residual_are_files_and_a_restart_maps_its_checkpoint(tmp
     assert restarted.scores.best.vector.any()
     mapped = [loaded[0].tensors[name] for name in ("model", "outer_momentum", "best_model")]
     assert not any(array.flags.writeable for array in mapped)
-    assert not any(array.flags.owndata for array in (restarted.scores.best.vector, restarted._residual))
+    assert not any(array.flags.owndata for array in (restarted.scores.best.vector, restarted.replica.update._residual))

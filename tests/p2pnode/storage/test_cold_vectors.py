@@ -15,10 +15,8 @@ LENGTH = COLD_BYTES_MIN // 4
 
 
 @pytest.fixture
-def folder(tmp_path):
-    if not scratch.overwrites_in_place(tmp_path):
-        pytest.skip("needs ext4 or XFS")
-    return tmp_path
+def folder(on_disk):
+    return on_disk
 
 
 def test_large_vector_keeps_its_numbers_outside_the_memory(folder):
