@@ -50,8 +50,8 @@ class Command:
         assert found, f"no {pattern!r} in:\n{self.out}{self.err}"
         return found
 
-    def ends(self, code=0):
-        self._until(lambda: self.code is not None)
+    def ends(self, code=0, patience_s=None):
+        self._until(lambda: self.code is not None, patience_s)
         assert self.code == code, self.out + self.err
         assert "Traceback" not in self.err, self.err
         return self
@@ -62,8 +62,8 @@ class Command:
                 os.kill(self._fork.pid, number)
         self._until(lambda: self.code is not None)
 
-    def _until(self, true):
-        deadline = time.monotonic() + PATIENCE_S
+    def _until(self, true, patience_s=None):
+        deadline = time.monotonic() + (patience_s or PATIENCE_S)
         while not true():
             assert time.monotonic() < deadline, self.out + self.err
             time.sleep(0.02)

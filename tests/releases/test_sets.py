@@ -11,6 +11,9 @@ from tests.releases.resuming import assert_one_certified_model
 LOSSES = [0.07965, 0.08274, 0.08181, 0.08507]
 """The losses without `a` to `d` when 5cfcf9a7 resumes the set. Only the first depends on the stopped run."""
 
+SET_PATIENCE_S = 280.0
+"""Four nodes take four runs. That needs 17 s on two idle cores, and over two minutes beside other work."""
+
 
 @pytest.mark.parametrize("release", ["5cfcf9a7"])
 def test_set_resumes_in_its_second_run_and_becomes_complete(homes, frozen, forks, call):
@@ -19,7 +22,7 @@ def test_set_resumes_in_its_second_run_and_becomes_complete(homes, frozen, forks
         home.config.write_text(f"{home.config.read_text()}start_wait_s = {PATIENCE_S}\n")
     with forks.within(Path.cwd()) as start:
         for node in [start("run", home.path) for home in homes]:
-            node.ends()
+            node.ends(patience_s=SET_PATIENCE_S)
     for home in homes:
         events = [json.loads(line) for line in home.log.read_text().splitlines()]
         assert "file unusable" not in {one["event"] for one in events}
