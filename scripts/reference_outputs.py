@@ -35,7 +35,7 @@ _HEAD = """## Keys
 
 `scripts/docs reference` writes the rest of this page from the types in `p2pnode/outputs/`. A key that is marked as
 optional may be absent. Output of earlier releases lacks the newer keys, and a renamed key also appears under its
-former name."""
+former name, such as `aggregated` under `mixed` and `included` under `kept`."""
 
 _SIMPLE = {str: "text", int: "integer", float: "number", bool: "boolean", NoneType: "null", object: "any value"}
 
