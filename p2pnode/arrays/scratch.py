@@ -191,6 +191,12 @@ def pieces(array: Array) -> Iterator[Array]:
         touched(piece)
 
 
+def clear(array: NDArray[Any]) -> None:
+    """Fills a flat array with zeros, piece by piece. It may be backed by a file."""
+    for piece in pieces(array):
+        piece.fill(0)
+
+
 def copy(source: Array, target: Array) -> None:
     """Copies a flat array into another of the same length and dtype, piece by piece. Either may be backed by a file."""
     for old, new in zip(pieces(source), pieces(target), strict=True):

@@ -91,13 +91,13 @@ def test_trainer_of_lightning_gives_the_weights_of_the_cpu(tmp_path, gpu, second
         trainer.fit(module := copy.deepcopy(first), loader, loader, ckpt_path=resume)
         return state_of(module), exported(home)
 
-    first, data, places, ends, peak = Adder(), torch.randn(24, 4), set(), [], counters.peak[0]
+    first, data, places, ends, held = Adder(), torch.randn(24, 4), set(), [], counters.held[0]
     twins = twin_homes(tmp_path, first, "auto", checkpoint_every=1, **{"rounds": 4, **NETWORKS[network]})
     for [home], where in zip(twins, ({"accelerator": "cpu"}, {"accelerator": gpu.type, "devices": [1]}), strict=True):
         if crashes:
             with pytest.raises(ZeroDivisionError):
                 train(home, where, Crashes())
         ends.append(train(home, where, resume=next(home.path.parent.rglob("*.ckpt"), None)))
-    assert (places, counters.peak[0]) == ({torch.device("cpu"), second_gpu}, peak)
+    assert (places, counters.peak[0]) == ({torch.device("cpu"), second_gpu}, held)
     assert_trained(ends[0][0], first)
     assert_same(*ends)

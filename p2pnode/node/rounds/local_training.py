@@ -52,8 +52,7 @@ class LocalTraining:
             self._discarded(step, str(error))
         if self.abstains and steps:
             steps = 0
-            for piece in scratch.pieces(into):
-                piece.fill(0)
+            scratch.clear(into)
         self.steps_taken = steps
         return Claim(steps, (self.learner.samples or 0) if self._states_samples else 0)
 

@@ -28,7 +28,7 @@ from p2pnode.node.runtime.build import TaskTransform, build_node
 from p2pnode.node.runtime.event_loop import NodeRuntime
 from p2pnode.node.runtime.stop_signals import StopSignals
 from p2pnode.storage.homes.run_files import genesis_in
-from p2pnode.storage.homes.run_sets import RunSequence
+from p2pnode.storage.homes.run_sets import RunSequence, is_due
 from p2pnode.training.tasks.user_task import built_own
 
 _WRITE_EVERY_S = 1.0
@@ -154,9 +154,8 @@ async def _run(node: NodeRuntime, log: Log, signals: StopSignals, tensorboard: P
         if metrics is not None:
             metrics.cancel()
             await metrics
-        runs = RunSequence(node.home, locked=True)
-        if stay and result is not None and node.decision is None and not runs.has_due_run:
-            runs.enter()  # after the last run of a set, the main run is the present one again
+        if stay and result is not None and node.decision is None and not is_due(node.home):
+            RunSequence(node.home, locked=True).enter()  # after the last run of a set, this enters the main run again
             stopped = asyncio.Event()
             signals.call(stopped.set)
             if result.failure is not None:  # a restart would fail again, for ever

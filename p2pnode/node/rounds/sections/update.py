@@ -81,8 +81,7 @@ class PlainUpdateSection(UpdateSection):
         self.contributions = self._model.advance(agreed.slot.step, agreed.parts(self))
 
     def forget(self) -> None:
-        for piece in scratch.pieces(self._residual):
-            piece.fill(0)
+        scratch.clear(self._residual)
 
     def stated_samples(self, agreed: AgreedRound) -> dict[int, int]:
         return {member: self._model.format.claim(payload).samples for member, payload in agreed.payloads.items()}
