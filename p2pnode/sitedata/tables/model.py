@@ -1,7 +1,7 @@
 """The model of a table, as its exported file holds it: weights, schema and statistics."""
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import pairwise
@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Literal, TypeAlias
 
 import numpy as np
+from numpy.typing import ArrayLike
 from safetensors import SafetensorError, safe_open
 
 from p2pnode.config.data_schema import Column, DataSchema
@@ -23,6 +24,9 @@ from p2pnode.system.user_files import require_size
 _HIDDEN = {"linear": (), "mlp": (64,)}
 _BYTES_MAX = 2**28
 _ROWS_AT_ONCE = 8192
+_INPUTS_AT_ONCE = 4096
+"""`einsum` sums a lone row in another order if it does not fit into NumPy's buffer of 8,192 numbers."""
+
 _REMEDY = "name the file that `p2pnode export HOME FILE` wrote"
 
 _MakeTerm: TypeAlias = Callable[[str, float], Coefficient]
@@ -34,6 +38,21 @@ def layer_sizes(schema: DataSchema) -> list[tuple[int, int]]:
     return list(
         pairwise((inputs_of(schema), *(schema.hidden or _HIDDEN[schema.model]), len(target_of(schema).classes) or 1))
     )
+
+
+def outputs_by_row(layers: Iterable[tuple[Numbers, Numbers]], inputs: ArrayLike) -> Numbers:
+    """Applies pairs of weight and bias, with a ReLU between two, so that equal rows get outputs with equal bits.
+
+    The AUC and the C-index count equal risks as ties. A BLAS breaks these ties, because it rounds a row by its place in
+    the batch. `einsum` uses no BLAS, and sums each row of a contiguous array in the same order.
+    """
+    values = np.ascontiguousarray(inputs, np.float64)
+    for i, (weight, bias) in enumerate(layers):
+        values, weight = values.clip(min=0) if i else values, np.ascontiguousarray(weight)
+        spans = (slice(at, at + _INPUTS_AT_ONCE) for at in range(0, weight.shape[1], _INPUTS_AT_ONCE))
+        with np.errstate(invalid="ignore", over="ignore"):  # The callers check for a model that has diverged.
+            values = sum((np.einsum("ri,oi->ro", values[:, span], weight[:, span]) for span in spans), bias)
+    return values
 
 
 @dataclass(frozen=True)
@@ -138,10 +157,7 @@ class TableModel:
         return replace(transform, shift=-float(self._outputs(reference)[0, 0]))
 
     def _outputs(self, rows: Numbers) -> Numbers:
-        values = features(rows, self.schema, self.scaler).astype(np.float64)
-        for i, (weight, bias) in enumerate(self.layers):
-            values = (values.clip(min=0) if i else values) @ weight.T + bias
-        return values
+        return outputs_by_row(self.layers, features(rows, self.schema, self.scaler))
 
     def coefficients(self) -> list[Coefficient]:
         """Those of a linear model in the columns' own units; none of an MLP. They determine its predictions.

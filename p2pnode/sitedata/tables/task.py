@@ -24,7 +24,7 @@ from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.sitedata.statistics import Numbers, Scaler
 from p2pnode.sitedata.tables import schedule
 from p2pnode.sitedata.tables.losses import objective
-from p2pnode.sitedata.tables.model import OutputTransform, TableModel, layer_sizes
+from p2pnode.sitedata.tables.model import OutputTransform, TableModel, layer_sizes, outputs_by_row
 from p2pnode.sitedata.tables.outcome_scores import scores_of
 from p2pnode.sitedata.tables.outcomes import STRATA
 from p2pnode.sitedata.tables.rows import features, inputs_of, labels, load_table, quantities, target_of
@@ -47,6 +47,23 @@ _FAR = 3.0
 """Scales from the centre."""
 
 
+class _Layers(nn.Sequential):
+    """Holds the layers of a table's model. In an evaluation, equal rows get equal outputs, as in `predict`."""
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        is_traced = torch.is_grad_enabled() and any(part.requires_grad for part in (inputs, *self.parameters()))
+        if self.training or is_traced:
+            outputs: Tensor = super().forward(inputs)
+            return outputs
+        found = outputs_by_row(_layers_of(self), inputs.cpu().numpy())
+        return torch.from_numpy(found).to(inputs.dtype).to(inputs.device)
+
+
+def _layers_of(module: nn.Module) -> list[tuple[Numbers, Numbers]]:
+    parts = [part.detach().cpu().double().numpy() for part in module.parameters()]
+    return list(zip(parts[::2], parts[1::2], strict=True))
+
+
 def table_module(schema: DataSchema) -> nn.Module:
     """Its weights follow from integers of torch's generator, so they have the same bits on every machine.
 
@@ -60,7 +77,7 @@ def table_module(schema: DataSchema) -> nn.Module:
                 torch.randint(-1024, 1025, layer.weight.shape, device="cpu") * ((3 / layer.in_features) ** 0.5 / 1024)
             )
         last.weight.zero_()
-    return nn.Sequential(*(part for layer in hidden for part in (layer, nn.ReLU())), last)
+    return _Layers(*(part for layer in hidden for part in (layer, nn.ReLU())), last)
 
 
 def penalty(schema: DataSchema, genesis: Genesis, rows: int) -> Callable[[Tensor], Tensor] | None:
@@ -203,10 +220,9 @@ class TableTask(SiteTask):
         return Models.of(used, other) if self.schema.model == "linear" else Models.of(other, used)
 
     def coefficients(self, module: nn.Module) -> tuple[Coefficient, ...]:
-        parts = [part.detach().cpu().double().numpy() for part in module.parameters()]
-        if parts[0].size > _COEFFICIENTS_MAX:
+        layers = _layers_of(module)
+        if layers[0][0].size > _COEFFICIENTS_MAX:
             return ()
-        layers = list(zip(parts[::2], parts[1::2], strict=True))
         return tuple(TableModel(self.schema, self._scaler, layers).coefficients())
 
     def calibration(self, joined: nn.Module) -> tuple[measures.Calibration | None, list[str]]:
