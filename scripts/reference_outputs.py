@@ -14,6 +14,7 @@ from pkgutil import resolve_name
 from types import NoneType, UnionType
 from typing import Annotated, Literal, Union, get_args, get_origin, get_type_hints, is_typeddict
 
+from p2pnode.outputs.estimates import EstimatesJson
 from p2pnode.outputs.history import HistoryJson
 from p2pnode.outputs.report import ReportJson
 from p2pnode.outputs.result import ResultJson
@@ -28,6 +29,7 @@ OUTPUTS: dict[type, str] = {
     HistoryJson: "`/history?since=STEP` and `history.json`",
     SummaryJson: "`summary.json` and `p2pnode testnet --json`",
     ReportJson: "`p2pnode report --json`",
+    EstimatesJson: "`p2pnode estimates --json`",
 }
 """Each type that p2pnode hands out → where it appears."""
 

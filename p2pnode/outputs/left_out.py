@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Annotated, TypedDict
 
 
-class EstimateJson(TypedDict):
+class OverSitesJson(TypedDict):
     """`p2pnode.sitedata.evaluation.pooling.Summary` as JSON."""
 
     value: float | None
@@ -63,7 +63,7 @@ class ChangeJson(_With):
 class AddsJson(TypedDict):
     """What a site adds for the others, measured by `compared_by`."""
 
-    summary: EstimateJson
+    summary: OverSitesJson
     """The summary of the changes at the other sites."""
     sites: dict[str, ChangeJson]
     """The change at each other site that has comparable scores of both runs."""
@@ -95,7 +95,7 @@ class LeftOutJson(TypedDict):
     """Whether the founder's code made the initial weights, which may then be trained ones."""
     measure: str
     """The measure of each site's validation."""
-    pooled: EstimateJson
+    pooled: OverSitesJson
     """The summary of this measure over the sites."""
     compared_by: str
     """The measure of what a site adds."""

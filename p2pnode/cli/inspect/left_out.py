@@ -13,7 +13,7 @@ from p2pnode.cli.inspect.site_report import read_results
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.node.rounds.scores.claims import Claim, Score, decode, encode, error_name
-from p2pnode.outputs.left_out import AddsJson, ChangeJson, EstimateJson, LeftOutJson, ValidationJson
+from p2pnode.outputs.left_out import AddsJson, ChangeJson, LeftOutJson, OverSitesJson, ValidationJson
 from p2pnode.outputs.result import as_result
 from p2pnode.outputs.scores import ScoreJson, ValidationScoreJson
 from p2pnode.protocols.committee import one_honest_quorum
@@ -158,7 +158,7 @@ def _measures(genesis: Genesis, runs: Iterable[_RunScores]) -> tuple[str, str]:
     return measure, measure
 
 
-def _as_json(summary: Summary) -> EstimateJson:
+def _as_json(summary: Summary) -> OverSitesJson:
     return {
         "value": summary.value,
         "interval": summary.interval,

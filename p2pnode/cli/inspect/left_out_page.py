@@ -12,7 +12,7 @@ import numpy as np
 
 from p2pnode.aggregation.trimming import trimmed_mean
 from p2pnode.cli.inspect.markup import Html, html_table, joined, section, tag
-from p2pnode.outputs.left_out import EstimateJson, LeftOutJson, LeftOutSiteJson, ValidationJson
+from p2pnode.outputs.left_out import LeftOutJson, LeftOutSiteJson, OverSitesJson, ValidationJson
 from p2pnode.sitedata.wording import counted, listed
 
 _DATA = {
@@ -173,7 +173,7 @@ def _additions(content: LeftOutJson) -> Html:
         both = tag("small", f"{_number(one['without'])} → {_number(one['with'])}{remarks}")
         return joined(_change(one["change"]), " ", both)
 
-    def summary(of: EstimateJson) -> str:
+    def summary(of: OverSitesJson) -> str:
         if of["value"] is None:
             return _gap(f"has {of['sites']} of {counted(of['needed'], 'site')}")
         return tag("strong", _change(of["value"]))
@@ -215,7 +215,7 @@ class _Axis:
     pooled: float | None
 
     @classmethod
-    def of(cls, figures: Sequence[ValidationJson], summary: EstimateJson, f: int) -> Self:
+    def of(cls, figures: Sequence[ValidationJson], summary: OverSitesJson, f: int) -> Self:
         """Returns an axis that holds all figures, but for any that f liars could have put far from the others."""
         spans = np.array([one["interval"] or (one["value"],) * 2 for one in figures] or [(0.0, 1.0)], float)
         centre = trimmed_mean(spans, f).mean()
@@ -240,7 +240,7 @@ class _Axis:
         )
         return self._svg(*parts)
 
-    def row(self, figure: ValidationJson | EstimateJson | None = None, *, is_pooled: bool = False) -> Html:
+    def row(self, figure: ValidationJson | OverSitesJson | None = None, *, is_pooled: bool = False) -> Html:
         """Returns a site's square and whiskers, or the pooled diamond. An arrow stands for what is beyond the axis."""
         parts = (
             [] if self.pooled is None else [tag("path", d=f"M{self._x(self.pooled):.1f} 0V{_HEIGHT}", class_="mean")]
@@ -275,7 +275,7 @@ def _extremes(f: int) -> str:
     return "the lowest and the highest" if f == 1 else f"the {f} lowest and the {f} highest"
 
 
-def _estimate(figure: ValidationJson | EstimateJson) -> str:
+def _estimate(figure: ValidationJson | OverSitesJson) -> str:
     ends = f" ({' to '.join(map(_number, figure['interval']))})" if figure["interval"] else ""
     return _number(figure["value"]) + ends
 
