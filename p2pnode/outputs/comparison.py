@@ -1,4 +1,4 @@
-"""The types of a result's comparison with training alone, and of its calibration."""
+"""The types of a result's comparison with training alone, and of its calibration and ROC curves."""
 
 from typing import Literal, TypedDict
 
@@ -19,6 +19,28 @@ class CalibrationJson(TypedDict):
     biased: bool
     slope: float | None
     groups: list[AgreementJson]
+
+
+class CutOffJson(TypedDict):
+    """`p2pnode.sitedata.evaluation.roc.CutOff` as JSON."""
+
+    risk: float
+    sensitivity: float
+    sensitivity_interval: list[float]
+    specificity: float
+    specificity_interval: list[float]
+
+
+class RocJson(TypedDict):
+    """`p2pnode.sitedata.evaluation.roc.Roc` as JSON."""
+
+    of: str
+    samples: int
+    cases: int
+    auc: float
+    interval: list[float] | None
+    points: list[list[float]]
+    cut_offs: list[CutOffJson]
 
 
 class DifferenceJson(TypedDict):

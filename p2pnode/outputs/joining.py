@@ -1,8 +1,9 @@
 """The types of the answer to "was it worth joining?", in a testnet's summary and in a site's report."""
 
+from collections.abc import Sequence
 from typing import NotRequired, TypedDict
 
-from p2pnode.outputs.comparison import CalibrationJson, ComparisonJson, ModelsJson
+from p2pnode.outputs.comparison import CalibrationJson, ComparisonJson, ModelsJson, RocJson
 from p2pnode.outputs.result import SamplesJson
 
 
@@ -37,6 +38,8 @@ class MeasureOnAllRowsJson(TypedDict):
 
     joined: float
     """Its value for the network's model."""
+    interval: Sequence[float] | None
+    """The 95 % confidence interval of `joined`; null without a standard error."""
     pooled: float | None
     """Its value for the model of the pooled data; null if that model diverged."""
     alone: list[float]
@@ -50,6 +53,8 @@ class AllRowsJson(TypedDict):
     """The number of these rows."""
     joined: float
     """The main measure of the network's model."""
+    interval: Sequence[float] | None
+    """The 95 % confidence interval of `joined`; null without a standard error."""
     pooled: float | None
     """The main measure of the model of the pooled data; null if that model diverged."""
     measures: dict[str, MeasureOnAllRowsJson]
@@ -58,6 +63,8 @@ class AllRowsJson(TypedDict):
     """The main measure of a guess that uses no feature; null for a Cox model."""
     calibration: CalibrationJson | None
     """The calibration of the network's model; null for a Cox model."""
+    roc: list[RocJson]
+    """The ROC curves of the network's model, if the target has classes."""
     models: ModelsJson | None
     """The linear model beside the MLP, both trained on the pooled data; null if one of them is missing."""
     advice: list[str]

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import NotRequired, TypedDict, cast
 
 from p2pnode.findings import FindingJson
-from p2pnode.outputs.comparison import CalibrationJson, ComparisonJson
+from p2pnode.outputs.comparison import CalibrationJson, ComparisonJson, RocJson
 from p2pnode.outputs.insight import UsedByPeersJson
 from p2pnode.outputs.scores import ScoresJson
 
@@ -106,6 +106,10 @@ class ResultJson(TypedDict):
     """[The final model beside one that the site trained alone](#was-it-worth-joining); null unless `compare` is on."""
     calibration: CalibrationJson | None
     """The calibration of the final model on this site's test rows; null unless the site has a table."""
+    roc: list[RocJson]
+    """Its [ROC curves](#sensitivity-and-specificity) on these rows. Only a table with up to ten classes has any."""
+    version: str
+    """The version of p2pnode that has finished the run."""
     scores: ScoresJson | None
     """The sites' [scores](#scores) of the common model; null if the recipe has no such model."""
     verdicts: list[VerdictJson]

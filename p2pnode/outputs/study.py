@@ -32,9 +32,10 @@ class GroupJson(TypedDict):
 
     site: str
     """The site's name, or the label of all sites."""
-    source: Literal["exact", "sent", "claimed", "pooled"]
-    """`exact` figures cover all rows with a target, and come from the site's own home. The others cover the training
-    rows: this site has `sent` them, a peer has `claimed` them, or they are `pooled` from these two."""
+    source: Literal["exact", "sent", "claimed", "pooled", "fitted"]
+    """`exact` figures cover all rows with a target, and come from the site's own home. `fitted` ones cover the rows
+    of the study's estimates, as each site has stated them. The others cover the training rows: this site has `sent`
+    them, a peer has `claimed` them, or they are `pooled` from these two."""
     rows: float | str
     """The number of rows that the figures cover."""
     left_out: float | str

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from typing import NotRequired, TypedDict, cast
 
 from p2pnode.findings import FindingJson
-from p2pnode.outputs.comparison import CalibrationJson
+from p2pnode.outputs.comparison import CalibrationJson, RocJson
 from p2pnode.outputs.insight import UsedByPeersJson
 from p2pnode.outputs.joining import JoiningJson
 from p2pnode.outputs.result import PrivacyJson, VerdictJson
@@ -55,6 +55,8 @@ class HonestNodeJson(TypedDict):
     """How often and how much its peers used it."""
     calibration: CalibrationJson | None
     """The calibration of the final model on its test rows."""
+    roc: list[RocJson] | None
+    """The ROC curves of the final model on these rows."""
     verdicts: list[VerdictJson] | None
     """The problems of the final model."""
     findings: list[FindingJson] | None

@@ -21,6 +21,7 @@ from p2pnode.sitedata.cohort import Cohort, record_own
 from p2pnode.sitedata.description import Description, PeerData
 from p2pnode.sitedata.evaluation.comparison import Comparison
 from p2pnode.sitedata.evaluation.measures import Calibration
+from p2pnode.sitedata.evaluation.roc import Roc
 from p2pnode.sitedata.statistics import AGREED, Numbers, Scaler
 from p2pnode.system.files import replace_file, write_all
 from p2pnode.system.formats import Format
@@ -184,6 +185,7 @@ class SiteData:
     Attributes:
         compare: trains alone, and compares with the final model; None if that is not wanted.
         calibration: measures the final model's calibration on the site's test rows; None if its data are no table.
+        roc: measures the final model's ROC curves on these rows.
         cohort: the summary of its table, which stays in the home; None if its data are no table.
     """
 
@@ -203,6 +205,7 @@ class SiteData:
         self.show: Callable[[str], object] = lambda _: None
         self.compare: Callable[[], Comparison | None] | None = None
         self.calibration: Callable[[], tuple[Calibration | None, list[str]]] | None = None
+        self.roc: Callable[[], tuple[Roc, ...]] = tuple
         self.cohort: Cohort | None = None
         self._log: Log | None = None
 
@@ -278,8 +281,8 @@ class SiteData:
                 log.info("calibration", of=calibration.of, **asdict(calibration.overall), **guessing)
             for advice in doubts if comparison is None else comparison.advice:
                 log.warning("result", advice=advice)
-        notes = tuple(self.notes)
-        return {"samples": self.counts, "data_notes": notes, "comparison": comparison, "calibration": calibration}
+        measured = {"comparison": comparison, "calibration": calibration, "roc": self.roc()}
+        return {"samples": self.counts, "data_notes": tuple(self.notes), **measured}
 
     def _surprises(self) -> list[str]:
         found, before = [], _recorded(self.home, self.genesis)

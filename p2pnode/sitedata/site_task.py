@@ -14,6 +14,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.sitedata.evaluation.baseline import score, train_alone
 from p2pnode.sitedata.evaluation.comparison import Comparison, Scores, compare_scores
 from p2pnode.sitedata.evaluation.measures import Calibration
+from p2pnode.sitedata.evaluation.roc import Roc, curves
 from p2pnode.sitedata.site import SiteData
 from p2pnode.sitedata.trained_rows import Marks, Split
 from p2pnode.training.datasets.batches import tensors_in
@@ -94,6 +95,10 @@ class SiteTask(Task):
     def calibration(self, joined: nn.Module) -> tuple[Calibration | None, list[str]]:
         """Returns the final model's calibration on the site's test data, and advice on it. Only a table has one."""
         return None, []
+
+    def roc(self, joined: nn.Module) -> tuple[Roc, ...]:
+        """Returns the final model's ROC curves on the site's test data. Only a table with classes has any."""
+        return curves(self.score(joined), self.classes) if self.is_table and self.classes else ()
 
     def table_scores(self, module: nn.Module, limit: int | None) -> Scores | None:
         """On the test rows that an evaluation with this limit takes. Only a table has them."""

@@ -61,7 +61,7 @@ class Group:
     """The figures of one site, or of all sites. `p2pnode.outputs.study.GroupJson` describes the fields."""
 
     site: str
-    source: Literal["exact", "sent", "claimed", "pooled"]
+    source: Literal["exact", "sent", "claimed", "pooled", "fitted"]
     rows: Figure
     left_out: Figure
     columns: dict[str, Quantity | Categories]

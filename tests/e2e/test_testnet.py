@@ -43,6 +43,7 @@ HONEST = [
     "peak_rss_mib",
     "used_by_peers",
     "calibration",
+    "roc",
     "verdicts",
     "findings",
     "model_file",

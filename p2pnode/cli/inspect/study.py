@@ -27,6 +27,7 @@ SOURCES = {
     "sent": "training rows, as sent",
     "claimed": "training rows, as claimed",
     "pooled": "training rows, from the claims",
+    "fitted": "rows in the estimates",
 }
 """The words below the name of a site, for each source of figures."""
 

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Collection
 from dataclasses import asdict, dataclass, field
 
-from p2pnode import compat
+from p2pnode import __version__, compat
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.errors import RunFailed
@@ -42,6 +42,7 @@ from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.protocols.rounds.messages import RoundMessage
 from p2pnode.sitedata.evaluation.comparison import Comparison
 from p2pnode.sitedata.evaluation.measures import Calibration
+from p2pnode.sitedata.evaluation.roc import Roc
 from p2pnode.sitedata.site import Counts
 from p2pnode.system.files import replace_file, write_all
 from p2pnode.system.json_text import dump_json, finite
@@ -92,6 +93,8 @@ class Result:
     data_notes: tuple[str, ...] = field(default=(), kw_only=True)
     comparison: Comparison | None = field(default=None, kw_only=True)
     calibration: Calibration | None = field(default=None, kw_only=True)
+    roc: tuple[Roc, ...] = field(default=(), kw_only=True)
+    version: str = field(default=__version__, kw_only=True)
     scores: ScoresJson | None = field(default=None, kw_only=True)
     verdicts: tuple[ModelVerdict, ...] = field(default=(), kw_only=True)
     logged: tuple[RunWarning, ...] = field(default=(), kw_only=True, repr=False, compare=False)
@@ -139,6 +142,8 @@ class Result:
             "data_notes": list(self.data_notes),
             "comparison": None if self.comparison is None else finite(asdict(self.comparison)),
             "calibration": None if self.calibration is None else finite(asdict(self.calibration)),
+            "roc": [finite(asdict(one)) for one in self.roc],
+            "version": self.version,
             "scores": self.scores,
             "verdicts": [{"kind": one.kind, "text": one.text} for one in self.verdicts],
             "findings": [],

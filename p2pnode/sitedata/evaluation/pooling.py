@@ -18,6 +18,8 @@ from scipy.special import expit, logit, ndtri, stdtrit
 
 from p2pnode.aggregation.trimming import trimmed_mean
 from p2pnode.protocols.committee import honest_majority_quorum
+from p2pnode.sitedata.evaluation.measures import Estimate
+from p2pnode.sitedata.statistics import Numbers
 
 Interval = tuple[float, float]
 
@@ -70,6 +72,11 @@ class Figure:
             return None
         centre, half = scaled[0], float(ndtri(0.975)) * scaled[1]
         return scale.back(centre - half), scale.back(centre + half)
+
+
+def interval_of(estimate: Estimate, measure: str, patients: Numbers | None) -> Interval | None:
+    """Returns `Figure.interval` for a measure of rows that are at hand. `Estimate.interval` explains `patients`."""
+    return Figure(estimate.value, estimate.standard_error(patients)).interval(measure)
 
 
 @dataclass(frozen=True)

@@ -10,6 +10,9 @@ from p2pnode.errors import NonFinite
 from p2pnode.outputs.comparison import ModelsJson
 from p2pnode.outputs.joining import AllRowsJson, PooledAtSiteJson
 from p2pnode.sitedata.evaluation.comparison import Models, Scores
+from p2pnode.sitedata.evaluation.measures import Estimate
+from p2pnode.sitedata.evaluation.pooling import interval_of
+from p2pnode.sitedata.evaluation.roc import curves
 from p2pnode.sitedata.site_task import scaled_as
 from p2pnode.sitedata.tables.task import TableTask
 from p2pnode.system.json_text import finite
@@ -54,13 +57,20 @@ def on_all_rows(
     return sites, {
         "samples": len(joined.values),
         "joined": _mean(joined),
+        "interval": interval_of(Estimate.mean(joined.values), joined.measure, joined.patients),
         "pooled": None if pooled is None else _mean(pooled),
         "measures": {
-            name: {"joined": value, "pooled": of_pooled.get(name), "alone": [own[name] for own in of_alone]}
-            for name, value in _values(joined).items()
+            name: {
+                "joined": estimate.value,
+                "interval": interval_of(estimate, name, joined.patients),
+                "pooled": of_pooled.get(name),
+                "alone": [own[name] for own in of_alone],
+            }
+            for name, estimate in joined.estimates.items()
         },
         "guessing": joined.guessing,
         "calibration": finite(calibration and asdict(calibration)),
+        "roc": [finite(asdict(one)) for one in curves(joined, first.classes)],
         "models": None if kinds is None else _as_json(kinds),
         "advice": kinds.advice(first.schema.model, "on the pooled rows") if kinds else [],
     }

@@ -625,6 +625,7 @@ def _node_row(node: NodeView) -> HonestNodeJson:
         "peak_rss_mib": result.get("peak_rss_mib"),
         "used_by_peers": result.get("used_by_peers"),
         "calibration": result.get("calibration"),
+        "roc": result.get("roc"),
         "verdicts": result.get("verdicts"),
         "findings": result.get("findings"),
         "model_file": model,

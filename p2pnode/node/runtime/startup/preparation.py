@@ -180,6 +180,7 @@ def _of_task(
         if own.untrained is not None:
             own.site.compare = partial(own.compare, trainer.module, settings, stopped)
         own.site.calibration = partial(own.calibration, trainer.module)
+        own.site.roc = partial(own.roc, trainer.module)
         trainer.notices.send_to(warnings.add)
         trainer.start_workers()
         begins("rehearses a step")
