@@ -8,7 +8,7 @@ from pathlib import Path
 
 from p2pnode.cli.console import people, print_result, print_status
 from p2pnode.config.data_schema import Column
-from p2pnode.config.genesis import Genesis, loopback_among_remote
+from p2pnode.config.genesis import Genesis, Training, loopback_among_remote
 from p2pnode.config.leave_one_out import later_runs
 from p2pnode.config.secure_aggregation import collusion_note
 from p2pnode.config.settings import harmless
@@ -28,7 +28,7 @@ _MEMBERS_TRIED = 16
 
 _SHOWN_APART = {"f", "recipe", "training", "members", "previous", "name", "task", "steps"}
 _SHOWN_APART |= {"local_batch", "momentum", "lr", "lr_decay_every", "lr_cooldown", "model", "data"}
-_SHOWN_APART |= {"leave_one_out", "left_out"}
+_SHOWN_APART |= {"leave_one_out", "left_out", "newton"}
 """Every other setting of a genesis is listed by its name, also one that a later release adds."""
 
 
@@ -156,13 +156,7 @@ def _terms(genesis: Genesis) -> Iterator[Row]:
     yield "steps", steps + f", from {genesis.first_step:,} on" * (genesis.first_step > 0)
     if genesis.leave_one_out:
         yield from _wrapped("runs", cost_of_set(genesis))
-    decay = f", divided by 2, 3, … every {training.lr_decay_every:,} steps" * (training.lr_decay_every > 0)
-    if cooldown := training.lr_cooldown:
-        decay += ", falling to 0" + f" in the last {100 * cooldown:g} % of the run" * (cooldown < 1)
-    rate = f"{training.lr:g}"
-    if training.lr_is_step_size:
-        rate += f" of the first release, as --lr {training.lr * (1 - training.momentum):g} now"
-    yield "lr", f"{rate}{decay}; momentum {training.momentum:g}, batches of {training.local_batch:,}"
+    yield ("method", "Newton's, which ends the training when it has converged") if training.newton else _rate(training)
     if training.has_coded_model:
         yield "", "A script, or a task with an optimizer of its own, uses its own instead."
     others: dict[str, object] = {"rule": recipe.exchanges[0].rule}
@@ -171,6 +165,16 @@ def _terms(genesis: Genesis) -> Iterator[Row]:
         others |= {key: value for key, value in stated.items() if not harmless(type(table), key)}
     settings = ", ".join(f"{key}={value}" for key, value in others.items())
     yield from _wrapped("settings", settings)
+
+
+def _rate(training: Training) -> Row:
+    decay = f", divided by 2, 3, … every {training.lr_decay_every:,} steps" * (training.lr_decay_every > 0)
+    if cooldown := training.lr_cooldown:
+        decay += ", falling to 0" + f" in the last {100 * cooldown:g} % of the run" * (cooldown < 1)
+    rate = f"{training.lr:g}"
+    if training.lr_is_step_size:
+        rate += f" of the first release, as --lr {training.lr * (1 - training.momentum):g} now"
+    return "lr", f"{rate}{decay}; momentum {training.momentum:g}, batches of {training.local_batch:,}"
 
 
 def cost_of_set(genesis: Genesis) -> str:

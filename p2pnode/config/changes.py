@@ -167,12 +167,13 @@ def next_genesis(genesis: Genesis, change: ChangeDocument, step: int, *, decided
             code="change.step-out-of-range",
         )
     _require_like_main_run(genesis, change)
+    _require_schedule(genesis, change)
     previous = PreviousEpoch(
         network=change.network,
         steps=genesis.first_step,
         first=genesis.first_network.hex(),
         # All members' scores decide an early stop, so the runs without a member must not take their steps from it.
-        planned=genesis.planned_steps if genesis.leave_one_out and genesis.stop_after else None,
+        planned=genesis.planned_steps if genesis.leave_one_out and genesis.may_stop_early else None,
     )
     values = genesis.model_dump()
     values |= {
@@ -313,12 +314,23 @@ def _require_like_main_run(genesis: Genesis, change: ChangeDocument) -> None:
     if genesis.left_out is None:
         return
     is_only_steps = change == ChangeDocument(network=change.network, steps=change.steps)
-    if not (genesis.stop_after and is_only_steps and not extends(genesis, change)):
+    if not (genesis.may_stop_early and is_only_steps and not extends(genesis, change)):
         raise ConfigError(
             f"the change: this is the run without {genesis.left_out.member}, which must stay like its main run",
             remedy="let all runs finish, and change the main run then. Edit a new address in each genesis.json",
             code="change.run-leaves-a-site-out",
         )
+
+
+def _require_schedule(genesis: Genesis, change: ChangeDocument) -> None:
+    """Check that a change of the batch, the momentum or the rate would have an effect."""
+    for name in CHANGEABLE if genesis.training.newton else ():
+        if name != "steps" and getattr(change, name) is not None:
+            raise ConfigError(
+                f"{name}: this network fits its model by Newton's method, which has no such setting",
+                remedy=f"leave it out, or {_next_run(genesis)} with it",
+                code="change.no-schedule",
+            )
 
 
 def _require_noise(genesis: Genesis, changed: Genesis) -> None:

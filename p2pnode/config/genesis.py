@@ -32,6 +32,7 @@ from p2pnode.config.consensus import (
 )
 from p2pnode.config.data_schema import DataSchema, Scaling, is_of_tables
 from p2pnode.config.identity.keys import certificate_der, certified_key
+from p2pnode.config.newton import too_wide_for_estimates
 from p2pnode.config.recipe import Recipe, build_recipe
 from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.config.relay_url import RELAYS_MAX, RelayText, RelayUrl
@@ -310,6 +311,12 @@ class Training(TrainingFields):
             return values
         return values | {name: value for name, value in WITH_PRIVACY.items() if values.get(name) is None}
 
+    @field_validator("newton")
+    @classmethod
+    def _gradient_descent_is_not_stated(cls, is_newton: bool | None) -> bool | None:
+        """Earlier releases refuse the key, but can join a network without it."""
+        return is_newton or None
+
     @field_validator("task")
     @classmethod
     def _task_can_be_shown(cls, task: str) -> str:
@@ -435,7 +442,7 @@ class Genesis(NetworkFields):
         }
         relayed = next((member.name for member in self.members if member.relays), None)
         data = self.training.data
-        schema = data if data is not None and data.loss else None  # released networks were checked without theirs
+        schema = data if data is not None and (data.loss or self.training.newton) else None  # as releases checked
         coded = self.training.has_coded_model
         facts = Facts(members=len(self.members), f=self.f, relayed=relayed, schema=schema, coded=coded)
         return choose(**values | {name: bool(values[name]) for name in ON_BY_DEFAULT}, facts=facts)
@@ -474,13 +481,26 @@ class Genesis(NetworkFields):
         return self.certify or self.resolved_recipe.consensus is not None
 
     @property
+    def has_estimates(self) -> bool:
+        """Whether the members compute a study's estimates beside the model."""
+        schema = self.training.data
+        if schema is None or not self.training.newton or self.recipe.secure_aggregation or self.left_out is not None:
+            return False
+        return too_wide_for_estimates(schema, len(self.members)) is None
+
+    @property
+    def may_stop_early(self) -> bool:
+        """Whether the members shorten the run by themselves, once their scores or their fit call for that."""
+        return bool(self.stop_after or self.training.newton)
+
+    @property
     def first_step(self) -> int:
         """The step with which this network begins."""
         return 0 if self.previous is None else self.previous.steps
 
     @property
     def planned_steps(self) -> int:
-        """The steps of a run with `leave_one_out` before its scores stopped it early; else its steps."""
+        """The steps of a run with `leave_one_out` before it stopped early; else its steps."""
         return max(self.training.steps, (self.previous and self.previous.planned) or 0)
 
     @property

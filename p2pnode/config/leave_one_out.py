@@ -49,7 +49,7 @@ def allows_steps(main: Genesis, steps: int) -> bool:
     They have as many as the main run. But where that has stopped early, the scores of all members have decided its
     length. The other runs then get the planned rounds, and stop by their own scores.
     """
-    is_plan_unknown = main.stop_after is not None and not main.leave_one_out
+    is_plan_unknown = main.may_stop_early and not main.leave_one_out
     return steps >= main.training.steps if is_plan_unknown else steps == main.planned_steps
 
 

@@ -66,6 +66,7 @@ class CoefficientJson(TypedDict):
     zero: list[str]
     hazard_ratio: float | None
     rate_ratio: float | None
+    undetermined: bool
 
 
 class ModelsJson(TypedDict):

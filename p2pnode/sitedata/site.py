@@ -22,6 +22,7 @@ from p2pnode.sitedata.description import Description, PeerData
 from p2pnode.sitedata.evaluation.comparison import Comparison
 from p2pnode.sitedata.evaluation.measures import Calibration
 from p2pnode.sitedata.evaluation.roc import Roc
+from p2pnode.sitedata.fit_record import ModelOutcome, fit_metadata
 from p2pnode.sitedata.statistics import AGREED, Numbers, Scaler
 from p2pnode.system.files import replace_file, write_all
 from p2pnode.system.formats import Format
@@ -90,7 +91,9 @@ def export_metadata(home: Home, genesis: Genesis) -> dict[str, str]:
         raise ConfigError(
             f"{home.data}: no common statistics", remedy="run the node until it has them", code="home.no-statistics"
         )
-    return {} if genesis.training.data is None else data_metadata(genesis.training.data, scaler)
+    if genesis.training.data is None:
+        return {}
+    return data_metadata(genesis.training.data, scaler) | fit_metadata(home, genesis)
 
 
 def data_metadata(schema: DataSchema, scaler: Scaler | None) -> dict[str, str]:
@@ -187,6 +190,7 @@ class SiteData:
         calibration: measures the final model's calibration on the site's test rows; None if its data are no table.
         roc: measures the final model's ROC curves on these rows.
         cohort: the summary of its table, which stays in the home; None if its data are no table.
+        outcome: how Newton's method has ended, once it has.
     """
 
     def __init__(
@@ -207,6 +211,7 @@ class SiteData:
         self.calibration: Callable[[], tuple[Calibration | None, list[str]]] | None = None
         self.roc: Callable[[], tuple[Roc, ...]] = tuple
         self.cohort: Cohort | None = None
+        self.outcome: ModelOutcome | None = None
         self._log: Log | None = None
 
     @property

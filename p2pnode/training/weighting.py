@@ -11,7 +11,7 @@ def could_weight_by_size(genesis: Genesis) -> bool:
     With f ≥ 1 or an asynchronous recipe the weights have a cap. A site cannot tell whether the others' sizes reach it.
     """
     training, recipe = genesis.training, genesis.resolved_recipe
-    is_off = training.average_samples is None and len(genesis.members) > 1
+    is_off = training.average_samples is None and not training.newton and len(genesis.members) > 1
     takes_weights = recipe.consensus is not None and recipe.exchanges[0].rule.rpartition("+")[2] not in COORDINATE_RULES
     return is_off and takes_weights and training.privacy is None and not genesis.f
 

@@ -26,7 +26,6 @@ from p2pnode.training.tasks.registry import TASKS
 if TYPE_CHECKING:
     from p2pnode.node.runtime.task_setup import TaskSpec
     from p2pnode.sitedata.statistics import Numbers, Scaler
-    from p2pnode.sitedata.tables.curvature import Curvature
 
 Decimal = Annotated[
     Literal["point", "comma"] | None, typer.Option(help="Decimal mark of the tables; default: as each file shows.")
@@ -114,14 +113,12 @@ class DataPlan:
         sites: for each table, entries for the `node.toml` of its site. Files are `Path`s.
         rows: for each table, its training rows.
         class_counts: the training rows of each class in all tables.
-        curvature: of a Cox or a Poisson model's loss on these tables.
     """
 
     schema: DataSchema | None = None
     sites: Sequence[dict[str, Any]] = field(default_factory=list)
     rows: Sequence[int] = ()
     class_counts: Sequence[int] = ()
-    curvature: "Curvature | None" = None
 
     @property
     def is_of_tables(self) -> bool:
@@ -299,7 +296,6 @@ def plan_tables(data: Data, chosen: Choices, schema: DataSchema | None) -> DataP
         ConfigError: if options contradict each other, or a table does not fit.
     """
     from p2pnode.sitedata.statistics import Scaler, combine
-    from p2pnode.sitedata.tables.curvature import Curvature
     from p2pnode.sitedata.tables.rows import target_of
 
     _refuse(data, ("classes",), "the target of a table has the classes")
@@ -337,8 +333,7 @@ def plan_tables(data: Data, chosen: Choices, schema: DataSchema | None) -> DataP
         return DataPlan(checked)
     classes = range(len(target_of(schema).classes))
     class_counts = [sum(int((rows[:, -1] == number).sum()) for rows in trains) for number in classes]
-    curvature = Curvature.of(schema, Scaler.of_result(combine(reports, 0)), trains) if schema.loss else None
-    return DataPlan(checked, sites, [*map(len, trains)], class_counts, curvature)
+    return DataPlan(checked, sites, [*map(len, trains)], class_counts)
 
 
 def _coarse_statistics(schema: DataSchema, reports: Sequence[bytes]) -> "Scaler":

@@ -1,6 +1,6 @@
 """Gathers the facts of a new network's script, task or tables, and drafts its genesis."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING, Any
 from p2pnode.cli.console import print_findings, print_status
 from p2pnode.cli.draft import scripts, start_file
 from p2pnode.cli.draft.data_options import Data, DataPlan, given_schema, plan_own_data, plan_tables
-from p2pnode.config.data_schema import is_of_tables
+from p2pnode.config.data_schema import DataSchema, is_of_tables
 from p2pnode.config.draft import genesis_values, with_facts
 from p2pnode.config.settings.declaration import Choices, Facts, Tell
+from p2pnode.config.settings.defaults import takes_newton
 from p2pnode.errors import ConfigError
 from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.sitedata.schema_file import disclosure
@@ -176,19 +177,14 @@ def _task_spec(chosen: Choices, near: Path | None) -> "TaskSpec | None":
 
 def _values(chosen: Choices, facts: Facts, spec: "TaskSpec | None", plan: DataPlan, tell: Tell) -> dict[str, Any]:
     facts = replace(facts, coded=spec is not None and not plan.is_of_tables)
-    chosen, private = with_facts(chosen, _of_spec(facts, spec)), chosen.privacy is not None
+    chosen = with_facts(chosen, _of_spec(facts, spec))
     facts = chosen.facts
     if plan.is_of_tables:
         from p2pnode.sitedata.tables.model import layer_sizes  # it loads Arrow
 
         assert plan.schema is not None
-        wishes = schedule.wishes(plan.schema, chosen.steps, private=private, rounds=chosen.rounds)
-        local_steps = chosen.template.local_steps
-        if "local_steps" in wishes:
-            local_steps = chosen.local_steps or wishes["local_steps"]
-        defaults = schedule.defaults(plan.schema, local_steps, private=private)
-        if plan.curvature is not None and chosen.steps is None and chosen.lr is None:
-            defaults = schedule.stretched(defaults, plan.schema, plan.curvature, tell, private=private)
+        chosen |= {"newton": takes_newton(chosen, tell)}
+        wishes, defaults = _schedule_of_tables(chosen, plan.schema)
         parameters = sum((inputs + 1) * outputs for inputs, outputs in layer_sizes(plan.schema))
         facts = replace(facts, parameters=parameters, wishes=wishes)
     elif spec is None:
@@ -202,10 +198,23 @@ def _values(chosen: Choices, facts: Facts, spec: "TaskSpec | None", plan: DataPl
             print_status("[bold]shared[/]", note.text)
         else:
             tell(note)
+    if chosen.newton:
+        values["training"]["average_samples"] = None
     values["training"] |= {"task": defaults.name, "model": None if spec is None else spec.model}
     if spec is not None and spec.planned and chosen.steps is None and chosen.rounds:
         values["training"]["loop_rounds"] = defaults.steps
     return values
+
+
+def _schedule_of_tables(chosen: Choices, schema: DataSchema) -> tuple[Mapping[str, Any], registry.TaskDefaults]:
+    """Returns the wishes and the defaults for the settings that the user has left out."""
+    if chosen.newton:
+        return schedule.NEWTON_WISHES, schedule.newton_defaults(masked=chosen.secure_aggregation)
+    private, local_steps = chosen.privacy is not None, chosen.template.local_steps
+    wishes = schedule.wishes(schema, chosen.steps, private=private, rounds=chosen.rounds)
+    if "local_steps" in wishes:
+        local_steps = chosen.local_steps or wishes["local_steps"]
+    return wishes, schedule.defaults(schema, local_steps, private=private)
 
 
 def _of_spec(facts: Facts, spec: "TaskSpec | None") -> Facts:

@@ -92,12 +92,26 @@ def without_schedule(present: Genesis, chosen: Choices) -> Choices:
     return chosen | dict.fromkeys(names - chosen.given)
 
 
+def with_method(present: Genesis, chosen: Choices) -> tuple[Choices, bool]:
+    """Returns the choices for the same training once more, and whether they keep the present schedule.
+
+    Gradient descent stays unless the user asks for Newton's method. That has no schedule but a chosen number of rounds.
+    """
+    old = present.training
+    if not old.newton:
+        return chosen | {"newton": bool(chosen.newton)}, not chosen.newton
+    usual = schedule.newton_defaults(masked=present.recipe.secure_aggregation).steps
+    is_chosen = old.steps != usual and present.previous is None and chosen.newton is not False
+    return chosen | {"steps": chosen.steps or (old.steps if is_chosen else None)}, False
+
+
 def without_wishes(present: Genesis, chosen: Choices) -> Choices:
     """The choices without the inherited values that are defaults of the present table's model."""
     old = present.training
     if old.data is None or not old.is_of_tables:
         return chosen
     wishes = schedule.wishes(old.data, old.steps, private=old.privacy is not None, rounds=present.choices.rounds)
+    wishes = schedule.NEWTON_WISHES if old.newton else wishes
     return chosen | {name: None for name, value in wishes.items() if name not in chosen.given and chosen[name] == value}
 
 

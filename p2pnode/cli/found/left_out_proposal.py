@@ -37,7 +37,7 @@ def first_run(home: Home, present: Genesis) -> Genesis | None:
     if present.leave_one_out or run is None or not run.finished:
         return None
     require_compatible(present.choices | {"leave_one_out": True})
-    earlier = ended_networks(run.files) if present.stop_after else []
+    earlier = ended_networks(run.files) if present.may_stop_early else []
     return without(present, first, max(one.training.steps for one in (present, *earlier)))
 
 

@@ -99,6 +99,8 @@ def propose(
     keeps = same_task and chosen.recipe == present.recipe.name and "model" not in given
     if not fresh and inheritance.outdates_schedule(present, chosen, dropped, same_training=keeps):
         chosen, keeps = inheritance.without_schedule(present, chosen), False
+    if keeps:
+        chosen, keeps = inheritance.with_method(present, chosen)
     if not keeps:
         chosen = inheritance.without_wishes(present, chosen)
     if chosen.secure_aggregation and "seed" not in given:  # other batches and weights, where the seed draws them

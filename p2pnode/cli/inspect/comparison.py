@@ -118,11 +118,14 @@ def coefficient_table(terms: Sequence[CoefficientJson]) -> Group:
     digits = _digits(terms)
     kind = next((key for key in _RATIOS if any(term.get(key) is not None for term in terms)), None)
     table = _table("term", *((_RATIOS[kind], kind.replace("_", " ")) if kind else ("coefficient",)))
+    if has_gaps := any(term.get("undetermined") for term in terms):
+        table.add_column()
     for term in terms:
         if kind == "odds_ratio" and term["term"] == "intercept":
             table.add_row(Text(f"class {term['of']}, against the first class", "italic"))
         ratio = ["" if term[kind] is None else f"{term[kind]:.4g}"] if kind else []
-        table.add_row(Text(term["term"]), f"{term['value']:+.{digits}g}", *ratio)
+        gap = ["no estimate" if term.get("undetermined") else ""] * has_gaps
+        table.add_row(Text(term["term"]), f"{term['value']:+.{digits}g}", *ratio, *gap)
     reference = [Text(f"The intercept only sets the reference: {REFERENCE}.")] if kind == "hazard_ratio" else []
     return Group(table, *reference, *_preparation(terms, digits))
 
@@ -149,7 +152,8 @@ def _preparation(terms: Sequence[CoefficientJson], digits: int) -> Iterator[Rend
         yield Text("A missing value also adds its column's term 'missing', if there is one.")
     if any(" missing, against " in term["term"] for term in terms if term.get("column") in numbers):
         yield Text("'missing, against X' compares an empty cell with a cell that has the value X.")
-    has_ratios = {any(term.get(key) is not None for key in _RATIOS) for term in terms if term.get("column")}
+    estimated = (term for term in terms if term.get("column") and not term.get("undetermined"))
+    has_ratios = {any(term.get(key) is not None for key in _RATIOS) for term in estimated}
     if has_ratios == {True, False}:
         yield Text("A term 'missing' without a ratio is no estimate. It only says how `predict` treats an empty cell.")
     for key, meaning in _CODES.items():

@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
 commands = typer.Typer()
 
+_APPROXIMATE = "gradient descent has trained this model, so its coefficients may be far short of the estimate"
+
 
 @commands.command()
 @flatten_options
@@ -138,16 +140,25 @@ def coefficients(
 ) -> None:
     """Print a linear model's coefficients in the columns' own units, with odds, hazard or rate ratios.
 
+    They reproduce the model's predictions. For a paper, `p2pnode estimates` has the estimates with their intervals.
+
     Example:
 
       p2pnode coefficients model.safetensors
     """
     from p2pnode.sitedata.tables.model import TableModel
+    from p2pnode.sitedata.tables.regression.undetermined import notes_on_model
 
     refuse_onnx(model)
-    found: list[CoefficientJson] = [finite(asdict(one)) for one in TableModel.load(model).coefficients()]
+    loaded = TableModel.load(model)
+    found: list[CoefficientJson] = [finite(asdict(one)) for one in loaded.coefficients()]
     if not found:
         raise ConfigError(
             f"{model}: an MLP has no coefficients", remedy="train with --model linear", code="model.no-coefficients"
         )
-    print_result({"coefficients": found, **_left_out(model)}, lambda _: coefficient_table(found), as_json=as_json)
+    converged = None if loaded.outcome is None else loaded.outcome.converged
+    result = {"coefficients": found, "converged": converged, **_left_out(model)}
+    print_result(result, lambda _: coefficient_table(found), as_json=as_json)
+    notes = [_APPROXIMATE] if loaded.outcome is None else notes_on_model(loaded.schema, loaded.scaler, loaded.outcome)
+    for note in notes:
+        print_status("[yellow]note[/]", note)

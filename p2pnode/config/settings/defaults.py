@@ -6,6 +6,7 @@ from statistics import median_high
 from p2pnode.aggregation import registry as rules
 from p2pnode.aggregation.weight_cap import weight_cap
 from p2pnode.config import class_shares as shares
+from p2pnode.config import newton
 from p2pnode.config.consensus import COORDINATE_RULES
 from p2pnode.config.settings.declaration import Choices, Tell
 from p2pnode.findings import Finding
@@ -21,6 +22,45 @@ _UNEQUAL_FOR_ESTIMATES = 1.2
 """The same for a Cox or a Poisson model without attackers, whose coefficients should be those of the pooled rows."""
 
 _SKEWED_ALPHA = 0.5
+
+
+BARRING_NEWTON = ("overlap", "balance", "clip_samples", "proximal", "keep_best", "stop_after")
+"""No genesis with `newton` has these settings."""
+
+OF_GRADIENT_DESCENT = (
+    *("lr", "momentum", "local_batch", "lr_decay_every", "lr_cooldown", "local_steps", "clip"),
+    *("outer_lr", "outer_momentum", "codec", "average_samples", *BARRING_NEWTON),
+)
+"""The options that Newton's method could not obey."""
+
+
+def asks_for_descent(c: Choices, name: str) -> bool:
+    """Whether this option's value needs gradient descent. Newton's method sends float32, and counts by rows."""
+    value = c[name]
+    if name == "average_samples":
+        return bool(value == 0)
+    return value is not None and value is not False and value != "float32"
+
+
+def fits_newton(c: Choices) -> bool:
+    return c.facts.schema is not None and newton.coefficients_of(c.facts.schema) <= newton.COEFFICIENTS_MAX
+
+
+def takes_newton(c: Choices, tell: Tell) -> bool:
+    """Returns whether a new network of tables fits by Newton's method. It says why a linear model does not."""
+    if c.newton is not None or c.privacy is not None or not newton.is_linear_table(c.facts.schema):
+        return bool(c.newton)
+    if not c.rounds:
+        cause, remedy = f"with --recipe {c.recipe}", "choose --recipe consensus"
+    elif not fits_newton(c):
+        cause, remedy = f"with more than {newton.COEFFICIENTS_MAX:,} coefficients", newton.NARROWER
+    elif options := [f"--{name.replace('_', '-')}" for name in OF_GRADIENT_DESCENT if asks_for_descent(c, name)]:
+        cause, remedy = f"with {options[0]}", f"leave out {', '.join(options)}"
+    else:
+        return True
+    text = f"{cause}, the model trains by gradient descent. Its coefficients may stop far short of the estimate"
+    tell(Finding("default.gradient-descent", "note", text, f"for exact ones with standard errors, {remedy}"))
+    return False
 
 
 def codec(c: Choices, _tell: Tell) -> str | None:
@@ -49,6 +89,8 @@ def weighs_by_default(c: Choices) -> bool:
 
 def average_samples(c: Choices, tell: Tell) -> float | None:
     """Unequal tables get weights where that is exact and weakens no defence, else a note."""
+    if c.newton:
+        return None
     rows, f = c.facts.rows, c.facts.f
     weighable = c.rounds and c.privacy is None
     is_exact = weighable and not f and c.rule is None

@@ -9,6 +9,7 @@ from p2pnode.config import class_shares as shares
 from p2pnode.config.consensus import COORDINATE_RULES
 from p2pnode.config.data_schema import is_of_tables
 from p2pnode.config.genesis_versions import Growing
+from p2pnode.config.newton import COEFFICIENTS_MAX, NARROWER, is_linear_table
 from p2pnode.config.settings import defaults
 from p2pnode.config.settings.declaration import Choices, Need, Panel, Setting, Weakening, never
 from p2pnode.config.settings.needs import (
@@ -20,6 +21,7 @@ from p2pnode.config.settings.needs import (
     OWN_STEPS,
     effect,
     gradients,
+    rounds,
 )
 from p2pnode.config.shared_noise import MULTIPLIER_MIN
 
@@ -60,6 +62,24 @@ _OWN_GRADIENTS = Need(
     "its influence",
     ("model the events by --exposure in place of --time, which assumes a constant hazard",),
 )
+
+
+def _may_be_linear_table(c: Choices) -> bool:
+    """A draft of tables is checked once before its schema is known."""
+    if c.facts.schema is None:
+        return c.facts.new and c.facts.source in ("table", None)
+    return is_linear_table(c.facts.schema)
+
+
+def _without(name: str) -> Need:
+    """Returns the condition that an option of gradient descent is not in use. Every genesis states a schedule."""
+    flag = "--" + name.replace("_", "-")
+    return Need(
+        "gradient-descent",
+        lambda c: not defaults.asks_for_descent(c, name) or not (c.facts.new or name in defaults.BARRING_NEWTON),
+        f"{flag} is an option of gradient descent",
+        (f"leave {flag} out",),
+    )
 
 
 def _rises(name: str, symbol: str, code: str) -> Weakening:
@@ -116,7 +136,8 @@ class TrainingFields(Growing):
         int,
         Field(ge=1, le=10**9),
         Setting(
-            "Rounds of the network, each of --local-steps gradient steps; default: the task's.",
+            "Rounds of the network, each of --local-steps gradient steps; default: the task's. With --newton, the "
+            "most rounds.",
             Panel.USUAL,
             example=7,
             scheduled=True,
@@ -322,6 +343,7 @@ class TrainingFields(Growing):
                     "{c.rule} counts all updates alike",
                     ("leave --rule out",),
                 ),
+                effect("newton", lambda c: not c.newton, "Newton's method counts each site by its rows already"),
                 effect(
                     "parts",
                     lambda c: not (c.rounds and c.facts.shards and c.facts.source == "task" and c.facts.splits),
@@ -423,6 +445,43 @@ class TrainingFields(Growing):
             "classes/40. A low one resists colluders better, but separates classes slowly if no site has both. "
             "By default "
             f"{shares.FLOOR}; a new genesis of consensus with f ≥ 2 has {shares.FLOOR_AMONG_COLLUDERS}."
+        ),
+    ] = None
+
+    newton: Annotated[
+        bool | None,
+        Setting(
+            "Fit a table's linear model by Newton's method, until it converges, and compute the study's estimates. "
+            "Default: on, unless you give --privacy, another --recipe or an option of gradient descent, such as --lr.",
+            Panel.TABLES,
+            example=True,
+            idle=False,
+            needs=(
+                Need("table", _may_be_linear_table, "only the linear model of a --table has such a fit"),
+                rounds("its sums need members that agree on one common model"),
+                Need(
+                    "privacy",
+                    lambda c: not c.privacy,
+                    "the noise of --privacy covers neither the sites' information matrices nor the estimates",
+                    ("leave --privacy out",),
+                ),
+                Need(
+                    "size",
+                    lambda c: not is_linear_table(c.facts.schema) or defaults.fits_newton(c),
+                    f"the model has more than {COEFFICIENTS_MAX:,} coefficients",
+                    (NARROWER,),
+                ),
+                *map(_without, defaults.OF_GRADIENT_DESCENT),
+            ),
+            on_by_default=True,
+            inherit=never,
+            weakens=(
+                Weakening(
+                    "matrices",
+                    lambda old, new: new.newton and not old.newton,
+                    "this site now sends information matrices of its rows",
+                ),
+            ),
         ),
     ] = None
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from p2pnode.config.class_shares import AGREED
 from p2pnode.config.genesis import Genesis
+from p2pnode.config.newton import CELL_PATIENTS_MIN, ROWS_PER_TERM
 from p2pnode.config.settings import is_loopback
 from p2pnode.config.settings.declaration import Choices
 from p2pnode.config.site.node_config import NodeConfig
@@ -31,7 +32,8 @@ def disclosures(genesis: Genesis, config: NodeConfig | None = None) -> list[Disc
 
     If `config` is given, the list also reflects the node's own settings, such as a dashboard that others can reach.
     """
-    learned = (*_of_training(genesis), *_of_scores(genesis, config), *_of_data(genesis), *_uncovered(genesis))
+    trained = (*_of_training(genesis), *_of_matrices(genesis, config))
+    learned = (*trained, *_of_scores(genesis, config), *_of_data(genesis), *_uncovered(genesis))
     found = (*learned, *_of_the_protocol(genesis), *_to_others(genesis, config))
     return [Disclosure(topic, text) for topic, text in found]
 
@@ -98,7 +100,12 @@ def _of_shared_noise(genesis: Genesis) -> Iterator[tuple[str, str]]:
 def _of_updates(genesis: Genesis) -> Iterator[tuple[str, str]]:
     """Yield the topics and texts that disclose a site's updates and their counts, in a network without shared noise."""
     recipe, training = genesis.resolved_recipe, genesis.training
-    if recipe.consensus is not None:
+    if training.newton:
+        sent = (
+            "In each round until the model has converged, a sum over this site's training rows: the gradient of the "
+            "log-likelihood, its change since the last round, and the information matrix."
+        )
+    elif recipe.consensus is not None:
         steps = f"up to {recipe.local_steps}" if training.loop_rounds is None else "its share of the script's"
         sent = f"In each round, the change of the model after {steps} steps on this site's data."
     else:
@@ -126,7 +133,7 @@ def _of_updates(genesis: Genesis) -> Iterator[tuple[str, str]]:
             "column of each tensor. They show which classes, words or features its data have, and roughly how often. "
             "A network that is created with `--no-gradient-weighting` sends none.",
         )
-    if t:
+    if t or training.newton:
         yield "counts", "Whether this site trained in each round."
     elif recipe.consensus is not None:
         weighted = training.average_samples is not None
@@ -134,6 +141,30 @@ def _of_updates(genesis: Genesis) -> Iterator[tuple[str, str]]:
         yield "counts", counts + " With fixed epochs, it shows the size of the data." * bool(training.loop_rounds)
     elif training.average_samples is not None:
         yield "counts", "Roughly the number of training samples, since it scales this site's steps."
+
+
+def _of_matrices(genesis: Genesis, config: NodeConfig | None) -> Iterator[tuple[str, str]]:
+    """Yield the topics and texts that disclose the sums of Newton's method, where no mask hides them."""
+    if not genesis.training.newton or genesis.recipe.secure_aggregation:
+        return
+    least = CELL_PATIENTS_MIN if config is None else config.cell_patients_min
+    yield (
+        "matrices",
+        "An information matrix shows the number of rows, and the means and cross tables of the columns. That of the "
+        f"model blurs the rows of each category, or pair of categories, with fewer than {least} patients. Its gradient "
+        "does not. `cell_patients_min` in node.toml sets this limit, and `refuse_matrices = true` refuses such "
+        "networks.",
+    )
+    if genesis.has_estimates:
+        yield (
+            "estimates",
+            "The same sums over all rows of this site, with its test rows, for the pooled fit and for the fit without "
+            "each other site. For standard errors, also sums of squared residuals, or of the outer products of scores. "
+            "Besides, the numbers of rows, patients and withheld rows, and for each column the mean, the standard "
+            "deviation, the empty cells and the rows in each category, also of the outcome and its time. They lack the "
+            f"rows of cells with fewer than {least} patients, and all rows if there are fewer than {ROWS_PER_TERM} for "
+            "each coefficient. Members can compute this site's own estimates from them.",
+        )
 
 
 def _of_scores(genesis: Genesis, config: NodeConfig | None) -> Iterator[tuple[str, str]]:

@@ -94,6 +94,7 @@ class Home(_Folder):
     cohort = _RunFile(
         "cohort.json", "A summary of the site's table, and the members' claims about theirs, JSON, for the report."
     )
+    fit = _RunFile("fit.json", "Whether Newton's method has converged, and the study's estimates, JSON.")
     alone = _RunFile("alone.safetensors", "The model that this site trained alone on its table, for comparison.")
     description = _RunFile("model.json", "The configuration of a Hugging Face model, for `p2pnode export` to a folder.")
     base = _RunFile("base.json", "Where `p2pnode export` finds the frozen weights that the model leaves out.")

@@ -8,6 +8,7 @@ from pydantic import Field, model_validator
 
 from p2pnode import compat
 from p2pnode.config.genesis import Name
+from p2pnode.config.newton import CELL_PATIENTS_MIN
 from p2pnode.config.settings import Address, Settings, load
 
 Seconds = Annotated[float, Field(gt=0, le=86400)]
@@ -67,6 +68,10 @@ class NodeConfig(Settings):
             the common model follow the genesis' `score_every` instead, and 0 leaves them out unless it has `keep_best`.
         evaluate_samples: test samples of an evaluation; the last one takes all.
         share_scores: whether the members get this site's scores of the common model, if the genesis shares any.
+        cell_patients_min: the fewest patients in a category, or in a pair of categories, whose sums this site sends for
+            Newton's method. The estimates lack the rows of smaller cells.
+        refuse_matrices: whether this home refuses every network in which it would send information matrices without
+            masks, as Newton's method and the study's estimates need them.
         require_secure_aggregation: whether this home refuses every network without secure aggregation.
         f_min: makes this home refuse every network that tolerates fewer Byzantine members. During a run, it is one
             less for each removed member that is proven to equivocate.
@@ -127,6 +132,8 @@ class NodeConfig(Settings):
     evaluate_every: Annotated[int, Field(ge=0)] = 100
     evaluate_samples: Annotated[int, Field(ge=1)] = 500
     share_scores: bool = True
+    cell_patients_min: Annotated[int, Field(ge=1, le=10**6)] = CELL_PATIENTS_MIN
+    refuse_matrices: bool = False
     require_secure_aggregation: bool = False
     f_min: Annotated[int, Field(ge=0)] = 0
     epsilon_max: Annotated[float, Field(gt=0)] | None = None

@@ -15,7 +15,7 @@ def violations(config: NodeConfig, genesis: Genesis, expelled: int = 0) -> Itera
     """Yield a bad finding for each way in which the network protects the site less than its `node.toml` demands.
 
     The policy can demand secure aggregation, a least number f of tolerated Byzantine members, limits on the privacy
-    budget, and a list of the only columns that the node may read.
+    budget, and a list of the only columns that the node may read. It can refuse the sums of Newton's method.
 
     Args:
         expelled: the number of members that this run has removed because they were proven to equivocate. Each of them
@@ -29,6 +29,9 @@ def violations(config: NodeConfig, genesis: Genesis, expelled: int = 0) -> Itera
 
     if config.require_secure_aggregation and not genesis.recipe.secure_aggregation:
         yield refusal("masks", "require_secure_aggregation", "updates are not masked", "with secure aggregation")
+    if config.refuse_matrices and training.newton and not genesis.recipe.secure_aggregation:
+        text = "the node would send information matrices of its rows"
+        yield refusal("matrices", "refuse_matrices", text, "with --no-newton or --secure-aggregation")
     if genesis.f < f_after_expulsion(config.f_min, expelled):
         text = f"the network tolerates {genesis.f} Byzantine members"
         yield refusal("f", "f_min", text, f"with f ≥ {f_after_expulsion(config.f_min, expelled)}")

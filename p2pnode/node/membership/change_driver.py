@@ -74,10 +74,9 @@ class ChangeDriver(Driver):
         if len(self._proven) > self._proofs_seen:
             self._proofs_seen = len(self._proven)
             self._approve()
-        scores = self._context.worker.scores
-        if self._stop_at is None and scores is not None and (stop_at := scores.stop_at) is not None:
-            self._stop_at = stop_at
-            self._context.log.info("stops early", reason=f"{self._genesis.stop_after} scores in a row were no better")
+        if self._stop_at is None and (stop := self._context.worker.early_stop) is not None:
+            self._stop_at, reason = stop
+            self._context.log.info("stops early", reason=reason)
             self._approve()
 
     def _approve(self) -> None:

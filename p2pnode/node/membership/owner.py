@@ -45,7 +45,7 @@ class Owner:
 
         Args:
             proven: members that are proven to equivocate. The genesis may have the owner's word that they leave.
-            stop_at: the step at which the genesis' `stop_after` ends the run.
+            stop_at: the step at which the genesis' `stop_after`, or the convergence of Newton's method, ends the run.
         """
         self._equivocators.update(self._genesis.members[peer].name for peer in proven)
         wanted = {digest: one for digest, one in self._approved().items() if not unproven(one, self._equivocators)}

@@ -56,6 +56,13 @@ class LocalTraining:
         self.steps_taken = steps
         return Claim(steps, (self.learner.samples or 0) if self._states_samples else 0)
 
+    def takes_one_step(self) -> bool:
+        """Returns whether the member takes part in this round, for a section that computes without the learner."""
+        self.steps_taken = int(not self.idles and not self.abstains)
+        if self.steps_taken:
+            self.learner.before_gradient()
+        return bool(self.steps_taken)
+
     @property
     def _trains(self) -> bool:
         """Returns whether to take local steps. If the member abstains, only a script and personal layers need them."""

@@ -15,6 +15,7 @@ from p2pnode.training.extra_round import ExtraRound
 
 if TYPE_CHECKING:
     from p2pnode.node.rounds.masked.updates import MaskedUpdates
+    from p2pnode.node.rounds.newton.run import NewtonRun
     from p2pnode.training.gradient_weighting.weighting import Weighting
 
 
@@ -76,6 +77,7 @@ class Features:
         scores: measures the common model, and keeps the sites' scores.
         masked: masks the node's updates for secure aggregation.
         weighting: weighs the node's updates by gradient sizes.
+        newton: fits a table's linear model in place of the learner.
     """
 
     opening: ExtraRound | None = None
@@ -83,6 +85,7 @@ class Features:
     scores: Scoreboard | None = None
     masked: "MaskedUpdates | None" = None
     weighting: "Weighting | None" = None
+    newton: "NewtonRun | None" = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -39,6 +39,7 @@ from p2pnode.training.parameters.weights import tensor_digest
 
 if TYPE_CHECKING:
     from p2pnode.node.rounds.masked.updates import MaskedUpdates
+    from p2pnode.node.rounds.newton.run import NewtonRun
     from p2pnode.training.gradient_weighting.weighting import Weighting
 
 _HURRIED_ROUNDS = 5
@@ -52,6 +53,15 @@ def _weighting(genesis: Genesis, learner: Learner, me: PeerId) -> "Weighting | N
     from p2pnode.training.gradient_weighting.weighting import Weighting
 
     return Weighting(learner.exchanged, me, genesis.f, genesis.training.steps)
+
+
+def _newton(member: AdmittedMember, learner: Learner) -> "NewtonRun | None":
+    """The member's part in Newton's method, if the network fits its model by that."""
+    if not member.genesis.training.newton:
+        return None
+    from p2pnode.node.rounds.newton.run import NewtonRun
+
+    return NewtonRun(member.genesis, member.config, learner)
 
 
 class RoundWorker(Worker):
@@ -79,7 +89,7 @@ class RoundWorker(Worker):
         super().__init__(context, learner := prepared.learner)
         member = context.member
         home, genesis, config, log = member.home, member.genesis, member.config, member.log
-        self._me, self._result = member.me, home.result
+        self._me, self._result, self._stop_after = member.me, home.result, genesis.stop_after
         self._claims = ClaimRecorder(home, genesis)
         self._own_weight = OwnWeight(genesis) if genesis.training.average_samples is not None else None
         self._hurried = 0
@@ -102,6 +112,7 @@ class RoundWorker(Worker):
             scores=self.scores,
             masked=masked,
             weighting=_weighting(genesis, learner, member.me),
+            newton=_newton(member, learner),
         )
         site = self._site_options(member, allocate)
         self.replica = LearningReplica(learner, ReplicaConfig(RoundTerms.of(genesis), site, features))
@@ -169,6 +180,14 @@ class RoundWorker(Worker):
     def steps_taken(self) -> int:
         """Returns the number of local steps in the node's last update."""
         return self.replica.training.steps_taken
+
+    @property
+    def early_stop(self) -> tuple[int, str] | None:
+        newton = self.replica.config.features.newton
+        if newton is not None and newton.stop_at is not None:
+            return newton.stop_at, "the fit has converged"
+        stop_at = self.scores.stop_at
+        return None if stop_at is None else (stop_at, f"{self._stop_after} scores in a row were no better")
 
     def save_checkpoint(self) -> None:
         self.save()

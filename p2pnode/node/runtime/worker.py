@@ -149,6 +149,11 @@ class Worker(ABC):
         """Keep the state on disk, unless it is there already."""
 
     @property
+    def early_stop(self) -> tuple[int, str] | None:
+        """The step at which the common state wants the network to end, and why; None if it does not. Thread-safe."""
+        return None
+
+    @property
     def privacy(self) -> PrivacyJson | None:
         """ε and δ of all that the node has sent, and the ε that it may reach; None without privacy."""
         private = self.trainer.private

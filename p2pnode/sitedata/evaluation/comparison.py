@@ -153,6 +153,8 @@ class Coefficient:
         fill: the number that the model uses in place of a missing value. Only a term per unit has it.
         missing, zero: the texts that the schema lists as meaning a missing value, and as meaning 0. One term of each
             column has them. An empty cell is a missing value, unless `zero` contains "".
+        undetermined: whether the data cannot tell the term's effect. `value` then only serves the predictions, and the
+            term has no ratio.
     """
 
     term: str
@@ -166,6 +168,7 @@ class Coefficient:
     zero: tuple[str, ...] = ()
     hazard_ratio: float | None = None
     rate_ratio: float | None = None
+    undetermined: bool = False
 
 
 @dataclass(frozen=True)

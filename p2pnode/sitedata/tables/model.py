@@ -1,23 +1,25 @@
 """The model of a table, as its exported file holds it: weights, schema and statistics."""
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
-from functools import cached_property, partial
+from functools import cached_property
 from itertools import pairwise
 from pathlib import Path
-from typing import Literal, TypeAlias
+from typing import Literal
 
 import numpy as np
 from numpy.typing import ArrayLike
 from safetensors import SafetensorError, safe_open
 
-from p2pnode.config.data_schema import Column, DataSchema
+from p2pnode.config.data_schema import DataSchema
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.evaluation.comparison import Coefficient
+from p2pnode.sitedata.fit_record import ModelOutcome, outcome_in
 from p2pnode.sitedata.site import read_metadata
 from p2pnode.sitedata.statistics import Numbers, Scaler
 from p2pnode.sitedata.tables.outcomes import log_common_rate
+from p2pnode.sitedata.tables.regression.terms import Term, model_terms
 from p2pnode.sitedata.tables.rows import SCALED_MAX, features, inputs_of, target_of
 from p2pnode.system.user_files import require_size
 
@@ -28,9 +30,6 @@ _INPUTS_AT_ONCE = 4096
 """`einsum` sums a lone row in another order if it does not fit into NumPy's buffer of 8,192 numbers."""
 
 _REMEDY = "name the file that `p2pnode export HOME FILE` wrote"
-
-_MakeTerm: TypeAlias = Callable[[str, float], Coefficient]
-"""Makes a column's term from the words that follow its name, and from its value."""
 
 
 def layer_sizes(schema: DataSchema) -> list[tuple[int, int]]:
@@ -85,11 +84,12 @@ class OutputTransform:
 
 @dataclass(frozen=True, eq=False)
 class TableModel:
-    """A trained model. `layers` are pairs of weight and bias."""
+    """A trained model. `layers` are pairs of weight and bias. It has an `outcome` if Newton's method has fitted it."""
 
     schema: DataSchema
     scaler: Scaler
     layers: list[tuple[Numbers, Numbers]]
+    outcome: ModelOutcome | None = None
 
     @classmethod
     def load(cls, path: Path) -> "TableModel":
@@ -112,7 +112,7 @@ class TableModel:
                         remedy="load its weights into your own model",
                         code="model.not-for-tables",
                     )
-                sizes = layer_sizes(schema)
+                sizes, outcome = layer_sizes(schema), outcome_in(file.metadata() or {}, path)
                 layers = [
                     (file.get_tensor(f"{2 * i}.weight").astype(float), file.get_tensor(f"{2 * i}.bias").astype(float))
                     for i in range(len(sizes))
@@ -131,7 +131,7 @@ class TableModel:
                 remedy="export it again",
                 code="model.invalid-weights",
             )
-        return cls(schema, scaler, layers)
+        return cls(schema, scaler, layers, outcome)
 
     def predict(self, rows: Numbers) -> Numbers:
         """(rows, classes) probabilities; or (rows, 1) values of the target, rates or hazard ratios."""
@@ -170,60 +170,40 @@ class TableModel:
         weight, bias = weight * self.transform.scale, bias * self.transform.scale + self.transform.shift
         if target.classes:
             weight, bias = weight[1:] - weight[0], bias[1:] - bias[0]
-        found = []
-        for outcome, weights, intercept in zip(target.classes[1:] or (target.name,), weight, bias, strict=True):
-            terms, inputs = [], iter(weights.tolist())
-            statistics = zip(self.scaler.centre, self.scaler.scale, strict=True)
-            for column in self.schema.columns:
-                own = [next(inputs) for _ in range(column.width)]
-                term = partial(_term, column, outcome, schema=self.schema)
-                if column.classes:
-                    offset, of_column = _category_terms(term, column, own)
-                else:
-                    offset, of_column = _number_terms(term, column, own, *next(statistics))
-                intercept += offset
-                terms += [replace(of_column[0], missing=column.missing, zero=column.zero), *of_column[1:]]
-            found += [Coefficient("intercept", outcome, float(intercept), None), *terms]
+        found, terms = [], model_terms(self.schema, self.scaler)
+        undetermined = set(() if self.outcome is None else self.outcome.undetermined)
+        for output, (of, weights) in enumerate(zip(target.classes[1:] or (target.name,), weight, strict=True)):
+            of_terms, intercept = [], float(bias[output])
+            for index, term in enumerate(terms):
+                one = self._coefficient(term, of, weights, undetermined=output * len(terms) + index in undetermined)
+                if not index or terms[index - 1].place != term.place:
+                    one = replace(one, missing=term.column.missing, zero=term.column.zero)
+                    intercept += _offset(term, weights)
+                of_terms.append(one)
+            found += [Coefficient("intercept", of, intercept, None), *of_terms]
         return found
 
-
-def _term(column: Column, outcome: str, words: str, value: float, *, schema: DataSchema) -> Coefficient:
-    ratio = math.exp(value) if value < 700 else None
-    return Coefficient(
-        column.name + words,
-        outcome,
-        value,
-        ratio if target_of(schema).classes else None,
-        column.name,
-        hazard_ratio=ratio if schema.loss == "cox" else None,
-        rate_ratio=ratio if schema.loss == "poisson" else None,
-    )
-
-
-def _number_terms(
-    term: _MakeTerm, column: Column, weights: list[float], centre: float, scale: float
-) -> tuple[float, list[Coefficient]]:
-    """Returns what a column of numbers adds to the intercept, and its terms."""
-    bounds = centre - SCALED_MAX * scale, centre + SCALED_MAX * scale
-    terms = [replace(term(", per unit", weights[0] / scale), clip=bounds, fill=centre)]
-    if column.indicator:
-        terms.append(term(f" missing, against {centre:.4g}", weights[-1]))
-    return -weights[0] * centre / scale, terms
+    def _coefficient(self, term: Term, of: str, weights: Numbers, *, undetermined: bool) -> Coefficient:
+        value, schema = term.effect(weights), self.schema
+        # An empty cell without an indicator changes the prediction, but the model has no input to learn that effect.
+        ratio = math.exp(value) if value < 700 and term.input is not None and not undetermined else None
+        bounds = term.centre - SCALED_MAX * term.scale, term.centre + SCALED_MAX * term.scale
+        return Coefficient(
+            term.name,
+            of,
+            value,
+            ratio if target_of(schema).classes else None,
+            term.column.name,
+            clip=bounds if term.is_per_unit else None,
+            fill=term.centre if term.is_per_unit else None,
+            hazard_ratio=ratio if schema.loss == "cox" else None,
+            rate_ratio=ratio if schema.loss == "poisson" else None,
+            undetermined=undetermined,
+        )
 
 
-def _category_terms(term: _MakeTerm, column: Column, weights: list[float]) -> tuple[float, list[Coefficient]]:
-    """Returns what a column of categories adds to the intercept, and its terms."""
-    first, *others = column.classes
-    if not others:
-        terms = [term(f" = {first}, against empty", weights[0])]
-        return 0.0, [*terms, term(" missing, against empty", weights[-1])] if column.indicator else terms
-    terms = [
-        term(f" = {category}, against {first}", weight - weights[0])
-        for category, weight in zip(others, weights[1:], strict=False)
-    ]
-    if column.indicator:
-        missing = term(f" missing, against {first}", weights[-1] - weights[0])
-    else:  # An empty cell sets no input. That changes the prediction, but it is no effect that training has estimated.
-        missing = term(f" missing, against {first}", -weights[0])
-        missing = replace(missing, odds_ratio=None, hazard_ratio=None, rate_ratio=None)
-    return weights[0], [*terms, missing]
+def _offset(term: Term, weights: Numbers) -> float:
+    """Returns what the column of which this is the first term adds to the intercept."""
+    if term.input is not None and term.is_per_unit:
+        return -float(weights[term.input]) * term.centre / term.scale
+    return 0.0 if term.reference is None else float(weights[term.reference])

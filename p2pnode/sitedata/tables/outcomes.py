@@ -82,13 +82,18 @@ def _common_mean(scaler: Scaler, index: int) -> float:
     return max(scaler.centre[index], _MEAN_MIN * scaler.scale[index])
 
 
+def common_count(scaler: Scaler) -> float:
+    """Returns the number by which the labels divide the counts or the events."""
+    return _common_mean(scaler, -1)
+
+
 def _common_exposure(schema: DataSchema, scaler: Scaler) -> float:
     return 1.0 if schema.exposure is None else _common_mean(scaler, -2)
 
 
 def log_common_rate(schema: DataSchema, scaler: Scaler) -> float:
     """The logarithm of the rate that a Poisson model predicts where its output is 0."""
-    return math.log(_common_mean(scaler, -1)) - math.log(_common_exposure(schema, scaler))
+    return math.log(common_count(scaler)) - math.log(_common_exposure(schema, scaler))
 
 
 def exposures(rows: Numbers, schema: DataSchema) -> Numbers:
@@ -99,11 +104,11 @@ def exposures(rows: Numbers, schema: DataSchema) -> Numbers:
 def count_labels(rows: Numbers, schema: DataSchema, scaler: Scaler) -> NDArray[np.float32]:
     """(rows, 2): the scaled count, and the logarithm of the scaled exposure."""
     offsets = np.log(exposures(rows, schema)) - math.log(_common_exposure(schema, scaler))
-    return np.column_stack([rows[:, -1] / _common_mean(scaler, -1), offsets]).astype(np.float32)
+    return np.column_stack([rows[:, -1] / common_count(scaler), offsets]).astype(np.float32)
 
 
 def survival_labels(rows: Numbers, scaler: Scaler, stratum: int) -> NDArray[np.float32]:
     """(rows, 3): the rank of the time, the scaled event, and the stratum. In float32, the times could become ties."""
     ranks = np.unique(rows[:, -2], return_inverse=True)[1]
-    events = rows[:, -1] / _common_mean(scaler, -1)
+    events = rows[:, -1] / common_count(scaler)
     return np.column_stack([ranks, events, np.full(len(rows), stratum)]).astype(np.float32)

@@ -1,16 +1,12 @@
 """The training settings with which a table's model is good without tuning."""
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from p2pnode.config import newton
 from p2pnode.config.data_schema import TABLE_TASK, DataSchema
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.settings.declaration import Tell
-from p2pnode.findings import Finding
 from p2pnode.training.tasks.registry import TaskDefaults
-
-if TYPE_CHECKING:
-    from p2pnode.sitedata.tables.curvature import Curvature  # it loads Arrow
 
 TABLE_DEFAULTS = TaskDefaults(
     TABLE_TASK, "the sites' tables", False, steps=600, local_batch=64, momentum=0.0, lr=0.1, lr_decay_every=100
@@ -22,19 +18,20 @@ _MLP_STEPS, _MLP_DECAY_EVERY = 1500, 1000
 _LIKELIHOOD_STEPS = 300
 """In gradient steps."""
 
-_STRETCHES = (1, 2, 4, 8)
-"""The factors by which a table can lengthen that run. They are few, as the genesis shows the choice to all members."""
-
 _LIKELIHOOD_DEFAULTS = replace(TABLE_DEFAULTS, local_batch=2**14, momentum=0.9, lr=0.2, lr_decay_every=0)
 
 
 def _maximises_likelihood(schema: DataSchema, *, private: bool) -> bool:
-    """Whether the coefficients themselves are the result, as those of a Cox or a Poisson regression are.
-
-    The sites then take all their rows in each gradient, and exchange each gradient step. That is gradient descent on
-    the likelihood of the pooled rows, so it ends at the estimate of a statistics program.
-    """
+    """Whether gradient descent takes all rows in each gradient, and exchanges each step, as for Cox and Poisson."""
     return schema.loss is not None and schema.model == "linear" and not private
+
+
+NEWTON_WISHES = {"local_steps": 1}
+
+
+def newton_defaults(*, masked: bool) -> TaskDefaults:
+    """Newton's method uses only the steps. A genesis states a batch and a rate all the same."""
+    return replace(TABLE_DEFAULTS, steps=newton.MASKED_ROUNDS if masked else newton.ROUNDS)
 
 
 def wishes(schema: DataSchema, steps: int | None, *, private: bool, rounds: bool) -> dict[str, Any]:
@@ -61,28 +58,6 @@ def defaults(schema: DataSchema, local_steps: int, *, private: bool) -> TaskDefa
     # With d correlated columns, a regression diverges at lr 1/d.
     lr = TABLE_DEFAULTS.lr if schema.target.classes else min(0.03, 0.5 / len(schema.columns))
     return replace(TABLE_DEFAULTS, lr=lr, steps=max(1, TABLE_DEFAULTS.steps // local_steps))
-
-
-def stretched(
-    usual: TaskDefaults, schema: DataSchema, curvature: "Curvature", tell: Tell, *, private: bool
-) -> TaskDefaults:
-    """Returns the `defaults` with more steps, if the usual ones would stop short of a linear model's estimate."""
-    if not _maximises_likelihood(schema, private=private):
-        return usual
-    total_step = _LIKELIHOOD_STEPS * usual.lr / (1 - usual.momentum) / 2  # the cooldown halves it
-    enough = [factor for factor in _STRETCHES if curvature.is_crossed_by(factor * total_step)]
-    steps = usual.steps * min(enough, default=_STRETCHES[-1])
-    if steps > usual.steps:
-        text = (
-            "a category has few of the events, or some columns nearly follow from others, so the coefficients "
-            f"converge slowly. The run takes {steps:,} steps in place of {usual.steps:,}"
-        )
-        remedy = "if it is too long, merge rare categories, and centre a column before you square or multiply it"
-        if not enough:
-            text += ", and may still stop short of the estimate"
-            remedy = "raise --steps, merge rare categories, or centre a column before you square or multiply it"
-        tell(Finding("default.steps", "note", text, remedy))
-    return replace(usual, steps=steps)
 
 
 def clip(schema: DataSchema, *, private: bool) -> float | None:
@@ -117,8 +92,11 @@ def for_other_model(genesis: Genesis, other: DataSchema) -> Genesis:
     training, local_steps = genesis.training, genesis.resolved_recipe.local_steps
     assert training.data is not None
     own, new = (defaults(schema, local_steps, private=False) for schema in (training.data, other))
+    if training.newton:
+        own = newton_defaults(masked=genesis.recipe.secure_aggregation)
     settings = {name: getattr(new, name) for name in ("lr", "lr_decay_every", "momentum")} | {
         "steps": min(new.steps, -(-new.steps * training.steps // own.steps)),
+        "newton": None,
         "clip": clip(other, private=False),
         "privacy": None,
         "clip_samples": None,

@@ -9,6 +9,7 @@ import blake3
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from p2pnode.config.data_schema import TABLE_TASK, DataSchema
 from p2pnode.config.genesis import Genesis, Training
@@ -27,7 +28,11 @@ from p2pnode.sitedata.tables.losses import objective
 from p2pnode.sitedata.tables.model import OutputTransform, TableModel, layer_sizes, outputs_by_row
 from p2pnode.sitedata.tables.outcome_scores import scores_of
 from p2pnode.sitedata.tables.outcomes import STRATA
-from p2pnode.sitedata.tables.rows import features, inputs_of, labels, load_table, quantities, target_of
+from p2pnode.sitedata.tables.regression.model_fit import fit_in_one_place
+from p2pnode.sitedata.tables.regression.site_model import Blur, SiteModel
+from p2pnode.sitedata.tables.regression.site_study import SiteStudy
+from p2pnode.sitedata.tables.regression.small_cells import row_shares
+from p2pnode.sitedata.tables.rows import SiteTable, features, inputs_of, labels, load_table, quantities, target_of
 from p2pnode.sitedata.trained_rows import Split, read_privacy
 from p2pnode.sitedata.wording import listed
 from p2pnode.training.datasets.samples import Samples
@@ -108,6 +113,7 @@ class TableTask(SiteTask):
         marks: of the rows in the files, in a private run.
         train_outcome, train_patients: the same as `outcome` and `patients`, of the training rows.
         tests_repeat: as in `SiteTable`.
+        loaded: the rows in their own units, if the network fits by Newton's method.
     """
 
     schema: DataSchema
@@ -117,12 +123,14 @@ class TableTask(SiteTask):
     train_outcome: Numbers
     train_patients: Numbers | None = None
     tests_repeat: bool = False
+    loaded: SiteTable | None = None
 
     def split(self) -> Split | None:
         return self.marks
 
     @property
-    def _scaler(self) -> Scaler:
+    def scaler(self) -> Scaler:
+        """The statistics by which the site's rows are scaled now."""
         scaler = self.site.scaler
         assert scaler is not None
         return scaler
@@ -131,6 +139,28 @@ class TableTask(SiteTask):
     def continues(self) -> bool:
         """Whether the network begins with a trained model. Its baselines then do, and try no other kind of model."""
         return self.site.genesis.training.scaling is not None
+
+    def site_model(self, module: nn.Module, least: int | None = None) -> SiteModel:
+        """Returns the likelihood of the training rows. With `least`, its matrix blurs the cells with fewer patients."""
+        assert self.loaded is not None
+        batch = self.train.take(self.rows)
+        inputs, outputs = batch if self.tamper is None else self.tamper(module, *batch)
+        assert isinstance(inputs, Tensor)
+        assert isinstance(outputs, Tensor)
+        seen, blur = inputs.detach().cpu().numpy(), None
+        if least is not None:
+            shares = row_shares(self.train_patients, len(seen), least)
+            blur = Blur.of(self.schema, self.loaded.train, shares, seen)
+        return SiteModel(self.schema, self.scaler, seen, outputs.cpu().numpy(), blur)
+
+    def site_study(self, least: int) -> SiteStudy:
+        """Returns the site's part in the estimates. Test rows that only repeat training rows do not count again."""
+        assert self.loaded is not None
+        rows, patients = self.loaded.train, self.train_patients
+        if not self.tests_repeat:
+            rows = np.concatenate([rows, self.loaded.test])
+            patients = None if patients is None or self.patients is None else np.append(patients, self.patients)
+        return SiteStudy(self.schema, self.scaler, rows, patients, least)
 
     def score(self, module: nn.Module) -> Scores:
         """On the site's test rows; errors are in the unit of the target."""
@@ -157,7 +187,7 @@ class TableTask(SiteTask):
         outputs = torch.cat(parts).double().numpy()
         if self.schema.loss == "cox":  # only their order counts, and their level may be anywhere
             return outputs
-        return OutputTransform.of(self.schema, self._scaler).apply(outputs)
+        return OutputTransform.of(self.schema, self.scaler).apply(outputs)
 
     def trained(
         self, sites: Sequence["TableTask"], config: NodeConfig, stopped: Callable[[], bool], *, other: bool = False
@@ -171,6 +201,14 @@ class TableTask(SiteTask):
             NonFinite: if it diverges.
         """
         genesis, schema = schedule.without_noise(self.site.genesis), self.schema
+        if genesis.training.newton and not other:
+            module = self.model(genesis.seed)
+            vector = parameters_to_vector(module.parameters()).detach().cpu()
+            fit_in_one_place(
+                schema, [site.site_model(module) for site in sites], vector.numpy(), genesis.training.steps
+            )
+            vector_to_parameters(vector, module.parameters())
+            return module
         if other:
             schema = schema.with_model("mlp" if schema.model == "linear" else "linear")
             genesis = schedule.for_other_model(genesis, schema)
@@ -199,7 +237,7 @@ class TableTask(SiteTask):
                 other = None
             if stopped():
                 return None
-            weights.write(self.site.home.alone, module, {"task": self.name, **data_metadata(self.schema, self._scaler)})
+            weights.write(self.site.home.alone, module, {"task": self.name, **data_metadata(self.schema, self.scaler)})
             alone = self.score(module)
         comparison = compare_scores(alone, scores, self.classes)
         calibration = scores.calibration(self.classes)
@@ -223,7 +261,7 @@ class TableTask(SiteTask):
         layers = _layers_of(module)
         if layers[0][0].size > _COEFFICIENTS_MAX:
             return ()
-        return tuple(TableModel(self.schema, self._scaler, layers).coefficients())
+        return tuple(TableModel(self.schema, self.scaler, layers, self.site.outcome).coefficients())
 
     def calibration(self, joined: nn.Module) -> tuple[measures.Calibration | None, list[str]]:
         """As `SiteTask.calibration`. A model that has diverged has none."""
@@ -341,4 +379,5 @@ def table_task(home: Home, genesis: Genesis, config: NodeConfig) -> TableTask:
         train_outcome=table.train[:, len(schema.columns) :].copy(),
         train_patients=table.train_patients,
         tests_repeat=table.tests_repeat,
+        loaded=table if genesis.training.newton else None,
     )

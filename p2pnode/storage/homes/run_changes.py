@@ -342,7 +342,7 @@ def _keep_end(run: Run, genesis: Genesis) -> None:
     """
     home, steps, network = run.home, genesis.training.steps, genesis.network.hex()
     end = Home(run.folder / f"step-{steps}-{network[:8]}")
-    names = [NAMES.data, NAMES.cohort]
+    names = [NAMES.data, NAMES.cohort, NAMES.fit]
     if network_of(home.model) == network:
         names += [NAMES.model, NAMES.description, NAMES.base]
     if network_of(home.model_certificate) == network:

@@ -17,8 +17,12 @@ def resume_masked_rounds(context: WorkerContext, prepared: Prepared, stores: Sto
     Raises:
         ConfigError: if the model is too large for shared noise.
     """
-    member = context.member
-    masking = MaskingMember.of(member.genesis, member.me, member.key, prepared.learner.length)
+    member, length = context.member, prepared.learner.length
+    if member.genesis.training.newton and (schema := member.genesis.training.data) is not None:
+        from p2pnode.node.rounds.newton.masked import masked_length
+
+        length = masked_length(schema)
+    masking = MaskingMember.of(member.genesis, member.me, member.key, length)
     assert masking is not None
     masked = masked_updates(masking, member.genesis.training)
     worker = RoundWorker(context, prepared, stores.checkpoint(member), masked)

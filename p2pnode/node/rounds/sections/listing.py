@@ -14,14 +14,18 @@ from p2pnode.updates.common_model import CommonModel
 def list_sections(config: ReplicaConfig, model: CommonModel, training: LocalTraining) -> list[Section]:
     """Returns the sections in the order of their bytes in a payload, and of their arrays in the common state."""
     terms, site, features = config.terms, config.site, config.features
-    update = _update_section(config, model, training)
-    sections: list[Section] = [update]
+    sections: list[Section]
+    if features.newton is None:
+        sections = [_update_section(config, model, training)]
+    else:
+        sections = features.newton.sections(config, model, training)
     if features.opening is not None:
         sections.append(ExtraRoundSection("opening", OPENING, features.opening, terms.f, site))
     if features.closing is not None:
         kind = CLOSING if features.scores is None or features.scores.pooling is None else features.scores.pooling
         sections.append(ExtraRoundSection("closing", kind, features.closing, terms.f, site))
     if features.weighting is not None:
+        update = sections[0]
         assert isinstance(update, PlainUpdateSection), "under masks, no size may leave a site"
         sections.append(GradientSizesSection(features.weighting, training, update))
     if features.scores is not None:

@@ -1,0 +1,101 @@
+"""Holds one node's part in Newton's method: the common state, the site's rows, and the record in its home."""
+
+from functools import cached_property
+
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.newton import EMPTY_ROUNDS_MAX, NARROWER, too_wide_for_estimates
+from p2pnode.config.site.node_config import NodeConfig
+from p2pnode.node.rounds.local_training import LocalTraining
+from p2pnode.node.rounds.newton.plain import PlainNewtonSection
+from p2pnode.node.rounds.newton.study import StudySection
+from p2pnode.node.rounds.replica_config import ReplicaConfig
+from p2pnode.node.rounds.sections.section import Section
+from p2pnode.sitedata.fit_record import FitRecord, ModelOutcome, write_fit
+from p2pnode.sitedata.tables.regression.model_fit import ModelFit
+from p2pnode.sitedata.tables.regression.site_model import SiteModel
+from p2pnode.sitedata.tables.regression.site_study import SiteStudy
+from p2pnode.sitedata.tables.regression.study import Study
+from p2pnode.sitedata.tables.regression.undetermined import notes_on_model, undetermined_terms
+from p2pnode.sitedata.tables.task import TableTask
+from p2pnode.training.learner import Learner
+from p2pnode.training.trainer import Trainer
+from p2pnode.updates.common_model import CommonModel
+from p2pnode.updates.kernels import ieee_arithmetic
+
+
+class NewtonRun:
+    """The sections of Newton's method change the `fit` and the `study`, and then call `keep`.
+
+    The learner takes no steps. It only holds the model, to score it and to save it.
+
+    Attributes:
+        study: None if the network computes no estimates.
+        stop_at: the step at which the network should end, once all has converged and many rounds remain. Thread-safe.
+    """
+
+    def __init__(self, genesis: Genesis, config: NodeConfig, learner: Learner) -> None:
+        assert isinstance(learner, Trainer)
+        assert isinstance(learner.task, TableTask)
+        self.genesis, self._config, self._task, self._module = genesis, config, learner.task, learner.module
+        self.fit = ModelFit(self._task.schema, learner.vector.numpy(), robust=genesis.f > 0)
+        self.study = Study(self._task.schema, len(genesis.members)) if genesis.has_estimates else None
+        self.stop_at: int | None = None
+        self._is_recorded_over: bool | None = None
+        if self.study is None and genesis.left_out is None and not genesis.recipe.secure_aggregation:
+            too_wide = too_wide_for_estimates(self._task.schema, len(genesis.members))
+            self._task.site.note(f"this run computes no estimates, because {too_wide}. Remedy: {NARROWER}")
+
+    def sections(self, config: ReplicaConfig, model: CommonModel, training: LocalTraining) -> list[Section]:
+        """Returns the section of the model, which takes the place of the update, and then any of the estimates."""
+        if (masked := config.features.masked) is not None:
+            from p2pnode.node.rounds.newton.masked import MaskedNewtonSection  # Other networks never load the masks.
+
+            return [MaskedNewtonSection(self, model, training, masked)]
+        of_model = PlainNewtonSection(self, model, training, config.terms)
+        return (
+            [of_model] if self.study is None else [of_model, StudySection(self, self.study, training, config.site.me)]
+        )
+
+    @cached_property
+    def site_model(self) -> SiteModel:
+        """The site's training rows. They have their common scale only after the opening round."""
+        is_masked = self.genesis.recipe.secure_aggregation
+        return self._task.site_model(self._module, None if is_masked else self._config.cell_patients_min)
+
+    @cached_property
+    def site_study(self) -> SiteStudy:
+        found = self._task.site_study(self._config.cell_patients_min)
+        if found.note is not None:
+            self._task.site.note(found.note)
+        return found
+
+    def keep(self, step: int) -> None:
+        """Brings the home's record up to the common state after so many rounds. The members sign what it says."""
+        left = self.genesis.training.steps - step
+        is_over = not left or (self.fit.has_converged and (self.study is None or self.study.is_done))
+        if is_over == self._is_recorded_over:
+            return
+        with ieee_arithmetic():
+            record = self._record() if is_over else FitRecord(network=self.genesis.first_network.hex())
+        write_fit(self._task.site.home, record)
+        self._is_recorded_over = is_over
+        if is_over:
+            # Any number of steps that has passed ends the run. A member that catches up must propose the same one.
+            self.stop_at = max(1, self.genesis.first_step) if left > EMPTY_ROUNDS_MAX else None
+            self._tell(record.model)
+
+    def _record(self) -> FitRecord:
+        study = None if self.study is None else self.study.record([one.name for one in self.genesis.members])
+        schema, scaler = self._task.schema, self._task.scaler
+        outcome = ModelOutcome(
+            converged=self.fit.has_converged,
+            steps=self.fit.steps,
+            undetermined=undetermined_terms(schema, scaler, self.fit, study),
+            estimates=None if study is None else study.digest,
+        )
+        return FitRecord(network=self.genesis.first_network.hex(), model=outcome, study=study)
+
+    def _tell(self, outcome: ModelOutcome) -> None:
+        self._task.site.outcome = outcome
+        for note in notes_on_model(self._task.schema, self._task.scaler, outcome):
+            self._task.site.note(note)

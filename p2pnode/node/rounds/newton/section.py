@@ -1,0 +1,71 @@
+"""The section that fits the model by Newton's method, as far as it is the same with and without masks."""
+
+import json
+from typing import TYPE_CHECKING
+
+import blake3
+import numpy as np
+
+from p2pnode.node.rounds.local_training import LocalTraining
+from p2pnode.node.rounds.sections.section import AgreedRound, Arrays
+from p2pnode.node.rounds.sections.update import MODEL, UpdateSection
+from p2pnode.protocols.header import PeerId, Slot
+from p2pnode.updates.common_model import CommonModel
+
+if TYPE_CHECKING:
+    from p2pnode.node.rounds.newton.run import NewtonRun
+
+_FIT, _STUDY, _MEMBERS, _STEPS = "newton", "study", "newton_members", "newton_steps"
+"""Names in a checkpoint."""
+
+
+class NewtonSection(UpdateSection):
+    """Holds the state of the model's fit and of the study. It stops the training when the model has converged.
+
+    The state outlasts a change of the network. The model is fitted again if the network gets more steps or other
+    members. The study is then taken up again, or with other members begins anew.
+    """
+
+    def __init__(self, run: "NewtonRun", model: CommonModel, training: LocalTraining, nbytes: int) -> None:
+        super().__init__(model, nbytes)
+        self._run, self._fit, self._training = run, run.fit, training
+        members = json.dumps([run.genesis.f, *(member.name for member in run.genesis.members)])
+        self._members = np.frombuffer(blake3.blake3(members.encode()).digest(), np.uint8).copy()
+        self._steps = np.array([run.genesis.training.steps], "<i8").view(np.uint8)
+
+    @property
+    def stops_training(self) -> bool:
+        return self._fit.has_converged
+
+    def settle(self, slot: Slot) -> None:
+        self._run.keep(slot.step + 1)
+
+    def common_state(self) -> Arrays:
+        of_study = {} if self._run.study is None else {_STUDY: self._run.study.state}
+        return super().common_state() | {_FIT: self._fit.state, _MEMBERS: self._members, _STEPS: self._steps} | of_study
+
+    def restore(self, saved: Arrays, position: Slot, *, same_network: bool) -> None:
+        if same_network:
+            return
+        steps, has_others = self._run.genesis.training.steps, not np.array_equal(saved[_MEMBERS], self._members)
+        is_longer = int.from_bytes(saved[_STEPS].tobytes(), "little") < steps
+        self._fit.state[:] = saved[_FIT]
+        if position.step < steps and (has_others or (is_longer and self._fit.has_converged)):
+            self._fit.restart(saved[MODEL])
+        earlier_study = saved.pop(_STUDY, None)
+        if (study := self._run.study) is not None:
+            if earlier_study is not None and not has_others:
+                study.state[:] = earlier_study
+            if is_longer:
+                study.reopen()
+            saved[_STUDY] = study.state
+        saved |= {_FIT: self._fit.state, _MEMBERS: self._members, _STEPS: self._steps}
+
+    def resume(self, position: Slot) -> None:
+        self._run.keep(position.step)
+
+    def stated_samples(self, agreed: AgreedRound) -> None:
+        return None
+
+    def kept_of_size(self, me: PeerId, agreed: AgreedRound) -> None:
+        return None

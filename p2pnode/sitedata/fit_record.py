@@ -1,0 +1,147 @@
+"""Keeps the outcome of Newton's method in a home's `fit.json`: whether the model has converged, and the estimates.
+
+All honest members write the same record. The model's file carries its `ModelOutcome`, which has the digest of the
+estimates. So the certificate of the model also signs the estimates, although the model's file does not reveal them.
+"""
+
+import json
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Annotated, Literal, TypeAlias
+
+import blake3
+from pydantic import Field
+
+from p2pnode.config.genesis import Digest, Genesis, Name
+from p2pnode.config.settings import Settings, check
+from p2pnode.config.site.home import Home
+from p2pnode.errors import ConfigError
+from p2pnode.sitedata.cohort import Cohort
+from p2pnode.system.files import replace_file, write_all
+from p2pnode.system.formats import Format
+from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_json
+
+FIT = Format("fit")
+"""Of `fit.json`, and of the entry `fit` in the metadata of a model's file."""
+
+Gap: TypeAlias = Literal["no contrast", "collinear", "separation"]
+Errors: TypeAlias = Literal["model", "sandwich", "cluster"]
+
+GAPS: tuple[Gap | None, ...] = None, "no contrast", "collinear", "separation"
+
+_DOMAIN = b"p2pnode/estimates/v1\0"
+
+_IF_DAMAGED = "start the node once more, which writes it again"
+
+_Count = Annotated[int, Field(ge=0)]
+
+
+class StudySite(Settings):
+    """The rows of one site that count in the estimates, as the site has stated them.
+
+    Args:
+        withheld: the number of its other rows, whose sums would have revealed single patients.
+    """
+
+    cohort: Cohort
+    withheld: _Count
+    patients: _Count
+
+
+class StudyFit(Settings):
+    """The result of one fit. One that has not converged has only `without` and `rounds`.
+
+    Args:
+        without: the member that it lacks on purpose, or None for the pooled fit.
+        sites, rows: those that it has.
+        freedom: the rows less the coefficients that they determine, with the sites' intercepts.
+        estimates, variances: of the scaled coefficients, by class and then by term. They are 0 at a gap.
+        gaps: for each coefficient, why it has no estimate, or None if it has one.
+    """
+
+    without: Name | None
+    rounds: _Count
+    sites: list[Name] = Field([])
+    rows: _Count = 0
+    freedom: _Count = 0
+    errors: Errors = "model"
+    estimates: list[float] = Field([])
+    variances: list[Annotated[float, Field(ge=0)]] = Field([])
+    gaps: list[Gap | None] = Field([])
+
+
+class StudyRecord(Settings):
+    """The pooled fit, the fit without each member, and the rows of each member that has answered."""
+
+    fits: list[StudyFit]
+    sites: dict[Name, StudySite]
+
+    @property
+    def digest(self) -> str:
+        return blake3.blake3(_DOMAIN + json.dumps(self.model_dump(), sort_keys=True).encode()).hexdigest()
+
+
+class ModelOutcome(Settings):
+    """What a reader of the model's coefficients must know.
+
+    Args:
+        steps: the Newton steps that the fit has taken.
+        undetermined: the coefficients that the data do not determine, as indices by class and then by term.
+        estimates: the digest of the study's estimates, or None if the run has none.
+    """
+
+    converged: bool = False
+    steps: _Count = 0
+    undetermined: list[_Count] = Field([])
+    estimates: Digest | None = None
+
+
+class FitRecord(Settings):
+    """The content of `fit.json`. `network` is the hash with which the run began."""
+
+    network: Digest
+    model: ModelOutcome = ModelOutcome()
+    study: StudyRecord | None = None
+
+
+def read_fit(home: Home, genesis: Genesis) -> FitRecord:
+    """Returns the record of this run. While the run goes on, it says only that the model has not converged.
+
+    Raises:
+        ConfigError: if the file is damaged, or a later release wrote it.
+    """
+    unfinished = FitRecord(network=genesis.first_network.hex())
+    if not home.fit.exists():
+        return unfinished
+    values = read_json(home.fit, RESULTS_BYTES_MAX, "make it readable", _IF_DAMAGED)
+    record = check(FitRecord, FIT.content(values, home.fit), home.fit, _IF_DAMAGED)
+    return record if record.network == unfinished.network else unfinished
+
+
+def write_fit(home: Home, record: FitRecord) -> None:
+    text = json.dumps({"version": FIT.version, **record.model_dump()}) + "\n"
+    replace_file(home.fit, lambda fd: write_all(fd, text.encode()))
+
+
+def fit_metadata(home: Home, genesis: Genesis) -> dict[str, str]:
+    """Returns the entry `fit` for the file of a model that Newton's method has trained, and else no entry."""
+    if not genesis.training.newton:
+        return {}
+    return {"fit": json.dumps({"version": FIT.version, **read_fit(home, genesis).model.model_dump()}, sort_keys=True)}
+
+
+def outcome_in(metadata: Mapping[str, str], file: Path) -> ModelOutcome | None:
+    """Returns the entry `fit` of a model's file, or None if gradient descent has trained the model.
+
+    Raises:
+        ConfigError: if it is damaged, or a later release wrote it.
+    """
+    if "fit" not in metadata:
+        return None
+    try:
+        values = dict(json.loads(metadata["fit"]))
+    except (ValueError, TypeError, RecursionError) as error:
+        raise ConfigError(
+            f"{file}: its record of the fit is damaged", remedy="export it again", code="model.damaged-fit"
+        ) from error
+    return check(ModelOutcome, FIT.content(values, file), file)

@@ -1,0 +1,12 @@
+"""Fits the linear model of a table by Newton's method, and computes a study's estimates from the sites' sums.
+
+`docs/explanation/estimates.md` describes both results. Each has two halves. A site computes sums over its own rows, in
+any way that it likes. All members then take the same step from everybody's sums, and must get the same bits.
+
+| result | at each site | at all members |
+| --- | --- | --- |
+| the model, for predictions | `site_model` | `model_fit`, and `matrices` for the defence against false ones |
+| the estimates, for a paper | `site_study` | `study`, and `estimates` for the table |
+
+`likelihoods`, `terms` and `small_cells` serve the sites. `newton` and `algebra` serve all members.
+"""

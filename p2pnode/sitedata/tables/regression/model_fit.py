@@ -1,0 +1,219 @@
+"""Fits the network's linear model from the sums of the sites' gradients and information matrices.
+
+The fit has two stages. The first adds a weak normal prior, so it always has a finite end. The second removes the prior,
+and ends at the maximum likelihood estimate. Where the data determine none, the model keeps the first stage's value. So
+a category without events gets a low risk, and not a risk of 0.
+
+A network that tolerates liars stops after the first stage. Without a prior, a liar could move the model without limit
+in any direction in which honest rows do not resist, such as that of a category that no site has.
+"""
+
+import math
+from collections.abc import Sequence
+from enum import IntEnum
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pnode.arrays.vectors import Vector
+from p2pnode.config.data_schema import DataSchema
+from p2pnode.config.newton import ROUNDS, model_shape
+from p2pnode.sitedata.statistics import Numbers
+from p2pnode.sitedata.tables.regression import algebra
+from p2pnode.sitedata.tables.regression.newton import Fields, Flatness, Search, damped_factor
+from p2pnode.sitedata.tables.regression.site_model import SiteModel
+
+PRIOR_DEVIATION, INTERCEPT_DEVIATION = 2.5, 10.0
+"""The prior's standard deviations of a scaled column's coefficient, and of an intercept.
+
+They are the scales that Gelman and others recommend for logistic regression (Annals of Applied Statistics 2, 2008).
+"""
+
+_CLOSE, _ROUGHLY, _ROBUSTLY = 0.002, 0.3, 0.01
+"""The length of a step, in standard errors, below which a stage ends: the second, the first, and the only one."""
+
+_HELD_BACK = 0.6
+"""A term counts as undetermined if its next Newton step without the prior would be longer than this.
+
+That step is about 1 for a term that separates the outcomes, however far the term has run already.
+"""
+
+
+class _Stage(IntEnum):
+    WITH_PRIOR = 0
+    WITHOUT_PRIOR = 1
+    CONVERGED = 2
+
+
+class ModelFit:
+    """The state of the fit, which all members hold alike.
+
+    In each iteration, the caller passes the sum of the sites' `statement`s to `take_gradient`. If that accepts the
+    step, the caller passes the sum of their matrices at the same point to `take_information`.
+
+    Args:
+        weights: the model's initial parameters, from which the fit starts.
+        robust: whether the network tolerates liars.
+
+    Attributes:
+        size: the number of coefficients.
+        state: the bytes of all that changes. The caller may overwrite them with those of another member.
+        factor: the Cholesky factor L of the last information matrix, with the prior. The length of L⁻¹g is that of the
+            Newton step for the gradient g, in standard errors. Gradients are sent, and compared, in this form.
+    """
+
+    def __init__(self, schema: DataSchema, weights: Vector, *, robust: bool) -> None:
+        self._shape, self._robust = model_shape(schema), robust
+        self.size = size = math.prod(self._shape)
+        fields: Fields = [
+            *Search.fields(size),
+            *((name, "<f8", (size,)) for name in ("gradient", "with_prior")),
+            *((name, "<f8", (size, size)) for name in ("information", "factor")),
+            *((name, "<i8", ()) for name in ("stage", "steps", "awaits_information")),
+            ("error", "<f8", ()),
+        ]
+        self._record = np.zeros((), fields)
+        self.state = self._record.reshape(1).view(np.uint8)
+        self.search = Search(self._record)
+        self.factor: Numbers = self._record["factor"]
+        self.restart(weights)
+
+    def restart(self, weights: Vector) -> None:
+        """Forgets the fit so far, and begins anew at these parameters of the model."""
+        outputs, inputs = self._shape
+        rows = len(weights) // inputs
+        layer = np.column_stack([weights[:-rows].reshape(rows, -1), weights[-rows:]]).astype(np.float64)
+        self.state.fill(0)
+        self.search.trial[:] = self.search.anchor[:] = (layer if rows == outputs else layer[1:] - layer[0]).ravel()
+        self.factor[:] = np.eye(self.size)
+
+    @property
+    def has_converged(self) -> bool:
+        return bool(self._record["stage"] == _Stage.CONVERGED)
+
+    @property
+    def steps(self) -> int:
+        """Returns the number of Newton steps so far."""
+        return int(self._record["steps"])
+
+    @property
+    def awaits_information(self) -> bool:
+        """Returns whether `take_information` is due, and not `take_gradient`."""
+        return bool(self._record["awaits_information"])
+
+    def write_weights(self, weights: Vector) -> None:
+        """Writes the last point that the sites have accepted into the model's parameters. Before any, it is the trial.
+
+        The model has an output for every class. That of the first class gets the weights 0.
+        """
+        outputs, inputs = self._shape
+        layer = np.zeros((len(weights) // inputs, inputs))
+        layer[-outputs:] = (self.search.anchor if self.steps > 1 else self.search.trial).reshape(self._shape)
+        weights[:] = np.concatenate([layer[:, :-1].ravel(), layer[:, -1]])
+
+    def statement(self, site: SiteModel) -> Numbers:
+        """Returns a site's whitened gradient at the trial, and last the mean slope of its likelihood on the way there.
+
+        The slope has the gradient's unit. So a rule that bounds a liar's gradient also bounds its say on the step.
+        """
+        gradient, change = site.gradient(self.search.trial, self.search.anchor)
+        length = self._step_length()
+        return np.append(algebra.whiten(self.factor, gradient), change / length if length else 0.0)
+
+    def take_gradient(self, summed: Numbers, error: float = 0.0) -> bool:
+        """Takes the sum of the sites' statements, and returns whether the trial was no worse than the anchor.
+
+        Args:
+            error: a bound on the length of the sum's rounding error.
+        """
+        trial, anchor, length = self.search.trial, self.search.anchor, self._step_length()
+        change = summed[-1] * length - algebra.dot(self._prior, (trial - anchor) * (trial + anchor)) / 2
+        if not self.search.accepts(has_fallen=change < -max(_CLOSE, error) * length):
+            return False
+        self._record["gradient"] = algebra.times(self.factor, summed[:-1])
+        self._record["error"] = error
+        self._record["awaits_information"] = True
+        return True
+
+    def take_information(self, information: Numbers, margin: Numbers | None = None) -> None:
+        """Takes the sum of the sites' matrices at the anchor, and steps on. An impossible one wastes the iteration.
+
+        Args:
+            margin: curvature that the step assumes besides, because the sum may have too little.
+        """
+        self._record["awaits_information"] = False
+        assumed = information if margin is None else information + margin
+        if (step := self._newton_step(assumed)) is None:
+            return
+        self._record["information"] = information
+        self._record["steps"] += 1
+        if self._record["stage"] == _Stage.WITH_PRIOR and not self._robust and self._is_within(step, _ROUGHLY):
+            self._record["with_prior"], self._record["stage"] = self.search.anchor + step, _Stage.WITHOUT_PRIOR
+            if (step := self._newton_step(assumed)) is None:
+                return
+        self.search.advance(step)
+        is_last_stage = self._robust or self._record["stage"] == _Stage.WITHOUT_PRIOR
+        if is_last_stage and self._is_within(step, _ROBUSTLY if self._robust else _CLOSE):
+            self._finish()
+
+    def undetermined(self, contrasts: Numbers) -> NDArray[np.bool_]:
+        """Returns for each column of `contrasts` whether the training rows leave its value open."""
+        if (flatness := self._flatness()) is None:
+            return np.zeros(contrasts.shape[1], bool)
+        found = flatness.undetermined(contrasts)
+        if self._robust:
+            found |= np.abs(algebra.times(contrasts.T, flatness.step(self._prior * self.search.anchor))) > _HELD_BACK
+        return found
+
+    @property
+    def _prior(self) -> Numbers:
+        """Returns the precision of the prior for each coefficient, which is 0 in the second stage."""
+        deviations = np.full(self._shape, PRIOR_DEVIATION)
+        deviations[:, -1] = INTERCEPT_DEVIATION
+        has_prior = self._robust or bool(self._record["stage"] == _Stage.WITH_PRIOR)
+        return np.asarray(has_prior / np.square(deviations).ravel())
+
+    def _step_length(self) -> float:
+        whitened = algebra.times(self.factor.T, self.search.trial - self.search.anchor)
+        return math.sqrt(algebra.dot(whitened, whitened))
+
+    def _newton_step(self, information: Numbers) -> Numbers | None:
+        if (factor := damped_factor(information + np.diag(self._prior))) is None:
+            return None
+        step = algebra.solve(factor, self._pull)
+        if not np.isfinite(step).all():
+            return None
+        self.factor[:] = factor
+        return step
+
+    @property
+    def _pull(self) -> Numbers:
+        """Returns the gradient at the anchor, with that of the prior."""
+        pull: Numbers = self._record["gradient"] - self._prior * self.search.anchor
+        return pull
+
+    def _is_within(self, step: Numbers, tolerance: float) -> bool:
+        tolerance = max(tolerance, float(self._record["error"]))
+        return algebra.dot(step, self._pull) < tolerance * tolerance
+
+    def _finish(self) -> None:
+        end = self.search.trial
+        if not self._robust and (flatness := self._flatness()) is not None:
+            end += flatness.flat_part(self._record["with_prior"] - end)
+        self.search.anchor[:], self._record["stage"] = end, _Stage.CONVERGED
+
+    def _flatness(self) -> Flatness | None:
+        information = self._record["information"]
+        return Flatness(information) if self.steps and damped_factor(information) is not None else None
+
+
+def fit_in_one_place(schema: DataSchema, sites: Sequence[SiteModel], weights: Vector, rounds: int = ROUNDS) -> ModelFit:
+    """Fits the model to these sites' rows without a network, as honest sites would, and writes it into `weights`."""
+    fit = ModelFit(schema, weights, robust=False)
+    for _ in range(rounds):
+        if fit.take_gradient(np.sum([fit.statement(site) for site in sites], axis=0)):
+            fit.take_information(np.sum([site.information(fit.search.trial) for site in sites], axis=0))
+        if fit.has_converged:
+            break
+    fit.write_weights(weights)
+    return fit

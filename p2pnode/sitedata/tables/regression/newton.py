@@ -1,0 +1,128 @@
+"""Takes safeguarded Newton steps, and reads from an information matrix what the data do not determine.
+
+All members run this code on the same sums, so it uses only `algebra`. Coefficients are those of scaled columns, and an
+information matrix is a sum over rows. So its inverse is the covariance of the estimate.
+"""
+
+from typing import Any, TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pnode.aggregation.reproducible import total
+from p2pnode.sitedata.statistics import Numbers
+from p2pnode.sitedata.tables.regression import algebra
+
+Record: TypeAlias = NDArray[Any]
+"""One element of a structured array, of shape (). Its fields are views, so they change the array."""
+
+Fields: TypeAlias = list[tuple[str, str, tuple[int, ...]]]
+"""The name, the type and the shape of each field of a `Record`."""
+
+_DAMPING = 1e-7
+"""A step assumes this much information in every direction, so that it also exists where the data have none.
+
+It is no penalty, so it does not move the estimate.
+"""
+
+_ROUNDING = 1e-10
+"""The share of a term's own information that the damping adds. It covers the rounding errors of large sums."""
+
+_FLAT, _FLAT_SHARE = 1e-3, 1e-8
+"""The information, and the share of a term's own, that `undetermined` adds to see whether a variance depends on it."""
+
+_DEPENDS = 1.1
+"""The factor by which that must lower a variance. It does so in a direction with less than 0.01 of information, where
+the standard error of a scaled column's coefficient is above 10.
+"""
+
+_STEP_MAX = 3.0
+"""No coefficient moves by more than this in one step, or by more than the largest coefficient's size."""
+
+_COEFFICIENT_MAX = 1e6
+
+_RETREAT, _RETREATS_MAX = 0.25, 4
+"""A step that lowers the likelihood is cut to this share, up to so many times.
+
+The last cut is kept in any case. The step may have been right for other sites than those that answer now.
+"""
+
+
+class Search:
+    """The two points of a search for the largest likelihood. They are kept in a record of the common state.
+
+    Sites answer the `trial`, and state how their likelihood has changed from the `anchor`. If the sum has not fallen,
+    the trial becomes the anchor, and the next step begins there.
+    """
+
+    def __init__(self, record: Record) -> None:
+        self._record = record
+        self.anchor: Numbers = record["anchor"]
+        self.trial: Numbers = record["trial"]
+
+    @staticmethod
+    def fields(size: int) -> Fields:
+        """Returns the fields that the record needs, for so many coefficients."""
+        return [("anchor", "<f8", (size,)), ("trial", "<f8", (size,)), ("retreats", "<i8", ())]
+
+    def accepts(self, *, has_fallen: bool) -> bool:
+        """Makes the trial the anchor, and returns True. If the likelihood has fallen, it shortens the step instead."""
+        if has_fallen and self._record["retreats"] < _RETREATS_MAX:
+            self._record["retreats"] += 1
+            self.trial[:] = self.anchor + _RETREAT * (self.trial - self.anchor)
+            return False
+        self._record["retreats"] = 0
+        self.anchor[:] = self.trial
+        return True
+
+    def advance(self, step: Numbers) -> None:
+        """Sets the next trial along a finite step from the anchor."""
+        room, longest = max(_STEP_MAX, np.abs(self.anchor).max()), np.abs(step).max()
+        shortened = step * (room / longest) if longest > room else step
+        self.trial[:] = np.clip(self.anchor + shortened, -_COEFFICIENT_MAX, _COEFFICIENT_MAX)
+
+
+def damped_factor(information: Numbers) -> Numbers | None:
+    """Returns the Cholesky factor for a Newton step, or None if no rows can have this information matrix."""
+    return algebra.cholesky(information + np.diag(_DAMPING + _ROUNDING * information.diagonal()))
+
+
+class Flatness:
+    """Tells the directions in which an information matrix is flat from those that the data determine.
+
+    A direction is flat if columns are collinear, if no site has a contrast within its own rows, or if the estimate has
+    run away because a term separates the outcomes.
+
+    Args:
+        information: a matrix that has a `damped_factor`.
+    """
+
+    def __init__(self, information: Numbers) -> None:
+        self._added = _FLAT + _FLAT_SHARE * information.diagonal()
+        damped, raised = damped_factor(information), algebra.cholesky(information + np.diag(self._added))
+        assert damped is not None
+        self._damped, self._raised = damped, damped if raised is None else raised
+
+    def undetermined(self, contrasts: Numbers) -> NDArray[np.bool_]:
+        """Returns for each column of `contrasts` whether a move along a flat direction changes its value."""
+        damped, raised = (total(np.square(algebra.whiten(one, contrasts))) for one in (self._damped, self._raised))
+        return damped > _DEPENDS * raised
+
+    def step(self, gradient: Numbers) -> Numbers:
+        """Returns a Newton step that stays short in the flat directions."""
+        return algebra.solve(self._raised, gradient)
+
+    def flat_part(self, vector: Numbers) -> Numbers:
+        """Returns the projection of a vector onto the flat directions."""
+        # One application of P keeps nearly all of a flat direction, and nearly nothing of any other. The polynomial
+        # 10P³ − 15P⁴ + 6P⁵ cubes both errors.
+        powers = [vector]
+        for _ in range(5):
+            powers.append(self.step(self._added * powers[-1]))
+        return 10 * powers[3] - 15 * powers[4] + 6 * powers[5]
+
+    @property
+    def rank(self) -> int:
+        """Returns the number of directions that the data determine."""
+        variances = total(np.square(algebra.whiten(self._raised, np.eye(len(self._added)))))
+        return len(self._added) - round(algebra.dot(self._added, variances))

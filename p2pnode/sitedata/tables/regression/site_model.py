@@ -1,0 +1,139 @@
+"""Computes a site's sums for the network's model, from its training rows."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Self
+
+import numpy as np
+from numpy.typing import NDArray
+from scipy.sparse import csgraph
+
+from p2pnode.config.data_schema import DataSchema
+from p2pnode.config.newton import ROWS_PER_TERM
+from p2pnode.sitedata.statistics import Numbers, Scaler
+from p2pnode.sitedata.tables.outcomes import common_count
+from p2pnode.sitedata.tables.regression import small_cells
+from p2pnode.sitedata.tables.regression.likelihoods import (
+    Classes,
+    Counts,
+    EventTimes,
+    Fitted,
+    Indices,
+    Measurements,
+    Outcome,
+    given_intercepts,
+)
+from p2pnode.sitedata.tables.rows import inputs_of, target_of
+
+_BLURRED_MIN = 4
+"""The blurred rows fill at least so many cells, because the matrix has their mean in place of each one's values."""
+
+
+@dataclass(frozen=True, eq=False)
+class Blur:
+    """The rows of which a site's matrix must not say which values of different columns occur together.
+
+    For these rows, the matrix treats the columns as independent. That changes the path of the fit, but not its end,
+    which the gradients alone decide.
+
+    Args:
+        rows: their indices among the training rows.
+        groups: a number for each input. The covariance of two inputs is kept only if they have the same one.
+    """
+
+    rows: Indices
+    groups: Indices
+
+    @classmethod
+    def of(cls, schema: DataSchema, rows: Numbers, shares: Numbers, inputs: NDArray[np.float32]) -> Self | None:
+        """Returns the blur for loaded rows with these `row_shares` and inputs, or None if they meet the limits."""
+        has_room = len(rows) >= ROWS_PER_TERM * inputs_of(schema)
+        kept = small_cells.without_small_cells(schema, rows, shares, np.full(len(rows), has_room))
+        if kept.all():
+            return None
+        if (lacking := _BLURRED_MIN - shares[~kept].sum()) > 0:
+            kept &= (shares * kept).cumsum() > lacking
+            kept = small_cells.without_small_cells(schema, rows, shares, kept)
+        columns = np.repeat(np.arange(len(schema.columns)), [column.width for column in schema.columns])
+        groups = _groups(schema, rows, shares, inputs, columns) if has_room else columns
+        return cls(np.flatnonzero(~kept), groups)
+
+    def applied(self, information: Numbers, fitted: Fitted, x: Numbers) -> Numbers:
+        """Returns the information matrix of all rows, without the covariances that it must not show."""
+        moments, outputs = fitted.moments(x, self.rows), fitted.residuals.shape[1]
+        projection = given_intercepts(moments, x.shape[1])
+        groups, slopes = np.tile(self.groups, outputs), np.arange(len(moments)) % x.shape[1] < len(self.groups)
+        blurred = information.copy()
+        blurred[np.ix_(slopes, slopes)] -= (projection @ moments @ projection.T) * (groups[:, None] != groups)
+        # Cox's information is less than these moments, so the difference may be negative in some direction.
+        values, vectors = np.linalg.eigh(blurred)
+        return np.asarray(blurred - (vectors * np.minimum(values, 0)) @ vectors.T)
+
+
+def _groups(
+    schema: DataSchema, rows: Numbers, shares: Numbers, inputs: NDArray[np.float32], columns: Indices
+) -> Indices:
+    """Returns the `groups` of a `Blur`. `columns` has the column of each input.
+
+    All columns of measurements form one group, as they have no cells. Columns that follow from each other do too: the
+    members must see that they are collinear, and their pairs of categories reveal no more than single ones.
+    """
+    pairs = zip(schema.columns, rows.T, strict=False)
+    categories = [small_cells.categories_of(column, cells, shares) for column, cells in pairs]
+    measured = np.array([not each for each in categories])[columns]
+    linked = (columns[:, None] == columns) | (measured[:, None] & measured)
+    rare = [one for each in categories for one in each if small_cells.is_small(shares[one].sum())]
+    common = inputs[~np.any(rare, axis=0)] if rare else inputs
+    if len(common) >= ROWS_PER_TERM * len(columns):
+        values, vectors = np.linalg.eigh(np.atleast_2d(np.cov(common, rowvar=False)))
+        flat = vectors[:, values < 1e-9]
+        linked |= np.abs(flat @ flat.T) > 1e-4
+    return np.asarray(csgraph.connected_components(linked)[1], np.intp)
+
+
+class SiteModel:
+    """The likelihood of the model's coefficients on one site's training rows, as the model sees these rows.
+
+    Args:
+        features, labels: as `rows.features` and `rows.labels` give them for this scaler.
+        blur: hides small cells in the information matrix. A matrix that stays at the site, or is masked, needs none.
+    """
+
+    def __init__(
+        self,
+        schema: DataSchema,
+        scaler: Scaler,
+        features: NDArray[np.floating],
+        labels: NDArray[np.number],
+        blur: Blur | None = None,
+    ) -> None:
+        self._x, self._blur = np.ones((len(features), features.shape[1] + 1)), blur
+        self._x[:, :-1] = features
+        self._outcome = _outcome(schema, scaler, labels.astype(np.float64))
+        if schema.loss == "cox":  # Only differences between rows count, and large means would cost precision.
+            self._x[:, :-1] -= self._x[:, :-1].mean(axis=0)
+
+    def gradient(self, trial: Numbers, anchor: Numbers) -> tuple[Numbers, float]:
+        """Returns the gradient of the log-likelihood at `trial`, and how much it has risen from `anchor`."""
+        fitted = self._at(trial)
+        return fitted.gradient(self._x), fitted.log_likelihood - self._at(anchor).log_likelihood
+
+    def information(self, point: Numbers) -> Numbers:
+        fitted = self._at(point)
+        information = fitted.information(self._x)
+        return information if self._blur is None else self._blur.applied(information, fitted, self._x)
+
+    def _at(self, point: Numbers) -> Fitted:
+        return self._outcome.at(self._x @ point.reshape(self._outcome.outputs, -1).T)
+
+
+def _outcome(schema: DataSchema, scaler: Scaler, labels: Numbers) -> Outcome:
+    """Undoes the scaling of counts and events, so that the information is that of the true rows."""
+    columns: Sequence[Numbers] = list(labels.reshape(len(labels), -1).T)
+    if classes := target_of(schema).classes:
+        return Classes(columns[0].astype(np.intp), len(classes))
+    if schema.loss == "cox":
+        return EventTimes(columns[0], columns[1] > 0)
+    if schema.loss == "poisson":
+        return Counts(columns[0] * common_count(scaler), columns[1] + np.log(common_count(scaler)))
+    return Measurements(columns[0])

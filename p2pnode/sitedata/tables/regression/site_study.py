@@ -1,0 +1,128 @@
+"""Computes a site's sums for the study's estimates, from all its rows that small cells allow."""
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pnode.config.data_schema import DataSchema
+from p2pnode.config.newton import ROWS_PER_TERM, model_shape
+from p2pnode.sitedata.cohort import summarize
+from p2pnode.sitedata.fit_record import StudySite
+from p2pnode.sitedata.statistics import Numbers, Scaler
+from p2pnode.sitedata.tables.outcomes import exposures
+from p2pnode.sitedata.tables.regression import algebra, small_cells
+from p2pnode.sitedata.tables.regression.likelihoods import (
+    Classes,
+    Counts,
+    EventTimes,
+    Fitted,
+    Measurements,
+    Outcome,
+    given_intercepts,
+)
+from p2pnode.sitedata.tables.regression.newton import Record, Search
+from p2pnode.sitedata.tables.regression.small_cells import Mask
+from p2pnode.sitedata.tables.regression.study import Study
+from p2pnode.sitedata.tables.regression.terms import study_terms
+from p2pnode.sitedata.tables.rows import target_of
+from p2pnode.sitedata.wording import counted, listed
+
+
+class SiteStudy:
+    """One site's part in the study. The site fits its own intercepts to each point, and never sends them.
+
+    Args:
+        rows: all loaded rows that have a target.
+        patients: a number for each row that the rows of one patient share, or None if the schema has no group.
+        least: the fewest patients in a cell.
+
+    Attributes:
+        description: the figures of the rows that count, as the site states them.
+        note: tells the owner why rows are withheld. It is None if none is.
+    """
+
+    def __init__(self, schema: DataSchema, scaler: Scaler, rows: Numbers, patients: Numbers | None, least: int) -> None:
+        kept, cause = sendable_rows(schema, scaler, rows, patients, least)
+        withheld, rows = int((~kept).sum()), rows if kept.all() else rows[kept]
+        self._schema, self._x, self._outcome = schema, _inputs(schema, scaler, rows), _outcome(schema, scaler, rows)
+        self._patients = np.unique(np.arange(len(rows)) if patients is None else patients[kept], return_inverse=True)[1]
+        cohort = summarize(schema, rows, rows[:0], len(rows))
+        self.description = StudySite(cohort=cohort, withheld=withheld, patients=int(self._patients.max(initial=-1)) + 1)
+        self.note = f"the estimates lack {counted(withheld, 'row')} of this site, as {cause}" if withheld else None
+
+    def answer(self, study: Study, member: int, out: NDArray[np.uint8]) -> None:
+        """Writes this site's statement for the study's next round into `out`. The site is this member."""
+        statement = np.zeros((), study.statements.dtype)
+        study.statements.describe(statement["site"], self.description)
+        for index, search in study.questions(member).items() if len(self._x) else ():
+            self._write_sums(search, statement["fits"][index, ...])
+        out[:] = statement.reshape(1).view(np.uint8)
+
+    def _write_sums(self, search: Search, sums: Record) -> None:
+        x, fitted = self._x, self._at(search.trial)
+        information = fitted.information(x)
+        projection = given_intercepts(information, x.shape[1])
+        sums["change"] = fitted.log_likelihood - self._at(search.anchor).log_likelihood
+        sums["gradient"] = projection @ fitted.gradient(x)
+        sums["information"] = algebra.triangle(projection @ information @ projection.T)
+        if sums["outer"].size:
+            scores = fitted.scores(x, self._patients) @ projection.T
+            sums["outer"] = algebra.triangle(scores.T @ scores)
+        if isinstance(self._outcome, Measurements):
+            sums["spread"] = np.square(fitted.residuals).sum(), 0
+        elif isinstance(self._outcome, Counts):
+            excess = np.square(fitted.residuals).sum() - self._outcome.counts.sum()
+            sums["spread"] = excess, np.square(fitted.weights(0, 0)).sum()
+
+    def _at(self, point: Numbers) -> Fitted:
+        return self._outcome.with_intercepts(self._x[:, :-1] @ point.reshape(self._outcome.outputs, -1).T)
+
+
+def sendable_rows(
+    schema: DataSchema, scaler: Scaler, rows: Numbers, patients: Numbers | None, least: int
+) -> tuple[Mask, str]:
+    """Returns the rows whose sums may leave the site, and why any others may not, with a remedy."""
+    kept, outcomes = np.ones(len(rows), bool), _outcome_groups(schema, rows[:, -1])
+    shares, causes, few = small_cells.row_shares(patients, len(rows), least), [], f"fewer than {least} patients"
+    if columns := small_cells.columns_with_small_cells(schema, rows, shares):
+        causes.append(f"a category, or a pair of categories, has {few} here in {listed(columns)}")
+    while True:
+        kept = small_cells.without_small_cells(schema, rows, shares, kept)
+        if not (rare := [group for group in outcomes if small_cells.is_small(shares[kept & group].sum())]):
+            break
+        causes.append(f"{few} here have one of the outcomes")
+        # The sums of the other classes stay valid. But rows without their events would bias a rate or a hazard.
+        kept &= ~np.any(rare, axis=0) & bool(target_of(schema).classes)
+    varying = sum(np.ptp(term.values(rows[kept])) > 0 for term in study_terms(schema, scaler)) if kept.any() else 0
+    if kept.sum() < ROWS_PER_TERM * varying * model_shape(schema)[0]:
+        causes.append(f"it has fewer than {ROWS_PER_TERM} rows for each coefficient")
+        kept[:] = False
+    remedy = "merge rare categories, ignore columns, or lower cell_patients_min in node.toml if this site may"
+    return kept, f"{', and as '.join(dict.fromkeys(causes))}. Their sums could reveal patients. Remedy: {remedy}"
+
+
+def _outcome_groups(schema: DataSchema, target: Numbers) -> list[Mask]:
+    """Returns the rows of each class, or those with an event. A gradient holds the sum of each such group's columns."""
+    if classes := target_of(schema).classes:
+        return [target == index for index in range(len(classes))]
+    return [] if schema.loss is None else [target > 0]
+
+
+def _inputs(schema: DataSchema, scaler: Scaler, rows: Numbers) -> Numbers:
+    """Returns the terms' values, and a last column of ones. The site's intercept takes up the columns' means."""
+    terms = study_terms(schema, scaler)
+    x = np.ones((len(rows), len(terms) + 1))
+    for place, term in enumerate(terms if len(rows) else ()):
+        values = term.values(rows)
+        x[:, place] = values - values.mean()
+    return x
+
+
+def _outcome(schema: DataSchema, scaler: Scaler, rows: Numbers) -> Outcome:
+    target = rows[:, -1].copy()
+    if classes := target_of(schema).classes:
+        return Classes(target.astype(np.intp), len(classes))
+    if schema.loss == "cox":
+        return EventTimes(rows[:, -2], target > 0)
+    if schema.loss == "poisson":
+        return Counts(target, np.log(exposures(rows, schema)))
+    return Measurements((target - scaler.centre[-1]) / scaler.scale[-1])

@@ -1,0 +1,98 @@
+"""Finds the rows that a site's sums would single out, by the limits of statistical disclosure control.
+
+With one patient in a category, that category's row of an information matrix holds this patient's other columns. So
+each cell must be empty, or have at least three patients by default. A cell is a category, or a pair of categories of
+two columns. Empty cells count as a category if they have a term, and so does each value of a yes/no column.
+
+The limits are the defaults of DataSHIELD (Wolfson and others, International Journal of Epidemiology 39, 2010), which
+applies them to single columns.
+"""
+
+from typing import TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pnode.config.data_schema import Column, DataSchema
+from p2pnode.sitedata.statistics import Numbers
+
+Mask: TypeAlias = NDArray[np.bool_]
+
+_CELLS_AT_ONCE = 2**22
+
+
+def row_shares(patients: Numbers | None, rows: int, least: int) -> Numbers:
+    """Returns how much each row fills a cell. Rows whose shares add up to 1 are of at least `least` patients."""
+    _, patient, counts = np.unique(
+        np.arange(rows) if patients is None else patients, return_inverse=True, return_counts=True
+    )
+    return 1 / (counts[patient] * (least - 1 + 1e-6))
+
+
+def is_small(filled: Numbers | float) -> Mask:
+    """Returns for each sum of `row_shares` whether its cell is too small to send, although it is not empty."""
+    return np.greater(filled, 0) & np.less(filled, 1)
+
+
+def categories_of(column: Column, cells: Numbers, shares: Numbers) -> list[Mask]:
+    """Returns the rows of each category that the column's terms tell apart. A column of measurements has none."""
+    empty = np.isnan(cells)
+    if column.classes:
+        return [*(cells == index for index in range(len(column.classes))), empty]
+    values, counts = np.unique(cells[~empty], return_counts=True)
+    usual = cells == values[counts.argmax()] if len(values) else ~empty
+    unusual = ~usual & ~empty
+    if len(values) <= 2 or is_small(shares[unusual].sum()):
+        return [usual, unusual, *[empty] * column.indicator]
+    return [~empty, empty] if column.indicator else []
+
+
+def columns_with_small_cells(schema: DataSchema, rows: Numbers, shares: Numbers) -> list[str]:
+    """Returns the names of the columns that have a small category, or else of those with a small pair."""
+    members, names = _categories(schema, rows, shares)
+    small = _small_pairs(members, shares)
+    involved = np.asarray(small.diagonal() if small.diagonal().any() else small.any(axis=0))
+    return list(dict.fromkeys(name for name, is_involved in zip(names, involved, strict=True) if is_involved))
+
+
+def without_small_cells(schema: DataSchema, rows: Numbers, shares: Numbers, kept: Mask) -> Mask:
+    """Returns those of the `kept` rows that remain once no cell is small. Leaving rows out may make other cells small.
+
+    The outcome has no say in this, so a regression on the remaining rows is not biased.
+    """
+    kept = kept.copy()
+    while kept.any() and (exposed := _in_small_cells(schema, rows[kept], shares[kept])).any():
+        kept[np.flatnonzero(kept)[exposed]] = False
+    return kept
+
+
+def _in_small_cells(schema: DataSchema, rows: Numbers, shares: Numbers) -> Mask:
+    members = _categories(schema, rows, shares)[0]
+    small = _small_pairs(members, shares)
+    if (rare := small.diagonal()).any():  # These go first, which spares the search among the pairs.
+        return np.asarray(members[rare].any(axis=0))
+    involved = small.any(axis=0)
+    members, pairs = members[involved], small[np.ix_(involved, involved)].astype(np.float32)
+    exposed = [((pairs @ members[:, part] > 0) & members[:, part]).any(axis=0) for part in _parts(members)]
+    return np.concatenate(exposed) | is_small(shares.sum())
+
+
+def _categories(schema: DataSchema, rows: Numbers, shares: Numbers) -> tuple[Mask, list[str]]:
+    """Returns the rows of each category that has any, of shape (categories, rows), and the name of its column."""
+    found = [
+        (category, column.name)
+        for column, cells in zip(schema.columns, rows.T, strict=False)
+        for category in categories_of(column, cells, shares)
+        if category.any()
+    ]
+    return np.array([category for category, _ in found], bool).reshape(-1, len(rows)), [name for _, name in found]
+
+
+def _small_pairs(members: Mask, shares: Numbers) -> Mask:
+    """Returns for each two categories whether their common rows are a small cell. The diagonal has single ones."""
+    return is_small(sum((members[:, part] * shares[part]) @ members[:, part].T for part in _parts(members)))
+
+
+def _parts(members: Mask) -> list[slice]:
+    length = max(1, _CELLS_AT_ONCE // max(1, len(members)))
+    return [slice(at, at + length) for at in range(0, members.shape[1], length)]
