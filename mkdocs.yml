@@ -79,6 +79,7 @@ nav:
       - explanation/architecture.md
       - explanation/protocols.md
       - explanation/proofs.md
+      - explanation/estimates.md
       - explanation/threat-model.md
       - explanation/data-protection.md
       - explanation/limits.md

@@ -21,6 +21,8 @@ _UNEQUAL = 2
 _UNEQUAL_FOR_ESTIMATES = 1.2
 """The same for a Cox or a Poisson model without attackers, whose coefficients should be those of the pooled rows."""
 
+_CALIBRATE = "adjust them to a site's patients by `p2pnode predict --calibrate TABLE`"
+
 _SKEWED_ALPHA = 0.5
 
 
@@ -89,9 +91,15 @@ def weighs_by_default(c: Choices) -> bool:
 
 def average_samples(c: Choices, tell: Tell) -> float | None:
     """Unequal tables get weights where that is exact and weakens no defence, else a note."""
-    if c.newton:
-        return None
     rows, f = c.facts.rows, c.facts.f
+    if c.newton:
+        if len(rows) > f and max(rows) > _UNEQUAL * (next_largest := sorted(rows)[-1 - f]):
+            text = (
+                f"with f = {f}, the site with {max(rows):,} rows counts in the model like one with about "
+                f"{next_largest:,}, so predictions lean towards small sites"
+            )
+            tell(Finding("default.unweighted", "note", text, _CALIBRATE))
+        return None
     weighable = c.rounds and c.privacy is None
     is_exact = weighable and not f and c.rule is None
     unequal = _UNEQUAL_FOR_ESTIMATES if is_exact and c.facts.schema and c.facts.schema.loss else _UNEQUAL
@@ -106,7 +114,7 @@ def average_samples(c: Choices, tell: Tell) -> float | None:
         text = f"{sizes}, so each counts by its rows, {how}. With --average-samples 0 all count alike"
         tell(Finding("default.weighted", "note", text))
         return float(average)
-    remedy = "adjust them to a site's patients by `p2pnode predict --calibrate TABLE`"
+    remedy = _CALIBRATE
     text = f"{sizes}, but count alike, so predictions lean towards small sites"
     if weighable and f and not _weights_help(rows, f, masked=c.secure_aggregation):
         limit = "no site outweighs the median site under masks" if c.secure_aggregation else "large sites are capped"

@@ -343,7 +343,7 @@ class TrainingFields(Growing):
                     "{c.rule} counts all updates alike",
                     ("leave --rule out",),
                 ),
-                effect("newton", lambda c: not c.newton, "Newton's method counts each site by its rows already"),
+                effect("newton", lambda c: not c.newton, "Newton's method counts each site by its rows, as far as f allows"),
                 effect(
                     "parts",
                     lambda c: not (c.rounds and c.facts.shards and c.facts.source == "task" and c.facts.splits),
