@@ -39,8 +39,9 @@ from p2pnode.testbed.attacks.rounds.ballots import FalseVotes
 from p2pnode.testbed.attacks.rounds.coin import steered
 from p2pnode.testbed.attacks.rounds.delays import Delays
 from p2pnode.testbed.attacks.rounds.masks import FalseMaskedUpdates, FalseOpening, Shown
+from p2pnode.testbed.attacks.rounds.newton import FalseMaskedNewtonUpdates, FalseNewtonUpdates
 from p2pnode.testbed.attacks.rounds.noise import FalseNoisyUpdates
-from p2pnode.testbed.attacks.rounds.sections import learning_replica
+from p2pnode.testbed.attacks.rounds.sections import learning_replica, newton_run
 from p2pnode.testbed.attacks.rounds.updates import FalseUpdates
 from p2pnode.testbed.attacks.strategies import AttackStrategy
 
@@ -68,10 +69,12 @@ def false_updates(
     require_masks(attacks, masked=isinstance(work, MaskedWork), shared_noise=recipe.shares_noise)
     replica = learning_replica(work.replica)
     require_sizes(attacks, stated=replica is not None and replica.config.features.weighting is not None)
+    is_newton = newton_run(work.replica) is not None
     if isinstance(work, MaskedWork):
-        make = FalseNoisyUpdates if recipe.shares_noise else FalseMaskedUpdates
+        make = FalseMaskedNewtonUpdates if is_newton else FalseMaskedUpdates
+        make = FalseNoisyUpdates if recipe.shares_noise else make
         return make(rounds, work, recipe, strategies, colluders, generator, attacks, shown)
-    return FalseUpdates(rounds, work, recipe, strategies, colluders, generator, left_out)
+    return (FalseNewtonUpdates if is_newton else FalseUpdates)(rounds, work, recipe, strategies, colluders, generator, left_out)
 
 
 class RoundAttacker:

@@ -1,6 +1,7 @@
 """Finds the sections of a payload that an attack falsifies, in real and in simulated nodes."""
 
 from p2pnode.node.rounds.learning import LearningReplica
+from p2pnode.node.rounds.newton.run import NewtonRun
 from p2pnode.node.rounds.replica import Payload, Replica
 from p2pnode.node.rounds.round_worker import RoundWorker
 from p2pnode.protocols.header import Slot
@@ -11,6 +12,12 @@ def learning_replica(replica: Replica) -> LearningReplica | None:
     if isinstance(replica, RoundWorker):
         return replica.replica
     return replica if isinstance(replica, LearningReplica) else None
+
+
+def newton_run(replica: Replica) -> NewtonRun | None:
+    """Returns the node's part in Newton's method, or None if the network trains otherwise."""
+    learning = learning_replica(replica)
+    return None if learning is None else learning.config.features.newton
 
 
 def section_of(replica: Replica, name: str, slot: Slot, payload: Payload) -> Payload:
