@@ -41,6 +41,7 @@ class NewtonRun:
         self.study = Study(self._task.schema, len(genesis.members)) if genesis.has_estimates else None
         self.stop_at: int | None = None
         self._is_recorded_over: bool | None = None
+        self._site_model: SiteModel | None = None
         if self.study is None and genesis.left_out is None and not genesis.recipe.secure_aggregation:
             too_wide = too_wide_for_estimates(self._task.schema, len(genesis.members))
             self._task.site.note(f"this run computes no estimates, because {too_wide}. Remedy: {NARROWER}")
@@ -56,11 +57,16 @@ class NewtonRun:
             [of_model] if self.study is None else [of_model, StudySection(self, self.study, training, config.site.me)]
         )
 
-    @cached_property
+    @property
     def site_model(self) -> SiteModel:
-        """The site's training rows. They have their common scale only after the opening round."""
-        is_masked = self.genesis.recipe.secure_aggregation
-        return self._task.site_model(self._module, None if is_masked else self._config.cell_patients_min)
+        """The site's training rows. They have their common scale only after the opening round.
+
+        A task's `tamper` aims at the present model, so its rows are made anew each time.
+        """
+        if self._site_model is None or self._task.tamper is not None:
+            least = None if self.genesis.recipe.secure_aggregation else self._config.cell_patients_min
+            self._site_model = self._task.site_model(self._module, least)
+        return self._site_model
 
     @cached_property
     def site_study(self) -> SiteStudy:
