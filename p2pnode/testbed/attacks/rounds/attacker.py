@@ -74,7 +74,8 @@ def false_updates(
         make = FalseMaskedNewtonUpdates if is_newton else FalseMaskedUpdates
         make = FalseNoisyUpdates if recipe.shares_noise else make
         return make(rounds, work, recipe, strategies, colluders, generator, attacks, shown)
-    return (FalseNewtonUpdates if is_newton else FalseUpdates)(rounds, work, recipe, strategies, colluders, generator, left_out)
+    plain = FalseNewtonUpdates if is_newton else FalseUpdates
+    return plain(rounds, work, recipe, strategies, colluders, generator, left_out)
 
 
 class RoundAttacker:
