@@ -457,7 +457,7 @@ class TrainingFields(Growing):
             example=True,
             idle=False,
             needs=(
-                Need("table", _may_be_linear_table, "only the linear model of a --table has such a fit"),
+                Need("table", _may_be_linear_table, "only the linear model of a table has such a fit"),
                 rounds("its sums need members that agree on one common model"),
                 Need(
                     "privacy",
