@@ -58,7 +58,7 @@ class _Layers(nn.Sequential):
     def forward(self, inputs: Tensor) -> Tensor:
         is_traced = torch.is_grad_enabled() and any(part.requires_grad for part in (inputs, *self.parameters()))
         if self.training or is_traced:
-            outputs: Tensor = super().forward(inputs)
+            outputs: Tensor = super().forward(inputs)  # type: ignore[no-untyped-call]
             return outputs
         found = outputs_by_row(_layers_of(self), inputs.cpu().numpy())
         return torch.from_numpy(found).to(inputs.dtype).to(inputs.device)
