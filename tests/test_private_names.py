@@ -208,6 +208,14 @@ def test_sheet_gives_its_xml():
         assert b"<f>1+1</f>" in source.read()
 
 
+@asserts("_read_only", "_sheets")
+def test_workbook_lists_read_only_sheets_which_find_their_size_in_one_method():
+    openpyxl.Workbook().save(file := io.BytesIO())
+    with patch("openpyxl.worksheet._read_only.ReadOnlyWorksheet._get_size"):
+        book = openpyxl.load_workbook(file, read_only=True)
+    assert [sheet.max_row for sheet in book._sheets] == [None]
+
+
 @asserts("_DummyThread")
 def test_thread_that_python_has_not_started_gets_a_placeholder():
     found = concurrent.futures.Future()

@@ -4,13 +4,20 @@ import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from p2pnode.config.data_schema import HIDDEN, DataSchema
+from p2pnode.config.data_schema import HIDDEN, Column, DataSchema
 from p2pnode.config.settings import check
+from p2pnode.errors import ConfigError
 from p2pnode.sitedata.wording import listed
 from p2pnode.system.formats import Format
-from p2pnode.system.user_files import SETTINGS_BYTES_MAX, read_toml
+from p2pnode.system.user_files import SETTINGS_BYTES_MAX, read_json, read_toml
 
 SCHEMA = Format("schema", 3)
+
+SCHEMA_BYTES_MAX = 2**20
+"""The entries of a schema's columns may take at most this many bytes, as `bytes_of` counts them.
+
+A genesis and a founder's reply may have four times as many. The first indents the schema, and the second may hold two.
+"""
 
 _PREFACE = """\
 # The data schema, for --schema. It becomes part of the genesis, so every member sees all of it.
@@ -23,15 +30,35 @@ _PREFACE = """\
 
 
 def load_schema(path: Path) -> DataSchema:
-    """Read a schema.
+    """Reads a schema from a TOML file, or from a `.json` file with the output of `p2pnode schema --json`.
 
     Raises:
-        ConfigError: if the file is missing or has a mistake.
+        ConfigError: if the file is missing, has a mistake, or is too large for a genesis.
     """
-    values = read_toml(path, SETTINGS_BYTES_MAX, "write one with `p2pnode schema`")
+    read = read_json if path.suffix.lower() == ".json" else read_toml
+    values = read(path, SETTINGS_BYTES_MAX, "write one with `p2pnode schema`")
     if values.get("version") in (2, 3) and values.get("model") == "mlp":
         values.setdefault("hidden", HIDDEN)
-    return check(DataSchema, SCHEMA.content(values, path), path)
+    schema = check(DataSchema, SCHEMA.content(values, path), path)
+    require_small(schema.row_columns, path)
+    return schema
+
+
+def bytes_of(column: Column) -> int:
+    """Returns the size of a column's entry in a schema's file, without the statistics that a network may add to it."""
+    entries = {key: value for key, value in column.model_dump().items() if key not in ("centre", "scale")}
+    return len(f"\n[[columns]]\n{_entries(entries)}".encode())
+
+
+def require_small(columns: Sequence[Column], source: Path) -> None:
+    """Raises `ConfigError` if these columns take more than `SCHEMA_BYTES_MAX` in a schema, and names the largest."""
+    if (size := sum(map(bytes_of, columns))) > SCHEMA_BYTES_MAX:
+        largest = [column.name for column in sorted(columns, key=bytes_of, reverse=True)]
+        raise ConfigError(
+            f"{source}: the schema's columns take at least {size:,} bytes; the limit is {SCHEMA_BYTES_MAX:,}",
+            remedy=f"shorten the categories, or leave out columns. The largest are {listed(largest)}",
+            code="schema.too-large",
+        )
 
 
 def schema_text(schema: DataSchema) -> str:

@@ -16,8 +16,8 @@ from typing import Any
 
 from p2pnode.errors import ConfigError
 
-SETTINGS_BYTES_MAX = 2**18
-"""A TOML file of settings may have at most this many bytes. Its parser may take a thousand times as much memory."""
+SETTINGS_BYTES_MAX = 2**22
+"""A TOML file of settings may have at most this many bytes. A site's policy may list all columns of a table twice."""
 
 RECORD_FILE_BYTES_MAX = 2**22
 """A file with a genesis, a member's card, a certificate or a proof may have at most this many bytes.
@@ -33,6 +33,9 @@ KEY_PARTS_MAX = 16
 
 The parser's time and memory grow with the square of the number of parts.
 """
+
+_CONTAINERS_MAX = 2**17
+"""A TOML file may have at most this many tables, lists and dots. Each may cost its parser a kilobyte of memory."""
 
 _PIECE_BYTES = 2**20
 
@@ -154,9 +157,16 @@ def read_toml(path: Path, limit: int, remedy: str) -> dict[str, Any]:
     """
     text = read_text(path, limit, remedy)
     # Strings and comments are masked first, because their dots are no parts of a key.
-    if _LONG_KEY.search(_STRING_OR_COMMENT.sub("_", text)):
+    masked = _STRING_OR_COMMENT.sub("_", text)
+    if _LONG_KEY.search(masked):
         raise ConfigError(
             f"{path}: a key has more than {KEY_PARTS_MAX} parts", remedy="mend that line", code="file.key-too-long"
+        )
+    if sum(map(masked.count, "[{.")) > _CONTAINERS_MAX:
+        raise ConfigError(
+            f"{path}: more tables and lists than the limit of {_CONTAINERS_MAX:,}",
+            remedy="check that it is the right file",
+            code="file.too-large",
         )
     try:
         return tomllib.loads(text)

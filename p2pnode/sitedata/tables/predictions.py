@@ -18,8 +18,9 @@ from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables import missing_values, outcomes, site_notes
 from p2pnode.sitedata.tables.model import TableModel
 from p2pnode.sitedata.tables.outcome_scores import scores_of
+from p2pnode.sitedata.tables.reading.cells import INPUTS_MAX
 from p2pnode.sitedata.tables.reading.values import DecimalMark, Values
-from p2pnode.sitedata.tables.rows import INPUTS_MAX, SCALED_MAX, matrix, open_table, target_of
+from p2pnode.sitedata.tables.rows import SCALED_MAX, matrix, open_table, target_of
 from p2pnode.sitedata.tables.schema.listed_columns import whole_names
 from p2pnode.sitedata.wording import counted
 

@@ -12,14 +12,11 @@ from p2pnode.errors import ConfigError, in_lines
 from p2pnode.sitedata.statistics import Numbers, Scaler
 from p2pnode.sitedata.tables import outcomes, site_notes
 from p2pnode.sitedata.tables.marks import mixed, row_marks, told_apart
-from p2pnode.sitedata.tables.reading.cells import NO_NUMBER
+from p2pnode.sitedata.tables.reading.cells import NO_NUMBER, require_few_inputs
 from p2pnode.sitedata.tables.reading.files import read_cells
 from p2pnode.sitedata.tables.reading.values import DecimalMark, Values, distinct
 from p2pnode.sitedata.trained_rows import Marks, Split
 from p2pnode.sitedata.wording import listed
-
-INPUTS_MAX = 250_000_000
-"""Rows times inputs of the model, where each category is one: 1 GB."""
 
 SCALED_MAX = 10.0
 """A model sees a feature at most so many scales from its centre, so that one wrong cell cannot ruin a step."""
@@ -86,12 +83,7 @@ def open_table(path: Path, schema: DataSchema, decimal: DecimalMark | None, enco
     outcome = {name_key(column.name) for column in (target_of(schema), schema.time) if column is not None}
     headers = schema.header, [name for name in schema.header if name_key(name) not in outcome]
     cells = read_cells(path, [column.name for column in schema.row_columns], headers, encoding)
-    if len(cells.rows) * inputs_of(schema) > INPUTS_MAX:
-        raise ConfigError(
-            f"{path}: {len(cells.rows):,} rows of {inputs_of(schema):,} inputs; the limit is {INPUTS_MAX:,} numbers",
-            remedy="keep fewer rows or categories",
-            code="table.too-many-inputs",
-        )
+    require_few_inputs(cells, schema.columns)
     return Values(cells, decimal)
 
 
@@ -102,15 +94,18 @@ def matrix(values: Values, columns: tuple[Column, ...]) -> Numbers:
         ConfigError: with a line for each column that does not fit. Its code and remedy are those of the last
             column that it names.
     """
-    rows, misfits = np.empty((len(columns), len(values.cells.rows))), []
+    rows, misfits, absent = np.empty((len(columns), len(values.cells.rows))), list[ConfigError](), 0
     for row, column in zip(rows, columns, strict=True):
+        if len(misfits) >= _MISFITS_MAX and not values.cells.has(column.name):
+            absent += 1  # Its error would not be shown, and searches all names for a similar one.
+            continue
         try:
             row[:] = values.of(column)
         except ConfigError as error:
             misfits.append(error)
     if misfits:
-        more = [f"and {len(misfits) - _MISFITS_MAX:,} more columns"] if misfits[_MISFITS_MAX:] else []
-        shown = misfits[:_MISFITS_MAX]
+        shown, hidden = misfits[:_MISFITS_MAX], len(misfits[_MISFITS_MAX:]) + absent
+        more = [f"and {hidden:,} more columns"] if hidden else []
         text, remedy = in_lines([(error.text, error.remedy) for error in shown])
         raise shown[-1].reworded(text, "\n".join([remedy, *more]))
     return rows.T

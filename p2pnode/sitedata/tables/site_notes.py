@@ -5,19 +5,22 @@ from collections.abc import Iterator
 import numpy as np
 import pyarrow as pa
 
-from p2pnode.config.data_schema import OTHER, Column, DataSchema
+from p2pnode.config.data_schema import OTHER, Column, DataSchema, name_key
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables import missing_values
 from p2pnode.sitedata.tables.reading.values import Values
+from p2pnode.sitedata.tables.schema.follow_up import may_be_entry
 from p2pnode.sitedata.tables.schema.identifiers import repeated_patients
 from p2pnode.sitedata.tables.schema.missing_codes import written
+from p2pnode.sitedata.tables.schema.survey import Survey
 from p2pnode.sitedata.wording import counted, listed
 
 ROWS_PER_UNLISTED = 10
 """A column without listed categories is refused if it has so many rows for each of its different texts."""
 
 _ROWS_MIN = 10
+_MOST = 0.9
 _SAMPLE_MAX = 20_000
 """Rows that are searched for copies."""
 
@@ -33,6 +36,7 @@ def of_table(values: Values, schema: DataSchema, rows: Numbers) -> Iterator[str]
             f"{values.cells.path}: no row ends in the event {listed(schema.target.events)}. Check the coding. Such "
             "rows add nothing to a Cox model, and under masks their site does not count among those that a sum needs"
         )
+    yield from _delayed_entry(values, schema, rows)
     if schema.group is None:
         yield from _repeats(values, rows)
 
@@ -78,6 +82,42 @@ def require_known_categories(values: Values, column: Column, cells: Numbers) -> 
                 remedy="recode it; the schema of a new network can list `aliases`",
                 code="table.no-known-category",
             )
+
+
+def _delayed_entry(values: Values, schema: DataSchema, rows: Numbers) -> Iterator[str]:
+    """Yields a note for each column that may be a time of entry. The bias stays if the schema leaves the column out."""
+    if schema.time is None:
+        return
+    times, names = rows[:, len(schema.columns)], values.cells.names
+    features = {
+        name_key(one.name): cells for one, cells in zip(schema.columns, rows.T, strict=False) if not one.classes
+    }
+    outcome = {name_key(one.name) for one in schema.row_columns[len(schema.columns) :]}
+    for name, key in zip(names, values.cells.keys, strict=True):
+        if key in outcome:
+            continue
+        cells = features[key] if key in features else _unused_entries(values, name, times)
+        if cells is not None and may_be_entry(name, cells, times, len(names)):
+            ignore = f". If it is not known at the start, add --ignore {name!r}, or remove it from the schema"
+            yield (
+                f"{values.cells.path}: column {name!r} stays within the follow-up time {schema.time.name!r}, so it may "
+                "be a time of entry. This Cox model counts each row as at risk from time 0, so delayed entry biases "
+                "its hazard ratios. If it is a time of entry, use the time since entry as --time"
+                + (ignore if key in features else "")
+            )
+
+
+def _unused_entries(values: Values, name: str, times: Numbers) -> Numbers | None:
+    """Returns the numbers of a column that is no quantity of the schema, or None if they cannot be times of entry.
+
+    An owner rightly leaves out the time of another event, such as a relapse. Rows without that event have an empty cell
+    there, or their follow-up time.
+    """
+    try:
+        survey = Survey([values], name)
+    except ConfigError:
+        return None
+    return survey.numbers if survey.are_numbers and np.mean(survey.numbers < times) > _MOST else None
 
 
 def _repeats(values: Values, rows: Numbers) -> Iterator[str]:

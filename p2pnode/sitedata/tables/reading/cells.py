@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from difflib import get_close_matches
-from functools import cached_property
+from functools import cache, cached_property
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +16,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from numpy.typing import NDArray
 
-from p2pnode.config.data_schema import COLUMNS_MAX, LABEL_MAX, name_key, tidy
+from p2pnode.config.data_schema import COLUMNS_MAX, LABEL_MAX, Column, name_key, tidy
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.wording import listed
 
@@ -29,6 +29,9 @@ WORKBOOK_CELLS_MAX = 5_000_000
 """A sheet of an xlsx workbook may have at most this many cells. The limit is lower than for other formats, because a
 workbook's cells take a hundred times as long to read as those of a CSV file.
 """
+
+INPUTS_MAX = 250_000_000
+"""A table's rows times the model's inputs, of which each category is one, may be at most this many. They take 1 GB."""
 
 HEAD_ROWS = 50
 """The search for a table's header looks at this many rows from the top of the file."""
@@ -78,9 +81,17 @@ class Cells:
         """Returns the names of the columns in a normal form, which ignores letter case, spaces and underscores."""
         return [name_key(name) for name in self.names]
 
+    @cached_property
+    def _places(self) -> dict[str, list[int]]:
+        """Returns the positions of the columns that have each of the `keys`."""
+        places: dict[str, list[int]] = {}
+        for place, key in enumerate(self.keys):
+            places.setdefault(key, []).append(place)
+        return places
+
     def has(self, name: str) -> bool:
         """Returns whether the table has a column of this name, ignoring letter case, spaces and underscores."""
-        return name_key(name) in self.keys
+        return name_key(name) in self._places
 
     def column(self, name: str) -> Any:  # noqa: ANN401  Arrow has no types
         """Returns the cells of the named column as an Arrow array. Letter case, spaces and underscores in the name are
@@ -90,7 +101,7 @@ class Cells:
             ConfigError: if no column or several columns have this name, or if the column's cells cannot be read.
         """
         key = name_key(name)
-        if (count := self.keys.count(key)) > 1:
+        if (count := len(self._places.get(key, ()))) > 1:
             raise ConfigError(
                 f"{self.path}: {count} columns are named {name!r}",
                 remedy="rename or remove all but one",
@@ -115,7 +126,7 @@ class Cells:
                 remedy="store numbers or text in it",
                 code="table.unsupported-column-type",
             )
-        return self.columns[self.keys.index(key)]
+        return self.columns[self._places[key][0]]
 
     def place(self, name: str, index: int) -> str:
         """Returns a text for error messages that names a cell's file, row and column, and quotes the start of its
@@ -155,6 +166,18 @@ def require_at_most(path: Path, count: int, limit: int, unit: str) -> None:
         )
 
 
+def require_few_inputs(cells: Cells, columns: Sequence[Column]) -> None:
+    """Raises `ConfigError` if these features would give the table's rows more than `INPUTS_MAX` inputs in all."""
+    if len(cells.rows) * (inputs := sum(column.width for column in columns)) > INPUTS_MAX:
+        widest = max(columns, key=lambda column: column.width)
+        raise ConfigError(
+            f"{cells.path}: {len(cells.rows):,} rows of at least {inputs:,} inputs; "
+            f"the limit is {INPUTS_MAX:,} numbers",
+            remedy=f"keep fewer rows or categories. Each category is an input, and {widest.name!r} has the most",
+            code="table.too-many-inputs",
+        )
+
+
 class HeaderSearch:
     """Finds the header among the first rows of a table file, where a title may precede it.
 
@@ -167,11 +190,12 @@ class HeaderSearch:
     def __init__(self, path: Path, wanted: Sequence[str], headers: Sequence[Sequence[str]]) -> None:
         self._path, self._wanted, self._headers = path, wanted, headers
         self._keys = set(map(name_key, wanted))
+        self._key_of = cache(name_key)
 
     def score(self, row: Sequence[str]) -> tuple[int, int]:
         """Returns how many of the wanted column names occur in the row, and how many of its cells are not blank."""
         filled = [cell[:LABEL_MAX] for cell in row[: COLUMNS_MAX + 1] if cell.strip()]
-        return len(self._keys.intersection(map(name_key, filled))), len(filled)
+        return len(self._keys.intersection(map(self._key_of, filled))), len(filled)
 
     def matches(self, head: Sequence[Sequence[str]]) -> int:
         """Returns the largest number of wanted column names that occur together in one of the file's first rows."""
@@ -184,7 +208,8 @@ class HeaderSearch:
         names come from the given header that has the table's width.
 
         Raises:
-            ConfigError: if all rows are blank, or if neither a row nor a given header supplies the names.
+            ConfigError: if all rows are blank, if they have too many columns, or if neither a row nor a given header
+                supplies the names.
         """
         scores = [self.score(row) for row in head]
         if not any(filled for _, filled in scores):
@@ -199,6 +224,8 @@ class HeaderSearch:
             best = next((i for i in range(best) if scores[i] == one_less and not head[i][0].strip()), best)
             return [tidy(cell[:LABEL_MAX]) for cell in head[best]], best + 1
         width = usual_width(head)
+        # The wanted names may lie beyond the columns that `score` looks at.
+        require_at_most(self._path, width, COLUMNS_MAX, "columns")
         first = next((i for i, (_, filled) in enumerate(scores) if filled > 1 and len(head[i]) == width), best)
         for header in self._headers:
             # The given names apply only to a file without a header of its own. Otherwise a schema could read any column

@@ -8,7 +8,6 @@ import csv
 import io
 import re
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path
@@ -37,7 +36,10 @@ from p2pnode.sitedata.tables.reading.cells import (
 )
 from p2pnode.sitedata.wording import listed
 
-_HEAD_BYTES = 2**20
+HEAD_BYTES = 2**20
+"""The header of a text file must end within this many bytes."""
+
+_BLOCK_BYTES = 2**22
 _DELIMITERS = ",;\t| "
 _SUMMARY = re.compile(r"(grand |sub)?totals?:?|sum(me)?:?|average:?|mean:?|gesamt:?", re.IGNORECASE)
 _OTHER_FORMATS = {
@@ -123,7 +125,7 @@ def _utf8(path: Path, encoding: str | None) -> tuple[bytes, tuple[str, ...]]:
         )
     if not _is_utf8(data):
         data = _recoded(path, data, "cp1252")
-        word = re.findall(rb"[A-Za-z]{0,12}[\x80-\xff][A-Za-z\x80-\xff]{0,24}", data[:_HEAD_BYTES])[:1]
+        word = re.findall(rb"[A-Za-z]{0,12}[\x80-\xff][A-Za-z\x80-\xff]{0,24}", data[:HEAD_BYTES])[:1]
         shown = "".join(f", as in {one.decode(errors='ignore')!r}" for one in word)
         notes.append(f"{path}: not UTF-8, so read as Windows-1252{shown}. If that is wrong, {_NAME_ENCODING}")
     data = data.removeprefix(codecs.BOM_UTF8).removesuffix(b"\x1a")
@@ -173,13 +175,16 @@ def _head(data: bytes, delimiter: str) -> tuple[list[list[str]], list[int]]:
 
     The offsets give the start of each row, followed by the end of the last row.
     """
-    stream, rows, starts = io.BytesIO(data[:_HEAD_BYTES]), [], [0]
+    stream, rows, starts = io.BytesIO(data[:HEAD_BYTES]), [], [0]
     lines = (line.decode(errors="replace") for line in stream)
-    # The csv module fails on a cell above 128 KiB. Either the delimiter is wrong, or Arrow will find this row later.
-    with suppress(csv.Error):
+    # By default, the csv module fails on a cell above 128 KiB.
+    usual_limit = csv.field_size_limit(HEAD_BYTES)
+    try:
         for row in islice(csv.reader(lines, delimiter=delimiter), HEAD_ROWS):
             rows.append([cell.strip().strip('"') for cell in row])
             starts.append(stream.tell())
+    finally:
+        csv.field_size_limit(usual_limit)
     return rows, starts
 
 
@@ -199,32 +204,27 @@ def _delimited(path: Path, search: HeaderSearch, encoding: str | None) -> Cells:
 
     delimiter = max(heads, key=fit)
     head, starts = heads[delimiter]
+    is_cut = starts[-1] == HEAD_BYTES < len(data)
+    beyond = f"row {len(head)} ends beyond the first {HEAD_BYTES:,} bytes, which are the limit for a header"
     try:
         names, skipped = search.find(head)
     except ConfigError as error:
         # A wrongly guessed encoding may have garbled the names, so the error includes the note on that guess.
-        raise error.reworded(error.text, ". ".join((error.remedy, *notes))) from error
+        text = f"{error.text}; {beyond}" if is_cut and error.code == "table.no-header" else error.text
+        raise error.reworded(text, ". ".join((error.remedy, *notes))) from error
     width, body = usual_width(head[skipped:]), pa.py_buffer(data).slice(starts[skipped])
     if any(names[width:]) or any(any(row[len(names) :]) for row in head[skipped:]):
         # The rows may differ in width from the header only by delimiters at the ends of lines.
         width = len(names)
     require_at_most(path, width, COLUMNS_MAX, "columns")
-    require_at_most(path, width * data.count(b"\n", starts[skipped]), CELLS_MAX, "cells")
+    if is_cut and skipped == len(head):
+        raise ConfigError(
+            f"{path}: {beyond}", remedy="shorten the names of the columns, and any title", code="table.too-large"
+        )
+    _require_few_cells(path, data, starts[skipped], delimiter, width)
     if not body.size:
         raise ConfigError(f"{path}: no rows below the header", remedy="name a table with data", code="table.no-rows")
-    irregular = _IrregularRows(path, delimiter, skipped)
-    places = list(map(str, range(width)))
-    try:
-        table = pyarrow.csv.read_csv(
-            pa.BufferReader(body),
-            pyarrow.csv.ReadOptions(use_threads=False, column_names=places, block_size=4 * _HEAD_BYTES),
-            pyarrow.csv.ParseOptions(
-                delimiter=delimiter, newlines_in_values=True, ignore_empty_lines=False, invalid_row_handler=irregular
-            ),
-            pyarrow.csv.ConvertOptions(column_types=dict.fromkeys(places, pa.string())),
-        )
-    except pa.ArrowInvalid as error:
-        raise irregular.refusal or damaged(path, error) from error
+    table, irregular = _parsed(path, body, delimiter, width, skipped)
     rows = np.delete(np.arange(len(table) + len(irregular.skipped)), irregular.skipped) + skipped + 1
     columns = table.columns
     del table
@@ -237,6 +237,45 @@ def _delimited(path: Path, search: HeaderSearch, encoding: str | None) -> Cells:
             columns[i] = pc.replace_substring_regex(columns[i], '^"(.*)"$', r"\1")
     names = (names + [""] * width)[:width]
     return Cells(path, names, columns, rows, delimiter, notes + _remarks(path, irregular.remarks))
+
+
+def _require_few_cells(path: Path, data: bytes, start: int, delimiter: str, width: int) -> None:
+    """Raises `ConfigError` if the rows from the offset `start` have more than `CELLS_MAX` cells, without parsing them.
+
+    A line end within a quoted cell ends no row.
+    """
+    rows, too_many = data.count(b"\n", start) + (not data.endswith(b"\n")), CELLS_MAX // width + 1
+    if rows >= too_many and b'"' in data:
+        # As in Arrow, a quotation mark opens a cell only at the cell's start.
+        quoted = rf'(?<![^{delimiter}\n])"[^"]*+(?:""[^"]*+)*+"'
+        so_many_rows = rf'(?:(?!\Z)(?:[^"\n]++|{quoted}|")*+(?:\n|\Z)){{{too_many}}}+'
+        rows = too_many if re.compile(so_many_rows.encode()).match(data, start) else 0
+    require_at_most(path, rows * width, CELLS_MAX, "cells")
+
+
+def _parsed(path: Path, body: pa.Buffer, delimiter: str, width: int, above: int) -> tuple[pa.Table, "_IrregularRows"]:
+    """Parses the rows below the header as text, and returns them together with the record of the skipped rows.
+
+    Arrow parses in blocks, which saves memory, but it fails on a row that is longer than a block. The blocks then grow.
+
+    Args:
+        width: the number of columns in the table.
+        above: the number of rows that precede `body` in the file.
+    """
+    places, block = list(map(str, range(width))), _BLOCK_BYTES
+    while True:
+        irregular = _IrregularRows(path, delimiter, above)
+        reading = pyarrow.csv.ReadOptions(use_threads=False, column_names=places, block_size=block)
+        parsing = pyarrow.csv.ParseOptions(
+            delimiter=delimiter, newlines_in_values=True, ignore_empty_lines=False, invalid_row_handler=irregular
+        )
+        as_text = pyarrow.csv.ConvertOptions(column_types=dict.fromkeys(places, pa.string()))
+        try:
+            return pyarrow.csv.read_csv(pa.BufferReader(body), reading, parsing, as_text), irregular
+        except pa.ArrowInvalid as error:
+            if irregular.refusal is not None or block >= body.size:
+                raise irregular.refusal or damaged(path, error) from error
+        block = min(8 * block, body.size)
 
 
 def _require_closed_quotes(

@@ -4,7 +4,7 @@ Each distinct text of a column is interpreted only once.
 """
 
 from collections.abc import Sequence
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import Literal, TypeAlias
 
 import numpy as np
@@ -26,12 +26,18 @@ _MARKS: dict[DecimalMark, tuple[str, str]] = {"point": (".", ","), "comma": (","
 _EITHER = r"^[-+−]?[1-9][0-9]{0,2}[.,][0-9]{3}$"
 """This pattern matches numbers such as 1.234 and 1,234, whose value depends on which decimal mark the file uses."""
 
+_PLAIN = r"^-?[0-9]+(\.[0-9]{1,2}|\.[0-9]{4,})?$"
+"""This pattern matches the commonest numbers. Their value is clear, and Arrow converts them as they are."""
+
 _LIMIT = r"^([<>]=?|[≤≥]) *[-+−]?[.,]?[0-9]"
 """This pattern matches results such as <0.5, which lie beyond the range that an instrument can measure."""
 
 
 def matching(texts: pa.Array, pattern: str) -> NDArray[np.bool_]:
     """Returns for each text whether the regular expression, in RE2 syntax, matches anywhere in it."""
+    # Arrow compiles the expression at each call, which takes longer than searching a short column.
+    if not len(texts):
+        return np.zeros(0, bool)
     return np.asarray(pc.match_substring_regex(texts, pattern))
 
 
@@ -48,7 +54,14 @@ def are_numbers(texts: pa.Array, decimal: DecimalMark) -> NDArray[np.bool_]:
 
 def are_among(texts: pa.Array, words: frozenset[str]) -> NDArray[np.bool_]:
     """Returns for each text whether its lower-case form is one of the `words`, which must be in lower case."""
-    return np.asarray(pc.is_in(pc.utf8_lower(texts), pa.array(sorted(words))))
+    if not len(texts):
+        return np.zeros(0, bool)
+    return np.asarray(pc.is_in(pc.utf8_lower(texts), _as_array(words)))
+
+
+@lru_cache(maxsize=32)
+def _as_array(words: frozenset[str]) -> pa.Array:
+    return pa.array(sorted(words))
 
 
 def distinct(column: pa.Array) -> tuple[pa.Array, NDArray[np.int32]]:
@@ -56,7 +69,8 @@ def distinct(column: pa.Array) -> tuple[pa.Array, NDArray[np.int32]]:
 
     Numbers are converted to text, and a null becomes the empty text.
     """
-    encoded = column.cast(pa.string()).fill_null("").dictionary_encode()
+    texts = column if pa.types.is_string(column.type) else column.cast(pa.string())
+    encoded = (texts.fill_null("") if texts.null_count else texts).dictionary_encode()
     return encoded.dictionary, np.asarray(encoded.indices)
 
 
@@ -142,6 +156,10 @@ class Values:
             return np.array(cells)
         texts, rows = distinct(cells)
         present = ~are_among(texts, NO_NUMBER | {code.lower() for code in (*column.missing, *column.zero)})
+        numbers = np.full(len(texts), np.nan)
+        if self._decimal != "comma" and matching(filled := texts.filter(present), _PLAIN).all():
+            numbers[present] = filled.cast(pa.float64()).to_numpy()
+            return numbers[rows]
         wrong = {mark: present & ~are_numbers(texts, mark) for mark in _MARKS}
         likeliest = min(wrong, key=lambda mark: wrong[mark].sum())
         either = present & matching(texts, _EITHER)
@@ -157,7 +175,6 @@ class Values:
                 decimal = self._mark_of_file(column.name, int(either[rows].argmax()))
             elif has_types and decimal == "point" and (commas := either & matching(texts, ",")).any():
                 raise self._ambiguous(column.name, int(commas[rows].argmax()))
-        numbers = np.full(len(texts), np.nan)
         numbers[present] = parsed(texts.filter(present), decimal)
         return numbers[rows]
 
@@ -241,5 +258,7 @@ def numbers_among(codes: Sequence[str]) -> list[float]:
     The texts are a schema's codes for a missing value or for 0. Comparing by value lets the code "-999" match the cell
     "-999.0".
     """
+    if not codes:
+        return []
     texts = pa.array(codes, pa.string())
     return [*map(float, parsed(texts.filter(are_numbers(texts, "point")), "point"))]

@@ -16,7 +16,6 @@ from typing import IO, Any
 from xml.etree import ElementTree
 
 import numpy as np
-import openpyxl
 import pyarrow as pa
 from openpyxl.utils import column_index_from_string
 
@@ -24,6 +23,7 @@ from p2pnode.config.data_schema import COLUMNS_MAX, name_key, tidy
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.tables.reading.cells import (
     BYTES_MAX,
+    CELLS_MAX,
     HEAD_ROWS,
     WORKBOOK_CELLS_MAX,
     Cells,
@@ -33,6 +33,7 @@ from p2pnode.sitedata.tables.reading.cells import (
     trimmed,
     unsupported,
 )
+from p2pnode.sitedata.tables.reading.lazy_workbook import open_workbook
 from p2pnode.sitedata.wording import listed
 
 _STRICT = {
@@ -101,11 +102,38 @@ def _table_sheet(path: Path, file: IO[bytes], search: HeaderSearch) -> tuple[lis
     with (
         # openpyxl warns of styles and extensions, which a table does not need.
         warnings.catch_warnings(action="ignore"),
-        closing(openpyxl.load_workbook(file, read_only=True, data_only=True, keep_links=False)) as book,
+        closing(open_workbook(file)) as book,
     ):
-        sheet = _sheet_of_table(path, [sheet for sheet in book.worksheets if sheet.sheet_state == "visible"], search)
+        visible = [sheet for sheet in book.worksheets if sheet.sheet_state == "visible"]
+        sheet, head = _sheet_of_table(path, visible, search)
         with sheet._get_source() as source:
-            return list(_sheet_rows(path, sheet)), source.read()
+            markup = source.read()
+        _require_few_cells(path, _rows_to_last_value(markup) * max(map(len, head), default=0))
+        rows = list(_sheet_rows(path, sheet))
+    while rows and not rows[-1]:
+        rows.pop()
+    return rows, markup
+
+
+def _require_few_cells(path: Path, cells: int) -> None:
+    if cells > WORKBOOK_CELLS_MAX:
+        raise ConfigError(
+            f"{path}: at least {cells:,} cells in a workbook; the limit is {WORKBOOK_CELLS_MAX:,}",
+            remedy=f"save it as CSV or Parquet, which may have {CELLS_MAX:,} cells",
+            code="table.too-large",
+        )
+
+
+def _rows_to_last_value(markup: bytes) -> int:
+    """Counts the rows in a sheet's XML up to the last one with a value, a hundred times as fast as parsing it would.
+
+    The size that a sheet states is of no use here. It may be absent or wrong, and it counts cells that only have a
+    format.
+    """
+    end = markup.rfind(b"sheetData>")
+    closing_tag = markup[markup.rfind(b"<", 0, end) : end]  # It is "</", followed by any prefix of the namespace.
+    last = max(markup.rfind(closing_tag + name, 0, end) for name in (b"v>", b"is>"))
+    return 0 if min(end, last) < 0 else markup.count(closing_tag + b"row>", 0, last) + 1
 
 
 def _plain_copy(archive: zipfile.ZipFile) -> IO[bytes]:
@@ -174,9 +202,11 @@ def _no_result(formula: str) -> ConfigError:
     )
 
 
-def _sheet_of_table(path: Path, sheets: Sequence[Any], search: HeaderSearch) -> Any:  # noqa: ANN401
-    """Returns the sheet that has the most wanted column names in one row. Raises `ConfigError` if sheets with content
-    tie.
+def _sheet_of_table(path: Path, sheets: Sequence[Any], search: HeaderSearch) -> tuple[Any, list[list[str]]]:
+    """Returns the sheet that has the most wanted column names in one row, together with its first rows.
+
+    Raises:
+        ConfigError: if sheets with content tie.
     """
     heads = [list(islice(_sheet_rows(path, sheet), HEAD_ROWS)) for sheet in sheets]
     scores = [(search.matches(head), any(head)) for head in heads]
@@ -188,15 +218,13 @@ def _sheet_of_table(path: Path, sheets: Sequence[Any], search: HeaderSearch) -> 
             remedy="hide or remove the others",
             code="table.ambiguous-sheet",
         )
-    return best[0]
+    return best[0], heads[scores.index(max(scores))]
 
 
 def _sheet_rows(path: Path, sheet: Any) -> Iterator[list[str]]:  # noqa: ANN401
     """Yields each row of the sheet as texts, without its trailing empty cells. Raises `ConfigError` if the sheet is too
     large.
     """
-    # Some programs write wrong dimensions into a sheet.
-    sheet.reset_dimensions()
     width = 1
     for number, values in enumerate(sheet.iter_rows(values_only=True), 1):
         row = [_cell_text(value) for value in values]
@@ -204,7 +232,8 @@ def _sheet_rows(path: Path, sheet: Any) -> Iterator[list[str]]:  # noqa: ANN401
             row.pop()
         width = max(width, len(row))
         require_at_most(path, width, COLUMNS_MAX, "columns")
-        require_at_most(path, number * width, WORKBOOK_CELLS_MAX, "cells in a workbook")
+        # A sheet may end in a million empty rows that only have a format.
+        _require_few_cells(path, number * width if row else number)
         yield row
 
 

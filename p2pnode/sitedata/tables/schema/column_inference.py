@@ -12,7 +12,7 @@ from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.reading.cells import MISSING, NO_NUMBER
-from p2pnode.sitedata.tables.reading.values import Values, are_among
+from p2pnode.sitedata.tables.reading.values import Values
 from p2pnode.sitedata.tables.schema import (
     follow_up,
     identifiers,
@@ -77,6 +77,9 @@ class ColumnInference:
             except ConfigError:
                 if key not in self._ignored and (key in self._chosen or not self._opaque(key)):
                     raise
+        for key, survey in self._surveys.items():
+            if key in self._chosen and key not in self._ignored:
+                _require_few_categories(survey)
         self._patients = self._find_patients(group)
         self.group = None if self._patients is None else self._patients.name
         self._truth, self._target = np.empty(0), Column(name="-")
@@ -127,7 +130,9 @@ class ColumnInference:
                 follow_up.refuse_intervals(survey, time, times, self._patients)
         for column, cells in self._features:
             survey = self._surveys[name_key(column.name)]
-            doubt = follow_up.same_within_sites(survey, cells) or follow_up.other_time(column, cells, time, times)
+            doubt = follow_up.same_within_sites(survey, cells) or follow_up.other_time(
+                survey, column, cells, time, times
+            )
             self.notes += filter(None, [doubt])
 
     def suggest_outcome(self) -> None:
@@ -222,7 +227,7 @@ class ColumnInference:
         """Returns the reason to leave a column out of the features, as a phrase for a note, or None to keep the
         column.
         """
-        if are_among(survey.texts, NO_NUMBER).all():
+        if survey.among(NO_NUMBER).all():
             return "it is empty"
         if reason := identifiers.why_no_feature(survey, is_group=survey.name == self.group):
             return reason
@@ -233,8 +238,8 @@ class ColumnInference:
                 return "it has only one value; --categories keeps it"
         elif different > CATEGORIES_MAX or (different > FEW / 2 and 2 * different > survey.filled.sum()):
             return f"{different:,} different texts look like names or free text; --categories keeps the common ones"
-        shared = sharing.shared_values(survey, self._patients)
-        if 2 * sum(survey.rows_of(key).sum() for key in shared) <= survey.filled.sum():
+        shared, sizes = sharing.shared_values(survey, self._patients), survey.sizes()
+        if 2 * sum(sizes[key] for key in shared) <= survey.filled.sum():
             return (
                 "most of its values are rare or personal, as in free text. The schema, which all members see, lists "
                 f"only short values that at least {PATIENTS_MIN} patients have. "
@@ -303,12 +308,7 @@ class ColumnInference:
             ConfigError: if the column has too many categories, or none that may be listed.
         """
         name = survey.name
-        if survey.different > CLASSES_MAX:
-            raise ConfigError(
-                f"column {name!r}: more than {CLASSES_MAX:,} categories",
-                remedy="group them",
-                code="schema.too-many-categories",
-            )
+        _require_few_categories(survey)
         found = {key: text for key, text in survey.categories.items() if key not in set(map(value_key, missing))}
         allowed = sharing.shared_values(survey, self._patients)
         shared = {key: text for key, text in found.items() if key in allowed}
@@ -334,6 +334,15 @@ class ColumnInference:
             )
         entries = {"name": name, "categories": [*shared.values()], "other": bool(withheld), "missing": missing}
         return check(Column, entries, self._files[0].cells.path)
+
+
+def _require_few_categories(survey: Survey) -> None:
+    if survey.different > CLASSES_MAX:
+        raise ConfigError(
+            f"column {survey.name!r}: {survey.different:,} different values; the limit is {CLASSES_MAX:,} categories",
+            remedy="group them",
+            code="schema.too-many-categories",
+        )
 
 
 def _meaning(key: str) -> str:

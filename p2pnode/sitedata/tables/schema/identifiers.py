@@ -4,7 +4,9 @@ It also finds the column that says which rows belong to the same patient.
 """
 
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from functools import cached_property
+from itertools import islice
 
 import numpy as np
 import pyarrow as pa
@@ -63,7 +65,11 @@ _SURE_ROWS = 50
 this many distinct values. A shorter one stays, and gets at most a note.
 """
 
-_PAIRS_MAX = 300
+_PAIRS_MAX, _PAIRS_AT_ONCE = 300, 25
+"""The search for constant columns compares at most the first number of pairs of rows, the second at a time."""
+
+_CONSTANTS_MAX = 20
+"""At most this many constant measurements, and this many other constant columns, are examined for each candidate."""
 
 
 def _words(name: str) -> str:
@@ -99,9 +105,7 @@ def why_no_feature(survey: Survey, *, is_group: bool) -> str | None:
         return "it groups the rows of a patient"
     if many and _names_rows(survey.name):
         return "it looks like an identifier. If it is a measurement, rename it"
-    if survey.share_matching(_DATES) > (0.95 if survey.are_numbers else 0.5) or (
-        survey.are_numbers and _are_stored_dates(survey)
-    ):
+    if _are_stored_dates(survey) if survey.are_numbers else survey.share_matching(_DATES) > 0.5:
         return "it has dates; make numbers of them, such as an age"
     if not survey.are_numbers:
         personal = names_patients(survey.name) or _PERSONAL.fullmatch(words)
@@ -128,7 +132,7 @@ def _counts_time(survey: Survey) -> bool:
     Such numbers lie close together within one of a few known ranges, which is true of few measurements.
     """
     numbers = survey.numbers[~np.isnan(survey.numbers)]
-    if survey.different <= FEW or not len(numbers):
+    if survey.different <= FEW or numbers.max(initial=0) < _DAYS[0]:
         return False
     low, high = np.percentile(numbers, [2, 98])
     return any(first <= low and high <= min(last, 1.5 * low) for first, last in (_DAYS, *_SECONDS))
@@ -137,8 +141,13 @@ def _counts_time(survey: Survey) -> bool:
 def _are_stored_dates(survey: Survey) -> bool:
     """Returns whether a column's numbers are almost certainly dates.
 
-    That is so if all are whole days counted in seconds, or if both their range and the column's name suggest dates.
+    That is so if they spell dates, as 20240131 does, if all are whole days counted in seconds, or if both their range
+    and the column's name suggest dates.
     """
+    if not (np.abs(survey.numbers) >= _DAYS[0]).any():
+        return False
+    if survey.share_matching(_DATES) > 0.95:
+        return True
     if survey.different <= FEW:
         return False
     numbers = survey.numbers[~np.isnan(survey.numbers)]
@@ -265,7 +274,7 @@ def find_patients(surveys: Sequence[Survey], categorical: Collection[str]) -> Su
         categorical: the `name_key` of each column that the user has declared as categories. Such a column qualifies
             only by its name.
     """
-    found = []
+    found, varying = [], _VaryingColumns(surveys)
     for survey in surveys:
         if survey.different <= FEW:
             continue
@@ -279,7 +288,7 @@ def find_patients(surveys: Sequence[Survey], categorical: Collection[str]) -> Su
             found.append((3, count, survey))
         elif name_key(survey.name) in categorical or coarse:
             continue
-        elif rows - count >= max(_MANY, rows / 10) and _determined(survey, surveys) >= 2 - _names_rows(survey.name):
+        elif rows - count >= max(_MANY, rows / 10) and _determined(survey, varying) >= 2 - _names_rows(survey.name):
             found.append((1 + (not survey.are_numbers or _is_dense(survey.numbers)), count, survey))
         elif _names_rows(survey.name) and _MANY * count >= rows >= 1.1 * count and _words(survey.name).endswith("id"):
             found.append((0, count, survey))
@@ -288,8 +297,48 @@ def find_patients(surveys: Sequence[Survey], categorical: Collection[str]) -> Su
     return max(found, key=lambda one: (one[0], -one[1] if one[0] == 3 else one[1]))[2] if found else None
 
 
-def _determined(key: Survey, surveys: Sequence[Survey]) -> int:
-    """Counts the columns that are constant within each group of rows that share a value of the column `key`.
+class _VaryingColumns:
+    """Compares pairs of rows in all columns at once, so that a wide table needs no loop over pairs of columns.
+
+    It leaves out each column that hardly varies, which is constant within any group and so proves nothing.
+    """
+
+    def __init__(self, surveys: Sequence[Survey]) -> None:
+        self._all = surveys
+
+    @cached_property
+    def _surveys(self) -> list[Survey]:
+        def varies(survey: Survey) -> bool:
+            by_site = [np.bincount(survey.rows[survey.sites == site]) for site in range(len(survey.files))]
+            return bool(min((counts**2).sum() / counts.sum() ** 2 for counts in by_site) <= 0.7)
+
+        return [*filter(varies, self._all)]
+
+    @cached_property
+    def _cells(self) -> np.ndarray:
+        """Returns the index of each cell's text, in an array of shape (rows, columns)."""
+        return np.column_stack([survey.rows for survey in self._surveys])
+
+    @cached_property
+    def _are_measurements(self) -> np.ndarray:
+        return np.array([survey.different > FEW and survey.are_numbers for survey in self._surveys], bool)
+
+    def constant(self, ones: np.ndarray, others: np.ndarray) -> tuple[Iterator[Survey], Iterator[Survey]]:
+        """Returns the measurements, and the other columns, that are equal in at least 98 % of these pairs of rows."""
+        left, misses = np.arange(len(self._surveys)), np.zeros(len(self._surveys), int)
+        # Most columns drop out after the first few pairs.
+        for at in range(0, len(ones), _PAIRS_AT_ONCE):
+            if len(left):
+                some = slice(at, at + _PAIRS_AT_ONCE)
+                first, second = (self._cells[np.ix_(rows[some], left)] for rows in (ones, others))
+                misses[left] += (first != second).sum(0)
+                left = left[misses[left] <= 0.02 * len(ones)]
+        measured, survey_at = self._are_measurements[left], self._surveys.__getitem__
+        return map(survey_at, left[measured]), map(survey_at, left[~measured])
+
+
+def _determined(key: Survey, columns: _VaryingColumns) -> int:
+    """Counts, up to two, the columns that are constant within each group of rows that share a value of `key`.
 
     A high count suggests that `key` identifies patients, whose sex and birth year never change. Columns that hardly
     vary or merely recode `key` do not count.
@@ -303,19 +352,17 @@ def _determined(key: Survey, surveys: Sequence[Survey]) -> int:
     pairs = np.flatnonzero(units[order][1:] == units[order][:-1])
     pairs = pairs[:: 1 + len(pairs) // _PAIRS_MAX]
     ones, others, firsts = order[pairs], order[pairs + 1], np.unique(units, return_index=True)[1]
-    found = []
-    for survey in surveys:
-        if survey is key or (survey.rows[ones] != survey.rows[others]).mean() > 0.02:
-            continue
-        by_site = [np.bincount(survey.rows[survey.sites == site]) for site in range(len(survey.files))]
-        # A column that hardly varies is constant within any group, and so proves nothing.
-        if min((counts**2).sum() / counts.sum() ** 2 for counts in by_site) > 0.7:
-            continue
-        if not (key.are_numbers and _follows(key.numbers[firsts], survey, firsts)):
-            found.append(survey.are_numbers and survey.different > FEW)
-    if any(found) and not key.are_numbers:
-        return max(2, len(found))
-    return len(found) if any(found) or (key.are_numbers and _is_dense(key.numbers)) else min(1, len(found))
+
+    def count(constant: Iterator[Survey]) -> int:
+        examined = islice((survey for survey in constant if survey is not key), _CONSTANTS_MAX)
+        own = (one for one in examined if not (key.are_numbers and _follows(key.numbers[firsts], one, firsts)))
+        return len([*islice(own, 2)])
+
+    measurements, labels = map(count, columns.constant(ones, others))
+    if measurements and not key.are_numbers:
+        return 2
+    is_telling = measurements or (labels and key.are_numbers and _is_dense(key.numbers))
+    return min(measurements + labels, 2 if is_telling else 1)
 
 
 def _follows(numbers: Numbers, survey: Survey, rows: np.ndarray) -> bool:

@@ -1,13 +1,15 @@
 """Infers a data schema from table files, as a draft that the tables' owner reads and edits."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from p2pnode.config.data_schema import DataSchema, name_key
+from p2pnode.config.data_schema import Column, DataSchema, name_key
 from p2pnode.config.settings import check
 from p2pnode.errors import ConfigError
+from p2pnode.sitedata.schema_file import SCHEMA_BYTES_MAX, bytes_of, require_small
+from p2pnode.sitedata.tables.reading.cells import INPUTS_MAX, require_few_inputs
 from p2pnode.sitedata.tables.reading.files import read_cells
 from p2pnode.sitedata.tables.reading.values import DecimalMark, Values
 from p2pnode.sitedata.tables.schema.column_inference import CATEGORIES_MAX, ColumnInference
@@ -57,8 +59,8 @@ def infer_schema(paths: Sequence[Path], hints: Hints) -> tuple[DataSchema, list[
     module `sharing` allows. The notes may quote any value, and are meant for the tables' owner alone.
 
     Raises:
-        ConfigError: if a file cannot be read or lacks a column that another file has, or if the hints do not fit the
-            files.
+        ConfigError: if a file cannot be read or lacks a column that another file has, if the hints do not fit the
+            files, or if the schema would pass a limit.
     """
     named = NamedTarget.parse(hints.target, is_event=hints.time is not None)
     wanted = list(dict.fromkeys((named.name, hints.target)))
@@ -86,7 +88,7 @@ def infer_schema(paths: Sequence[Path], hints: Hints) -> tuple[DataSchema, list[
         target = guess.event(of_target, named)
     else:
         target = guess.target(of_target, named.above, is_count=bool(outcome))
-    columns = [column for name in names.values() if (column := guess.feature(name))]
+    columns = _features(files, guess, names.values())
     if not columns:
         reasons = "".join(f"{note}\n" for note in guess.notes[: 2 * FEW])
         raise ConfigError(
@@ -104,7 +106,26 @@ def infer_schema(paths: Sequence[Path], hints: Hints) -> tuple[DataSchema, list[
             f"the whole numbers in {listed(guess.coded)} count as quantities. If they are codes without an order, add "
             "--categories with these columns"
         )
-    return check(DataSchema, values, paths[0]), guess.notes
+    schema = check(DataSchema, values, paths[0])
+    require_small(schema.row_columns, paths[0])
+    return schema, guess.notes
+
+
+def _features(files: Sequence[Values], guess: ColumnInference, names: Iterable[str]) -> list[Column]:
+    """Infers the features one by one.
+
+    Raises:
+        ConfigError: as soon as they pass the limit of a table's inputs or of a schema's size.
+    """
+    longest = max((file.cells for file in files), key=lambda cells: len(cells.rows))
+    columns, inputs, size = [], 0, 0
+    for column in filter(None, map(guess.feature, names)):
+        columns.append(column)
+        inputs, size = inputs + column.width, size + bytes_of(column)
+        if inputs * len(longest.rows) > INPUTS_MAX or size > SCHEMA_BYTES_MAX:
+            require_few_inputs(longest, columns)
+            require_small(columns, files[0].cells.path)
+    return columns
 
 
 def _outcome(files: Sequence[Values], hints: Hints, target: NamedTarget, names: dict[str, str]) -> dict[str, Any]:

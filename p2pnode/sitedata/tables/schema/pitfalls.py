@@ -4,6 +4,7 @@ Examples are codes or units that differ between sites, and features that leak th
 """
 
 from itertools import combinations
+from statistics import NormalDist
 
 import numpy as np
 
@@ -27,6 +28,29 @@ def _by_file(survey: Survey, cells: Numbers) -> list[tuple[str, Numbers]]:
     return [(str(file.cells.path), cells[sites == i]) for i, file in enumerate(survey.files)]
 
 
+def _chance_max(survey: Survey) -> float:
+    """Returns how likely by chance a pattern may be in each of two files, if both together are to get a note.
+
+    More files and columns offer more occasions. With this bound, alike files get such a note in about 1 % of tables.
+    """
+    files, columns = len(survey.files), len(survey.files[0].cells.names)
+    return float((0.01 / (files * (files - 1) / 2 * columns)) ** 0.5)
+
+
+def _chance_of_own_codes(sizes: np.ndarray, share: float, rows: int) -> float:
+    """Bounds the probability that one of two alike files has so many `rows` with codes that the other file lacks.
+
+    A sample always misses some rare codes. This is Chernoff's bound, if each row falls into a file at random.
+
+    Args:
+        sizes: the rows that each code has in both files together.
+        share: the file's share of all rows.
+    """
+    slopes, all_here = np.geomspace(1e-3, 10, 40)[:, None], sizes * np.log(share)
+    moments = np.logaddexp(np.log1p(-np.exp(all_here)), all_here + slopes * sizes).sum(1)
+    return float(np.exp(min(0, (moments - slopes[:, 0] * rows).min())))
+
+
 def ticked_options(survey: Survey, column: Column) -> str | None:
     """Returns a warning if a column's categories, such as "1,3", are combinations of the options of a multiple-choice
     question.
@@ -44,8 +68,8 @@ def ticked_options(survey: Survey, column: Column) -> str | None:
 def differing_codes(survey: Survey, column: Column, cells: Numbers) -> str | None:
     """Returns a warning if two files seem to code the same column differently, such as 0/1 and 1/2, and else None.
 
-    It warns if each of two files often has a code that the other lacks, or if their codes are shifted against each
-    other. It also warns if a file has only 1 and empty cells in a column of numbers.
+    It warns if each of two files has codes that the other lacks, more often than chance explains, or if their codes are
+    shifted against each other. It also warns if a file has only 1 and empty cells in a column of numbers.
 
     Args:
         cells: the number or the category's index for each row of all files.
@@ -59,17 +83,26 @@ def differing_codes(survey: Survey, column: Column, cells: Numbers) -> str | Non
         return listed([column.classes[int(code)] if column.classes else int(code) for code in codes])
 
     for (one, ones, counts), (other, others, their_counts) in combinations(found, 2):
-        only = counts[~np.isin(ones, others)].sum(), their_counts[~np.isin(others, ones)].sum()
+        own, theirs = ~np.isin(ones, others), ~np.isin(others, ones)
+        only = counts[own].sum(), their_counts[theirs].sum()
         # So many of the other file's rows would have these codes, if both were alike.
         expected = (
             only[0] * their_counts.sum() / max(1, counts.sum()),
             only[1] * counts.sum() / max(1, their_counts.sum()),
         )
         shifted = survey.are_numbers and np.array_equal(np.diff(ones), np.diff(others)) and max(expected) >= FEW
-        if min(len(ones), len(others)) > 1 and (shifted or min(*only, *expected) >= 5):
+        # Files that share most of a long list of codes differ in their patients, and not in their coding.
+        differ = min(*only, *expected) >= 5 and not FEW < min(own.sum(), theirs.sum()) < (~own).sum()
+        if differ:
+            sizes = np.bincount(np.unique(np.r_[ones, others], return_inverse=True)[1], np.r_[counts, their_counts])
+            shares = counts.sum() / sizes.sum(), their_counts.sum() / sizes.sum()
+            differ = max(map(_chance_of_own_codes, (sizes, sizes), shares, only)) < _chance_max(survey)
+        if min(len(ones), len(others)) > 1 and (shifted or differ):
             aliases = "list `aliases` in the schema, or " if column.categories and not {*ones} & {*others} else ""
+            is_long = max(len(ones), len(others)) > FEW and own.any() and theirs.any()
+            here, there = (ones[own], others[theirs]) if is_long else (ones, others)
             return (
-                f"column {column.name!r}: {one} has {shown(ones)}, but {other} has {shown(others)}. If they mean the "
+                f"column {column.name!r}: {one} has {shown(here)}, but {other} has {shown(there)}. If they mean the "
                 f"same, {aliases}recode one file, so that each code means the same at all sites"
             )
     flags = [
@@ -110,7 +143,8 @@ def differing_meaning(survey: Survey, column: Column, cells: Numbers, target: Co
                 f"column {column.name!r} is about {one[2]:.4g} in {one[0]}, but {other[2]:.4g} in {other[0]}. If the "
                 "units differ, convert one file"
             )
-    if trends and min(trends)[0] < -3 and max(trends)[0] > 3:
+    clear = max(3, -NormalDist().inv_cdf(_chance_max(survey) / 2))
+    if trends and min(trends)[0] < -clear and max(trends)[0] > clear:
         return (
             f"column {column.name!r} rises with the target in {max(trends)[1]}, but falls in {min(trends)[1]}. If one "
             "file has the codes of this column or of the target the other way round, recode it"
@@ -147,7 +181,9 @@ def _bins(column: Column, cells: Numbers, count: int) -> np.ndarray:
     quantiles. Empty cells have a bin of their own.
     """
     if not column.categories and len(found := np.unique(cells[known := ~np.isnan(cells)])) > 2 * FEW:
-        edges = np.unique([found[1], *np.quantile(cells[known], np.linspace(0, 1, count + 1)[1:-1])])
+        ordered = np.sort(cells[known])
+        quantiles = np.interp(np.arange(1, count) * (len(ordered) - 1) / count, np.arange(len(ordered)), ordered)
+        edges = np.sort([found[1], *quantiles])
         cells = np.where(known, np.searchsorted(edges, cells, "right"), np.nan)
     return np.unique(cells, return_inverse=True)[1]
 
@@ -170,7 +206,7 @@ def _leak_of_classes(column: Column, cells: Numbers, truth: np.ndarray, target: 
     """Returns a phrase that says how a feature gives away a target of classes, or None if it does not."""
     sizes, empty = np.bincount(truth), np.isnan(cells)
     bins = _bins(column, cells, FEW)
-    rows = np.bincount(bins)
+    rows, order = np.bincount(bins), ranks(cells[~empty])
     for label in np.flatnonzero(sizes >= 5)[: 2 * FEW]:
         own, share = truth == label, sizes[label] / len(truth)
         purity, hits = 1 - 0.03 * (1 - share), np.bincount(bins, own)
@@ -186,7 +222,7 @@ def _leak_of_classes(column: Column, cells: Numbers, truth: np.ndarray, target: 
             if found >= max(purity * where.sum(), needed * sizes[label]) and share**found < _CHANCE:
                 return f"where it {what}, {found:,} of {where.sum():,} rows are of class {target.classes[label]!r}"
         if not column.categories and min((own & ~empty).sum(), (~own & ~empty).sum()) >= FEW:
-            order, inside = ranks(cells[~empty]), own[~empty]
+            inside = own[~empty]
             # This difference of the mean ranks corresponds to an AUC above 0.99.
             if abs(order[inside].mean() - order[~inside].mean()) > 0.49 * len(order):
                 return f"one threshold on it sets class {target.classes[label]!r} apart"

@@ -47,13 +47,9 @@ def shared_values(survey: Survey, patients: Survey | None) -> set[str]:
             patient.
     """
     units = None if patients is None or len(patients.files) != len(survey.files) else patients.units
-
-    def is_common(key: str) -> bool:
-        # Patients are counted instead of rows, because one patient with many rows must not make a value look common.
-        rows = survey.rows_of(key)
-        return bool((rows.sum() if units is None else len(np.unique(units[rows]))) >= PATIENTS_MIN)
-
-    return {key for key, text in survey.categories.items() if key in PLAIN or (_is_label(text) and is_common(key))}
+    # Patients are counted instead of rows, because one patient with many rows must not make a value look common.
+    common = {key for key, size in survey.sizes(units).items() if size >= PATIENTS_MIN}
+    return {key for key, text in survey.categories.items() if key in PLAIN or (key in common and _is_label(text))}
 
 
 def _is_label(text: str) -> bool:

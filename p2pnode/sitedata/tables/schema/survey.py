@@ -72,7 +72,7 @@ class Survey:
         A row with a missing value forms a group of its own. If the column identifies patients, each group is one
         patient.
         """
-        known = ~are_among(self.texts, NO_NUMBER)[self.rows]
+        known = ~self.among(NO_NUMBER)[self.rows]
         return np.where(known, self.sites * len(self.texts) + self.rows, -1 - np.arange(len(self.rows)))
 
     def share_matching(self, pattern: str) -> float:
@@ -81,15 +81,27 @@ class Survey:
         """
         return float((matching(self.texts, pattern) & self._present).sum() / max(1, self.different))
 
+    def among(self, words: frozenset[str]) -> NDArray[np.bool_]:
+        """Returns for each distinct text whether its lower-case form is one of the `words`, which are no numbers."""
+        found = np.zeros(len(self.texts), bool)
+        found[~self._numeric] = are_among(self._no_numbers, words)
+        return found
+
     def words(self, among: frozenset[str]) -> list[str]:
         """Returns the column's texts whose lower-case form is in `among`, with one spelling for each word."""
-        found = self.texts.filter(are_among(self.texts, among)).to_pylist()
+        found = self.texts.filter(listed).to_pylist() if (listed := self.among(among)).any() else []
         return list({value_key(text): text for text in found}.values())
 
     @cached_property
     def _numeric(self) -> NDArray[np.bool_]:
         """Returns for each distinct text whether it spells a number, with either decimal mark."""
-        return are_numbers(self.texts, "point") | are_numbers(self.texts, "comma")
+        numeric = are_numbers(self.texts, "point").copy()
+        numeric[~numeric] = are_numbers(self.texts.filter(~numeric), "comma")
+        return numeric
+
+    @cached_property
+    def _no_numbers(self) -> pa.Array:
+        return self.texts.filter(~self._numeric)
 
     @cached_property
     def are_options(self) -> bool:
@@ -99,11 +111,11 @@ class Survey:
         The options within a cell must be in rising order. At least half of the options that follow a separator must
         also come first in some cell.
         """
-        texts = self.texts.filter(~are_among(self.texts, NO_NUMBER | NO_VALUE))
-        if not len(texts) or not matching(texts, _OPTIONS).all():
-            return False
         if self._counts[matching(self.texts, "[,;|]")].sum() < max(_REPEATED, self.filled.sum() / 20):
             # So few cells with a separator are just a few decimals among whole numbers.
+            return False
+        texts = self.texts.filter(~self.among(NO_NUMBER | NO_VALUE))
+        if not matching(texts, _OPTIONS).all():
             return False
         cells = [[*map(int, re.findall("[0-9]+", text))] for text in texts.to_pylist()]
         later = {option for cell in cells for option in cell[1:]}
@@ -122,20 +134,24 @@ class Survey:
         """
         if self.are_options:
             return False
-        numbers, meant = self._numeric, ~are_among(self.texts, NO_NUMBER | NO_VALUE)
+        numbers, meant = self._numeric, ~self.among(NO_NUMBER | NO_VALUE)
+        if not (meant & ~numbers).any():
+            return bool(meant.any())
         texts = meant & ~numbers & ~matching(self.texts, r"(?i)^(no|nil|[<>≤≥].*)$")
         few = self.different <= _CODES_MAX and not (numbers & matching(self.texts, r"[.,][0-9]*[1-9]")).any()
         # A repeated text among few whole numbers marks categories, such as the stages 1, 2, 3 and 4a.
         if few and (self._counts[texts] >= _REPEATED).any():
             return False
         if self.different > FEW:
-            numbers = numbers | (matching(self.texts, _WITH_UNIT) & ~matching(self.texts, DATE))
+            # The pattern for units is slow to compile, so it is spared the texts that cannot match.
+            numbers, doubtful = numbers.copy(), ~numbers & matching(self.texts, "[0-9]") & ~matching(self.texts, DATE)
+            numbers[doubtful] = matching(self.texts.filter(doubtful), _WITH_UNIT)
         return bool(2 * self._counts[numbers].sum() > self._counts[meant].sum())
 
     @cached_property
     def numbers(self) -> Numbers:
         """Returns the number in each row's cell, or NaN if the cell holds no number."""
-        return self.read(Column(name=self.name))
+        return self._read(Column(name=self.name))
 
     def read(self, column: Column) -> Numbers:
         """Returns one number for each row of all files, by interpreting its cell as the schema's `column` prescribes.
@@ -143,6 +159,10 @@ class Survey:
         Unlike `Values.of`, it raises no error, because the later check of each table reports bad cells. A text in a
         column of numbers gives NaN. Any other bad cell gives NaN for all rows of its file.
         """
+        is_plain = not (column.categories or column.missing or column.zero) and column.above is None
+        return self.numbers if is_plain else self._read(column)
+
+    def _read(self, column: Column) -> Numbers:
         if not column.categories:
             odd = self.texts.filter(self._present & ~self._numeric).to_pylist()
             odd = [text for text in odd if text.lower() not in map(str.lower, column.zero)]
@@ -166,6 +186,18 @@ class Survey:
         `value_key`.
         """
         return np.asarray(self._keys == key)[self.rows]
+
+    def sizes(self, units: NDArray[np.int64] | None = None) -> dict[str, int]:
+        """Returns the number of rows that each category has, by the category's key.
+
+        Args:
+            units: a group number for each row. The rows of one group then count once for each category.
+        """
+        keys, key_of_text = np.unique(self._keys, return_inverse=True)
+        found = key_of_text[self.rows]
+        if units is not None:
+            found = np.unique(units * len(keys) + found) % len(keys)
+        return dict(zip(keys, np.bincount(found, minlength=len(keys)).tolist(), strict=True))
 
     @cached_property
     def categories(self) -> dict[str, str]:
