@@ -10,6 +10,9 @@ from p2pnode.config.data_schema import DataSchema
 ROUNDS, MASKED_ROUNDS = 40, 100
 """The most rounds of a new network. Under masks, gradients and matrices take turns, so a step takes two rounds."""
 
+MASKED_ROUNDS_MIN = 4
+"""The rounds of the first step under masks. Two of them only measure how long the gradients and the matrices are."""
+
 EMPTY_ROUNDS_MAX = 100
 """After convergence, a network passes up to so many remaining rounds without sums. It drops more by a change.
 

@@ -48,6 +48,10 @@ def fits_newton(c: Choices) -> bool:
     return c.facts.schema is not None and newton.coefficients_of(c.facts.schema) <= newton.COEFFICIENTS_MAX
 
 
+def has_rounds_for_newton(c: Choices) -> bool:
+    return not (c.facts.new and c.secure_aggregation and c.steps) or c.steps >= newton.MASKED_ROUNDS_MIN
+
+
 def takes_newton(c: Choices, tell: Tell) -> bool:
     """Returns whether a new network of tables fits by Newton's method. It says why a linear model does not."""
     if c.newton is not None or c.privacy is not None or not newton.is_linear_table(c.facts.schema):
@@ -56,6 +60,8 @@ def takes_newton(c: Choices, tell: Tell) -> bool:
         cause, remedy = f"with --recipe {c.recipe}", "choose --recipe consensus"
     elif not fits_newton(c):
         cause, remedy = f"with more than {newton.COEFFICIENTS_MAX:,} coefficients", newton.NARROWER
+    elif not has_rounds_for_newton(c):
+        cause, remedy = f"with fewer than {newton.MASKED_ROUNDS_MIN} masked rounds", "leave out --steps"
     elif options := [f"--{name.replace('_', '-')}" for name in OF_GRADIENT_DESCENT if asks_for_descent(c, name)]:
         cause, remedy = f"with {options[0]}", f"leave out {', '.join(options)}"
     else:

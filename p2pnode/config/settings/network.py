@@ -262,7 +262,16 @@ class Files(Settings):
         Setting(
             "Initial weights, a safetensors file; default: random. For tables, a file from `p2pnode export`.",
             Panel.TRAINING,
-            needs=(NO_SCRIPT,),
+            needs=(
+                NO_SCRIPT,
+                Need(
+                    "newton",
+                    lambda c: not c.newton,
+                    "Newton's method ends at the estimate of these tables, so only the file's schema and scales remain",
+                    ("add --no-newton to fine-tune its weights",),
+                    "note",
+                ),
+            ),
             inherit=never,
         ),
     ] = None

@@ -9,7 +9,7 @@ from p2pnode.config import class_shares as shares
 from p2pnode.config.consensus import COORDINATE_RULES
 from p2pnode.config.data_schema import is_of_tables
 from p2pnode.config.genesis_versions import Growing
-from p2pnode.config.newton import COEFFICIENTS_MAX, NARROWER, is_linear_table
+from p2pnode.config.newton import COEFFICIENTS_MAX, MASKED_ROUNDS_MIN, NARROWER, is_linear_table
 from p2pnode.config.settings import defaults
 from p2pnode.config.settings.declaration import Choices, Need, Panel, Setting, Weakening, never
 from p2pnode.config.settings.needs import (
@@ -65,9 +65,9 @@ _OWN_GRADIENTS = Need(
 
 
 def _may_be_linear_table(c: Choices) -> bool:
-    """A draft of tables is checked once before its schema is known."""
+    """A draft of tables is checked once before its schema is known. A loop is refused for the task, not for this."""
     if c.facts.schema is None:
-        return c.facts.new and c.facts.source in ("table", None)
+        return c.facts.source in ("table", None) if c.facts.new else c.facts.loop
     return is_linear_table(c.facts.schema)
 
 
@@ -343,7 +343,9 @@ class TrainingFields(Growing):
                     "{c.rule} counts all updates alike",
                     ("leave --rule out",),
                 ),
-                effect("newton", lambda c: not c.newton, "Newton's method counts each site by its rows, as far as f allows"),
+                effect(
+                    "newton", lambda c: not c.newton, "Newton's method counts each site by its rows, as far as f allows"
+                ),
                 effect(
                     "parts",
                     lambda c: not (c.rounds and c.facts.shards and c.facts.source == "task" and c.facts.splits),
@@ -470,6 +472,12 @@ class TrainingFields(Growing):
                     lambda c: not is_linear_table(c.facts.schema) or defaults.fits_newton(c),
                     f"the model has more than {COEFFICIENTS_MAX:,} coefficients",
                     (NARROWER,),
+                ),
+                Need(
+                    "steps",
+                    defaults.has_rounds_for_newton,
+                    f"under masks, its first step takes {MASKED_ROUNDS_MIN} rounds",
+                    ("leave --steps out",),
                 ),
                 *map(_without, defaults.OF_GRADIENT_DESCENT),
             ),

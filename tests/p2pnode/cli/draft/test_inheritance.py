@@ -136,12 +136,30 @@ def test_next_experiment_gets_the_schedule_that_suits_its_kind_of_noise(init, pr
 
 def test_schedule_of_a_cox_model_stays_with_it_and_no_other_model_inherits_it(init, propose):
     survival().to_csv("t.csv", index=False)
-    cox = init("net", "--table=t.csv", "--target=died", "--time=months")
+    cox = init("net", "--table=t.csv", "--target=died", "--time=months", "--no-newton")
     assert (cox.training.steps, cox.recipe.local_steps) == (300, 1)
     kept = propose("net/a", "--keep-best")
     assert (kept.training, kept.recipe) == (cox.training, cox.recipe)
     fresh, logistic = init("other", "--table=t.csv", "--target=died"), propose("net/a", "--target=died")
     assert (logistic.training, logistic.recipe) == (fresh.training, fresh.recipe)
+
+
+def test_next_run_changes_between_newtons_method_and_gradient_descent_only_on_request(init, propose):
+    survival().to_csv("t.csv", index=False)
+    options = "--table=t.csv", "--target=died", "--time=months"
+    newton, descent = init("net", *options), init("old", *options, "--no-newton")
+    for home, option, like in (
+        ("net/a", "--seed=1", newton),
+        ("net/a", "--no-newton", descent),
+        ("old/a", "--seed=1", descent),
+        ("old/a", "--newton", newton),
+    ):
+        draft = propose(home, option)
+        assert (draft.training, draft.recipe) == (like.training, like.recipe), (home, option)
+    assert not propose("net/a", "--lr=0.1").training.newton
+    assert propose("net/a", "--secure-aggregation").training.steps == 100
+    init("short", *options, "--steps=12")
+    assert propose("short/a", "--seed=1").training.steps == 12
 
 
 OWN = "--task=own.py:task"

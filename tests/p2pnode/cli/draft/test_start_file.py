@@ -92,7 +92,7 @@ def test_training_alone_begins_with_the_same_model(exported, init):
 
 def test_consent_names_the_model_and_no_statistics_of_this_site(exported, init, call):
     exported()
-    shown = " ".join(call("genesis", "show", init()[0].path)[1].split())
+    shown = " ".join(call("genesis", "show", init("--no-newton")[0].path)[1].split())
     assert "a trained model, with each column's centre and scale" in shown
     assert "standard deviation" not in shown
 

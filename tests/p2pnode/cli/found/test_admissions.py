@@ -50,7 +50,7 @@ def test_finished_run_with_masks_goes_on_with_an_invited_site_at_a_moved_relay(s
 
 def test_running_node_invites_a_member_that_lost_its_home(sites):
     _, url = sites.open_relay()
-    sites.found("abcd", f"--relay={url}", "--f=1", "--steps=1000000", "--patience=0.1")
+    sites.found("abcd", f"--relay={url}", "--f=1", "--steps=1000000", "--no-newton", "--patience=0.1")
     keys = sites.keys("a")
     *nodes, lost = [sites.run(name) for name in "abcd"]
     lost.wait_for(STEP)

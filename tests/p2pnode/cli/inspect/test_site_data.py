@@ -154,7 +154,8 @@ def test_unequal_sites_get_the_risks_of_a_pooled_analysis(tables, done, tmp_path
 
 @pytest.mark.parametrize(("option", "told"), [("--f=1", True), ("--average-samples=0", False)])
 def test_unequal_sites_count_alike_under_a_defence_or_on_request(tables, call, tmp_path, option, told):
-    err = call("init", "n", *addresses("abcd"), *write_sites((900, 50, 50, 50), unequal), "--target=ill", option)[2]
+    sites = write_sites((900, 50, 50, 50), unequal)
+    err = call("init", "n", *addresses("abcd"), *sites, "--target=ill", "--no-newton", option)[2]
     assert json.loads((tmp_path / "n/genesis.json").read_text())["training"]["average_samples"] is None
     assert ("--average-samples" in err, "--calibrate" in err) == (told, told)
 

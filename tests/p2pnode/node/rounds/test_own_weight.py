@@ -31,7 +31,7 @@ def tables(folder, sizes):
 
 
 def test_capped_site_is_warned_once_and_each_site_has_its_calibration(call, tmp_path):
-    options = "--target=ill", "--f=1", "--average-samples=200", "--no-compare", "--steps=4"
+    options = "--target=ill", "--f=1", "--average-samples=200", "--no-compare", "--steps=4", "--no-newton"
     assert call("init", tmp_path / "n", *addresses("abcd"), *tables(tmp_path, (800, 80, 80, 80)), *options)[0] == 0
     homes, logs = [Home(tmp_path / "n" / name) for name in "abcd"], [LogBook() for _ in range(4)]
 
@@ -76,7 +76,7 @@ def test_warning_waits_for_enough_rounds_and_reaches_the_testnet_once():
     [((900, 60, 60, 60, 60), True, False), ((900, 60, 60, 60, 60), False, False), ((300,) * 4 + (60,), True, True)],
 )
 def test_note_advises_weights_only_where_they_help(call, tmp_path, sizes, masks, advised):
-    options = "--target=ill", "--f=1", *["--secure-aggregation"] * masks
+    options = "--target=ill", "--f=1", "--no-newton", *["--secure-aggregation"] * masks
     note = " ".join(call("init", tmp_path / "n", *addresses("abcde"), *tables(tmp_path, sizes), *options)[2].split())
     assert ("counts sites by their rows" in note, "would change little" in note) == (advised, not advised)
 

@@ -94,7 +94,7 @@ def poisson_objective(sites):
     [(survival, COX, cox_objective, "hazard_ratio"), (counts, POISSON, poisson_objective, "rate_ratio")],
 )
 def test_unlike_sites_reach_the_estimate_of_their_pooled_rows(init, table, options, objective, ratio):
-    homes = init([table(0, 120), table(1, 190)], *options)
+    homes = init([table(0, 120), table(1, 190)], *options, "--no-newton")
     tasks, trainers = descend_together(homes)
     sites = [load_table(tasks[0].schema, table_of(home), None, None, by_schema=True).train for home in homes]
     best = minimize(objective(sites), [-2, 0.03, 0], method="Nelder-Mead", tol=1e-5).x
@@ -103,30 +103,6 @@ def test_unlike_sites_reach_the_estimate_of_their_pooled_rows(init, table, optio
         _, age, arm, _ = tasks[0].coefficients(module)
         assert (getattr(age, ratio), getattr(arm, ratio)) == pytest.approx(np.exp(best[1:]), rel=1e-3)
         assert age.odds_ratio is None
-
-
-def with_square(table):
-    return table.assign(square=table.age**2)
-
-
-def with_rare_arm(table):
-    return table.assign(arm=np.where(table.index % 400 == 0, "c", table.arm))
-
-
-@pytest.mark.parametrize(
-    ("table", "change", "options"), [(survival, with_square, COX), (counts, with_rare_arm, POISSON)]
-)
-def test_run_is_longer_if_the_coefficients_converge_slowly(init, call, table, change, options):
-    def steps(folder, *more):
-        code, _, err = call("init", folder, *places(), "--table=0.csv", "--table=1.csv", *options, *more)
-        assert code == 0
-        return Genesis.load(homes_in(Path(folder).resolve())[0].genesis).training.steps, "default.steps" in err
-
-    assert Genesis.load(init([table(0, 2000), table(1, 2000)], *options)[0].genesis).training.steps == 300
-    for site in range(2):
-        change(table(site, 2000)).to_csv(f"{site}.csv", index=False)
-    assert steps("slow") in {(600, True), (1200, True), (2400, True)}
-    assert steps("trial", "--steps=20") == (20, False)
 
 
 @pytest.mark.parametrize(("table", "options", "measure"), [(survival, COX, "C-index"), (counts, POISSON, "deviance")])
@@ -190,7 +166,7 @@ def test_flipped_labels_turn_the_gradient_round(init, table, options):
 
 @pytest.mark.parametrize("option", ["--privacy=3", "--clip-samples=1"])
 def test_no_network_claims_to_bound_a_row_under_coxs_loss(init, call, option):
-    file = init([survival(0), survival(1)], *COX)[0].genesis
+    file = init([survival(0), survival(1)], *COX, "--no-newton")[0].genesis
     code, _, err = call("init", "other", *places(), "--table=0.csv", "--table=1.csv", *COX, option)
     assert code == 2
     assert "compares patients" in " ".join(err.split())

@@ -1,0 +1,182 @@
+"""Real nodes fit a table's linear model by Newton's method, and sign the study's estimates."""
+
+import asyncio
+import json
+import shutil
+
+import numpy as np
+import pandas as pd
+import pytest
+from sklearn.linear_model import LogisticRegression
+
+from p2pnode.config.changes import ChangeDocument, next_genesis
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.site.disclosure import disclosures
+from p2pnode.config.site.home import Home
+from p2pnode.export.estimates import read_estimates
+from p2pnode.node.rounds.certified.certificate import NotCertified
+from p2pnode.node.runtime.build import build_node
+from p2pnode.outputs.estimates import EstimatesJson
+from p2pnode.sitedata.tables.model import TableModel
+from tests.continued import homes_in, places, train
+from tests.loopback import LogBook
+from tests.outputs import mismatches
+from tests.raising import raises
+from tests.running_nodes import make
+
+SIZES = 900, 300, 150
+
+
+def patients(site):
+    """One patient in twenty is ill, and two columns nearly repeat each other. Only the first site gives the drug."""
+    random = np.random.default_rng(site)
+    weight = random.normal(80 + 3 * site, 12, SIZES[site])
+    waist = weight + random.normal(0, 2, len(weight))
+    odds = np.exp(0.06 * (weight - 80) - 3.4 + 0.4 * site)
+    ill = random.random(len(weight)) < odds / (1 + odds)
+    return pd.DataFrame({"weight": weight.round(1), "waist": waist.round(1), "drug": int(not site), "ill": 1 * ill})
+
+
+def logistic(x, y):
+    """Returns scikit-learn's estimate, and its standard errors."""
+    fitted = LogisticRegression(C=np.inf, fit_intercept=False, solver="newton-cholesky", tol=1e-12).fit(x, y)
+    risks = fitted.predict_proba(x)[:, 1]
+    return fitted.coef_[0], np.sqrt(np.linalg.inv(x.T * (risks * (1 - risks)) @ x).diagonal())
+
+
+def pooled(sites, own_intercepts):
+    rows = pd.concat([patients(site).assign(site=site) for site in sites])
+    rest = pd.get_dummies(rows.site) if own_intercepts else rows[["drug"]].assign(intercept=1)
+    estimates, errors = logistic(np.column_stack([rows[["weight", "waist"]], rest]).astype(float), rows.ill)
+    return estimates[:2], errors[:2]
+
+
+@pytest.fixture
+def init(call, tmp_path):
+    """Creates a network in which all rows train. Returns its homes, and what the command has told the owner."""
+
+    def run(*options, folder="net", expected=0):
+        tables = []
+        for site in range(len(SIZES)):
+            patients(site).to_csv(file := tmp_path / f"{site}.csv", index=False)
+            tables += [f"--table={file}", f"--test-table={file}"]
+        code, _, err = call(
+            "init", tmp_path / folder, *places("abc"), *tables, "--target=ill", "--no-compare", *options
+        )
+        assert code == expected, err
+        return homes_in(tmp_path / folder, "abc"), " ".join(err.split())
+
+    return run
+
+
+def assert_at_the_estimate(home):
+    model = TableModel.load(home.model)
+    estimates, errors = pooled(range(3), own_intercepts=False)
+    assert model.outcome.converged
+    assert (np.abs([term.value for term in model.coefficients()[1:3]] - estimates) < 0.01 * errors).all()
+
+
+def test_sites_sign_the_model_and_the_estimates_of_their_pooled_rows(init, call):
+    homes, _ = init("--steps=14")
+    results = train(homes)
+    assert_at_the_estimate(homes[0])
+    found = read_estimates(homes[0])
+    assert mismatches(found, EstimatesJson) == []
+    assert len({home.fit.read_bytes() for home in homes}) == 1
+    weight, waist, drug = found["terms"]
+    for sites, terms in ((0, 1, 2), (weight, waist)), ((0, 2), (weight["without"]["b"], waist["without"]["b"])):
+        estimates, errors = pooled(sites, own_intercepts=True)
+        assert [term["estimate"] for term in terms] == pytest.approx(estimates, abs=1e-3 * errors.min())
+        assert [term["standard_error"] for term in terms] == pytest.approx(errors, rel=1e-3)
+    assert [(fit["sites"], fit["rows"]) for fit in found["fits"][:2]] == [(["a", "b", "c"], 1350), (["b", "c"], 450)]
+
+    assert (drug["gap"], drug["ratio"]) == ("no contrast", None)
+    assert TableModel.load(homes[0].model).coefficients()[3].odds_ratio is None
+    assert any("'drug'" in note for note in results[0].data_notes)
+    assert "'drug'" in call("coefficients", homes[0].model)[2]
+
+    record = json.loads(homes[0].fit.read_text())
+    record["study"]["fits"][0]["variances"][1] /= 100
+    homes[0].fit.write_text(json.dumps(record))
+    with raises("certificate.other-estimates", NotCertified):
+        read_estimates(homes[0])
+
+
+def test_nodes_that_restart_on_the_way_end_with_the_same_bits(init, tmp_path):
+    homes, _ = init("--steps=14")
+    copies = [Home(shutil.copytree(home.path, tmp_path / "copy" / home.path.name)) for home in homes]
+    train(homes)
+
+    async def until_the_third_round():
+        nodes = [build_node(home, LogBook(), on_step=lambda step: step.step == 3 and step.stop()) for home in copies]
+        await asyncio.gather(*(node.run() for node in nodes))
+
+    asyncio.run(until_the_third_round())
+    with raises("estimates.unfinished"):
+        read_estimates(copies[0])
+    train(copies)
+    assert copies[1].fit.read_bytes() == homes[0].fit.read_bytes()
+    assert copies[1].model.read_bytes() == homes[0].model.read_bytes()
+
+
+def test_masked_sites_reach_the_estimate_and_say_why_they_have_no_intervals(init):
+    homes, _ = init("--secure-aggregation", "--steps=36")
+    train(homes)
+    assert_at_the_estimate(homes[0])
+    with raises("estimates.none", match="masks"):
+        read_estimates(homes[0])
+
+
+def test_run_that_is_too_short_says_so_and_gives_no_estimate(init, call):
+    homes, _ = init("--steps=2")
+    assert any("not converged" in note for note in train(homes)[0].data_notes)
+    assert "not converged" in " ".join(call("coefficients", homes[0].model)[2].split())
+    found = read_estimates(homes[0])
+    assert {(term["gap"], term["holds"]) for term in found["terms"]} == {("no fit", False)}
+    assert "not converged" in found["notes"][0]
+
+
+@pytest.mark.parametrize("option", ["--lr=0.5", "--keep-best", "--average-samples=0", "--recipe=trimmed"])
+def test_option_of_gradient_descent_is_obeyed_and_the_owner_is_told_its_price(init, option):
+    homes, told = init(option)
+    assert not Genesis.load(homes[0].genesis).training.newton
+    assert "default.gradient-descent" in told
+    with raises("estimates.none", match="gradient descent"):
+        read_estimates(homes[0])
+    assert "conflict.newton" in init(option, "--newton", folder="other", expected=2)[1]
+
+
+def test_private_network_keeps_its_schedule_and_has_no_estimates(init):
+    homes, _ = init("--privacy=3")
+    assert not Genesis.load(homes[0].genesis).training.newton
+    with raises("estimates.none", match="privacy"):
+        read_estimates(homes[0])
+    assert "conflict.newton.privacy" in init("--privacy=3", "--newton", folder="other", expected=2)[1]
+
+
+def test_consent_names_the_sums_and_a_policy_refuses_them_unless_they_are_masked(init):
+    def refusing(homes):
+        homes[0].config.write_text("refuse_matrices = true\n" + homes[0].config.read_text())
+        return homes[0]
+
+    def topics(home):
+        return {one.topic for one in disclosures(Genesis.load(home.genesis))} & {"matrices", "estimates"}
+
+    plain, masked = refusing(init()[0]), refusing(init("--secure-aggregation", folder="masked")[0])
+    assert (topics(plain), topics(masked)) == ({"matrices", "estimates"}, set())
+    with raises("policy.matrices"):
+        make(plain)
+    asyncio.run(_built_and_stopped(masked))
+
+
+async def _built_and_stopped(home):
+    node = make(home)
+    node.stop()
+    await node.run()
+
+
+def test_members_can_change_only_the_steps_of_the_schedule(init):
+    genesis = Genesis.load(init()[0][0].genesis)
+    assert next_genesis(genesis, ChangeDocument(network=genesis.network.hex(), steps=50), 3).training.steps == 50
+    with raises("change.no-schedule"):
+        next_genesis(genesis, ChangeDocument(network=genesis.network.hex(), lr=0.5), 3)
