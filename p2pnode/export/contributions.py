@@ -28,6 +28,7 @@ from p2pnode.node.runtime.spans import SPANS_MAX, Spans
 from p2pnode.node.runtime.tally import counts_up_to
 from p2pnode.outputs.export import ContributionsJson, MemberPartJson, RecordedJson
 from p2pnode.protocols.committee import MEMBERS_MAX
+from p2pnode.sitedata.fit_record import read_fit
 from p2pnode.storage.homes.run_files import about, network_of
 from p2pnode.system.files import replace_file, write_all
 from p2pnode.system.formats import Format
@@ -170,7 +171,7 @@ def contributions_of(home: Home, genesis: Genesis, name: str, step: int, model: 
     result = about(home.result) if step == genesis.training.steps else {}
     if genesis.keep_best and model is not None and not result.get("certified"):
         return None  # only the result names the round that the members chose
-    best = best_round(result)
+    best = read_fit(home, genesis).model.rounds if genesis.training.newton else best_round(result)
     rounds = step if best is None else best
     recipe = genesis.resolved_recipe
     counts = counts_up_to(home, genesis, rounds)

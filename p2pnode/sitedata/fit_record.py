@@ -86,12 +86,14 @@ class ModelOutcome(Settings):
 
     Args:
         steps: the Newton steps that the fit has taken.
+        rounds: the rounds after which it has converged, or None. Later rounds have not changed the model.
         undetermined: the coefficients that the data do not determine, as indices by class and then by term.
         estimates: the digest of the study's estimates, or None if the run has none.
     """
 
     converged: bool = False
     steps: _Count = 0
+    rounds: _Count | None = None
     undetermined: list[_Count] = Field([])
     estimates: Digest | None = None
 

@@ -2,6 +2,8 @@
 
 from functools import cached_property
 
+import numpy as np
+
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.newton import EMPTY_ROUNDS_MAX, NARROWER, too_wide_for_estimates
 from p2pnode.config.site.node_config import NodeConfig
@@ -30,6 +32,7 @@ class NewtonRun:
 
     Attributes:
         study: None if the network computes no estimates.
+        converged_after: of shape (1,), the rounds after which the model has converged, or 0. It is common state.
         stop_at: the step at which the network should end, once all has converged and many rounds remain. Thread-safe.
     """
 
@@ -39,6 +42,7 @@ class NewtonRun:
         self.genesis, self._config, self._task, self._module = genesis, config, learner.task, learner.module
         self.fit = ModelFit(self._task.schema, learner.vector.numpy(), robust=genesis.f > 0)
         self.study = Study(self._task.schema, len(genesis.members)) if genesis.has_estimates else None
+        self.converged_after = np.zeros(1, "<i8")
         self.stop_at: int | None = None
         self._is_recorded_over: bool | None = None
         self._site_model: SiteModel | None = None
@@ -96,6 +100,7 @@ class NewtonRun:
         outcome = ModelOutcome(
             converged=self.fit.has_converged,
             steps=self.fit.steps,
+            rounds=int(self.converged_after[0]) or None,
             undetermined=undetermined_terms(schema, scaler, self.fit, study),
             estimates=None if study is None else study.digest,
         )

@@ -15,7 +15,7 @@ from p2pnode.updates.common_model import CommonModel
 if TYPE_CHECKING:
     from p2pnode.node.rounds.newton.run import NewtonRun
 
-_FIT, _STUDY, _MEMBERS, _STEPS = "newton", "study", "newton_members", "newton_steps"
+_FIT, _STUDY, _MEMBERS, _STEPS, _ROUNDS = "newton", "study", "newton_members", "newton_steps", "newton_rounds"
 """Names in a checkpoint."""
 
 
@@ -38,28 +38,29 @@ class NewtonSection(UpdateSection):
         return self._fit.has_converged
 
     def settle(self, slot: Slot) -> None:
+        if self._fit.has_converged and not self._run.converged_after[0]:
+            self._run.converged_after[0] = slot.step + 1
         self._run.keep(slot.step + 1)
 
     def common_state(self) -> Arrays:
-        of_study = {} if self._run.study is None else {_STUDY: self._run.study.state}
-        return super().common_state() | {_FIT: self._fit.state, _MEMBERS: self._members, _STEPS: self._steps} | of_study
+        return super().common_state() | self._of_newton()
 
     def restore(self, saved: Arrays, position: Slot, *, same_network: bool) -> None:
         if same_network:
             return
         steps, has_others = self._run.genesis.training.steps, not np.array_equal(saved[_MEMBERS], self._members)
         is_longer = int.from_bytes(saved[_STEPS].tobytes(), "little") < steps
-        self._fit.state[:] = saved[_FIT]
+        self._fit.state[:], self._run.converged_after[:] = saved[_FIT], saved[_ROUNDS].view("<i8")
         if position.step < steps and (has_others or (is_longer and self._fit.has_converged)):
             self._fit.restart(saved[MODEL])
+            self._run.converged_after.fill(0)
         earlier_study = saved.pop(_STUDY, None)
         if (study := self._run.study) is not None:
             if earlier_study is not None and not has_others:
                 study.state[:] = earlier_study
             if is_longer:
                 study.reopen()
-            saved[_STUDY] = study.state
-        saved |= {_FIT: self._fit.state, _MEMBERS: self._members, _STEPS: self._steps}
+        saved |= self._of_newton()
 
     def resume(self, position: Slot) -> None:
         self._run.keep(position.step)
@@ -69,3 +70,8 @@ class NewtonSection(UpdateSection):
 
     def kept_of_size(self, me: PeerId, agreed: AgreedRound) -> None:
         return None
+
+    def _of_newton(self) -> Arrays:
+        run = self._run
+        of_network = {_MEMBERS: self._members, _STEPS: self._steps, _ROUNDS: run.converged_after.view(np.uint8)}
+        return {_FIT: self._fit.state} | of_network | ({} if run.study is None else {_STUDY: run.study.state})

@@ -69,9 +69,9 @@ def init(call, tmp_path):
     return run
 
 
-def assert_at_the_estimate(home):
+def assert_at_the_estimate(home, sites=3):
     model = TableModel.load(home.model)
-    estimates, errors = pooled(range(3), own_intercepts=False)
+    estimates, errors = pooled(range(sites), own_intercepts=False)
     assert model.outcome.converged
     assert (np.abs([term.value for term in model.coefficients()[1:3]] - estimates) < 0.01 * errors).all()
 
@@ -94,6 +94,9 @@ def test_sites_sign_the_model_and_the_estimates_of_their_pooled_rows(init, call)
     assert TableModel.load(homes[0].model).coefficients()[3].odds_ratio is None
     assert any("'drug'" in note for note in results[0].data_notes)
     assert "'drug'" in call("coefficients", homes[0].model)[2]
+
+    counted = json.loads(call("export", homes[0].path, homes[0].path / "m.safetensors", "--json")[1])["contributions"]
+    assert counted["covered"] == counted["rounds"] < 14, "the rounds after convergence are no gap in the record"
 
     record = json.loads(homes[0].fit.read_text())
     record["study"]["fits"][0]["variances"][1] /= 100
@@ -127,13 +130,32 @@ def test_masked_sites_reach_the_estimate_and_say_why_they_have_no_intervals(init
         read_estimates(homes[0])
 
 
-def test_run_that_is_too_short_says_so_and_gives_no_estimate(init, call):
+def change(homes, **values):
+    """Gives these homes the next network, as if the members had decided that change after the last round."""
+    genesis = Genesis.load(homes[0].genesis)
+    following = next_genesis(genesis, ChangeDocument(network=genesis.network.hex(), **values), genesis.training.steps)
+    for home in homes:
+        following.save(home.genesis)
+
+
+def test_run_that_is_too_short_says_so_and_goes_on_with_more_steps_or_other_members(init, call):
     homes, _ = init("--steps=2")
     assert any("not converged" in note for note in train(homes)[0].data_notes)
     assert "not converged" in " ".join(call("coefficients", homes[0].model)[2].split())
     found = read_estimates(homes[0])
     assert {(term["gap"], term["holds"]) for term in found["terms"]} == {("no fit", False)}
     assert "not converged" in found["notes"][0]
+
+    change(homes, steps=10)
+    train(homes)
+    assert_at_the_estimate(homes[0])
+    earlier = read_estimates(homes[0])["terms"][0]
+    assert earlier["estimate"] == pytest.approx(pooled(range(3), own_intercepts=True)[0][0], rel=1e-4)
+
+    change(homes[:2], remove=("c",), steps=20)
+    train(homes[:2])
+    assert_at_the_estimate(homes[0], sites=2)
+    assert read_estimates(homes[0])["terms"][0]["estimate"] == pytest.approx(earlier["without"]["c"]["estimate"])
 
 
 @pytest.mark.parametrize("option", ["--lr=0.5", "--keep-best", "--average-samples=0", "--recipe=trimmed"])
