@@ -11,12 +11,23 @@ import numpy as np
 from p2pnode.aggregation.reproducible import total
 from p2pnode.sitedata.statistics import Numbers
 
+_BELOW_ZERO = 1e4
+"""A negative pivot counts as 0 up to this multiple of a negligible one, since earlier pivots magnify errors."""
 
-def cholesky(matrix: Numbers) -> Numbers | None:
-    """Returns the lower triangular L with LLᵀ = `matrix`, or None if the symmetric matrix is not positive definite."""
+
+def cholesky(matrix: Numbers, negligible: Numbers | None = None) -> Numbers | None:
+    """Returns the lower triangular L with LLᵀ = `matrix`, or None if the symmetric matrix is not positive definite.
+
+    Args:
+        negligible: for each column, the size up to which its pivot counts as 0. Such a column follows from the earlier
+            ones. It gets ∞ on the diagonal of L, so `solve` gives it 0, and solves for the others without it.
+    """
     rest, factor = matrix.copy(), np.zeros_like(matrix)
     with np.errstate(all="ignore"):  # An overflow ends in a pivot that is refused.
         for at in range(len(matrix)):
+            if negligible is not None and -_BELOW_ZERO * negligible[at] <= rest[at, at] <= negligible[at]:
+                factor[at, at] = math.inf
+                continue
             if not 0 < rest[at, at] < math.inf:
                 return None
             factor[at:, at] = column = rest[at, at:] / math.sqrt(rest[at, at])

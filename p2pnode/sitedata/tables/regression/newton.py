@@ -19,10 +19,10 @@ Record: TypeAlias = NDArray[Any]
 Fields: TypeAlias = list[tuple[str, str, tuple[int, ...]]]
 """The name, the type and the shape of each field of a `Record`."""
 
-_DAMPING = 1e-7
-"""A step assumes this much information in every direction, so that it also exists where the data have none.
+_DAMPING_SHARE, _DAMPING_MIN, _DAMPING_MAX = 1e-9, 1e-15, 1e-7
+"""A step assumes this share of the largest information in every direction, so it also exists where the data have none.
 
-It is no penalty, so it does not move the estimate.
+It is no penalty, so it does not move the estimate. It falls with the information if the outcomes are fully separated.
 """
 
 _ROUNDING = 1e-10
@@ -35,6 +35,14 @@ _DEPENDS = 1.1
 """The factor by which that must lower a variance. It does so in a direction with less than 0.01 of information, where
 the standard error of a scaled column's coefficient is above 10.
 """
+
+_KEPT_SHARE = 0.01
+"""A direction that keeps far more than this share of its earlier information is not flat, however little that was."""
+
+_SECANTS_MAX = 30
+
+_MISSTATED = 1.25
+"""A step contradicts the matrices at its ends if its gradients show a curvature beyond both, by this factor."""
 
 _STEP_MAX = 3.0
 """No coefficient moves by more than this in one step, or by more than the largest coefficient's size."""
@@ -82,9 +90,54 @@ class Search:
         self.trial[:] = np.clip(self.anchor + shortened, -_COEFFICIENT_MAX, _COEFFICIENT_MAX)
 
 
+class Secants:
+    """Corrects blurred information matrices by what the gradients have shown on the steps so far, as BFGS does.
+
+    With blurred matrices alone, a fit converges only linearly. The sites send nothing more for the correction. It
+    begins with the first step that contradicts the matrices, so exact ones keep Newton's own steps. It trusts the
+    gradients, so it is not for a network that tolerates liars.
+    """
+
+    def __init__(self, record: Record) -> None:
+        self._record = record
+
+    @staticmethod
+    def fields(size: int) -> Fields:
+        """Returns the fields that the record needs. Each secant is a step, and the fall of the gradient along it."""
+        return [
+            ("secants", "<f8", (_SECANTS_MAX, 2, size)),
+            ("last", "<f8", (2, size)),
+            ("stated", "<f8", (size, size)),
+        ]
+
+    @property
+    def are_in_use(self) -> bool:
+        return bool(self._record["secants"].any())
+
+    def corrected(self, point: Numbers, gradient: Numbers, information: Numbers) -> Numbers:
+        """Takes the sums at the next accepted point, and returns the matrix for the step from there."""
+        secants, last, stated = (self._record[name] for name in ("secants", "last", "stated"))
+        step, fall = point - last[0], last[1] - gradient
+        low, high = sorted(algebra.dot(step, algebra.times(matrix, step)) for matrix in (stated, information))
+        if stated.any() and (self.are_in_use or not low / _MISSTATED <= algebra.dot(step, fall) <= high * _MISSTATED):
+            secants[:] = [*secants[1:], (step, fall)]
+        last[:], stated[:] = (point, gradient), information
+        for step, fall in secants[secants.any(axis=(1, 2))]:
+            expected = algebra.times(information, step)
+            assumed, shown = algebra.dot(step, expected), algebra.dot(step, fall)
+            if min(assumed, shown) > _DAMPING_MIN * algebra.dot(step, step):
+                information = information - np.outer(expected, expected) / assumed + np.outer(fall, fall) / shown
+        return information
+
+
 def damped_factor(information: Numbers) -> Numbers | None:
     """Returns the Cholesky factor for a Newton step, or None if no rows can have this information matrix."""
-    return algebra.cholesky(information + np.diag(_DAMPING + _ROUNDING * information.diagonal()))
+    return algebra.cholesky(information + _damping(information))
+
+
+def _damping(information: Numbers) -> Numbers:
+    everywhere = np.clip(_DAMPING_SHARE * information.diagonal().max(), _DAMPING_MIN, _DAMPING_MAX)
+    return np.diag(everywhere + _ROUNDING * information.diagonal())
 
 
 class Flatness:
@@ -95,11 +148,16 @@ class Flatness:
 
     Args:
         information: a matrix that has a `damped_factor`.
+        earlier: the matrix before any estimate could run away, or None if it is unknown. With it, a direction is flat
+            only if it has lost its information, or never had any. So a year and its square are not flat.
     """
 
-    def __init__(self, information: Numbers) -> None:
-        self._added = _FLAT + _FLAT_SHARE * information.diagonal()
-        damped, raised = damped_factor(information), algebra.cholesky(information + np.diag(self._added))
+    def __init__(self, information: Numbers, earlier: Numbers | None = None) -> None:
+        self._added = added = np.diag(_FLAT + _FLAT_SHARE * information.diagonal())
+        if earlier is not None and (both := algebra.cholesky(added + _KEPT_SHARE * earlier)) is not None:
+            # The parallel sum A − A(A + B)⁻¹A is close to the smaller one of A and B in each direction.
+            self._added = added - added.diagonal()[:, None] * algebra.solve(both, added) + 2 * _damping(information)
+        damped, raised = damped_factor(information), algebra.cholesky(information + self._added)
         assert damped is not None
         self._damped, self._raised = damped, damped if raised is None else raised
 
@@ -118,11 +176,5 @@ class Flatness:
         # 10P³ − 15P⁴ + 6P⁵ cubes both errors.
         powers = [vector]
         for _ in range(5):
-            powers.append(self.step(self._added * powers[-1]))
+            powers.append(self.step(algebra.times(self._added, powers[-1])))
         return 10 * powers[3] - 15 * powers[4] + 6 * powers[5]
-
-    @property
-    def rank(self) -> int:
-        """Returns the number of directions that the data determine."""
-        variances = total(np.square(algebra.whiten(self._raised, np.eye(len(self._added)))))
-        return len(self._added) - round(algebra.dot(self._added, variances))

@@ -18,19 +18,35 @@ from p2pnode.sitedata.fit_record import GAPS, Errors, StudyFit, StudyRecord, Stu
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.regression import algebra
 from p2pnode.sitedata.tables.regression.matrices import is_bounded
-from p2pnode.sitedata.tables.regression.newton import Fields, Flatness, Record, Search, damped_factor
+from p2pnode.sitedata.tables.regression.newton import Fields, Record, Search
 from p2pnode.sitedata.tables.regression.terms import count_study_terms
 
 _CLOSE = 5e-4
-"""The length of a step, in standard errors, below which a fit has converged."""
+"""The length of a step, in standard errors, below which it is short. A fit has converged after two such steps."""
 
-_ROUNDING = 1e-6
+_ROUNDING = 1e-3
 """The log-likelihood may fall by this much in a step that is accepted."""
 
-_NO_INFORMATION = 1e-3
+_COLLINEAR_SHARE, _LOST_SHARE = 1e-11, 1e-13
+"""Rounding errors hide information below these shares of a term's own, and of the most that the term has had.
+
+No limit is in the columns' units. So a term that is only hard to determine, such as a year's square, has its estimate.
+"""
+
+_GROWS = 1.1
+"""A term separates the outcomes if a short step raises its variance by this factor.
+
+Each step toward an infinite estimate raises it by about e. Near a finite estimate, a short step does not change it.
+"""
+
+_HAS_GROWN = 1000
+"""Steps stop in a direction whose information is lost in rounding. Other estimates may then stop running away too.
+
+After that, a term also separates the outcomes if its variance has risen by this factor since the first point.
+"""
 
 _PATIENCE = 3
-"""A fit that lacks one of its sites ends once it has converged in so many rounds in a row."""
+"""A fit that lacks one of its sites ends after so many short steps in a row."""
 
 _OVERDISPERSED = 2.326
 """Counts vary too much if the score test of Dean and Lawless (JASA 84, 1989) finds that at the level of 1 %."""
@@ -125,6 +141,8 @@ class Study:
         fit: Fields = [
             *Search.fields(size),
             *((name, "<f8", (size,)) for name in ("estimates", "variances")),
+            *((name, "<f8", (size,)) for name in ("first_variances", "last_variances", "largest")),
+            ("last_rows", "<i8", ()),
             *((name, "<i8", ()) for name in ("rounds", "converged_after", "in_a_row", "rows", "freedom", "errors")),
             *((name, "u1", (size,)) for name in ("first_gaps", "gaps")),
             ("sites", "u1", (members,)),
@@ -178,42 +196,52 @@ class Study:
         search, in_a_row, information = Search(fit), int(fit["in_a_row"]), algebra.symmetric(sums["information"])
         fit["rounds"] += 1
         fit["in_a_row"] = 0
-        if (
-            not search.accepts(has_fallen=float(sums["change"]) < -_ROUNDING)
-            or (factor := damped_factor(information)) is None
-        ):
+        if not search.accepts(has_fallen=float(sums["change"]) < -_ROUNDING):
             return
-        if not np.isfinite(step := algebra.solve(factor, sums["gradient"])).all():
-            return
-        if not search.anchor.any():
-            is_flat = Flatness(information).undetermined(np.eye(len(step)))
-            fit["first_gaps"] = np.where(information.diagonal() < _NO_INFORMATION, _NO_CONTRAST, _COLLINEAR * is_flat)
-        search.advance(step)
         sites = {member: site for member, (site, _) in answers.items() if site["rows"]}
         rows = sum(int(site["rows"]) for site in sites.values())
+        largest = np.maximum(fit["largest"], information.diagonal())
+        negligible = _COLLINEAR_SHARE * information.diagonal() + _LOST_SHARE * np.maximum(largest, max(1, rows))
+        factor = algebra.cholesky(information, negligible)
+        if factor is None or not np.isfinite(step := algebra.solve(factor, sums["gradient"])).all():
+            return
+        fit["largest"] = largest
+        if not search.anchor.any():
+            is_open, fit["first_variances"] = _left_open(factor, negligible), _variances(factor)
+            fit["first_gaps"] = np.where(information.diagonal() <= negligible, _NO_CONTRAST, _COLLINEAR * is_open)
+        search.advance(step)
         variance = max(sums["spread"][0] / max(1, rows), 1e-18) if self._is_linear else 1.0
-        if algebra.dot(step, sums["gradient"]) < _CLOSE * _CLOSE * variance and self._conclude(
-            fit, sums, factor, sites
-        ):
+        if not algebra.dot(step, sums["gradient"]) < _CLOSE * _CLOSE * variance:
+            return
+        variances, is_open = _variances(factor), _left_open(factor, negligible)
+        if (is_open & (fit["first_gaps"] == 0)).any():
+            is_open |= variances > _HAS_GROWN * fit["first_variances"]
+        is_open |= variances > _GROWS * fit["last_variances"]
+        is_comparable = in_a_row and rows == fit["last_rows"]  # Another site's rows would change the variances too.
+        fit["last_variances"], fit["last_rows"] = variances, rows
+        if not is_comparable:
+            fit["in_a_row"] = 1
+        elif self._conclude(fit, sums, factor, is_open, sites):
             fit["in_a_row"] = _PATIENCE if is_whole else in_a_row + 1
 
-    def _conclude(self, fit: Record, sums: Record, factor: Numbers, sites: Mapping[int, Record]) -> bool:
+    def _conclude(
+        self, fit: Record, sums: Record, factor: Numbers, is_open: NDArray[np.bool_], sites: Mapping[int, Record]
+    ) -> bool:
         """Writes the result of a fit that has converged, and returns True, unless its variances are impossible."""
-        flatness, identity = Flatness(algebra.symmetric(sums["information"])), np.eye(len(factor))
         rows, patients = (sum(int(site[name]) for site in sites.values()) for name in ("rows", "patients"))
-        freedom = max(1, rows - flatness.rank - len(sites) * model_shape(self._schema)[0])
-        covariance, errors = algebra.solve(factor, identity), self._errors(sums, rows, patients)
+        rank = int(np.isfinite(factor.diagonal()).sum())
+        freedom = max(1, rows - rank - len(sites) * model_shape(self._schema)[0])
+        covariance, errors = algebra.solve(factor, np.eye(len(factor))), self._errors(sums, rows, patients)
         if errors == "model":
             variances = covariance.diagonal() * (sums["spread"][0] / freedom if self._is_linear else 1.0)
         else:
             variances = total(covariance * algebra.times(algebra.symmetric(sums["outer"]), covariance))
         if errors == "cluster" and self._schema.loss != "cox":  # as statsmodels corrects for few clusters
             variances *= patients / max(1, patients - 1) * (rows - 1) / freedom
-        is_flat = flatness.undetermined(identity)
-        if not (is_flat | (np.isfinite(variances) & (variances >= 0))).all():
+        if not (is_open | (np.isfinite(variances) & (variances >= 0))).all():
             return False
-        fit["gaps"] = is_flat * np.where(fit["first_gaps"], fit["first_gaps"], _SEPARATION)
-        fit["estimates"], fit["variances"] = np.where(is_flat, 0, [fit["trial"], variances])
+        fit["gaps"] = is_open * np.where(fit["first_gaps"], fit["first_gaps"], _SEPARATION)
+        fit["estimates"], fit["variances"] = np.where(is_open, 0, [fit["trial"], variances])
         fit["converged_after"], fit["rows"], fit["freedom"] = fit["rounds"], rows, freedom
         fit["errors"], fit["sites"] = _ERRORS.index(errors), [member in sites for member in range(self._members)]
         return True
@@ -228,6 +256,20 @@ class Study:
     @property
     def _is_linear(self) -> bool:
         return self._schema.loss is None and self._schema.target is not None and not self._schema.target.classes
+
+
+def _variances(factor: Numbers) -> Numbers:
+    """Returns the diagonal of the inverse of the matrix that has this Cholesky factor."""
+    return total(np.square(algebra.whiten(factor, np.eye(len(factor)))))
+
+
+def _left_open(factor: Numbers, negligible: Numbers) -> NDArray[np.bool_]:
+    """Returns for each coefficient whether it changes along a direction whose information is negligible."""
+    if not (lost := np.flatnonzero(np.isinf(factor.diagonal()))).size:
+        return np.zeros(len(factor), bool)
+    nearly_flat = factor.copy()
+    nearly_flat[lost, lost] = np.sqrt(negligible[lost]) / 100
+    return _variances(nearly_flat) > _GROWS * _variances(factor)
 
 
 def _is_done(fit: Record) -> bool:
