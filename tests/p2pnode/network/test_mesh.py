@@ -9,7 +9,7 @@ import socket
 import ssl
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, asynccontextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, patch
@@ -583,7 +583,8 @@ async def test_replayed_handshake_opens_nothing(tmp_path):
 
     async def record(reader, writer):
         inner, outer = await asyncio.open_connection(*b.address)
-        await asyncio.gather(pump(reader, outer, recorded), pump(inner, writer, bytearray()))
+        with closing(outer), closing(writer):
+            await asyncio.gather(pump(reader, outer, recorded), pump(inner, writer, bytearray()))
 
     async def pump(source, sink, kept):
         with suppress(OSError):
@@ -877,7 +878,7 @@ def open_sockets():
     for fd in Path("/proc/self/fd").iterdir():
         with suppress(FileNotFoundError):  # the descriptor of the listing itself
             names.append(str(fd.readlink()))
-    return sorted(name for name in names if name.startswith("socket:"))
+    return {name for name in names if name.startswith("socket:")}
 
 
 @on_both_loops
@@ -895,7 +896,8 @@ async def test_stop_leaves_no_task_and_no_socket(tmp_path, monkeypatch):
         assert absent.me not in members[0].mesh.connected
     in_handshake.close()
     await until(lambda: asyncio.all_tasks() == {asyncio.current_task()}, "no task but this one")
-    await until(lambda: open_sockets() == before, "no socket of the meshes")
+    # The garbage collector may meanwhile have closed sockets that earlier tests left behind.
+    await until(lambda: open_sockets() <= before, "no socket of the meshes")
     for member in members:
         with socket.create_server(member.address):
             pass

@@ -143,8 +143,9 @@ def test_a_changed_file_runs_only_new_trials(tmp_path):
 
 def test_closing_an_engine_ends_its_workers(tmp_path):
     (tmp_path / "begun").write_text("xxx")
+    before = set(active_children())
     events = local(experiment(tmp_path).trials, partial(stuck_after_three, tmp_path / "begun"), 2)
     assert [next(events), next(events)] == [TrialStarted(0), TrialStarted(1)]
-    assert len(active_children()) == 2
+    assert len(set(active_children()) - before) == 2
     events.close()
-    assert active_children() == []
+    assert set(active_children()) <= before
