@@ -2,8 +2,10 @@
 
 from itertools import count, islice
 
+import numpy as np
 import pytest
 
+from p2pnode.aggregation.contribution import excluded_fraction
 from p2pnode.testbed.simulation.scenario import training_settings
 from tests.p2pnode.testbed.attacks.test_byzantine_node import observe
 from tests.scenarios import network
@@ -27,3 +29,17 @@ def test_hardly_any_vector_of_the_default_attacker_counts_once_it_equivocates(mo
         _, aggregated = observe(monkeypatch, simulated)
         simulated.run()
         assert 6 <= sum(member == 6 for member, _ in aggregated) <= 6 + 3
+
+
+def test_trimmed_mean_leaves_out_more_of_the_default_attackers_vectors_than_of_an_average_one(monkeypatch):
+    training = training_settings("digits", "trimmed", 6)
+    simulated, shares = network("trimmed", ("alie",), nodes=7, steps=6, train=training), []
+
+    def examine(me, gathered, rows, aggregate):
+        excluded = excluded_fraction("trimmed-mean", np.stack(rows), 1, range(len(rows)))
+        shares.extend((excluded[row], excluded.mean()) for row, (peer, _) in enumerate(gathered.values) if peer == 6)
+
+    monkeypatch.setattr(simulated.checks, "mixed", examine)
+    simulated.run()
+    attackers, usual = np.mean(shares, axis=0)
+    assert attackers > 1.3 * usual

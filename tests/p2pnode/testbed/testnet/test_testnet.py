@@ -1,6 +1,7 @@
 """A testnet keeps earlier runs, finds free ports, and names the cause when it gives up."""
 
 import asyncio
+import json
 import socket
 import time
 from types import SimpleNamespace
@@ -9,6 +10,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import save_file
 
+from p2pnode.cli.rendering import testnet as rendering
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.monitoring.server import AdminServer
@@ -81,6 +83,26 @@ def test_rounds_without_a_late_nodes_update_count_as_exchanges(tmp_path):
     late.result = {"name": "a", "steps": 30, "aggregated": {"a": 26, "liar": 30}}
     row = testnet._attacker_row("liar", [late], SimpleNamespace(consensus=object()))
     assert (row["aggregated"], row["exchanges"]) == (30, 30)
+
+
+@pytest.mark.parametrize(
+    ("shares", "means", "ending"),
+    [
+        ([0.5, None, 0.7], (0.6, 0.3), "2 of 3 steps; the rule cut 60% of each, and 30% of an average vector"),
+        ([None] * 3, (None, None), "2 of 3 steps"),
+    ],
+    ids=["examined", "never examined"],
+)
+def test_excluded_share_is_the_mean_over_the_examined_vectors_of_an_attacker(tmp_path, shares, means, ending):
+    """A busy node examines few steps, and these may all lack the attacker's vector."""
+    node = NodeView("a", Home(tmp_path), honest=True)
+    node.result = {"name": "a", "steps": 3, "aggregated": {"a": 3, "liar": 2}}
+    views = [{"looked": True, "excluded": [0.1, share], "usual": 0.3 if share else 0.1} for share in shares]
+    history = {"members": ["a", "liar"], "steps": [{"exchanges": [view]} for view in views]}
+    node.home.history.write_text(json.dumps(history))
+    row = testnet._attacker_row("liar", [node], SimpleNamespace(consensus=None))
+    assert (row["excluded"], row["excluded_usual"]) == means
+    assert rendering._attacker(row, {"steps": 3, "exchanges": [{"rule": "trimmed-mean"}]}).endswith(ending)
 
 
 def test_last_nodes_are_byzantine(tmp_path):
