@@ -80,7 +80,7 @@ class Commands:
         """Gives a function that starts a command in this folder. All are killed at the end."""
         started = []
 
-        def start(*words, namespace=None, environment=None, stdin=os.devnull):
+        def start(*words, namespace=None, environment=None, stdin=os.devnull, module="p2pnode"):
             stem = folder / f"command-{len(started)}"
             written = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
             paths = {0: (stdin, os.O_RDONLY), 1: (f"{stem}.out", written), 2: (f"{stem}.err", written)}
@@ -90,7 +90,7 @@ class Commands:
                 files = {key: os.open(path, flags | os.O_NOCTTY, 0o644) for key, (path, flags) in paths.items()}
                 for file in files.values():
                     opened.callback(os.close, file)
-                line = ["-m", "p2pnode", *map(str, words)]
+                line = ["-m", module, *map(str, words)]
                 fork = Fork(self._server, line, dict(environment or os.environ), str(folder), files, None)
             started.append(Command(fork, stem))
             return started[-1]

@@ -24,6 +24,7 @@ from p2pnode.arrays import scratch
 from p2pnode.cli import lazy_commands
 from p2pnode.testbed.testnet import provider
 from tests.commands import Commands
+from tests.full_rounds import in_full_rounds
 from tests.randomness import seed_global_randomness
 from tests.startup import sitecustomize, warm_server, warm_start
 
@@ -105,6 +106,13 @@ def on_disk():
         if not scratch.overwrites_in_place(Path(folder)):
             pytest.skip("needs ext4 or XFS")
         yield Path(folder)
+
+
+@pytest.fixture
+def full_rounds():
+    """Each round of `consensus` in this process counts all local steps of all members; see `tests/full_rounds.py`."""
+    with in_full_rounds():
+        yield
 
 
 @pytest.fixture(scope="session")

@@ -29,6 +29,7 @@ from p2pnode.storage.homes.run_sets import enter_run
 from p2pnode.testbed.attacks.byzantine_node import byzantine
 from p2pnode.training.parameters import weights
 from p2pnode.training.tasks.user_task import make_task
+from tests.full_rounds import never_hurried
 from tests.loopback import PATIENCE_S, LogBook, found_network
 from tests.loops import results, started
 from tests.running_nodes import run_all
@@ -164,7 +165,7 @@ def run(case, founded, main, behaviour, folder):
             rounds.add(slot.step)
         advance(replica, agreed)
 
-    with patch.object(LearningReplica, "advance", watched):
+    with never_hurried(), patch.object(LearningReplica, "advance", watched):
         (_run_scripts if case.source == "script" else _run_tasks)(case, homes, data, liar)
     (model,) = {_digest(home) for site, home in enumerate(homes) if site != case.left_out}
     return Outcome(model, len(rounds))

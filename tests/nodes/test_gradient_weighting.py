@@ -73,7 +73,7 @@ def test_validation_of_the_common_model_changes_nothing(tmp_path, usual):
 
 
 @pytest.mark.parametrize("when", [8, 10, 19])
-def test_weights_that_all_scripts_load_arrive_whole_although_the_factors_do_not_add_up(tmp_path, when):
+def test_weights_that_all_scripts_load_arrive_whole_although_the_factors_do_not_add_up(tmp_path, full_rounds, when):
     loaded = word_model()[2].weight.detach().roll(1)
 
     def load(loop, step):
@@ -85,7 +85,7 @@ def test_weights_that_all_scripts_load_arrive_whole_although_the_factors_do_not_
     np.testing.assert_allclose(final["2.weight"], loaded, atol=1e-6)
 
 
-def test_final_model_keeps_a_bound_that_a_hook_enforces_inside_the_step(tmp_path):
+def test_final_model_keeps_a_bound_that_a_hook_enforces_inside_the_step(tmp_path, full_rounds):
     def bound(loop, step):
         if step == 16:
             loop.optimizer.register_step_post_hook(lambda *_: loop.model[2].weight.data.clamp_(-0.2, 0.2))

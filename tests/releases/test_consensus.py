@@ -15,7 +15,7 @@ of_first_consensus = pytest.mark.parametrize("release", ["8ecb17f"])
 
 
 @of_first_consensus
-def test_network_resumes_to_one_certified_model(homes, frozen, call):
+def test_network_resumes_to_one_certified_model(homes, frozen, call, full_rounds):
     assert call("export", homes[0].path, frozen / "halfway.safetensors")[0] == 0
     halfway = json.loads(call("evaluate", frozen / "halfway.safetensors", "--json")[1])
     assert (halfway["accuracy"], halfway["loss"]) == pytest.approx((0.9667, 0.1081), abs=1e-4)

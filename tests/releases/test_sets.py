@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.commands import PATIENCE_S
 from tests.releases.resuming import assert_one_certified_model
 
 LOSSES = [0.07965, 0.08274, 0.08181, 0.08507]
@@ -18,10 +17,8 @@ SET_PATIENCE_S = 280.0
 @pytest.mark.parametrize("release", ["5cfcf9a7"])
 def test_set_resumes_in_its_second_run_and_becomes_complete(homes, frozen, forks, call):
     """The members use Adam and gradient weighting. `verify-model` accepts only a complete set."""
-    for home in homes:  # otherwise a restarted network goes on without the member that starts last
-        home.config.write_text(f"{home.config.read_text()}start_wait_s = {PATIENCE_S}\n")
     with forks.within(Path.cwd()) as start:
-        for node in [start("run", home.path) for home in homes]:
+        for node in [start("run", home.path, module="tests.full_rounds") for home in homes]:
             node.ends(patience_s=SET_PATIENCE_S)
     for home in homes:
         events = [json.loads(line) for line in home.log.read_text().splitlines()]

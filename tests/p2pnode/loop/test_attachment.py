@@ -5,8 +5,10 @@ import json
 import random
 import runpy
 import signal
+import sys
 import threading
 import time
+import traceback
 import weakref
 from contextlib import nullcontext, suppress
 from functools import partial
@@ -83,7 +85,7 @@ def test_round_gives_each_loop_the_mean_of_their_models(tmp_path, model):
     assert torch.equal(loops[0].vector, loops[1].vector)
 
 
-def test_loops_that_end_earlier_or_later_all_leave_with_the_final_model(tmp_path, model):
+def test_loops_that_end_earlier_or_later_all_leave_with_the_final_model(tmp_path, model, full_rounds):
     homes = homes_for(model, tmp_path, 4, 1, rounds=6, patience=PATIENCE_S)
     all_there = threading.Barrier(4)
 
@@ -146,9 +148,12 @@ def test_ctrl_c_ends_the_wait_for_absent_peers(tmp_path, model):
     home, _ = homes_for(model, tmp_path, 2)
     loop, main = Loop(model), threading.get_ident()
 
+    def script_waits():
+        calls = [frame.f_code.co_name for frame, _ in traceback.walk_stack(sys._current_frames()[main])]
+        return calls[:3] == ["wait", "wait_for", "serve"]
+
     def press():
-        asyncio.run(until(home.admin.exists))
-        time.sleep(0.3)
+        asyncio.run(until(lambda: home.admin.exists() and script_waits()))
         signal.pthread_kill(main, signal.SIGINT)
 
     before = signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -47,7 +47,7 @@ def test_private_trainer_that_is_stopped_while_ahead_resumes_and_keeps_its_budge
         assert 7.9 < end.privacy["epsilon"] <= 8
 
 
-def test_masked_loops_learn_and_share_their_scores(tmp_path, monkeypatch):
+def test_masked_loops_learn_and_share_their_scores(tmp_path, monkeypatch, full_rounds):
     resumed, put_back = [], Progress.put_back
     monkeypatch.setattr(Progress, "put_back", lambda *given: resumed.append(fits := put_back(*given)) or fits)
     model, options = a_model(), {"overlap": True, "secure_aggregation": True, "scoring": {"score_every": 2}}

@@ -110,7 +110,7 @@ async def to_the_end(homes):
     return await asyncio.wait_for(asyncio.gather(*map(follow, homes)), RUN_S)
 
 
-def test_network_stops_early_with_its_best_model_certified_and_can_go_on(tmp_path):
+def test_network_stops_early_with_its_best_model_certified_and_can_go_on(tmp_path, full_rounds):
     homes = homes_for(tmp_path, steps=200, stop_after=2)
     results = uvloop.run(to_the_end(homes))
     genesis, [best] = Genesis.load(homes[0].genesis), {result.scores["best"]["round"] for result in results}
