@@ -23,6 +23,7 @@ _BELOW_P2PNODE = {
     "aggregation.spectral": "aggregation.rules.spectral",
     "aggregation.subset": "aggregation.rules.subset",
     "cli.tables": "cli.rendering",
+    "export.best_round": "storage.homes.best_round",
     "config.batch_signatures": "config.identity.batch_signatures",
     "config.cores": "config.site.cores",
     "config.disclosure": "config.site.disclosure",

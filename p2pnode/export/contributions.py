@@ -19,7 +19,6 @@ from p2pnode.config.settings import Settings, check
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, disk_errors
-from p2pnode.export.best_round import best_round
 from p2pnode.monitoring.usage_message import RARELY
 from p2pnode.node.rounds.certified.certificate import Certificate, record_beside
 from p2pnode.node.runtime.lost_steps import WorkRecord
@@ -29,6 +28,7 @@ from p2pnode.node.runtime.tally import counts_up_to
 from p2pnode.outputs.export import ContributionsJson, MemberPartJson, RecordedJson
 from p2pnode.protocols.committee import MEMBERS_MAX
 from p2pnode.sitedata.fit_record import read_fit
+from p2pnode.storage.homes.best_round import best_round
 from p2pnode.storage.homes.run_files import about, network_of
 from p2pnode.system.files import replace_file, write_all
 from p2pnode.system.formats import Format

@@ -12,7 +12,6 @@ from p2pnode.config.genesis import Genesis, Training
 from p2pnode.config.site.home import Home, RunHome, load_genesis, member_index
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, P2PNodeError, disk_errors
-from p2pnode.export.best_round import best_round
 from p2pnode.export.contributions import contributions_in, export_contributions
 from p2pnode.export.set_files import remove_set
 from p2pnode.extensions.user_code import user_code_errors
@@ -27,6 +26,7 @@ from p2pnode.outputs.export import ExportJson, MeasuredJson
 from p2pnode.sitedata.own_data import as_exported
 from p2pnode.sitedata.site import export_metadata
 from p2pnode.storage.checkpoint import Checkpoint, load_checkpoint
+from p2pnode.storage.homes.best_round import best_round
 from p2pnode.storage.homes.default_run import default_run
 from p2pnode.storage.homes.run_files import about as about_file
 from p2pnode.storage.homes.run_files import network_of, step_of

@@ -22,12 +22,12 @@ from p2pnode.config.settings import check
 from p2pnode.config.settings.declaration import Choices
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError, P2PNodeError
-from p2pnode.export.best_round import best_round
 from p2pnode.findings import Finding
 from p2pnode.node.membership.founding.terms import Terms
 from p2pnode.node.repetition import has_only_masks, later_round
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.storage.homes import run_files
+from p2pnode.storage.homes.best_round import best_round
 from p2pnode.storage.homes.runs import Runs
 from p2pnode.storage.start_file import StartFile, write_parts
 from p2pnode.training.tasks import registry

@@ -14,8 +14,8 @@ from p2pnode.cli.rendering import ID_DIGITS
 from p2pnode.config.site.home import Home, load_genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
-from p2pnode.export.best_round import best_round
 from p2pnode.storage.homes import run_changes
+from p2pnode.storage.homes.best_round import best_round
 from p2pnode.storage.homes.run_files import about, genesis_in, network_of, step_of
 from p2pnode.storage.homes.runs import Run, Runs
 

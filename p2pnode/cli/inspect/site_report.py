@@ -18,7 +18,6 @@ from p2pnode.config.site.disclosure import disclosures
 from p2pnode.config.site.home import Home, load_genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import P2PNodeError
-from p2pnode.export.best_round import best_round
 from p2pnode.monitoring.run_warnings import RunWarning, logged_warnings, with_result
 from p2pnode.node.membership.founding.terms import short_name
 from p2pnode.outputs.export import ContributionsJson
@@ -35,6 +34,7 @@ from p2pnode.outputs.report import (
     WarningJson,
 )
 from p2pnode.outputs.result import ResultJson, as_result
+from p2pnode.storage.homes.best_round import best_round
 from p2pnode.storage.homes.run_files import step_of
 from p2pnode.storage.homes.run_sets import stating_its_set
 from p2pnode.system.formats import RESULTS

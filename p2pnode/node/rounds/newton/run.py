@@ -7,11 +7,6 @@ import numpy as np
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.newton import EMPTY_ROUNDS_MAX, NARROWER, too_wide_for_estimates
 from p2pnode.config.site.node_config import NodeConfig
-from p2pnode.node.rounds.local_training import LocalTraining
-from p2pnode.node.rounds.newton.plain import PlainNewtonSection
-from p2pnode.node.rounds.newton.study import StudySection
-from p2pnode.node.rounds.replica_config import ReplicaConfig
-from p2pnode.node.rounds.sections.section import Section
 from p2pnode.sitedata.fit_record import FitRecord, ModelOutcome, write_fit
 from p2pnode.sitedata.tables.regression.model_fit import ModelFit
 from p2pnode.sitedata.tables.regression.site_model import SiteModel
@@ -21,7 +16,6 @@ from p2pnode.sitedata.tables.regression.undetermined import notes_on_model, unde
 from p2pnode.sitedata.tables.task import TableTask
 from p2pnode.training.learner import Learner
 from p2pnode.training.trainer import Trainer
-from p2pnode.updates.common_model import CommonModel
 from p2pnode.updates.kernels import ieee_arithmetic
 
 
@@ -49,28 +43,6 @@ class NewtonRun:
         if self.study is None and genesis.left_out is None and not genesis.recipe.secure_aggregation:
             too_wide = too_wide_for_estimates(self._task.schema, len(genesis.members))
             self._task.site.note(f"this run computes no estimates, because {too_wide}. Remedy: {NARROWER}")
-
-    def sections(self, config: ReplicaConfig, model: CommonModel, training: LocalTraining) -> list[Section]:
-        """Returns the section of the model, which takes the place of the update, and then any of the estimates."""
-        if (masked := config.features.masked) is not None:
-            from p2pnode.node.rounds.newton.masked import MaskedNewtonSection  # Other networks never load the masks.
-
-            return [MaskedNewtonSection(self, model, training, masked)]
-        of_model = PlainNewtonSection(self, model, training, config.terms)
-        return (
-            [of_model] if self.study is None else [of_model, StudySection(self, self.study, training, config.site.me)]
-        )
-
-    @property
-    def site_model(self) -> SiteModel:
-        """The site's training rows. They have their common scale only after the opening round.
-
-        A task's `tamper` aims at the present model, so its rows are made anew each time.
-        """
-        if self._site_model is None or self._task.tamper is not None:
-            least = None if self.genesis.recipe.secure_aggregation else self._config.cell_patients_min
-            self._site_model = self._task.site_model(self._module, least)
-        return self._site_model
 
     @cached_property
     def site_study(self) -> SiteStudy:

@@ -1,19 +1,16 @@
 """The section that fits the model by Newton's method, as far as it is the same with and without masks."""
 
 import json
-from typing import TYPE_CHECKING
 
 import blake3
 import numpy as np
 
 from p2pnode.node.rounds.local_training import LocalTraining
+from p2pnode.node.rounds.newton.run import NewtonRun
 from p2pnode.node.rounds.sections.section import AgreedRound, Arrays
 from p2pnode.node.rounds.sections.update import MODEL, UpdateSection
 from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.updates.common_model import CommonModel
-
-if TYPE_CHECKING:
-    from p2pnode.node.rounds.newton.run import NewtonRun
 
 _FIT, _STUDY, _MEMBERS, _STEPS, _ROUNDS = "newton", "study", "newton_members", "newton_steps", "newton_rounds"
 """Names in a checkpoint."""
@@ -26,7 +23,7 @@ class NewtonSection(UpdateSection):
     members. The study is then taken up again, or with other members begins anew.
     """
 
-    def __init__(self, run: "NewtonRun", model: CommonModel, training: LocalTraining, nbytes: int) -> None:
+    def __init__(self, run: NewtonRun, model: CommonModel, training: LocalTraining, nbytes: int) -> None:
         super().__init__(model, nbytes)
         self._run, self._fit, self._training = run, run.fit, training
         members = json.dumps([run.genesis.f, *(member.name for member in run.genesis.members)])

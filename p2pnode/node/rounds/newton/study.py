@@ -1,18 +1,15 @@
 """The section in which each member states its sums for the study's estimates."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from p2pnode.node.rounds.local_training import LocalTraining
+from p2pnode.node.rounds.newton.run import NewtonRun
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.node.rounds.sections.section import AgreedRound, Section
 from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.sitedata.tables.regression.study import Study
 from p2pnode.updates.kernels import ieee_arithmetic
-
-if TYPE_CHECKING:
-    from p2pnode.node.rounds.newton.run import NewtonRun
 
 
 class StudySection(Section):
@@ -23,7 +20,7 @@ class StudySection(Section):
 
     name = "study"
 
-    def __init__(self, run: "NewtonRun", study: Study, training: LocalTraining, me: PeerId) -> None:
+    def __init__(self, run: NewtonRun, study: Study, training: LocalTraining, me: PeerId) -> None:
         self.lengths = {TRAINING: study.statements.dtype.itemsize}
         self.study, self._run, self._learner, self._me = study, run, training.learner, me
 

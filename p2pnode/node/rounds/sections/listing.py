@@ -18,7 +18,9 @@ def list_sections(config: ReplicaConfig, model: CommonModel, training: LocalTrai
     if features.newton is None:
         sections = [_update_section(config, model, training)]
     else:
-        sections = features.newton.sections(config, model, training)
+        from p2pnode.node.rounds.newton.listing import newton_sections  # Other networks never load it.
+
+        sections = newton_sections(features.newton, config, model, training)
     if features.opening is not None:
         sections.append(ExtraRoundSection("opening", OPENING, features.opening, terms.f, site))
     if features.closing is not None:

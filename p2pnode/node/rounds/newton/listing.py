@@ -1,0 +1,21 @@
+"""Lists the sections of Newton's method. The first takes the place of the update."""
+
+from p2pnode.node.rounds.local_training import LocalTraining
+from p2pnode.node.rounds.newton.plain import PlainNewtonSection
+from p2pnode.node.rounds.newton.run import NewtonRun
+from p2pnode.node.rounds.newton.study import StudySection
+from p2pnode.node.rounds.replica_config import ReplicaConfig
+from p2pnode.node.rounds.sections.section import Section
+from p2pnode.updates.common_model import CommonModel
+
+
+def newton_sections(
+    run: NewtonRun, config: ReplicaConfig, model: CommonModel, training: LocalTraining
+) -> list[Section]:
+    """Returns the section of the model, and then that of the estimates, if the network computes any."""
+    if (masked := config.features.masked) is not None:
+        from p2pnode.node.rounds.newton.masked import MaskedNewtonSection  # Other networks never load the masks.
+
+        return [MaskedNewtonSection(run, model, training, masked)]
+    of_model = PlainNewtonSection(run, model, training, config.terms)
+    return [of_model] if run.study is None else [of_model, StudySection(run, run.study, training, config.site.me)]
