@@ -15,7 +15,7 @@ COMMANDS = {
     "Try it on one machine": "testnet plan list",
     "Set up a network": "invite join next relay keygen init genesis schema members",
     "Run a node": "run doctor status top",
-    "Use the results": "runs report evaluate export predict coefficients verify-model verify-evidence",
+    "Use the results": "runs report estimates evaluate export predict coefficients verify-model verify-evidence",
     "Look after a home": "seal unseal move unpack replay",
     "Study attacks and rules": "simulate experiment taggants",
 }

@@ -47,6 +47,7 @@ MODULES = {
     "schema": "p2pnode.cli.inspect.site_data",
     "predict": "p2pnode.cli.inspect.site_data",
     "coefficients": "p2pnode.cli.inspect.site_data",
+    "estimates": "p2pnode.cli.inspect.estimates",
     "verify-evidence": "p2pnode.cli.inspect.evidence",
 }
 """The module that defines each command or group of commands, in a `typer.Typer` with the name `commands`.

@@ -3,7 +3,8 @@
 from collections.abc import Sequence
 from typing import Literal, NotRequired, TypedDict, final
 
-from p2pnode.outputs.comparison import CalibrationJson
+from p2pnode.outputs.comparison import CalibrationJson, RocJson
+from p2pnode.outputs.estimates import EstimatesJson
 from p2pnode.outputs.export import ContributionsJson
 from p2pnode.outputs.history import HistoryJson
 from p2pnode.outputs.joining import JoiningJson
@@ -25,6 +26,10 @@ class ReportJson(TypedDict):
     """The study's first table, if the network has trained on tables."""
     left_out: NotRequired[LeftOutJson]
     """The figures of the runs that each leave a site out, if the run has any."""
+    estimates: NotRequired[EstimatesJson]
+    """The study's estimates, if the run has any."""
+    methods: NotRequired[list[str]]
+    """The paragraphs of the study's methods, if the network has trained on tables."""
 
 
 class MemberJson(TypedDict):
@@ -124,6 +129,10 @@ class SiteOutcomeJson(TypedDict):
     """The best round, if the site holds the certified model of a chosen round."""
     calibration: CalibrationJson | None
     """The calibration of the final model on the site's test rows."""
+    roc: list[RocJson] | None
+    """The ROC curves of the final model on these rows."""
+    version: str | None
+    """The version of p2pnode that has finished the run."""
     skipped: int | None
     """The number of steps that the site missed."""
     seen: list[list[int]] | None
@@ -178,12 +187,27 @@ class SiteContentJson(TypedDict):
     """The study's first table; null without tables."""
 
 
+class StudyJson(TypedDict):
+    """What the page of a site or a testnet knows about the study."""
+
+    sites: dict[str, str]
+    """The name that the page gives a member, if that is not its own."""
+    outcomes: dict[str, str]
+    """The name that the page gives each class."""
+    negative: str | None
+    """The first class if there are two."""
+    has_estimates: bool
+    """Whether the page shows estimates, from which the model's coefficients must be told apart."""
+
+
 @final
 class SiteReportJson(SiteContentJson):
     """The data in the page of a site's report."""
 
     kind: Literal["site"]
     """The kind of report."""
+    study: StudyJson
+    """The names in the page."""
     left_out: NotRequired[LeftOutJson]
     """The figures of the runs that each leave a site out, if the run has any."""
 
@@ -196,6 +220,8 @@ class TestnetReportJson(TypedDict):
     """The kind of report."""
     title: str
     """The name of the testnet's folder."""
+    study: StudyJson
+    """The names in the page."""
     summary: SummaryJson
     """The testnet's summary."""
     histories: dict[str, HistoryJson]

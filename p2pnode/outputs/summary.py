@@ -143,6 +143,15 @@ class LeaveOneOutJson(TypedDict):
     """The alarms under a backdoor or `false-alarms`. The set must be complete, and the model must return logits."""
 
 
+class NewtonJson(TypedDict):
+    """The end of Newton's method for a table's linear model. The rounds after it change nothing."""
+
+    converged: bool
+    """Whether the model has converged."""
+    steps: int
+    """The number of Newton steps that it has taken."""
+
+
 class SplitJson(TypedDict):
     """`p2pnode.testbed.testnet.perturbations.Split` as JSON."""
 
@@ -188,6 +197,8 @@ class PerturbationJson(PlannedFaultJson):
 class SummaryJson(TypedDict):
     """The outcome of a testnet. With `--leave-one-out`, it is that of the main run, unless a key says otherwise."""
 
+    version: str
+    """The version of p2pnode that ran the testnet."""
     nodes: int
     """The number of nodes."""
     byzantine: int
@@ -245,6 +256,8 @@ class SummaryJson(TypedDict):
     """A sentence for each failed or missing run, and for each broken guarantee. If there is one, the exit code is 1."""
     leave_one_out: NotRequired[LeaveOneOutJson]
     """[All runs](testbed.md#runs-that-leave-a-site-out) of `--leave-one-out`."""
+    newton: NotRequired[NewtonJson]
+    """How the fit of the model has ended, if the network uses Newton's method."""
     recover_s: NotRequired[float]
     """With `--perturb`, the seconds within which every healthy node had to step again after a fault."""
     perturbations: NotRequired[list[PerturbationJson]]

@@ -16,6 +16,7 @@ import numpy as np
 from p2pnode.config.class_shares import AGREED
 from p2pnode.config.data_schema import Column, DataSchema
 from p2pnode.config.genesis import Genesis, Training
+from p2pnode.outputs.study import QuantityJson
 from p2pnode.sitedata.cohort import Claims, Cohort, ColumnSummary, Record
 from p2pnode.sitedata.statistics import REPORT, is_plausible
 
@@ -87,6 +88,18 @@ def of_testnet(schema: DataSchema, cohorts: Mapping[str, Cohort | None]) -> list
         _blank(name, "exact", schema, Gap.UNKNOWN) if cohort is None else _exact(name, schema, cohort)
         for name, cohort in (*cohorts.items(), (ALL_SITES, total))
     ]
+
+
+def lower_of_two_values(columns: Sequence[QuantityJson]) -> int | None:
+    """Returns 0 if these figures of one column show that it has only 0 and 1, and 1 if it has only 1 and 2.
+
+    Of all whole numbers with the mean m, only the two next to m have the variance (m − low)·(low + 1 − m).
+    """
+    pairs = [pair for one in columns if (pair := _numbers([one["mean"], one["population_sd"]]))]
+    for low in (0, 1):
+        if any(sd for _, sd in pairs) and all(abs(sd * sd - (m - low) * (low + 1 - m)) < 1e-9 for m, sd in pairs):
+            return low
+    return None
 
 
 def _blank(site: str, source: Literal["exact", "pooled"], schema: DataSchema, gap: Gap) -> Group:
@@ -185,9 +198,9 @@ def _claimed_classes(training: Training, target: Column, counts: list[int] | Non
     return counts + [0] * (len(target.classes) - len(counts))
 
 
-def _numbers(figures: Sequence[Figure]) -> list[float] | None:
+def _numbers(figures: Sequence[float | str]) -> list[float] | None:
     """The figures if all of them are numbers."""
-    numbers = [figure for figure in figures if not isinstance(figure, Gap)]
+    numbers = [figure for figure in figures if not isinstance(figure, str)]
     return numbers if len(numbers) == len(figures) else None
 
 

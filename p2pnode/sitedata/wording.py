@@ -1,6 +1,8 @@
-"""Lists and counts in messages."""
+"""Lists, counts and names in messages."""
 
 from collections.abc import Sequence
+
+from p2pnode.config.data_schema import Column
 
 _SHOWN_MAX = 8
 
@@ -13,3 +15,9 @@ def listed(items: Sequence[object]) -> str:
 
 def counted(number: int, noun: str) -> str:
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
+
+
+def outcome_names(target: Column) -> dict[str, str]:
+    """Returns each class of a target with a name that is clear without the schema, such as `num above 0`."""
+    sign = " = " if target.above is None else " "
+    return {one: f"{target.name}{sign}{one}" for one in target.classes}

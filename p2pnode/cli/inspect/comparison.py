@@ -9,8 +9,9 @@ from rich.table import Table
 from rich.text import Text
 
 from p2pnode.cli.console import fits
+from p2pnode.cli.rendering.names import Names
 from p2pnode.outputs.comparison import CoefficientJson, ComparisonJson, DifferenceJson
-from p2pnode.outputs.joining import AllRowsJson, JoinedSiteJson, JoiningJson
+from p2pnode.outputs.joining import AllRowsJson, JoinedSiteJson, JoiningJson, MeasureOnAllRowsJson
 from p2pnode.sitedata.evaluation.comparison import REFERENCE, format_of
 
 _ANSWERS = {"helped": ("yes", "green"), "hurt": ("no, it hurt", "red"), "unclear": ("not measurably", "yellow")}
@@ -47,13 +48,15 @@ def _answer(comparison: ComparisonJson) -> Text:
     return Text(answer, colour)
 
 
-def joining(worth: JoiningJson, width: int) -> Group:
+def joining(worth: JoiningJson, width: int, names: Names | None = None, *, coefficients: bool = True) -> Group:
     """The entry `joining` of a testnet's summary, for a terminal of `width` columns."""
     sites, everyone = worth["sites"], worth["all"]
     # A site whose test rows are of one class has no AUC.
     measure = "AUC" if any("AUC" in site["comparison"].get("measures", {}) for site in sites) else worth["measure"]
     title = Text(f"\nWas it worth joining? {measure[0].upper()}{measure[1:]} on each site's own test data:", "bold")
     parts: list[RenderableType] = [title, _of_sites(sites, measure, [site["table"] or site["name"] for site in sites])]
+    if names is not None and not fits(parts[-1], width):
+        parts[-1] = _of_sites(sites, measure, [names.site_and_node(site["name"]) for site in sites])
     if not fits(parts[-1], width):  # the files' names would break
         parts[-1] = _of_sites(sites, measure, [site["name"] for site in sites])
         parts += [Text(f"{site['name']} has {site['table']}") for site in sites if site["table"]]
@@ -62,6 +65,7 @@ def joining(worth: JoiningJson, width: int) -> Group:
     if "Brier score" in everyone.get("measures", {}):
         parts.append(Text("The answer rests on the AUC and the Brier score, the mean squared error of the risks."))
     parts += _on_all_rows(everyone, sites, worth["measure"])
+    parts += _coefficients(sites[0]["comparison"].get("coefficients", ()) if coefficients else ())
     return Group(*parts, *(Text.assemble(("advice ", "yellow"), line) for line in everyone.get("advice", ())), Text())
 
 
@@ -87,14 +91,14 @@ def _of_sites(sites: Sequence[JoinedSiteJson], measure: str, names: Sequence[str
 
 def _on_all_rows(everyone: AllRowsJson, sites: Sequence[JoinedSiteJson], main: str) -> Iterator[RenderableType]:
     yield Text(f"\nOn all {everyone['samples']:,} test rows:", "bold")
-    table = _table("measure", "joined", "pooled", "alone")
+    table = _table("measure", "joined", "95% CI", "pooled", "alone")
     alone = [site["alone_on_all"] for site in sites]
-    rows = everyone.get("measures", {}) | {
-        main: {"joined": everyone["joined"], "pooled": everyone["pooled"], "alone": alone}
-    }
+    value, interval = everyone["joined"], everyone.get("interval")
+    of_main = MeasureOnAllRowsJson(joined=value, interval=interval, pooled=everyone["pooled"], alone=alone)
+    rows = everyone.get("measures", {}) | {main: of_main}
     for name, one in rows.items():
         joined, pooled, least, most = _shown(name, one["joined"], one["pooled"], min(one["alone"]), max(one["alone"]))
-        table.add_row(name, joined, pooled, f"{least} to {most}")
+        table.add_row(name, joined, " to ".join(_shown(name, *one.get("interval") or ())), pooled, f"{least} to {most}")
     yield table
     if main == "C-index":
         yield Text("The C-index compares patients of the same site. It is 0.5 for guessing, and 1 at best.")
@@ -106,7 +110,10 @@ def _on_all_rows(everyone: AllRowsJson, sites: Sequence[JoinedSiteJson], main: s
         yield Text(f"Calibration of {calibration['of']}: {predicted} predicted, {observed} observed{slope}.")
     if models := everyone.get("models"):
         yield Text("Pooled, the linear model has the {measure} {linear:.3f}, and the MLP {mlp:.3f}.".format(**models))
-    if terms := sites[0]["comparison"].get("coefficients"):
+
+
+def _coefficients(terms: Sequence[CoefficientJson]) -> Iterator[RenderableType]:
+    if terms:
         yield Text("\nCoefficients of the joined model:", "bold")
         yield coefficient_table(terms[:_TERMS_MAX])
         if terms[_TERMS_MAX:]:

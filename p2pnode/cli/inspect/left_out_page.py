@@ -3,15 +3,15 @@
 The content is that of `left_out.of_homes`. Its figures are claims, so any of them may be missing or absurd.
 """
 
-import math
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
-from typing import Self
 
 import numpy as np
 
 from p2pnode.aggregation.trimming import trimmed_mean
-from p2pnode.cli.inspect.markup import Html, html_table, joined, section, tag
+from p2pnode.cli.inspect.forest import Axis
+from p2pnode.cli.inspect.markup import Html, gap, html_table, joined, section, tag
+from p2pnode.cli.rendering.left_out import confidence_interval, figure
+from p2pnode.cli.rendering.names import Names
 from p2pnode.outputs.left_out import LeftOutJson, LeftOutSiteJson, OverSitesJson, ValidationJson
 from p2pnode.sitedata.wording import counted, listed
 
@@ -39,22 +39,15 @@ _METHODS = {
     "interval. Any interval is a 95 % confidence interval of that mean.",
 }
 
-_WIDTH, _MARGIN, _HEIGHT = 280, 22, 28
-"""The size of one row of the plot, in pixels."""
-
 _OUTLYING = 8
 """The axis omits a figure whose distance from the centre is more than so many times the usual one."""
 
 
-def sections(content: LeftOutJson | None) -> Html:
-    """Returns the forest plot and the table of what each site adds, or nothing for a run without a set."""
-    return Html() if content is None else joined(_validation(content), _additions(content))
-
-
-def _validation(content: LeftOutJson) -> Html:
+def validation(content: LeftOutJson, names: Names) -> Html:
+    """Returns the section with the forest plot."""
     measure, sites, summary = content["measure"], content["sites"], content["pooled"]
     scored = [site["validation"] for site in sites if site["validation"]]
-    axis = _Axis.of([one for one in scored if one["value"] is not None], summary, content["f"])
+    axis = _axis([one for one in scored if one["value"] is not None], summary, content["f"])
     kinds = {_data(one) for one in scored}
     further = {
         "scored on": len(kinds) > 1,
@@ -66,36 +59,40 @@ def _validation(content: LeftOutJson) -> Html:
         one = site["validation"]
         if one is None:
             why = "no score has come" if site["state"] == "finished" else f"its run {_STATES[site['state']]}"
-            return [site["name"], "–", axis.row(), _gap(why), *["–"] * sum(further.values())]
+            return [names.site(site["name"]), axis.row(), "–", gap(why), *["–"] * sum(further.values())]
         predicted, observed, slope = map(one["metrics"].get, ("predicted", "observed", "calibration slope"))
-        cells = _data(one), f"{_number(predicted)}, {_number(observed)}", _number(slope, ".2f")
+        cells = _data(one), f"{figure(predicted)}, {figure(observed)}", figure(slope, ".2f")
         return [
-            site["name"] + " (not shared)" * (not one["shared"]),
+            names.site(site["name"]) + " (not shared)" * (not one["shared"]),
+            axis.row(one["value"], one["interval"]),
             f"{one['samples']:,}" if one["samples"] else "–",
-            axis.row(one),
-            _gap(f"no {measure}") if one["value"] is None else _estimate(one),
+            gap(f"no {measure}") if one["value"] is None else _estimate(one),
             *(cell for cell, is_shown in zip(cells, further.values(), strict=True) if is_shown),
         ]
 
-    total: str = _gap("too few sites") if summary["value"] is None else _estimate(summary)
-    if content["f"] and summary["interval"]:
-        total = joined(total, " ", tag("small", "a typical site’s interval"))
+    ends = confidence_interval(summary)
+    total: str = (
+        gap("too few sites") if summary["value"] is None else figure(summary["value"]) + (ends and f" ({ends})")
+    )
+    if summary["value"] is not None and not ends:
+        total = joined(total, " ", tag("small", "without an interval"))
     label = joined("pooled ", tag("small", f"{summary['method']} of {summary['sites']}"))
-    last = [label, "", axis.row(summary, is_pooled=True), total, *[""] * sum(further.values())]
+    diamond = axis.row(summary["value"], summary["interval"] if ends else None, "diamond")
+    last = [label, diamond, "", total, *[""] * sum(further.values())]
     title = measure + " (95 % CI)" * any(one["interval"] for one in scored)
-    head = ["site left out", "samples", axis.head(), title, *filter(further.get, further)]
+    head = ["site left out", axis.head(), "samples", title, *filter(further.get, further)]
     on = f" on {next(iter(kinds))}" if len(kinds) == 1 else ""
     return section(
         "left-out",
         "How the model does at a site that did not train it",
-        *(tag("p", text, class_="state late") for text in _gaps(content)),
+        *(tag("p", text, class_="state late") for text in _gaps(content, names)),
         tag(
             "p",
             f"The network trains once more without each site, and that site scores the result{on}. This is "
             "internal-external cross-validation.",
         ),
-        html_table("left-out", head, [*map(row, sites), last], id="forest"),
-        *(tag("p", text, class_="note") for text in _notes(content)),
+        html_table("left-out", head, [*map(row, sites), last], id="forest", class_="forest"),
+        *(tag("p", text, class_="note") for text in _notes(content, names)),
         id="left-out",
     )
 
@@ -105,9 +102,10 @@ def _data(validation: ValidationJson) -> str:
     return words if validation["held_out"] else words.replace("its test data", "its training data")
 
 
-def _gaps(content: LeftOutJson) -> Iterator[str]:
+def _gaps(content: LeftOutJson, names: Names) -> Iterator[str]:
     """Yields what the reader must know before the figures: which runs are missing, and whether a summary is."""
-    runs = [("the main run", content["main"]), *((f"the run without {one['name']}", one) for one in content["sites"])]
+    without = ((f"the run without {names.site(one['name'])}", one) for one in content["sites"])
+    runs = [("the main run", content["main"]), *without]
     if lacking := [f"{name} {_STATES[run['state']]}" for name, run in runs if run["state"] != "finished"]:
         yield f"This set of runs is incomplete: {'; '.join(lacking)}."
     if not content["shared"]:
@@ -119,18 +117,14 @@ def _gaps(content: LeftOutJson) -> Iterator[str]:
         )
 
 
-def _notes(content: LeftOutJson) -> Iterator[str]:
+def _notes(content: LeftOutJson, names: Names) -> Iterator[str]:
     measure, f, sites, summary = content["measure"], content["f"], content["sites"], content["pooled"]
-    scored = {site["name"]: site["validation"] for site in sites if site["validation"]}
+    scored = {names.site(site["name"]): site["validation"] for site in sites if site["validation"]}
     if summary["value"] is not None and f:
-        diamond = (
-            " The diamond’s ends are the same mean of the intervals’ ends. It shows the uncertainty at a typical site, "
-            "and is no confidence interval of the mean."
-        )
         yield (
             f"Each figure is a signed claim, which nobody else can check. The pooled estimate is their mean without "
             f"{_extremes(f)}, and without weights. So it lies between figures of honest sites, whatever "
-            f"{counted(f, 'site')} may claim.{diamond * (summary['interval'] is not None)}"
+            f"{counted(f, 'site')} may claim. It has no confidence interval, because a false claim could narrow that."
         )
     elif summary["value"] is not None:
         yield f"{_METHODS[summary['method']]} The network has f = 0, so one false claim can move it anywhere."
@@ -139,21 +133,21 @@ def _notes(content: LeftOutJson) -> Iterator[str]:
     if any("predicted" in one["metrics"] for one in scored.values()):
         slope = ", and the slope is 1" * any("calibration slope" in one["metrics"] for one in scored.values())
         yield f"In a calibrated model, the mean prediction equals the observed mean{slope}."
-    if names := [name for name, one in scored.items() if one["value"] is not None and not one["interval"]]:
+    if which := [name for name, one in scored.items() if one["value"] is not None and not one["interval"]]:
         yield (
-            f"No interval for {listed(names)}: there is no standard error for a perfect score, for an AUC with fewer "
+            f"No interval for {listed(which)}: there is no standard error for a perfect score, for an AUC with fewer "
             "than five rows of a class, and for the metric of a script or a task."
         )
-    if names := [name for name, one in scored.items() if one["value"] is None]:
-        yield f"No {measure} for {listed(names)}: the rows lack a class or an event, or the claim is no finite number."
-    if names := [site["name"] for site in sites if site["state"] == "finished" and not site["validation"]]:
+    if which := [name for name, one in scored.items() if one["value"] is None]:
+        yield f"No {measure} for {listed(which)}: the rows lack a class or an event, or the claim is no finite number."
+    if which := [names.site(site["name"]) for site in sites if site["state"] == "finished" and not site["validation"]]:
         yield (
-            f"No score has come from {listed(names)}. Such a site does not share its scores, has no evaluation, or "
+            f"No score has come from {listed(which)}. Such a site does not share its scores, has no evaluation, or "
             "missed the run’s last round. Its own report has any figure that it has measured."
         )
-    if names := [name for name, one in scored.items() if not one["shared"]]:
+    if which := [name for name, one in scored.items() if not one["shared"]]:
         yield (
-            f"The peers have not received the figure of {listed(names)}, so their pooled estimate lacks it. Check it "
+            f"The peers have not received the figure of {listed(which)}, so their pooled estimate lacks it. Check it "
             "before you pass this report on."
         )
     if any(one["data"] == "personal" for one in scored.values()):
@@ -162,23 +156,27 @@ def _notes(content: LeftOutJson) -> Iterator[str]:
         yield "All runs begin with the same initial weights. If a site’s data trained these, its figure is flattering."
 
 
-def _additions(content: LeftOutJson) -> Html:
+def additions(content: LeftOutJson, names: Names) -> Html:
+    """Returns the section on what each site adds for the others."""
     sites, f, measure = content["sites"], content["f"], content["compared_by"]
-    names = [site["name"] for site in sites]
+    members = [site["name"] for site in sites]
 
     def cell(site: LeftOutSiteJson, other: str) -> str:
         if (one := site["adds"]["sites"].get(other)) is None:
             return "" if other == site["name"] else "–"
         remarks = ", not shared" * (not one["shared"]) + ", on training data" * (not one["held_out"])
-        both = tag("small", f"{_number(one['without'])} → {_number(one['with'])}{remarks}")
+        both = tag("small", f"{figure(one['without'])} → {figure(one['with'])}{remarks}")
         return joined(_change(one["change"]), " ", both)
 
     def summary(of: OverSitesJson) -> str:
         if of["value"] is None:
-            return _gap(f"has {of['sites']} of {counted(of['needed'], 'site')}")
+            return gap(f"has {of['sites']} of {counted(of['needed'], 'site')}")
         return tag("strong", _change(of["value"]))
 
-    rows = [[site["name"], summary(site["adds"]["summary"]), *(cell(site, one) for one in names)] for site in sites]
+    rows = [
+        [names.site(site["name"]), summary(site["adds"]["summary"]), *(cell(site, one) for one in members)]
+        for site in sites
+    ]
     sign = {True: " A positive change is a gain.", False: " A negative change is a gain.", None: ""}
     how = (
         f"The summary is the mean of the changes without {_extremes(f)}, so it lies between changes at honest sites. "
@@ -194,7 +192,7 @@ def _additions(content: LeftOutJson) -> Html:
             f"Each row shows how the {measure} changes at the other sites, from the run without this site to the main "
             f"run. A site scored both models on the same test data.{sign[content['higher_is_better']]}",
         ),
-        html_table("adds", ["site", "summary", *(f"at {name}" for name in names)], rows),
+        html_table("adds", ["site", "summary", *(f"at {names.site(one)}" for one in members)], rows),
         tag(
             "p",
             f"{how} The changes have no intervals, and small ones may be the randomness of training. A dash means that "
@@ -205,89 +203,23 @@ def _additions(content: LeftOutJson) -> Html:
     )
 
 
-@dataclass(frozen=True)
-class _Axis:
-    """Draws the rows of the forest plot, which share the range from `low` to `high` and a line at `pooled`."""
-
-    low: float
-    high: float
-    step: float
-    pooled: float | None
-
-    @classmethod
-    def of(cls, figures: Sequence[ValidationJson], summary: OverSitesJson, f: int) -> Self:
-        """Returns an axis that holds all figures, but for any that f liars could have put far from the others."""
-        spans = np.array([one["interval"] or (one["value"],) * 2 for one in figures] or [(0.0, 1.0)], float)
-        centre = trimmed_mean(spans, f).mean()
-        distances = np.abs(spans - centre)
-        usual = max(trimmed_mean(distances, f).max(), abs(centre) / 20)
-        ends = [*spans[distances <= _OUTLYING * usual].tolist(), *(summary["interval"] or ())]
-        ends += [] if summary["value"] is None else [summary["value"]]
-        width = max(max(ends) - min(ends), max(map(abs, ends)) / 100, 1e-9)
-        unit = 10.0 ** math.floor(math.log10(width / 5))
-        step = next(unit * factor for factor in (1, 2, 5, 10, 20) if width <= 5 * unit * factor)
-        first = math.floor(min(ends) / step)
-        return cls(first * step, max(math.ceil(max(ends) / step), first + 1) * step, step, summary["value"])
-
-    def head(self) -> Html:
-        ticks = (self.low + i * self.step for i in range(round((self.high - self.low) / self.step) + 1))
-        parts = (
-            joined(
-                tag("text", f"{round(tick / self.step) * self.step:.4g}", x=f"{self._x(tick):.1f}", y="16"),
-                tag("path", d=f"M{self._x(tick):.1f} 21V{_HEIGHT}", class_="tick"),
-            )
-            for tick in ticks
-        )
-        return self._svg(*parts)
-
-    def row(self, figure: ValidationJson | OverSitesJson | None = None, *, is_pooled: bool = False) -> Html:
-        """Returns a site's square and whiskers, or the pooled diamond. An arrow stands for what is beyond the axis."""
-        parts = (
-            [] if self.pooled is None else [tag("path", d=f"M{self._x(self.pooled):.1f} 0V{_HEIGHT}", class_="mean")]
-        )
-        if figure is None or figure["value"] is None:
-            return self._svg(*parts)
-        value, y = figure["value"], _HEIGHT // 2
-        low, high = figure["interval"] or (value, value)
-        left, x, right = self._x(low), self._x(value), self._x(high)
-        if is_pooled:
-            shape = f"M{min(left, x - 4):.1f} {y}L{x:.1f} {y - 8}L{max(right, x + 4):.1f} {y}L{x:.1f} {y + 8}Z"
-            return self._svg(*parts, tag("path", d=shape, class_="diamond"))
-        parts.append(tag("path", d=f"M{left:.1f} {y}H{right:.1f}", class_="whisker"))
-        if self.low <= value <= self.high:
-            parts.append(tag("path", d=f"M{x - 4:.1f} {y - 4}h8v8h-8Z", class_="mark"))
-        for is_beyond, end, tip in ((low < self.low, left, -9), (high > self.high, right, 9)):
-            if is_beyond:
-                parts.append(tag("path", d=f"M{end:.1f} {y - 5}v10l{tip} -5Z", class_="mark"))
-        return self._svg(*parts)
-
-    def _x(self, value: float) -> float:
-        share = (min(max(value, self.low), self.high) - self.low) / (self.high - self.low)
-        return _MARGIN + share * (_WIDTH - 2 * _MARGIN)
-
-    @staticmethod
-    def _svg(*parts: Html) -> Html:
-        """The next column has the same figures as text, so a screen reader skips the picture."""
-        return tag("svg", *parts, width=str(_WIDTH), height=str(_HEIGHT), aria_hidden="true")
+def _axis(figures: Sequence[ValidationJson], summary: OverSitesJson, f: int) -> Axis:
+    """Returns an axis that holds all figures, but for any that f liars could have put far from the others."""
+    spans = np.array([one["interval"] or (one["value"],) * 2 for one in figures] or [(0.0, 1.0)], float)
+    centre = trimmed_mean(spans, f).mean()
+    distances = np.abs(spans - centre)
+    usual = max(trimmed_mean(distances, f).max(), abs(centre) / 20)
+    ends = [*spans[distances <= _OUTLYING * usual].tolist(), *(summary["interval"] or ())]
+    return Axis.linear(ends + ([] if summary["value"] is None else [summary["value"]]), summary["value"])
 
 
 def _extremes(f: int) -> str:
     return "the lowest and the highest" if f == 1 else f"the {f} lowest and the {f} highest"
 
 
-def _estimate(figure: ValidationJson | OverSitesJson) -> str:
-    ends = f" ({' to '.join(map(_number, figure['interval']))})" if figure["interval"] else ""
-    return _number(figure["value"]) + ends
-
-
-def _number(value: float | None, form: str = ".3f") -> str:
-    """Very small and very large numbers get significant digits in place of decimals."""
-    return "–" if value is None else format(value, form if value == 0 or 0.01 <= abs(value) < 1e4 else ".3g")
+def _estimate(one: ValidationJson) -> str:
+    return figure(one["value"]) + (f" ({' to '.join(map(figure, one['interval']))})" if one["interval"] else "")
 
 
 def _change(value: float) -> str:
     return format(value, "+z.4f" if value == 0 or 1e-4 <= abs(value) < 1e4 else "+.2g")
-
-
-def _gap(words: str) -> Html:
-    return tag("span", words, class_="gap")

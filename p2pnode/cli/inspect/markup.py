@@ -20,6 +20,16 @@ def tag(name: str, /, *parts: str, **attributes: str) -> Html:
     return Html(f"<{name}{stated}>{joined(*parts)}</{name}>")
 
 
+def gap(words: str) -> Html:
+    """Returns the words that say why a figure is missing."""
+    return tag("span", words, class_="gap")
+
+
+def sentence(text: str) -> str:
+    """Returns a message of the terminal with a capital letter and a full stop. It must not begin with a name."""
+    return text[:1].upper() + text[1:].removesuffix(".") + "."
+
+
 def section(name: str, heading: str, /, *parts: str, **attributes: str) -> Html:
     title = tag("h2", heading, id=f"{name}-heading")
     return joined(tag("section", title, *parts, aria_labelledby=f"{name}-heading", **attributes), "\n")

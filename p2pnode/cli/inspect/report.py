@@ -6,25 +6,42 @@ It draws with the scripts of the node's status page. The text of a site's report
 import base64
 import re
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
 from hashlib import sha256
 from html import escape
 from pathlib import Path
 from typing import TypeAlias
 
 from p2pnode import compat
-from p2pnode.cli.inspect import left_out, left_out_page, site_page, study
+from p2pnode.cli.inspect import estimates_page, left_out, left_out_page, methods, roc_page, site_page, study
+from p2pnode.cli.inspect.markup import Html, joined, section, tag
 from p2pnode.cli.inspect.runs import chosen_run, refuse_choice
-from p2pnode.cli.inspect.site_report import read_results, site_report
+from p2pnode.cli.inspect.site_report import read_results, site_report, without_folders
+from p2pnode.cli.inspect.testnet_folder import REMEDY, TestnetFolder, names_of_home
+from p2pnode.cli.rendering.left_out import expectation
+from p2pnode.cli.rendering.names import Names
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home, NetworkFolder
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.monitoring.dashboard import ASSETS, plotly_file
+from p2pnode.outputs.comparison import RocJson
+from p2pnode.outputs.estimates import EstimatesJson
 from p2pnode.outputs.history import as_history
 from p2pnode.outputs.left_out import LeftOutJson
-from p2pnode.outputs.report import CellJson, ExperimentReportJson, ReportJson, SiteReportJson, TestnetReportJson
+from p2pnode.outputs.report import (
+    CellJson,
+    ExperimentReportJson,
+    ReportJson,
+    SiteReportJson,
+    StudyJson,
+    TestnetReportJson,
+)
 from p2pnode.outputs.study import StudyTableJson
-from p2pnode.outputs.summary import as_summary
+from p2pnode.outputs.summary import NewtonJson
+from p2pnode.sitedata.fit_record import read_fit
+from p2pnode.sitedata.study_table import ALL_SITES
 from p2pnode.storage.homes.default_run import NoMainRun, default_run
 from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.homes.runs import Runs
@@ -42,6 +59,78 @@ _ACROSS = "attack"
 
 _ALWAYS_SHOWN = ("recipe", "rule", _ACROSS)
 """Settings shown whenever they vary, even if they follow from others."""
+
+
+@dataclass
+class _Study:
+    """Holds the parts of a report that an author takes into a paper. The page opens with those that a run has.
+
+    Args:
+        no_estimates: the reason if a run on tables has none.
+        curves: the ROC curves by the site whose test rows they are of.
+        version: the version of p2pnode that ran the study, if that is known.
+    """
+
+    genesis: Genesis | None = None
+    names: Names = field(default_factory=Names)
+    estimates: EstimatesJson | None = None
+    no_estimates: str | None = None
+    left_out: LeftOutJson | None = None
+    table: StudyTableJson | None = None
+    curves: dict[str, list[RocJson]] = field(default_factory=dict)
+    version: str | None = None
+    newton: NewtonJson | None = None
+
+    def read_estimates(self, read: Callable[[], EstimatesJson], home: Home) -> None:
+        """Keeps the estimates of a run on tables, or else the reason without the folders of `home`."""
+        if self.genesis is not None and self.genesis.training.is_of_tables:
+            try:
+                self.estimates = read()
+            except P2PNodeError as error:
+                about_home = error.code.startswith("estimates.")  # its text begins with the home's path
+                reason = str(error).partition(": ")[2] if about_home else f"the estimates cannot be shown: {error}"
+                self.no_estimates = without_folders(home)(reason)
+
+    def for_scripts(self) -> StudyJson:
+        outcomes = self.names.outcomes
+        return {
+            "sites": self.names.sites,
+            "outcomes": outcomes,
+            "negative": next(iter(outcomes)) if len(outcomes) == 2 else None,
+            "has_estimates": self.estimates is not None,
+        }
+
+    def methods(self) -> list[str]:
+        if self.genesis is None or not self.genesis.training.is_of_tables:
+            return []
+        facts = self.estimates, self.table, self.left_out, self.version, self.newton
+        return methods.paragraphs(self.genesis, self.names, *facts)
+
+    def headlines(self) -> Html:
+        """Returns the lines below the title. They keep the figure for a new site in sight above a long plot."""
+        files = ", ".join(f"{node} has {file}" for node, file in self.names.tables.items())
+        lines = {
+            "estimates": self.estimates and estimates_page.headline(self.estimates),
+            "left-out": self.left_out and expectation(self.left_out),
+        }
+        links = (tag("p", tag("a", text, href=f"#{name}"), class_="headline") for name, text in lines.items() if text)
+        return joined(tag("p", f"The nodes and their tables: {files}.", class_="note") if files else "", *links)
+
+    def sections(self) -> Html:
+        parts, names = [], self.names
+        if self.estimates is not None and self.genesis is not None and (schema := self.genesis.training.data):
+            parts.append(estimates_page.forest(self.estimates, schema, names))
+        if self.left_out is not None:
+            parts.append(left_out_page.validation(self.left_out, names))
+        parts.append(roc_page.curves(self.curves, names, has_set=self.left_out is not None))
+        if self.estimates is not None:
+            parts.append(estimates_page.rows_of_sites(self.estimates, names))
+        if self.no_estimates is not None:
+            parts.append(estimates_page.missing(self.no_estimates))
+        parts.append(site_page.study_table(self.table, names))
+        if paragraphs := self.methods():
+            parts.append(section("methods", "Methods", *(tag("p", text) for text in paragraphs), id="methods"))
+        return joined(*parts)
 
 
 def write(folder: Path, out: Path | None = None, run: int | None = None, step: int | None = None) -> Path:
@@ -64,9 +153,8 @@ def make(
         home = chosen_run(folder, run or _default_run(home), step)
     else:
         refuse_choice(folder, run, step)
-    data = _load(folder, home)
-    table, left = (None, None) if data["kind"] == "experiment" else (data["study_table"], data.get("left_out"))
-    html = _page(data, table, left)
+    data, found = _load(folder, home)
+    html = _page(data, found)
     out = out or home.result.with_name(home.report.name)
     if csv is not None:
         if csv.resolve() == out.resolve():
@@ -75,7 +163,7 @@ def make(
                 remedy="choose another file",
                 code="report.csv-is-report",
             )
-        study.write_csv(table, folder, csv)
+        study.write_csv(found.table, folder, csv)
     try:
         out.write_text(html, encoding="utf-8")
     except OSError as error:
@@ -85,10 +173,14 @@ def make(
     made: ReportJson = {"report": str(out)}
     if csv is not None:
         made["csv"] = str(csv)
-    if table is not None:
-        made["study_table"] = table
-    if left is not None:
-        made["left_out"] = left
+    if found.table is not None:
+        made["study_table"] = found.table
+    if found.left_out is not None:
+        made["left_out"] = found.left_out
+    if found.estimates is not None:
+        made["estimates"] = found.estimates
+    if paragraphs := found.methods():
+        made["methods"] = paragraphs
     return made
 
 
@@ -104,24 +196,14 @@ def _default_run(home: Home) -> int | None:
         ) from error
 
 
-def _load(folder: Path, home: Home) -> _Data:
+def _load(folder: Path, home: Home) -> tuple[_Data, _Study]:
     summary = NetworkFolder(folder).summary
     if summary.exists():
-        return _testnet(folder)
+        return _testnet(TestnetFolder(folder))
     if (folder / FILE).exists():
-        return _experiment(folder)
+        return _experiment(folder), _Study()
     if home.result.exists():
-        genesis = genesis_in(home.genesis)
-        content = site_report(home)
-        data: SiteReportJson = {
-            "kind": "site",
-            "title": content["title"],
-            "joining": content["joining"],
-            "site": content["site"],
-            "study_table": content["study_table"],
-        }
-        _add_left_out(data, [Home(folder)], genesis)
-        return data
+        return _site(folder, home)
     if home.config.exists():
         remedy = f"run the node to its end{Runs(Home(folder)).or_finished()}"
         raise ConfigError(
@@ -134,37 +216,58 @@ def _load(folder: Path, home: Home) -> _Data:
     )
 
 
-def _testnet(folder: Path) -> TestnetReportJson:
-    remedy = "run the testnet again"
-    summary = as_summary(read_results(NetworkFolder(folder).summary, remedy))
-    homes = {node["name"]: Home(folder / node["name"]) for node in summary["honest"]}
+def _site(folder: Path, home: Home) -> tuple[SiteReportJson, _Study]:
+    from p2pnode.export.estimates import read_estimates
+
+    genesis = genesis_in(home.genesis)
+    found = _Study(genesis, names_of_home(folder, genesis))
+    found.read_estimates(lambda: read_estimates(home), home)
+    content = site_report(home, found.estimates)
+    found.table = content["study_table"]
+    found.left_out = None if genesis is None else left_out.of_homes([Home(folder)], genesis)
+    if genesis is not None and genesis.training.newton:
+        with suppress(ConfigError):  # the section of the estimates names a damaged record
+            fit = read_fit(home, genesis).model
+            found.newton = {"converged": fit.converged, "steps": fit.steps}
+    if site := content["site"]:
+        found.version, found.curves = site["version"], {content["title"]: site["roc"] or []}
+    data: SiteReportJson = {
+        "kind": "site",
+        "title": content["title"],
+        "study": found.for_scripts(),
+        "joining": content["joining"],
+        "site": site,
+        "study_table": found.table,
+    }
+    if found.left_out is not None:
+        data["left_out"] = found.left_out
+    return data, found
+
+
+def _testnet(testnet: TestnetFolder) -> tuple[TestnetReportJson, _Study]:
+    summary = testnet.summary
+    found = _Study(testnet.genesis, testnet.names(testnet.genesis), left_out=testnet.left_out())
+    found.read_estimates(testnet.estimates, Home(testnet.path))
+    found.table = study.of_testnet(testnet.path, list(testnet.homes), found.estimates)
+    found.version, found.newton = summary.get("version"), summary.get("newton")
+    found.curves = {node["name"]: node.get("roc") or [] for node in summary["honest"] if node.get("calibration")}
+    if "joining" in summary and (everyone := summary["joining"].get("all")) and len(found.curves) > 1:
+        found.curves[ALL_SITES] = everyone.get("roc", [])
     data: TestnetReportJson = {
         "kind": "testnet",
-        "title": folder.name,
+        "title": testnet.path.name,
+        "study": found.for_scripts(),
         "summary": summary,
         "histories": {
-            name: as_history(compat.upgrade_history(read_results(home.history, remedy)))
-            for name, home in homes.items()
+            name: as_history(compat.upgrade_history(read_results(home.history, REMEDY)))
+            for name, home in testnet.homes.items()
             if home.history.exists()  # a node that was killed has none
         },
-        "study_table": study.of_testnet(folder, list(homes)),
+        "study_table": found.table,
     }
-    _add_left_out(data, [*homes.values()], _last_genesis(folder, [*homes.values()]))
-    return data
-
-
-def _last_genesis(folder: Path, homes: Sequence[Home]) -> Genesis | None:
-    """Returns the genesis with which a testnet's run has ended. It differs from the first one after an early stop."""
-    first = genesis_in(NetworkFolder(folder).genesis)
-    if first is None:
-        return None
-    runs = (run for home in homes if (run := Runs(home).of(first)) is not None and run.finished)
-    return next((run.genesis for run in runs), first)
-
-
-def _add_left_out(data: SiteReportJson | TestnetReportJson, homes: Sequence[Home], genesis: Genesis | None) -> None:
-    if genesis is not None and (content := left_out.of_homes(homes, genesis)) is not None:
-        data["left_out"] = content
+    if found.left_out is not None:
+        data["left_out"] = found.left_out
+    return data, found
 
 
 def _experiment(folder: Path) -> ExperimentReportJson:
@@ -239,7 +342,7 @@ def _pair(spread: Spread | None) -> tuple[float, float | None] | None:
     return None if spread is None else (spread.mean, spread.std)
 
 
-def _page(data: _Data, table: StudyTableJson | None, left: LeftOutJson | None) -> str:
+def _page(data: _Data, found: _Study) -> str:
     """The HTML with all data and scripts, and a policy that allows only these scripts."""
     scripts = filter(None, [plotly_file()])
     texts = [file.read_text(encoding="utf-8") for file in (*scripts, *(ASSETS / name for name in _SCRIPTS))]
@@ -251,8 +354,9 @@ def _page(data: _Data, table: StudyTableJson | None, left: LeftOutJson | None) -
         "SETTING": "",
         "NOSCRIPT": "This report needs JavaScript.",
         "OPENING": page[page.index(_section("scores")) : page.index(_section("course"))],
-        "LEFTOUT": left_out_page.sections(left),
-        "STUDY": site_page.study_table(table),
+        "HEADLINES": found.headlines(),
+        "STUDY": (sections := found.sections()),
+        "ADDS": "" if found.left_out is None else left_out_page.additions(found.left_out, found.names),
         "CLOSING": "",
         "POLICY": f"default-src 'none'; script-src {hashes}; style-src 'unsafe-inline'; img-src data: blob:",
         "STYLE": (ASSETS / "page.css").read_text(encoding="utf-8"),
@@ -266,6 +370,9 @@ def _page(data: _Data, table: StudyTableJson | None, left: LeftOutJson | None) -
             "OPENING": site_page.opening(data["title"], site, data["joining"]),
             "CLOSING": site_page.closing(data["title"], site),
         }
+        words, state = site_page.outcome(site)
+        if sections and state != "good":  # the section with these words comes after those of the study
+            parts["HEADLINES"] += tag("p", tag("a", words, href="#summary-heading"), class_=f"state {state}")
     frame = (ASSETS / "report.html").read_text(encoding="utf-8")
     return re.sub(r"@([A-Z]+)@", lambda found: parts[found[1]], frame)
 

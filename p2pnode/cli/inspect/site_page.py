@@ -4,8 +4,9 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from statistics import median_low
 
-from p2pnode.cli.inspect.markup import Html, html_table, joined, section, tag
+from p2pnode.cli.inspect.markup import Html, gap, html_table, joined, section, tag
 from p2pnode.cli.inspect.study import SOURCES
+from p2pnode.cli.rendering.names import Names
 from p2pnode.export import contribution_words
 from p2pnode.node.runtime.spans import in_words
 from p2pnode.outputs.comparison import CalibrationJson
@@ -16,7 +17,12 @@ from p2pnode.outputs.result import PrivacyJson
 from p2pnode.outputs.scores import ScoreJson
 from p2pnode.outputs.study import GroupJson, QuantityJson, StudyTableJson
 from p2pnode.sitedata.evaluation.measures import number_format
+from p2pnode.sitedata.study_table import Gap, lower_of_two_values
 from p2pnode.sitedata.wording import counted
+
+_DASH = "–"
+
+_OWN_NAMES = Names()
 
 
 def setting(site: SiteJson) -> str:
@@ -35,18 +41,25 @@ def closing(name: str, site: SiteJson) -> Html:
     return joined(_members(name, site), _certificate(site["certificate"]), _leaves(site))
 
 
-def study_table(content: StudyTableJson | None) -> Html:
+def study_table(content: StudyTableJson | None, names: Names = _OWN_NAMES) -> Html:
     """The study's first table, of a site or a testnet. The first note says what has not been shared."""
     if content is None:
         return Html()
     groups, (first, *notes) = content["groups"], content["notes"]
-    head = ["", *(joined(group["site"], " ", tag("small", SOURCES[group["source"]])) for group in groups)]
-    table = [html_table("study", head, _study_rows(groups))] if groups else []
+    head = [joined(names.site_and_node(one["site"]), " ", tag("small", SOURCES[one["source"]])) for one in groups]
+    table = []
+    if groups:
+        labels, *columns = zip(*_study_rows(groups, names), strict=True)
+        shown = [place for place, cells in enumerate(columns) if {*cells} - {"", _DASH} or not place]
+        rows = zip(labels, *(columns[place] for place in shown), strict=True)
+        table = [html_table("study", ["", *(head[place] for place in shown)], rows)]
+        if any(_DASH in cells for cells in columns):
+            notes.append("A dash stands for “not shared” or “unknown”. A column with nothing else is omitted.")
     opening = tag("p", first, class_="state late" if groups else "")
     return section("study", "The study’s first table", opening, *table, *(tag("p", one) for one in notes), id="study")
 
 
-def _study_rows(groups: Sequence[GroupJson]) -> Iterable[list[str]]:
+def _study_rows(groups: Sequence[GroupJson], names: Names) -> Iterable[list[str]]:
     def part(label: str, counts: Iterable[float | str]) -> list[str]:
         cells = (_count(count, group["rows"]) for count, group in zip(counts, groups, strict=True))
         return [tag("span", label, class_="part"), *cells]
@@ -55,28 +68,47 @@ def _study_rows(groups: Sequence[GroupJson]) -> Iterable[list[str]]:
     yield ["rows left out for lack of a target", *(_count(group["left_out"]) for group in groups)]
     *_, target = groups[0]["columns"]
     for name in groups[0]["columns"]:
-        columns, label = [group["columns"][name] for group in groups], name + " (the target)" * (name == target)
+        columns, role = [group["columns"][name] for group in groups], " (the target)" * (name == target)
+        numbers = [column for column in columns if "mean" in column]
         if counts := [column["counts"] for column in columns if "counts" in column]:
-            yield [label, *[""] * len(groups)]
+            yield [name + role, *[""] * len(groups)]
             yield from (part(one, (each[one] for each in counts)) for one in counts[0])
+        elif (low := lower_of_two_values(numbers)) is not None:
+            is_event = name == target and names.target is not None and names.target.events
+            label = names.outcome(name) if is_event else f"{name} = {low + 1}"
+            yield [label + role, *(_higher(one, low, group) for one, group in zip(numbers, groups, strict=True))]
         else:
-            numbers = [column for column in columns if "mean" in column]
-            yield [f"{label}, mean (SD)", *_means_and_deviations(numbers, groups)]
+            yield [f"{name}{role}, mean (SD)", *_means_and_deviations(numbers, groups)]
         if name != target:
             yield part("empty cells", (column["empty"] for column in columns))
+
+
+def _higher(column: QuantityJson, low: int, group: GroupJson) -> str:
+    """Returns the rows that have the higher of a column's two values. If their number is unknown, it is a share."""
+    mean, rows, empty = column["mean"], group["rows"], column["empty"]
+    if isinstance(mean, str):
+        return _missing(mean)
+    if isinstance(rows, str) or isinstance(empty, str):
+        return _percent(mean - low, 1)
+    return _count(round((mean - low) * (rows - empty)), rows)
+
+
+def _missing(why: str) -> str:
+    """The two usual reasons get a dash, so that they do not bury the figures."""
+    return _DASH if why in (Gap.NOT_SHARED, Gap.UNKNOWN) else gap(why)
 
 
 def _count(count: float | str, rows: float | str = 0) -> str:
     """A count with its share of the rows, if they are known. A text in its place says why there is no count."""
     if isinstance(count, str):
-        return tag("span", count, class_="gap")
+        return _missing(count)
     return f"{count:,}" if isinstance(rows, str) or not (rows and count) else f"{count:,} ({_percent(count / rows, 1)})"
 
 
 def _means_and_deviations(columns: Sequence[QuantityJson], groups: Sequence[GroupJson]) -> list[str]:
     """The cells of one row. They have the same decimals, which give the row's median deviation three digits."""
     deviations = [
-        column["sample_sd" if group["source"] == "exact" else "population_sd"]
+        column["sample_sd" if group["source"] in ("exact", "fitted") else "population_sd"]
         for column, group in zip(columns, groups, strict=True)
     ]
     usual = median_low([one for one in deviations if not isinstance(one, str) and one > 0] or [1])
@@ -86,7 +118,7 @@ def _means_and_deviations(columns: Sequence[QuantityJson], groups: Sequence[Grou
 def _mean_and_deviation(mean: float | str, deviation: float | str, usual: float) -> str:
     """A deviation far below the usual one keeps two digits. Extreme numbers get an exponent."""
     if isinstance(mean, str):
-        return tag("span", mean, class_="gap")
+        return _missing(mean)
     if isinstance(deviation, str):
         return f"{mean:.6g} (–)"
     if min(deviation, usual) < 1e-4 or deviation >= 1e9 or abs(mean) >= 1e12:
@@ -113,7 +145,7 @@ def _result(site: SiteJson, joining: JoiningJson | None) -> Html:
         "privacy spent": privacy and _spent(privacy),
     }
     pairs = (tag("div", tag("dt", term), tag("dd", text)) for term, text in facts.items() if text)
-    words, state = _outcome(site)
+    words, state = outcome(site)
     lacking = contribution_words.rarely_counted(site["contributions"]) if site["contributions"] else []
     if site["left_out"] is not None:
         purpose = "It voted and scored, and had no effect on this model. The network’s model is that of the main run"
@@ -134,8 +166,8 @@ def _calibration(calibration: CalibrationJson) -> str:
     return f"{calibration['of']}: {mean['predicted']:{form}} predicted, {mean['observed']:{form}} observed"
 
 
-def _outcome(site: SiteJson) -> tuple[str, str]:
-    """The first words of the report, and the state whose colour they have."""
+def outcome(site: SiteJson) -> tuple[str, str]:
+    """The words that say how the run has ended, and the state whose colour they have."""
     if site["failure"]:
         return f"The run failed: {_sentence(site['failure'])}", "banned"
     certificate, kept, steps = site["certificate"], site["round"], site["steps"]

@@ -20,6 +20,7 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import P2PNodeError
 from p2pnode.monitoring.run_warnings import RunWarning, logged_warnings, with_result
 from p2pnode.node.membership.founding.terms import short_name
+from p2pnode.outputs.estimates import EstimatesJson
 from p2pnode.outputs.export import ContributionsJson
 from p2pnode.outputs.history import HistoryJson, as_history
 from p2pnode.outputs.joining import JoinedSiteJson, JoiningJson
@@ -56,7 +57,7 @@ def read_results(file: Path, remedy: str = "run the node again") -> dict[str, An
     return RESULTS.content(read_json(file, RESULTS_BYTES_MAX, "make it readable", remedy), file)
 
 
-def site_report(home: Home) -> SiteContentJson:
+def site_report(home: Home, estimates: EstimatesJson | None = None) -> SiteContentJson:
     """The data of the report on a finished run. A part is None if the home has no files for it.
 
     Raises:
@@ -65,7 +66,7 @@ def site_report(home: Home) -> SiteContentJson:
     stored = read_results(home.result)
     result = as_result({compat.FIELDS["Result"].get(key, key): value for key, value in stored.items()})
     config = NodeConfig.load(home.config) if home.config.exists() else None
-    plain = _without_folders(home, config)
+    plain = without_folders(home, config)
     result.setdefault("name", home.path.resolve().name if config is None else config.name)
     saved = read_results(home.history) if home.history.exists() else {}
     history = as_history(compat.upgrade_history(saved)) if "steps" in saved else None
@@ -87,12 +88,12 @@ def site_report(home: Home) -> SiteContentJson:
                 {"topic": one.topic, "text": one.text} for one in disclosures(stating_its_set(home, genesis), config)
             ],
         }
-        study_table = study.of_site(home, genesis, result["name"])
+        study_table = study.of_site(home, genesis, result["name"], estimates)
         result["data_notes"] = []  # they are among the warnings
     return {"title": result["name"], "joining": _joining(result, plain), "site": site, "study_table": study_table}
 
 
-def _without_folders(home: Home, config: NodeConfig | None) -> Callable[[str], str]:
+def without_folders(home: Home, config: NodeConfig | None = None) -> Callable[[str], str]:
     """Shortens each path in a text to its last name. The folders that the home names may have spaces."""
     named = () if config is None else (config.table, config.test_table, config.task, config.data_dir)
     files = [home.config, *(home.path / name for name in named if name)]
@@ -143,6 +144,8 @@ def _outcome(result: ResultJson, plain: Callable[[str], str]) -> SiteOutcomeJson
         "failure": None if failure is None else plain(failure),
         "round": best_round(result),
         "calibration": result.get("calibration"),
+        "roc": result.get("roc"),
+        "version": result.get("version"),
         "skipped": result.get("skipped"),
         "seen": result.get("seen"),
         "missed": result.get("missed"),

@@ -3,7 +3,7 @@
 A run on tables without a record has no groups, and one note. Any other run has no table.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict
 from pathlib import Path
 from typing import Literal
@@ -12,6 +12,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home, NetworkFolder
 from p2pnode.errors import ConfigError
 from p2pnode.export.file_formats import suffix_error
+from p2pnode.outputs.estimates import EstimatesJson
 from p2pnode.outputs.study import GroupJson, StudyTableJson
 from p2pnode.sitedata import study_table
 from p2pnode.sitedata.cohort import Cohort, read_record
@@ -56,8 +57,8 @@ _GAPS = {
 }
 
 
-def of_site(home: Home, genesis: Genesis, name: str) -> StudyTableJson | None:
-    """The content for the site of this name.
+def of_site(home: Home, genesis: Genesis, name: str, estimates: EstimatesJson | None = None) -> StudyTableJson | None:
+    """The content for the site of this name. The figures that come with the estimates replace the claims of training.
 
     Raises:
         ConfigError: if its record is damaged.
@@ -66,8 +67,10 @@ def of_site(home: Home, genesis: Genesis, name: str) -> StudyTableJson | None:
         return None
     if (record := read_record(home, genesis)) is None:
         return {"groups": [], "notes": [_NO_RECORD]}
-    groups = study_table.of_site(name, genesis, record)
-    sources = {group.source for group in groups}
+    groups = _as_json(study_table.of_site(name, genesis, record))
+    if estimates is not None and estimates["sites"]:
+        groups[1:] = [_fitted(site) for site in estimates["sites"]]
+    sources = {group["source"] for group in groups}
     notes = [
         f"The column “{name}: {SOURCES['exact']}” is this site’s own, and has not been shared with any member. Small "
         "counts may identify a person, so check it before you pass this report on."
@@ -75,6 +78,11 @@ def of_site(home: Home, genesis: Genesis, name: str) -> StudyTableJson | None:
         * (genesis.training.privacy is not None),
         _EXACT,
     ]
+    if "fitted" in sources:
+        notes.append(
+            "The other columns describe the rows in the study’s estimates, and every member has them. Each site has "
+            "stated its own figures: nobody can check them, and a false one also changes those of all sites."
+        )
     if "pooled" in sources:
         notes += [
             "The other columns have only what the members sent each other for training. They cover the training rows, "
@@ -87,7 +95,17 @@ def of_site(home: Home, genesis: Genesis, name: str) -> StudyTableJson | None:
     return _content(genesis, groups, notes)
 
 
-def of_testnet(folder: Path, honest: Sequence[str]) -> StudyTableJson | None:
+def _fitted(site: GroupJson) -> GroupJson:
+    return {
+        "site": site["site"],
+        "source": "fitted",
+        "rows": site["rows"],
+        "left_out": Gap.NOT_SHARED,
+        "columns": site["columns"],
+    }
+
+
+def of_testnet(folder: Path, honest: Sequence[str], estimates: EstimatesJson | None = None) -> StudyTableJson | None:
     """The content for the testnet in this folder, from the homes of its honest nodes.
 
     Raises:
@@ -104,7 +122,15 @@ def of_testnet(folder: Path, honest: Sequence[str]) -> StudyTableJson | None:
         "not shared them with each other. Attackers are left out. Small counts may identify a person, so check them "
         "before you pass this report on."
     )
-    return _content(genesis, study_table.of_testnet(genesis.training.data, cohorts), [origin, _EXACT])
+    groups, notes = _as_json(study_table.of_testnet(genesis.training.data, cohorts)), [origin, _EXACT]
+    if (
+        estimates is not None
+        and estimates["sites"]
+        and (fitted := estimates["sites"][-1])["rows"] != groups[-1]["rows"]
+    ):
+        groups.append(_fitted(fitted))
+        notes.append("The last column describes the rows in the study’s estimates, as all nodes have stated them.")
+    return _content(genesis, groups, notes)
 
 
 def _cohort(home: Home, genesis: Genesis) -> Cohort | None:
@@ -114,18 +140,21 @@ def _cohort(home: Home, genesis: Genesis) -> Cohort | None:
     return None if record is None else record.own
 
 
-def _content(genesis: Genesis, groups: Sequence[Group], notes: list[str]) -> StudyTableJson:
+def _as_json(groups: Sequence[Group]) -> list[GroupJson]:
+    return [finite(asdict(group)) for group in groups]
+
+
+def _content(genesis: Genesis, groups: list[GroupJson], notes: list[str]) -> StudyTableJson:
     schema = genesis.training.data
-    described: list[GroupJson] = [finite(asdict(group)) for group in groups]
     if schema is not None and schema.target is not None and schema.target.events:
         name, events = schema.target.name, listed(schema.target.events)
-        notes.append(f"The mean of {name!r} is the share of rows with the event {events}. Censored rows count as 0.")
+        notes.append(f"{name!r} is 1 in the rows with the event {events}, and 0 in the censored ones.")
     if schema is not None and schema.group is not None:
         notes.append(f"The table counts rows. Several rows may have the same {schema.group!r}.")
-    used = {figure for _, _, _, *figures in _lines(described) for figure in figures if isinstance(figure, Gap)}
-    if used:
+    used = {figure for _, _, _, *figures in _lines(groups) for figure in figures if isinstance(figure, str)}
+    if used & _GAPS.keys():
         notes.append(" ".join(f"“{gap}”: {meaning}." for gap, meaning in _GAPS.items() if gap in used))
-    return {"groups": described, "notes": notes}
+    return {"groups": groups, "notes": notes}
 
 
 def _lines(groups: Sequence[GroupJson]) -> Iterator[list[float | str]]:
@@ -145,11 +174,8 @@ def write_csv(content: StudyTableJson | None, folder: Path, file: Path) -> None:
     """Write the table of the report on this folder, with unrounded figures.
 
     Raises:
-        ConfigError: if there is no table, the file has other content or another format's name, or it cannot be
-            written.
+        ConfigError: if there is no table, and as `save_csv`.
     """
-    from p2pnode.sitedata.tables.predictions import write_rows  # it loads Arrow
-
     if content is None:
         raise ConfigError(
             f"--csv: {folder} is no site or testnet that trained on tables",
@@ -162,26 +188,37 @@ def write_csv(content: StudyTableJson | None, folder: Path, file: Path) -> None:
             remedy="leave out --csv; the next run will have the table",
             code="report.no-cohort",
         )
+    head = [*_CSV_HEAD, *(f"{group['site']}: {SOURCES[group['source']]}" for group in groups)]
+    save_csv(head, _lines(groups), file)
+
+
+def save_csv(head: Sequence[str], lines: Iterable[Sequence[object]], file: Path) -> None:
+    """Writes the file of `--csv`, in which no text is a formula. It replaces only a table of the same kind.
+
+    Raises:
+        ConfigError: if the file has other content or another format's name, or it cannot be written.
+    """
+    from p2pnode.sitedata.tables.predictions import write_rows  # it loads Arrow
+
     if problem := suffix_error(file, "CSV", ".csv", ".txt"):
         raise problem.reworded(f"--csv {problem.text}", f"{problem.remedy}; a spreadsheet opens that")
-    head = [*_CSV_HEAD, *(f"{group['site']}: {SOURCES[group['source']]}" for group in groups)]
     try:
-        if _has_other_content(file):
+        if _has_other_content(file, head):
             raise ConfigError(
                 f"--csv {file}: this would overwrite another kind of file", remedy="name a new file", code="file.exists"
             )
         with file.open("w", encoding="utf-8-sig", newline="") as opened:  # Excel needs the mark
-            write_rows([head, *_lines(groups)], opened)
+            write_rows([head, *lines], opened)
     except OSError as error:
         raise ConfigError(
             f"--csv {file}: {error.strerror}", remedy="choose another file", code="file.not-writable"
         ) from error
 
 
-def _has_other_content(file: Path) -> bool:
+def _has_other_content(file: Path, head: Sequence[str]) -> bool:
     """The option is easily mistaken for an input, and must not destroy a site's table."""
     if not file.is_file() or not file.stat().st_size:
         return False
-    start = ",".join(_CSV_HEAD).encode("utf-8-sig")
+    start = ",".join(head[: len(_CSV_HEAD)]).encode("utf-8-sig")
     with file.open("rb") as opened:
         return opened.read(len(start)) != start

@@ -9,7 +9,16 @@ from rich.text import Text
 from p2pnode.cli import scores, unequal_sites
 from p2pnode.cli.console import fits
 from p2pnode.cli.rendering.cells import backdoor_success, exit_code, few, mib, number, privacy_spent, used_by_peers
-from p2pnode.outputs.summary import AlarmsJson, AttackerJson, HonestNodeJson, LeaveOneOutJson, SplitJson, SummaryJson
+from p2pnode.outputs.summary import (
+    AlarmsJson,
+    AttackerJson,
+    HonestNodeJson,
+    LeaveOneOutJson,
+    NewtonJson,
+    SplitJson,
+    SummaryJson,
+)
+from p2pnode.sitedata.wording import counted
 
 
 def summary(result: SummaryJson, width: int) -> Table:
@@ -106,6 +115,7 @@ def closing(result: SummaryJson, path: Path) -> Text:
         *(f"{label:<13} {text}" for label, text in scores.lines(result.get("scores")).items()),
         *unequal_sites.calibration_lines(result["honest"], compared),
         f"disagreement  {number(result['disagreement'], '.4f')}",
+        *([f"model         {convergence(result['newton'])}"] if "newton" in result else []),
         *_certified(result["honest"]),
         *_set_lines(result.get("leave_one_out")),
         *[f"privacy       {privacy_spent(node['privacy'])}" for node in result["honest"][:1] if node["privacy"]],
@@ -118,6 +128,11 @@ def closing(result: SummaryJson, path: Path) -> Text:
         f"summary       {path}",
     ]
     return Text("\n".join(lines))
+
+
+def convergence(fit: NewtonJson) -> str:
+    state = "converged" if fit["converged"] else "had not converged"
+    return f"{state} after {counted(fit['steps'], 'step')} of Newton's method"
 
 
 def _certified(nodes: Sequence[HonestNodeJson]) -> list[str]:

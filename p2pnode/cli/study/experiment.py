@@ -107,6 +107,7 @@ def make_report(
 ) -> None:
     """Make a single HTML file with the results and plots of a testnet, an experiment or a site.
 
+    After a run on tables, it has the study's estimates, its first table, ROC curves and the methods.
     After `--leave-one-out`, it shows how the model does at each site that did not train it, and what each site adds.
 
     Example:

@@ -18,7 +18,10 @@ from p2pnode.cli.draft.data_options import Compare, Data
 from p2pnode.cli.draft.drafting import data_folder, draft_network
 from p2pnode.cli.flags import flatten_options
 from p2pnode.cli.inspect import site_data
+from p2pnode.cli.inspect.estimates import print_notes
 from p2pnode.cli.options import AsJson, TensorboardDir, names, one_of
+from p2pnode.cli.rendering.estimates import estimate_tables
+from p2pnode.cli.rendering.left_out import new_site_table
 from p2pnode.cli.repeats import CommaList
 from p2pnode.cli.script_words import TakesScript, script_of
 from p2pnode.cli.study.testnet_notes import Notes
@@ -186,6 +189,8 @@ def run_testnet(
     if script := script_of(context):
         unused = {"table": data.table, "poisoned_share": committee.poisoned_share, "evaluations": evaluations}
         scripts.refuse_with_script(unused | {"compare": compare})
+    if perturbing.perturb is not None and data.table:
+        chosen = _with_gradient_descent(chosen, perturbing.perturb)
     notes = Notes()
     plan = replace(
         _plan(out, committee, chosen, data, stall, tensorboard, script, machines, notes.tell),
@@ -206,9 +211,7 @@ def run_testnet(
         answer.print(rendering.summary(summary, answer.width))
         if perturbations is not None:
             answer.print(rendering.perturbations(summary))
-        if "joining" in summary:
-            answer.print(site_data.joining(summary["joining"], answer.width))
-        answer.print(rendering.closing(summary, NetworkFolder(plan.out).summary), soft_wrap=True)
+        _print_results(summary, plan.out)
     notes.print_after(summary)
     if script and not as_json:
         print_status("[bold]output[/]", f"of each script in {out}/NODE/output.txt; network.report(…) fills the table")
@@ -217,6 +220,27 @@ def run_testnet(
         print_status("[bold red]broken[/]", failure)
     if summary.get("failures"):
         raise typer.Exit(EXIT_FAILED)
+
+
+def _print_results(summary: SummaryJson, folder: Path) -> None:
+    """Prints the comparison with training alone, the figures for a new site, the estimates and the closing lines."""
+    from p2pnode.cli.inspect.testnet_folder import TestnetFolder
+
+    testnet, estimates = TestnetFolder(folder), None
+    names = testnet.names(testnet.genesis)
+    if names.target is not None:
+        with suppress(P2PNodeError):  # `estimates` and the report give the reason
+            estimates = testnet.estimates()
+    if "joining" in summary:
+        # Beside the estimates, a reader would take the model's coefficients for them.
+        answer.print(site_data.joining(summary["joining"], answer.width, names, coefficients=estimates is None))
+    if (left_out := testnet.left_out()) is not None:
+        answer.print(new_site_table(left_out, names))
+    if estimates is not None:
+        answer.print(estimate_tables(estimates, names, answer.width), "")
+    answer.print(rendering.closing(summary, NetworkFolder(folder).summary), soft_wrap=True)
+    if estimates is not None:
+        print_notes(estimates)
 
 
 def _plan(
@@ -361,6 +385,17 @@ def _check_containers(plan: "TestnetConfig", task: str) -> None:
             raise ConfigError(
                 f"--{option}: {reason}", remedy="choose another engine", code="testnet.unsupported-in-containers"
             )
+
+
+def _with_gradient_descent(chosen: Choices, perturb: str) -> Choices:
+    """Faults need a run that trains to its last step."""
+    if chosen.newton:
+        raise ConfigError(
+            f"--perturb {perturb}: --newton may end the training before the faults begin",
+            remedy="leave --newton out",
+            code="perturbation.with-newton",
+        )
+    return chosen | {"newton": False}
 
 
 def _perturbations(plan: "TestnetConfig", perturbing: Perturbing, engine: str) -> "Perturbations | None":

@@ -1,17 +1,20 @@
 // Draws a report's answer to "was it worth joining?".
 "use strict";
 
-function drawJoining(into, worth) {
+function drawJoining(into, worth, study) {
   if (!worth) return;
   const { element, percent, number } = Draw;
   const accuracy = worth.measure === "accuracy";
   const higherIsBetter = accuracy || worth.measure === "C-index";
   const shown = (value) => (accuracy ? percent(value, 1) : number(value, 4));
   const signed = (value) => (value < 0 ? "−" : "+") + (accuracy ? Math.abs(100 * value).toFixed(1) : number(Math.abs(value), 3));
-  const nameOf = (site) => (site.table ? `${site.table} (${site.name})` : site.name);
+  const nameOf = (site) => (Object.hasOwn(study.sites, site.name) ? study.sites[site.name] : site.name);
+  const outcome = (name, otherwise) => (Object.hasOwn(study.outcomes, name) ? study.outcomes[name] : otherwise);
   const fixed = (value) => value?.toFixed(3) ?? "–";
   const signedFixed = (value) => (value < 0 ? "−" : "+") + fixed(Math.abs(value));
-  const rowsOf = ({ overall, classes }) => [["all", overall], ...Object.entries(classes).map(([name, one]) => [`class ${name}`, one])];
+  // The accuracy on the rows of one class is its sensitivity. For the first of two classes, it is the specificity.
+  const recall = (name) => `${name === study.negative ? "specificity" : "sensitivity"}: ${outcome(name, `class ${name}`)}`;
+  const rowsOf = ({ overall, classes }) => [[worth.measure, overall], ...Object.entries(classes).map(([name, one]) => [recall(name), one])];
   const reach = Math.max(1e-12, ...worth.sites.flatMap((site) => rowsOf(site.comparison).flatMap(([, one]) => [one.joined - one.alone, ...one.interval ?? []].map(Math.abs))));
 
   function table(label, head, rows) {
@@ -94,9 +97,9 @@ function drawJoining(into, worth) {
     if (!prepared.length) return [];
     const texts = (codes) => codes.map((code) => code || "an empty cell").join(", ") || "–";
     return [
-      element("p", "To predict, clip each number to these bounds, and fill in each missing one. A missing value also adds its column’s term “missing”, if there is one.", "note"),
-      table("Clipping and filling", ["column", "clip below", "clip above", "fill with", "means missing", "means 0"],
-        prepared.map((one) => [one.column, ...[one.clip?.[0], one.clip?.[1], one.fill].map((value) => number(value, digits)), texts(one.missing), texts(one.zero)])),
+      element("p", "To predict, fill in each missing number, and clip any that lies too far from that fill value. These wide limits only guard against wrong cells. A missing value also adds its column’s term “missing”, if there is one.", "note"),
+      table("Clipping and filling", ["column", "fill with", "clip at this distance from it", "means missing", "means 0"],
+        prepared.map((one) => [one.column, ...[one.fill, one.clip && (one.clip[1] - one.clip[0]) / 2].map((value) => number(value, digits)), texts(one.missing), texts(one.zero)])),
     ];
   }
 
@@ -110,13 +113,22 @@ function drawJoining(into, worth) {
       "C-index": ["hazard", "Each adds to the logarithm of the hazard. The intercept only sets the reference: a patient with the fill value of each number, and the first category of each other column."],
       deviance: ["rate", "Each adds to the logarithm of the rate."],
     }[worth.measure] ?? [null, "Each adds to the prediction."];
-    return [
-      element("h3", "Coefficients of the joined model"),
-      element("p", `They are in the columns’ own units. ${unit} They have no standard errors, and show no causes.`, "note"),
-      table("Coefficients", ["term", accuracy ? "class" : "target", "coefficient", ...(ratio ? [`${ratio} ratio`] : [])],
-        terms.map((one) => [one.term, one.of, number(one.value, digits), ...(ratio ? [number(one[`${ratio}_ratio`], 4)] : [])])),
+    // Beside the study's estimates, the model's own ratios would be taken for them.
+    const ratios = ratio && !study.has_estimates;
+    const caveat = study.has_estimates ? "They are not the study’s estimates, and are only for computing predictions: the model is another fit, of the training rows alone." : "They have no standard errors, and show no causes.";
+    const filled = new Set(terms.filter((one) => one.clip).map((one) => one.column));
+    const label = (one) => (filled.has(one.column) && !one.clip ? `${one.column} missing` : one.term);
+    const gaps = terms.some((one) => one.undetermined);
+    const formula = element("details");
+    formula.open = !study.has_estimates;
+    formula.append(
+      element("summary", "Coefficients of the prediction model"),
+      element("p", `They are in the columns’ own units. ${unit} ${caveat}`, "note"),
+      table("Coefficients", ["term", "outcome", "coefficient", ...(ratios ? [`${ratio} ratio`] : []), ...(gaps ? ["remark"] : [])],
+        terms.map((one) => [label(one), outcome(one.of, one.of), number(one.value, digits), ...(ratios ? [number(one[`${ratio}_ratio`], 4)] : []), ...(gaps ? [one.undetermined ? "no estimate" : ""] : [])])),
       ...preparation(terms, digits),
-    ];
+    );
+    return [formula];
   }
 
   function measures(site) {
@@ -135,7 +147,7 @@ function drawJoining(into, worth) {
       element("p", comparison.summary, "state"),
       element("p", `It has ${samples.has} samples, trains on ${samples.trains_on} and tests on ${samples.tests_on}.${pooled}`, "note"),
       ...measures(site),
-      table(nameOf(site), [`${worth.measure} on`, "test samples", "alone", "joined", "change", "95 % interval", higherIsBetter ? "← worse, better →" : "← better, worse →"],
+      table(nameOf(site), ["measure", "test samples", "alone", "joined", "change", "95 % interval", higherIsBetter ? "← worse, better →" : "← better, worse →"],
         rowsOf(comparison).map(([name, one]) => [
           name, String(one.samples), shown(one.alone), shown(one.joined), signed(one.joined - one.alone), one.interval?.map(signed).join(" to ") ?? "–", bar(one),
         ])),
@@ -153,12 +165,13 @@ function drawJoining(into, worth) {
   }[worth.measure] ?? "";
   into.append(element("p", `The network’s model, beside a model that the site trained alone for as many steps. An interval that contains 0 shows no difference.${basis}`));
   if (worth.all) {
+    const withInterval = ({ joined, interval }, form) => form(joined) + (interval ? ` (${interval.map(form).join(" to ")})` : "");
     const heading = `On the ${worth.all.samples} test rows of all sites`;
     into.append(
       element("h3", heading),
-      table(heading, ["measure", "joined", "pooled in one place", ...worth.sites.map((site) => `${site.name} alone`)], [
-        ...Object.entries(worth.all.measures ?? {}).map(([name, one]) => [name, ...[one.joined, one.pooled, ...one.alone].map(fixed)]),
-        [worth.measure, ...[worth.all.joined, worth.all.pooled, ...worth.sites.map((site) => site.alone_on_all)].map(shown)],
+      table(heading, ["measure", "joined (95 % CI)", "pooled in one place", ...worth.sites.map((site) => `${nameOf(site)} alone`)], [
+        ...Object.entries(worth.all.measures ?? {}).map(([name, one]) => [name, withInterval(one, fixed), ...[one.pooled, ...one.alone].map(fixed)]),
+        [worth.measure, withInterval(worth.all, shown), ...[worth.all.pooled, ...worth.sites.map((site) => site.alone_on_all)].map(shown)],
       ]),
       ...guessing(worth.all), ...models(worth.all, "Pooled"), ...advice(worth.all.advice), ...calibration(worth.all, true),
     );

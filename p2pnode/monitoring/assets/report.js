@@ -25,8 +25,15 @@
       ["steps per second", number(summary.steps_per_second)], ["seconds", number(summary.seconds)], ["seed", String(summary.seed)],
     ]);
     const mib = (bytes) => number(bytes === null ? null : bytes / 2 ** 20, 3);
-    Draw.table(at("rows"), ["node", "accuracy", "loss", "steps", "MiB out", "MiB in", "MiB peak", "exit code", "Goodhart’s law"], summary.honest.map((node) => [
-      node.name, percent(node.accuracy, 1), number(node.loss), String(node.steps), mib(node.bytes_sent), mib(node.bytes_received), number(node.peak_rss_mib), String(node.exit ?? "–"), data.histories[node.name]?.goodhart?.verdict ?? "–",
+    const named = (node) => (Object.hasOwn(data.study.sites, node.name) ? data.study.sites[node.name] : node.name);
+    // Most runs have too few evaluations for a verdict on Goodhart's law.
+    const helps = (node) => ({ healthy: "yes", weak: "less and less", strong: "no, it hurts" })[data.histories[node.name]?.goodhart?.verdict];
+    const judged = summary.honest.some(helps);
+    Draw.table(at("rows"), ["node", "accuracy", "loss", "steps", ...judged ? ["does a lower training loss still help?"] : []], summary.honest.map((node) => [
+      named(node), percent(node.accuracy, 1), number(node.loss), String(node.steps), ...judged ? [helps(node) ?? "–"] : [],
+    ]));
+    Draw.table(at("processes"), ["node", "MiB out", "MiB in", "MiB peak", "exit code"], summary.honest.map((node) => [
+      node.name, mib(node.bytes_sent), mib(node.bytes_received), number(node.peak_rss_mib), String(node.exit ?? "–"),
     ]));
     Draw.curves(at("loss"), Draw.evaluations([...histories], "loss"), "loss", { rangemode: "tozero" });
     Draw.curves(at("accuracy"), Draw.evaluations([...histories], "accuracy"), "accuracy", { range: [0, 1.02] });
@@ -87,7 +94,7 @@
   }
 
   for (const part of document.querySelectorAll("[data-for]")) part.hidden = !part.dataset.for.split(" ").includes(data.kind);
-  drawJoining(at("joining"), data.joining ?? data.summary?.joining);
+  drawJoining(at("joining"), data.joining ?? data.summary?.joining, data.study);
   at("observer").addEventListener("change", observed);
   at("exchange").addEventListener("change", observed);
   matchMedia("(prefers-color-scheme: dark)").addEventListener("change", draw);

@@ -41,7 +41,7 @@ def on_all_rows(
             module = weights.load_weights(task.model(0), weights.read(file)[0], file)
             alone.append(_together([each.score(module) for each in tasks]))
     joined = _together([task.score(model) for task, model in zip(tasks, models, strict=True)])
-    calibration = joined.calibration(first.classes)
+    calibration = joined.calibration(first.outcomes)
     pooled = _together(pooled_at) if pooled_at else None
     kinds = first.models(pooled, _together(other_at)) if pooled and other_at else None
     at_sites: Sequence[Scores | None] = pooled_at or [None for _ in tasks]

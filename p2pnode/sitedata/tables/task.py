@@ -34,7 +34,7 @@ from p2pnode.sitedata.tables.regression.site_study import SiteStudy
 from p2pnode.sitedata.tables.regression.small_cells import row_shares
 from p2pnode.sitedata.tables.rows import SiteTable, features, inputs_of, labels, load_table, quantities, target_of
 from p2pnode.sitedata.trained_rows import Split, read_privacy
-from p2pnode.sitedata.wording import listed
+from p2pnode.sitedata.wording import listed, outcome_names
 from p2pnode.training.datasets.samples import Samples
 from p2pnode.training.parameters import weights
 from p2pnode.training.tasks.task import Task
@@ -134,6 +134,11 @@ class TableTask(SiteTask):
         scaler = self.site.scaler
         assert scaler is not None
         return scaler
+
+    @property
+    def outcomes(self) -> tuple[str, ...]:
+        """The names of the classes in a sentence."""
+        return tuple(outcome_names(target_of(self.schema)).values())
 
     @property
     def continues(self) -> bool:
@@ -240,7 +245,7 @@ class TableTask(SiteTask):
             weights.write(self.site.home.alone, module, {"task": self.name, **data_metadata(self.schema, self.scaler)})
             alone = self.score(module)
         comparison = compare_scores(alone, scores, self.classes)
-        calibration = scores.calibration(self.classes)
+        calibration = scores.calibration(self.outcomes)
         # The other kind must beat both: a site's own model may be better only because it is the site's own.
         models = None if other is None else self.models(min(alone, scores, key=lambda one: one.error.value), other)
         return replace(
@@ -268,7 +273,7 @@ class TableTask(SiteTask):
         outputs = self._predictions(joined)
         if not np.isfinite(outputs).all():
             return None, []
-        calibration = scores_of(self.schema, outputs, self.outcome, self.patients).calibration(self.classes)
+        calibration = scores_of(self.schema, outputs, self.outcome, self.patients).calibration(self.outcomes)
         return calibration, self.doubts(calibration)
 
     def doubts(self, calibration: measures.Calibration | None) -> list[str]:

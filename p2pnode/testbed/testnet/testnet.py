@@ -39,6 +39,7 @@ from p2pnode.outputs.history import as_history
 from p2pnode.outputs.result import ResultJson, as_result
 from p2pnode.outputs.status import as_status
 from p2pnode.outputs.summary import AttackerJson, EvidenceFileJson, HonestNodeJson, SummaryJson
+from p2pnode.sitedata.fit_record import read_fit
 from p2pnode.storage.start_file import StartFile
 from p2pnode.system.json_text import dump_json
 from p2pnode.testbed.attacks.registry import FALSE_ALARMS, PoisonTarget, backdoor_among, parse, poison_attack
@@ -480,6 +481,7 @@ class Testnet:
         warned = (finding for result in results for finding in result.get("findings", ()))
         left = next((one["message"] for one in warned if one["code"] == "run.left-the-gpu"), None)
         summary: SummaryJson = {
+            "version": results[0]["version"],
             "nodes": self.plan.nodes,
             "byzantine": self.plan.byzantine,
             "f": self.genesis.f,
@@ -519,6 +521,9 @@ class Testnet:
         }
         if not recipe.shares_noise:
             del summary["shared_noise"]
+        if self.genesis.training.newton:
+            fit = read_fit(finished[0].home, self.genesis).model
+            summary["newton"] = {"converged": fit.converged, "steps": fit.steps}
         if self._set is not None:
             of_runs = self._set.results()
             summary["leave_one_out"] = self._set.sum_up(of_runs)

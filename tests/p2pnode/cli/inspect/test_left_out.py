@@ -7,12 +7,16 @@ import shutil
 from dataclasses import asdict
 from html import unescape
 from itertools import islice
+from pathlib import Path
 
 import pytest
 from typer.testing import CliRunner
 
-from p2pnode import cli
+from p2pnode import __version__, cli
+from p2pnode.cli.console import answer
 from p2pnode.cli.inspect import left_out, left_out_page, report
+from p2pnode.cli.rendering.left_out import new_site_table
+from p2pnode.cli.rendering.names import Names
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.outputs.report import ReportJson
@@ -39,7 +43,7 @@ def finished(tmp_path_factory):
         table = survival(0, 300).sample(rows, random_state=seed)
         table[["age", "arm", "died"]].to_csv(folder / f"{name}.csv", index=False)
     options = [*places("abcd"), *(f"--table={folder / name}.csv" for name in ROWS), "--target=died", "--f=1"]
-    options += ["--steps=1", "--patience=60", "--leave-one-out"]
+    options += ["--steps=8", "--patience=60", "--leave-one-out"]
     assert CliRunner().invoke(cli.app, ["init", str(folder / "net"), *options]).exit_code == 0
     homes = homes_in(folder / "net", "abcd")
     for home in homes:
@@ -106,9 +110,46 @@ def test_liar_chooses_no_measure_summary_axis_or_markup(home, value):
     assert min(values) <= found["pooled"]["value"] <= max(values)
     adds = found["sites"][0]["adds"]["summary"]["value"]
     assert adds is None if value in (None, -1e300) else min(changes) <= adds <= max(changes)
-    html = left_out_page.sections(found)
+    html = left_out_page.validation(found, Names()) + left_out_page.additions(found, Names())
     assert "<img" not in html
     assert all(-1 <= float(tick) <= 2 for tick in re.findall("<text[^>]*>([^<]*)", html))
+
+
+def test_report_and_terminal_give_the_figure_for_a_new_site_first_and_no_false_interval(home):
+    found = report.make(home.path)["left_out"]
+    text, value = words(home.report), f"{found['pooled']['value']:.3f}"
+    with answer.capture() as shown:
+        answer.print(new_site_table(found, Names(tables={"a": "east.csv"})))
+    expected = f"expect the AUC to be about {value}. It ranges from"
+    assert (
+        text.index(expected) < text.index("site left out") < text.index("ROC curve of died = 1") < text.index("Result")
+    )
+    assert f"trimmed mean of 4 {value} without an interval" in text
+    assert all(part in " ".join(shown.get().split()) for part in (expected, "east (a) 120"))
+
+
+def test_every_site_has_the_signed_estimates_and_a_complete_first_table(finished, call):
+    homes = finished[0]
+    printed = [json.loads(call("estimates", home.path, "--json")[1]) for home in homes[:2]]
+    made = report.make(homes[0].path)
+    assert printed[0]["terms"] == printed[1]["terms"] == made["estimates"]["terms"]
+    _, *sites, total = made["study_table"]["groups"]
+    assert [group["rows"] for group in (*sites, total)] == [*ROWS.values(), 720]
+    assert all(isinstance(group["columns"]["age"]["sample_sd"], float) for group in sites)
+    text = words(Path(made["report"]))
+    assert text.index("odds ratios of died = 1") < text.index("site left out") < text.index(f"p2pnode {__version__}")
+    code, _, err = call("estimates", homes[0].path, "--run", 2)
+    assert (code, "because it leaves a out" in err) == (2, True)
+
+
+def test_report_shows_no_estimates_that_the_members_have_not_signed(home):
+    file = Runs(home).numbered(1).files.fit
+    record = json.loads(file.read_text())
+    record["study"]["fits"][0]["estimates"][0] += 1
+    file.write_text(json.dumps(record))
+    made = report.make(home.path)
+    assert "estimates" not in made
+    assert "cannot be shown: fit.json: it lacks the estimates" in words(Path(made["report"]))
 
 
 def test_site_whose_test_rows_have_changed_is_not_compared(home):
@@ -149,7 +190,8 @@ def test_report_on_a_run_without_a_site_says_so_and_blames_nobody(home, run, nam
     text = words(report.write(home.path, run=run))
     assert f"This is the run without {name}, and not the main run" in text
     assert f"This run leaves {name} out" in text
-    assert not re.search(r"\b(late|slow|counted in none|never used|no score|not shared)\b", text.split("Warnings")[0])
+    result = text[text.index("Result The run") :].split("Warnings")[0]
+    assert not re.search(r"\b(late|slow|counted in none|never used|no score|not shared)\b", result)
     assert re.search(rf"{name} (\(this site\) )?\(left out\) [0-9a-f]{{16}}", text)
 
 
@@ -176,6 +218,6 @@ def test_any_figures_have_an_axis_with_a_few_ticks_and_a_finite_picture():
         for figures, tolerated in ((honest + false, f), (honest + false, 0), (false, f)):
             shown = [{"value": one.usable, "interval": one.interval(measure)} for one in figures]
             summary = asdict(pooled(figures, measure, tolerated))
-            axis = left_out_page._Axis.of([one for one in shown if one["value"] is not None], summary, tolerated)
-            picture = axis.head() + "".join(map(axis.row, shown)) + axis.row(summary, is_pooled=True)
+            axis = left_out_page._axis([one for one in shown if one["value"] is not None], summary, tolerated)
+            picture = axis.head() + "".join(axis.row(one["value"], one["interval"]) for one in (*shown, summary))
             assert (2 <= picture.count("<text") <= 8, re.search("nan|inf", picture)) == (True, None)

@@ -162,8 +162,9 @@ def test_report_renders_without_network_requests(tmp_path):
                 assert {one for one in page.requests if not one.startswith(("data:", "blob:"))} == {file.as_uri()}
         async with tab(browser, files[0].as_uri()) as page:
             await page.until("document.readyState === 'complete'")
-            verdicts = await page.js("[...document.querySelector('#rows').rows].map(row => row.cells[8].innerText)")
-            assert verdicts == ["Goodhart’s law", "insufficient", "insufficient", "–"]
+            assert not re.search("insufficient|MiB|exit", await page.text("#rows"))
+            last = await page.js("[...document.querySelectorAll('section')].at(-1).innerText")
+            assert all(words in last for words in ("MiB out", "exit code"))
             assert "Stored by node0, node1." in await page.text("#evidence")
             await page.choose("#observer", "node1")
             assert await page.js("document.querySelector('#distance').data[1].x.length") == 20

@@ -259,7 +259,7 @@ def test_pages_label_the_figures_and_escape_the_names(copied):
     page, age = report.write(homes[0].path), labelled(0).age
     expected = [
         "is this site’s own, and has not been shared",
-        "node0 all rows, exact node0 training rows, as sent node1 training rows, as claimed",
+        "rows (node0) all rows, exact rows (node0) training rows, as sent rows (node1) training rows, as claimed",
         f"age, mean (SD) {age.mean():.2f} ({age.std():.2f})",
         "&lt;img src=x&gt;",
         "a Byzantine member can falsify them",
@@ -274,6 +274,20 @@ def test_figures_of_one_row_have_the_same_decimals(copied):
     assert [len(decimals) for decimals in re.findall(r"\.(\d+)", row)] == [2] * 8  # the SD of all sites is above 10
 
 
+@pytest.mark.parametrize("low", [0, 1])
+def test_column_of_two_values_is_counted_and_a_site_without_figures_has_no_column(low):
+    sexes = np.repeat([low, low + 1], [30, 60])
+    figures = {"mean": sexes.mean(), "sample_sd": sexes.std(ddof=1), "population_sd": sexes.std(), "empty": 10}
+    own = {"site": "a", "source": "exact", "rows": 100, "left_out": 0}
+    own["columns"] = {"sex": figures, "dose": figures | {"mean": low + 0.5}}
+    peer = {"site": "b", "source": "claimed", "rows": "not shared", "left_out": "not shared"}
+    peer["columns"] = {name: dict.fromkeys(figures, "not shared") for name in own["columns"]}
+    html = report.site_page.study_table({"groups": [own, peer], "notes": [""]})
+    text = " ".join(re.sub("<[^>]*>", " ", html).split())
+    assert f"sex = {low + 1} 60 (60.0 %) empty cells 10 (10.0 %) dose (the target), mean (SD)" in text
+    assert "as claimed" not in text
+
+
 def test_page_defines_the_weight_once(copied):
     note = re.search('id="members-note">(.*?)</p>', report.write(copied[2][0].path).read_text())[1]
     assert (note.count("the rule kept"), "weight by samples" in note) == (1, True)
@@ -281,7 +295,7 @@ def test_page_defines_the_weight_once(copied):
 
 def test_page_says_what_the_calibration_is_of(copied):
     page = report.write(copied[2][0].path).read_text()
-    assert re.search(r"calibration here</dt><dd>the risk of \S+yes\S+: [\d.]+% predicted", page)
+    assert re.search(r"calibration here</dt><dd>the risk of \S+ill = yes\S+: [\d.]+% predicted", page)
 
 
 def test_csv_has_unrounded_figures_and_no_formula(copied, call, tmp_path):
