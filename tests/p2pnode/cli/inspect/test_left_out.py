@@ -17,6 +17,7 @@ from p2pnode.cli.console import answer
 from p2pnode.cli.inspect import left_out, left_out_page, report
 from p2pnode.cli.rendering.left_out import new_site_table
 from p2pnode.cli.rendering.names import Names
+from p2pnode.cli.study.testnet import _print_results
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.outputs.report import ReportJson
@@ -28,7 +29,7 @@ from tests.browser import chromium, tab
 from tests.clinical_tables import survival
 from tests.continued import homes_in, places, train
 from tests.outputs import mismatches
-from tests.p2pnode.cli.inspect.test_report import EVIL
+from tests.p2pnode.cli.inspect.test_report import EVIL, SUMMARY
 from tests.p2pnode.sitedata.evaluation.test_pooling import cases
 from tests.raising import raises
 
@@ -140,6 +141,22 @@ def test_every_site_has_the_signed_estimates_and_a_complete_first_table(finished
     assert text.index("odds ratios of died = 1") < text.index("site left out") < text.index(f"p2pnode {__version__}")
     code, _, err = call("estimates", homes[0].path, "--run", 2)
     assert (code, "because it leaves a out" in err) == (2, True)
+
+
+def test_testnet_prints_its_estimates_and_its_figure_for_a_new_site_by_the_names_of_the_files(
+    finished, tmp_path, capsys, monkeypatch
+):
+    folder = shutil.copytree(finished[0][0].path.parent, tmp_path / "net")
+    for name in ROWS:
+        (config := Home(folder / name).config).write_text(config.read_text().replace(".csv", "-ward.csv"))
+    summary = SUMMARY | {"honest": [{"name": name} for name in ROWS]}
+    (folder / "summary.json").write_text(json.dumps(summary))
+    monkeypatch.setattr("p2pnode.cli.rendering.closing", lambda *_: "")
+    _print_results(summary, folder)
+    shown = " ".join(capsys.readouterr().out.split())
+    expected = "b-ward (b) 160 0.", "expect the AUC", "odds ratios of died = 1", "age, per unit 1.0", "all sites 720"
+    assert [one for one in expected if one not in shown] == []
+    assert "without b-ward" in words(report.write(folder / "a"))
 
 
 def test_report_shows_no_estimates_that_the_members_have_not_signed(home):
