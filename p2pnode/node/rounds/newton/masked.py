@@ -5,7 +5,9 @@ spend the matrix's length on its gradient. Both are whitened by the last matrix.
 and each turn resolves directions that the rounding of the last one has hidden.
 
 Nobody can check a single masked matrix. With f ≥ 1, a step therefore assumes a share of the last matrix besides, which
-limits how fast a liar can lower the curvature. A liar can still raise it, and so slow the fit.
+limits how fast a liar can lower the curvature. A liar can raise it in one direction by the length of an honest vector.
+Whitened matrices are near multiples of the identity, so a site sends that multiple as one entry, which keeps its vector
+short. If the sites' matrices differ much, a liar still has the room to slow the fit.
 """
 
 import math
@@ -43,7 +45,7 @@ _ASSUMED_SHARE = 0.25
 
 def masked_length(schema: DataSchema) -> int:
     """Returns the number of entries in a masked vector of a network with this schema."""
-    return max(_LENGTH_MIN, algebra.triangle_size(coefficients_of(schema)))
+    return max(_LENGTH_MIN, algebra.triangle_size(coefficients_of(schema)) + 1)
 
 
 class MaskedNewtonSection(NewtonSection):
@@ -99,12 +101,15 @@ class MaskedNewtonSection(NewtonSection):
     def least_summed(self) -> int:
         return self._scheme.least_summed
 
+    def entries_of(self, information: Numbers) -> Numbers:
+        """Returns the triangle of the whitened matrix less its mean eigenvalue, and last that mean."""
+        whitened = algebra.whiten(self._fit.factor, algebra.whiten(self._fit.factor, information).T)
+        mean = whitened.diagonal().mean()
+        return np.append(algebra.triangle(whitened - mean * np.eye(len(whitened))) * self._in_triangle, mean)
+
     def _own_values(self) -> Numbers:
         fit, site = self._fit, self._run.site_model
-        if not fit.awaits_information:
-            return fit.statement(site)
-        whitened = algebra.whiten(fit.factor, algebra.whiten(fit.factor, site.information(fit.search.trial)).T)
-        return algebra.triangle(whitened) * self._in_triangle
+        return self.entries_of(site.information(fit.search.trial)) if fit.awaits_information else fit.statement(site)
 
     def _take(self, opened: Sum, bound: float) -> None:
         fit, radius = self._fit, self._scheme.radius
@@ -114,12 +119,12 @@ class MaskedNewtonSection(NewtonSection):
         if not fit.awaits_information:
             fit.take_gradient(unit * opened.integers[: fit.size + 1].astype(np.float64), error)
             return
-        whitened = algebra.symmetric(unit * opened.integers[: len(self._in_triangle)] / self._in_triangle)
-        identity = np.eye(fit.size)
+        entries, identity = unit * opened.integers[: len(self._in_triangle) + 1].astype(np.float64), np.eye(fit.size)
+        whitened = algebra.symmetric(entries[:-1] / self._in_triangle) + entries[-1] * identity
         while algebra.cholesky(whitened + error * identity) is None:
             error *= 2
         # Before the first step there is no last matrix, so the margin covers all that liars can have subtracted.
-        margin = _ASSUMED_SHARE * bool(self._scheme.f) if fit.steps else self._scheme.f * bound
+        margin = _ASSUMED_SHARE * bool(self._scheme.f) if fit.steps else self._scheme.f * math.sqrt(2) * bound
         fit.take_information(self._coloured(whitened + error * identity), self._coloured(margin * identity))
 
     def _coloured(self, whitened: Numbers) -> Numbers:

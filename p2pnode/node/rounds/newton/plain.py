@@ -1,7 +1,8 @@
 """The section in which each member sends its gradient and its information matrix for the model, without masks."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
+from statistics import median_low
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -14,7 +15,7 @@ from p2pnode.node.rounds.newton.section import NewtonSection
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.node.rounds.replica_config import RoundTerms
 from p2pnode.node.rounds.sections.section import AgreedRound
-from p2pnode.protocols.header import Slot
+from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.regression import algebra, matrices
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX
@@ -34,6 +35,10 @@ class PlainNewtonSection(NewtonSection):
 
     The network's rule aggregates the statements. They are sums over rows, so with f = 0 each row counts alike.
 
+    With f ≥ 1, a member whose matrix fails the checks of `matrices` counts with zeros. Each site also scales its
+    shortfall from its own curvature up to that of all sites, and the median stands for the sum. So liars can neither
+    have a step cut that suits all honest sites, nor let one pass that overshoots at all of them.
+
     Attributes:
         format: that of the statement.
     """
@@ -46,13 +51,18 @@ class PlainNewtonSection(NewtonSection):
         self.format, self._f = self._mean.format, terms.f
         super().__init__(run, model, training, self.format.nbytes + 8 * algebra.triangle_size(run.fit.size))
 
+    @property
+    def ceiling(self) -> Numbers | None:
+        """Returns the largest matrix that counts in the present round, or None if any does."""
+        return matrices.ceiling(self._fit.information, self._f) if self._f else None
+
     def write(self, slot: Slot, hurry: Callable[[], bool], out: Payload) -> None:
         out.fill(0)
         if self._training.takes_one_step():
             with self._training.learner.computing:
-                site = self._run.site_model
-                self._encode(self._fit.statement(site), Claim(), out[: self.format.nbytes])
-                self.triangle_in(out)[:] = algebra.triangle(site.information(self._fit.search.trial))
+                statement, information = self._own_sums()
+            self._encode(statement, Claim(), out[: self.format.nbytes])
+            self.triangle_in(out)[:] = algebra.triangle(information)
 
     def triangle_in(self, part: Payload) -> Numbers:
         """Returns a view of the matrix in a member's bytes of this section."""
@@ -67,22 +77,43 @@ class PlainNewtonSection(NewtonSection):
         if agreed.idle or not members:
             return
         with ieee_arithmetic():
-            stated = np.array([self.triangle_in(parts[member]) for member in members])
-            weights = dict(zip(members, matrices.site_weights(stated, self._f).tolist(), strict=True))
-            self._mean.vector.fill(0)
-            used = self._mean.advance(0, {member: self._weighted(parts[member], weights[member]) for member in members})
-            distance = sorted(one.distance for one in used.values())[-1 - self._f]
-            summed = len(members) * self._mean.vector.astype(np.float64)
-            if self._fit.take_gradient(summed, _ROUNDING_SHARE * len(members) * distance):
-                weighted = stated * np.array([*weights.values()])[:, None]
-                self._fit.take_information(algebra.symmetric(total(weighted)))
+            ceiling, updates = self.ceiling, {member: parts[member][: self.format.nbytes] for member in members}
+            stated = {member: self.triangle_in(parts[member]) for member in members}
+            refused = [
+                one
+                for one in members
+                if ceiling is not None and not matrices.passes(algebra.symmetric(stated[one]), ceiling)
+            ]
+            for member in refused:
+                updates[member] = self._encode(np.zeros(self.format.length), self.format.claim(updates[member]))
+                stated[member] = np.zeros_like(stated[member])
+            if self._fit.take_gradient(*self._aggregate(updates)):
+                self._fit.take_information(algebra.symmetric(total(np.array([*stated.values()]))))
             self._fit.write_weights(self._model.vector)
-        for member, one in used.items():
-            self.contributions[member] = one._replace(share=one.share and one.share * weights[member])
+        for member in self.contributions.keys() & refused:
+            self.contributions[member] = self.contributions[member]._replace(share=0.0)
 
-    def _weighted(self, part: Payload, weight: float) -> Payload:
-        update = part[: self.format.nbytes]
-        return self._encode(weight * self.format.decode(update).astype(np.float64), self.format.claim(update))
+    def _own_sums(self) -> tuple[Numbers, Numbers]:
+        """Returns this site's statement and its matrix."""
+        fit, site, trial, anchor = self._fit, self._run.site_model, self._fit.search.trial, self._fit.search.anchor
+        (gradient, shortfall), information = site.gradient(trial, anchor), site.information(trial)
+        if (ceiling := self.ceiling) is not None:
+            gradient, information = matrices.lowered(gradient, information, ceiling)
+            whole, own = (
+                (trial - anchor) @ one @ (trial - anchor) for one in (fit.information, site.information(anchor))
+            )
+            shortfall = shortfall * whole / own if own > 0 else 0.0
+        return fit.whitened(gradient, shortfall), information
+
+    def _aggregate(self, updates: Mapping[PeerId, Payload]) -> tuple[Numbers, float]:
+        """Returns what stands for the sum of these statements, and a bound on its rounding error."""
+        self._mean.vector.fill(0)
+        self.contributions = self._mean.advance(0, updates)
+        summed = len(updates) * self._mean.vector.astype(np.float64)
+        if self._f:
+            summed[-1] = median_low(float(self.format.decode(update)[-1]) for update in updates.values())
+        distance = sorted(one.distance for one in self.contributions.values())[-1 - self._f]
+        return summed, _ROUNDING_SHARE * len(updates) * distance
 
     def _encode(self, statement: Numbers, claim: Claim, out: Payload | None = None) -> Payload:
         return self.format.encode(statement.clip(-MAGNITUDE_MAX, MAGNITUDE_MAX).astype(np.float32), claim, out)

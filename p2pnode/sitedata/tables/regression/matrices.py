@@ -1,25 +1,34 @@
-"""Adds up the sites' information matrices for the model, although f of them may be false.
+"""Bounds what f false information matrices can do to the model's fit, if the members see each site's matrix.
 
-A matrix only shapes the steps, and the norm in which the rule compares gradients. It has no say in where the steps end.
-Two checks bound what a liar can do with it:
+A matrix shapes the steps, and the norm in which the rule compares gradients. It counts only if it passes two checks:
 
-- The matrix must be positive semidefinite. So the sum has at least the honest sites' curvature in every direction, and
-  no step is longer than their sums justify.
-- The f largest matrices shrink to the size of the next one, together with their sites' gradients. So a liar adds no
-  more curvature than an honest site has in all. It can slow the fit in directions with little information, but not
-  below the pace of gradient descent.
+- It is positive semidefinite. So the sum has at least the honest sites' curvature in every direction, and no step is
+  longer than their sums justify.
+- It is below a ceiling, which is a share of the last sum. So in no direction do liars gain much more than twice the
+  honest sites' curvature, and a step goes about a third of its way at least, however the columns are correlated.
+
+An honest site lowers its own matrix to the ceiling, and its gradient alike. The ceiling starts near 0, so it more than
+doubles in each round until it is above the honest matrices. It stays in force in a direction that only one site knows,
+where that site cannot be told from a liar. Such a site's information there is 12 at most, if f is 1.
 """
-
-import math
 
 import numpy as np
 
-from p2pnode.aggregation.reproducible import clipping
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.regression import algebra
 
 ENTRY_MAX = 1e100
 """The largest magnitude of a number that a site may state. The products of two such numbers are finite."""
+
+_SHARE = 2 / 3
+"""The share of the last sum that f sites may state together."""
+
+_GRANTED = 4.0
+"""The information that any site may state in every direction besides.
+
+With less, the prior would shrink an effect that only one site knows by several percent. With more, a liar would gain on
+the terms of which the honest sites know little.
+"""
 
 _ROUNDING, _ROUNDING_SHARE = 1e-5, 1e-13
 """A matrix may fall short of being semidefinite by this much, and by this share of its diagonal.
@@ -27,21 +36,32 @@ _ROUNDING, _ROUNDING_SHARE = 1e-5, 1e-13
 Those of all members together stay below the prior and the damping of a step.
 """
 
+_LEEWAY = 1.001
+"""A matrix may exceed the ceiling by this factor, which covers the rounding errors of `lowered`."""
+
 
 def is_bounded(values: Numbers) -> bool:
     return bool((np.abs(values) <= ENTRY_MAX).all())
 
 
-def site_weights(triangles: Numbers, f: int) -> Numbers:
-    """Returns the factor on each of more than 2f sites' sums. It is 0 for an impossible matrix, and 1 for most."""
-    if not f:
-        return np.ones(len(triangles))
-    sizes = np.array([_size(algebra.symmetric(triangle)) for triangle in triangles])
-    return np.where(np.isfinite(sizes), clipping(sizes, np.sort(sizes)[-1 - f]), 0)
+def ceiling(last_sum: Numbers, f: int) -> Numbers:
+    """Returns the largest matrix that a site may state, in the order of positive semidefinite matrices. f is not 0."""
+    return _SHARE / f * last_sum + _GRANTED * np.eye(len(last_sum))
 
 
-def _size(matrix: Numbers) -> float:
-    """Returns the Frobenius norm of a matrix, or infinity if it is not positive semidefinite."""
-    if algebra.cholesky(matrix + np.diag(_ROUNDING + _ROUNDING_SHARE * matrix.diagonal())) is None:
-        return math.inf
-    return math.sqrt(algebra.dot(matrix.ravel(), matrix.ravel()))
+def passes(matrix: Numbers, most: Numbers) -> bool:
+    """Returns whether a stated matrix lies between 0 and the ceiling `most`. All members get the same answer."""
+    raised = matrix + np.diag(_ROUNDING + _ROUNDING_SHARE * matrix.diagonal())
+    return algebra.cholesky(_LEEWAY * most - matrix) is not None and algebra.cholesky(raised) is not None
+
+
+def lowered(gradient: Numbers, information: Numbers, most: Numbers) -> tuple[Numbers, Numbers]:
+    """Returns a site's own sums, shrunk in each direction in which its matrix exceeds the ceiling `most`.
+
+    The Newton step of this site alone stays the same. No other member repeats this, so it may use LAPACK.
+    """
+    root = np.linalg.cholesky(most)
+    inverse = np.linalg.inv(root)
+    excess, vectors = np.linalg.eigh(inverse @ information @ inverse.T)
+    axes = root @ vectors
+    return axes @ (vectors.T @ inverse @ gradient / excess.clip(1)), axes * excess.clip(0, 1) @ axes.T

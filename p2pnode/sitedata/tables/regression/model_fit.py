@@ -32,6 +32,12 @@ They are the scales that Gelman and others recommend for logistic regression (An
 _CLOSE, _ROUGHLY, _ROBUSTLY = 0.002, 0.3, 0.01
 """The length of a step, in standard errors, below which a stage ends: the second, the first, and the only one."""
 
+_GROWING, _NEGLIGIBLE = 1.1, 0.01
+"""A robust fit goes on while a term's information grows by more than this factor and this amount in a round.
+
+The sites are then still held below the ceiling of `matrices`, and do not yet count by their rows.
+"""
+
 _HELD_BACK = 0.6
 """A term counts as undetermined if its next Newton step without the prior would be longer than this.
 
@@ -60,6 +66,7 @@ class ModelFit:
         state: the bytes of all that changes. The caller may overwrite them with those of another member.
         factor: the Cholesky factor L of the last information matrix, with the prior. The length of L⁻¹g is that of the
             Newton step for the gradient g, in standard errors. Gradients are sent, and compared, in this form.
+        information: the last sum of the sites' matrices, without the prior. It is 0 at first.
     """
 
     def __init__(self, schema: DataSchema, weights: Vector, *, robust: bool) -> None:
@@ -76,6 +83,7 @@ class ModelFit:
         self.state = self._record.reshape(1).view(np.uint8)
         self.search = Search(self._record)
         self.factor: Numbers = self._record["factor"]
+        self.information: Numbers = self._record["information"]
         self.restart(weights)
 
     def restart(self, weights: Vector) -> None:
@@ -112,13 +120,17 @@ class ModelFit:
         weights[:] = np.concatenate([layer[:, :-1].ravel(), layer[:, -1]])
 
     def statement(self, site: SiteModel) -> Numbers:
-        """Returns a site's whitened gradient at the trial, and last the mean slope of its likelihood on the way there.
+        """Returns a site's whitened gradient at the trial, and last the shortfall of its likelihood on the way there.
 
-        The slope has the gradient's unit. So a rule that bounds a liar's gradient also bounds its say on the step.
+        The shortfall is how far the log-likelihood ends below its tangent at the anchor, divided by the step's length.
+        It has the gradient's unit, is never negative, and vanishes with the step, however much the sites differ.
         """
-        gradient, change = site.gradient(self.search.trial, self.search.anchor)
+        return self.whitened(*site.gradient(self.search.trial, self.search.anchor))
+
+    def whitened(self, gradient: Numbers, shortfall: float) -> Numbers:
+        """Returns the `statement` for sums as `SiteModel.gradient` gives them."""
         length = self._step_length()
-        return np.append(algebra.whiten(self.factor, gradient), change / length if length else 0.0)
+        return np.append(algebra.whiten(self.factor, gradient), shortfall / length if length else 0.0)
 
     def take_gradient(self, summed: Numbers, error: float = 0.0) -> bool:
         """Takes the sum of the sites' statements, and returns whether the trial was no worse than the anchor.
@@ -126,8 +138,8 @@ class ModelFit:
         Args:
             error: a bound on the length of the sum's rounding error.
         """
-        trial, anchor, length = self.search.trial, self.search.anchor, self._step_length()
-        change = summed[-1] * length - algebra.dot(self._prior, (trial - anchor) * (trial + anchor)) / 2
+        step, length = self.search.trial - self.search.anchor, self._step_length()
+        change = algebra.dot(step, self._pull - self._prior * step / 2) - summed[-1] * length
         if not self.search.accepts(has_fallen=change < -max(_CLOSE, error) * length):
             return False
         self._record["gradient"] = algebra.times(self.factor, summed[:-1])
@@ -145,7 +157,10 @@ class ModelFit:
         assumed = information if margin is None else information + margin
         if (step := self._newton_step(assumed)) is None:
             return
-        self._record["information"] = information
+        is_growing = (
+            self._robust and (information.diagonal() > _GROWING * self.information.diagonal() + _NEGLIGIBLE).any()
+        )
+        self.information[:] = information
         self._record["steps"] += 1
         if self._record["stage"] == _Stage.WITH_PRIOR and not self._robust and self._is_within(step, _ROUGHLY):
             self._record["with_prior"], self._record["stage"] = self.search.anchor + step, _Stage.WITHOUT_PRIOR
@@ -153,7 +168,7 @@ class ModelFit:
                 return
         self.search.advance(step)
         is_last_stage = self._robust or self._record["stage"] == _Stage.WITHOUT_PRIOR
-        if is_last_stage and self._is_within(step, _ROBUSTLY if self._robust else _CLOSE):
+        if is_last_stage and not is_growing and self._is_within(step, _ROBUSTLY if self._robust else _CLOSE):
             self._finish()
 
     def undetermined(self, contrasts: Numbers) -> NDArray[np.bool_]:

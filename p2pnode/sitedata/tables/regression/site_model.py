@@ -114,9 +114,10 @@ class SiteModel:
             self._x[:, :-1] -= self._x[:, :-1].mean(axis=0)
 
     def gradient(self, trial: Numbers, anchor: Numbers) -> tuple[Numbers, float]:
-        """Returns the gradient of the log-likelihood at `trial`, and how much it has risen from `anchor`."""
-        fitted = self._at(trial)
-        return fitted.gradient(self._x), fitted.log_likelihood - self._at(anchor).log_likelihood
+        """Returns the gradient of the log-likelihood at `trial`, and how far it is below its tangent at `anchor`."""
+        fitted, before = self._at(trial), self._at(anchor)
+        tangent = float(before.gradient(self._x) @ (trial - anchor))
+        return fitted.gradient(self._x), tangent - (fitted.log_likelihood - before.log_likelihood)
 
     def information(self, point: Numbers) -> Numbers:
         fitted = self._at(point)
