@@ -12,7 +12,6 @@ short. If the sites' matrices differ much, a liar still has the room to slow the
 
 import math
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -22,6 +21,7 @@ from p2pnode.masking.opening import Sum
 from p2pnode.masking.scheme import USUAL_ENTRY
 from p2pnode.node.rounds.local_training import LocalTraining
 from p2pnode.node.rounds.masked.updates import UNKNOWN, MaskedUpdates
+from p2pnode.node.rounds.newton.run import NewtonRun
 from p2pnode.node.rounds.newton.section import NewtonSection
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.node.rounds.sections.section import AgreedRound, Arrays
@@ -33,9 +33,6 @@ from p2pnode.updates.codecs.codec import MAGNITUDE_MAX
 from p2pnode.updates.common_model import CommonModel
 from p2pnode.updates.kernels import ieee_arithmetic
 from p2pnode.updates.payload import Claim
-
-if TYPE_CHECKING:
-    from p2pnode.node.rounds.newton.run import NewtonRun
 
 _LENGTH_MIN = 2**16
 """A masked vector is padded to this length. Its integers grow with the length's root, so the sum gets five digits."""
@@ -55,7 +52,7 @@ class MaskedNewtonSection(NewtonSection):
     measures them, and is repeated once with a bound that does.
     """
 
-    def __init__(self, run: "NewtonRun", model: CommonModel, training: LocalTraining, masked: MaskedUpdates) -> None:
+    def __init__(self, run: NewtonRun, model: CommonModel, training: LocalTraining, masked: MaskedUpdates) -> None:
         super().__init__(run, model, training, masked.nbytes)
         self._masked, self._scheme = masked, masked.member.scheme
         self._bounds, self._is_repeat = np.zeros(2), np.zeros(1, np.uint8)

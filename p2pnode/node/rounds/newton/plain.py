@@ -3,7 +3,6 @@
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from statistics import median_low
-from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -11,6 +10,7 @@ from p2pnode.aggregation.reproducible import total
 from p2pnode.config.round_settings import Consensus
 from p2pnode.node.rounds.first_model import first_model
 from p2pnode.node.rounds.local_training import LocalTraining
+from p2pnode.node.rounds.newton.run import NewtonRun
 from p2pnode.node.rounds.newton.section import NewtonSection
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.node.rounds.replica_config import RoundTerms
@@ -22,9 +22,6 @@ from p2pnode.updates.codecs.codec import MAGNITUDE_MAX
 from p2pnode.updates.common_model import CommonModel
 from p2pnode.updates.kernels import ieee_arithmetic
 from p2pnode.updates.payload import Claim
-
-if TYPE_CHECKING:
-    from p2pnode.node.rounds.newton.run import NewtonRun
 
 _ROUNDING_SHARE = 1e-6
 """The aggregate is computed in float32, so its error is below this share of the sites' distances from it."""
@@ -43,7 +40,7 @@ class PlainNewtonSection(NewtonSection):
         format: that of the statement.
     """
 
-    def __init__(self, run: "NewtonRun", model: CommonModel, training: LocalTraining, terms: RoundTerms) -> None:
+    def __init__(self, run: NewtonRun, model: CommonModel, training: LocalTraining, terms: RoundTerms) -> None:
         recipe = replace(terms.recipe, consensus=Consensus("float32", 1.0, 0.0, run.genesis.revision))
         alike = terms.training.model_copy(update={"average_samples": None})
         self._mean = first_model(np.zeros(run.fit.size + 1, np.float32), recipe, alike, terms.f)

@@ -20,7 +20,7 @@ from p2pnode.config.data_schema import DataSchema
 from p2pnode.config.newton import ROUNDS, model_shape
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.regression import algebra
-from p2pnode.sitedata.tables.regression.newton import Fields, Flatness, Search, damped_factor
+from p2pnode.sitedata.tables.regression.newton import Fields, Flatness, Search, Secants, damped_factor
 from p2pnode.sitedata.tables.regression.site_model import SiteModel
 
 PRIOR_DEVIATION, INTERCEPT_DEVIATION = 2.5, 10.0
@@ -74,14 +74,15 @@ class ModelFit:
         self.size = size = math.prod(self._shape)
         fields: Fields = [
             *Search.fields(size),
+            *Secants.fields(size),
             *((name, "<f8", (size,)) for name in ("gradient", "with_prior")),
-            *((name, "<f8", (size, size)) for name in ("information", "factor")),
+            *((name, "<f8", (size, size)) for name in ("information", "prior_information", "factor")),
             *((name, "<i8", ()) for name in ("stage", "steps", "awaits_information")),
             ("error", "<f8", ()),
         ]
         self._record = np.zeros((), fields)
         self.state = self._record.reshape(1).view(np.uint8)
-        self.search = Search(self._record)
+        self.search, self._secants = Search(self._record), Secants(self._record)
         self.factor: Numbers = self._record["factor"]
         self.information: Numbers = self._record["information"]
         self.restart(weights)
@@ -154,6 +155,8 @@ class ModelFit:
             margin: curvature that the step assumes besides, because the sum may have too little.
         """
         self._record["awaits_information"] = False
+        if margin is None and not self._robust:  # Masked sums are not blurred, and a liar's gradients prove nothing.
+            information = self._secants.corrected(self.search.anchor, self._record["gradient"], information)
         assumed = information if margin is None else information + margin
         if (step := self._newton_step(assumed)) is None:
             return
@@ -164,11 +167,14 @@ class ModelFit:
         self._record["steps"] += 1
         if self._record["stage"] == _Stage.WITH_PRIOR and not self._robust and self._is_within(step, _ROUGHLY):
             self._record["with_prior"], self._record["stage"] = self.search.anchor + step, _Stage.WITHOUT_PRIOR
+            if margin is None:  # The rounding of masked sums would look like information.
+                self._record["prior_information"] = information
             if (step := self._newton_step(assumed)) is None:
                 return
         self.search.advance(step)
         is_last_stage = self._robust or self._record["stage"] == _Stage.WITHOUT_PRIOR
-        if is_last_stage and not is_growing and self._is_within(step, _ROBUSTLY if self._robust else _CLOSE):
+        close = _CLOSE / 3 if self._secants.are_in_use else _CLOSE
+        if is_last_stage and not is_growing and self._is_within(step, _ROBUSTLY if self._robust else close):
             self._finish()
 
     def undetermined(self, contrasts: Numbers) -> NDArray[np.bool_]:
@@ -218,8 +224,10 @@ class ModelFit:
         self.search.anchor[:], self._record["stage"] = end, _Stage.CONVERGED
 
     def _flatness(self) -> Flatness | None:
-        information = self._record["information"]
-        return Flatness(information) if self.steps and damped_factor(information) is not None else None
+        information, earlier = self._record["information"], self._record["prior_information"]
+        if not self.steps or damped_factor(information) is None:
+            return None
+        return Flatness(information, earlier if earlier.any() else None)
 
 
 def fit_in_one_place(schema: DataSchema, sites: Sequence[SiteModel], weights: Vector, rounds: int = ROUNDS) -> ModelFit:
