@@ -31,7 +31,19 @@ def read_parquet(path: Path) -> Cells:
     rows = sum(about.row_group(i).num_rows for i in range(about.num_row_groups))
     require_at_most(path, len(fields), COLUMNS_MAX, "columns")
     require_at_most(path, len(fields) * rows, CELLS_MAX, "cells")
-    leaves = iter(range(about.num_columns))
+    # Repeated texts may expand to any size, so they are read as dictionaries if their encoding allows that.
+    as_dictionary = [
+        leaf
+        for leaf in range(about.num_columns)
+        if not any(name.startswith("DELTA") for name in _encodings(about, leaf))
+    ]
+    with parquet.ParquetFile(path, metadata=about, read_dictionary=as_dictionary) as file:
+        return _cells(path, file, fields, rows)
+
+
+def _cells(path: Path, file: parquet.ParquetFile, fields: pa.Schema, rows: int) -> Cells:
+    """Reads all columns of an open Parquet file, which has these `fields` and so many `rows`."""
+    leaves = iter(range(file.metadata.num_columns))
     names, columns, opaque, unpacked = [], [], {}, 0
     for field in fields:
         own = [next(leaves) for _ in range(_leaves_of(field.type))]
@@ -40,7 +52,7 @@ def read_parquet(path: Path) -> Cells:
         if pa.types.is_nested(_stored(field.type)):
             content = "lists or records"
         else:
-            for part, size in _parts(path, about, own[0]):
+            for part, size in _parts(path, file, own[0]):
                 require_at_most(path, unpacked := unpacked + size, BYTES_MAX, "unpacked bytes")
                 try:
                     parts.append(_as_cells(_in_hexadecimal(part) if field.type == pa.uuid() else part))
@@ -66,36 +78,36 @@ def _leaves_of(kind: pa.DataType) -> int:
     return sum(_leaves_of(kind.field(i).type) for i in range(kind.num_fields)) if pa.types.is_nested(kind) else 1
 
 
-def _parts(path: Path, about: parquet.FileMetaData, leaf: int) -> Iterator[tuple[pa.Array, int]]:
+def _encodings(about: parquet.FileMetaData, leaf: int) -> set[str]:
+    return {name for i in range(about.num_row_groups) for name in about.row_group(i).column(leaf).encodings}
+
+
+def _parts(path: Path, file: parquet.ParquetFile, leaf: int) -> Iterator[tuple[pa.Array, int]]:
     """Yields one physical column of a Parquet file in parts that fit into memory, each with its size in bytes once its
     texts are expanded.
 
-    Repeated texts may expand to any size. So they are read as dictionaries, or a few rows at a time if their encoding
-    has no dictionary.
+    Texts whose encoding has no dictionary are read a few rows at a time.
 
     Args:
-        about: the file's metadata.
         leaf: the index of the physical column.
     """
+    about = file.metadata
     chunks = [about.row_group(i).column(leaf) for i in range(about.num_row_groups)]
     require_at_most(path, sum(chunk.total_uncompressed_size for chunk in chunks), BYTES_MAX, "unpacked bytes")
-    encodings = {name for chunk in chunks for name in chunk.encodings}
     column, rows = about.schema.column(leaf), _BATCH_ROWS_MAX
     # No text is longer than its chunk, so the largest chunk bounds the size of a row.
-    if "DELTA_BYTE_ARRAY" in encodings:
+    if "DELTA_BYTE_ARRAY" in _encodings(about, leaf):
         rows = BYTES_MAX // max(1, *(chunk.total_uncompressed_size for chunk in chunks))
     elif column.physical_type == "FIXED_LEN_BYTE_ARRAY":
         rows = BYTES_MAX // max(1, column.length)
-    as_dictionary = None if any(name.startswith("DELTA") for name in encodings) else [leaf]
-    with parquet.ParquetFile(path, metadata=about, read_dictionary=as_dictionary) as file:
-        groups = range(about.num_row_groups)
-        for batch in file.reader.iter_batches(max(1, min(rows, _BATCH_ROWS_MAX)), groups, [leaf], use_threads=False):
-            part = batch.column(0)
-            part = part.storage if isinstance(part, pa.ExtensionArray) else part
-            if pa.types.is_dictionary(part.type) and column.physical_type == "BYTE_ARRAY":
-                yield part, pc.sum(pc.binary_length(part.dictionary).take(part.indices)).as_py() or 0
-            else:
-                yield part, part.nbytes
+    groups = range(about.num_row_groups)
+    for batch in file.reader.iter_batches(max(1, min(rows, _BATCH_ROWS_MAX)), groups, [leaf], use_threads=False):
+        part = batch.column(0)
+        part = part.storage if isinstance(part, pa.ExtensionArray) else part
+        if pa.types.is_dictionary(part.type) and column.physical_type == "BYTE_ARRAY":
+            yield part, pc.sum(pc.binary_length(part.dictionary).take(part.indices)).as_py() or 0
+        else:
+            yield part, part.nbytes
 
 
 def _in_hexadecimal(identifiers: pa.Array) -> pa.Array:

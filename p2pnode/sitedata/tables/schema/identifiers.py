@@ -323,18 +323,19 @@ class _VaryingColumns:
     def _are_measurements(self) -> np.ndarray:
         return np.array([survey.different > FEW and survey.are_numbers for survey in self._surveys], bool)
 
-    def constant(self, ones: np.ndarray, others: np.ndarray) -> tuple[Iterator[Survey], Iterator[Survey]]:
-        """Returns the measurements, and the other columns, that are equal in at least 98 % of these pairs of rows."""
-        left, misses = np.arange(len(self._surveys)), np.zeros(len(self._surveys), int)
-        # Most columns drop out after the first few pairs.
-        for at in range(0, len(ones), _PAIRS_AT_ONCE):
-            if len(left):
-                some = slice(at, at + _PAIRS_AT_ONCE)
-                first, second = (self._cells[np.ix_(rows[some], left)] for rows in (ones, others))
-                misses[left] += (first != second).sum(0)
-                left = left[misses[left] <= 0.02 * len(ones)]
-        measured, survey_at = self._are_measurements[left], self._surveys.__getitem__
-        return map(survey_at, left[measured]), map(survey_at, left[~measured])
+    def constant(self, ones: np.ndarray, others: np.ndarray, *, measurements: bool) -> Iterator[Survey]:
+        """Yields the measurements, or else the other columns, that are equal in at least 98 % of these pairs of rows.
+
+        Most columns drop out after the first few pairs. If most do not, the caller stops within the first few columns.
+        """
+        for block in np.split(np.flatnonzero(self._are_measurements == measurements), [2 * _CONSTANTS_MAX]):
+            left, misses, at = block, np.zeros(len(block), int), 0
+            while len(left) and at < len(ones):
+                first, second = (self._cells[rows[at : at + _PAIRS_AT_ONCE]].take(left, 1) for rows in (ones, others))
+                misses, at = misses + (first != second).sum(0), at + _PAIRS_AT_ONCE
+                stays = misses <= 0.02 * len(ones)
+                left, misses = left[stays], misses[stays]
+            yield from (self._surveys[place] for place in left)
 
 
 def _determined(key: Survey, columns: _VaryingColumns) -> int:
@@ -358,7 +359,7 @@ def _determined(key: Survey, columns: _VaryingColumns) -> int:
         own = (one for one in examined if not (key.are_numbers and _follows(key.numbers[firsts], one, firsts)))
         return len([*islice(own, 2)])
 
-    measurements, labels = map(count, columns.constant(ones, others))
+    measurements, labels = (count(columns.constant(ones, others, measurements=kind)) for kind in (True, False))
     if measurements and not key.are_numbers:
         return 2
     is_telling = measurements or (labels and key.are_numbers and _is_dense(key.numbers))
