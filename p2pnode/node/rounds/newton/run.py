@@ -44,6 +44,17 @@ class NewtonRun:
             too_wide = too_wide_for_estimates(self._task.schema, len(genesis.members))
             self._task.site.note(f"this run computes no estimates, because {too_wide}. Remedy: {NARROWER}")
 
+    @property
+    def site_model(self) -> SiteModel:
+        """The site's training rows. They have their common scale only after the opening round.
+
+        A task's `tamper` aims at the present model, so its rows are made anew each time.
+        """
+        if self._site_model is None or self._task.tamper is not None:
+            least = None if self.genesis.recipe.secure_aggregation else self._config.cell_patients_min
+            self._site_model = self._task.site_model(self._module, least)
+        return self._site_model
+
     @cached_property
     def site_study(self) -> SiteStudy:
         found = self._task.site_study(self._config.cell_patients_min)
