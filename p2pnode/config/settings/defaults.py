@@ -99,10 +99,10 @@ def average_samples(c: Choices, tell: Tell) -> float | None:
     """Unequal tables get weights where that is exact and weakens no defence, else a note."""
     rows, f = c.facts.rows, c.facts.f
     if c.newton:
-        if len(rows) > f and max(rows) > _UNEQUAL * (next_largest := sorted(rows)[-1 - f]):
+        if f and rows and max(rows) > _UNEQUAL * min(rows):
             text = (
-                f"with f = {f}, the site with {max(rows):,} rows counts in the model like one with about "
-                f"{next_largest:,}, so predictions lean towards small sites"
+                f"the sites train on {min(rows):,} to {max(rows):,} rows. With f = {f}, the defence limits a large "
+                "site's pull on the model, so predictions may lean towards small sites"
             )
             tell(Finding("default.unweighted", "note", text, _CALIBRATE))
         return None
