@@ -245,12 +245,24 @@ def _require_few_cells(path: Path, data: bytes, start: int, delimiter: str, widt
     A line end within a quoted cell ends no row.
     """
     rows, too_many = data.count(b"\n", start) + (not data.endswith(b"\n")), CELLS_MAX // width + 1
-    if rows >= too_many and b'"' in data:
-        # As in Arrow, a quotation mark opens a cell only at the cell's start.
+    if rows >= too_many and _has_line_with_open_quote(data, start):
+        # This count is slow. As in Arrow, a quotation mark opens a cell only at the cell's start.
         quoted = rf'(?<![^{delimiter}\n])"[^"]*+(?:""[^"]*+)*+"'
         so_many_rows = rf'(?:(?!\Z)(?:[^"\n]++|{quoted}|")*+(?:\n|\Z)){{{too_many}}}+'
         rows = too_many if re.compile(so_many_rows.encode()).match(data, start) else 0
     require_at_most(path, rows * width, CELLS_MAX, "cells")
+
+
+def _has_line_with_open_quote(data: bytes, start: int) -> bool:
+    """Returns whether a line from the offset `start` has an odd number of quotation marks."""
+    is_open = False
+    for at in range(start, len(data), _BLOCK_BYTES) if b'"' in data else ():
+        block = np.frombuffer(data[at : at + _BLOCK_BYTES], np.uint8)
+        quoted = np.logical_xor.accumulate(block == ord('"')) ^ is_open
+        if quoted[block == ord("\n")].any():
+            return True
+        is_open = bool(quoted[-1])
+    return False
 
 
 def _parsed(path: Path, body: pa.Buffer, delimiter: str, width: int, above: int) -> tuple[pa.Table, "_IrregularRows"]:
