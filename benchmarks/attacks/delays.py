@@ -10,7 +10,7 @@ import typer
 
 from benchmarks.app import AsJson, BenchFailed, Quick, app, report, tracked
 from p2pnode.protocols.rounds.plan import TRAINING
-from p2pnode.testbed.attacks.registry import ON_MASKS, ON_SIZES, ON_THE_PROTOCOL
+from p2pnode.testbed.attacks.registry import ON_MASKS, ON_NEWTON, ON_SIZES, ON_THE_PROTOCOL
 from p2pnode.testbed.simulation.invariants import Violation
 from p2pnode.testbed.simulation.links import SteadyDelays
 from p2pnode.testbed.simulation.rounds.network import RoundNetwork
@@ -22,7 +22,7 @@ PARAMETERS = 10_000_000
 MESSAGE_S = 0.025
 
 ATTACKS = (
-    *sorted(ON_THE_PROTOCOL - ON_MASKS - ON_SIZES),
+    *sorted(ON_THE_PROTOCOL - ON_MASKS - ON_NEWTON - ON_SIZES),
     "twins",
     *("alie", "stale", "nan", "wrong-length"),
     *(f"{one},false-state" for one in ("ignore-requests", "unfinished", "trickle", "stall")),

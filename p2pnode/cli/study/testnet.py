@@ -39,6 +39,7 @@ from p2pnode.testbed.attacks.registry import (
     check_attacks,
     parse,
     require_masks,
+    require_newton,
     require_rounds,
     require_set,
     require_sizes,
@@ -306,6 +307,7 @@ def _plan(
     require_rounds(attacks, drafted.recipe)
     require_set(attacks, leave_one_out=bool(values.get("leave_one_out")))
     require_masks(attacks, masked=chosen.secure_aggregation, shared_noise=chosen.shared_noise)
+    require_newton(attacks, fits=bool(values["training"].get("newton")), estimates=not chosen.secure_aggregation)
     require_sizes(attacks, stated=bool(values["recipe"]["gradient_weighting"]))
     if committee.attack is not None and not byzantine:
         text = f"--attack {committee.attack}: it has no effect, as no node starts Byzantine"

@@ -79,17 +79,20 @@ from p2pnode.testbed.attacks.forged_messages import (
 from p2pnode.testbed.attacks.label_flipping import attackers_task, poisoned
 from p2pnode.testbed.attacks.registry import (
     FALSE_ALARMS,
+    ON_NEWTON,
     ON_THE_DATA,
     ON_THE_PROTOCOL,
     POISONS,
     check_attacks,
     parse,
+    require_newton,
     require_rounds,
     require_set,
 )
 from p2pnode.testbed.attacks.rounds.attacker import RoundAttacker, false_updates
 from p2pnode.testbed.attacks.rounds.links import LinkDriver
 from p2pnode.testbed.attacks.rounds.masks import Shown
+from p2pnode.testbed.attacks.rounds.newton import Lies, NewtonUpdates
 from p2pnode.testbed.attacks.rounds.sections import learning_replica
 from p2pnode.testbed.attacks.strategies import AttackStrategy, strategy_of
 from p2pnode.testbed.attacks.vector_attacks import AttackContext
@@ -488,6 +491,8 @@ def round_attacker(
     updates = false_updates(
         rounds, work, recipe, _strategies(attacks), colluders, generator, _parameters(attacks), shown, left_out
     )
+    if isinstance(updates, NewtonUpdates):
+        updates.lies = Lies.among(attacks)
     return RoundAttacker(rounds, work, updates, sign, _parameters(attacks), colluders, random)
 
 
@@ -496,8 +501,9 @@ def _strategies(attacks: Sequence[str]) -> list[AttackStrategy | None]:
 
 
 def _parameters(attacks: Sequence[str]) -> dict[str, float]:
-    """Each attack on the protocol, with its parameter or 0."""
-    return {one.name: float(one.parameter or 0) for one in map(parse, attacks) if one.name in ON_THE_PROTOCOL}
+    """Each attack on the protocol, with its parameter or 0. `Lies` has those on Newton's method."""
+    names = ON_THE_PROTOCOL - ON_NEWTON
+    return {one.name: float(one.parameter or 0) for one in map(parse, attacks) if one.name in names}
 
 
 def _randomness(seed: int, me: PeerId) -> tuple[Random, torch.Generator]:
@@ -566,11 +572,14 @@ def byzantine(
     but for its shared noise. `ask` returns the passphrase of an encrypted key.
 
     Raises:
-        ConfigError: if an attack is unknown, or needs a set that the home's genesis does not state.
+        ConfigError: if an attack is unknown, or needs a set or a method that the home's genesis does not state.
     """
     check_attacks(attacks)
     if (genesis := genesis_in(home.genesis)) is not None:
         require_set(attacks, leave_one_out=genesis.leave_one_out)
+        require_newton(
+            attacks, fits=bool(genesis.training.newton), estimates=genesis.has_estimates or genesis.left_out is not None
+        )
     tamper = _Tamper(home, attacks, names, ask)
     return Byzantine(",".join(attacks), tamper if tamper.is_needed else None, tamper.prepare)
 

@@ -72,6 +72,8 @@ ATTACKS: dict[str, str] = {
     "sizes-huge": "gradient weighting: states huge sizes, to make the honest updates shrink",
     "sizes-mute": "gradient weighting: states huge sizes for the rows that one honest site knows best, else tiny ones",
     "sizes-scatter": "gradient weighting: states tiny sizes for the rows that one honest site knows best, else huge",
+    "false-matrices": "Newton's method: states a false information matrix for the model, or that each step overshoots",
+    "false-findings": "Newton's method: claims much evidence for an effect of each term in the study's estimates",
     "false-length": "secure aggregation: masks a far too long update, with a proof that convinces 2t honest members",
     "out-of-range": "secure aggregation: masks integers whose squares overflow, with such a proof",
     "false-seeds": "secure aggregation: gives some members false seeds, also when they ask for others' seeds",
@@ -91,6 +93,11 @@ ON_SCORES = frozenset({"scores-better", "scores-worse", "scores-opposite"})
 ON_SIZES = frozenset({"sizes-zero", "sizes-huge", "sizes-mute", "sizes-scatter"})
 """Attacks on gradient weighting."""
 
+FALSE_MATRICES, FALSE_FINDINGS = "false-matrices", "false-findings"
+
+ON_NEWTON = frozenset({FALSE_MATRICES, FALSE_FINDINGS})
+"""Attacks on the sums that only Newton's method has."""
+
 ON_NOISE = frozenset({"no-noise", "aimed-noise", "noise-spike", "foresee-coin", "steer-coin"})
 """Attacks on shared noise."""
 
@@ -102,6 +109,7 @@ ON_ROUNDS = frozenset(
     | {"ignore-requests", "unfinished", "trickle", "just-in-time", "request-flood"}
     | ON_SCORES
     | ON_SIZES
+    | ON_NEWTON
     | ON_MASKS
 )
 """Attacks on what only the recipe `consensus` has."""
@@ -164,14 +172,14 @@ class Parameter:
         default: if the user gives none.
         words: accepted in place of a number.
         whole: whether it must be a whole number ≥ 1.
-        most: its upper bound.
+        most: its upper bound, or None if it takes only the words.
     """
 
     meaning: str
     default: float | str
     words: tuple[str, ...] = ()
     whole: bool = False
-    most: float = math.inf
+    most: float | None = math.inf
 
     def read(self, text: str) -> float | str | None:
         """The number or word; None if the text is neither."""
@@ -182,7 +190,8 @@ class Parameter:
         except ValueError:
             return None
         if (
-            not math.isfinite(number)
+            self.most is None
+            or not math.isfinite(number)
             or not 0 <= number <= self.most
             or (self.whole and (number < 1 or number != int(number)))
         ):
@@ -190,9 +199,11 @@ class Parameter:
         return number
 
     def __str__(self) -> str:
+        default = self.default if isinstance(self.default, str) else f"{self.default:g}"
+        if self.most is None:
+            return f"{' or '.join(self.words)} ({self.meaning}; default {default})"
         number = "a whole number from 1" if self.whole else "a number from 0"
         number += "" if self.most == math.inf else f" to {self.most:g}"
-        default = self.default if isinstance(self.default, str) else f"{self.default:g}"
         return " or ".join([f"{number} ({self.meaning}; default {default})", *self.words])
 
 
@@ -209,6 +220,8 @@ PARAMETERS: dict[str, Parameter] = {
     **dict.fromkeys(POISONS, Parameter("the share of poisons among its samples", 1, most=1)),
     **dict.fromkeys(BACKDOORS, Parameter("the factor of its update", 5, most=1e6)),
     "false-statistics": Parameter("deviations by which it lies", 1000, most=1e12),
+    FALSE_MATRICES: Parameter("the lie", "signal", ("signal", "step", "indefinite", "veto"), most=None),
+    FALSE_FINDINGS: Parameter("standard errors beyond the honest estimate", 4, most=1e6),
     "equivocate": Parameter("the first step in which it does", 0),
     "trickle": Parameter("seconds that a transfer takes", 30, whole=True, most=3600),
     "just-in-time": Parameter("the share of the patience for which it waits", 0.9, most=1),
@@ -391,6 +404,27 @@ def require_sizes(names: Iterable[str], *, stated: bool) -> None:
             remedy="train a script or a task of your own with Adam, without masks, privacy, a trimming --rule and "
             "--no-gradient-weighting; or choose another attack",
             code="attack.needs-gradient-weighting",
+        )
+
+
+def require_newton(names: Iterable[str], *, fits: bool, estimates: bool) -> None:
+    """Check that the network `fits` by Newton's method, and computes `estimates`, if the attacks aim at that.
+
+    Raises:
+        ConfigError: if an attack would do nothing.
+    """
+    names = list(names)
+    if not fits and (name := _first_among(names, ON_NEWTON)):
+        raise ConfigError(
+            f"attack = {name!r}: the network does not fit by Newton's method",
+            remedy="train a linear model of tables with --newton in a testnet, or choose another attack",
+            code="attack.needs-newton",
+        )
+    if not estimates and (name := _first_among(names, {FALSE_FINDINGS})):
+        raise ConfigError(
+            f"attack = {name!r}: the network computes no estimates",
+            remedy="leave out --secure-aggregation, train on fewer columns, or choose another attack",
+            code="attack.needs-estimates",
         )
 
 

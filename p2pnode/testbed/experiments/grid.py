@@ -46,6 +46,7 @@ from p2pnode.testbed.attacks.registry import (
     backdoor_among,
     check_attacks,
     require_masks,
+    require_newton,
     require_rounds,
     require_set,
     require_sizes,
@@ -242,6 +243,7 @@ class TrialSettings(_Shared):
         require_rounds(named, self.recipe)
         require_set(named, leave_one_out=False)
         require_masks(named, masked=chosen.secure_aggregation, shared_noise=chosen.shared_noise)
+        require_newton(named, fits=False, estimates=False)
         require_sizes(named, stated=is_code_reference(self.task) and would_weigh(chosen, own_task=True))
 
 

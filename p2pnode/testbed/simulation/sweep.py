@@ -31,7 +31,14 @@ from p2pnode.extensions.user_code import user_code_errors
 from p2pnode.node.rounds.masked.member import UNTRAINED, scheme_of
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
 from p2pnode.protocols.header import PeerId
-from p2pnode.testbed.attacks.registry import check_attacks, require_masks, require_rounds, require_set, require_sizes
+from p2pnode.testbed.attacks.registry import (
+    check_attacks,
+    require_masks,
+    require_newton,
+    require_rounds,
+    require_set,
+    require_sizes,
+)
 from p2pnode.testbed.simulation.computers import CommittedModel
 from p2pnode.testbed.simulation.diagram import diagram
 from p2pnode.testbed.simulation.invariants import Violation
@@ -262,6 +269,7 @@ class Sweep:
         require_rounds(named, self.recipe)
         require_set(named, leave_one_out=False)
         require_masks(named, masked=self.plan().collusion > 0, shared_noise=self.plan().shares_noise)
+        require_newton(named, fits=False, estimates=False)
         require_sizes(named, stated=self.weighs)
         self._check_shared_noise()
         self._check_options_of_rounds()

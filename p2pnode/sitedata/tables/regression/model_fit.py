@@ -110,6 +110,12 @@ class ModelFit:
         """Returns whether `take_information` is due, and not `take_gradient`."""
         return bool(self._record["awaits_information"])
 
+    @property
+    def step_length(self) -> float:
+        """Returns the distance from the anchor to the trial, in standard errors."""
+        whitened = algebra.times(self.factor.T, self.search.trial - self.search.anchor)
+        return math.sqrt(algebra.dot(whitened, whitened))
+
     def write_weights(self, weights: Vector) -> None:
         """Writes the last point that the sites have accepted into the model's parameters. Before any, it is the trial.
 
@@ -130,7 +136,7 @@ class ModelFit:
 
     def whitened(self, gradient: Numbers, shortfall: float) -> Numbers:
         """Returns the `statement` for sums as `SiteModel.gradient` gives them."""
-        length = self._step_length()
+        length = self.step_length
         return np.append(algebra.whiten(self.factor, gradient), shortfall / length if length else 0.0)
 
     def take_gradient(self, summed: Numbers, error: float = 0.0) -> bool:
@@ -139,7 +145,7 @@ class ModelFit:
         Args:
             error: a bound on the length of the sum's rounding error.
         """
-        step, length = self.search.trial - self.search.anchor, self._step_length()
+        step, length = self.search.trial - self.search.anchor, self.step_length
         change = algebra.dot(step, self._pull - self._prior * step / 2) - summed[-1] * length
         if not self.search.accepts(has_fallen=change < -max(_CLOSE, error) * length):
             return False
@@ -193,10 +199,6 @@ class ModelFit:
         deviations[:, -1] = INTERCEPT_DEVIATION
         has_prior = self._robust or bool(self._record["stage"] == _Stage.WITH_PRIOR)
         return np.asarray(has_prior / np.square(deviations).ravel())
-
-    def _step_length(self) -> float:
-        whitened = algebra.times(self.factor.T, self.search.trial - self.search.anchor)
-        return math.sqrt(algebra.dot(whitened, whitened))
 
     def _newton_step(self, information: Numbers) -> Numbers | None:
         if (factor := damped_factor(information + np.diag(self._prior))) is None:

@@ -1,0 +1,56 @@
+"""Lies in the sums of a study. One such member makes any finding in each fit that contains it."""
+
+from collections.abc import Iterable
+
+import numpy as np
+
+from p2pnode.node.rounds.replica import Payload
+from p2pnode.sitedata.tables.regression import algebra
+from p2pnode.sitedata.tables.regression.newton import Record
+from p2pnode.sitedata.tables.regression.study import Study
+
+_WEIGHT = 10
+"""The liar claims so many times the information of all honest sites."""
+
+
+class FalseFindings:
+    """A member that claims much evidence for an effect of every term, on the side to which the honest rows lean.
+
+    It reads that side from the honest sums for the fit without itself. So it only lacks that one fit for a finding that
+    holds. It describes its rows as a copy of an honest site's.
+
+    Args:
+        errors: how far beyond the honest estimate its claim lies, in the honest standard errors.
+    """
+
+    def __init__(self, study: Study, member: int, errors: float) -> None:
+        self._study, self._member, self._errors = study, member, errors
+        self._target, self._information = np.zeros(study.statements.size), np.eye(study.statements.size)
+
+    def answer(self, honest: Iterable[Payload]) -> Payload:
+        """Returns the bytes of the liar's statement, given those of the honest members in the same round."""
+        study, statement = self._study, np.zeros((), self._study.statements.dtype)
+        stated = [one for one in map(study.statements.parse, honest) if one is not None]
+        if stated:
+            statement["site"] = max((one["site"] for one in stated), key=lambda site: int(site["rows"]))
+            self._aim(np.stack([one["fits"][1 + self._member] for one in stated]))
+        for index, search in study.questions(self._member).items():
+            sums, way, earlier = (
+                statement["fits"][index, ...],
+                self._target - search.trial,
+                self._target - search.anchor,
+            )
+            sums["gradient"], sums["information"] = self._information @ way, algebra.triangle(self._information)
+            sums["change"] = (search.trial - search.anchor) @ self._information @ (way + earlier) / 2
+        return statement.reshape(1).view(np.uint8)
+
+    def _aim(self, sums: Record) -> None:
+        """Follows the fit without the liar, as long as that is open. `sums` has each honest site's answer to it."""
+        if (search := self._study.questions(int(not self._member)).get(1 + self._member)) is None:
+            return
+        # The identity keeps the claim finite where the honest rows have no information.
+        information = algebra.symmetric(sums["information"].sum(axis=0)) + np.eye(len(self._target))
+        covariance = np.linalg.pinv(information)
+        estimate = search.trial + covariance @ sums["gradient"].sum(axis=0)
+        self._target = estimate + np.copysign(self._errors * np.sqrt(np.abs(covariance.diagonal())), estimate)
+        self._information = _WEIGHT * information
