@@ -24,6 +24,11 @@ if TYPE_CHECKING:
 
 _WORTH_A_NOTE_BYTES = 2**26
 
+_SUMS = (
+    "for Newton's method, each site also sends sums over its rows, which show its size, its cross tables and its own "
+    "estimates. `p2pnode genesis show HOME` lists them"
+)
+
 
 @dataclass(frozen=True)
 class Draft:
@@ -184,6 +189,8 @@ def _values(chosen: Choices, facts: Facts, spec: "TaskSpec | None", plan: DataPl
 
         assert plan.schema is not None
         chosen |= {"newton": takes_newton(chosen, tell)}
+        if chosen.newton and not chosen.secure_aggregation:
+            print_status("[bold]shared[/]", _SUMS)
         wishes, defaults = _schedule_of_tables(chosen, plan.schema)
         parameters = sum((inputs + 1) * outputs for inputs, outputs in layer_sizes(plan.schema))
         facts = replace(facts, parameters=parameters, wishes=wishes)
