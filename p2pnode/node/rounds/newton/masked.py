@@ -28,7 +28,7 @@ from p2pnode.node.rounds.sections.section import AgreedRound, Arrays
 from p2pnode.protocols.header import Slot
 from p2pnode.protocols.rounds.plan import Plan
 from p2pnode.sitedata.statistics import Numbers
-from p2pnode.sitedata.tables.regression import algebra
+from p2pnode.sitedata.tables.regression import algebra, matrices
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX
 from p2pnode.updates.common_model import CommonModel
 from p2pnode.updates.kernels import ieee_arithmetic
@@ -100,9 +100,8 @@ class MaskedNewtonSection(NewtonSection):
 
     def entries_of(self, information: Numbers) -> Numbers:
         """Returns the triangle of the whitened matrix less its mean eigenvalue, and last that mean."""
-        whitened = algebra.whiten(self._fit.factor, algebra.whiten(self._fit.factor, information).T)
-        mean = whitened.diagonal().mean()
-        return np.append(algebra.triangle(whitened - mean * np.eye(len(whitened))) * self._in_triangle, mean)
+        shape, mean = matrices.shape_of(information, self._fit.factor)
+        return np.append(algebra.triangle(shape) * self._in_triangle, mean)
 
     def _own_values(self) -> Numbers:
         fit, site = self._fit, self._run.site_model

@@ -73,20 +73,19 @@ class PlainNewtonSection(NewtonSection):
         members = self._mean.counted({member: self.format.claim(part) for member, part in parts.items()})
         if agreed.idle or not members:
             return
+        fit, updates = self._fit, {member: parts[member][: self.format.nbytes] for member in members}
+        stated = {member: algebra.symmetric(self.triangle_in(parts[member])) for member in members}
         with ieee_arithmetic():
-            ceiling, updates = self.ceiling, {member: parts[member][: self.format.nbytes] for member in members}
-            stated = {member: self.triangle_in(parts[member]) for member in members}
-            refused = [
-                one
-                for one in members
-                if ceiling is not None and not matrices.passes(algebra.symmetric(stated[one]), ceiling)
-            ]
+            ceiling = self.ceiling
+            refused = [] if ceiling is None else [one for one in members if not matrices.passes(stated[one], ceiling)]
             for member in refused:
                 updates[member] = self._encode(np.zeros(self.format.length), self.format.claim(updates[member]))
-                stated[member] = np.zeros_like(stated[member])
-            if self._fit.take_gradient(*self._aggregate(updates)):
-                self._fit.take_information(algebra.symmetric(total(np.array([*stated.values()]))))
-            self._fit.write_weights(self._model.vector)
+                stated[member].fill(0)
+            if fit.take_gradient(*self._aggregate(updates)):
+                each = np.array([*stated.values()])
+                norm = matrices.robust_sum(each, fit.factor, self._f) if self._f else None
+                fit.take_information(total(each), norm=norm)
+            fit.write_weights(self._model.vector)
         for member in self.contributions.keys() & refused:
             self.contributions[member] = self.contributions[member]._replace(share=0.0)
 

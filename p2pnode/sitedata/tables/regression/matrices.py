@@ -1,6 +1,6 @@
 """Bounds what f false information matrices can do to the model's fit, if the members see each site's matrix.
 
-A matrix shapes the steps, and the norm in which the rule compares gradients. It counts only if it passes two checks:
+A matrix shapes the steps, and the norm in which the rule compares gradients. It must pass two checks:
 
 - It is positive semidefinite. So the sum has at least the honest sites' curvature in every direction, and no step is
   longer than their sums justify.
@@ -10,10 +10,14 @@ A matrix shapes the steps, and the norm in which the rule compares gradients. It
 An honest site lowers its own matrix to the ceiling, and its gradient alike. The ceiling starts near 0, so it more than
 doubles in each round until it is above the honest matrices. It stays in force in a direction that only one site knows,
 where that site cannot be told from a liar. Such a site's information there is 12 at most, if f is 1.
+
+Curvature in one direction would still make the rule underrate a liar's distance there. So the rule's norm is that of
+the `robust_sum`, which a liar shapes only as much as the honest sites differ.
 """
 
 import numpy as np
 
+from p2pnode.aggregation.reproducible import median_weights, total
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.regression import algebra
 
@@ -65,3 +69,21 @@ def lowered(gradient: Numbers, information: Numbers, most: Numbers) -> tuple[Num
     excess, vectors = np.linalg.eigh(inverse @ information @ inverse.T)
     axes = root @ vectors
     return axes @ (vectors.T @ inverse @ gradient / excess.clip(1)), axes * excess.clip(0, 1) @ axes.T
+
+
+def shape_of(matrix: Numbers, factor: Numbers) -> tuple[Numbers, float]:
+    """Whitens a matrix by a Cholesky factor. Returns the result less its mean eigenvalue, and that mean.
+
+    The first part is small for the matrix of any site whose rows resemble those behind the factor.
+    """
+    whitened = algebra.whiten(factor, algebra.whiten(factor, matrix).T)
+    mean = float(total(whitened.diagonal())) / len(matrix)
+    return whitened - mean * np.eye(len(matrix)), mean
+
+
+def robust_sum(stated: Numbers, factor: Numbers, f: int) -> Numbers:
+    """Returns a sum of the matrices that have passed, with the weights of the geometric median of their shapes."""
+    shapes = [shape_of(matrix, factor)[0].ravel() for matrix in stated]
+    products = np.array([[algebra.dot(one, other) for other in shapes] for one in shapes])
+    weights = len(stated) * median_weights(products, f, np.ones(len(stated)))
+    return total(stated * weights[:, None, None])

@@ -66,6 +66,7 @@ class ModelFit:
         state: the bytes of all that changes. The caller may overwrite them with those of another member.
         factor: the Cholesky factor L of the last information matrix, with the prior. The length of L⁻¹g is that of the
             Newton step for the gradient g, in standard errors. Gradients are sent, and compared, in this form.
+            If `take_information` got a `norm`, it is the factor of that.
         information: the last sum of the sites' matrices, without the prior. It is 0 at first.
     """
 
@@ -154,11 +155,14 @@ class ModelFit:
         self._record["awaits_information"] = True
         return True
 
-    def take_information(self, information: Numbers, margin: Numbers | None = None) -> None:
+    def take_information(
+        self, information: Numbers, margin: Numbers | None = None, norm: Numbers | None = None
+    ) -> None:
         """Takes the sum of the sites' matrices at the anchor, and steps on. An impossible one wastes the iteration.
 
         Args:
             margin: curvature that the step assumes besides, because the sum may have too little.
+            norm: the matrix that whitens the next gradients in place of the sum, because liars can shape the sum.
         """
         self._record["awaits_information"] = False
         if margin is None and not self._robust:  # Masked sums are not blurred, and a liar's gradients prove nothing.
@@ -178,6 +182,8 @@ class ModelFit:
             if (step := self._newton_step(assumed)) is None:
                 return
         self.search.advance(step)
+        if norm is not None and (factor := damped_factor(norm + np.diag(self._prior))) is not None:
+            self.factor[:] = factor
         is_last_stage = self._robust or self._record["stage"] == _Stage.WITHOUT_PRIOR
         close = _CLOSE / 3 if self._secants.are_in_use else _CLOSE
         if is_last_stage and not is_growing and self._is_within(step, _ROBUSTLY if self._robust else close):
