@@ -24,9 +24,11 @@ from p2pnode.errors import ConfigError
 
 SITES = ("cleveland", "hungarian", "switzerland", "va")
 
-_ATTACKED = "--byzantine 1 --attack alie,false-statistics"
+_ATTACKED = "--byzantine 1 --attack huge,false-matrices"
 NETWORKS = ("--f 1", f"--f 1 {_ATTACKED}", f"--f 0 --rule mean {_ATTACKED}")
 """Options of `testnet`: four honest sites, then a Byzantine fifth with and without the defence."""
+
+_TEST_ROWS = 104, 89, 16, 45
 
 _HEADER = "age,sex,trestbps,chol,fbs,thalach,exang,oldpeak,cp2,cp3,cp4,restecg1,restecg2,ill"
 _RAW_HEADER = "age,sex,cp,trestbps,chol,fbs,restecg,thalach,exang,oldpeak,slope,ca,thal,num"
@@ -40,6 +42,7 @@ class Row:
     """Accuracies on the 254 test rows of all sites, over the seeds.
 
     Args:
+        loss: the log loss of the network's model on these rows.
         attacker_counted: the share of rounds in which the rule received the Byzantine member's update.
     """
 
@@ -47,6 +50,7 @@ class Row:
     joined: float
     worst_seed: float
     pooled: float
+    loss: float
     attacker_counted: float | None
 
 
@@ -84,8 +88,9 @@ def _run(network: str, options: Sequence[str], seeds: range) -> Row:
     summaries = [json.loads(_p2pnode("testnet", *options, *network.split(), f"--seed={seed}")) for seed in seeds]
     joined, pooled = ([one["joining"]["all"][model] for one in summaries] for model in ("joined", "pooled"))
     counted = [liar["aggregated"] / liar["exchanges"] for one in summaries for liar in one["attackers"]]
+    losses = [statistics.fmean([node["loss"] for node in one["honest"][:4]], _TEST_ROWS) for one in summaries]
     mean = statistics.mean
-    return Row(network, mean(joined), min(joined), mean(pooled), mean(counted) if counted else None)
+    return Row(network, mean(joined), min(joined), mean(pooled), mean(losses), mean(counted) if counted else None)
 
 
 def _file(data_dir: Path, site: str) -> Path:

@@ -25,15 +25,13 @@ from p2pnode.sitedata.tables.rows import matrix, open_table
 SITES = 4
 TABLES = ("rossi", "gbsg2", "randhie")
 
-_FLIPPING = "--byzantine 1 --attack label-flip,false-statistics"
-_PUSHING = "--byzantine 1 --attack ipm=10,false-statistics"
-_UNDEFENDED = "--f 0 --rule mean"
+_ATTACKS = tuple(f"--byzantine 1 --attack {vectors},false-matrices" for vectors in ("huge", "drift", "ipm=10"))
 NETWORKS = (
     "--f 0",
     "--f 0 --secure-aggregation",
     "--f 1",
-    *(f"{defence} {attack}" for attack in (_FLIPPING, _PUSHING) for defence in ("--f 1", _UNDEFENDED)),
-    f"--f 1 --secure-aggregation {_FLIPPING}",
+    *(f"{defence} {attack}" for attack in _ATTACKS for defence in ("--f 1", "--f 0 --rule mean")),
+    f"--f 1 --secure-aggregation {_ATTACKS[1]}",
 )
 """Options of `testnet`: four honest sites, then a Byzantine fifth with and without the defence."""
 
@@ -45,6 +43,7 @@ class Row:
     Args:
         largest_gap, mean_gap: between their coefficients, in the library's standard errors.
         c_index, library_c_index: on the test rows, within each site. lifelines computes both.
+        deviance, library_deviance: the mean Poisson deviance of the test rows.
         attacker_counted: the share of rounds in which the rule received the Byzantine member's update.
     """
 
@@ -54,6 +53,8 @@ class Row:
     mean_gap: float
     c_index: float | None
     library_c_index: float | None
+    deviance: float | None
+    library_deviance: float | None
     attacker_counted: float | None
 
 
@@ -104,11 +105,14 @@ def _compare(name: str, network: str, seed: int) -> Row:
     expected, errors = _fit(encoded[~tested], sites[~tested])
     found = {term.term.partition(",")[0]: term.value for term in model.coefficients()}
     gaps = [abs(found[term] - value) / errors[term] for term, value in expected.items()]
-    tests, joined, pooled = [encoded[(sites == site) & tested] for site in range(SITES)], None, None
-    if "event" in rows:
-        joined, pooled = _c_index(tests, risks), _c_index(tests, [one[expected.index] @ expected for one in tests])
+    tests = [encoded[(sites == site) & tested].assign(intercept=1.0) for site in range(SITES)]
+    predictors = [one[expected.index] @ expected for one in tests]
     counted = next((liar["aggregated"] / liar["exchanges"] for liar in summary["attackers"]), None)
-    return Row(name, network, max(gaps), float(np.mean(gaps)), joined, pooled, counted)
+    gap = max(gaps), float(np.mean(gaps))
+    if "event" in rows:
+        return Row(name, network, *gap, _c_index(tests, risks), _c_index(tests, predictors), None, None, counted)
+    deviances = _deviance(tests, risks), _deviance(tests, [np.exp(one) for one in predictors])
+    return Row(name, network, *gap, None, None, *deviances, counted)
 
 
 def _testnet(options: Sequence[str]) -> SummaryJson:
@@ -149,3 +153,9 @@ def _c_index(tests: Sequence[Any], risks: Sequence[Any]) -> float:
 
     values, pairs = zip(*of_sites(), strict=True)
     return float(np.average(values, weights=pairs))
+
+
+def _deviance(tests: Sequence[Any], means: Sequence[Any]) -> float:
+    from scipy.special import kl_div
+
+    return float(2 * kl_div(np.concatenate([rows["count"] for rows in tests]), np.concatenate(means)).mean())
