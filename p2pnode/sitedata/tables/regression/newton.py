@@ -96,6 +96,9 @@ class Secants:
     With blurred matrices alone, a fit converges only linearly. The sites send nothing more for the correction. It
     begins with the first step that contradicts the matrices, so exact ones keep Newton's own steps. It trusts the
     gradients, so it is not for a network that tolerates liars.
+
+    A secant is a step, and the fall of the gradient along it. It is kept whitened by the matrix of its time. So it
+    describes the blur's relative error, and stays useful while the curvature changes.
     """
 
     def __init__(self, record: Record) -> None:
@@ -103,7 +106,7 @@ class Secants:
 
     @staticmethod
     def fields(size: int) -> Fields:
-        """Returns the fields that the record needs. Each secant is a step, and the fall of the gradient along it."""
+        """Returns the fields that the record needs, for so many coefficients."""
         return [
             ("secants", "<f8", (_SECANTS_MAX, 2, size)),
             ("last", "<f8", (2, size)),
@@ -119,10 +122,15 @@ class Secants:
         secants, last, stated = (self._record[name] for name in ("secants", "last", "stated"))
         step, fall = point - last[0], last[1] - gradient
         low, high = sorted(algebra.dot(step, algebra.times(matrix, step)) for matrix in (stated, information))
-        if stated.any() and (self.are_in_use or not low / _MISSTATED <= algebra.dot(step, fall) <= high * _MISSTATED):
-            secants[:] = [*secants[1:], (step, fall)]
+        is_contradicted = not low / _MISSTATED <= algebra.dot(step, fall) <= high * _MISSTATED
+        is_due = stated.any() and (self.are_in_use or is_contradicted)
+        if is_due and (midway := damped_factor((stated + information) / 2)) is not None:
+            secants[:] = [*secants[1:], (algebra.times(midway.T, step), algebra.whiten(midway, fall))]
         last[:], stated[:] = (point, gradient), information
-        for step, fall in secants[secants.any(axis=(1, 2))]:
+        if not self.are_in_use or (factor := damped_factor(information)) is None:
+            return information
+        steps, falls = (algebra.times(factor, one) for one in secants[secants.any(axis=(1, 2))].transpose(1, 2, 0))
+        for step, fall in zip(algebra.solve(factor, steps).T, falls.T, strict=True):
             expected = algebra.times(information, step)
             assumed, shown = algebra.dot(step, expected), algebra.dot(step, fall)
             if min(assumed, shown) > _DAMPING_MIN * algebra.dot(step, step):
