@@ -91,6 +91,8 @@ def main() -> None:
 
     scripts/bench hospitals-left-out --data-dir data/heart  the AUC at a hospital left out, beside scikit-learn's
 
+    scripts/bench estimates --data-dir data/heart  coefficients and their errors, beside statsmodels, lifelines and R
+
     scripts/bench private-tables --data-dir data/heart  four hospitals with --privacy, compared with none
     scripts/bench shared-noise --data-dir data/fashion-mnist  private sites under attack, beside Opacus
 

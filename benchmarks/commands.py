@@ -11,6 +11,7 @@ MODULES = (
     "benchmarks.attacks.delays",
     "benchmarks.overhead.devices",
     "benchmarks.overhead.disk",
+    "benchmarks.estimates.command",
     "benchmarks.attacks.false_scores",
     "benchmarks.attacks.flood",
     "benchmarks.overhead.flower",

@@ -1,0 +1,1 @@
+"""Compares the coefficients and estimates of Newton's method with those of statsmodels, lifelines and R."""
