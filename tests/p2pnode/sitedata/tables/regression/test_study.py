@@ -1,0 +1,169 @@
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from benchmarks.estimates.hard_cases import hard_cases
+from benchmarks.estimates.in_process import scaler_of, statements_of, study_of
+from benchmarks.estimates.tables import draw, table_of
+from p2pnode.sitedata.tables.regression.estimates import EstimatesTable
+from p2pnode.sitedata.tables.regression.site_study import SiteStudy
+from p2pnode.sitedata.tables.regression.study import Study
+
+NAMES = ["node0", "node1", "node2"]
+CASES = {case.table.name: case for case in hard_cases()}
+
+
+def fixed_table(kind, errors="model"):
+    """Returns three sites of 60 rows. NumPy never changes the numbers of a `RandomState`."""
+    random, sites, first = np.random.RandomState(1), np.arange(180) // 60, np.arange(180) // 3 * 3
+    dose, drug = random.normal(50, 10, 180).round(), random.randint(2, size=180)[first]
+    rate = np.exp(0.04 * (dose - 50) - 0.3 * drug + 0.4 * sites + (errors != "model") * random.normal(size=180)[first])
+    waits, exposure = random.exponential(1 / rate), random.randint(1, 5, 180)
+    outcome = {
+        "linear": [np.log(waits)],
+        "logistic": [waits < 0.5],
+        "multinomial": [np.digitize(waits, [0.3, 0.8])],
+        "poisson": [exposure, random.poisson(exposure * rate)],
+        "cox": [np.minimum(np.ceil(3 * waits), exposure), np.ceil(3 * waits) <= exposure],
+    }[kind]
+    return table_of(kind, kind, sites, {"dose": dose, "drug": drug}, outcome, first if errors == "cluster" else None)
+
+
+def estimates_of(table):
+    return EstimatesTable(table.schema, scaler_of(table), study_of(table, scaler_of(table)))
+
+
+def disturbed(table, change, rounds=40):
+    """Returns the estimates if `change(study, round, parts)` alters the statements of each round."""
+    scaler, study = scaler_of(table), Study(table.schema, 3)
+    sites = [SiteStudy(table.schema, scaler, one.rows, one.patients, 3) for one in table.of_sites()]
+    for step in range(rounds):
+        parts = statements_of(study, sites)
+        change(study, step, parts)
+        study.receive(parts)
+    return EstimatesTable(table.schema, scaler, study.record(NAMES))
+
+
+LIBRARIES = {
+    ("linear", "model"): (0.304984, 0.205161, 0.709892, 0.138931),
+    ("linear", "cluster"): (0.647945, 0.308744, 1.25307, 0.0358475),
+    ("logistic", "model"): (-0.229125, 0.336657, 0.430711, 0.496132),
+    ("logistic", "cluster"): (-0.485876, 0.416855, 0.331145, 0.243786),
+    ("multinomial", "model"): (0.696561, 0.429142, 1.53766, 0.104558),
+    ("multinomial", "cluster"): (1.07653, 0.518191, 2.09217, 0.0377568),
+    ("poisson", "model"): (-0.363705, 0.0801904, -0.206535, 5.74626e-06),
+    ("poisson", "cluster"): (-0.858632, 0.262583, -0.343979, 0.00107567),
+    ("poisson", "sandwich"): (-0.858632, 0.181571, -0.50276, 2.25734e-06),
+    ("cox", "model"): (-0.260875, 0.204146, 0.139244, 0.20129),
+    ("cox", "cluster"): (-0.554581, 0.236344, -0.0913554, 0.0189507),
+}
+"""The last term's estimate, standard error, upper end of the interval and p-value, with an intercept for each site.
+
+They are from statsmodels 0.15.0, and for Cox from lifelines 0.30.3 and, with clusters, R's survival 3.8-12.
+`benchmarks.estimates.libraries.references` asks for them.
+"""
+
+
+@pytest.mark.parametrize(("kind", "errors"), LIBRARIES)
+def test_estimate_and_error_are_those_of_the_library(kind, errors):
+    estimates = estimates_of(fixed_table(kind, errors))
+    term = estimates.terms()[-1]
+    found = term["estimate"], term["standard_error"], term["interval"][1], term["p_value"]
+    assert found == pytest.approx(LIBRARIES[kind, errors], rel=1e-4)
+    assert estimates.fits()[0]["errors"] == errors
+    assert term["ratio"] == (None if kind == "linear" else pytest.approx(np.exp(term["estimate"])))
+
+
+def test_fit_without_a_site_is_the_pooled_fit_of_the_others():
+    table = fixed_table("cox", "cluster")
+    without, others = estimates_of(table).terms()[0]["without"]["node2"], estimates_of(table.only(table.sites < 2))
+    for key in "estimate", "standard_error":
+        assert without[key] == pytest.approx(others.terms()[0][key])
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_hard_case_names_exactly_the_terms_without_an_estimate(name):
+    estimates = estimates_of(CASES[name].table)
+    named = {one["term"].partition(",")[0]: one for one in estimates.terms() if one["gap"]}
+    assert {term: one["gap"] for term, one in named.items()} == CASES[name].gaps
+    assert estimates.fits()[0]["errors"] == CASES[name].errors
+    for one in named.values():
+        assert (one["estimate"], one["ratio"], one["p_value"], one["holds"]) == (None, None, None, False)
+        assert any(one["column"] in note for note in estimates.notes(f=0))
+
+
+@pytest.mark.parametrize("far", [1e3, 1e6])
+def test_outlier_that_agrees_with_the_others_does_not_look_like_separation(far):
+    table = fixed_table("logistic")
+    rows, at = table.rows.copy(), np.flatnonzero(table.rows[:, -1])[0]
+    rows[at, 0] = far
+    found, expected = (
+        estimates_of(one).terms()[0] for one in (replace(table, rows=rows), table.only(np.arange(180) != at))
+    )
+    assert found["interval"] == pytest.approx(expected["interval"], rel=1e-4)
+
+
+def test_separation_whose_information_is_lost_in_rounding_is_named():
+    table = fixed_table("poisson")
+    rows = table.rows.copy()
+    rows[:, -1] *= 1e7 * (rows[:, 1] == 0)
+    assert [one["gap"] for one in estimates_of(replace(table, rows=rows)).terms()] == [None, "separation"]
+
+
+def test_all_terms_of_a_class_are_named_if_a_thin_margin_separates_it():
+    """Six rows have the class 1. Rounding stops some of its estimates, which must not make the others look finite."""
+    table = draw(62)
+    others = replace(table, sites=table.sites.clip(max=2)).only(table.sites != 2)
+    gaps = study_of(others, scaler_of(table), least=1).fits[0].gaps
+    assert gaps == ["separation"] * 8 + [None] * 8
+
+
+def test_site_that_joins_late_cannot_hide_a_separation():
+    """Its rows lower the variance by as much as the same step raises it."""
+    sites, drug = np.repeat([0, 1, 2], [64, 20, 20]), np.arange(104) % 2
+    table = table_of("", "poisson", sites, {"drug": drug}, [1 - drug])
+    first_short = disturbed(table, lambda study, step, parts: parts.pop(0)).fits()[0]["rounds"] - 3
+    estimates = disturbed(table, lambda study, step, parts: step <= first_short and parts.pop(0))
+    assert estimates.terms()[0]["gap"] == "separation"
+
+
+def test_finding_holds_only_if_it_is_in_every_fit():
+    table = fixed_table("linear")
+    table.rows[:60, -1] += 5 * table.rows[:60, 1]
+    dose, drug = estimates_of(table).terms()
+    assert max(dose["p_value"], drug["p_value"]) < 0.001
+    assert (dose["holds"], drug["holds"]) == (True, False)
+
+
+@pytest.mark.parametrize("lie", [np.nan, 1e99, -1.0, "noise"])
+def test_liar_changes_no_bit_of_the_fit_without_it(lie):
+    table, random = fixed_table("poisson"), np.random.default_rng(0)
+
+    def change(study, step, parts):
+        sums = parts[1].view(study.statements.dtype)["fits"]
+        for name in sums.dtype.names:
+            sums[name] = random.normal(0, 100, sums[name].shape) if lie == "noise" else lie
+
+    found, honest = disturbed(table, change, rounds=10).terms(), estimates_of(table).terms()
+    assert [one["without"]["node1"] for one in found] == [one["without"]["node1"] for one in honest]
+
+
+def test_absent_site_is_named_and_its_rows_do_not_count():
+    estimates = disturbed(fixed_table("logistic"), lambda study, step, parts: parts.pop(2), rounds=10)
+    assert (estimates.fits()[0]["sites"], estimates.fits()[0]["rows"]) == (["node0", "node1"], 120)
+    assert "the pooled fit lacks node2" in estimates.notes(f=1)[0]
+
+
+@pytest.mark.parametrize("missed", [{0}, {2}, {3, 4}, {0, 1, 2, 3, 4}])
+def test_site_that_misses_some_rounds_still_counts(missed):
+    table = fixed_table("logistic")
+    estimates = disturbed(table, lambda study, step, parts: step in missed and parts.pop(2), rounds=16)
+    assert estimates.fits()[0]["rows"] == 180
+    assert estimates.terms()[0]["interval"] == pytest.approx(estimates_of(table).terms()[0]["interval"], rel=1e-5)
+
+
+def test_fit_that_runs_out_of_rounds_has_no_numbers():
+    estimates = disturbed(fixed_table("logistic"), lambda *_: None, rounds=2)
+    assert {(one["gap"], one["estimate"], one["holds"]) for one in estimates.terms()} == {("no fit", None, False)}
+    assert "have not converged" in estimates.notes(f=0)[0]
