@@ -93,6 +93,8 @@ def main() -> None:
 
     scripts/bench estimates --data-dir data/heart  coefficients and their errors, beside statsmodels, lifelines and R
 
+    scripts/bench false-findings               how often one lying site makes a finding in simulated studies
+
     scripts/bench private-tables --data-dir data/heart  four hospitals with --privacy, compared with none
     scripts/bench shared-noise --data-dir data/fashion-mnist  private sites under attack, beside Opacus
 

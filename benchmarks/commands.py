@@ -12,6 +12,7 @@ MODULES = (
     "benchmarks.overhead.devices",
     "benchmarks.overhead.disk",
     "benchmarks.estimates.command",
+    "benchmarks.attacks.false_findings",
     "benchmarks.attacks.false_scores",
     "benchmarks.attacks.flood",
     "benchmarks.overhead.flower",
