@@ -82,7 +82,7 @@ from p2pnode.updates.codecs import CODECS
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX
 from p2pnode.updates.payload import Claim, UpdateFormat
 from tests import model_sets
-from tests.fuzz import cohorts, masks, relays, run_files
+from tests.fuzz import cohorts, masks, newton, relays, run_files
 from tests.p2pnode.config.test_genesis import GENESIS, VALUES, member
 from tests.p2pnode.export import test_contributions
 from tests.p2pnode.network.test_channels import HEAD_BYTES, FakeTransport, framed, on_wire
@@ -790,6 +790,7 @@ TARGETS = {
     "scores": Target(
         _reads_scores, lambda: [claims.encode(claims.Claim(claims.Score(0.5, 9, {"f1": 0.5}), -3))], (b"\xff" * 8,)
     ),
+    "study-statement": Target(newton.reads_statement, newton.statements, newton.WORDS, newton.of_full_length),
     "gradient-sizes": Target(_reads_gradient_sizes, lambda: [bytes(range(160, 196))], (b"\0" * 9, b"\xff" * 9, b"\1")),
     "invitation": Target(
         _reads_invitation, lambda: [test_invitation.INVITATION.text.encode()], (b"_", b"\n", b"a"), _as_invitation

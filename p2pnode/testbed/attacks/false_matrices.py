@@ -33,5 +33,5 @@ def false_matrix(lie: str, fit: ModelFit, honest: Numbers, ceiling: Numbers | No
 
 
 def vetoed(fit: ModelFit, statement: Numbers) -> Numbers:
-    """Returns the statement with a shortfall that is twice the gain which the step has promised."""
-    return np.append(statement[:-1], 2 * fit.step_length)
+    """Returns the statement with a shortfall beyond the gain of the step, also after its last cut."""
+    return np.append(statement[:-1], 1000 * fit.step_length)

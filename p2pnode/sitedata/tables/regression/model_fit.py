@@ -166,7 +166,8 @@ class ModelFit:
         """
         self._record["awaits_information"] = False
         if margin is None and not self._robust:  # Masked sums are not blurred, and a liar's gradients prove nothing.
-            information = self._secants.corrected(self.search.anchor, self._record["gradient"], information)
+            with np.errstate(all="ignore"):  # False sums may overflow, and then give no step.
+                information = self._secants.corrected(self.search.anchor, self._record["gradient"], information)
         assumed = information if margin is None else information + margin
         if (step := self._newton_step(assumed)) is None:
             return

@@ -1,0 +1,119 @@
+"""With f = 1, the model's fit ends near the estimate, whatever matrix or shortfall one member states."""
+
+import numpy as np
+import pytest
+
+from p2pnode.protocols.header import PeerId
+from p2pnode.sitedata.tables.regression import algebra
+from p2pnode.testbed.attacks.false_matrices import false_matrix, vetoed
+from p2pnode.updates.codecs.codec import MAGNITUDE_MAX
+from p2pnode.updates.payload import Claim
+from tests.newton_rounds import PlainRounds, logistic_rows
+
+CORRELATED = logistic_rows([1000] * 5, [2, -2, 1, -1.5], correlation=0.99)
+LIAR = PeerId(4)
+
+
+def known_to_one_site():
+    rows = logistic_rows([600] * 4, [0.5, 0.5])
+    for x, _ in rows[1:]:
+        x[:, 0] = 0
+    return rows
+
+
+def states(rounds, own, statement):
+    form = rounds.section.format
+    form.encode(statement.astype(np.float32), Claim(), own[: form.nbytes])
+
+
+def lying(matrix, *, pulls=False):
+    def lie(rounds, own, honest):
+        summed = np.sum(honest, axis=0)
+        if matrix is not None:
+            false = false_matrix(matrix, rounds.fit, summed, rounds.section.ceiling)
+            rounds.section.triangle_in(own)[:] = algebra.triangle(false)
+        if pulls:
+            states(rounds, own, -10 * summed)
+
+    return lie
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [
+        CORRELATED,
+        logistic_rows([1500] * 4, [0.5, -0.5, 0, 1], level=-5.5),
+        logistic_rows([3000, 700, 200, 40], [0.5, -0.5, 0, 1]),
+        known_to_one_site(),
+        logistic_rows([8000, 8000, 400, 400], [0, 0]),
+    ],
+    ids=["correlated", "rare outcome", "unequal sites", "column of one site", "at rest below the ceiling"],
+)
+def test_honest_sites_converge_exactly_without_a_defence_and_closely_with_one(rows):
+    for f, errors in (0, 0.01), (1, 1):
+        rounds = PlainRounds(rows, f).run()
+        assert rounds.fit.has_converged
+        assert rounds.fit.steps < 25
+        assert rounds.errors_from(len(rows)) < errors
+
+
+@pytest.mark.parametrize("matrix", ["signal", "indefinite"])
+def test_false_matrix_stops_only_an_undefended_fit(matrix):
+    assert PlainRounds(CORRELATED, 1).run(lying(matrix)).errors_from(4) < 1
+    assert PlainRounds(CORRELATED, 0).run(lying(matrix)).errors_from(4) > 4
+
+
+def test_false_matrix_hardly_strengthens_a_false_gradient():
+    alone, *both = (
+        PlainRounds(CORRELATED, 1).run(lying(one, pulls=True)).errors_from(4) for one in (None, "signal", "step")
+    )
+    assert max(both) < 1.2 * alone < 3
+
+
+@pytest.mark.parametrize(("excess", "counts"), [(1.0, True), (1.01, False), (-0.01, False)])
+def test_matrix_counts_only_between_zero_and_the_ceiling(excess, counts):
+    def lie(rounds, own, _):
+        rounds.section.triangle_in(own)[:] = algebra.triangle(excess * rounds.section.ceiling)
+
+    rounds = PlainRounds(CORRELATED, 1)
+    for _ in range(2):
+        rounds.take(lie)
+        assert (rounds.section.contributions[LIAR].share > 0) == counts
+
+
+def test_liar_can_neither_veto_a_good_step_nor_pass_a_bad_one():
+    def veto(rounds, own, honest):
+        states(rounds, own, vetoed(rounds.fit, honest[0]))
+
+    assert PlainRounds(CORRELATED, 1).run(veto).fit.has_converged
+    assert PlainRounds(CORRELATED, 0).run(veto).errors_from(4) > 4
+
+    rounds = PlainRounds(logistic_rows([300] * 5, [3, 3]), 1).run()
+    anchor = rounds.fit.search.anchor.copy()
+    rounds.fit.search.trial[:] = -anchor
+    rounds.take(lambda _, own, honest: states(rounds, own, np.append(honest[0][:-1], -1e30)))
+    assert (rounds.fit.search.anchor == anchor).all()
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("f", [0, 1])
+def test_any_valid_bytes_leave_a_finite_model(f):
+    random, rows = np.random.default_rng(f), logistic_rows([30] * 4, [1, 0])
+
+    def numbers(count, most):
+        sizes = random.choice([0, 1e-300, 1e-9, 1, 1e9, most], random.choice([1, count]))
+        return sizes * random.choice([random.uniform(-1, 1, count), np.ones(count)])
+
+    def lie(rounds, own, _):
+        triangle, size = rounds.section.triangle_in(own), rounds.fit.size
+        states(rounds, own, numbers(size + 1, MAGNITUDE_MAX))
+        diagonal = algebra.triangle(np.diag(np.abs(numbers(size, 1e100))))
+        triangle[:] = random.choice([numbers(len(triangle), 1e100), diagonal, triangle])
+        assert rounds.section.is_valid(own)
+
+    for _ in range(12):
+        rounds = PlainRounds(rows, f)
+        for _ in range(8):
+            rounds.take(lie)
+            assert np.isfinite(rounds.model.vector).all()
+        assert rounds.fit.undetermined(np.eye(3)).shape == (3,)
