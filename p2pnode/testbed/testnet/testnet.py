@@ -524,6 +524,8 @@ class Testnet:
         if self.genesis.training.newton:
             fit = read_fit(finished[0].home, self.genesis).model
             summary["newton"] = {"converged": fit.converged, "steps": fit.steps}
+            for attacker in summary["attackers"]:  # No vector reaches the rule in the rounds after convergence.
+                attacker["exchanges"] = max(attacker["aggregated"], min(attacker["exchanges"], fit.rounds or steps))
         if self._set is not None:
             of_runs = self._set.results()
             summary["leave_one_out"] = self._set.sum_up(of_runs)
