@@ -95,9 +95,8 @@ class PlainNewtonSection(NewtonSection):
         (gradient, shortfall), information = site.gradient(trial, anchor), site.information(trial)
         if (ceiling := self.ceiling) is not None:
             gradient, information = matrices.lowered(gradient, information, ceiling)
-            whole, own = (
-                (trial - anchor) @ one @ (trial - anchor) for one in (fit.information, site.information(anchor))
-            )
+            step = trial - anchor
+            whole, own = (float(step @ matrix @ step) for matrix in (fit.information, site.information(anchor)))
             shortfall = shortfall * whole / own if own > 0 else 0.0
         return fit.whitened(gradient, shortfall), information
 
