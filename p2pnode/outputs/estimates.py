@@ -91,3 +91,9 @@ class EstimatesJson(TypedDict):
     """The rows of each site that has answered, and last those of all sites."""
     notes: list[str]
     """What a reader must know, such as terms without an estimate, withheld rows, and sites that are missing."""
+
+
+def side_of(estimate: EstimateJson) -> int:
+    """Returns 1 if the interval lies above 0, −1 if it lies below, and else 0."""
+    low, high = estimate["interval"] or (0, 0)
+    return (low > 0) - (high < 0)

@@ -11,7 +11,7 @@ from p2pnode.cli.draft.data_options import Data, DataPlan, given_schema, plan_ow
 from p2pnode.config.data_schema import DataSchema, is_of_tables
 from p2pnode.config.draft import genesis_values, with_facts
 from p2pnode.config.settings.declaration import Choices, Facts, Tell
-from p2pnode.config.settings.defaults import takes_newton
+from p2pnode.config.settings.defaults import note_weights_of_newton, takes_newton
 from p2pnode.errors import ConfigError
 from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.sitedata.schema_file import disclosure
@@ -189,8 +189,10 @@ def _values(chosen: Choices, facts: Facts, spec: "TaskSpec | None", plan: DataPl
 
         assert plan.schema is not None
         chosen |= {"newton": takes_newton(chosen, tell)}
-        if chosen.newton and not chosen.secure_aggregation:
-            print_status("[bold]shared[/]", _SUMS)
+        if chosen.newton:
+            note_weights_of_newton(chosen, tell)
+            if not chosen.secure_aggregation:
+                print_status("[bold]shared[/]", _SUMS)
         wishes, defaults = _schedule_of_tables(chosen, plan.schema)
         parameters = sum((inputs + 1) * outputs for inputs, outputs in layer_sizes(plan.schema))
         facts = replace(facts, parameters=parameters, wishes=wishes)

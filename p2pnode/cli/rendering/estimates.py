@@ -10,7 +10,7 @@ from rich.text import Text
 
 from p2pnode.cli.console import fits
 from p2pnode.cli.rendering.names import Names
-from p2pnode.outputs.estimates import EstimateJson, EstimatesJson, SiteRowsJson, TermJson
+from p2pnode.outputs.estimates import EstimateJson, EstimatesJson, SiteRowsJson, TermJson, side_of
 from p2pnode.sitedata.wording import counted
 
 MEASURES = {
@@ -73,20 +73,14 @@ def p_value(estimate: EstimateJson) -> str:
     return "–" if value is None else "<0.001" if value < 0.001 else f"{value:.3f}"
 
 
-def _side(estimate: EstimateJson) -> int:
-    """Returns 1 if the interval lies above 0, −1 if it lies below, and else 0."""
-    low, high = estimate["interval"] or (0, 0)
-    return (low > 0) - (high < 0)
-
-
 def fails_without(term: TermJson) -> list[str]:
     """Returns the sites without which the fit lacks the pooled finding."""
-    return [site for site, one in term["without"].items() if _side(term) and _side(one) != _side(term)]
+    return [site for site, one in term["without"].items() if side_of(term) and side_of(one) != side_of(term)]
 
 
 def appears_without(term: TermJson) -> list[str]:
     """Returns the sites without which the fit has a finding that the pooled fit lacks, such as the opposite one."""
-    return [site for site, one in term["without"].items() if _side(one) not in (0, _side(term))]
+    return [site for site, one in term["without"].items() if side_of(one) not in (0, side_of(term))]
 
 
 def verdict(term: TermJson, names: Names) -> tuple[str, str]:
@@ -101,9 +95,9 @@ def verdict(term: TermJson, names: Names) -> tuple[str, str]:
     appears = appears_without(term)
     parts = {
         "fails": [site for site in fails_without(term) if site not in appears],
-        "reverses" if _side(term) else "appears": appears,
+        "reverses" if side_of(term) else "appears": appears,
     }
-    answer = "yes" if term["holds"] else "no" if _side(term) else "–"
+    answer = "yes" if term["holds"] else "no" if side_of(term) else "–"
     return answer, "; ".join(f"{verb} without {named(sites)}" for verb, sites in parts.items() if sites)
 
 

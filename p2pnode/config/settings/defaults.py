@@ -71,6 +71,18 @@ def takes_newton(c: Choices, tell: Tell) -> bool:
     return False
 
 
+def note_weights_of_newton(c: Choices, tell: Tell) -> None:
+    """Says if the defence keeps Newton's method from counting unequal sites by their rows."""
+    rows, f = c.facts.rows, c.facts.f
+    if f and rows and max(rows) > _UNEQUAL * min(rows):
+        limit = "no site outweighs the median site under masks" if c.secure_aggregation else "large sites are capped"
+        text = (
+            f"the sites train on {min(rows):,} to {max(rows):,} rows, but with f = {f} {limit}. So predictions may "
+            "lean towards small sites"
+        )
+        tell(Finding("default.unweighted", "note", text, _CALIBRATE))
+
+
 def codec(c: Choices, _tell: Tell) -> str | None:
     is_small = c.facts.parameters is not None and c.facts.parameters <= SMALL_MODEL
     return "float32" if c.rounds and is_small and not c.secure_aggregation else None
@@ -99,12 +111,6 @@ def average_samples(c: Choices, tell: Tell) -> float | None:
     """Unequal tables get weights where that is exact and weakens no defence, else a note."""
     rows, f = c.facts.rows, c.facts.f
     if c.newton:
-        if f and rows and max(rows) > _UNEQUAL * min(rows):
-            text = (
-                f"the sites train on {min(rows):,} to {max(rows):,} rows. With f = {f}, the defence limits a large "
-                "site's pull on the model, so predictions may lean towards small sites"
-            )
-            tell(Finding("default.unweighted", "note", text, _CALIBRATE))
         return None
     weighable = c.rounds and c.privacy is None
     is_exact = weighable and not f and c.rule is None

@@ -9,7 +9,7 @@ import numpy as np
 from scipy import stats
 
 from p2pnode.config.data_schema import DataSchema
-from p2pnode.outputs.estimates import EstimateJson, FitJson, SiteRowsJson, TermJson
+from p2pnode.outputs.estimates import EstimateJson, FitJson, SiteRowsJson, TermJson, side_of
 from p2pnode.outputs.study import GroupJson
 from p2pnode.sitedata import study_table
 from p2pnode.sitedata.cohort import Cohort
@@ -59,7 +59,7 @@ class EstimatesTable:
         found: list[TermJson] = []
         for index, of, term in self._terms:
             pooled, *others = (self._estimate(fit, index, term) for fit in self._study.fits)
-            sides = {_side(one) for one in (pooled, *others)}
+            sides = {side_of(one) for one in (pooled, *others)}
             without = {str(fit.without): one for fit, one in zip(self._study.fits[1:], others, strict=True)}
             holds = sides in ({1}, {-1})
             found.append(
@@ -174,12 +174,6 @@ class EstimatesTable:
         for gap, cause in _CAUSES.items() if self._pooled.rows else ():
             if terms := [term for index, _, term in self._terms if self._pooled.gaps[index] == gap]:
                 yield f"there is no estimate for {terms_in_words(terms)}: {cause}"
-
-
-def _side(estimate: EstimateJson) -> int:
-    """Returns 1 if the interval lies above 0, −1 if it lies below, and else 0."""
-    low, high = estimate["interval"] or (0, 0)
-    return (low > 0) - (high < 0)
 
 
 def _events(cohort: Cohort) -> int:
