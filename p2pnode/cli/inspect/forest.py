@@ -38,7 +38,7 @@ class Axis:
             ratios = [i * step for i in range(math.ceil(least / step), math.floor(most / step) + 1)]
         else:
             powers = range(math.floor(math.log10(least)), math.ceil(math.log10(most)) + 1)
-            factors = (1, 2, 5) if most / least < 300 else (1,)
+            factors = (1, 2, 5) if most / least < 500 else (1,)
             ratios = [ratio for power in powers for one in factors if least <= (ratio := one * 10.0**power) <= most]
         return cls(low, high, {math.log(ratio): f"{ratio:.4g}" for ratio in ratios}, 0)
 

@@ -36,8 +36,8 @@ def estimate(value, error=0.1):
 
 def term(column, value, error=0.1, without=None, of="yes", words=", per unit"):
     fits = [estimate(one, error) for one in (value, *(without or [value] * 3))]
-    holds = {one["interval"] and one["interval"][0] * one["interval"][1] > 0 and one["estimate"] > 0 for one in fits}
-    named = {"term": column + words, "column": column, "of": of, "holds": holds == {True}}
+    sides = {end > 0 for one in fits for end in one["interval"] or (-1, 1)}
+    named = {"term": column + words, "column": column, "of": of, "holds": len(sides) == 1}
     return fits[0] | named | {"without": dict(zip(SITES, fits[1:], strict=True))}
 
 
