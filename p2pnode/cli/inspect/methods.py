@@ -209,6 +209,8 @@ def _prediction_model(
         yield f"Gradient descent took {rounds} of the recipe {recipe.name}, with {rule} and the seed {genesis.seed}."
     else:
         yield f"It {convergence(newton)}, in the recipe {recipe.name} with {rule}."
+        if genesis.f:
+            yield "As a defence against faulty members, each of its coefficients had a weak normal prior."
     yield f"The network had {counted(len(genesis.members), 'member')}, of which it allowed {genesis.f} to be faulty."
     if training.privacy is not None:
         yield f"Training was differentially private, with the budget ε = {training.privacy:g}."
@@ -228,7 +230,7 @@ def _software(genesis: Genesis, estimates: EstimatesJson | None, version: str | 
         yield f"The analysis used p2pnode {version}."
     yield f"The network’s name is {short_name(genesis)}, and its hash begins with {genesis.network.hex()[:8]}."
     if estimates is not None:
-        yield f"{counted(len(estimates['signers']), 'member')} signed the estimates."
+        yield f"The estimates have the signatures of {counted(len(estimates['signers']), 'member')}."
 
 
 def _share(count: float | str, group: GroupJson) -> str:

@@ -367,7 +367,7 @@ def _page(data: _Data, found: _Study) -> str:
         parts |= {
             "SETTING": escape(site_page.setting(site)),
             "NOSCRIPT": "The charts, and the details of a comparison with training alone, need JavaScript.",
-            "OPENING": site_page.opening(data["title"], site, data["joining"]),
+            "OPENING": site_page.opening(data["title"], site, data["joining"], found.names),
             "CLOSING": site_page.closing(data["title"], site),
         }
         words, state = site_page.outcome(site)

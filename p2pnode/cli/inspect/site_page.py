@@ -31,9 +31,9 @@ def setting(site: SiteJson) -> str:
     return f"Task: {site['task']}. Network: {site['network']}{run}"
 
 
-def opening(name: str, site: SiteJson, joining: JoiningJson | None) -> Html:
+def opening(name: str, site: SiteJson, joining: JoiningJson | None, names: Names = _OWN_NAMES) -> Html:
     """The result, the scores, the warnings and the site's curves, of the parts of a `site_report`."""
-    return joined(_result(site, joining), _scores(name, site), _warnings(site), _curves())
+    return joined(_result(site, joining), _scores(name, site, names), _warnings(site), _curves())
 
 
 def closing(name: str, site: SiteJson) -> Html:
@@ -193,7 +193,7 @@ def _absences(site: SiteJson) -> Iterable[str]:
         yield f"The model is from before round {seen[0][0]}, the first that this site saw"
 
 
-def _scores(me: str, site: SiteJson) -> Html:
+def _scores(me: str, site: SiteJson, names: Names) -> Html:
     if not (scores := site["scores"]):
         return Html()
     entries = [entry for entry in (*scores.get("rounds", ()), scores.get("final")) if entry]
@@ -218,10 +218,10 @@ def _scores(me: str, site: SiteJson) -> Html:
             "on its training data": name in sites and not sites[name]["held_out"],
         }
         found = ", ".join(remark for remark, holds in remarks.items() if holds)
-        return f"{name} ({found})" if found else name
+        return f"{names.site(name)} ({found})" if found else names.site(name)
 
-    names = dict.fromkeys([*(one["name"] for one in site["members"]), *sites]) if together else sites
-    rows = [*([row("all sites", together)] if together else []), *(row(label(name), sites.get(name)) for name in names)]
+    shown = dict.fromkeys([*(one["name"] for one in site["members"]), *sites]) if together else sites
+    rows = [*([row("all sites", together)] if together else []), *(row(label(name), sites.get(name)) for name in shown)]
     model = "The final model, of" if last is scores["final"] else "The common model after"
     by = "each site measured it on its own data" if together else "this site measured it"
     stop = scores["stopped_after"]

@@ -5,6 +5,7 @@
   const at = (id) => document.getElementById(id);
   const data = JSON.parse(at("data").textContent);
   const { percent, number } = Draw;
+  const named = (member) => (Object.hasOwn(data.study.sites, member) ? data.study.sites[member] : member);
 
   // A testnet.
 
@@ -25,12 +26,11 @@
       ["steps per second", number(summary.steps_per_second)], ["seconds", number(summary.seconds)], ["seed", String(summary.seed)],
     ]);
     const mib = (bytes) => number(bytes === null ? null : bytes / 2 ** 20, 3);
-    const named = (node) => (Object.hasOwn(data.study.sites, node.name) ? data.study.sites[node.name] : node.name);
     // Most runs have too few evaluations for a verdict on Goodhart's law.
     const helps = (node) => ({ healthy: "yes", weak: "less and less", strong: "no, it hurts" })[data.histories[node.name]?.goodhart?.verdict];
     const judged = summary.honest.some(helps);
     Draw.table(at("rows"), ["node", "accuracy", "loss", "steps", ...judged ? ["does a lower training loss still help?"] : []], summary.honest.map((node) => [
-      named(node), percent(node.accuracy, 1), number(node.loss), String(node.steps), ...judged ? [helps(node) ?? "–"] : [],
+      named(node.name), percent(node.accuracy, 1), number(node.loss), String(node.steps), ...judged ? [helps(node) ?? "–"] : [],
     ]));
     Draw.table(at("processes"), ["node", "MiB out", "MiB in", "MiB peak", "exit code"], summary.honest.map((node) => [
       node.name, mib(node.bytes_sent), mib(node.bytes_received), number(node.peak_rss_mib), String(node.exit ?? "–"),
@@ -61,7 +61,7 @@
     at("choices").hidden = false;
     for (const kind of ["distance", "excluded"]) Draw.heatSection(kind, from, exchange, 0);
     Draw.timeSection(from, 0);
-    drawScores(at("scores"), from.about.scores, from.about.name, from.about.members);
+    drawScores(at("scores"), from.about.scores, from.about.name, from.about.members, [], named);
   }
 
   // An experiment.
@@ -90,7 +90,7 @@
   function draw() {
     if (data.kind === "testnet") testnet();
     else if (data.kind === "experiment") experiment();
-    else drawSite(data.title, data.site);
+    else drawSite(data.title, data.site, named);
   }
 
   for (const part of document.querySelectorAll("[data-for]")) part.hidden = !part.dataset.for.split(" ").includes(data.kind);

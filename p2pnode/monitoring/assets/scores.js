@@ -15,7 +15,7 @@ function readScores(scores, me, members) {
   return { entries, last, ofSites, valueOf, names, measures };
 }
 
-function drawScores(section, scores, me, members = [], missed = []) {
+function drawScores(section, scores, me, members = [], missed = [], named = (name) => name) {
   const { last, ofSites, valueOf, names, measures } = readScores(scores, me, members);
   section.hidden = !last;
   if (!last) return;
@@ -33,7 +33,7 @@ function drawScores(section, scores, me, members = [], missed = []) {
   const label = (name, score) => {
     const isLeftOut = name === scores.left_out?.member;
     const remarks = [name === me && "this site", isLeftOut && "left out", !score && !isLeftOut && "no score", score && !isLeftOut && !(name in last.sites) && "not shared", score?.held_out === false && "on its training data"].filter(Boolean);
-    return remarks.length ? `${name} (${remarks.join(", ")})` : name;
+    return remarks.length ? `${named(name)} (${remarks.join(", ")})` : named(name);
   };
   const sites = names.map((name) => [name, ofSites(last)[name]]).filter(([, score]) => score || last.all);
   Draw.table(table, ["site", "samples", ...measures], [...last.all ? [row("all sites", last.all)] : [], ...sites.map(([name, score]) => row(label(name, score), score))]);
@@ -41,11 +41,11 @@ function drawScores(section, scores, me, members = [], missed = []) {
 
   const claims = last.all ? "Each score is a signed claim, which nobody else can check. The figure for all sites is their mean, weighted by samples, so one false claim can move it. " : "";
   note.textContent = claims + (scores.best?.note ? `${scores.best.note.replace(/^./, (first) => first.toUpperCase()).replace(/\.?$/, ".")}` : "");
-  drawScoreCurves(charts, scores, me, members, { kept: scores.best?.round, missed });
+  drawScoreCurves(charts, scores, me, members, { kept: scores.best?.round, missed }, named);
 }
 
-// marks: as in Draw.curves.
-function drawScoreCurves(charts, scores, me, members, marks) {
+// marks: as in Draw.curves. named: gives the name under which a member is shown.
+function drawScoreCurves(charts, scores, me, members, marks, named) {
   const { entries, ofSites, valueOf, names, measures } = readScores(scores, me, members);
   const points = (pick, measure) => entries.filter((entry) => !(scores.best && entry === scores.final)).map((entry) => [entry.round, valueOf(pick(entry), measure)]).filter(([, value]) => value !== null);
   charts.hidden = scores.rounds.length < 2;
@@ -53,7 +53,7 @@ function drawScoreCurves(charts, scores, me, members, marks) {
     const measure = place ? ["accuracy", ...measures.slice(1)].find((one) => measures.includes(one)) : "loss";
     chart.hidden = !measure;
     if (charts.hidden || !measure) return;
-    const series = [...names.map((name) => ({ name, points: points((entry) => ofSites(entry)[name], measure) })), { name: "all sites", strong: true, marked: true, points: points((entry) => entry.all, measure) }];
+    const series = [...names.map((name) => ({ name: named(name), points: points((entry) => ofSites(entry)[name], measure) })), { name: "all sites", strong: true, marked: true, points: points((entry) => entry.all, measure) }];
     Draw.curves(chart, series.filter((one) => one.points.length), measure, place ? {} : { rangemode: "tozero" }, true, "round", marks);
   });
 }

@@ -1,11 +1,11 @@
 // Draws the charts of a site's report. Its text is in the file already.
 "use strict";
 
-function drawSite(name, site) {
+function drawSite(name, site, named) {
   if (!site) return;
   const at = (id) => document.getElementById(id);
   const marks = { kept: site.round, missed: site.missed };
-  if (at("scores")) drawScoreCurves(at("scores").querySelector(".pair"), site.scores, name, site.members.map((member) => member.name), marks);
+  if (at("scores")) drawScoreCurves(at("scores").querySelector(".pair"), site.scores, name, site.members.map((member) => member.name), marks, named);
 
   // The last evaluation is of the exported model, which may be of an earlier round.
   const onTheWay = (points = []) => points.filter(([step]) => (site.round ?? site.steps) === site.steps || step < site.steps);
