@@ -117,7 +117,7 @@ class LeftOutRow:
         same_rows: of scikit-learn's logistic regression on the rows on which the network has trained, pooled.
         all_rows: of the same on all rows of the other hospitals, which includes their test rows.
         within: whether the network's AUC is within `TOLERANCE` of both.
-        no_penalty: as `same_rows`, but without scikit-learn's default penalty, which the network's model lacks too.
+        no_penalty: as `same_rows`, but without scikit-learn's default penalty, like a network's model with f = 0.
     """
 
     hospital: str
