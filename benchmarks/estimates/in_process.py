@@ -15,7 +15,7 @@ from p2pnode.sitedata.tables.regression.estimates import EstimatesTable
 from p2pnode.sitedata.tables.regression.model_fit import fit_in_one_place
 from p2pnode.sitedata.tables.regression.site_model import Blur, SiteModel
 from p2pnode.sitedata.tables.regression.site_study import SiteStudy
-from p2pnode.sitedata.tables.regression.small_cells import row_shares
+from p2pnode.sitedata.tables.regression.small_cells import Patients
 from p2pnode.sitedata.tables.regression.study import Study
 from p2pnode.sitedata.tables.regression.undetermined import undetermined_terms
 from p2pnode.sitedata.tables.rows import features, labels, quantities
@@ -66,7 +66,7 @@ def results_of(table: Table, least: int = CELL_PATIENTS_MIN) -> Results:
     schema, scaler, sites = table.schema, scaler_of(table), []
     for one in table.of_sites():
         inputs = features(one.rows, schema, scaler)
-        blur = Blur.of(schema, one.rows, row_shares(one.patients, len(inputs), least), inputs)
+        blur = Blur.of(schema, one.rows, Patients.of(one.patients, len(inputs), least), inputs)
         sites.append(_CountedSite(schema, scaler, inputs, labels(one.rows, schema, scaler), blur))
     ((width, outputs),) = layer_sizes(schema)
     weights = np.zeros(outputs * (width + 1), np.float32)

@@ -16,6 +16,7 @@ from typing import Any, ClassVar, Self
 
 from pydantic import Field, SerializerFunctionWrapHandler, model_serializer, model_validator
 
+from p2pnode.config import newton
 from p2pnode.config.genesis import Digest, Genesis, Member, Name, PreviousEpoch
 from p2pnode.config.relay_url import HIDDEN, RELAYS_MAX, RelayUrl
 from p2pnode.config.settings import Settings, check
@@ -191,8 +192,21 @@ def next_genesis(genesis: Genesis, change: ChangeDocument, step: int, *, decided
         raise ConfigError(
             "the change changes nothing", remedy="choose other values than those in force", code="change.empty"
         )
-    training = changed.training.model_copy(update={"steps": max(step, changed.training.steps)})
+    training = changed.training.model_copy(update={"steps": _steps_after(changed, change, step)})
     return changed.model_copy(update={"training": training, "previous": previous.model_copy(update={"steps": step})})
+
+
+def _steps_after(changed: Genesis, change: ChangeDocument, step: int) -> int:
+    """Returns the steps of the run after a change.
+
+    With other members or another f, Newton's method begins anew. It then gets the rounds for that, unless the change
+    states the steps. Otherwise an equivocator could time its expulsion so that the run ends without estimates.
+    """
+    begins_anew = (
+        changed.training.newton and change.steps is None and (change.add or change.remove or change.f is not None)
+    )
+    rounds = newton.rounds(masked=changed.recipe.secure_aggregation) if begins_anew else 0
+    return max(step + rounds, changed.training.steps)
 
 
 def _renewed(genesis: Genesis, change: ChangeDocument) -> int:

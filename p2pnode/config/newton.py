@@ -38,6 +38,10 @@ NARROWER = "ignore columns or merge categories"
 """The remedy for a model with too many coefficients."""
 
 
+def rounds(*, masked: bool) -> int:
+    return MASKED_ROUNDS if masked else ROUNDS
+
+
 def model_shape(schema: DataSchema) -> tuple[int, int]:
     """Returns the number of a linear model's predictors, and that of the coefficients of each, with its intercept."""
     assert schema.target is not None

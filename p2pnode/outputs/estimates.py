@@ -88,7 +88,7 @@ class EstimatesJson(TypedDict):
     fits: list[FitJson]
     """The pooled fit, and then the fit without each site."""
     sites: list[SiteRowsJson]
-    """The rows of each site that has answered, and last those of all sites."""
+    """The rows of each site that has answered for the pooled fit, and last those of all sites."""
     notes: list[str]
     """What a reader must know, such as terms without an estimate, withheld rows, and sites that are missing."""
 

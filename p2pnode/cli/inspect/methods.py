@@ -150,6 +150,8 @@ def _empty_cells(schema: DataSchema, group: GroupJson | None, estimates: Estimat
         yield f"Values were missing for {_all(f'{one.name} in {_share(empty[one.name], group)}' for one in columns)}."
     if numbers := [column for column in columns if not column.classes]:
         yield "A missing number was filled with its variable’s centre, which all sites had in common."
+        if estimates is not None and (plain := [column.name for column in numbers if not column.indicator]):
+            yield f"In the estimates, the mean of its site took that place for {_all(plain)}."
         if flagged := [column.name for column in numbers if column.indicator]:
             yield f"For {_all(flagged)}, it was also flagged by a term of its own (missing-indicator method)."
     if len(numbers) < len(columns):

@@ -163,7 +163,8 @@ def _of_matrices(genesis: Genesis, config: NodeConfig | None) -> Iterator[tuple[
             "Besides, the numbers of rows, patients and withheld rows, and for each column the mean, the standard "
             "deviation, the empty cells and the rows in each category, also of the outcome and its time. They lack the "
             f"rows of cells with fewer than {least} patients, and all rows if there are fewer than {ROWS_PER_TERM} for "
-            "each coefficient. Members can compute this site's own estimates from them.",
+            "each coefficient. Members can compute this site's own estimates from them. The outer products can reveal "
+            "a patient who has the only event in a category.",
         )
 
 

@@ -48,7 +48,7 @@ _HURRIED_ROUNDS = 5
 
 def _weighting(genesis: Genesis, learner: Learner, me: PeerId) -> "Weighting | None":
     """The member's part in weighing updates by gradient sizes, if the network does that."""
-    if not genesis.recipe.gradient_weighting:
+    if not genesis.recipe.gradient_weighting or genesis.training.newton:
         return None
     from p2pnode.training.gradient_weighting.weighting import Weighting
 

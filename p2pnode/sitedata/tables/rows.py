@@ -21,6 +21,8 @@ from p2pnode.sitedata.wording import listed
 SCALED_MAX = 10.0
 """A model sees a feature at most so many scales from its centre, so that one wrong cell cannot ruin a step."""
 
+_BEYOND_CHANCE = 3
+
 _MISFITS_MAX = 20
 """Columns that one error names."""
 
@@ -37,6 +39,8 @@ class SiteTable:
         tests_are_copies: whether the test table is the training table once more, so that the model has all rows.
         train_patients: the same as `patients`, for the training rows.
         tests_repeat: whether every test row is also a training row.
+        copied_tests: which test rows are training rows once more, and not other patients with the same values. It is
+            None without a test table.
     """
 
     train: Numbers
@@ -48,6 +52,7 @@ class SiteTable:
     tests_are_copies: bool = False
     train_patients: Numbers | None = None
     tests_repeat: bool = False
+    copied_tests: NDArray[np.bool_] | None = None
 
 
 @dataclass(frozen=True, eq=False)
@@ -171,7 +176,17 @@ def load_table(
     patients = None if other.patients is None else other.patients[tests]
     samples, is_copy = own.samples + other.samples, bool(copies.all()) and own.samples == other.samples
     trained, repeat = None if own.patients is None else own.patients[order], bool(copies.all())
-    return SiteTable(rows[order], other.rows[tests], samples, tuple(notes), patients, split, is_copy, trained, repeat)
+    copied = copies[tests] & (is_copy or _are_beyond_chance(copies, rows, schema))
+    train, held_out = rows[order], other.rows[tests]
+    return SiteTable(train, held_out, samples, tuple(notes), patients, split, is_copy, trained, repeat, copied)
+
+
+def _are_beyond_chance(copies: NDArray[np.bool_], rows: Numbers, schema: DataSchema) -> bool:
+    """Returns whether far more test rows equal one of these training rows than the training rows equal each other."""
+    if not copies.any():
+        return False
+    counts = np.unique(_hashes(rows, schema), return_counts=True)[1]
+    return bool(copies.mean() > _BEYOND_CHANCE * counts[counts > 1].sum() / len(rows))
 
 
 def _labelled(values: Values, schema: DataSchema, *, by_schema: bool, marked: bool) -> _Labelled:
@@ -219,12 +234,16 @@ def _patients(values: Values, group: str) -> Numbers:
 def _lots(rows: Numbers, schema: DataSchema) -> Numbers:
     """A number in [0, 1] for each row, drawn from its values alone. So a test row stays one when the file is sorted,
     saved in another format, or grows. Equal rows draw one lot each."""
+    return told_apart(_hashes(rows, schema)).astype(np.float64) / 2.0**64
+
+
+def _hashes(rows: Numbers, schema: DataSchema) -> NDArray[np.uint64]:
     hashes = np.zeros(len(rows), np.uint64)
     names = [name_key(column.name) for column in schema.row_columns]
     for index in np.argsort(names):
         cells = np.nan_to_num(rows[:, index] + 0.0, nan=2e38)  # one form of zero, and of NaN
         hashes = mixed(hashes ^ cells.astype(np.float32).view(np.uint32))
-    return told_apart(hashes).astype(np.float64) / 2.0**64
+    return hashes
 
 
 def quantities(rows: Numbers, schema: DataSchema) -> list[Numbers]:

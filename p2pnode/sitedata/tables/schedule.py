@@ -31,7 +31,7 @@ NEWTON_WISHES = {"local_steps": 1}
 
 def newton_defaults(*, masked: bool) -> TaskDefaults:
     """Newton's method uses only the steps. A genesis states a batch and a rate all the same."""
-    return replace(TABLE_DEFAULTS, steps=newton.MASKED_ROUNDS if masked else newton.ROUNDS)
+    return replace(TABLE_DEFAULTS, steps=newton.rounds(masked=masked))
 
 
 def wishes(schema: DataSchema, steps: int | None, *, private: bool, rounds: bool) -> dict[str, Any]:

@@ -31,7 +31,7 @@ from p2pnode.sitedata.tables.outcomes import STRATA
 from p2pnode.sitedata.tables.regression.model_fit import fit_in_one_place
 from p2pnode.sitedata.tables.regression.site_model import Blur, SiteModel
 from p2pnode.sitedata.tables.regression.site_study import SiteStudy
-from p2pnode.sitedata.tables.regression.small_cells import row_shares
+from p2pnode.sitedata.tables.regression.small_cells import Patients
 from p2pnode.sitedata.tables.rows import SiteTable, features, inputs_of, labels, load_table, quantities, target_of
 from p2pnode.sitedata.trained_rows import Split, read_privacy
 from p2pnode.sitedata.wording import listed, outcome_names
@@ -154,17 +154,25 @@ class TableTask(SiteTask):
         assert isinstance(outputs, Tensor)
         seen, blur = inputs.detach().cpu().numpy(), None
         if least is not None:
-            shares = row_shares(self.train_patients, len(seen), least)
-            blur = Blur.of(self.schema, self.loaded.train, shares, seen)
+            patients = Patients.of(self.train_patients, len(seen), least)
+            blur = Blur.of(self.schema, self.loaded.train, patients, seen)
         return SiteModel(self.schema, self.scaler, seen, outputs.cpu().numpy(), blur)
 
     def site_study(self, least: int) -> SiteStudy:
         """Returns the site's part in the estimates. Test rows that only repeat training rows do not count again."""
         assert self.loaded is not None
-        rows, patients = self.loaded.train, self.train_patients
-        if not self.tests_repeat:
-            rows = np.concatenate([rows, self.loaded.test])
-            patients = None if patients is None or self.patients is None else np.append(patients, self.patients)
+        copied = self.loaded.copied_tests
+        is_new = np.ones(len(self.loaded.test), bool) if copied is None else ~copied
+        if not is_new.all() and not self.tests_repeat:
+            self.site.note(f"{(~is_new).sum():,} test rows are also training rows, so the estimates count them once")
+        elif is_new.all() and self.tests_repeat:
+            self.site.note(
+                "many rows have equal values, so the estimates count the test rows as other patients. Remedy: if they "
+                "are copies of training rows, leave out --test-table"
+            )
+        rows, patients = np.concatenate([self.loaded.train, self.loaded.test[is_new]]), self.train_patients
+        if patients is not None and self.patients is not None:
+            patients = np.append(patients, self.patients[is_new])
         return SiteStudy(self.schema, self.scaler, rows, patients, least)
 
     def score(self, module: nn.Module) -> Scores:

@@ -18,7 +18,7 @@ from p2pnode.sitedata.statistics import Scaler
 from p2pnode.sitedata.tables.regression.terms import Term, study_terms
 from p2pnode.sitedata.tables.regression.undetermined import terms_in_words
 from p2pnode.sitedata.tables.rows import target_of
-from p2pnode.sitedata.wording import counted
+from p2pnode.sitedata.wording import counted, listed
 from p2pnode.system.json_text import finite
 
 _CAUSES: dict[Gap, str] = {
@@ -29,6 +29,9 @@ _CAUSES: dict[Gap, str] = {
     "separation": "it separates the outcomes, as a category without events does, so its estimate is infinite. Remedy: "
     "merge categories, or ignore the column",
 }
+
+_SPREAD_MIN, _ROUNDING = 1e-3, 1e-12
+"""A column's deviation within a site must reach this share of its scale, unless it is only this share of its mean."""
 
 _ERRORS = {
     "sandwich": "the counts vary more than a Poisson model expects, so the standard errors are sandwich errors",
@@ -45,7 +48,12 @@ class EstimatesTable:
     """The results of a study in the columns' own units. `scaler` has the statistics of the run."""
 
     def __init__(self, schema: DataSchema, scaler: Scaler, study: StudyRecord) -> None:
-        self._schema, self._study, self._pooled = schema, study, study.fits[0]
+        self._out_of_scale = [_out_of_scale(schema, scaler, study, fit) for fit in study.fits]
+        fits = [
+            StudyFit(without=fit.without, rounds=fit.rounds) if columns else fit
+            for fit, columns in zip(study.fits, self._out_of_scale, strict=True)
+        ]
+        self._schema, self._study, self._pooled = schema, StudyRecord(fits=fits, sites=study.sites), fits[0]
         self._is_linear = regression_of(schema) == "linear"
         self._unit = scaler.scale[-1] if self._is_linear else 1.0
         outputs = target_of(schema).classes[1:] or (target_of(schema).name,)
@@ -81,8 +89,13 @@ class EstimatesTable:
         ]
 
     def sites(self) -> list[SiteRowsJson]:
-        """Returns the rows of each site that has answered, and then those of all of them."""
-        if not (sites := self._study.sites):
+        """Returns the rows of each site that has answered for the pooled fit, and then those of all of them."""
+        sites = {
+            name: site
+            for name, site in self._study.sites.items()
+            if name in self._pooled.sites or not (site.cohort.rows and self._pooled.estimates)
+        }
+        if not sites:
             return []
         groups = study_table.of_testnet(self._schema, {name: site.cohort for name, site in sites.items()})
         members = [*([site] for site in sites.values()), list(sites.values())]
@@ -138,7 +151,13 @@ class EstimatesTable:
 
     def _of_fits(self) -> Iterator[str]:
         pooled, *others = self._study.fits
-        if unfinished := [fit for fit in self._study.fits if not fit.estimates]:
+        if columns := [*dict.fromkeys(name for names in self._out_of_scale for name in names)]:
+            yield (
+                f"some fits have no result, so no finding can hold: the common scale of {listed(columns)} is far above "
+                "the spread within their sites. A site has another unit, or has stated false statistics. Remedy: check "
+                "the units, or tolerate a liar by --f 1"
+            )
+        elif unfinished := [fit for fit in self._study.fits if not fit.estimates]:
             names = ", ".join("all sites" if fit.without is None else f"all but {fit.without}" for fit in unfinished)
             yield (
                 f"no finding can hold, because these fits have not converged: {names}. Remedy: give the run more "
@@ -171,9 +190,25 @@ class EstimatesTable:
             yield f"the rows of {', '.join(idle)} add nothing to the estimates, because they all have the same outcome"
 
     def _of_gaps(self) -> Iterator[str]:
+        where = " in the rows that are not withheld" * any(site.withheld for site in self._study.sites.values())
         for gap, cause in _CAUSES.items() if self._pooled.rows else ():
             if terms := [term for index, _, term in self._terms if self._pooled.gaps[index] == gap]:
-                yield f"there is no estimate for {terms_in_words(terms)}: {cause}"
+                yield f"there is no estimate for {terms_in_words(terms)}{where}: {cause}"
+
+
+def _out_of_scale(schema: DataSchema, scaler: Scaler, study: StudyRecord, fit: StudyFit) -> list[str]:
+    """Returns the columns that vary at the fit's sites, but so little on the common scale that the fit may ignore them.
+
+    All members have a say in that scale. A liar could otherwise take a confounder out of the fit that lacks the liar.
+    """
+    cohorts, found = [study.sites[name].cohort for name in fit.sites if name in study.sites], []
+    scales = dict(zip((column.name for column in schema.quantities), scaler.scale, strict=True))
+    for place, column in enumerate(schema.columns):
+        summaries = [cohort.columns[place] for cohort in cohorts]
+        spread = max((one.deviation for one in summaries if one.deviation > _ROUNDING * abs(one.mean)), default=0)
+        if 0 < spread < _SPREAD_MIN * scales.get(column.name, 0):
+            found.append(column.name)
+    return found
 
 
 def _events(cohort: Cohort) -> int:

@@ -23,9 +23,10 @@ from p2pnode.sitedata.tables.regression.likelihoods import (
     Outcome,
     given_intercepts,
 )
+from p2pnode.sitedata.tables.regression.small_cells import Patients
 from p2pnode.sitedata.tables.rows import inputs_of, target_of
 
-_BLURRED_MIN = 4
+_BLURRED_MIN = 3
 """The blurred rows fill at least so many cells, because the matrix has their mean in place of each one's values."""
 
 
@@ -45,17 +46,18 @@ class Blur:
     groups: Indices
 
     @classmethod
-    def of(cls, schema: DataSchema, rows: Numbers, shares: Numbers, inputs: NDArray[np.float32]) -> Self | None:
-        """Returns the blur for loaded rows with these `row_shares` and inputs, or None if they meet the limits."""
+    def of(cls, schema: DataSchema, rows: Numbers, patients: Patients, inputs: NDArray[np.float32]) -> Self | None:
+        """Returns the blur for these loaded rows and their inputs, or None if they meet the limits."""
         has_room = len(rows) >= ROWS_PER_TERM * inputs_of(schema)
-        kept = small_cells.without_small_cells(schema, rows, shares, np.full(len(rows), has_room))
+        kept = small_cells.without_small_cells(schema, rows, patients, np.full(len(rows), has_room))
         if kept.all():
             return None
-        if (lacking := _BLURRED_MIN - shares[~kept].sum()) > 0:
-            kept &= (shares * kept).cumsum() > lacking
-            kept = small_cells.without_small_cells(schema, rows, shares, kept)
+        if (lacking := _BLURRED_MIN * patients.least - patients.count(~kept)) > 0:
+            others = np.setdiff1d(patients.numbers, patients.numbers[~kept])
+            kept &= ~np.isin(patients.numbers, others[:lacking])
+            kept = small_cells.without_small_cells(schema, rows, patients, kept)
         columns = np.repeat(np.arange(len(schema.columns)), [column.width for column in schema.columns])
-        groups = _groups(schema, rows, shares, inputs, columns) if has_room else columns
+        groups = _groups(schema, rows, patients, inputs, columns) if has_room else columns
         return cls(np.flatnonzero(~kept), groups)
 
     def applied(self, information: Numbers, fitted: Fitted, x: Numbers) -> Numbers:
@@ -71,7 +73,7 @@ class Blur:
 
 
 def _groups(
-    schema: DataSchema, rows: Numbers, shares: Numbers, inputs: NDArray[np.float32], columns: Indices
+    schema: DataSchema, rows: Numbers, patients: Patients, inputs: NDArray[np.float32], columns: Indices
 ) -> Indices:
     """Returns the `groups` of a `Blur`. `columns` has the column of each input.
 
@@ -79,10 +81,10 @@ def _groups(
     members must see that they are collinear, and their pairs of categories reveal no more than single ones.
     """
     pairs = zip(schema.columns, rows.T, strict=False)
-    categories = [small_cells.categories_of(column, cells, shares) for column, cells in pairs]
+    categories = [small_cells.categories_of(column, cells, patients) for column, cells in pairs]
     measured = np.array([not each for each in categories])[columns]
     linked = (columns[:, None] == columns) | (measured[:, None] & measured)
-    rare = [one for each in categories for one in each if small_cells.is_small(shares[one].sum())]
+    rare = [one for each in categories for one in each if patients.is_small(one)]
     common = inputs[~np.any(rare, axis=0)] if rare else inputs
     if len(common) >= ROWS_PER_TERM * len(columns):
         values, vectors = np.linalg.eigh(np.atleast_2d(np.cov(common, rowvar=False)))

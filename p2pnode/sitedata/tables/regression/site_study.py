@@ -20,7 +20,7 @@ from p2pnode.sitedata.tables.regression.likelihoods import (
     given_intercepts,
 )
 from p2pnode.sitedata.tables.regression.newton import Record, Search
-from p2pnode.sitedata.tables.regression.small_cells import Mask
+from p2pnode.sitedata.tables.regression.small_cells import Mask, Patients
 from p2pnode.sitedata.tables.regression.study import Study
 from p2pnode.sitedata.tables.regression.terms import study_terms
 from p2pnode.sitedata.tables.rows import target_of
@@ -54,17 +54,17 @@ class SiteStudy:
         statement = np.zeros((), study.statements.dtype)
         study.statements.describe(statement["site"], self.description)
         for index, search in study.questions(member).items() if len(self._x) else ():
-            self._write_sums(search, statement["fits"][index, ...])
+            self._write_sums(search, statement["fits"][index, ...], with_outer=study.awaits_outer(index))
         out[:] = statement.reshape(1).view(np.uint8)
 
-    def _write_sums(self, search: Search, sums: Record) -> None:
+    def _write_sums(self, search: Search, sums: Record, *, with_outer: bool) -> None:
         x, fitted = self._x, self._at(search.trial)
         information = fitted.information(x)
         projection = given_intercepts(information, x.shape[1])
         sums["change"] = fitted.log_likelihood - self._at(search.anchor).log_likelihood
         sums["gradient"] = projection @ fitted.gradient(x)
         sums["information"] = algebra.triangle(projection @ information @ projection.T)
-        if sums["outer"].size:
+        if with_outer:
             scores = fitted.scores(x, self._patients) @ projection.T
             sums["outer"] = algebra.triangle(scores.T @ scores)
         if isinstance(self._outcome, Measurements):
@@ -82,12 +82,12 @@ def sendable_rows(
 ) -> tuple[Mask, str]:
     """Returns the rows whose sums may leave the site, and why any others may not, with a remedy."""
     kept, outcomes = np.ones(len(rows), bool), _outcome_groups(schema, rows[:, -1])
-    shares, causes, few = small_cells.row_shares(patients, len(rows), least), [], f"fewer than {least} patients"
-    if columns := small_cells.columns_with_small_cells(schema, rows, shares):
+    whose, causes, few = Patients.of(patients, len(rows), least), [], f"fewer than {least} patients"
+    if columns := small_cells.columns_with_small_cells(schema, rows, whose):
         causes.append(f"a category, or a pair of categories, has {few} here in {listed(columns)}")
     while True:
-        kept = small_cells.without_small_cells(schema, rows, shares, kept)
-        if not (rare := [group for group in outcomes if small_cells.is_small(shares[kept & group].sum())]):
+        kept = small_cells.without_small_cells(schema, rows, whose, kept)
+        if not (rare := [group for group in outcomes if whose.is_small(kept & group)]):
             break
         causes.append(f"{few} here have one of the outcomes")
         # The sums of the other classes stay valid. But rows without their events would bias a rate or a hazard.
@@ -108,12 +108,17 @@ def _outcome_groups(schema: DataSchema, target: Numbers) -> list[Mask]:
 
 
 def _inputs(schema: DataSchema, scaler: Scaler, rows: Numbers) -> Numbers:
-    """Returns the terms' values, and a last column of ones. The site's intercept takes up the columns' means."""
+    """Returns the terms' values, and a last column of ones. The site's intercept takes up the columns' means.
+
+    An empty number without an indicator gets the site's own mean. The common centre would give a liar a say in the fit
+    that lacks it.
+    """
     terms = study_terms(schema, scaler)
     x = np.ones((len(rows), len(terms) + 1))
     for place, term in enumerate(terms if len(rows) else ()):
         values = term.values(rows)
-        x[:, place] = values - values.mean()
+        known = ~np.isnan(rows[:, term.place]) | term.column.indicator | (not term.is_per_unit)
+        x[:, place] = np.where(known, values - values[known].mean(), 0) if known.any() else 0
     return x
 
 

@@ -8,7 +8,8 @@ The limits are the defaults of DataSHIELD (Wolfson and others, International Jou
 applies them to single columns.
 """
 
-from typing import TypeAlias
+from dataclasses import dataclass
+from typing import Self, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -21,20 +22,44 @@ Mask: TypeAlias = NDArray[np.bool_]
 _CELLS_AT_ONCE = 2**22
 
 
-def row_shares(patients: Numbers | None, rows: int, least: int) -> Numbers:
-    """Returns how much each row fills a cell. Rows whose shares add up to 1 are of at least `least` patients."""
-    _, patient, counts = np.unique(
-        np.arange(rows) if patients is None else patients, return_inverse=True, return_counts=True
-    )
-    return 1 / (counts[patient] * (least - 1 + 1e-6))
+@dataclass(frozen=True, eq=False)
+class Patients:
+    """Knows whose rows these are, and so whether a cell is too small to send.
+
+    Args:
+        numbers: a number for each row, which the rows of one patient share.
+        least: the fewest patients in a cell that is not empty.
+    """
+
+    numbers: NDArray[np.intp]
+    least: int
+
+    @classmethod
+    def of(cls, patients: Numbers | None, rows: int, least: int) -> Self:
+        """Numbers the patients from 0 on. Without any identifiers, each row is another patient."""
+        return cls(np.arange(rows) if patients is None else np.unique(patients, return_inverse=True)[1], least)
+
+    def __getitem__(self, kept: Mask) -> Self:
+        return type(self)(self.numbers[kept], self.least)
+
+    def count(self, cell: Mask) -> int:
+        return int(np.count_nonzero(np.bincount(self.numbers[cell])))
+
+    def is_small(self, cell: Mask) -> bool:
+        return 0 < self.count(cell) < self.least
+
+    def small_pairs(self, members: Mask) -> Mask:
+        """Returns for each two categories whether their common rows are a small cell. The diagonal has single ones."""
+        # If each row counts as its share of its patient, a cell has at least so many patients. Few cells need a count.
+        shares = 1 / np.bincount(self.numbers)[self.numbers]
+        at_least = np.asarray(sum((members[:, part] * shares[part]) @ members[:, part].T for part in _parts(members)))
+        small = (at_least > 0) & (at_least < self.least - 1 + 1e-6)
+        for one, other in np.argwhere(np.triu(small)) if shares.min() < 1 else ():
+            small[one, other] = small[other, one] = self.is_small(members[one] & members[other])
+        return np.asarray(small)
 
 
-def is_small(filled: Numbers | float) -> Mask:
-    """Returns for each sum of `row_shares` whether its cell is too small to send, although it is not empty."""
-    return np.greater(filled, 0) & np.less(filled, 1)
-
-
-def categories_of(column: Column, cells: Numbers, shares: Numbers) -> list[Mask]:
+def categories_of(column: Column, cells: Numbers, patients: Patients) -> list[Mask]:
     """Returns the rows of each category that the column's terms tell apart. A column of measurements has none."""
     empty = np.isnan(cells)
     if column.classes:
@@ -42,55 +67,50 @@ def categories_of(column: Column, cells: Numbers, shares: Numbers) -> list[Mask]
     values, counts = np.unique(cells[~empty], return_counts=True)
     usual = cells == values[counts.argmax()] if len(values) else ~empty
     unusual = ~usual & ~empty
-    if len(values) <= 2 or is_small(shares[unusual].sum()):
+    if len(values) <= 2 or patients.is_small(unusual):
         return [usual, unusual, *[empty] * column.indicator]
     return [~empty, empty] if column.indicator else []
 
 
-def columns_with_small_cells(schema: DataSchema, rows: Numbers, shares: Numbers) -> list[str]:
+def columns_with_small_cells(schema: DataSchema, rows: Numbers, patients: Patients) -> list[str]:
     """Returns the names of the columns that have a small category, or else of those with a small pair."""
-    members, names = _categories(schema, rows, shares)
-    small = _small_pairs(members, shares)
+    members, names = _categories(schema, rows, patients)
+    small = patients.small_pairs(members)
     involved = np.asarray(small.diagonal() if small.diagonal().any() else small.any(axis=0))
     return list(dict.fromkeys(name for name, is_involved in zip(names, involved, strict=True) if is_involved))
 
 
-def without_small_cells(schema: DataSchema, rows: Numbers, shares: Numbers, kept: Mask) -> Mask:
+def without_small_cells(schema: DataSchema, rows: Numbers, patients: Patients, kept: Mask) -> Mask:
     """Returns those of the `kept` rows that remain once no cell is small. Leaving rows out may make other cells small.
 
     The outcome has no say in this, so a regression on the remaining rows is not biased.
     """
     kept = kept.copy()
-    while kept.any() and (exposed := _in_small_cells(schema, rows[kept], shares[kept])).any():
+    while kept.any() and (exposed := _in_small_cells(schema, rows[kept], patients[kept])).any():
         kept[np.flatnonzero(kept)[exposed]] = False
     return kept
 
 
-def _in_small_cells(schema: DataSchema, rows: Numbers, shares: Numbers) -> Mask:
-    members = _categories(schema, rows, shares)[0]
-    small = _small_pairs(members, shares)
+def _in_small_cells(schema: DataSchema, rows: Numbers, patients: Patients) -> Mask:
+    members = _categories(schema, rows, patients)[0]
+    small = patients.small_pairs(members)
     if (rare := small.diagonal()).any():  # These go first, which spares the search among the pairs.
         return np.asarray(members[rare].any(axis=0))
     involved = small.any(axis=0)
     members, pairs = members[involved], small[np.ix_(involved, involved)].astype(np.float32)
     exposed = [((pairs @ members[:, part] > 0) & members[:, part]).any(axis=0) for part in _parts(members)]
-    return np.concatenate(exposed) | is_small(shares.sum())
+    return np.concatenate(exposed) | patients.is_small(np.ones(len(rows), bool))
 
 
-def _categories(schema: DataSchema, rows: Numbers, shares: Numbers) -> tuple[Mask, list[str]]:
+def _categories(schema: DataSchema, rows: Numbers, patients: Patients) -> tuple[Mask, list[str]]:
     """Returns the rows of each category that has any, of shape (categories, rows), and the name of its column."""
     found = [
         (category, column.name)
         for column, cells in zip(schema.columns, rows.T, strict=False)
-        for category in categories_of(column, cells, shares)
+        for category in categories_of(column, cells, patients)
         if category.any()
     ]
     return np.array([category for category, _ in found], bool).reshape(-1, len(rows)), [name for _, name in found]
-
-
-def _small_pairs(members: Mask, shares: Numbers) -> Mask:
-    """Returns for each two categories whether their common rows are a small cell. The diagonal has single ones."""
-    return is_small(sum((members[:, part] * shares[part]) @ members[:, part].T for part in _parts(members)))
 
 
 def _parts(members: Mask) -> list[slice]:

@@ -64,7 +64,7 @@ class Statements:
 
     - `change`: how much its log-likelihood has risen from the anchor to the trial.
     - `gradient` and the triangle of `information`, at the trial.
-    - the triangle of `outer`, the sum of the outer products of the scores, if sandwich errors may be due.
+    - the triangle of `outer`, the sum of the outer products of the scores, once the fit `awaits_outer`.
     - `spread`: the sum of the squared residuals, and that of the squared expected counts. Only the errors need them.
 
     Attributes:
@@ -142,7 +142,7 @@ class Study:
             *Search.fields(size),
             *((name, "<f8", (size,)) for name in ("estimates", "variances")),
             *((name, "<f8", (size,)) for name in ("first_variances", "last_variances", "largest")),
-            ("last_rows", "<i8", ()),
+            *((name, "<i8", ()) for name in ("last_rows", "awaits_outer")),
             *((name, "<i8", ()) for name in ("rounds", "converged_after", "in_a_row", "rows", "freedom", "errors")),
             *((name, "u1", (size,)) for name in ("first_gaps", "gaps")),
             ("sites", "u1", (members,)),
@@ -158,12 +158,19 @@ class Study:
 
     def reopen(self) -> None:
         """Asks the sites about every fit again, since their rows may have changed. The results so far remain."""
-        self._record["fits"]["in_a_row"] = 0
+        self._record["fits"]["in_a_row"] = self._record["fits"]["awaits_outer"] = 0
 
     def questions(self, member: int) -> dict[int, Search]:
         """Returns the searches of the open fits that have this member, by the fit's number."""
         asked = (index for index, fit in enumerate(self._fits) if index != 1 + member and not _is_done(fit))
         return {index: Search(self._fits[index]) for index in asked}
+
+    def awaits_outer(self, index: int) -> bool:
+        """Returns whether this fit has converged, and needs sandwich errors. The sites send no outer products before.
+
+        They weigh each row by its squared residual, so they single out patients with a rare outcome.
+        """
+        return bool(self._fits[index]["awaits_outer"])
 
     def receive(self, parts: Mapping[int, NDArray[np.uint8]]) -> None:
         """Advances each open fit by the members' statements, which may hold any bytes."""
@@ -194,8 +201,9 @@ class Study:
         for _, own in answers.values():
             _as_numbers(sums)[:] += _as_numbers(own)
         search, in_a_row, information = Search(fit), int(fit["in_a_row"]), algebra.symmetric(sums["information"])
+        has_outer = bool(fit["awaits_outer"])
         fit["rounds"] += 1
-        fit["in_a_row"] = 0
+        fit["in_a_row"] = fit["awaits_outer"] = 0
         if not search.accepts(has_fallen=float(sums["change"]) < -_ROUNDING):
             return
         sites = {member: site for member, (site, _) in answers.items() if site["rows"]}
@@ -205,21 +213,24 @@ class Study:
         factor = algebra.cholesky(information, negligible)
         if factor is None or not np.isfinite(step := algebra.solve(factor, sums["gradient"])).all():
             return
+        if not np.isfinite(variances := _variances(factor)).all():  # The bits of a NaN differ between processors.
+            return
         fit["largest"] = largest
         if not search.anchor.any():
-            is_open, fit["first_variances"] = _left_open(factor, negligible), _variances(factor)
+            is_open, fit["first_variances"] = _left_open(factor, negligible), variances
             fit["first_gaps"] = np.where(information.diagonal() <= negligible, _NO_CONTRAST, _COLLINEAR * is_open)
         search.advance(step)
         variance = max(sums["spread"][0] / max(1, rows), 1e-18) if self._is_linear else 1.0
         if not algebra.dot(step, sums["gradient"]) < _CLOSE * _CLOSE * variance:
             return
-        variances, is_open = _variances(factor), _left_open(factor, negligible)
+        is_open = _left_open(factor, negligible)
         if (is_open & (fit["first_gaps"] == 0)).any():
             is_open |= variances > _HAS_GROWN * fit["first_variances"]
         is_open |= variances > _GROWS * fit["last_variances"]
         is_comparable = in_a_row and rows == fit["last_rows"]  # Another site's rows would change the variances too.
         fit["last_variances"], fit["last_rows"] = variances, rows
-        if not is_comparable:
+        fit["awaits_outer"] = self._errors(sums, sites) != "model"
+        if not is_comparable or (fit["awaits_outer"] and not has_outer):
             fit["in_a_row"] = 1
         elif self._conclude(fit, sums, factor, is_open, sites):
             fit["in_a_row"] = _PATIENCE if is_whole else in_a_row + 1
@@ -231,7 +242,7 @@ class Study:
         rows, patients = (sum(int(site[name]) for site in sites.values()) for name in ("rows", "patients"))
         rank = int(np.isfinite(factor.diagonal()).sum())
         freedom = max(1, rows - rank - len(sites) * model_shape(self._schema)[0])
-        covariance, errors = algebra.solve(factor, np.eye(len(factor))), self._errors(sums, rows, patients)
+        covariance, errors = algebra.solve(factor, np.eye(len(factor))), self._errors(sums, sites)
         if errors == "model":
             variances = covariance.diagonal() * (sums["spread"][0] / freedom if self._is_linear else 1.0)
         else:
@@ -246,8 +257,8 @@ class Study:
         fit["errors"], fit["sites"] = _ERRORS.index(errors), [member in sites for member in range(self._members)]
         return True
 
-    def _errors(self, sums: Record, rows: int, patients: int) -> Errors:
-        if self._schema.group is not None and patients < rows:
+    def _errors(self, sums: Record, sites: Mapping[int, Record]) -> Errors:
+        if self._schema.group is not None and any(site["patients"] < site["rows"] for site in sites.values()):
             return "cluster"
         excess, squares = sums["spread"]
         is_overdispersed = self._schema.loss == "poisson" and excess > _OVERDISPERSED * np.sqrt(2 * squares)

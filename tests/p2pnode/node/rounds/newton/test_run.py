@@ -210,6 +210,16 @@ async def _built_and_stopped(home):
     await node.run()
 
 
+def test_late_change_of_the_members_adds_the_rounds_for_a_new_fit(init):
+    genesis = Genesis.load(init()[0][0].genesis)
+    removal = ChangeDocument(network=genesis.network.hex(), remove=("c",))
+    assert [next_genesis(genesis, removal, step).training.steps for step in (0, 38)] == [40, 78]
+
+
+def test_node_is_built_although_gradient_weighting_was_asked_for(init):
+    asyncio.run(_built_and_stopped(init("--gradient-weighting")[0][0]))
+
+
 def test_members_can_change_only_the_steps_of_the_schedule(init):
     genesis = Genesis.load(init()[0][0].genesis)
     assert next_genesis(genesis, ChangeDocument(network=genesis.network.hex(), steps=50), 3).training.steps == 50

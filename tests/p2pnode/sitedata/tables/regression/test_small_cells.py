@@ -7,7 +7,7 @@ from benchmarks.estimates.in_process import scaler_of
 from benchmarks.estimates.tables import KINDS, outcome_of, table_of
 from p2pnode.sitedata.tables.regression.site_model import Blur, SiteModel
 from p2pnode.sitedata.tables.regression.site_study import SiteStudy, sendable_rows
-from p2pnode.sitedata.tables.regression.small_cells import row_shares
+from p2pnode.sitedata.tables.regression.small_cells import Patients
 from p2pnode.sitedata.tables.regression.study import Study
 from p2pnode.sitedata.tables.rows import features, labels
 
@@ -69,10 +69,18 @@ def test_blur_hides_the_other_columns_of_a_lone_patient(kind):
         table = table_of("", kind, np.zeros(80), columns, outcome)
         schema, scaler = table.schema, scaler_of(table)
         inputs, distances = features(table.rows, schema, scaler), []
-        for blur in None, Blur.of(schema, table.rows, row_shares(None, 80, 3), inputs):
+        for blur in None, Blur.of(schema, table.rows, Patients.of(None, 80, 3), inputs):
             site = SiteModel(schema, scaler, inputs, labels(table.rows, schema, scaler), blur)
             information = site.information(np.zeros(20 if kind == "multinomial" else 10))
             assert np.linalg.eigvalsh(information).min() > -1e-9
             distances.append(np.linalg.norm(information[2, 3:9] / information[2, 2] - inputs[0, 3:]))
         assert distances[0] < (0.3 if kind == "cox" else 1e-5)
         assert distances[1] > 0.9
+
+
+@pytest.mark.parametrize(("with_event", "sent"), [(3, 2000), (2, 0)])
+def test_cell_counts_each_patient_once_however_many_other_rows_they_have(with_event, sent):
+    patients, events = np.arange(2000) // 20, np.zeros(2000)
+    events[: 20 * with_event : 10] = 1
+    table = table_of("", "poisson", np.zeros(2000), {"dose": np.arange(2000.0)}, [events], patients)
+    assert sendable_rows(table.schema, scaler_of(table), table.rows, table.patients, 3)[0].sum() == sent

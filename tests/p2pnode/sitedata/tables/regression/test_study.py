@@ -167,3 +167,47 @@ def test_fit_that_runs_out_of_rounds_has_no_numbers():
     estimates = disturbed(fixed_table("logistic"), lambda *_: None, rounds=2)
     assert {(one["gap"], one["estimate"], one["holds"]) for one in estimates.terms()} == {("no fit", None, False)}
     assert "have not converged" in estimates.notes(f=0)[0]
+
+
+def test_site_that_the_pooled_fit_lacks_is_not_among_its_rows():
+    estimates = disturbed(fixed_table("logistic"), lambda study, step, parts: step and parts.pop(2), rounds=12)
+    assert [site["rows"] for site in estimates.sites()] == [60, 60, 120]
+
+
+def test_no_common_scale_makes_a_finding_of_a_confounded_term():
+    """With f = 0, a liar chooses the scale. A column that looked constant on it would drop out of every fit."""
+    random = np.random.default_rng(0)
+    age = random.normal(size=900)
+    drug = (age + random.normal(size=900) > 0).astype(int)
+    table = table_of("", "linear", np.arange(900) // 300, {"age": age, "drug": drug}, [age + random.normal(size=900)])
+    honest, results = scaler_of(table), []
+    for factor in 0.5 * 10.0 ** np.arange(13):
+        scaler = replace(honest, scale=(factor * honest.scale[0], *honest.scale[1:]))
+        estimates = EstimatesTable(table.schema, scaler, study_of(table, scaler))
+        results.append(estimates.terms()[1]["estimate"])
+        assert not estimates.terms()[1]["holds"]
+    assert results == [pytest.approx(results[0], rel=1e-5)] * 4 + [None] * 9
+    assert "the common scale of 'age' is far above" in estimates.notes(f=0)[0]
+
+
+def test_common_centre_has_no_part_in_filling_empty_numbers():
+    table = fixed_table("logistic")
+    table.rows[::4, 0] = np.nan
+    honest, found = scaler_of(table), []
+    for scaler in honest, replace(honest, centre=(500.0, *honest.centre[1:])):
+        terms = EstimatesTable(table.schema, scaler, study_of(table, scaler)).terms()
+        found.append([term["estimate"] for term in terms])
+    assert found[1] == pytest.approx(found[0])
+
+
+@pytest.mark.parametrize("errors", ["model", "sandwich"])
+def test_sites_send_outer_products_only_at_an_estimate_that_needs_them(errors):
+    sent = []
+
+    def change(study, step, parts):
+        pooled = parts[0].view(study.statements.dtype)["fits"][0, 0]
+        sent.extend([bool(pooled["outer"].any())] * bool(pooled["information"].any()))
+
+    disturbed(fixed_table("poisson", errors), change)
+    assert len(sent) > 3
+    assert sent == [False] * (len(sent) - 1) + [errors == "sandwich"]
