@@ -50,13 +50,14 @@ def with_balance(task: SiteTask) -> SiteTask:
 def skew_notes(genesis: Genesis, samples: Samples, classes: int = 0, *, script: bool = False) -> list[str]:
     """A note if a site's own labels are far from equally frequent. It reads no sample: labels must be in a tensor or
     in the data set's `targets`. A private run has no note, as it depends on single samples. Neither has a network
-    with f = 0: `balance` helps only against attackers that the rule resists.
+    with f = 0: `balance` helps only against attackers that the rule resists. Nor has Newton's method, whose estimates
+    `balance` would cost.
 
     Args:
         classes: how many the network has, if known.
         script: whether the user's own loop trains, which the option cannot change.
     """
-    if genesis.training.balance or genesis.training.privacy is not None or not genesis.f:
+    if genesis.training.balance or genesis.training.newton or genesis.training.privacy is not None or not genesis.f:
         return []
     from p2pnode.training.balance import classes_in, counts_of
 

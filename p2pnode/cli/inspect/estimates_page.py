@@ -42,7 +42,7 @@ def forest(estimates: EstimatesJson, schema: DataSchema, names: Names) -> Html:
         label = labels.get(term["term"], term["term"])
         holds = tag("strong", answer) if term["holds"] else joined(answer)
         if sites:
-            holds = joined(f"no; it {sites}") if answer == "no" else gap(f"no finding; one {sites}")
+            holds = joined(f"no; it {sites}") if answer == "no" else gap(f"no finding; an effect {sites}")
         if term["estimate"] is None:
             why = f"no estimate: {_GAPS[term['gap'] or 'no fit']}"
             return [label, gap(why), "–", "–", holds]
@@ -70,10 +70,10 @@ def forest(estimates: EstimatesJson, schema: DataSchema, names: Names) -> Html:
         "The axis is logarithmic." * as_ratio,
         "A filled square is a finding that holds.",
         words.HOLDS.format(null=int(as_ratio)),
-        "A finding that only appears without a site is no finding of the study.",
+        "An effect that only appears without a site is no finding of the study.",
         "A term “missing” compares an empty cell with the value that fills it, or with the first category."
         * any(" missing, against " in term["term"] for term in estimates["terms"]),
-        "A number is drawn for the power of ten of its units that is nearest to its standard deviation." * bool(units),
+        "Some numbers are drawn for a larger or smaller step than one unit, so that all fit one axis." * bool(units),
     ]
     return section(
         "estimates",
@@ -132,14 +132,12 @@ def _with_interval(estimate: EstimateJson, as_ratio: bool, units: float) -> str:
 
 
 def _labels(estimates: EstimatesJson, schema: DataSchema) -> dict[str, str]:
-    """Returns plainer names for the terms of numbers: of a column with two values, and of its empty cells."""
+    """Returns plainer names for the terms of numbers that have only two values."""
     found = {}
     for column in (column for column in schema.columns if not column.classes):
         name = column.name
         if (low := lower_of_two_values(_figures_of(column, estimates))) is not None:
             found[f"{name}, per unit"] = f"{name} = {low + 1}, against {low}"
-        terms = (term["term"] for term in estimates["terms"] if term["column"] == name)
-        found |= {term: f"{name} missing" for term in terms if term.startswith(f"{name} missing")}
     return found
 
 

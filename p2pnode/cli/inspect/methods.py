@@ -123,11 +123,20 @@ def _outcome(
         mean, rows = column["mean"], group["rows"]
         if not isinstance(mean, str) and not isinstance(rows, str):
             yield f"The rows had {counted(round(mean * rows), 'event')}."
-    if total is not None and (period := schema.time or schema.exposure) and (time := mean_time(total)) is not None:
+    if estimates is not None and total is not None:
+        yield from _time_at_risk(schema, estimates)
+
+
+def _time_at_risk(schema: DataSchema, estimates: EstimatesJson) -> Iterator[str]:
+    """A Cox model lets each site have its own unit of time, so the sites' averages stand beside that of all."""
+    *sites, total = estimates["sites"]
+    if (period := schema.time or schema.exposure) and (time := mean_time(total)) is not None:
         yield (
             f"The {'follow-up' if schema.time else 'exposure'} was {amount(total['time_at_risk'])} in total, and "
-            f"{amount(time)} for each patient on average, in the unit of {period.name}."
+            f"{amount(time)} for each patient on average, if all sites give {period.name} in the same unit."
         )
+        if means := [mean for mean in map(mean_time, sites) if mean is not None]:
+            yield f"The sites’ averages ranged from {amount(min(means))} to {amount(max(means))}."
 
 
 def _variables(schema: DataSchema, *, is_adjusted: bool) -> Iterator[str]:

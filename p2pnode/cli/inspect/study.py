@@ -48,6 +48,11 @@ _EXACT = (
     "Percentages are of these rows."
 )
 
+WITHHELD = (
+    "The exact figures include rows that the estimates withhold. The difference between the two kinds of columns "
+    "reveals these patients, so publish only the “rows in the estimates”."
+)
+
 _GAPS = {
     Gap.NOT_SHARED: "the sites of this network do not send the figure",
     Gap.NOT_RECEIVED: "the member or this site missed the round that carried the figure",
@@ -144,8 +149,19 @@ def _as_json(groups: Sequence[Group]) -> list[GroupJson]:
     return [finite(asdict(group)) for group in groups]
 
 
+def reveals_withheld_rows(groups: Sequence[GroupJson]) -> bool:
+    """Returns whether the table describes a site, or all sites, both with and without its withheld rows."""
+    exact = {group["site"]: group["rows"] for group in groups if group["source"] == "exact"}
+    fitted = (group for group in groups if group["source"] == "fitted" and group["site"] in exact)
+    return any(group["rows"] not in (0, exact[group["site"]]) for group in fitted)
+
+
 def _content(genesis: Genesis, groups: list[GroupJson], notes: list[str]) -> StudyTableJson:
     schema = genesis.training.data
+    if reveals_withheld_rows(groups):
+        notes[0] += f" {WITHHELD}"
+    if schema is not None and (period := schema.time or schema.exposure):
+        notes.append(f"A row also lacks its target if it has no usable {period.name!r}.")
     if schema is not None and schema.target is not None and schema.target.events:
         name, events = schema.target.name, listed(schema.target.events)
         notes.append(f"{name!r} is 1 in the rows with the event {events}, and 0 in the censored ones.")

@@ -114,10 +114,13 @@ def make_report(
 
       p2pnode report runs/testnet
     """
-    from p2pnode.cli.inspect import report
+    from p2pnode.cli.inspect import report, study
 
-    print_result(report.make(folder, out, run, step, csv), lambda made: made["report"], as_json=as_json)
+    made = report.make(folder, out, run, step, csv)
+    print_result(made, lambda _: made["report"], as_json=as_json)
     if csv is not None and not as_json:
         print_status("[bold]table[/]", f"{csv} has the study's first table")
+        if study.reveals_withheld_rows(made["study_table"]["groups"]):
+            print_status("[yellow]warning[/]", study.WITHHELD)
     if out is not None and (warning := wrong_suffix(out, "HTML", ".html", ".htm")):
         print_status("[yellow]warning[/]", f"--out {warning}; a browser can print that as PDF")

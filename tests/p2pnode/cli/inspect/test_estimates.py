@@ -198,6 +198,8 @@ def test_methods_give_rows_follow_up_empty_cells_adjustment_and_version(network_
     genesis = genesis.model_copy(update={"training": genesis.training.model_copy(update={"data": schema})})
     described = {"age": quantity(60, 9, 30), "arm": {"counts": {"a": 150, "b": 150}, "empty": 0}}
     found = study([], "cox", described, time_at_risk=9000.0, withheld=4)
+    for site, time in zip(found["sites"], (500.0, 1000.0, 7500.0), strict=False):
+        site["time_at_risk"] = time
     text = " ".join(methods.paragraphs(genesis, Names(schema.target), found, None, None, "9.8", None))
     expected = [
         "300 rows from 3 sites: node0, node1 and node2",
@@ -205,6 +207,7 @@ def test_methods_give_rows_follow_up_empty_cells_adjustment_and_version(network_
         "time (days) to status = dead",
         "120 events",
         "9,000 in total, and 30 for each patient",
+        "ranged from 5 to 75",
         "arm (reference a)",
         "missing for age in 30 (10.0 %).",
         "missing-indicator",

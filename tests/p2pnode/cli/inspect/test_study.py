@@ -309,6 +309,14 @@ def test_csv_has_unrounded_figures_and_no_formula(copied, call, tmp_path):
     assert report.make(copied[0], csv=tmp_path / "t.csv")["study_table"] == json.loads(out)["study_table"]
 
 
+@pytest.mark.parametrize(("fitted", "reveals"), [(0, False), (-1, True)])
+def test_table_says_if_its_columns_differ_by_withheld_rows(copied, fitted, reveals):
+    own = report.make(copied[0])["study_table"]["groups"][-1]
+    estimates = {"sites": [own | {"rows": own["rows"] + fitted}]}
+    notes = study.of_testnet(copied[0], [home.path.name for home in copied[2]], estimates)["notes"]
+    assert (study.WITHHELD in notes[0]) == reveals
+
+
 def test_csv_does_not_overwrite_a_table(copied):
     table = copied[2][0].path / "rows.csv"
     before = table.read_bytes()
