@@ -123,7 +123,11 @@ def _rises(rising: Numbers, level: Numbers) -> bool:
     """Returns whether any row may be separated. None is if positive weights on all rows make their sum vanish."""
     rising = rising @ linalg.null_space(np.linalg.qr(level, "r"), 1e-9) if len(level) else rising
     rising = rising[np.abs(rising).max(axis=1, initial=0) > 1e-9]
-    return bool(rising.size and optimize.nnls(rising.T, -rising.sum(axis=0))[1] > 1e-7)
+    if not rising.size:
+        return False
+    # The residual that `nnls` reports can be wrong for a singular matrix.
+    weights = 1 + optimize.nnls(rising.T, -rising.sum(axis=0))[0]
+    return bool(np.linalg.norm(weights @ rising) > 1e-7)
 
 
 def _constraints(table: Table, z: Numbers, outputs: int) -> tuple[Numbers, Numbers]:
