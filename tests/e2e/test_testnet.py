@@ -23,7 +23,7 @@ PATIENCE_S = 240.0  # only for failing tests
 STOP_S = 45.0
 """Limit for a node to end after SIGTERM. An idle machine needs 5 s, and the grace period is 60 s."""
 
-CHOSEN = ["nodes", "byzantine", "f", "recipe", "collusion", "exchanges", "task", "attack", "engine"]
+CHOSEN = ["version", "nodes", "byzantine", "f", "recipe", "collusion", "exchanges", "task", "attack", "engine"]
 CHOSEN += ["relay", "seed", "steps"]
 SPEED = ["seconds", "startup_seconds", "steps_per_second"]
 PLACED = ["devices", "device_notes"]

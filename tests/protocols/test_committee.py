@@ -211,6 +211,11 @@ EXEMPT = {
         "p2pnode/updates/rule.py _pre_aggregation",
         "p2pnode/training/gradient_weighting/factors.py _next_to_largest",
         "p2pnode/node/rounds/scores/claims.py is_better",
+        "p2pnode/node/rounds/newton/plain.py PlainNewtonSection._aggregate",
+    ),
+    "They bound the length of what f members can add to a sum. That is no count of members.": (
+        "p2pnode/node/rounds/newton/masked.py MaskedNewtonSection._take",
+        "p2pnode/sitedata/tables/regression/matrices.py ceiling",
     ),
     "The probabilistic bounds of circles stay beside their proof, and committee.py points to them.": (
         "protocols/circle.py risk",

@@ -108,7 +108,7 @@ def site_rows(estimates: EstimatesJson, names: Names) -> tuple[list[str], list[l
     columns: dict[str, Sequence[float | str | None]] = {
         "rows": [site["rows"] for site in sites],
         "patients": [site["patients"] for site in sites if any(one["patients"] != one["rows"] for one in sites)],
-        "events": [site["events"] for site in sites],
+        "events": [site["events"] for site in sites if estimates["regression"] != "multinomial"],
         f"total {time}": [site["time_at_risk"] for site in sites],
         f"mean {time}": [mean_time(site) for site in sites],
         "rows withheld": [site["withheld"] for site in sites if any(one["withheld"] for one in sites)],

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
-from itertools import product
+from itertools import cycle, product
 from typing import Literal, cast
 
 import numpy as np
@@ -155,7 +155,7 @@ class EstimatesTable:
             yield (
                 f"some fits have no result, so no finding can hold: the common scale of {listed(columns)} is far above "
                 "the spread within their sites. A site has another unit, or has stated false statistics. Remedy: check "
-                "the units, or tolerate a liar by --f 1"
+                "the units and the outliers, or ignore the column"
             )
         elif unfinished := [fit for fit in self._study.fits if not fit.estimates]:
             names = ", ".join("all sites" if fit.without is None else f"all but {fit.without}" for fit in unfinished)
@@ -197,13 +197,15 @@ class EstimatesTable:
 
 
 def _out_of_scale(schema: DataSchema, scaler: Scaler, study: StudyRecord, fit: StudyFit) -> list[str]:
-    """Returns the columns that vary at the fit's sites, but so little on the common scale that the fit may ignore them.
+    """Returns the columns that vary at the fit's sites, but so little on the common scale that the fit ignores them.
 
     All members have a say in that scale. A liar could otherwise take a confounder out of the fit that lacks the liar.
     """
     cohorts, found = [study.sites[name].cohort for name in fit.sites if name in study.sites], []
     scales = dict(zip((column.name for column in schema.quantities), scaler.scale, strict=True))
-    for place, column in enumerate(schema.columns):
+    gaps = zip(cycle(study_terms(schema, scaler)), fit.gaps)
+    for place in sorted({term.place for term, gap in gaps if gap and term.is_per_unit}):
+        column = schema.columns[place]
         summaries = [cohort.columns[place] for cohort in cohorts]
         spread = max((one.deviation for one in summaries if one.deviation > _ROUNDING * abs(one.mean)), default=0)
         if 0 < spread < _SPREAD_MIN * scales.get(column.name, 0):

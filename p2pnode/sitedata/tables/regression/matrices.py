@@ -15,11 +15,14 @@ Curvature in one direction would still make the rule underrate a liar's distance
 the `robust_sum`, which a liar shapes only as much as the honest sites differ.
 """
 
+from statistics import median_high
+
 import numpy as np
 
 from p2pnode.aggregation.reproducible import median_weights, total
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.regression import algebra
+from protocols.committee import honest_majority_quorum
 
 ENTRY_MAX = 1e100
 """The largest magnitude of a number that a site may state. The products of two such numbers are finite."""
@@ -39,6 +42,9 @@ _ROUNDING, _ROUNDING_SHARE = 1e-5, 1e-13
 
 Those of all members together stay below the prior and the damping of a step.
 """
+
+_SIZE_MIN = 1e-3
+"""A matrix below this share of the median size has no say in the rule's norm: its shape may be all rounding errors."""
 
 _LEEWAY = 1.001
 """A matrix may exceed the ceiling by this factor, which covers the rounding errors of `lowered`."""
@@ -82,8 +88,17 @@ def shape_of(matrix: Numbers, factor: Numbers) -> tuple[Numbers, float]:
 
 
 def robust_sum(stated: Numbers, factor: Numbers, f: int) -> Numbers:
-    """Returns a sum of the matrices that have passed, with the weights of the geometric median of their shapes."""
-    shapes = [shape_of(matrix, factor)[0].ravel() for matrix in stated]
-    products = np.array([[algebra.dot(one, other) for other in shapes] for one in shapes])
-    weights = len(stated) * median_weights(products, f, np.ones(len(stated)))
-    return total(stated * weights[:, None, None])
+    """Returns a sum of the matrices that have passed, with the weights of the geometric median of their shapes.
+
+    A matrix below the median size is first raised to it. Otherwise one near 0 would lie amid the others, and win.
+    """
+    shapes, sizes = (np.array(each) for each in zip(*(shape_of(matrix, factor) for matrix in stated), strict=True))
+    usual = max(median_high(sizes.tolist()), 0.0)
+    counts = sizes > _SIZE_MIN * usual
+    if counts.sum() < honest_majority_quorum(f):
+        return total(stated)
+    raised = np.maximum(usual / sizes[counts], 1)[:, None, None]
+    points = (shapes[counts] * raised).reshape(len(raised), -1)
+    products = np.array([[algebra.dot(one, other) for other in points] for one in points])
+    weights = len(stated) * median_weights(products, f, np.ones(len(points)))
+    return total(stated[counts] * raised * weights[:, None, None])

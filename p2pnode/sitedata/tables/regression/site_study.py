@@ -130,4 +130,5 @@ def _outcome(schema: DataSchema, scaler: Scaler, rows: Numbers) -> Outcome:
         return EventTimes(rows[:, -2], target > 0)
     if schema.loss == "poisson":
         return Counts(target, np.log(exposures(rows, schema)))
-    return Measurements((target - scaler.centre[-1]) / scaler.scale[-1])
+    own_mean = target.mean() if len(target) else 0.0  # A liar's centre could be so large that it rounds the outcomes.
+    return Measurements((target - own_mean) / scaler.scale[-1])

@@ -48,6 +48,9 @@ After that, a term also separates the outcomes if its variance has risen by this
 _PATIENCE = 3
 """A fit that lacks one of its sites ends after so many short steps in a row."""
 
+_RESIDUAL_VARIANCE_MIN = 1e-18
+"""On the target's common scale. In an exact fit, a smaller variance would make findings of rounding errors."""
+
 _OVERDISPERSED = 2.326
 """Counts vary too much if the score test of Dean and Lawless (JASA 84, 1989) finds that at the level of 1 %."""
 
@@ -220,7 +223,7 @@ class Study:
             is_open, fit["first_variances"] = _left_open(factor, negligible), variances
             fit["first_gaps"] = np.where(information.diagonal() <= negligible, _NO_CONTRAST, _COLLINEAR * is_open)
         search.advance(step)
-        variance = max(sums["spread"][0] / max(1, rows), 1e-18) if self._is_linear else 1.0
+        variance = max(sums["spread"][0] / max(1, rows), _RESIDUAL_VARIANCE_MIN) if self._is_linear else 1.0
         if not algebra.dot(step, sums["gradient"]) < _CLOSE * _CLOSE * variance:
             return
         is_open = _left_open(factor, negligible)
@@ -251,6 +254,8 @@ class Study:
             variances *= patients / max(1, patients - 1) * (rows - 1) / freedom
         if not (is_open | (np.isfinite(variances) & (variances >= 0))).all():
             return False
+        if self._is_linear:
+            variances = np.maximum(variances, _RESIDUAL_VARIANCE_MIN * covariance.diagonal())
         fit["gaps"] = is_open * np.where(fit["first_gaps"], fit["first_gaps"], _SEPARATION)
         fit["estimates"], fit["variances"] = np.where(is_open, 0, [fit["trial"], variances])
         fit["converged_after"], fit["rows"], fit["freedom"] = fit["rounds"], rows, freedom

@@ -138,7 +138,7 @@ def test_first_table_says_that_the_mean_of_a_status_is_the_share_of_events(init)
     record_own(home, genesis, task_of(home).site.cohort)
     content = study.of_site(home, genesis, genesis.members[0].name)
     assert content["groups"][0]["columns"]["died"]["mean"] == pytest.approx(survival(0).died.mean())
-    assert "share of rows with the event '2'" in " ".join(content["notes"])
+    assert "'died' is 1 in the rows with the event '2', and 0 in" in " ".join(content["notes"])
 
 
 def test_labels_stay_finite_if_the_agreed_mean_is_zero():

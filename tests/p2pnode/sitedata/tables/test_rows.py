@@ -208,3 +208,19 @@ def test_note_on_a_guessed_encoding_follows_the_remedy_for_a_missing_header(tmp_
     assert refusal.value.code == "table.no-header"
     assert refusal.value.text.endswith("row 1 has 'Größe', 'Maß'")
     assert "read as Windows-1252" in refusal.value.remedy
+
+
+@pytest.mark.parametrize(
+    ("values", "tests", "copies"),
+    [(10**6, slice(150, 250), 50), (10**6, slice(200, 300), 0), (3, slice(200, 300), 0), (3, slice(0, 200), 200)],
+    ids=["half are copies", "other patients", "other patients with equal values", "the same table"],
+)
+def test_test_rows_count_as_copies_unless_chance_explains_them(tmp_path, values, tests, copies):
+    schema = DataSchema(
+        columns=(Column(name="x"),), target=Column(name="y", categories=("0", "1")), statistics="agreed"
+    )
+    random = np.random.default_rng(0)
+    lines = [f"{random.integers(values)},{random.integers(2)}\n" for _ in range(300)]
+    for name, part in ("train.csv", lines[:200]), ("test.csv", lines[tests]):
+        (tmp_path / name).write_text("x,y\n" + "".join(part))
+    assert load_table(schema, tmp_path / "train.csv", tmp_path / "test.csv", None).copied_tests.sum() == copies

@@ -59,7 +59,8 @@ def test_honest_sites_converge_exactly_without_a_defence_and_closely_with_one(ro
 
 @pytest.mark.parametrize("matrix", ["signal", "indefinite"])
 def test_false_matrix_stops_only_an_undefended_fit(matrix):
-    assert PlainRounds(CORRELATED, 1).run(lying(matrix)).errors_from(4) < 1
+    defended = PlainRounds(CORRELATED, 1).run(lying(matrix))
+    assert (defended.fit.has_converged, defended.errors_from(4) < 1) == (True, True)
     assert PlainRounds(CORRELATED, 0).run(lying(matrix)).errors_from(4) > 4
 
 
@@ -68,6 +69,16 @@ def test_false_matrix_hardly_strengthens_a_false_gradient():
         PlainRounds(CORRELATED, 1).run(lying(one, pulls=True)).errors_from(4) for one in (None, "signal", "step")
     )
     assert max(both) < 1.2 * alone < 3
+
+
+@pytest.mark.parametrize("size", [0, 1e-9, 1e-4, 0.01])
+def test_small_matrix_does_not_strengthen_a_false_gradient(size):
+    def lie(rounds, own, _):
+        rounds.section.triangle_in(own)[:] *= size
+        weakest = np.linalg.eigh(rounds.fit.information)[1][:, 0]
+        states(rounds, own, np.append(np.linalg.solve(rounds.fit.factor, 1e5 * weakest), 0))
+
+    assert PlainRounds(CORRELATED, 1).run(lie).errors_from(4) < 3
 
 
 @pytest.mark.parametrize(("excess", "counts"), [(1.0, True), (1.01, False), (-0.01, False)])

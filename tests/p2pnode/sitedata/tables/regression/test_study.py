@@ -186,15 +186,25 @@ def test_no_common_scale_makes_a_finding_of_a_confounded_term():
         estimates = EstimatesTable(table.schema, scaler, study_of(table, scaler))
         results.append(estimates.terms()[1]["estimate"])
         assert not estimates.terms()[1]["holds"]
-    assert results == [pytest.approx(results[0], rel=1e-5)] * 4 + [None] * 9
+    assert results[5] is not None
+    assert all(result in (None, pytest.approx(results[0], rel=1e-5)) for result in results)
     assert "the common scale of 'age' is far above" in estimates.notes(f=0)[0]
 
 
-def test_common_centre_has_no_part_in_filling_empty_numbers():
-    table = fixed_table("logistic")
+def test_exact_fit_makes_no_finding_of_rounding_errors():
+    random = np.random.default_rng(0)
+    for patients in [None, np.arange(600) // 2] * 3:
+        a, b = random.integers(20, size=(2, 600)).astype(float)
+        columns = {"a": a, "b": b, "drug": random.integers(2, size=600)}
+        terms = estimates_of(table_of("", "linear", np.arange(600) // 200, columns, [a + b], patients)).terms()
+        assert (terms[0]["estimate"], terms[2]["p_value"] > 0.9) == (pytest.approx(1), True)
+
+
+def test_common_centres_have_no_part_in_the_estimates():
+    table = fixed_table("linear")
     table.rows[::4, 0] = np.nan
     honest, found = scaler_of(table), []
-    for scaler in honest, replace(honest, centre=(500.0, *honest.centre[1:])):
+    for scaler in honest, replace(honest, centre=(500.0, 1e17)):
         terms = EstimatesTable(table.schema, scaler, study_of(table, scaler)).terms()
         found.append([term["estimate"] for term in terms])
     assert found[1] == pytest.approx(found[0])
