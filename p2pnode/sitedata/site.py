@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 from pydantic import Field
 
@@ -22,11 +22,13 @@ from p2pnode.sitedata.description import Description, PeerData
 from p2pnode.sitedata.evaluation.comparison import Comparison
 from p2pnode.sitedata.evaluation.measures import Calibration
 from p2pnode.sitedata.evaluation.roc import Roc
-from p2pnode.sitedata.fit_record import ModelOutcome, fit_metadata
 from p2pnode.sitedata.statistics import AGREED, Numbers, Scaler
 from p2pnode.system.files import replace_file, write_all
 from p2pnode.system.formats import Format
 from p2pnode.system.user_files import RECORD_FILE_BYTES_MAX, read_json
+
+if TYPE_CHECKING:
+    from p2pnode.sitedata.fit_record import ModelOutcome
 
 DATA = Format("data")
 """Of `data.json`."""
@@ -93,6 +95,8 @@ def export_metadata(home: Home, genesis: Genesis) -> dict[str, str]:
         )
     if genesis.training.data is None:
         return {}
+    from p2pnode.sitedata.fit_record import fit_metadata  # Only networks with a schema load it.
+
     return data_metadata(genesis.training.data, scaler) | fit_metadata(home, genesis)
 
 
