@@ -69,7 +69,7 @@ class EstimatesTable:
             pooled, *others = (self._estimate(fit, index, term) for fit in self._study.fits)
             sides = {side_of(one) for one in (pooled, *others)}
             without = {str(fit.without): one for fit, one in zip(self._study.fits[1:], others, strict=True)}
-            holds = sides in ({1}, {-1})
+            holds = sides in ({1}, {-1}) and not term.is_against_the_centre
             found.append(
                 {"term": term.name, "column": term.column.name, "of": of, **pooled, "holds": holds, "without": without}
             )
@@ -107,6 +107,12 @@ class EstimatesTable:
     def notes(self, f: int) -> list[str]:
         """Returns what a reader must know. `f` is the number of Byzantine members that the network tolerates."""
         notes = [*self._of_fits(), *self._of_rows(), *self._of_gaps()]
+        centred = [(index, term) for index, _, term in self._terms if term.is_against_the_centre]
+        if found := [term for index, term in centred if side_of(self._estimate(self._pooled, index, term))]:
+            notes.append(
+                f"no finding can hold for {terms_in_words(found)}: an empty number is compared with the common centre, "
+                "which one lying site can move"
+            )
         if self._pooled.errors in _ERRORS:
             notes.append(_ERRORS[self._pooled.errors])
         if f > 1:

@@ -12,7 +12,8 @@ doubles in each round until it is above the honest matrices. It stays in force i
 where that site cannot be told from a liar. Such a site's information there is 12 at most, if f is 1.
 
 Curvature in one direction would still make the rule underrate a liar's distance there. So the rule's norm is that of
-the `robust_sum`, which a liar shapes only as much as the honest sites differ.
+the `robust_sum`, which a liar shapes only as much as the honest sites differ. That needs 2f+1 matrices that are not
+near 0. With fewer, the norm is that of the plain sum.
 """
 
 from statistics import median_high

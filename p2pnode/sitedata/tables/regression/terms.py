@@ -37,6 +37,11 @@ class Term:
     def is_per_unit(self) -> bool:
         return self.category is None and not self.is_of_empty_cells
 
+    @property
+    def is_against_the_centre(self) -> bool:
+        """Returns whether the term compares an empty number with its column's centre, in which every site has a say."""
+        return self.is_of_empty_cells and not self.column.classes
+
     def values(self, rows: Numbers) -> Numbers:
         """Returns the term's scaled value in each loaded row. It is not clipped, and an empty number counts as 0."""
         cells = rows[:, self.place]

@@ -210,6 +210,18 @@ def test_common_centres_have_no_part_in_the_estimates():
     assert found[1] == pytest.approx(found[0])
 
 
+def test_false_centre_makes_no_finding_of_an_empty_number():
+    table = fixed_table("linear")
+    dose = np.where(np.arange(180) % 4, table.rows[:, 0], np.nan)
+    table = table_of("", "linear", table.sites, {"dose": dose}, [table.rows[:, -1] - 0.1 * table.rows[:, 0]])
+    scaler = replace(scaler_of(table), centre=(500.0, 0.0))
+    estimates = EstimatesTable(table.schema, scaler, study_of(table, scaler))
+    per_unit, empty = estimates.terms()
+    assert max(fit["p_value"] for fit in empty["without"].values()) < 0.05
+    assert (per_unit["holds"], empty["holds"]) == (True, False)
+    assert "no finding can hold for 'dose'" in estimates.notes(f=0)[0]
+
+
 @pytest.mark.parametrize("errors", ["model", "sandwich"])
 def test_sites_send_outer_products_only_at_an_estimate_that_needs_them(errors):
     sent = []
