@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from p2pnode import __version__
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.testbed.testnet.testnet import free_ports
@@ -124,7 +125,7 @@ def test_testnet_survives_and_proves_the_default_attack(tmp_path, call, warm):
     assert [list(node) for node in summary["honest"]] == [HONEST] * 6
     exchange = {"what": "model", "broadcast": "signed-echo", "gathered": 6, "rule": "trimmed-mean", "sub_rounds": 1}
     chosen = [7, 1, 1, "trimmed", 0, [exchange], "digits", "alie,equivocate=25", "processes", None, 0, 50]
-    assert [summary[key] for key in CHOSEN] == chosen
+    assert [summary[key] for key in CHOSEN] == [__version__, *chosen]
     accuracies = [node["accuracy"] for node in summary["honest"]]
     assert summary["accuracy_min"] == min(accuracies) >= 0.9
     assert summary["accuracy_mean"] == pytest.approx(sum(accuracies) / 6)

@@ -21,9 +21,9 @@ from statistics import median_high
 import numpy as np
 
 from p2pnode.aggregation.reproducible import median_weights, total
+from p2pnode.protocols.committee import honest_majority_quorum
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.regression import algebra
-from protocols.committee import honest_majority_quorum
 
 ENTRY_MAX = 1e100
 """The largest magnitude of a number that a site may state. The products of two such numbers are finite."""
