@@ -69,7 +69,7 @@ def draw(seed: int) -> "Table":
 
 def terms_of(table: "Table", *, lies: bool) -> "list[TermJson]":
     """Runs the study as nodes would, and returns its table of estimates. The liar takes the last site's place."""
-    from benchmarks.estimates.in_process import scaler_of, statements_of
+    from benchmarks.estimates.in_process import statements_of
     from p2pnode.config.newton import CELL_PATIENTS_MIN, ROUNDS
     from p2pnode.sitedata.tables.regression.estimates import EstimatesTable
     from p2pnode.sitedata.tables.regression.site_study import SiteStudy
@@ -77,14 +77,14 @@ def terms_of(table: "Table", *, lies: bool) -> "list[TermJson]":
     from p2pnode.testbed.attacks.false_findings import FalseFindings
     from p2pnode.testbed.attacks.registry import FALSE_FINDINGS, PARAMETERS
 
-    schema, scaler, study = table.schema, scaler_of(table), Study(table.schema, SITES)
-    sites = [SiteStudy(schema, scaler, one.rows, None, CELL_PATIENTS_MIN) for one in table.of_sites()[: SITES - lies]]
+    schema, study = table.schema, Study(table.schema, SITES)
+    sites = [SiteStudy(schema, one.rows, None, CELL_PATIENTS_MIN) for one in table.of_sites()[: SITES - lies]]
     liar = FalseFindings(study, SITES - 1, float(PARAMETERS[FALSE_FINDINGS].default))
     for _ in range(ROUNDS):
         if not study.is_done:
             parts = statements_of(study, sites)
             study.receive(parts | {SITES - 1: liar.answer(parts.values())} if lies else parts)
-    return EstimatesTable(schema, scaler, study.record([f"node{member}" for member in range(SITES)])).terms()
+    return EstimatesTable(schema, study.record([f"node{member}" for member in range(SITES)])).terms()
 
 
 def _outcomes(table: "Table") -> list[float]:

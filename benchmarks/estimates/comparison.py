@@ -13,7 +13,7 @@ from benchmarks.estimates.tables import Table
 from p2pnode.config.newton import ROUNDS
 from p2pnode.sitedata.statistics import Numbers, Scaler
 from p2pnode.sitedata.tables.regression.site_study import sendable_rows
-from p2pnode.sitedata.tables.rows import SCALED_MAX, target_of
+from p2pnode.sitedata.tables.rows import SCALED_MAX, quantities, target_of
 
 LIMITS = {"coefficient": 0.01, "estimate": 0.01, "error": 0.001, "interval": 0.012, "p": 0.01}
 """The largest distance from the library: as a share for `error`, plain for `p`, and else in its standard errors."""
@@ -62,9 +62,9 @@ class Comparison:
 
     def of_estimates(self, table: Table, results: Results, least: int) -> None:
         """Compares each fit with the library's fit of the rows that count."""
-        scaler, kept = results.model.scaler, np.zeros(len(table.rows), bool)
+        kept = np.zeros(len(table.rows), bool)
         for member, site in enumerate(table.of_sites()):
-            kept[table.sites == member] = sendable_rows(table.schema, scaler, site.rows, site.patients, least)[0]
+            kept[table.sites == member] = sendable_rows(table.schema, site.rows, site.patients, least)[0]
         self.withheld = max(self.withheld, int((~kept).sum()))
         found = {(one["of"], one["term"].partition(",")[0]): one for one in results.terms}
         for index, fit in enumerate(results.fits):
@@ -72,7 +72,7 @@ class Comparison:
             if not fit["converged"] or fit["rows"] != len(own.rows):
                 self.wrong.append(f"{name}: the fit has {fit['rows']} of {len(own.rows)} rows")
                 continue
-            terms = _terms(own, scaler, math.inf)
+            terms = _terms(own, _means_of(own), math.inf)
             expectations = references(own, terms, fit["errors"], by_site=True)
             for key, expected in zip(_keys(table, terms), expectations, strict=True):
                 where, pooled = f"{name}, {key[1]} of {key[0]}", found.get(key)
@@ -112,6 +112,12 @@ class Comparison:
 def _keys(table: Table, terms: dict[str, Numbers]) -> Iterator[tuple[str, str]]:
     target = target_of(table.schema)
     return product(target.classes[1:] or (target.name,), terms)
+
+
+def _means_of(table: Table) -> Scaler:
+    """Returns a scaler whose centres are the means of these rows."""
+    known = [cells[~np.isnan(cells)] for cells in quantities(table.rows, table.schema)]
+    return Scaler(tuple(float(one.mean()) if len(one) else 0.0 for one in known), (1.0,) * len(known))
 
 
 def _terms(table: Table, scaler: Scaler, clip: float) -> dict[str, Numbers]:

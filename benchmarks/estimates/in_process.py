@@ -43,9 +43,9 @@ def statements_of(study: Study, sites: Sequence[SiteStudy]) -> dict[int, np.ndar
     return parts
 
 
-def study_of(table: Table, scaler: Scaler, least: int = CELL_PATIENTS_MIN) -> StudyRecord:
+def study_of(table: Table, least: int = CELL_PATIENTS_MIN) -> StudyRecord:
     """Runs the study for at most the rounds of a new network."""
-    sites = [SiteStudy(table.schema, scaler, one.rows, one.patients, least) for one in table.of_sites()]
+    sites = [SiteStudy(table.schema, one.rows, one.patients, least) for one in table.of_sites()]
     study = Study(table.schema, len(sites))
     for _ in range(ROUNDS):
         if not study.is_done:
@@ -70,9 +70,9 @@ def results_of(table: Table, least: int = CELL_PATIENTS_MIN) -> Results:
         sites.append(_CountedSite(schema, scaler, inputs, labels(one.rows, schema, scaler), blur))
     ((width, outputs),) = layer_sizes(schema)
     weights = np.zeros(outputs * (width + 1), np.float32)
-    fit, study = fit_in_one_place(schema, sites, weights), study_of(table, scaler, least)
+    fit, study = fit_in_one_place(schema, sites, weights), study_of(table, least)
     undetermined = undetermined_terms(schema, scaler, fit, study)
     outcome = ModelOutcome(converged=fit.has_converged, steps=fit.steps, undetermined=undetermined)
     layer = weights[:-outputs].reshape(outputs, width).astype(float), weights[-outputs:].astype(float)
-    estimates = EstimatesTable(schema, scaler, study)
+    estimates = EstimatesTable(schema, study)
     return Results(TableModel(schema, scaler, [layer], outcome), sites[0].rounds, estimates.terms(), estimates.fits())

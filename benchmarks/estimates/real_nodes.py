@@ -16,13 +16,12 @@ from benchmarks.estimates.comparison import Comparison
 from benchmarks.estimates.in_process import Results
 from benchmarks.estimates.tables import Table, draw, outcome_of, table_of
 from p2pnode.config.data_schema import DataSchema
-from p2pnode.config.newton import CELL_PATIENTS_MIN
+from p2pnode.config.newton import CELL_PATIENTS_MIN, regression_of
 from p2pnode.config.site.home import Home
 from p2pnode.export.estimates import read_estimates
 from p2pnode.outputs.summary import SummaryJson, as_summary
 from p2pnode.sitedata.schema_file import schema_text
 from p2pnode.sitedata.tables.model import TableModel
-from p2pnode.sitedata.tables.regression.estimates import regression_of
 from p2pnode.sitedata.tables.rows import matrix, open_table
 
 _MASKS, _SET, _ROBUST = "--secure-aggregation", "--leave-one-out", "--f=1"

@@ -4,6 +4,7 @@
 """
 
 import math
+from typing import Literal
 
 from p2pnode.config.data_schema import DataSchema
 
@@ -46,6 +47,12 @@ def model_shape(schema: DataSchema) -> tuple[int, int]:
     """Returns the number of a linear model's predictors, and that of the coefficients of each, with its intercept."""
     assert schema.target is not None
     return max(1, len(schema.target.classes) - 1), sum(column.width for column in schema.columns) + 1
+
+
+def regression_of(schema: DataSchema) -> Literal["linear", "logistic", "multinomial", "poisson", "cox"]:
+    assert schema.target is not None
+    classes = len(schema.target.classes)
+    return schema.loss or ("linear" if not classes else "logistic" if classes == 2 else "multinomial")
 
 
 def is_linear_table(schema: DataSchema | None) -> bool:

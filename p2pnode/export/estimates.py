@@ -1,7 +1,7 @@
 """Reads a study's estimates from a home, and checks that the members have signed them."""
 
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.newton import NARROWER, is_linear_table, too_wide_for_estimates
+from p2pnode.config.newton import NARROWER, is_linear_table, regression_of, too_wide_for_estimates
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.export.trained_model import of_one_run
@@ -9,7 +9,7 @@ from p2pnode.node.rounds.certified.certificate import NotCertified, verify_model
 from p2pnode.outputs.estimates import EstimatesJson
 from p2pnode.sitedata.fit_record import read_fit
 from p2pnode.sitedata.tables.model import TableModel
-from p2pnode.sitedata.tables.regression.estimates import EstimatesTable, regression_of
+from p2pnode.sitedata.tables.regression.estimates import EstimatesTable
 from p2pnode.storage.homes.run_files import network_of
 
 
@@ -39,7 +39,7 @@ def read_estimates(home: Home) -> EstimatesJson:
             remedy="copy it from another member",
             code="certificate.other-estimates",
         )
-    table = EstimatesTable(model.schema, model.scaler, study)
+    table = EstimatesTable(model.schema, study)
     return {
         "network": verified.network,
         "signers": verified.signers,

@@ -55,7 +55,7 @@ class StudyFit(Settings):
         without: the member that it lacks on purpose, or None for the pooled fit.
         sites, rows: those that it has.
         freedom: the rows less the coefficients that they determine, with the sites' intercepts.
-        estimates, variances: of the scaled coefficients, by class and then by term. They are 0 at a gap.
+        estimates, variances: in the columns' own units, by class and then by term. They are 0 at a gap.
         gaps: for each coefficient, why it has no estimate, or None if it has one.
     """
 

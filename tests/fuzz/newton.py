@@ -6,7 +6,7 @@ from functools import cache
 
 import numpy as np
 
-from benchmarks.estimates.in_process import scaler_of, statements_of
+from benchmarks.estimates.in_process import statements_of
 from benchmarks.estimates.tables import KINDS, outcome_of, table_of
 from p2pnode.sitedata.fit_record import StudyRecord
 from p2pnode.sitedata.tables.regression.estimates import EstimatesTable
@@ -21,22 +21,17 @@ WORDS = tuple(np.float64(sign * value).tobytes() for value in EXTREMES for sign 
 
 @cache
 def sites_of(kind):
-    """Returns the schema, the scaler and the two sites of a small study. In that of counts, patients have two rows."""
+    """Returns the schema and the two sites of a small study. In that of counts, patients have two rows."""
     random, rows = np.random.default_rng(0), np.arange(60)
     columns = {"dose": random.normal(5, 1, 60), "arm": rows // 2 % 2}
     outcome = outcome_of(kind, columns["dose"] - 5, random)
     table = table_of(kind, kind, rows // 30, columns, outcome, rows // 2 * 1.0 if kind == "poisson" else None)
-    scaler = scaler_of(table)
-    return (
-        table.schema,
-        scaler,
-        [SiteStudy(table.schema, scaler, one.rows, one.patients, 1) for one in table.of_sites()],
-    )
+    return table.schema, [SiteStudy(table.schema, one.rows, one.patients, 1) for one in table.of_sites()]
 
 
 def study_with(kind, lie, rounds):
     """Returns the record of a study in which `lie` changes the last member's bytes, or returns None to drop them."""
-    schema, scaler, sites = sites_of(kind)
+    schema, sites = sites_of(kind)
     study = Study(schema, len(sites))
     with warnings.catch_warnings(action="error"):
         for _ in range(rounds):
@@ -44,7 +39,7 @@ def study_with(kind, lie, rounds):
             false = lie(study, parts.pop(LIAR))
             study.receive(parts if false is None else parts | {LIAR: false})
         record = study.record(NAMES)
-        table = EstimatesTable(schema, scaler, StudyRecord.model_validate_json(record.model_dump_json()))
+        table = EstimatesTable(schema, StudyRecord.model_validate_json(record.model_dump_json()))
         json.dumps([table.terms(), table.fits(), table.sites(), table.notes(1)], allow_nan=False)
     return record
 
@@ -52,7 +47,7 @@ def study_with(kind, lie, rounds):
 @cache
 def statements():
     """Returns one honest statement of each kind, after a byte that names the kind."""
-    parts = (statements_of(Study(sites_of(kind)[0], len(NAMES)), sites_of(kind)[2])[LIAR] for kind in KINDS)
+    parts = (statements_of(Study(sites_of(kind)[0], len(NAMES)), sites_of(kind)[1])[LIAR] for kind in KINDS)
     return [bytes([index]) + part.tobytes() for index, part in enumerate(parts)]
 
 

@@ -8,7 +8,7 @@ from p2pnode.cli.rendering.names import Names
 from p2pnode.cli.rendering.testnet import convergence
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.newton import CELL_PATIENTS_MIN, ROWS_PER_TERM
+from p2pnode.config.newton import CELL_PATIENTS_MIN, ROWS_PER_TERM, regression_of
 from p2pnode.node.membership.founding.terms import short_name
 from p2pnode.outputs.estimates import EstimatesJson
 from p2pnode.outputs.left_out import LeftOutJson
@@ -203,8 +203,7 @@ def _prediction_model(
     has_estimates: bool,
 ) -> Iterator[str]:
     training, recipe = genesis.training, genesis.resolved_recipe
-    assert schema.target is not None
-    kind = schema.loss or {0: "linear", 2: "logistic"}.get(len(schema.target.classes), "multinomial")
+    kind = regression_of(schema)
     model = _REGRESSIONS[kind] if schema.model == "linear" else "multilayer perceptron"
     intercept = " with one intercept for all sites" * (schema.model == "linear" and kind != "cox")
     yield f"The prediction model was a {model}{intercept}, trained by federated learning without a server."

@@ -173,7 +173,7 @@ class TableTask(SiteTask):
         rows, patients = np.concatenate([self.loaded.train, self.loaded.test[is_new]]), self.train_patients
         if patients is not None and self.patients is not None:
             patients = np.append(patients, self.patients[is_new])
-        return SiteStudy(self.schema, self.scaler, rows, patients, least)
+        return SiteStudy(self.schema, rows, patients, least)
 
     def score(self, module: nn.Module) -> Scores:
         """On the site's test rows; errors are in the unit of the target."""

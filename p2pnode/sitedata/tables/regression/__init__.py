@@ -8,5 +8,5 @@ any way that it likes. All members then take the same step from everybody's sums
 | the model, for predictions | `site_model` | `model_fit`, and `matrices` for the defence against false ones |
 | the estimates, for a paper | `site_study` | `study`, and `estimates` for the table |
 
-`likelihoods`, `terms` and `small_cells` serve the sites. `newton` and `algebra` serve all members.
+`likelihoods`, `terms` and `small_cells` serve the sites. `statements`, `newton` and `algebra` serve all members.
 """

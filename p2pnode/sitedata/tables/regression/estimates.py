@@ -2,23 +2,23 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
-from itertools import cycle, product
-from typing import Literal, cast
+from itertools import product
+from typing import cast
 
 import numpy as np
 from scipy import stats
 
 from p2pnode.config.data_schema import DataSchema
+from p2pnode.config.newton import regression_of
 from p2pnode.outputs.estimates import EstimateJson, FitJson, SiteRowsJson, TermJson, side_of
 from p2pnode.outputs.study import GroupJson
 from p2pnode.sitedata import study_table
 from p2pnode.sitedata.cohort import Cohort
 from p2pnode.sitedata.fit_record import Gap, StudyFit, StudyRecord, StudySite
-from p2pnode.sitedata.statistics import Scaler
-from p2pnode.sitedata.tables.regression.terms import Term, study_terms
+from p2pnode.sitedata.tables.regression.terms import study_terms
 from p2pnode.sitedata.tables.regression.undetermined import terms_in_words
 from p2pnode.sitedata.tables.rows import target_of
-from p2pnode.sitedata.wording import counted, listed
+from p2pnode.sitedata.wording import counted
 from p2pnode.system.json_text import finite
 
 _CAUSES: dict[Gap, str] = {
@@ -30,46 +30,32 @@ _CAUSES: dict[Gap, str] = {
     "merge categories, or ignore the column",
 }
 
-_SPREAD_MIN, _ROUNDING = 1e-3, 1e-12
-"""A column's deviation within a site must reach this share of its scale, unless it is only this share of its mean."""
-
 _ERRORS = {
     "sandwich": "the counts vary more than a Poisson model expects, so the standard errors are sandwich errors",
     "cluster": "some patients have several rows, so the standard errors are sandwich errors, clustered by patient",
 }
 
 
-def regression_of(schema: DataSchema) -> Literal["linear", "logistic", "multinomial", "poisson", "cox"]:
-    classes = len(target_of(schema).classes)
-    return schema.loss or ("linear" if not classes else "logistic" if classes == 2 else "multinomial")
-
-
 class EstimatesTable:
-    """The results of a study in the columns' own units. `scaler` has the statistics of the run."""
+    """Presents the fits of a study."""
 
-    def __init__(self, schema: DataSchema, scaler: Scaler, study: StudyRecord) -> None:
-        self._out_of_scale = [_out_of_scale(schema, scaler, study, fit) for fit in study.fits]
-        fits = [
-            StudyFit(without=fit.without, rounds=fit.rounds) if columns else fit
-            for fit, columns in zip(study.fits, self._out_of_scale, strict=True)
-        ]
-        self._schema, self._study, self._pooled = schema, StudyRecord(fits=fits, sites=study.sites), fits[0]
+    def __init__(self, schema: DataSchema, study: StudyRecord) -> None:
+        self._schema, self._study, self._pooled = schema, study, study.fits[0]
         self._is_linear = regression_of(schema) == "linear"
-        self._unit = scaler.scale[-1] if self._is_linear else 1.0
         outputs = target_of(schema).classes[1:] or (target_of(schema).name,)
         self._terms = [
             (index, of, term)
-            for index, (of, term) in enumerate(product(outputs, study_terms(schema, scaler)))
+            for index, (of, term) in enumerate(product(outputs, study_terms(schema)))
             if not term.is_of_empty_cells or any(one.cohort.columns[term.place].empty for one in study.sites.values())
         ]
 
     def terms(self) -> list[TermJson]:
         found: list[TermJson] = []
         for index, of, term in self._terms:
-            pooled, *others = (self._estimate(fit, index, term) for fit in self._study.fits)
+            pooled, *others = (self._estimate(fit, index) for fit in self._study.fits)
             sides = {side_of(one) for one in (pooled, *others)}
             without = {str(fit.without): one for fit, one in zip(self._study.fits[1:], others, strict=True)}
-            holds = sides in ({1}, {-1}) and not term.is_against_the_centre
+            holds = sides in ({1}, {-1})
             found.append(
                 {"term": term.name, "column": term.column.name, "of": of, **pooled, "holds": holds, "without": without}
             )
@@ -107,19 +93,13 @@ class EstimatesTable:
     def notes(self, f: int) -> list[str]:
         """Returns what a reader must know. `f` is the number of Byzantine members that the network tolerates."""
         notes = [*self._of_fits(), *self._of_rows(), *self._of_gaps()]
-        centred = [(index, term) for index, _, term in self._terms if term.is_against_the_centre]
-        if found := [term for index, term in centred if side_of(self._estimate(self._pooled, index, term))]:
-            notes.append(
-                f"no finding can hold for {terms_in_words(found)}: an empty number is compared with the common centre, "
-                "which one lying site can move"
-            )
         if self._pooled.errors in _ERRORS:
             notes.append(_ERRORS[self._pooled.errors])
         if f > 1:
             notes.append(f"two lying sites can make a finding that holds, although the model tolerates f = {f}")
         return notes
 
-    def _estimate(self, fit: StudyFit, index: int, term: Term) -> EstimateJson:
+    def _estimate(self, fit: StudyFit, index: int) -> EstimateJson:
         found: EstimateJson = {
             "estimate": None,
             "standard_error": None,
@@ -133,7 +113,7 @@ class EstimatesTable:
             return found
         distribution = stats.t(fit.freedom) if self._is_linear and fit.errors == "model" else stats.norm
         with np.errstate(all="ignore"):  # A perfect fit has the error 0, and a ratio may be beyond all numbers.
-            value, error = np.array([fit.estimates[index], np.sqrt(fit.variances[index])]) * (self._unit / term.scale)
+            value, error = np.array([fit.estimates[index], np.sqrt(fit.variances[index])])
             interval = value + np.array([-1, 1]) * distribution.isf(0.025) * error
             found["estimate"], found["standard_error"], found["interval"] = (
                 float(value),
@@ -157,13 +137,7 @@ class EstimatesTable:
 
     def _of_fits(self) -> Iterator[str]:
         pooled, *others = self._study.fits
-        if columns := [*dict.fromkeys(name for names in self._out_of_scale for name in names)]:
-            yield (
-                f"some fits have no result, so no finding can hold: the common scale of {listed(columns)} is far above "
-                "the spread within their sites. A site has another unit, or has stated false statistics. Remedy: check "
-                "the units and the outliers, or ignore the column"
-            )
-        elif unfinished := [fit for fit in self._study.fits if not fit.estimates]:
+        if unfinished := [fit for fit in self._study.fits if not fit.estimates]:
             names = ", ".join("all sites" if fit.without is None else f"all but {fit.without}" for fit in unfinished)
             yield (
                 f"no finding can hold, because these fits have not converged: {names}. Remedy: give the run more "
@@ -200,23 +174,6 @@ class EstimatesTable:
         for gap, cause in _CAUSES.items() if self._pooled.rows else ():
             if terms := [term for index, _, term in self._terms if self._pooled.gaps[index] == gap]:
                 yield f"there is no estimate for {terms_in_words(terms)}{where}: {cause}"
-
-
-def _out_of_scale(schema: DataSchema, scaler: Scaler, study: StudyRecord, fit: StudyFit) -> list[str]:
-    """Returns the columns that vary at the fit's sites, but so little on the common scale that the fit ignores them.
-
-    All members have a say in that scale. A liar could otherwise take a confounder out of the fit that lacks the liar.
-    """
-    cohorts, found = [study.sites[name].cohort for name in fit.sites if name in study.sites], []
-    scales = dict(zip((column.name for column in schema.quantities), scaler.scale, strict=True))
-    gaps = zip(cycle(study_terms(schema, scaler)), fit.gaps)
-    for place in sorted({term.place for term, gap in gaps if gap and term.is_per_unit}):
-        column = schema.columns[place]
-        summaries = [cohort.columns[place] for cohort in cohorts]
-        spread = max((one.deviation for one in summaries if one.deviation > _ROUNDING * abs(one.mean)), default=0)
-        if 0 < spread < _SPREAD_MIN * scales.get(column.name, 0):
-            found.append(column.name)
-    return found
 
 
 def _events(cohort: Cohort) -> int:

@@ -83,11 +83,11 @@ class Search:
         self.anchor[:] = self.trial
         return True
 
-    def advance(self, step: Numbers) -> None:
-        """Sets the next trial along a finite step from the anchor."""
-        room, longest = max(_STEP_MAX, np.abs(self.anchor).max()), np.abs(step).max()
+    def advance(self, step: Numbers, scales: Numbers | float = 1.0) -> None:
+        """Sets the next trial along a finite step from the anchor. `scales` are those of columns in their own units."""
+        room, longest = max(_STEP_MAX, np.abs(self.anchor * scales).max()), np.abs(step * scales).max()
         shortened = step * (room / longest) if longest > room else step
-        self.trial[:] = np.clip(self.anchor + shortened, -_COEFFICIENT_MAX, _COEFFICIENT_MAX)
+        self.trial[:] = np.clip(self.anchor + shortened, -_COEFFICIENT_MAX / scales, _COEFFICIENT_MAX / scales)
 
 
 class Secants:

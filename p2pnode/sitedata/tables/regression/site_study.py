@@ -7,7 +7,7 @@ from p2pnode.config.data_schema import DataSchema
 from p2pnode.config.newton import ROWS_PER_TERM, model_shape
 from p2pnode.sitedata.cohort import summarize
 from p2pnode.sitedata.fit_record import StudySite
-from p2pnode.sitedata.statistics import Numbers, Scaler
+from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.outcomes import exposures
 from p2pnode.sitedata.tables.regression import algebra, small_cells
 from p2pnode.sitedata.tables.regression.likelihoods import (
@@ -40,10 +40,15 @@ class SiteStudy:
         note: tells the owner why rows are withheld. It is None if none is.
     """
 
-    def __init__(self, schema: DataSchema, scaler: Scaler, rows: Numbers, patients: Numbers | None, least: int) -> None:
-        kept, cause = sendable_rows(schema, scaler, rows, patients, least)
+    def __init__(self, schema: DataSchema, rows: Numbers, patients: Numbers | None, least: int) -> None:
+        kept, cause = sendable_rows(schema, rows, patients, least)
         withheld, rows = int((~kept).sum()), rows if kept.all() else rows[kept]
-        self._schema, self._x, self._outcome = schema, _inputs(schema, scaler, rows), _outcome(schema, scaler, rows)
+        self._x, self._outcome = _inputs(schema, rows), _outcome(schema, rows)
+        self._filled = [
+            (at, term.place, empty)
+            for at, term in enumerate(study_terms(schema))
+            if term.column.indicator and (empty := np.isnan(term.values(rows))).any() and not empty.all()
+        ]
         self._patients = np.unique(np.arange(len(rows)) if patients is None else patients[kept], return_inverse=True)[1]
         cohort = summarize(schema, rows, rows[:0], len(rows))
         self.description = StudySite(cohort=cohort, withheld=withheld, patients=int(self._patients.max(initial=-1)) + 1)
@@ -54,8 +59,14 @@ class SiteStudy:
         statement = np.zeros((), study.statements.dtype)
         study.statements.describe(statement["site"], self.description)
         for index, search in study.questions(member).items() if len(self._x) else ():
+            self._fill(study.fills(index))
             self._write_sums(search, statement["fits"][index, ...], with_outer=study.awaits_outer(index))
         out[:] = statement.reshape(1).view(np.uint8)
+
+    def _fill(self, fills: Numbers) -> None:
+        """Gives each empty number that has an indicator its value in one fit."""
+        for at, place, empty in self._filled:
+            self._x[empty, at] = fills[place] - self.description.cohort.columns[place].mean
 
     def _write_sums(self, search: Search, sums: Record, *, with_outer: bool) -> None:
         x, fitted = self._x, self._at(search.trial)
@@ -77,9 +88,7 @@ class SiteStudy:
         return self._outcome.with_intercepts(self._x[:, :-1] @ point.reshape(self._outcome.outputs, -1).T)
 
 
-def sendable_rows(
-    schema: DataSchema, scaler: Scaler, rows: Numbers, patients: Numbers | None, least: int
-) -> tuple[Mask, str]:
+def sendable_rows(schema: DataSchema, rows: Numbers, patients: Numbers | None, least: int) -> tuple[Mask, str]:
     """Returns the rows whose sums may leave the site, and why any others may not, with a remedy."""
     kept, outcomes = np.ones(len(rows), bool), _outcome_groups(schema, rows[:, -1])
     whose, causes, few = Patients.of(patients, len(rows), least), [], f"fewer than {least} patients"
@@ -92,7 +101,7 @@ def sendable_rows(
         causes.append(f"{few} here have one of the outcomes")
         # The sums of the other classes stay valid. But rows without their events would bias a rate or a hazard.
         kept &= ~np.any(rare, axis=0) & bool(target_of(schema).classes)
-    varying = sum(np.ptp(term.values(rows[kept])) > 0 for term in study_terms(schema, scaler)) if kept.any() else 0
+    varying = sum(_varies(term.values(rows)[kept]) for term in study_terms(schema))
     if kept.sum() < ROWS_PER_TERM * varying * model_shape(schema)[0]:
         causes.append(f"it has fewer than {ROWS_PER_TERM} rows for each coefficient")
         kept[:] = False
@@ -107,22 +116,26 @@ def _outcome_groups(schema: DataSchema, target: Numbers) -> list[Mask]:
     return [] if schema.loss is None else [target > 0]
 
 
-def _inputs(schema: DataSchema, scaler: Scaler, rows: Numbers) -> Numbers:
-    """Returns the terms' values, and a last column of ones. The site's intercept takes up the columns' means.
+def _varies(values: Numbers) -> bool:
+    known = values[~np.isnan(values)]
+    return bool((known != known[:1]).any())
 
-    An empty number without an indicator gets the site's own mean. The common centre would give a liar a say in the fit
-    that lacks it.
+
+def _inputs(schema: DataSchema, rows: Numbers) -> Numbers:
+    """Returns the terms' distances from the site's means, and a last column of ones. An empty number has the mean.
+
+    The site's intercept takes up these means.
     """
-    terms = study_terms(schema, scaler)
-    x = np.ones((len(rows), len(terms) + 1))
-    for place, term in enumerate(terms if len(rows) else ()):
-        values = term.values(rows)
-        known = ~np.isnan(rows[:, term.place]) | term.column.indicator | (not term.is_per_unit)
-        x[:, place] = np.where(known, values - values[known].mean(), 0) if known.any() else 0
+    terms = study_terms(schema)
+    x = np.zeros((len(rows), len(terms) + 1))
+    x[:, -1] = 1
+    for at, term in enumerate(terms):
+        if _varies(values := term.values(rows)):
+            x[:, at] = np.nan_to_num(values - np.nanmean(values))
     return x
 
 
-def _outcome(schema: DataSchema, scaler: Scaler, rows: Numbers) -> Outcome:
+def _outcome(schema: DataSchema, rows: Numbers) -> Outcome:
     target = rows[:, -1].copy()
     if classes := target_of(schema).classes:
         return Classes(target.astype(np.intp), len(classes))
@@ -130,5 +143,4 @@ def _outcome(schema: DataSchema, scaler: Scaler, rows: Numbers) -> Outcome:
         return EventTimes(rows[:, -2], target > 0)
     if schema.loss == "poisson":
         return Counts(target, np.log(exposures(rows, schema)))
-    own_mean = target.mean() if len(target) else 0.0  # A liar's centre could be so large that it rounds the outcomes.
-    return Measurements((target - own_mean) / scaler.scale[-1])
+    return Measurements(target - target.mean() if len(target) else target)

@@ -1,10 +1,11 @@
 """Computes a study's estimates from the sites' sums: the pooled fit, and in the same rounds the fit without each site.
 
-The fits share no state. So whatever a member states, or withholds, it has no effect on the fit that lacks it. No rule
-defends a fit, and that is why an honest one equals the fit of its rows in one place.
+The fits share no state, and use none of the network's common statistics. So whatever a member states, or withholds, it
+has no effect on the fit that lacks it. No rule defends a fit, and that is why an honest one equals the fit of its rows
+in one place.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -12,14 +13,14 @@ from numpy.typing import NDArray
 
 from p2pnode.aggregation.reproducible import total
 from p2pnode.config.data_schema import MAGNITUDE_MAX, DataSchema
-from p2pnode.config.newton import model_shape
-from p2pnode.sitedata.cohort import Cohort, ColumnSummary
-from p2pnode.sitedata.fit_record import GAPS, Errors, StudyFit, StudyRecord, StudySite
+from p2pnode.config.newton import model_shape, regression_of
+from p2pnode.sitedata.fit_record import GAPS, Errors, StudyFit, StudyRecord
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.regression import algebra
 from p2pnode.sitedata.tables.regression.matrices import is_bounded
 from p2pnode.sitedata.tables.regression.newton import Fields, Record, Search
-from p2pnode.sitedata.tables.regression.terms import count_study_terms
+from p2pnode.sitedata.tables.regression.statements import Statements
+from p2pnode.sitedata.tables.regression.terms import study_terms
 
 _CLOSE = 5e-4
 """The length of a step, in standard errors, below which it is short. A fit has converged after two such steps."""
@@ -49,7 +50,10 @@ _PATIENCE = 3
 """A fit that lacks one of its sites ends after so many short steps in a row."""
 
 _RESIDUAL_VARIANCE_MIN = 1e-18
-"""On the target's common scale. In an exact fit, a smaller variance would make findings of rounding errors."""
+"""On the target's scale. In an exact fit, a smaller variance would make findings of rounding errors."""
+
+_SCALE_MIN = 1e-7
+"""A column's scale is at least this share of its mean, so that the rounding errors of a constant are no contrast."""
 
 _OVERDISPERSED = 2.326
 """Counts vary too much if the score test of Dean and Lawless (JASA 84, 1989) finds that at the level of 1 %."""
@@ -57,78 +61,6 @@ _OVERDISPERSED = 2.326
 _NO_CONTRAST, _COLLINEAR, _SEPARATION = (GAPS.index(gap) for gap in ("no contrast", "collinear", "separation"))
 
 _ERRORS: tuple[Errors, ...] = "model", "sandwich", "cluster"
-
-
-class Statements:
-    """The format in which a site answers a round of the study. Its bytes are one record of `dtype`.
-
-    The record `site` describes the site's rows as a `Cohort` does. Zeros mean that the site does not answer.
-    `fits` has the site's sums for each fit:
-
-    - `change`: how much its log-likelihood has risen from the anchor to the trial.
-    - `gradient` and the triangle of `information`, at the trial.
-    - the triangle of `outer`, the sum of the outer products of the scores, once the fit `awaits_outer`.
-    - `spread`: the sum of the squared residuals, and that of the squared expected counts. Only the errors need them.
-
-    Attributes:
-        size: the number of coefficients.
-    """
-
-    def __init__(self, schema: DataSchema, members: int) -> None:
-        self.schema, self.size = schema, model_shape(schema)[0] * count_study_terms(schema)
-        self.has_outer = schema.group is not None or schema.loss == "poisson"
-        columns, entries = len(schema.row_columns), algebra.triangle_size(self.size)
-        site: Fields = [
-            *((name, "<u4", ()) for name in ("answers", "rows", "withheld", "patients")),
-            ("empty", "<u4", (columns,)),
-            ("counts", "<u4", (sum(len(column.classes) for column in schema.row_columns),)),
-            *((name, "<f8", (columns,)) for name in ("mean", "deviation")),
-        ]
-        sums: Fields = [
-            ("change", "<f8", ()),
-            ("gradient", "<f8", (self.size,)),
-            ("information", "<f8", (entries,)),
-            ("outer", "<f8", (entries * self.has_outer,)),
-            ("spread", "<f8", (2,)),
-        ]
-        self.dtype = np.dtype([("site", site), ("fits", sums, (members + 1,))])
-
-    def parse(self, data: NDArray[np.uint8]) -> Record | None:
-        """Returns the statement in these bytes, or None if they state nothing, or rows that cannot exist."""
-        statement = data.view(self.dtype).reshape(())
-        site = statement["site"]
-        rows, sums = int(site["rows"]), [counts.sum() for counts in self._counts(site)]
-        adds_up = all(
-            empty + counted == rows if column.classes else empty <= rows
-            for column, empty, counted in zip(self.schema.row_columns, site["empty"].tolist(), sums, strict=True)
-        )
-        is_plausible = (np.abs([site["mean"], site["deviation"]]) <= MAGNITUDE_MAX).all()
-        is_possible = adds_up and is_plausible and (site["deviation"] >= 0).all() and site["patients"] <= rows
-        return statement if site["answers"] and is_possible else None
-
-    def describe(self, site: Record, rows: StudySite) -> None:
-        """Writes the description of a site's rows into the record `site` of its statement."""
-        columns = rows.cohort.columns
-        site["answers"], site["rows"], site["patients"] = 1, rows.cohort.rows, rows.patients
-        site["withheld"], site["counts"] = rows.withheld, [count for column in columns for count in column.counts]
-        for name in ("empty", "mean", "deviation"):
-            site[name] = [getattr(column, name) for column in columns]
-
-    def described(self, site: Record) -> StudySite:
-        """Returns the description in the record `site` of a statement that has passed `parse`."""
-        figures = zip(
-            *(site[name].tolist() for name in ("empty", "mean", "deviation")), self._counts(site), strict=True
-        )
-        columns = [
-            ColumnSummary(empty=empty, mean=mean, deviation=deviation, counts=counts.tolist())
-            for empty, mean, deviation, counts in figures
-        ]
-        cohort = Cohort(rows=int(site["rows"]), left_out=0, columns=columns)
-        return StudySite(cohort=cohort, withheld=int(site["withheld"]), patients=int(site["patients"]))
-
-    def _counts(self, site: Record) -> list[NDArray[np.int64]]:
-        ends = np.cumsum([len(column.classes) for column in self.schema.row_columns])
-        return np.split(site["counts"].astype(np.int64), ends[:-1])
 
 
 class Study:
@@ -141,8 +73,12 @@ class Study:
     def __init__(self, schema: DataSchema, members: int) -> None:
         self.statements = Statements(schema, members)
         size, self._schema, self._members = self.statements.size, schema, members
+        terms, self._is_linear = study_terms(schema) * model_shape(schema)[0], regression_of(schema) == "linear"
+        self._places, self._is_per_unit = [term.place for term in terms], [term.is_per_unit for term in terms]
+        self._is_filled = np.array([column.indicator and not column.classes for column in schema.row_columns])
         fit: Fields = [
             *Search.fields(size),
+            ("fills", "<f8", (len(schema.row_columns),)),
             *((name, "<f8", (size,)) for name in ("estimates", "variances")),
             *((name, "<f8", (size,)) for name in ("first_variances", "last_variances", "largest")),
             *((name, "<i8", ()) for name in ("last_rows", "awaits_outer")),
@@ -167,6 +103,10 @@ class Study:
         """Returns the searches of the open fits that have this member, by the fit's number."""
         asked = (index for index, fit in enumerate(self._fits) if index != 1 + member and not _is_done(fit))
         return {index: Search(self._fits[index]) for index in asked}
+
+    def fills(self, index: int) -> Numbers:
+        """Returns for each column the value that an empty number with an indicator has in this fit."""
+        return np.asarray(self._fits[index]["fills"])
 
     def awaits_outer(self, index: int) -> bool:
         """Returns whether this fit has converged, and needs sandwich errors. The sites send no outer products before.
@@ -207,12 +147,16 @@ class Study:
         has_outer = bool(fit["awaits_outer"])
         fit["rounds"] += 1
         fit["in_a_row"] = fit["awaits_outer"] = 0
-        if not search.accepts(has_fallen=float(sums["change"]) < -_ROUNDING):
-            return
         sites = {member: site for member, (site, _) in answers.items() if site["rows"]}
-        rows = sum(int(site["rows"]) for site in sites.values())
+        rows, (scales, unit) = sum(int(site["rows"]) for site in sites.values()), self._scales(sites)
+        has_other_fills = self._renew_fills(fit, sites)
+        if has_other_fills and not search.trial.any():  # The first point tells which terms are collinear.
+            return
+        if not search.accepts(has_fallen=float(sums["change"]) < -_ROUNDING * unit * unit):
+            return
         largest = np.maximum(fit["largest"], information.diagonal())
-        negligible = _COLLINEAR_SHARE * information.diagonal() + _LOST_SHARE * np.maximum(largest, max(1, rows))
+        usual = max(1, rows) * scales * scales
+        negligible = _COLLINEAR_SHARE * information.diagonal() + _LOST_SHARE * np.maximum(largest, usual)
         factor = algebra.cholesky(information, negligible)
         if factor is None or not np.isfinite(step := algebra.solve(factor, sums["gradient"])).all():
             return
@@ -222,9 +166,9 @@ class Study:
         if not search.anchor.any():
             is_open, fit["first_variances"] = _left_open(factor, negligible), variances
             fit["first_gaps"] = np.where(information.diagonal() <= negligible, _NO_CONTRAST, _COLLINEAR * is_open)
-        search.advance(step)
-        variance = max(sums["spread"][0] / max(1, rows), _RESIDUAL_VARIANCE_MIN) if self._is_linear else 1.0
-        if not algebra.dot(step, sums["gradient"]) < _CLOSE * _CLOSE * variance:
+        search.advance(step, scales / unit)
+        variance = max(sums["spread"][0] / max(1, rows), _least_variance(unit)) if self._is_linear else 1.0
+        if has_other_fills or not algebra.dot(step, sums["gradient"]) < _CLOSE * _CLOSE * variance:
             return
         is_open = _left_open(factor, negligible)
         if (is_open & (fit["first_gaps"] == 0)).any():
@@ -237,6 +181,29 @@ class Study:
             fit["in_a_row"] = 1
         elif self._conclude(fit, sums, factor, is_open, sites):
             fit["in_a_row"] = _PATIENCE if is_whole else in_a_row + 1
+
+    def _scales(self, sites: Mapping[int, Record]) -> tuple[Numbers, float]:
+        """Returns the spread within these sites of each coefficient's term, and that of a linear regression's target.
+
+        The scales only say which steps are too long, and which information is lost in rounding.
+        """
+        squares = self._mean(sites, lambda site: np.square(site["deviation"]) + np.square(_SCALE_MIN * site["mean"]))
+        scales = np.where(squares * MAGNITUDE_MAX**2 > 1, np.sqrt(squares), 1.0)
+        return np.where(self._is_per_unit, scales[self._places], 1.0), float(scales[-1]) if self._is_linear else 1.0
+
+    def _renew_fills(self, fit: Record, sites: Mapping[int, Record]) -> bool:
+        """Fills empty numbers with the means of these sites from now on. Returns whether that changes the sums."""
+        is_filled = self._is_filled & np.any([site["empty"] for site in sites.values()], axis=0)
+        earlier, fit["fills"] = fit["fills"].copy(), self._mean(sites, lambda site: site["mean"])
+        return bool((is_filled & (earlier != fit["fills"])).any())
+
+    def _mean(self, sites: Mapping[int, Record], figures: Callable[[Record], Numbers]) -> Numbers:
+        """Returns for each column the mean of a figure of the sites, each of which counts by its cells with a value."""
+        sums, cells = np.zeros((2, len(self._is_filled)))
+        for site in sites.values():
+            own = site["rows"] - site["empty"]
+            sums, cells = sums + own * figures(site), cells + own
+        return np.asarray(sums / np.maximum(1, cells))
 
     def _conclude(
         self, fit: Record, sums: Record, factor: Numbers, is_open: NDArray[np.bool_], sites: Mapping[int, Record]
@@ -255,7 +222,7 @@ class Study:
         if not (is_open | (np.isfinite(variances) & (variances >= 0))).all():
             return False
         if self._is_linear:
-            variances = np.maximum(variances, _RESIDUAL_VARIANCE_MIN * covariance.diagonal())
+            variances = np.maximum(variances, _least_variance(self._scales(sites)[1]) * covariance.diagonal())
         fit["gaps"] = is_open * np.where(fit["first_gaps"], fit["first_gaps"], _SEPARATION)
         fit["estimates"], fit["variances"] = np.where(is_open, 0, [fit["trial"], variances])
         fit["converged_after"], fit["rows"], fit["freedom"] = fit["rounds"], rows, freedom
@@ -269,9 +236,9 @@ class Study:
         is_overdispersed = self._schema.loss == "poisson" and excess > _OVERDISPERSED * np.sqrt(2 * squares)
         return "sandwich" if is_overdispersed else "model"
 
-    @property
-    def _is_linear(self) -> bool:
-        return self._schema.loss is None and self._schema.target is not None and not self._schema.target.classes
+
+def _least_variance(unit: float) -> float:
+    return _RESIDUAL_VARIANCE_MIN * unit * unit
 
 
 def _variances(factor: Numbers) -> Numbers:

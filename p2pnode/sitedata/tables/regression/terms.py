@@ -1,7 +1,7 @@
 """Lists the terms of a table's regression, by the names that people read."""
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 import numpy as np
@@ -38,15 +38,15 @@ class Term:
         return self.category is None and not self.is_of_empty_cells
 
     @property
-    def is_against_the_centre(self) -> bool:
-        """Returns whether the term compares an empty number with its column's centre, in which every site has a say."""
-        return self.is_of_empty_cells and not self.column.classes
+    def is_studied(self) -> bool:
+        """Returns whether the estimates have the term. A column with a single category needs no second one."""
+        return not (self.is_of_empty_cells and len(self.column.classes) == 1)
 
     def values(self, rows: Numbers) -> Numbers:
-        """Returns the term's scaled value in each loaded row. It is not clipped, and an empty number counts as 0."""
+        """Returns the term's value in each loaded row, in the column's own unit. An empty number is NaN."""
         cells = rows[:, self.place]
         if self.is_per_unit:
-            return np.nan_to_num((cells - self.centre) / self.scale)
+            return cells
         return (np.isnan(cells) if self.is_of_empty_cells else cells == self.category).astype(np.float64)
 
     def effect(self, weights: Numbers) -> float:
@@ -64,14 +64,16 @@ def model_terms(schema: DataSchema, scaler: Scaler) -> list[Term]:
     return terms
 
 
-def study_terms(schema: DataSchema, scaler: Scaler) -> list[Term]:
-    """Returns the terms of the estimates. A column with a single category has one, which also covers empty cells."""
-    return [one for one in model_terms(schema, scaler) if not (one.is_of_empty_cells and len(one.column.classes) == 1)]
-
-
-def count_study_terms(schema: DataSchema) -> int:
-    """Returns the number of `study_terms`, which does not depend on the columns' statistics."""
-    return len(study_terms(schema, Scaler.of_schema(schema)))
+def study_terms(schema: DataSchema) -> list[Term]:
+    """Returns the terms of the estimates, in the columns' own units. They compare an empty number with the mean."""
+    unscaled = Scaler((0.0,) * len(schema.quantities), (1.0,) * len(schema.quantities))
+    return [
+        replace(term, name=f"{term.column.name} missing, against the mean")
+        if term.is_of_empty_cells and not term.column.classes
+        else term
+        for term in model_terms(schema, unscaled)
+        if term.is_studied
+    ]
 
 
 def contrasts(schema: DataSchema, terms: list[Term], outputs: int) -> Numbers:

@@ -9,7 +9,7 @@ from p2pnode.config.newton import model_shape
 from p2pnode.sitedata.fit_record import ModelOutcome, StudyRecord
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.sitedata.tables.regression.model_fit import ModelFit
-from p2pnode.sitedata.tables.regression.terms import Term, contrasts, model_terms, study_terms
+from p2pnode.sitedata.tables.regression.terms import Term, contrasts, model_terms
 from p2pnode.sitedata.wording import counted, listed
 
 
@@ -22,9 +22,8 @@ def undetermined_terms(schema: DataSchema, scaler: Scaler, fit: ModelFit, study:
     terms, outputs = model_terms(schema, scaler), model_shape(schema)[0]
     found = fit.undetermined(contrasts(schema, terms, outputs)).reshape(outputs, -1)
     if study is not None and study.fits[0].rows > sum(site.withheld for site in study.sites.values()):
-        places = {term.name: place for place, term in enumerate(terms)}
         gaps = np.array([gap in ("no contrast", "collinear") for gap in study.fits[0].gaps]).reshape(outputs, -1)
-        found[:, [places[term.name] for term in study_terms(schema, scaler)]] |= gaps
+        found[:, [term.is_studied for term in terms]] |= gaps
     return np.flatnonzero(found & [term.input is not None for term in terms]).tolist()
 
 

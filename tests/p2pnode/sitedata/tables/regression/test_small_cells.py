@@ -27,10 +27,10 @@ def small_site(seed):
     return table_of("", kind, np.zeros(rows), columns, outcome, patients if seed % 2 else None), patients
 
 
-def answer(table, scaler, least):
+def answer(table, least):
     study = Study(table.schema, 1)
     out = np.zeros(study.statements.dtype.itemsize, np.uint8)
-    SiteStudy(table.schema, scaler, table.rows, table.patients, least).answer(study, 0, out)
+    SiteStudy(table.schema, table.rows, table.patients, least).answer(study, 0, out)
     return out.view(study.statements.dtype)[0]
 
 
@@ -38,8 +38,7 @@ def test_no_sum_of_a_study_has_a_small_cell():
     partly_withheld = 0
     for seed in range(80):
         (table, patients), least = small_site(seed), 3 + 2 * (seed % 3 == 0)
-        scaler = scaler_of(table)
-        kept = sendable_rows(table.schema, scaler, table.rows, table.patients, least)[0]
+        kept = sendable_rows(table.schema, table.rows, table.patients, least)[0]
         rows, patients = table.rows[kept], patients[kept]
         values = [*rows[:, :3].T, np.isnan(rows[:, 3])]
         categories = [cells == value for cells in values for value in np.unique(cells)]
@@ -48,10 +47,10 @@ def test_no_sum_of_a_study_has_a_small_cell():
             cells += [rows[:, -1] > 0] if table.schema.loss else [rows[:, -1] == label for label in range(3)]
         assert not [cell for cell in cells if 0 < len(set(patients[cell])) < least], seed
         assert not 0 < len(rows) < 3 * sum(len(np.unique(cells)) - 1 for cells in values), seed
-        stated = answer(table, scaler, least)
+        stated = answer(table, least)
         assert (stated["site"]["rows"], stated["site"]["withheld"]) == (kept.sum(), (~kept).sum())
         if kept.any():  # The withheld rows have no part in any sum.
-            assert stated["fits"].tobytes() == answer(table.only(kept), scaler, 1)["fits"].tobytes(), seed
+            assert stated["fits"].tobytes() == answer(table.only(kept), 1)["fits"].tobytes(), seed
         else:
             assert not any(stated["fits"].tobytes())
         partly_withheld += 0 < kept.sum() < len(kept)
@@ -83,4 +82,4 @@ def test_cell_counts_each_patient_once_however_many_other_rows_they_have(with_ev
     patients, events = np.arange(2000) // 20, np.zeros(2000)
     events[: 20 * with_event : 10] = 1
     table = table_of("", "poisson", np.zeros(2000), {"dose": np.arange(2000.0)}, [events], patients)
-    assert sendable_rows(table.schema, scaler_of(table), table.rows, table.patients, 3)[0].sum() == sent
+    assert sendable_rows(table.schema, table.rows, table.patients, 3)[0].sum() == sent

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from benchmarks.estimates.hard_cases import hard_cases
-from benchmarks.estimates.in_process import scaler_of, statements_of, study_of
-from benchmarks.estimates.tables import draw, table_of
+from benchmarks.estimates.in_process import statements_of, study_of
+from benchmarks.estimates.tables import KINDS, draw, table_of
 from p2pnode.sitedata.tables.regression.estimates import EstimatesTable
 from p2pnode.sitedata.tables.regression.site_study import SiteStudy
 from p2pnode.sitedata.tables.regression.study import Study
@@ -31,18 +31,18 @@ def fixed_table(kind, errors="model"):
 
 
 def estimates_of(table):
-    return EstimatesTable(table.schema, scaler_of(table), study_of(table, scaler_of(table)))
+    return EstimatesTable(table.schema, study_of(table))
 
 
 def disturbed(table, change, rounds=40):
     """Returns the estimates if `change(study, round, parts)` alters the statements of each round."""
-    scaler, study = scaler_of(table), Study(table.schema, 3)
-    sites = [SiteStudy(table.schema, scaler, one.rows, one.patients, 3) for one in table.of_sites()]
+    study = Study(table.schema, 3)
+    sites = [SiteStudy(table.schema, one.rows, one.patients, 3) for one in table.of_sites()]
     for step in range(rounds):
         parts = statements_of(study, sites)
         change(study, step, parts)
         study.receive(parts)
-    return EstimatesTable(table.schema, scaler, study.record(NAMES))
+    return EstimatesTable(table.schema, study.record(NAMES))
 
 
 LIBRARIES = {
@@ -115,7 +115,7 @@ def test_all_terms_of_a_class_are_named_if_a_thin_margin_separates_it():
     """Six rows have the class 1. Rounding stops some of its estimates, which must not make the others look finite."""
     table = draw(62)
     others = replace(table, sites=table.sites.clip(max=2)).only(table.sites != 2)
-    gaps = study_of(others, scaler_of(table), least=1).fits[0].gaps
+    gaps = study_of(others, least=1).fits[0].gaps
     assert gaps == ["separation"] * 8 + [None] * 8
 
 
@@ -174,21 +174,70 @@ def test_site_that_the_pooled_fit_lacks_is_not_among_its_rows():
     assert [site["rows"] for site in estimates.sites()] == [60, 60, 120]
 
 
-def test_no_common_scale_makes_a_finding_of_a_confounded_term():
-    """With f = 0, a liar chooses the scale. A column that looked constant on it would drop out of every fit."""
-    random = np.random.default_rng(0)
-    age = random.normal(size=900)
-    drug = (age + random.normal(size=900) > 0).astype(int)
-    table = table_of("", "linear", np.arange(900) // 300, {"age": age, "drug": drug}, [age + random.normal(size=900)])
-    honest, results = scaler_of(table), []
-    for factor in 0.5 * 10.0 ** np.arange(13):
-        scaler = replace(honest, scale=(factor * honest.scale[0], *honest.scale[1:]))
-        estimates = EstimatesTable(table.schema, scaler, study_of(table, scaler))
-        results.append(estimates.terms()[1]["estimate"])
-        assert not estimates.terms()[1]["holds"]
-    assert results[5] is not None
-    assert all(result in (None, pytest.approx(results[0], rel=1e-5)) for result in results)
-    assert "the common scale of 'age' is far above" in estimates.notes(f=0)[0]
+def with_empty_doses(kind):
+    """Returns `fixed_table` with a quarter of the doses empty. The sites' doses differ, and so do their means."""
+    table = fixed_table(kind)
+    dose = np.where(np.arange(180) % 4, table.rows[:, 0] + 20 * table.sites, np.nan)
+    return table_of(kind, kind, table.sites, {"dose": dose, "drug": table.rows[:, 1].astype(int)}, [*table.rows.T[2:]])
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_no_false_statistics_change_the_fit_without_the_liar(kind):
+    """The liar draws each figure of its columns from the whole range, once or in each round, and may fit its sums."""
+    table = with_empty_doses(kind)
+    honest, moved = estimates_of(table).terms(), 0
+    for seed in range(12):
+
+        def change(study, step, parts, seed=seed):
+            random, stated = np.random.default_rng([seed, step * (seed % 2)]), parts[1].view(study.statements.dtype)
+            for name in ("mean", "deviation"):
+                figures = stated["site"][name]
+                figures[:] = np.where(random.random(figures.shape) < 0.5, 10 ** random.uniform(-40, 30), figures)
+            stated["site"]["mean"] *= random.choice([-1, 1])
+            for name in ("gradient", "information"):
+                stated["fits"][name] *= 10 ** random.uniform(-30, 30) if seed % 3 else 1
+            if seed % 4 == 3 and step < 3:  # The liar is alone in its fits, and leads them far away.
+                for member in (0, 2):
+                    parts[member].view(study.statements.dtype)["fits"]["change"][0, [0, 1, 3]] = np.nan
+
+        found = disturbed(table, change, rounds=10).terms()
+        assert [one["without"]["node1"] for one in found] == [one["without"]["node1"] for one in honest], seed
+        moved += found[0]["estimate"] != pytest.approx(honest[0]["estimate"], rel=0.01)
+    assert moved >= 6
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_no_unit_or_origin_of_a_column_changes_a_p_value(kind):
+    table, random = with_empty_doses(kind), np.random.default_rng(0)
+    expected = [one["p_value"] for one in estimates_of(table).terms()]
+    for _ in range(6):
+        rows = table.rows.copy()
+        for place in [0, -1] if kind == "linear" else [0]:
+            rows[:, place] = (rows[:, place] + 10 ** random.uniform(0, 8)) * 10 ** random.uniform(-20, 20)
+        found = [one["p_value"] for one in estimates_of(replace(table, rows=rows)).terms()]
+        assert found == pytest.approx(expected, rel=1e-3)
+
+
+def test_typing_error_at_one_site_leaves_the_fit_without_it():
+    table = fixed_table("logistic")
+    honest = estimates_of(table).terms()
+    table.rows[0, 0] = 1e15
+    assert [one["without"]["node0"] for one in estimates_of(table).terms()] == [
+        one["without"]["node0"] for one in honest
+    ]
+
+
+@pytest.mark.parametrize("late", [0, 1, 3])
+def test_empty_number_is_compared_with_the_mean_of_the_rows_in_each_fit(late):
+    table = with_empty_doses("linear")
+    empty = disturbed(table, lambda study, step, parts: step < late and parts.pop(0)).terms()[1]
+    assert empty["term"] == "dose missing, against the mean"
+    for found, kept in (empty, table.sites >= 0), (empty["without"]["node2"], table.sites < 2):
+        (dose, drug, y), sites = table.rows[kept].T, table.sites[kept]
+        x = np.column_stack(
+            [np.isnan(dose), np.nan_to_num(dose, nan=np.nanmean(dose)), drug, sites[:, None] == range(3)]
+        )
+        assert found["estimate"] == pytest.approx(np.linalg.lstsq(x, y)[0][0])
 
 
 def test_exact_fit_makes_no_finding_of_rounding_errors():
@@ -198,28 +247,6 @@ def test_exact_fit_makes_no_finding_of_rounding_errors():
         columns = {"a": a, "b": b, "drug": random.integers(2, size=600)}
         terms = estimates_of(table_of("", "linear", np.arange(600) // 200, columns, [a + b], patients)).terms()
         assert (terms[0]["estimate"], terms[2]["p_value"] > 0.9) == (pytest.approx(1), True)
-
-
-def test_common_centres_have_no_part_in_the_estimates():
-    table = fixed_table("linear")
-    table.rows[::4, 0] = np.nan
-    honest, found = scaler_of(table), []
-    for scaler in honest, replace(honest, centre=(500.0, 1e17)):
-        terms = EstimatesTable(table.schema, scaler, study_of(table, scaler)).terms()
-        found.append([term["estimate"] for term in terms])
-    assert found[1] == pytest.approx(found[0])
-
-
-def test_false_centre_makes_no_finding_of_an_empty_number():
-    table = fixed_table("linear")
-    dose = np.where(np.arange(180) % 4, table.rows[:, 0], np.nan)
-    table = table_of("", "linear", table.sites, {"dose": dose}, [table.rows[:, -1] - 0.1 * table.rows[:, 0]])
-    scaler = replace(scaler_of(table), centre=(500.0, 0.0))
-    estimates = EstimatesTable(table.schema, scaler, study_of(table, scaler))
-    per_unit, empty = estimates.terms()
-    assert max(fit["p_value"] for fit in empty["without"].values()) < 0.05
-    assert (per_unit["holds"], empty["holds"]) == (True, False)
-    assert "no finding can hold for 'dose'" in estimates.notes(f=0)[0]
 
 
 @pytest.mark.parametrize("errors", ["model", "sandwich"])
