@@ -21,7 +21,7 @@ _GAPS = {
     "no contrast": "no site can compare it",
     "collinear": "it follows from other terms",
     "separation": "it separates the outcomes",
-    "no fit": "the fit has not converged",
+    "no fit": "the fit has no result",
 }
 
 _ROWS_UNDER_ONE_AXIS = 25
@@ -71,7 +71,7 @@ def forest(estimates: EstimatesJson, schema: DataSchema, names: Names) -> Html:
         "A filled square is a finding that holds.",
         words.HOLDS.format(null=int(as_ratio)),
         "An effect that only appears without a site is no finding of the study.",
-        "A term “missing” compares an empty cell with the value that fills it, or with the first category."
+        "A term “missing” compares an empty cell with the mean of the known numbers, or with the first category."
         * any(" missing, against " in term["term"] for term in estimates["terms"]),
         "Some numbers are drawn for a larger or smaller step than one unit, so that all fit one axis." * bool(units),
     ]

@@ -158,11 +158,14 @@ def _empty_cells(schema: DataSchema, group: GroupJson | None, estimates: Estimat
             return
         yield f"Values were missing for {_all(f'{one.name} in {_share(empty[one.name], group)}' for one in columns)}."
     if numbers := [column for column in columns if not column.classes]:
-        yield "A missing number was filled with its variable’s centre, which all sites had in common."
-        if estimates is not None and (plain := [column.name for column in numbers if not column.indicator]):
-            yield f"In the estimates, the mean of its site took that place for {_all(plain)}."
+        where = "" if estimates is None else " in the prediction model"
+        yield f"A missing number was filled{where} with its variable’s centre, which all sites had in common."
         if flagged := [column.name for column in numbers if column.indicator]:
             yield f"For {_all(flagged)}, it was also flagged by a term of its own (missing-indicator method)."
+        if estimates is not None and flagged:
+            yield f"In the estimates, it was filled with the mean of the fit’s rows for {_all(flagged)}."
+        if estimates is not None and (plain := [column.name for column in numbers if not column.indicator]):
+            yield f"In the estimates, it was filled with the mean of its site for {_all(plain)}."
     if len(numbers) < len(columns):
         yield "A missing category was a level of its own."
     if estimates is not None:

@@ -67,6 +67,7 @@ class Terms:
         own_code: whether the model is the user's, and not of a table or a built-in task.
         private: whether the network has privacy.
         left_out: the name of the member whose scores are shown, but choose no best round and stop no run.
+        newton: whether Newton's method fits the model.
     """
 
     names: Sequence[str]
@@ -83,6 +84,7 @@ class Terms:
     own_code: bool = False
     private: bool = False
     left_out: str | None = None
+    newton: bool = False
 
     @classmethod
     def of(cls, genesis: Genesis, config: NodeConfig) -> "Terms":
@@ -101,6 +103,7 @@ class Terms:
             genesis.training.task not in (TABLE_TASK, *TASKS),
             genesis.training.privacy is not None,
             genesis.left_out_name,
+            genesis.training.newton,
         )
 
 
@@ -284,6 +287,7 @@ class Scoreboard:
                 keep_best=self.best is not None,
                 own_code=own_code,
                 private=self._terms.private,
+                newton=self._terms.newton,
                 entry=script,
             )
         found = found or list(verdicts.of_claims(comparable, claims, self._terms.f))

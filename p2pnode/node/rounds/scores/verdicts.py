@@ -72,6 +72,7 @@ def of_own_scores(
     keep_best: bool,
     own_code: bool = True,
     private: bool = False,
+    newton: bool = False,
     entry: ScriptEntry | None = None,
 ) -> Iterator[ModelVerdict]:
     """Compare this site's score of the exported model with its earlier ones, on the same data.
@@ -79,6 +80,7 @@ def of_own_scores(
     Args:
         own_code: whether the user can change the model. If not, no remedy names code.
         private: whether the updates have noise. No remedy then names what privacy refuses.
+        newton: whether Newton's method fits the model. It has no learning rate, and keeps no best round.
         entry: of the user's script, if that trains the model.
     """
     rounds = {step: one.own for step, one in record.rounds.items() if one.own is not None}
@@ -105,6 +107,11 @@ def of_own_scores(
         cause = (
             "The noise of --privacy probably outweighs the data. Remedy: choose a larger ε, a smaller model or more "
             "data. If you set steps, batch or rate, try their defaults, which follow ε"
+        )
+    elif newton:
+        cause = (
+            "The sites may record their data differently, or there are too few rows to train or to test so many "
+            "terms. Remedy: compare the sites in the report's first table, or ignore columns"
         )
     elif fell:
         cause = (
@@ -149,8 +156,8 @@ def of_claims(record: Record, exported: Mapping[str, Score], f: int) -> Iterator
     if no_better >= one_honest_quorum(f) and no_better > len(both) // 2:
         yield ModelVerdict(
             "no better",
-            "most peers find the exported model no better than the initial one. The learning rate is probably too high "
-            "or too low, or the sites' labels or scales disagree. Remedy: see their verdicts",
+            "most peers find the exported model no better than the initial one. Remedy: see the likely cause in their "
+            "verdicts",
         )
         return
     worse = []

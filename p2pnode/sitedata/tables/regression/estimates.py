@@ -107,7 +107,7 @@ class EstimatesTable:
             "ratio": None,
             "ratio_interval": None,
             "p_value": None,
-            "gap": fit.gaps[index] if fit.estimates else "no fit",
+            "gap": fit.gaps[index] if fit.rows else "no fit",
         }
         if found["gap"] is not None:
             return found
@@ -141,7 +141,8 @@ class EstimatesTable:
             names = ", ".join("all sites" if fit.without is None else f"all but {fit.without}" for fit in unfinished)
             yield (
                 f"no finding can hold, because these fits have not converged: {names}. Remedy: give the run more "
-                "--steps. If all fits fail but the one without a site, that site's answers do not fit together"
+                "--steps, and ignore any column that gives the outcome away. If all fits fail but the one without a "
+                "site, that site's answers do not fit together"
             )
         without_rows = [name for name, site in self._study.sites.items() if not site.cohort.rows]
         for fit in self._study.fits if pooled.estimates else ():

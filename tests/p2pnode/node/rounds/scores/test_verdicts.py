@@ -80,6 +80,14 @@ def test_private_run_is_not_told_to_keep_the_best_round():
     assert ("--privacy" in verdict.text, "--keep-best" in verdict.text) == (True, False)
 
 
+@pytest.mark.parametrize("loss", [1.2, 2.4])
+def test_fit_by_newtons_method_is_not_told_of_settings_that_it_lacks(loss):
+    record = Record({0: Entry(Score(2.3)), 1: Entry(Score(0.3))})
+    [verdict] = of_own_scores(record, Score(loss), keep_best=False, newton=True)
+    assert "learning rate" not in verdict.text
+    assert "--keep-best" not in verdict.text
+
+
 def test_scores_without_a_loss_are_no_fault_but_keep_best_cannot_use_them():
     first, last = (Score(math.nan, 9, {"map": value}) for value in (0.0, 0.8))
     record = Record({0: Entry(first, dict.fromkeys("abc", first))})

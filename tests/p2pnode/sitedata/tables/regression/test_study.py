@@ -169,6 +169,13 @@ def test_fit_that_runs_out_of_rounds_has_no_numbers():
     assert "have not converged" in estimates.notes(f=0)[0]
 
 
+def test_study_whose_rows_are_all_withheld_blames_no_term():
+    table = fixed_table("logistic")
+    estimates = EstimatesTable(table.schema, study_of(table, least=100))
+    assert {one["gap"] for one in estimates.terms()} == {"no fit"}
+    assert ["lack 180 rows in small cells" in note for note in estimates.notes(f=0)] == [True]
+
+
 def test_site_that_the_pooled_fit_lacks_is_not_among_its_rows():
     estimates = disturbed(fixed_table("logistic"), lambda study, step, parts: step and parts.pop(2), rounds=12)
     assert [site["rows"] for site in estimates.sites()] == [60, 60, 120]
