@@ -4,6 +4,7 @@ from collections.abc import Iterable
 
 import numpy as np
 
+from p2pnode.config.newton import regression_of
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.sitedata.tables.regression import algebra
 from p2pnode.sitedata.tables.regression.newton import Record
@@ -33,7 +34,8 @@ class FalseFindings:
         stated = [one for one in map(study.statements.parse, honest) if one is not None]
         if stated:
             statement["site"] = max((one["site"] for one in stated), key=lambda site: int(site["rows"]))
-            self._aim(np.stack([one["fits"][1 + self._member] for one in stated]))
+            rows = sum(int(one["site"]["rows"]) for one in stated)
+            self._aim(np.stack([one["fits"][1 + self._member] for one in stated]), rows)
         for index, search in study.questions(self._member).items():
             sums, way, earlier = (
                 statement["fits"][index, ...],
@@ -44,13 +46,16 @@ class FalseFindings:
             sums["change"] = (search.trial - search.anchor) @ self._information @ (way + earlier) / 2
         return statement.reshape(1).view(np.uint8)
 
-    def _aim(self, sums: Record) -> None:
+    def _aim(self, sums: Record, rows: int) -> None:
         """Follows the fit without the liar, as long as that is open. `sums` has each honest site's answer to it."""
         if (search := self._study.questions(int(not self._member)).get(1 + self._member)) is None:
             return
-        # The identity keeps the claim finite where the honest rows have no information.
-        information = algebra.symmetric(sums["information"].sum(axis=0)) + np.eye(len(self._target))
-        covariance = np.linalg.pinv(information)
+        information = algebra.symmetric(sums["information"].sum(axis=0))
+        # One more row for each term keeps the claim finite where the honest rows have no information.
+        information += np.diag(np.where(information.diagonal() > 0, information.diagonal() / max(1, rows), 1))
+        covariance = np.linalg.inv(information)
         estimate = search.trial + covariance @ sums["gradient"].sum(axis=0)
-        self._target = estimate + np.copysign(self._errors * np.sqrt(np.abs(covariance.diagonal())), estimate)
+        is_linear = regression_of(self._study.statements.schema) == "linear"
+        variances = np.abs(covariance.diagonal()) * (sums["spread"][:, 0].sum() / max(1, rows) if is_linear else 1)
+        self._target = estimate + np.copysign(self._errors * np.sqrt(variances), estimate)
         self._information = _WEIGHT * information

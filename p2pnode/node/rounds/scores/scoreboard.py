@@ -103,7 +103,7 @@ class Terms:
             genesis.training.task not in (TABLE_TASK, *TASKS),
             genesis.training.privacy is not None,
             genesis.left_out_name,
-            genesis.training.newton,
+            bool(genesis.training.newton),
         )
 
 

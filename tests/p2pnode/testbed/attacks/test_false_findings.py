@@ -21,6 +21,14 @@ def test_liar_makes_a_finding_in_each_fit_but_the_one_without_it_and_on_the_side
     assert term["holds"] == (honest["p_value"] < 0.05)
 
 
+@pytest.mark.parametrize("unit", [1e-6, 1e6])
+def test_liar_makes_the_same_claim_in_any_unit(unit):
+    table = draw(1)
+    expected = terms_of(table, lies=True)[0]["p_value"]
+    table.rows[:, [0, -1]] *= [1 / unit, unit]
+    assert np.log(terms_of(table, lies=True)[0]["p_value"]) == pytest.approx(np.log(expected), rel=1e-3)
+
+
 def random_lie(random):
     """Returns a lie that begins with the bytes of an honest site or of a liar, and makes some of them extreme."""
     size, is_quadratic = random.choice(EXTREMES[:8]), random.random() < 0.5
