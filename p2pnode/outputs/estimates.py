@@ -23,7 +23,7 @@ class EstimateJson(TypedDict):
     gap: Literal["no contrast", "collinear", "separation", "no fit"] | None
     """Why there is no estimate. With `no contrast`, the term is constant within each site. With `collinear`, it follows
     from other terms and the sites. With `separation`, its estimate is infinite. With `no fit`, the fit has not
-    converged, or all its rows are withheld."""
+    converged, has no rows, or is spoilt by extreme outliers."""
 
 
 class TermJson(EstimateJson):

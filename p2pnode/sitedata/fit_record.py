@@ -49,7 +49,7 @@ class StudySite(Settings):
 
 
 class StudyFit(Settings):
-    """The result of one fit. One that has not converged has only `without` and `rounds`.
+    """The result of one fit. One without estimates has only `without`, `rounds` and `outlying`.
 
     Args:
         without: the member that it lacks on purpose, or None for the pooled fit.
@@ -57,6 +57,7 @@ class StudyFit(Settings):
         freedom: the rows less the coefficients that they determine, with the sites' intercepts.
         estimates, variances: in the columns' own units, by class and then by term. They are 0 at a gap.
         gaps: for each coefficient, why it has no estimate, or None if it has one.
+        outlying: the columns whose outliers may be why the fit has no estimates.
     """
 
     without: Name | None
@@ -68,6 +69,7 @@ class StudyFit(Settings):
     estimates: list[float] = Field([])
     variances: list[Annotated[float, Field(ge=0)]] = Field([])
     gaps: list[Gap | None] = Field([])
+    outlying: list[str] = Field([])
 
 
 class StudyRecord(Settings):

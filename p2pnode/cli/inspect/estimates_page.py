@@ -95,7 +95,7 @@ def headline(estimates: EstimatesJson) -> str:
     """Returns a sentence on the size of the study and on its findings."""
     pooled, terms = estimates["fits"][0], estimates["terms"]
     if not pooled["converged"]:
-        return "The pooled fit has not converged, so no term has an estimate."
+        return "The pooled fit has no result, so no term has an estimate."
     size = f"{counted(pooled['rows'], 'row')} of {counted(len(pooled['sites']), 'site')}"
     if withheld := estimates["sites"][-1]["withheld"]:
         size += f", which withheld {withheld:,} more"

@@ -6,7 +6,7 @@ any way that it likes. All members then take the same step from everybody's sums
 | result | at each site | at all members |
 | --- | --- | --- |
 | the model, for predictions | `site_model` | `model_fit`, and `matrices` for the defence against false ones |
-| the estimates, for a paper | `site_study` | `study`, and `estimates` for the table |
+| the estimates, for a paper | `site_study` | `study` with `study_fit` and `fit_rows`, and `estimates` |
 
 `likelihoods`, `terms` and `small_cells` serve the sites. `statements`, `newton` and `algebra` serve all members.
 """

@@ -18,7 +18,7 @@ from p2pnode.sitedata.fit_record import Gap, StudyFit, StudyRecord, StudySite
 from p2pnode.sitedata.tables.regression.terms import study_terms
 from p2pnode.sitedata.tables.regression.undetermined import terms_in_words
 from p2pnode.sitedata.tables.rows import target_of
-from p2pnode.sitedata.wording import counted
+from p2pnode.sitedata.wording import counted, listed
 from p2pnode.system.json_text import finite
 
 _CAUSES: dict[Gap, str] = {
@@ -137,12 +137,18 @@ class EstimatesTable:
 
     def _of_fits(self) -> Iterator[str]:
         pooled, *others = self._study.fits
-        if unfinished := [fit for fit in self._study.fits if not fit.estimates]:
-            names = ", ".join("all sites" if fit.without is None else f"all but {fit.without}" for fit in unfinished)
+        if spoilt := [fit for fit in self._study.fits if fit.outlying]:
+            columns = listed([*dict.fromkeys(name for fit in spoilt for name in fit.outlying)])
             yield (
-                f"no finding can hold, because these fits have not converged: {names}. Remedy: give the run more "
-                "--steps, and ignore any column that gives the outcome away. If all fits fail but the one without a "
-                "site, that site's answers do not fit together"
+                f"no finding can hold, because these fits have no result: {_names(spoilt)}. Some values of {columns} "
+                "lie extremely far from the others. Remedy: check the units, and list any code for a missing value "
+                "under `missing` in the schema"
+            )
+        if unfinished := [fit for fit in self._study.fits if not (fit.estimates or fit.outlying)]:
+            yield (
+                f"no finding can hold, because these fits have not converged: {_names(unfinished)}. Remedy: give the "
+                "run more --steps, and ignore any column that gives the outcome away. If all fits fail but the one "
+                "without a site, that site's answers do not fit together"
             )
         without_rows = [name for name, site in self._study.sites.items() if not site.cohort.rows]
         for fit in self._study.fits if pooled.estimates else ():
@@ -175,6 +181,10 @@ class EstimatesTable:
         for gap, cause in _CAUSES.items() if self._pooled.rows else ():
             if terms := [term for index, _, term in self._terms if self._pooled.gaps[index] == gap]:
                 yield f"there is no estimate for {terms_in_words(terms)}{where}: {cause}"
+
+
+def _names(fits: Sequence[StudyFit]) -> str:
+    return ", ".join("all sites" if fit.without is None else f"all but {fit.without}" for fit in fits)
 
 
 def _events(cohort: Cohort) -> int:

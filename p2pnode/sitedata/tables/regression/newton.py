@@ -1,7 +1,7 @@
 """Takes safeguarded Newton steps, and reads from an information matrix what the data do not determine.
 
-All members run this code on the same sums, so it uses only `algebra`. Coefficients are those of scaled columns, and an
-information matrix is a sum over rows. So its inverse is the covariance of the estimate.
+All members run this code on the same sums, so it uses only `algebra`. An information matrix is a sum over rows, so its
+inverse is the covariance of the estimate. The limits are for the coefficients of scaled columns.
 """
 
 from typing import Any, TypeAlias

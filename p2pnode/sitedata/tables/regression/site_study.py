@@ -26,6 +26,9 @@ from p2pnode.sitedata.tables.regression.terms import study_terms
 from p2pnode.sitedata.tables.rows import target_of
 from p2pnode.sitedata.wording import counted, listed
 
+_ROUNDING = 1e-12
+"""Differences below this share of a value are errors of rounding."""
+
 
 class SiteStudy:
     """One site's part in the study. The site fits its own intercepts to each point, and never sends them.
@@ -50,6 +53,7 @@ class SiteStudy:
             if term.column.indicator and (empty := np.isnan(term.values(rows))).any() and not empty.all()
         ]
         self._patients = np.unique(np.arange(len(rows)) if patients is None else patients[kept], return_inverse=True)[1]
+        self._usual = [_usual_spread(cells) for cells in rows.T]
         cohort = summarize(schema, rows, rows[:0], len(rows))
         self.description = StudySite(cohort=cohort, withheld=withheld, patients=int(self._patients.max(initial=-1)) + 1)
         self.note = f"the estimates lack {counted(withheld, 'row')} of this site, as {cause}" if withheld else None
@@ -57,10 +61,10 @@ class SiteStudy:
     def answer(self, study: Study, member: int, out: NDArray[np.uint8]) -> None:
         """Writes this site's statement for the study's next round into `out`. The site is this member."""
         statement = np.zeros((), study.statements.dtype)
-        study.statements.describe(statement["site"], self.description)
-        for index, search in study.questions(member).items() if len(self._x) else ():
-            self._fill(study.fills(index))
-            self._write_sums(search, statement["fits"][index, ...], with_outer=study.awaits_outer(index))
+        study.statements.describe(statement["site"], self.description, self._usual)
+        for index, fit in study.questions(member).items() if len(self._x) else ():
+            self._fill(fit.rows.means)
+            self._write_sums(fit.search, statement["fits"][index, ...], with_outer=fit.awaits_outer)
         out[:] = statement.reshape(1).view(np.uint8)
 
     def _fill(self, fills: Numbers) -> None:
@@ -119,6 +123,18 @@ def _outcome_groups(schema: DataSchema, target: Numbers) -> list[Mask]:
 def _varies(values: Numbers) -> bool:
     known = values[~np.isnan(values)]
     return bool((known != known[:1]).any())
+
+
+def _usual_spread(cells: Numbers) -> float:
+    """Returns the power of ten below the usual distance of a column's different values from their middle one, or 0.
+
+    Each value counts once, so a code such as 99999999 changes little, however many rows have it.
+    """
+    values = np.unique(cells[~np.isnan(cells)])
+    middle = values[(len(values) - 1) // 2] if len(values) else 0.0
+    distances = np.abs(values - middle)
+    distances = distances[distances > _ROUNDING * abs(middle)]
+    return float(10 ** np.floor(np.log10(np.quantile(distances, 0.5, method="lower")))) if len(distances) else 0.0
 
 
 def _inputs(schema: DataSchema, rows: Numbers) -> Numbers:

@@ -1,5 +1,7 @@
 """The format in which a site answers a round of the study."""
 
+from collections.abc import Sequence
+
 import numpy as np
 from numpy.typing import NDArray
 
@@ -15,7 +17,9 @@ from p2pnode.sitedata.tables.regression.terms import study_terms
 class Statements:
     """A site's statement is one record of `dtype`. All its numbers are in the columns' own units.
 
-    The record `site` describes the site's rows as a `Cohort` does. Zeros mean that the site does not answer.
+    The record `site` describes the site's rows as a `Cohort` does. Zeros mean that the site does not answer. Its
+    `usual` has the order of magnitude of each column's spread without outliers, or 0 if the column does not vary.
+
     `fits` has the site's sums for each fit:
 
     - `change`: how much its log-likelihood has risen from the anchor to the trial.
@@ -24,18 +28,19 @@ class Statements:
     - `spread`: the sum of the squared residuals, and that of the squared expected counts. Only the errors need them.
 
     Attributes:
-        size: the number of coefficients.
+        terms, size: the term of each coefficient, and their number.
     """
 
     def __init__(self, schema: DataSchema, members: int) -> None:
-        self.schema, self.size = schema, model_shape(schema)[0] * len(study_terms(schema))
+        self.schema, self.members, self.terms = schema, members, study_terms(schema) * model_shape(schema)[0]
+        self.size = len(self.terms)
         self.has_outer = schema.group is not None or schema.loss == "poisson"
         columns, entries = len(schema.row_columns), algebra.triangle_size(self.size)
         site: Fields = [
             *((name, "<u4", ()) for name in ("answers", "rows", "withheld", "patients")),
             ("empty", "<u4", (columns,)),
             ("counts", "<u4", (sum(len(column.classes) for column in schema.row_columns),)),
-            *((name, "<f8", (columns,)) for name in ("mean", "deviation")),
+            *((name, "<f8", (columns,)) for name in ("mean", "deviation", "usual")),
         ]
         sums: Fields = [
             ("change", "<f8", ()),
@@ -55,15 +60,16 @@ class Statements:
             empty + counted == rows if column.classes else empty <= rows
             for column, empty, counted in zip(self.schema.row_columns, site["empty"].tolist(), sums, strict=True)
         )
-        is_plausible = (np.abs([site["mean"], site["deviation"]]) <= MAGNITUDE_MAX).all()
+        is_plausible = (np.abs([site["mean"], site["deviation"], site["usual"]]) <= MAGNITUDE_MAX).all()
         is_possible = adds_up and is_plausible and (site["deviation"] >= 0).all() and site["patients"] <= rows
         return statement if site["answers"] and is_possible else None
 
-    def describe(self, site: Record, rows: StudySite) -> None:
+    def describe(self, site: Record, rows: StudySite, usual: Sequence[float]) -> None:
         """Writes the description of a site's rows into the record `site` of its statement."""
         columns = rows.cohort.columns
         site["answers"], site["rows"], site["patients"] = 1, rows.cohort.rows, rows.patients
         site["withheld"], site["counts"] = rows.withheld, [count for column in columns for count in column.counts]
+        site["usual"] = usual
         for name in ("empty", "mean", "deviation"):
             site[name] = [getattr(column, name) for column in columns]
 

@@ -37,8 +37,8 @@ def random_lie(random):
 
     def lie(study, part):
         statement = part.view(study.statements.dtype).reshape(())
-        for index, search in study.questions(LIAR).items() if is_quadratic else ():
-            sums = statement["fits"][index, ...]
+        for index, fit in study.questions(LIAR).items() if is_quadratic else ():
+            sums, search = statement["fits"][index, ...], fit.search
             sums["gradient"], sums["change"] = size * (target - search.trial), 1e100
             sums["information"] = algebra.triangle(size * np.eye(len(search.trial)))
         if spoilt == "bytes":

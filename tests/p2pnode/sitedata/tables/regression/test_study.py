@@ -5,7 +5,8 @@ import pytest
 
 from benchmarks.estimates.hard_cases import hard_cases
 from benchmarks.estimates.in_process import statements_of, study_of
-from benchmarks.estimates.tables import KINDS, draw, table_of
+from benchmarks.estimates.tables import KINDS, draw, outcome_of, table_of
+from p2pnode.sitedata.tables.regression import algebra
 from p2pnode.sitedata.tables.regression.estimates import EstimatesTable
 from p2pnode.sitedata.tables.regression.site_study import SiteStudy
 from p2pnode.sitedata.tables.regression.study import Study
@@ -119,13 +120,77 @@ def test_all_terms_of_a_class_are_named_if_a_thin_margin_separates_it():
     assert gaps == ["separation"] * 8 + [None] * 8
 
 
-def test_site_that_joins_late_cannot_hide_a_separation():
-    """Its rows lower the variance by as much as the same step raises it."""
+@pytest.mark.parametrize("late", range(0, 22, 3))
+def test_site_that_joins_late_cannot_hide_a_separation(late):
+    """Its rows lower the variance by as much as a step raises it."""
     sites, drug = np.repeat([0, 1, 2], [64, 20, 20]), np.arange(104) % 2
     table = table_of("", "poisson", sites, {"drug": drug}, [1 - drug])
-    first_short = disturbed(table, lambda study, step, parts: parts.pop(0)).fits()[0]["rounds"] - 3
-    estimates = disturbed(table, lambda study, step, parts: step <= first_short and parts.pop(0))
-    assert estimates.terms()[0]["gap"] == "separation"
+    estimates = disturbed(table, lambda study, step, parts: step < late and parts.pop(0), rounds=50)
+    assert (estimates.terms()[0]["gap"], estimates.fits()[0]["rows"]) == ("separation", 104)
+
+
+def confounded(kind):
+    """Returns a table in which the drug has no effect, but is given to the old, who fare worse."""
+    random = np.random.default_rng(0)
+    age = random.normal(size=450)
+    columns = {"age": age, "drug": (age + random.normal(size=450) > 0).astype(int)}
+    return table_of("", kind, np.arange(450) // 150, columns, outcome_of(kind, age, random, visits=1000))
+
+
+@pytest.mark.parametrize("kind", ["logistic", "poisson", "cox"])
+@pytest.mark.parametrize("code", [1e3, 1e5, 1e7, 1e8, 1e10, 1e15, 1e29])
+def test_outliers_take_no_confounder_out_of_a_fit(kind, code):
+    """Their outcomes agree with the others, so the right estimate is close to that without them."""
+    table = confounded(kind)
+    expected = estimates_of(table).terms()[1]
+    for site in table.members:
+        is_fitting = table.rows[:, -1] == (0 if kind == "poisson" else kind == "logistic")
+        table.rows[np.flatnonzero(is_fitting & (table.sites == site))[0], 0] = code * (1 if kind == "logistic" else -1)
+    estimates = estimates_of(table)
+    drug = estimates.terms()[1]
+    if drug["gap"] is None:
+        assert drug["estimate"] == pytest.approx(expected["estimate"], abs=0.3 * expected["standard_error"])
+    else:
+        assert code > 1e5
+        assert "values of 'age' lie extremely far" in estimates.notes(f=0)[0]
+
+
+@pytest.mark.parametrize("rounds", [1, 10])
+def test_reopened_study_of_corrected_rows_keeps_nothing_of_the_old_ones(rounds):
+    table, mistyped = confounded("linear"), confounded("linear")
+    mistyped.rows[0, 0], study = 99999999, Study(table.schema, 3)
+    for rows, length in (mistyped, 10), (table, rounds):
+        study.reopen()
+        sites = [SiteStudy(table.schema, one.rows, None, 3) for one in rows.of_sites()]
+        for _ in range(length):
+            study.receive(statements_of(study, sites))
+    found = [one["estimate"] for one in EstimatesTable(table.schema, study.record(NAMES)).terms()]
+    assert found == [one["estimate"] if rounds > 1 else None for one in estimates_of(table).terms()]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_sites_that_often_miss_a_round_give_the_same_estimates(kind):
+    table = with_empty_doses(kind)
+    expected = [one["p_value"] for one in estimates_of(table).terms()]
+    for absent in (lambda step: step % 3), (lambda step: 1 if step % 3 else None):
+        estimates = disturbed(table, lambda study, step, parts, absent=absent: parts.pop(absent(step), None))
+        assert [one["p_value"] for one in estimates.terms()] == pytest.approx(expected, rel=1e-6)
+
+
+def test_liar_cannot_make_a_variance_overflow():
+    random, size = np.random.default_rng(0), 30
+    columns = {f"x{at}": random.normal(size=450) for at in range(size)}
+    factor = np.eye(size) + 2.0**17 * np.eye(size, k=-1)
+
+    def change(study, step, parts):
+        *honest, false = (parts[member].view(study.statements.dtype).reshape(()) for member in range(3))
+        false["site"]["deviation"][-1] = 1e30
+        for name in ("gradient", "information"):
+            false["fits"][name][0] = -(honest[0]["fits"][name][0] + honest[1]["fits"][name][0])
+        false["fits"]["information"][0] += algebra.triangle(factor @ factor.T) * 2.0**80
+
+    table = table_of("", "linear", np.arange(450) // 150, columns, [random.normal(size=450)])
+    assert [fit["converged"] for fit in disturbed(table, change, rounds=6).fits()] == [False, True, True, True]
 
 
 def test_finding_holds_only_if_it_is_in_every_fit():
@@ -197,7 +262,7 @@ def test_no_false_statistics_change_the_fit_without_the_liar(kind):
 
         def change(study, step, parts, seed=seed):
             random, stated = np.random.default_rng([seed, step * (seed % 2)]), parts[1].view(study.statements.dtype)
-            for name in ("mean", "deviation"):
+            for name in ("mean", "deviation", "usual"):
                 figures = stated["site"][name]
                 figures[:] = np.where(random.random(figures.shape) < 0.5, 10 ** random.uniform(-40, 30), figures)
             stated["site"]["mean"] *= random.choice([-1, 1])

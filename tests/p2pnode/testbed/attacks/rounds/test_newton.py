@@ -48,7 +48,7 @@ def run_under(homes, *attacks, steps=None):
 
 @pytest.mark.parametrize("lies", [(), ("false-matrices", "false-findings")], ids=["alone", "with lies"])
 def test_false_vector_counts_with_a_copied_or_a_false_matrix(init, monkeypatch, lies):
-    homes, seen, receive = init("abcd", "--f=1", f"--steps={10 if lies else 2}"), {}, PlainNewtonSection.receive
+    homes, seen, receive = init("abcd", "--f=1", f"--steps={14 if lies else 2}"), {}, PlainNewtonSection.receive
 
     def record(section, agreed):
         receive(section, agreed)
