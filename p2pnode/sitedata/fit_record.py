@@ -73,7 +73,7 @@ class StudyFit(Settings):
 
 
 class StudyRecord(Settings):
-    """The pooled fit, the fit without each member, and the rows of each member that has answered."""
+    """The pooled fit, the fit without each member, and the rows of each member that the pooled fit has."""
 
     fits: list[StudyFit]
     sites: dict[Name, StudySite]

@@ -76,12 +76,7 @@ class EstimatesTable:
 
     def sites(self) -> list[SiteRowsJson]:
         """Returns the rows of each site that has answered for the pooled fit, and then those of all of them."""
-        sites = {
-            name: site
-            for name, site in self._study.sites.items()
-            if name in self._pooled.sites or not (site.cohort.rows and self._pooled.estimates)
-        }
-        if not sites:
+        if not (sites := self._study.sites):
             return []
         groups = study_table.of_testnet(self._schema, {name: site.cohort for name, site in sites.items()})
         members = [*([site] for site in sites.values()), list(sites.values())]
@@ -141,8 +136,8 @@ class EstimatesTable:
             columns = listed([*dict.fromkeys(name for fit in spoilt for name in fit.outlying)])
             yield (
                 f"no finding can hold, because these fits have no result: {_names(spoilt)}. Some values of {columns} "
-                "lie extremely far from the others. Remedy: check the units, and list any code for a missing value "
-                "under `missing` in the schema"
+                "lie so far from the others that the fits cannot adjust for the usual ones. Remedy: check the units, "
+                "list any code for a missing value under `missing` in the schema, and ignore columns that repeat others"
             )
         if unfinished := [fit for fit in self._study.fits if not (fit.estimates or fit.outlying)]:
             yield (

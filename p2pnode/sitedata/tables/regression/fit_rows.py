@@ -11,10 +11,10 @@ from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.regression.newton import Record
 
 _SCALE_MIN = 1e-7
-"""A column's scale is at least this share of its mean, so that the rounding errors of a constant are no contrast."""
+"""A target's scale is at least this share of its mean, which sets the size of its rounding errors."""
 
 _OUTLYING = 1e4
-"""A column has outliers if its deviation at some site is so many times its usual spread at some site.
+"""A column has outliers if its spread at some site is so many times its usual spread at some site.
 
 From about 3e5 on, rounding or the test of convergence hides what the usual rows say. The column then looks collinear
 or separating, and the other terms are no longer adjusted for it.
@@ -29,32 +29,40 @@ class FitRows:
     """
 
     def __init__(self, schema: DataSchema, sites: Record) -> None:
-        self._schema, self._sites = schema, sites
+        self.sites = sites
+        self._is_filled = (sites["empty"] > 0) & [one.indicator and not one.classes for one in schema.row_columns]
         self.rows, self.patients = (int(sites[name].sum(dtype=np.int64)) for name in ("rows", "patients"))
         self.members: NDArray[np.bool_] = sites["rows"] > 0
 
     @cached_property
     def means(self) -> Numbers:
-        return self._mean(self._sites["mean"])
+        return self._mean(self.sites["mean"])
 
     @cached_property
     def scales(self) -> Numbers:
         """Returns the spreads within the sites. They say which steps are long, and which information is negligible."""
-        squares = self._mean(np.square(self._sites["deviation"]) + np.square(_SCALE_MIN * self._sites["mean"]))
+        squares = self._mean(np.square(self._deviations))
+        squares[-1] += self._mean(np.square(_SCALE_MIN * self.sites["mean"]))[-1]
         return np.where(squares > 0, np.maximum(np.sqrt(squares), 1 / MAGNITUDE_MAX), 1.0)
 
     @property
     def has_outliers(self) -> NDArray[np.bool_]:
-        usual = self._sites["usual"]
-        return np.asarray(self._sites["deviation"].max(0) / _OUTLYING > np.where(usual > 0, usual, np.inf).min(0))
+        """Returns whether each column has outliers. Another site's code makes one of a filled cell, by the mean."""
+        usual, has_values = self.sites["usual"], self.sites["empty"] < self.sites["rows"][:, None]
+        spreads = self._deviations + np.abs(self.sites["mean"] - self.means) * (self._is_filled & has_values)
+        return np.asarray(spreads.max(0) / _OUTLYING > np.where(usual > 0, usual, np.inf).min(0))
 
     @property
     def needs_means(self) -> bool:
         """Returns whether the sums depend on the `means`, because these fill some empty number."""
-        is_filled = [column.indicator and not column.classes for column in self._schema.row_columns]
-        return bool(self._sites["empty"][:, is_filled].any())
+        return bool(self._is_filled.any())
+
+    @property
+    def _deviations(self) -> Numbers:
+        """Returns each site's deviations, without the rounding errors of a constant."""
+        return np.where(self.sites["usual"] > 0, self.sites["deviation"], 0.0)
 
     def _mean(self, figures: Numbers) -> Numbers:
         """Returns the mean of the sites' figures, each of which counts by its site's cells with a value."""
-        cells = (self._sites["rows"][:, None] - self._sites["empty"]).astype(np.float64)
+        cells = (self.sites["rows"][:, None] - self.sites["empty"]).astype(np.float64)
         return total(cells * figures) / np.maximum(1, total(cells))

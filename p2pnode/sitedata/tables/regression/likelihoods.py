@@ -23,8 +23,8 @@ _CELLS_AT_ONCE = 2**20
 _EXPONENT_MAX = 60.0
 """Beyond this logarithm of an expected count, the exponential goes on as its tangent, so that no sum overflows."""
 
-_HAZARD_RANGE = 600.0
-"""No log-hazard counts as further than this below the largest one, so that no risk set's sum underflows."""
+_HAZARD_RANGE = 300.0
+"""No log-hazard counts as further than this from the median one, so that no risk set's sum overflows or underflows."""
 
 _INTERCEPT_STEPS = 100
 
@@ -171,7 +171,7 @@ class EventTimes(Outcome):
         self.taken_out = earlier / np.repeat(tied, tied)
 
     def at(self, predictors: Numbers) -> Fitted:
-        logarithms = np.maximum(predictors[:, 0] - predictors.max(), -_HAZARD_RANGE)
+        logarithms = np.clip(predictors[:, 0] - np.median(predictors), -_HAZARD_RANGE, _HAZARD_RANGE)
         hazards = np.exp(logarithms)
         sizes = self.in_risk_sets(hazards, np.ones((len(hazards), 1)))[:, 0]
         expected = hazards * self.while_at_risk(1 / sizes[:, None])[:, 0]

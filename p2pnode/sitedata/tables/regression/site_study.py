@@ -3,7 +3,7 @@
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pnode.config.data_schema import DataSchema
+from p2pnode.config.data_schema import MAGNITUDE_MAX, DataSchema
 from p2pnode.config.newton import ROWS_PER_TERM, model_shape
 from p2pnode.sitedata.cohort import summarize
 from p2pnode.sitedata.fit_record import StudySite
@@ -26,7 +26,7 @@ from p2pnode.sitedata.tables.regression.terms import study_terms
 from p2pnode.sitedata.tables.rows import target_of
 from p2pnode.sitedata.wording import counted, listed
 
-_ROUNDING = 1e-12
+_ROUNDING = 1e-15
 """Differences below this share of a value are errors of rounding."""
 
 
@@ -105,7 +105,7 @@ def sendable_rows(schema: DataSchema, rows: Numbers, patients: Numbers | None, l
         causes.append(f"{few} here have one of the outcomes")
         # The sums of the other classes stay valid. But rows without their events would bias a rate or a hazard.
         kept &= ~np.any(rare, axis=0) & bool(target_of(schema).classes)
-    varying = sum(_varies(term.values(rows)[kept]) for term in study_terms(schema))
+    varying = sum(_usual_spread(term.values(rows)[kept]) > 0 for term in study_terms(schema))
     if kept.sum() < ROWS_PER_TERM * varying * model_shape(schema)[0]:
         causes.append(f"it has fewer than {ROWS_PER_TERM} rows for each coefficient")
         kept[:] = False
@@ -120,21 +120,16 @@ def _outcome_groups(schema: DataSchema, target: Numbers) -> list[Mask]:
     return [] if schema.loss is None else [target > 0]
 
 
-def _varies(values: Numbers) -> bool:
-    known = values[~np.isnan(values)]
-    return bool((known != known[:1]).any())
-
-
 def _usual_spread(cells: Numbers) -> float:
-    """Returns the power of ten below the usual distance of a column's different values from their middle one, or 0.
+    """Returns the power of ten below the range that a column's values would have if all were as close as many are.
 
-    Each value counts once, so a code such as 99999999 changes little, however many rows have it.
+    Each value counts once, so codes such as 99999999 change little, however many rows have them. A constant has 0.
     """
     values = np.unique(cells[~np.isnan(cells)])
-    middle = values[(len(values) - 1) // 2] if len(values) else 0.0
-    distances = np.abs(values - middle)
-    distances = distances[distances > _ROUNDING * abs(middle)]
-    return float(10 ** np.floor(np.log10(np.quantile(distances, 0.5, method="lower")))) if len(distances) else 0.0
+    gaps = np.diff(values)
+    if not len(gaps := gaps[gaps > _ROUNDING * np.abs(values[1:])]):
+        return 0.0
+    return min(float(10 ** np.floor(np.log10(len(gaps) * np.quantile(gaps, 0.25, method="lower")))), MAGNITUDE_MAX)
 
 
 def _inputs(schema: DataSchema, rows: Numbers) -> Numbers:
@@ -146,7 +141,7 @@ def _inputs(schema: DataSchema, rows: Numbers) -> Numbers:
     x = np.zeros((len(rows), len(terms) + 1))
     x[:, -1] = 1
     for at, term in enumerate(terms):
-        if _varies(values := term.values(rows)):
+        if _usual_spread(values := term.values(rows)):
             x[:, at] = np.nan_to_num(values - np.nanmean(values))
     return x
 

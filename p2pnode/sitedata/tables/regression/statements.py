@@ -62,7 +62,7 @@ class Statements:
         )
         is_plausible = (np.abs([site["mean"], site["deviation"], site["usual"]]) <= MAGNITUDE_MAX).all()
         is_possible = adds_up and is_plausible and (site["deviation"] >= 0).all() and site["patients"] <= rows
-        return statement if site["answers"] and is_possible else None
+        return statement if site["answers"] == 1 and is_possible else None
 
     def describe(self, site: Record, rows: StudySite, usual: Sequence[float]) -> None:
         """Writes the description of a site's rows into the record `site` of its statement."""

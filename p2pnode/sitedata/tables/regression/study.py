@@ -25,12 +25,10 @@ class Study:
 
     def __init__(self, schema: DataSchema, members: int) -> None:
         self.statements = statements = Statements(schema, members)
-        fields = [("fits", Fit.fields(statements), (members + 1,)), ("sites", statements.dtype["site"], (members,))]
-        self._record = np.zeros((), np.dtype(fields, align=True))
-        self.state = self._record.reshape(1).view(np.uint8)
+        records = np.zeros(members + 1, np.dtype(Fit.fields(statements), align=True))
+        self.state = records.view(np.uint8)
         self._fits = [
-            Fit(self._record["fits"][index, ...], statements, without)
-            for index, without in enumerate([None, *range(members)])
+            Fit(records[index, ...], statements, without) for index, without in enumerate([None, *range(members)])
         ]
 
     @property
@@ -50,9 +48,6 @@ class Study:
         """Advances each open fit by the members' statements, which may hold any bytes."""
         parsed = {member: self.statements.parse(parts[member]) for member in sorted(parts)}
         statements = {member: one for member, one in parsed.items() if one is not None}
-        for member, statement in statements.items():
-            if not self._fits[0].is_done:
-                self._record["sites"][member] = statement["site"]
         for index, fit in enumerate(self._fits):
             if not fit.is_done:
                 with np.errstate(all="ignore"):  # A liar's numbers may overflow. The fit then gets no result.
@@ -60,7 +55,7 @@ class Study:
 
     def record(self, names: Sequence[str]) -> StudyRecord:
         """Returns the results so far. `names` are those of the members."""
-        sites = ((name, self._record["sites"][member, ...]) for member, name in enumerate(names))
+        sites = ((name, self._fits[0].rows.sites[member, ...]) for member, name in enumerate(names))
         return StudyRecord(
             fits=[fit.result(names) for fit in self._fits],
             sites={name: self.statements.described(site) for name, site in sites if site["answers"]},

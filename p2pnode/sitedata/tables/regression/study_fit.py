@@ -7,7 +7,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pnode.aggregation.reproducible import total
-from p2pnode.config.newton import model_shape, regression_of
+from p2pnode.config.newton import ROUNDS, model_shape, regression_of
 from p2pnode.sitedata.fit_record import GAPS, Errors, StudyFit
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.regression import algebra
@@ -45,6 +45,9 @@ _PATIENCE = 3
 
 _RESIDUAL_VARIANCE_MIN = 1e-18
 """A share of the target's variance. In an exact fit, a smaller variance would make findings of rounding errors."""
+
+_ABSENCES_MAX = 2
+"""A fit that has begun anew so often for lack of a site no longer takes that site's answers."""
 
 _OVERDISPERSED = 2.326
 """Counts vary too much if the score test of Dean and Lawless (JASA 84, 1989) finds that at the level of 1 %."""
@@ -94,6 +97,7 @@ class Fit:
             *((name, statements.dtype["site"], members) for name in ("answers", "described")),
             ("sums", statements.dtype["fits"].base),
             *((name, "<i8", ()) for name in ("rounds", "waited")),
+            ("absences", "u1", members),
             ("state", state),
             ("outcome", outcome),
         ]
@@ -116,6 +120,7 @@ class Fit:
 
     def reopen(self) -> None:
         """Asks the sites again. The result remains until they describe other rows."""
+        self._record["absences"] = 0
         if self.is_done:
             self._state["is_done"] = self._state["is_close"] = self._state["awaits_outer"] = 0
 
@@ -124,7 +129,7 @@ class Fit:
         record = self._record
         answers, sums = record["answers"], record["sums"]
         for member, (site, own) in statements.items():
-            if member != self.without and not answers["answers"][member] and is_bounded(_as_numbers(own)):
+            if self._is_welcome[member] and not answers["answers"][member] and is_bounded(_as_numbers(own)):
                 answers[member] = site
                 _as_numbers(sums)[:] += _as_numbers(own)
         record["rounds"] += 1
@@ -140,8 +145,9 @@ class Fit:
         """Returns the result so far. `names` are those of the members."""
         outcome, rows, without = self._outcome, self.rows, None if self.without is None else names[self.without]
         if not outcome["rounds"]:
+            had_enough_rounds = self.is_done or self._record["rounds"] >= ROUNDS
             columns = zip(self._schema.columns, rows.has_outliers, strict=False)
-            outlying = [column.name for column, has_outliers in columns if has_outliers]
+            outlying = [column.name for column, has_outliers in columns if has_outliers and had_enough_rounds]
             return StudyFit(without=without, rounds=int(self._record["rounds"]), outlying=outlying)
         return StudyFit(
             without=without,
@@ -155,14 +161,20 @@ class Fit:
             gaps=[GAPS[gap] for gap in outcome["gaps"]],
         )
 
+    @property
+    def _is_welcome(self) -> NDArray[np.bool_]:
+        absences = self._record["absences"]
+        return np.asarray((np.arange(len(absences)) != self.without) & (absences < _ABSENCES_MAX))
+
     def _awaited(self) -> NDArray[np.bool_]:
         """Returns the members for which the fit waits: all at its first and last point, and else its own sites."""
         own = self._record["described"]["answers"] > 0
-        return np.arange(len(own)) != self.without if self._state["is_close"] or not own.any() else own
+        return self._is_welcome if self._state["is_close"] or not own.any() else own
 
     def _begin_anew(self) -> bool:
         """Starts the search for the rows that the answers describe. Returns whether the sums suit its first point."""
         has_moved = self.search.trial.any()
+        self._record["absences"] += self._record["described"]["answers"] > self._record["answers"]["answers"]
         self._record["described"] = self._record["answers"]
         _clear(self._state)
         _clear(self._outcome)

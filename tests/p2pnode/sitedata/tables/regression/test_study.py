@@ -152,7 +152,42 @@ def test_outliers_take_no_confounder_out_of_a_fit(kind, code):
         assert drug["estimate"] == pytest.approx(expected["estimate"], abs=0.3 * expected["standard_error"])
     else:
         assert code > 1e5
-        assert "values of 'age' lie extremely far" in estimates.notes(f=0)[0]
+        assert "values of 'age' lie so far" in estimates.notes(f=0)[0]
+
+
+def coded(seed):
+    """Returns a table with two confounders, in which codes stand in single rows, in many, or in a site's column."""
+    random, sites = np.random.default_rng(seed), np.arange(450) // 150
+    x = random.normal(size=(2, 450))
+    x = 1.0 * (x > 0) if seed % 2 else x
+    drug, y = (x.sum(0) + random.normal(size=450) > x.sum(0).mean()).astype(int), x.sum(0) + random.normal(size=450)
+    is_coded = [np.arange(450) == 7, random.random(450) < 0.1, sites == 0][seed // 2 % 3]
+    codes = 10.0 ** random.integers(3, 15) - random.integers(1, random.choice([2, 3]), size=450)
+    x[: random.choice([1, 2]), is_coded] = codes[is_coded]
+    x[0, (sites > 0) & (random.random(450) < random.choice([0, 0.1]))] = np.nan
+    return table_of("", "linear", sites, {"a": x[0], "b": x[1], "drug": drug}, [y])
+
+
+def test_no_code_for_a_missing_value_makes_a_confounder_look_redundant():
+    """No column of these tables follows from the others. So a fit has all estimates, or none."""
+    outcomes = []
+    for seed in range(90):
+        estimates = estimates_of(coded(seed))
+        outcomes.append(gaps := {one["gap"] for one in estimates.terms()})
+        assert gaps == {None} or (gaps == {"no fit"} and "lie so far" in estimates.notes(f=0)[0]), seed
+    assert 45 < outcomes.count({None}) < 90
+
+
+def test_extreme_row_that_is_in_no_risk_set_changes_nothing():
+    table = confounded("cox")
+    table.rows[0] = 9999, 0, table.rows[:, -2].min() / 2, 0
+    found, expected = (estimates_of(one).terms()[0] for one in (table, table.only(np.arange(450) > 0)))
+    assert found["interval"] == pytest.approx(expected["interval"], rel=1e-4)
+
+
+def test_site_that_keeps_coming_back_cannot_keep_a_fit_from_ending():
+    estimates = disturbed(fixed_table("logistic"), lambda study, step, parts: step % 4 and parts.pop(2))
+    assert "the pooled fit lacks node2" in estimates.notes(f=1)[0]
 
 
 @pytest.mark.parametrize("rounds", [1, 10])
