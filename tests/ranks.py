@@ -17,13 +17,13 @@ from tests.loopback import PATIENCE_S
 
 _FORKS = multiprocessing.get_context("forkserver")
 
+_PRELOADED = ("tests.sharded_loops", "p2pnode.loop.attachment", "torch._dynamo")
+
 
 @cache
 def _server(imports):
     server = forkserver.ForkServer()  # not that of the simulations
-    server.set_forkserver_preload(
-        [__name__, "tests.sharded_loops", "p2pnode.loop.attachment", "torch._dynamo", *imports]
-    )
+    server.set_forkserver_preload([__name__, *_PRELOADED, *imports, "tests.startup.last_import"])
     return server
 
 

@@ -13,7 +13,13 @@ from torch import distributed, nn
 import p2pnode
 from p2pnode.training.parameters.sharded import is_sharded
 
-IMPORTS = ("transformers.trainer", "transformers.models.llama.modeling_llama", "peft", "lightning.pytorch")
+IMPORTS = (
+    "transformers.trainer",
+    "transformers.models.llama.modeling_llama",
+    "peft",
+    "lightning.pytorch",
+    "torch.distributed.checkpoint.state_dict",
+)
 
 BATCH = 4
 """Of a site. Its ranks share it out."""

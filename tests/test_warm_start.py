@@ -48,6 +48,27 @@ def test_other_number_of_threads_gets_a_new_process(warm):
     assert done.stdout == "False\n"
 
 
+COMPILES = """
+import sys
+import llvmlite.binding as llvm
+from p2pnode.aggregation.kernels.llvm import Kernel
+
+saved, set_cache = [], llvm.ExecutionEngine.set_object_cache
+llvm.ExecutionEngine.set_object_cache = lambda engine, save, load: set_cache(
+    engine, lambda *given: saved.append(save(*given)), load
+)
+if sys.argv[2] == "generic":
+    llvm.get_host_cpu_name, llvm.get_host_cpu_features = lambda: "generic", llvm.FeatureMap
+print(Kernel(f"define i8 @kernel() {{ ret i8 {sys.argv[1]} }}").bind([], [])(0, 0), len(saved))
+"""
+
+
+def test_forks_compile_each_kernel_once_for_each_cpu(warm):
+    kernels = [("1", "host"), ("1", "host"), ("0", "host"), ("1", "generic")]
+    said = [run("-c", COMPILES, *kernel).stdout for kernel in kernels]
+    assert said == ["True 1\n", "True 0\n", "False 1\n", "True 1\n"]
+
+
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
 def test_signal_ends_the_fork_and_shows_in_the_exit_code(warm, number):
     code = "import time; print(flush=True); time.sleep(600)"

@@ -42,7 +42,7 @@ atexit.register(gc.freeze)
 if os.environ.get("TESTS_WARM"):
     from warm_start import stand_in
 
-    stand_in()
+    stand_in(imitated_gpus=bool(os.environ.get(DEVICE)))
 
 if __name__ == "sitecustomize":
     imitate_gpus()

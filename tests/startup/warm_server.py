@@ -15,6 +15,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+import weakref
 from contextlib import contextmanager, suppress
 from ctypes import CDLL
 from functools import cache
@@ -64,13 +65,17 @@ def serving(*modules):
 
 
 @cache
-def _preload():
+def _preload(folder):
     gc.disable()
     from p2pnode.cli.lazy_commands import MODULES
     from p2pnode.testbed.testnet.features import FEATURES
+    from tests.startup.shared_kernels import share_kernels
 
     for module in (*MODULES.values(), *FEATURES, *PRELOADED, *sys.argv[2:]):
         import_module(module)
+    share_kernels(folder)
+    for finalizer in list(weakref.finalize._registry):  # each fork would unregister torch's operators as it ends
+        finalizer.atexit = False
     gc.freeze()
     gc.enable()
 
@@ -97,7 +102,7 @@ def _serve(listener):
                     _tell(client, os.waitstatus_to_exitcode(ended[1]))
                     client.close()
         if listener in ready:
-            _preload()
+            _preload(Path(listener.getsockname()).parent)
             client, _ = listener.accept()
             length, files, _, _ = socket.recv_fds(client, NUMBER_BYTES, _FILES_MAX)
             order = length and client.recv(int.from_bytes(length), socket.MSG_WAITALL)

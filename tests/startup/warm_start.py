@@ -2,8 +2,9 @@
 
 The new process stays as a stand-in: it passes signals on, and ends as the fork does. If it is killed, so is the fork.
 The fork has the stand-in's arguments, environment, folder, open files and network namespace. It differs from a
-new process in its id, parent, process group, mounts, limits and memory. It shares its hash seed with the other forks,
-and SIGSTOP does not reach it. A test that depends on one of these, or on what is imported, must not ask for `warm`.
+new process in its id, parent, process group, mounts, limits and memory. It shares its hash seed and its compiled
+kernels with the other forks, and SIGSTOP does not reach it. A test that depends on one of these, or on what is
+imported, must not ask for `warm`.
 """
 
 import marshal
@@ -26,9 +27,10 @@ NUMBER_BYTES = 4
 _PASSED_ON = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 
 
-def fingerprint():
+def fingerprint(imitated_gpus=False):
     """What Python and torch read only once. A process in which it differs from the server's starts as usual."""
-    return repr([sys.prefix, *map(os.environ.get, ("OMP_NUM_THREADS", "PYTHONHASHSEED", "CUDA_VISIBLE_DEVICES"))])
+    visible = None if imitated_gpus else os.environ.get("CUDA_VISIBLE_DEVICES")  # imitated GPUs ignore it
+    return repr([sys.prefix, *map(os.environ.get, ("OMP_NUM_THREADS", "PYTHONHASHSEED")), visible])
 
 
 class Fork:
@@ -54,10 +56,12 @@ class Fork:
         return int.from_bytes(data, signed=True)
 
 
-def stand_in():
+def stand_in(imitated_gpus):
     """Do not return, if a fork can do this process's work."""
     words = sys.orig_argv[2:] if sys.orig_argv[1:2] == ["-u"] else sys.orig_argv[1:]
-    if os.environ[WANTED] != fingerprint() or not words or (words[0][0] == "-" and words[0] not in ("-c", "-m")):
+    if os.environ[WANTED] != fingerprint(imitated_gpus):
+        return
+    if not words or (words[0][0] == "-" and words[0] not in ("-c", "-m")):
         return
     signal.pthread_sigmask(signal.SIG_BLOCK, _PASSED_ON)
     inherited = [int(name) for name in os.listdir("/proc/self/fd")]  # noqa: PTH208  pathlib is slow to import
