@@ -74,8 +74,11 @@ def pytest_make_parametrize_id(val, argname):
     return argname if isinstance(val, str | bytes) and len(val) > 100 else None
 
 
-def pytest_collection_finish():
-    """All libraries and tests are loaded now, and stay. Without them, a garbage collection takes no time."""
+@pytest.fixture(autouse=True, scope="module")
+def earlier_objects_frozen():
+    """Libraries and tests stay once they are loaded. Without them, a garbage collection takes no time, nor does the
+    search of `attach` for tensors. Each file does this anew, since earlier ones load libraries, or undo the freezing.
+    """
     gc.collect()
     gc.freeze()
 
