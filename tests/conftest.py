@@ -112,6 +112,14 @@ def on_disk():
 
 
 @pytest.fixture
+def in_memory(monkeypatch):
+    """The folders that this test and its processes get from `tempfile` lie in memory, if `tmp_path` does."""
+    if root := os.environ.get("PYTEST_DEBUG_TEMPROOT"):
+        monkeypatch.setenv("TMPDIR", root)
+        monkeypatch.setattr("tempfile.tempdir", root)
+
+
+@pytest.fixture
 def full_rounds():
     """Each round of `consensus` in this process counts all local steps of all members; see `tests/full_rounds.py`."""
     with in_full_rounds():

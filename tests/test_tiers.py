@@ -159,7 +159,8 @@ def test_script_runs_what_its_arguments_ask_for(tmp_path, arguments, calls):
     for folder in ("scripts", "tests", ".venv/bin"):
         (tmp_path / folder).mkdir(parents=True)
     (tmp_path / "tests/test_a.py").touch()
-    shutil.copy(ROOT / "scripts/test", tmp_path / "scripts")
+    for name in ("test", "in_memory.sh"):
+        shutil.copy(ROOT / "scripts" / name, tmp_path / "scripts")
     (tmp_path / "scripts/venv").symlink_to(shutil.which("true"))
     for name in ("ruff", "lint-imports", "mypy", "python"):
         (program := tmp_path / ".venv/bin" / name).write_text(f'#!/bin/sh\necho {name} "$@" >> calls\n')

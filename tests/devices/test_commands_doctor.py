@@ -29,7 +29,7 @@ def verdicts(gpu, folder, *names):
 
 
 @pytest.mark.kinds("cuda", "mps")
-@pytest.mark.usefixtures("children_have_gpus", "warm")
+@pytest.mark.usefixtures("children_have_gpus", "warm", "in_memory")
 def test_sound_gpus_pass_every_check_and_the_report_names_nobody(gpu, tmp_path):
     command = [sys.executable, "-c", BRIEFLY, "doctor", "--device", f"{gpu.type}:1,{gpu.type}:0", "--json"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=3 * PATIENCE_S, cwd=tmp_path, check=False)

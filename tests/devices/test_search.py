@@ -13,6 +13,8 @@ from tests.devices import strict_device
 from tests.oracle.on_gpu import USES, draw, judge, use_of
 from tests.oracle.verdicts import EQUAL
 
+pytestmark = pytest.mark.usefixtures("in_memory")
+
 SEEDS = (*range(10, 22), 74)
 """In the last script, a GPU's own thread repeats a checkpointed pass."""
 

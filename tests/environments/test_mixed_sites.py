@@ -44,7 +44,7 @@ def test_environments_differ():
 
 
 @pytest.mark.parametrize("options", ["--nodes 4 --codec int4", "--nodes 5 --secure-aggregation --keep-best"])
-def test_scripts_under_attack(tmp_path, options):
+def test_scripts_under_attack(tmp_path, warm, options):
     script = ["sh", "-c", EITHER, ROOT / "examples/own_loop.py", *PYTHONS]
     p2pnode(NEW, "testnet", *options.split(), "--attack=ipm=10", "--steps=12", f"--out={tmp_path}/net", "--", *script)
     homes = [Home(path) for path in sorted(tmp_path.glob("net/node*"))[:-1]]
@@ -52,7 +52,7 @@ def test_scripts_under_attack(tmp_path, options):
     assert_one_certified_model(homes, 0.8)
 
 
-def test_tables_of_a_genesis_from_the_oldest_libraries(tmp_path):
+def test_tables_of_a_genesis_from_the_oldest_libraries(tmp_path, warm):
     rows = "".join(f"{row % 7},{row * 37 % 101 / 7},{'rgb'[row % 3]},{'ab'[row % 7 > 3]}\n" for row in range(400))
     (table := tmp_path / "t.csv").write_text(f"x,z,colour,kind\n{rows}")
     addresses = [f"--address={name}=127.0.0.1:{port}" for name, port in zip("ab", free_ports(2), strict=True)]

@@ -17,6 +17,6 @@ from tests.oracle.verdicts import EQUAL, WEIGHED
     ],
     ids=lambda each: " + ".join(each) if isinstance(each, tuple) else "",
 )
-def test_empty_tensors_and_shards_change_no_weight(parts, kind):
+def test_empty_tensors_and_shards_change_no_weight(in_memory, parts, kind):
     verdict = judge(Case(0, parts))
     assert verdict.kind == kind, verdict.details
