@@ -25,8 +25,8 @@ from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.settings import split_address
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import LinkError, Malformed, WireError
+from p2pnode.network import dialer, listener
 from p2pnode.network import link as link_module
-from p2pnode.network import listener
 from p2pnode.network import mesh as mesh_module
 from p2pnode.network.codec import Done, Want, encode
 from p2pnode.network.decisions import fetch_vouch
@@ -51,6 +51,12 @@ from tests.loopback import PATIENCE_S, LogBook, found_network, until
 from tests.machines import needs_hosts
 
 LENGTH = 200_000
+
+
+@pytest.fixture(autouse=True)
+def one_side_dials(monkeypatch):
+    """On a busy machine, dials cross and a second link replaces the first. Tests in `test_dialer` cover that."""
+    monkeypatch.setattr(dialer, "_HEAD_START", 1e4)
 
 
 def on_both_loops(test):
@@ -653,7 +659,8 @@ async def test_banned_member_is_disconnected_before_its_request_is_read(tmp_path
 
 
 @on_both_loops
-async def test_banned_member_loses_all_connections_and_gets_no_link_until_it_is_allowed(tmp_path):
+async def test_banned_member_loses_all_connections_and_gets_no_link_until_it_is_allowed(tmp_path, monkeypatch):
+    monkeypatch.undo()  # both sides dial
     members = members_of(tmp_path, 2)
     a, b = members
     async with running(*members):
