@@ -56,6 +56,12 @@ def displacement(context: AttackContext, false: Tensor) -> float:
     return _displacement(context, context.honest, context.honest.mean(dim=0), false, _centre(context))
 
 
+def aggregate_with(context: AttackContext, false: Tensor) -> Tensor:
+    """Returns the aggregate at the first honest receiver if all colluding nodes propose `false`."""
+    mean = context.honest.mean(dim=0)
+    return mean + _shift(context, context.honest, mean, false, _centre(context))
+
+
 def along(context: AttackContext, direction: Tensor) -> Callable[[float], float]:
     """The function s → `displacement` of mean + s·direction, exact or estimated. `direction` is (d,)."""
     honest, mean, (short,), centre = _shortened(context, direction[None])

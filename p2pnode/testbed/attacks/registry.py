@@ -13,6 +13,7 @@ from typing import Any, Literal
 from p2pnode.errors import ConfigError
 from p2pnode.extensions.plugins import discover, distribution_of
 from p2pnode.extensions.user_code import import_object, is_code_reference
+from p2pnode.testbed.attacks.aims import AIMED, NAMED_AIMS, Aim
 
 PLUGINS = "p2pnode.attacks"
 """Entry-point group of attacks from other distributions: each a callable `AttackContext` → (d,) tensor."""
@@ -23,6 +24,13 @@ ATTACKS: dict[str, str] = {
     "sign-flip": "the honest mean, negated",
     "fan": "colluders oppose the honest mean from different sides, so that they do not look like a group",
     "drift": "opposes the honest mean from far away, and always pulls to the same side",
+    "min-max": "as far from the honest mean as it can be, while no honest vector is farther from it than from another",
+    "min-sum": "as min-max, with the sum of the squared distances from the honest vectors in place of the largest",
+    "fang": "Fang's attack: opposes the honest move in each coordinate, by as much as trimming or Krum lets pass",
+    "rop": "relocated orthogonal perturbation: the last aggregate, plus a pull at a right angle to it",
+    "sparse-alie": "alie with a large z in the 0.5 % most sensitive coordinates, and a small one in all others",
+    AIMED: "mixes directions by weights, as in aimed=last=-1+spread=0.5+reach=2; an experiment can search them",
+    **{name: summary for name, (_, summary) in NAMED_AIMS.items()},
     "mimic": "copies one honest peer, so that its data outweigh the others'",
     "anti-elimination": "opposes the sum of the honest vectors that elimination keeps, just short enough to be kept",
     "dissensus": "sends each peer a vector that drives it away from the others",
@@ -146,6 +154,11 @@ ALIASES: dict[str, str] = {
     "sign-flipping": "sign-flip",
     "label-flipping": "label-flip",
     "gaussian": "random",
+    "minmax": "min-max",
+    "minsum": "min-sum",
+    "local-model-poisoning": "fang",
+    "sparse": "sparse-alie",
+    "sharp": "undo",
     "anti-cge": "anti-elimination",
     "anti-ce": "anti-elimination",
     "infinity": "inf",
@@ -211,6 +224,10 @@ PARAMETERS: dict[str, Parameter] = {
     "alie": Parameter("z, standard deviations", 1.5, (PAPER, SEARCH)),
     "ipm": Parameter("ε", 0.1, (SEARCH,)),
     "fan": Parameter("how far apart: at 0 they are equal, at 1 orthogonal", 1, (SEARCH,), most=1000),
+    **dict.fromkeys(("min-max", "min-sum"), Parameter("the perturbation", "std", ("std", "unit", "sign"), most=None)),
+    "fang": Parameter("the rule at which it aims", "trimmed-mean", ("trimmed-mean", "krum"), most=None),
+    "rop": Parameter("z, the length of the perturbation", 1, most=1e6),
+    "sparse-alie": Parameter("z in the sensitive coordinates", 1.5, most=1e6),
     "erase-class": Parameter("the class", 0),
     "mimic": Parameter("steps before it chooses the peer; auto: a sixth of all, up to 100", AUTO, (AUTO,), whole=True),
     "dissensus": Parameter("ε; at 1 a peer's mean stays where it is", 1.5),
@@ -244,11 +261,13 @@ class Attack:
         name: a key of `ATTACKS`, a plug-in's name, or a reference to user code.
         parameter: its value, given or default; None if it takes none.
         among: for `strongest`, the attacks to try.
+        aim: the parameters of `aimed`, or of an attack that is a choice of them.
     """
 
     name: str
     parameter: float | str | None = None
     among: tuple["Attack", ...] = ()
+    aim: Aim | None = None
 
 
 def parse(text: str) -> Attack:
@@ -272,6 +291,8 @@ def parse(text: str) -> Attack:
                 code="attack.not-comparable",
             )
         return Attack(name, among=among)
+    if name == AIMED:
+        return Attack(name, aim=Aim.parse(value) if equals else NAMED_AIMS["mix"][0])
     parameter = PARAMETERS.get(name)
     if parameter is None:
         if equals:
@@ -280,7 +301,7 @@ def parse(text: str) -> Attack:
                 remedy=f"write {name} alone",
                 code="attack.unexpected-parameter",
             )
-        return Attack(name)
+        return Attack(name, aim=NAMED_AIMS[name][0] if name in NAMED_AIMS else None)
     number = parameter.read(_key(value)) if equals else parameter.default
     if number is None:
         raise ConfigError(

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -9,7 +10,9 @@ from torch import Tensor
 from p2pnode.errors import ConfigError
 from p2pnode.extensions.plugins import discover, distribution_of, load
 from p2pnode.extensions.user_code import is_code_reference
-from p2pnode.testbed.attacks import backdoor, line_search, vector_attacks
+from p2pnode.testbed.attacks import backdoor, line_search, published, vector_attacks
+from p2pnode.testbed.attacks.aimed import Aimed
+from p2pnode.testbed.attacks.aims import AIMED, NAMED_AIMS
 from p2pnode.testbed.attacks.registry import (
     ATTACKS,
     BACKDOORS,
@@ -20,7 +23,7 @@ from p2pnode.testbed.attacks.registry import (
     Attack,
     load_attack,
 )
-from p2pnode.testbed.attacks.vector_attacks import AttackContext, VectorAttack, constant
+from p2pnode.testbed.attacks.vector_attacks import AttackContext, PerExchange, VectorAttack, constant
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +63,10 @@ _SIMPLE: dict[str, Callable[[AttackContext, float], Tensor]] = {
 }
 """Attacks without memory, as functions of the context and the parameter."""
 
-VECTOR_ATTACKS = frozenset({*_SIMPLE, *ON_FALSE_LABELS, "mimic", "stale", "strongest"})
+VECTOR_ATTACKS = frozenset(
+    {*_SIMPLE, *ON_FALSE_LABELS, "mimic", "stale", "strongest", AIMED, *NAMED_AIMS}
+    | {"min-max", "min-sum", "fang", "rop", "sparse-alie"}
+)
 """Names of `p2pnode.testbed.attacks.registry.ATTACKS` that compute false vectors."""
 
 
@@ -83,6 +89,8 @@ def strategy_of(attack: Attack) -> AttackStrategy | None:
 
 
 def _compute(attack: Attack) -> VectorAttack:
+    if attack.aim is not None:
+        return PerExchange(partial(Aimed, attack.aim))
     match attack.name, attack.parameter:
         case "strongest", _:
             return line_search.strongest([_compute(one) for one in attack.among])
@@ -96,6 +104,16 @@ def _compute(attack: Attack) -> VectorAttack:
             return line_search.searched_inner_product
         case "fan", str():
             return line_search.searched_fan
+        case "min-max", str(word):
+            return partial(published.min_max, perturbation=word)
+        case "min-sum", str(word):
+            return partial(published.min_sum, perturbation=word)
+        case "fang", word:
+            return published.fang_krum if word == "krum" else published.fang_trimmed
+        case "rop", float() | int() as z:
+            return PerExchange(partial(published.RelocatedOrthogonal, z))
+        case "sparse-alie", float() | int() as z:
+            return PerExchange(partial(published.SparseALittle, z))
         case "mimic", str():
             return vector_attacks.Mimic()
         case "mimic", float() | int() as steps:

@@ -4,7 +4,7 @@
 dtype and device, and never a view.
 """
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from math import isfinite, sqrt
@@ -67,6 +67,10 @@ class AttackContext:
     rank: int = 0
     steps: int | None = None
 
+    def move_to(self, vectors: Tensor) -> Tensor:
+        """Returns these vectors less the `centre`, so that models can be attacked as updates and gradients are."""
+        return vectors if self.centre is None else vectors - self.centre
+
 
 VectorAttack: TypeAlias = Callable[[AttackContext], Tensor]
 """Computes a false vector. It may remember earlier contexts; each node has its own."""
@@ -121,15 +125,15 @@ def fan_axes(context: AttackContext) -> Tensor:
     mean = context.honest.mean(dim=0)
     generator = Generator().manual_seed(context.slot.step)
     sides = torch.randn(context.byzantine, len(mean), generator=generator, device="cpu").to(mean)
-    forward = mean if context.centre is None else mean - context.centre
-    return torch.stack([_unit(one) for one in (forward, *(sides - sides.mean(dim=0)))])
+    forward = context.move_to(mean)
+    return torch.stack([unit(one) for one in (forward, *(sides - sides.mean(dim=0)))])
 
 
 def fanned(honest: Tensor, axes: Tensor, width: float, reach: float) -> Tensor:
     """(b, d), the vectors of all colluders. `reach` is as `FAN_REACH`."""
     mean, forward, sides = honest.mean(dim=0), axes[0], axes[1:]
     distance = reach * (honest - mean).norm(dim=1).max()
-    return torch.stack([mean + distance * _unit(width * sqrt(len(sides) - 1) * side - forward) for side in sides])
+    return torch.stack([mean + distance * unit(width * sqrt(len(sides) - 1) * side - forward) for side in sides])
 
 
 def drift(honest: Tensor, centre: Tensor | None) -> Tensor:
@@ -139,11 +143,12 @@ def drift(honest: Tensor, centre: Tensor | None) -> Tensor:
     """
     moves = honest if centre is None else honest - centre
     side = torch.randn(honest.shape[1], generator=Generator().manual_seed(0), device="cpu").to(honest)
-    false: Tensor = DRIFT_REACH * moves.norm(dim=1).max() * (_unit(side) - _unit(moves.mean(dim=0)))
+    false: Tensor = DRIFT_REACH * moves.norm(dim=1).max() * (unit(side) - unit(moves.mean(dim=0)))
     return false if centre is None else false + centre
 
 
-def _unit(vector: Tensor) -> Tensor:
+def unit(vector: Tensor) -> Tensor:
+    """Returns the vector with the length 1. Zero stays zero."""
     return torch.nn.functional.normalize(vector, dim=0)
 
 
@@ -254,6 +259,16 @@ class Stale:
         if context.slot.sub_round == 0:
             kept.append(context.own)
         return (kept[0] if kept else context.own).clone()
+
+
+class PerExchange:
+    """Gives each exchange and sub-round of a step its own attack, so that a memory holds vectors of one kind."""
+
+    def __init__(self, make: Callable[[], VectorAttack]) -> None:
+        self._attacks: dict[tuple[int, int], VectorAttack] = defaultdict(make)
+
+    def __call__(self, context: AttackContext) -> Tensor:
+        return self._attacks[context.slot.exchange, context.slot.sub_round](context)
 
 
 def too_long(context: AttackContext) -> Tensor:
