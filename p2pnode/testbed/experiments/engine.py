@@ -1,9 +1,11 @@
 """Runs the trials of an experiment in parallel, in processes of this machine.
 
 An engine takes trials and yields their events in order of time. Closing it, after Ctrl-C or an error, ends its workers.
-A failed trial or a killed worker does not affect other trials.
+A failed trial or a killed worker does not affect other trials. Nor does any state of the user's code: a trial that has
+such code gets a process of its own.
 """
 
+import random
 import signal
 import time
 import traceback
@@ -14,12 +16,14 @@ from dataclasses import dataclass
 from multiprocessing.connection import Connection, wait
 from multiprocessing.process import BaseProcess
 
+import numpy as np
 import torch
 
 from p2pnode.config.site.cores import usable_cores
 from p2pnode.errors import P2PNodeError
 from p2pnode.extensions.user_code import describe_error, user_code_errors
 from p2pnode.testbed.experiments.grid import Experiment, key_of
+from p2pnode.testbed.experiments.provenance import foreign_code
 from p2pnode.testbed.experiments.results import Record, Store
 from p2pnode.testbed.simulation.trial import Outcome, Trial, perform
 from p2pnode.testbed.worker_processes import end_with_parent, worker_context
@@ -104,7 +108,9 @@ def local(trials: Sequence[Trial], perform: Perform, workers: int = 0) -> Genera
             for pipe in [pipe for pipe in running if pipe in ready]:
                 worker = running[pipe]
                 event = _receive(pipe, worker)
-                if isinstance(event, TrialFinished) and (event.died or not waiting):
+                if isinstance(event, TrialFinished) and (
+                    event.died or not waiting or foreign_code(trials[worker.index]) or foreign_code(trials[waiting[0]])
+                ):
                     _stop(pipe, running.pop(pipe))
                 yield event
                 if isinstance(event, TrialFinished) and pipe in running:
@@ -163,9 +169,13 @@ def _work(pipe: Connection) -> None:
 def attempt(index: int, trial: Trial, perform: Perform, report: Callable[[TrialProgress], None]) -> TrialFinished:
     """Run a trial in this process, and report its progress and any exception.
 
-    It uses one thread, so that sums do not depend on the number of parallel trials.
+    It uses one thread, so that sums do not depend on the number of parallel trials. The trial's seed also sets the
+    default generators, from which the user's rule or attack may draw.
     """
     torch.set_num_threads(1)
+    torch.manual_seed(trial.seed)
+    np.random.seed(np.random.SeedSequence(trial.seed).generate_state(4))
+    random.seed(trial.seed)
     reported = 0.0
 
     def progress(step: int, steps: int) -> None:

@@ -133,7 +133,7 @@ class TrialSettings(_Shared):
         recipe: the exchanges of a step.
         nodes: n. The data are split among all of them.
         byzantine: number of Byzantine nodes, if there is an attack. They collude.
-        f: nodes that may be Byzantine or offline; default `byzantine`, or 0 for `dsgd`.
+        f: nodes that may be Byzantine or offline; default `byzantine`, or 0 for the plain mean outside `consensus`.
         attack: a list of attacks; `none` makes all nodes honest.
         schedule: behaviour of the network.
         rule: name, alias or pipeline of an aggregation rule, or your own as `FILE.py:NAME`.
@@ -143,7 +143,8 @@ class TrialSettings(_Shared):
         data_dir: the folder of the task's data files.
         evaluate_every: steps between two points of the curve; by default the curve has 20.
         evaluate_samples: test samples per point; omitted, all.
-        beyond_the_bound: whether to run settings that the bound of the recipe refuses.
+        beyond_the_bound: whether to run settings that the bound of the recipe refuses. The plain mean needs no such
+            leave, since it is the baseline.
     """
 
     task: str = Field("digits", description="choose one that `p2pnode list tasks` shows")
@@ -171,7 +172,7 @@ class TrialSettings(_Shared):
         attack = () if self.attack == NO_ATTACK else tuple(name.strip() for name in self.attack.split(","))
         task = defaults_of(self.task)
         byzantine = self.byzantine if attack else 0
-        f = self.f if self.f is not None else (0 if self.recipe == "dsgd" else self.byzantine)
+        f = self._tolerated()
         for key, count in (("byzantine", byzantine), ("f", f)):
             if count >= self.nodes:
                 raise ConfigError(
@@ -191,7 +192,9 @@ class TrialSettings(_Shared):
         steps = chosen.steps or task.steps
         self._check_names(attack, chosen)
         require_compatible(chosen)
-        self._check_theorem(byzantine, f, chosen, options, steps)
+        is_baseline = self._averages and not chosen.secure_aggregation and (byzantine > f or (f and not chosen.rounds))
+        is_beyond = self.beyond_the_bound or bool(is_baseline)
+        self._check_theorem(byzantine, f, chosen, options, steps, is_beyond=is_beyond)
         values: dict[str, Any] = {
             **self.model_dump(),
             **{name: value or None for name, value in shared.items() if isinstance(value, bool)},  # keeps earlier keys
@@ -199,6 +202,7 @@ class TrialSettings(_Shared):
             "attack": attack if byzantine else (),
             "byzantine": byzantine,
             "f": f,
+            "beyond_the_bound": is_beyond,
             "rule": None if self.rule is None else _canonical_rule(self.rule),
             "steps": steps,
             "data_dir": None if self.data_dir is None else Path(self.data_dir).resolve(),
@@ -206,12 +210,31 @@ class TrialSettings(_Shared):
         }
         return Trial(**values)
 
+    @property
+    def _averages(self) -> bool:
+        """Returns whether the rule is the plain mean, which is the undefended baseline of an experiment."""
+        return self.recipe == "dsgd" if self.rule is None else rules.find(self.rule).name == "mean"
+
+    def _tolerated(self) -> int:
+        """Returns f. The plain mean waits for all nodes, unless the file asks for a run beyond its bound."""
+        if self.f is not None:
+            return self.f
+        waits_for_all = self._averages and self.recipe != "consensus" and not self.beyond_the_bound
+        return 0 if self.recipe == "dsgd" or waits_for_all else self.byzantine
+
     def _check_theorem(
-        self, byzantine: int, f: int, chosen: declaration.Choices, options: Mapping[str, object], steps: int
+        self,
+        byzantine: int,
+        f: int,
+        chosen: declaration.Choices,
+        options: Mapping[str, object],
+        steps: int,
+        *,
+        is_beyond: bool,
     ) -> None:
         """Refuse settings before other trials run for hours."""
         remedy = "or set beyond_the_bound = true, to see it break"
-        if byzantine > f and not self.beyond_the_bound:
+        if byzantine > f and not is_beyond:
             raise ConfigError(
                 f"byzantine = {byzantine}: more than f={f}",
                 remedy=f"choose fewer, or raise f, {remedy}",
@@ -219,7 +242,7 @@ class TrialSettings(_Shared):
             )
         choice = (self.recipe, self.nodes, f, chosen.broadcast, self.rule, chosen.sub_rounds, tuple(options.items()))
         _check_recipe(*choice, guarded=False).gradient_steps(steps)
-        if not self.beyond_the_bound:
+        if not is_beyond:
             try:
                 _check_recipe(*choice, guarded=True)
             except ConfigError as error:

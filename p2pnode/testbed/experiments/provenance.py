@@ -27,14 +27,19 @@ def provenance(trial: Trial) -> dict[str, str]:
     Raises:
         ConfigError: if a file cannot be read.
     """
-    found = {"p2pnode": __version__}
-    given = (trial.task, (trial.rule or "").rpartition("+")[2], *trial.attack)
-    found |= {name: _code(name.rpartition(":")[0]) for name in given if is_code_reference(name)}
-    names = " ".join((trial.task, trial.recipe, trial.rule or "", *trial.attack))
-    for group in (tasks.GROUP, rules.GROUP, attacks.PLUGINS):
-        found |= {f"{group} {name}": _code(point.module) for name, point in discover(group).items() if name in names}
+    found = {"p2pnode": __version__} | {name: _code(place) for name, place in foreign_code(trial).items()}
     if trial.data_dir is not None:
         found["data"] = _data(trial.data_dir)
+    return found
+
+
+def foreign_code(trial: Trial) -> dict[str, str]:
+    """Returns the file or module of each task, rule and attack of the trial that is the user's own, or a plug-in's."""
+    given = (trial.task, (trial.rule or "").rpartition("+")[2], *trial.attack)
+    found = {name: name.rpartition(":")[0] for name in given if is_code_reference(name)}
+    names = " ".join((trial.task, trial.recipe, trial.rule or "", *trial.attack))
+    for group in (tasks.GROUP, rules.GROUP, attacks.PLUGINS):
+        found |= {f"{group} {name}": point.module for name, point in discover(group).items() if name in names}
     return found
 
 

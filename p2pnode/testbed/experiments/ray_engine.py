@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from p2pnode.config.site.cores import usable_cores
 from p2pnode.errors import ConfigError
 from p2pnode.testbed.experiments.engine import Event, Perform, TrialFinished, TrialStarted, attempt
+from p2pnode.testbed.experiments.provenance import foreign_code
 from p2pnode.testbed.simulation.trial import Trial
 
 if TYPE_CHECKING:
@@ -47,10 +48,11 @@ def on_ray(trials: Sequence[Trial], perform: Perform, workers: int = 0) -> Gener
                 code="experiment.too-few-gpus",
             )
         reports = Queue(actor_options={"num_cpus": 0})
-        task = ray.remote(num_cpus=1, max_retries=0)(_perform)
+        shares, alone = (ray.remote(num_cpus=1, max_retries=0, max_calls=calls)(_perform) for calls in (0, 1))
+        tasks = [alone if foreign_code(trial) else shares for trial in trials]
         shared = ray.put(perform)
         running = {
-            task.options(num_gpus=gpus[index]).remote(index, trial, shared, reports): index
+            tasks[index].options(num_gpus=gpus[index]).remote(index, trial, shared, reports): index
             for index, trial in enumerate(trials)
         }
         while running:

@@ -13,7 +13,10 @@ import pytest
 
 from p2pnode.testbed.experiments import summary
 from p2pnode.testbed.experiments.engine import TrialFinished, TrialProgress, TrialStarted, attempt, local, run_trials
+from p2pnode.testbed.experiments.grid import TrialSettings
 from p2pnode.testbed.experiments.results import Store
+from p2pnode.testbed.simulation.trial import perform
+from tests.own_code import modules_as_before  # noqa: F401  a fixture
 from tests.trials import RULES, dying, experiment, failing, learned, reporting_threads, stuck_after_three
 
 ROOT = Path(__file__).parents[4]
@@ -69,6 +72,31 @@ def test_failed_trials_and_dead_workers_affect_no_other_trial(tmp_path):
     with Store(tmp_path / "out") as store:
         assert len(store.records) == result["trials"]
         assert any("Traceback" in (record.error or "") for record in store.records.values())
+
+
+STATEFUL = """
+import random, numpy, torch
+calls = []
+
+def rule(vectors):
+    calls.append(1)
+    return vectors.median(0).values * (1 - len(calls) / 500) + torch.randn(vectors.shape[1]) / 20
+
+def attack(context):
+    calls.append(1)
+    return context.honest[0] * len(calls) * (random.random() - numpy.random.rand())
+"""
+
+
+@pytest.mark.parametrize("own", ["rule", "attack"])
+@pytest.mark.usefixtures("modules_as_before")
+def test_own_code_with_state_and_chance_gives_a_trial_the_same_outcome_after_any_other(tmp_path, own):
+    (tmp_path / "stateful.py").write_text(STATEFUL)
+    settings = {"attack": "alie", own: f"{tmp_path}/stateful.py:{own}"}
+    trial = TrialSettings(nodes=5, byzantine=1, steps=4, **settings).trial()
+    events = local([trial, replace(trial, seed=1), trial], perform, 1)
+    first, other, again = (replace(one.outcome, seconds=0) for one in events if isinstance(one, TrialFinished))
+    assert first == again != other
 
 
 def finished(events):

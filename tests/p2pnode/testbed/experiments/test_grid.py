@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from p2pnode.errors import ConfigError
-from p2pnode.testbed.experiments.grid import TRIALS_MAX, canonical, key_of, read
+from p2pnode.testbed.experiments.grid import TRIALS_MAX, TrialSettings, canonical, key_of, read
 from tests.raising import raises
 from tests.trials import RULES, experiment
 
@@ -39,6 +39,24 @@ def test_a_grid_contains_all_combinations_in_the_order_of_the_file(tmp_path):
     ]
     assert (found.rows, found.columns) == ("rule", "attack")
     assert found.setting == "digits, trimmed, n = 13, 2 Byzantine, f = 2, 20 steps, 2 seeds"
+
+
+@pytest.mark.parametrize(
+    ("settings", "f", "is_beyond"),
+    [
+        ({"recipe": "dsgd"}, 0, True),
+        ({"rule": "average"}, 0, True),
+        ({"rule": "mean", "recipe": "monna", "f": 1}, 1, True),
+        ({"rule": "mean", "attack": "none"}, 0, False),
+        ({"rule": "mean", "beyond_the_bound": True}, 1, True),
+        ({"rule": "mean", "recipe": "consensus"}, 1, False),
+        ({"rule": "mean", "recipe": "consensus", "f": 0}, 0, True),
+    ],
+)
+def test_plain_mean_is_a_baseline_without_a_further_setting(settings, f, is_beyond):
+    trial = TrialSettings(**{"nodes": 7, "byzantine": 1, "attack": "alie"} | settings).trial()
+    assert (trial.f, trial.beyond_the_bound) == (f, is_beyond)
+    trial.sweep()
 
 
 def test_no_attack_means_no_byzantine_nodes_and_vice_versa(tmp_path):
