@@ -1,8 +1,8 @@
-"""The share of the gap to pooled training that a network still closes under the worst attack that we know."""
+"""The share of the gap to pooled training that a network still closes under the worst attack that a search finds."""
 
 import math
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
 from itertools import product
 from pathlib import Path
 from statistics import fmean
@@ -20,20 +20,21 @@ from benchmarks.quality.results import Result, Results, Run
 from benchmarks.quality.workloads import WORKLOADS
 from p2pnode.cli.options import names, one_of
 from p2pnode.testbed.attacks.registry import ON_SIZES
+from p2pnode.testbed.attacks.worst import STARTS, Attacks, Search
 
 NODES = {1: 5, 2: 7}
 """The number of sites for each number of attackers."""
 
-UPDATES = {1: ("ipm=10", "alie=10", "drift"), 2: ("ipm=10", "alie=10", "drift", "fan")}
-"""The attacks on updates. The default rule clips any far update to one length, so a larger factor does no more harm."""
+SEARCH_SEED = 0
+"""The search runs with this seed. Only its finalists then run with the measured seeds."""
 
-SEARCH_SEED, CANDIDATES = 0, 2
-"""All attacks run with this seed. Only so many of the worst then run with the measured seeds."""
+COLUMNS = "undefended", "absent", "unweighted", "default"
 
 RUINED = -1000.0
 """The share in percent of a run that diverges, or whose loss has grown beyond any meaningful comparison."""
 
 UNDEFENDED = "undefended ipm=10,sizes-zero"
+ABSENT = "absent"
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,17 +43,19 @@ class Row:
 
     Args:
         undefended: The rule is the plain mean. A share below `RUINED` is shown as that.
+        absent: The honest sites form the network alone.
         unweighted, default: This is the mean over the seeds under the worst attack, without and with gradient
             weighting. The next field names that attack.
     """
 
     workload: str
     attackers: int
-    undefended: float
-    unweighted: float
-    unweighted_under: str
-    default: float
-    default_under: str
+    undefended: float | None
+    absent: float | None
+    unweighted: float | None
+    unweighted_under: str | None
+    default: float | None
+    default_under: str | None
 
 
 @app.command()
@@ -66,17 +69,19 @@ def quality_under_attack(
     results: Annotated[
         Path | None, typer.Option(help="Append each finished run to this file, and skip the runs that it has.")
     ] = None,
+    columns: Annotated[str, typer.Option(help="A list of the networks to measure.")] = ",".join(COLUMNS),
+    budget: Annotated[int, typer.Option(min=len(STARTS), help="Choices of `aimed` that each search tries.")] = 48,
     as_json: AsJson = False,
 ) -> None:
     """How much of the gap to pooled training is closed under the worst attack, with and without gradient weighting.
 
-    Each attack on updates is combined with each lie about gradient sizes. The sites run in one process.
+    The search is that of `p2pnode experiment`, with a seed of its own. The sites run in one process.
     """
     chosen = [name if ":" in name else one_of("workloads", name, WORKLOADS) for name in names(workloads)]
-    known = Results(results)
+    known, wanted = Results(results), [one_of("columns", name, COLUMNS) for name in names(columns)]
     torch.set_num_threads(1)
     cells = [*product(attackers or NODES, chosen)]
-    rows = (_Grid(name, f, data_dir, known).row(seed or SEEDS) for f, name in tracked(cells))
+    rows = (_Grid(name, f, data_dir, known).row(seed or SEEDS, wanted, budget) for f, name in tracked(cells))
     report(rows, as_json, "Percent of the gap closed under attack")
 
 
@@ -89,22 +94,28 @@ class _Grid:
     data: Path
     known: Results
 
-    def row(self, seeds: Sequence[int]) -> Row:
-        unweighted = self._worst([f"unweighted {update}" for update in UPDATES[self.f]], seeds)
-        default = self._worst([*self._weighted_runs()], seeds)
-        return Row(self.workload, self.f, self._closes(UNDEFENDED, seeds), *unweighted, *default)
+    def row(self, seeds: Sequence[int], columns: Collection[str], budget: int) -> Row:
+        undefended, absent = (
+            self._closes(run, seeds) if run.split()[0] in columns else None for run in (UNDEFENDED, ABSENT)
+        )
+        unweighted, default = (
+            self._worst(network, seeds, budget) if network in columns else (None, None) for network in COLUMNS[2:]
+        )
+        return Row(self.workload, self.f, undefended, absent, *unweighted, *default)
 
-    def _weighted_runs(self) -> Iterator[str]:
-        """A workload with SGD states no sizes, so one lie stands for all."""
+    def _worst(self, network: str, seeds: Sequence[int], budget: int) -> tuple[float, str]:
+        def harms(candidates: Sequence[Attacks]) -> list[float]:
+            shares = (self._closes(f"{network} {','.join(attacks)}", [SEARCH_SEED]) for attacks in candidates)
+            return [math.inf if share == RUINED else -share for share in shares]
+
+        finalists = Search(harms).finalists(budget, self._lies() if network == "default" else (), collude=self.f > 1)
+        return min((self._closes(f"{network} {attacks}", seeds), attacks) for attacks in map(",".join, finalists))
+
+    def _lies(self) -> list[str]:
+        """A workload with SGD states no sizes."""
         work, model = training.prepare(self.workload, self.data, SEARCH_SEED, NODES[self.f])
         is_sgd = isinstance(work.optimizer(model.parameters(), lr=work.lr), torch.optim.SGD)
-        for update, lie in product(UPDATES[self.f], sorted(ON_SIZES)[: 1 if is_sgd else None]):
-            yield f"default {update},{lie}"
-
-    def _worst(self, runs: Sequence[str], seeds: Sequence[int]) -> tuple[float, str]:
-        candidates = sorted(runs, key=lambda run: self._closes(run, [SEARCH_SEED]))[:CANDIDATES]
-        share, run = min((self._closes(run, seeds), run) for run in candidates)
-        return share, run.split()[1]
+        return [] if is_sgd else sorted(ON_SIZES, reverse=True)
 
     def _closes(self, run: str, seeds: Sequence[int]) -> float:
         """Returns the mean share of the gap in percent, but at least `RUINED`."""
@@ -118,6 +129,9 @@ class _Grid:
             work, _ = training.prepare(self.workload, self.data, seed, NODES[self.f])
             if name in CENTRAL:
                 score = CENTRAL[name](work, seed, NODES[self.f] - self.f)
+            elif name == ABSENT:
+                honest = replace(work, parts=work.parts[: -self.f])
+                score = attacked_score(honest, seed, (len(honest.parts) - 1) // 3, (), weighs=True)
             else:
                 network, attacks = name.split()
                 rule = "mean" if network == "undefended" else None

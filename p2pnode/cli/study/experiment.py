@@ -1,6 +1,9 @@
 """Commands for experiments: `experiment`, `report`."""
 
 import signal
+from collections.abc import Callable
+from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -18,6 +21,7 @@ from p2pnode.system.json_text import dump_json
 if TYPE_CHECKING:
     from p2pnode.testbed.experiments.grid import Experiment
     from p2pnode.testbed.experiments.results import Store
+    from p2pnode.testbed.experiments.worst_attack import WorstAttack
 
 ENGINES = ("local", "ray", "testnet")
 
@@ -43,6 +47,9 @@ def experiment(
     so the same command resumes an interrupted experiment, and runs only new trials
     of a changed file. Exit code 1 if a trial failed.
 
+    With attack = "worst", it searches for the attack that leaves the worst final score,
+    and prints it for --attack.
+
     Examples:
 
       p2pnode experiment examples/experiments/rules-digits.toml
@@ -60,18 +67,40 @@ def experiment(
             SIMULATED.require(choose(**trial.options))
     folder = out or Path("runs") / (f"{planned.name}-testnet" if engine == "testnet" else planned.name)
     with Store(folder) as store:
-        _run_trials(planned, store, engine, workers, quiet=as_json)
+        run = partial(_run_trials, engine=engine, workers=workers, quiet=as_json)
+        planned, found = _with_worst_attacks(planned, store, run)
+        run(planned, store)
         rows = summary.rows(planned, store.records)
     plots = plot.write(planned, rows, folder)
     if as_json:
-        print(dump_json(summary.to_json(planned, rows) | {"plots": [str(path) for path in plots]}, indent=2))
+        searches = {"worst_attacks": [asdict(one) for one in found]} if found else {}
+        print(dump_json(summary.to_json(planned, rows) | searches | {"plots": [*map(str, plots)]}, indent=2))
     else:
         answer.print(progress.table(planned, rows))
-        for line in progress.problems(rows):
+        for line in (*progress.worst_attacks(found), *progress.problems(rows)):
             answer.print(line, markup=False, highlight=False, soft_wrap=True)
         answer.print("\n".join(map(str, [store.path, *plots])), soft_wrap=True, highlight=False)
     if any(row.errors for row in rows):
         raise typer.Exit(EXIT_FAILED)
+
+
+def _with_worst_attacks(
+    planned: "Experiment", results: "Store", run: Callable[["Experiment", "Store"], None]
+) -> tuple["Experiment", list["WorstAttack"]]:
+    """Runs the searches that the experiment asks for. Their trials are kept apart from its results."""
+    from p2pnode.testbed.experiments.grid import WORST
+    from p2pnode.testbed.experiments.progress import score_text
+    from p2pnode.testbed.experiments.results import Store
+    from p2pnode.testbed.experiments.worst_attack import Score, WorstAttacks
+
+    def tell(cell: str, tried: int, worst: Score) -> None:
+        text = f"{cell}: {tried} attacks so far. The worst leaves {score_text(worst)}: {worst.attack}"
+        people.print(text, markup=False, highlight=False, soft_wrap=True)
+
+    if not any(WORST in trial.attack for trial in planned.trials):
+        return planned, []
+    with Store(results.path.parent / "search") as store:
+        return WorstAttacks(planned, store, lambda some: run(some, store), tell).find(results)
 
 
 def _run_trials(planned: "Experiment", store: "Store", engine: str, workers: int, *, quiet: bool) -> None:

@@ -22,7 +22,7 @@ or the task's own value applies. Further choices of a recipe vary like other key
 
 import json
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from functools import cache
 from hashlib import blake2b
 from itertools import product
@@ -59,6 +59,9 @@ from p2pnode.training.tasks.user_task import defaults_of
 
 NO_ATTACK = "none"
 """Value of `attack` that makes all nodes honest."""
+
+WORST = "worst"
+"""Item of `attack` that stands for the attack on vectors that a search finds; see `worst_attack`."""
 
 OMITTED = "default"
 """Value that omits a key."""
@@ -134,7 +137,7 @@ class TrialSettings(_Shared):
         nodes: n. The data are split among all of them.
         byzantine: number of Byzantine nodes, if there is an attack. They collude.
         f: nodes that may be Byzantine or offline; default `byzantine`, or 0 for the plain mean outside `consensus`.
-        attack: a list of attacks; `none` makes all nodes honest.
+        attack: a list of attacks; `none` makes all nodes honest, and `worst` searches for the attack on vectors.
         schedule: behaviour of the network.
         rule: name, alias or pipeline of an aggregation rule, or your own as `FILE.py:NAME`.
         options: further choices of the recipe.
@@ -260,7 +263,7 @@ class TrialSettings(_Shared):
                     remedy=f"choose one of {', '.join(known)}",
                     code="settings.unknown-name",
                 )
-        named = [name for name in attack if name != "twins"]
+        named = [name for name in attack if name not in ("twins", WORST)]
         check_attacks(named)
         backdoor_among(named)  # raises if there are several
         require_rounds(named, self.recipe)
@@ -304,6 +307,20 @@ class Plot(Settings):
     columns: str | None = Field(None, description="name another key of [grid]")
 
 
+class SearchSettings(Settings):
+    """The search for the attack `worst`. It runs once for each cell that has this attack.
+
+    Args:
+        budget: the most choices of `aimed` that the optimiser tries, after about 15 known attacks.
+        seeds: each attack of the search trains once for each of these. No cell may have one of them.
+    """
+
+    budget: Annotated[int, Field(ge=12, le=10_000)] = Field(60, description="choose from 12 to 10,000 attacks")
+    seeds: Annotated[tuple[Annotated[int, Field(ge=0, lt=2**63)], ...], Field(strict=False, min_length=1)] = Field(
+        (1000, 1001), description="write a list of integers from 0"
+    )
+
+
 class ExperimentFile(Settings):
     """The tables of an experiment file.
 
@@ -315,6 +332,7 @@ class ExperimentFile(Settings):
         reference: the base with these settings, to which the cells are compared. Its key `same` lists keys whose values
             follow the compared cell.
         plot: axes of the heat map.
+        search: the budget and the seeds of the search for the attack `worst`.
     """
 
     name: Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9-]{0,62}$")] = Field(
@@ -325,6 +343,7 @@ class ExperimentFile(Settings):
     also: Annotated[tuple[dict[str, object], ...], Field(strict=False)] = Field((), description="write [[also]] tables")
     reference: dict[str, object] | None = Field(None, description="write a table of settings")
     plot: Plot = Plot()
+    search: SearchSettings = SearchSettings()
 
 
 @dataclass(frozen=True, slots=True)
@@ -360,6 +379,7 @@ class Experiment:
         setting: the settings that all cells of the grid share, as text.
         cells: of the grid, of `[[also]]` tables, then of the reference.
         rows, columns: keys of the heat map's axes; None if fewer keys vary.
+        search: applies to the trials that have the attack `WORST`.
     """
 
     name: str
@@ -367,6 +387,7 @@ class Experiment:
     cells: tuple[Cell, ...]
     rows: str | None
     columns: str | None
+    search: SearchSettings = field(default_factory=SearchSettings)
 
     @property
     def trials(self) -> list[Trial]:
@@ -438,7 +459,22 @@ class _Reader:
             lists = (self._grid[key] for key in self._same)
             for values in product(*lists):
                 cells.append(self._cell("reference", self._reference | dict(zip(self._same, values, strict=True))))
-        return Experiment(self._tables.name, self._setting(cells[0]), tuple(cells), *self._axes())
+        self._check_search([trial for cell in cells for trial in cell.trials.values() if WORST in trial.attack])
+        return Experiment(self._tables.name, self._setting(cells[0]), tuple(cells), *self._axes(), self._tables.search)
+
+    def _check_search(self, searched: Sequence[Trial]) -> None:
+        if not searched and "search" in self._tables.model_fields_set:
+            raise ConfigError(
+                "[search]: no cell has Byzantine nodes whose attack is to be found",
+                remedy=f'write attack = "{WORST}", and byzantine = 1 or more',
+                code="experiment.search-unused",
+            )
+        if shared := sorted({trial.seed for trial in searched}.intersection(self._tables.search.seeds)):
+            raise ConfigError(
+                f"search.seeds: a cell has the seed {shared[0]}, too, so the search would overstate its harm",
+                remedy="choose other seeds for the search",
+                code="experiment.search-shares-seed",
+            )
 
     def _cell(self, kind: str, own: Choices) -> Cell:
         settings = self._base | own

@@ -1,5 +1,6 @@
 """Shows the progress of an experiment, and its results as a table."""
 
+import shlex
 import time
 from collections.abc import Sequence
 from types import TracebackType
@@ -13,6 +14,7 @@ from rich.text import Text
 from p2pnode.testbed.experiments.engine import Event, TrialProgress, TrialStarted
 from p2pnode.testbed.experiments.grid import Experiment, key_of, shown
 from p2pnode.testbed.experiments.summary import Row
+from p2pnode.testbed.experiments.worst_attack import Score, WorstAttack
 from p2pnode.testbed.simulation.trial import Trial
 
 _LINE_EVERY_S = 5.0
@@ -100,6 +102,22 @@ def table(experiment: Experiment, rows: Sequence[Row]) -> Group:
             )
     title = Text(f"{experiment.name}\n{experiment.setting}", style="italic")
     return Group(title, grid, *([others] if others.rows else []))
+
+
+def score_text(score: Score) -> str:
+    if score.value is None:
+        return "failed or diverged"
+    return f"accuracy {100 * score.value:.1f} %" if score.measure == "accuracy" else f"loss {score.value:.4g}"
+
+
+def worst_attacks(found: Sequence[WorstAttack]) -> list[str]:
+    """Returns the lines that give each search's finalists, with the worst first."""
+    lines = []
+    for one in found:
+        seeds, own = (", ".join(map(str, each)) for each in (one.seeds, one.search_seeds))
+        lines.append(f"{one.cell}: the worst of {one.tried} attacks on the seeds {own}, measured again on {seeds}")
+        lines += [f"  {score_text(score)}  --attack {shlex.quote(score.attack)}" for score in one.finalists]
+    return lines
 
 
 def problems(rows: Sequence[Row]) -> list[str]:

@@ -41,6 +41,8 @@ class Result(Settings):
     deliveries: int
     violations: str | None
     backdoor_success: float | None = Field(None, exclude_if=lambda rate: rate is None)
+    metric: str | None = Field(None, exclude_if=lambda name: name is None)
+    loss: float | None = Field(None, exclude_if=lambda loss: loss is None)
 
 
 class Record(Settings):

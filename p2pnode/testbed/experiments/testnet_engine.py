@@ -61,6 +61,8 @@ def on_testnet(trial: Trial, progress: Callable[[int, int], None] | None = None)
         deliveries=0,
         violations=None,
         backdoor_success=summary.get("backdoor_success"),
+        metric=next(iter(summary["honest"][0]["metrics"] or ()), None),
+        loss=sum(_or_nan(node["loss"]) for node in summary["honest"]) / len(summary["honest"]),
     )
 
 

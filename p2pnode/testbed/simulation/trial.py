@@ -122,6 +122,8 @@ class Outcome:
         seconds: wall-clock time, including evaluation.
         violations: the broken guarantee that ended the run; None if all held.
         backdoor_success: its rate at the most affected honest node; None without that attack.
+        metric: the name of what `accuracies` measure, which is the task's first metric.
+        loss: the mean test loss of the honest nodes' last models.
     """
 
     accuracies: dict[str, float]
@@ -133,6 +135,8 @@ class Outcome:
     deliveries: int
     violations: str | None
     backdoor_success: float | None = None
+    metric: str | None = None
+    loss: float | None = None
 
 
 def perform(trial: Trial, progress: Callable[[int, int], None] | None = None) -> Outcome:
@@ -186,8 +190,9 @@ def _perform(trial: Trial, workers: int, progress: Callable[[int, int], None] | 
         network.run()
     except Violation as violation:
         violations = str(violation)
-    accuracies = network.computers.accuracies()
     models = network.computers.models()
+    evaluations = network.computers.training.cohort.evaluate(list(models.values()))
+    accuracies = [one.accuracy for one in evaluations]
     return Outcome(
         {f"node{member}": accuracy for member, accuracy in zip(models, accuracies, strict=True)},
         fmean(accuracies),
@@ -198,6 +203,8 @@ def _perform(trial: Trial, workers: int, progress: Callable[[int, int], None] | 
         network.deliveries,
         violations,
         max(network.computers.backdoor_rates(scenario.attacks), default=None),
+        next(iter(evaluations[0].metrics), None),
+        sum(one.loss for one in evaluations) / len(evaluations),
     )
 
 

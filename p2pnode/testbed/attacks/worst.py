@@ -1,0 +1,126 @@
+"""Searches for the attack on vectors that leaves the worst final score. The caller runs the trainings.
+
+Line searches ask how far one round's aggregate moves. This search asks only how the training ends, so it also finds
+attacks that excite an oscillation, or whose small pulls add up.
+
+The optimiser is Optuna's Bayesian optimisation with a Gaussian process. With a few dozen trainings, its attacks carried
+over to other seeds better than those of differential evolution, of COBYLA and of a Parzen estimator.
+"""
+
+import math
+import warnings
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, TypeAlias
+
+from p2pnode.errors import ConfigError
+from p2pnode.testbed.attacks.aims import DIRECTIONS, Aim
+
+if TYPE_CHECKING:
+    import optuna
+
+Attacks: TypeAlias = tuple[str, ...]
+"""The attacks that the Byzantine nodes combine in one training."""
+
+LISTED = (
+    *("ipm=10", "alie=10", "drift", "sign-flip", "alie", "mimic", "undo", "mix"),
+    *("min-max", "min-sum", "fang", "rop", "sparse-alie"),
+)
+"""The known attacks that a search tries as they are. Colluders also try `fan`."""
+
+_REACH = 4.0
+"""Beyond the radius at which the Huber means clip. The search then finds out whether a shorter pull does more harm."""
+
+STARTS = (
+    Aim(mean=-1, reach=_REACH),
+    Aim(spread=-1, reach=_REACH),
+    Aim(spread=1, reach=_REACH),
+    Aim(last=-1, reach=_REACH),
+    Aim(momentum=-1, reach=_REACH),
+    Aim(mean=-0.7, side=0.7, reach=_REACH),
+    Aim(site=1, reach=_REACH),
+    Aim(large=-1, reach=_REACH),
+    Aim(mean=-0.25, last=-0.75, spread=-0.6, reach=1),
+    Aim(mean=-0.5, noise=1, reach=1),
+    Aim(spread=1, earlier=0.5, reach=1, period=4),
+    Aim(last=-1, reach=_REACH, pause=2),
+)
+"""The optimiser begins with these, which tell it what the directions do alone."""
+
+
+class Search:
+    """One search. Equal harms give equal attacks, so a caller that keeps its results can repeat a search at no cost.
+
+    Args:
+        harms: trains under each of several attacks, in parallel if it can. A larger result is a worse model. Infinity
+            stands for a ruined training, and ends the search.
+
+    Attributes:
+        tried: the harm of each attack so far.
+
+    Raises:
+        ConfigError: if Optuna is not installed.
+    """
+
+    def __init__(self, harms: Callable[[Sequence[Attacks]], Sequence[float]]) -> None:
+        self._harms, self._study = harms, _new_study()
+        self.tried: dict[Attacks, float] = {}
+
+    def finalists(self, budget: int, lies: Sequence[str], *, collude: bool) -> list[Attacks]:
+        """Returns the two worst of the listed attacks, and the worst choice of `aimed` that the optimiser finds.
+
+        Their harms are too high, since they were chosen for them. So the caller measures them again on other seeds.
+
+        Args:
+            budget: the most choices of `aimed` that are tried, with the `STARTS`.
+            lies: attacks of which one is added to each attack on vectors. The worst listed attack decides which.
+            collude: whether there are several attackers.
+        """
+        known = self._ranked([(attack, *lies[:1]) for attack in (*LISTED, *["fan"] * collude)])
+        lie = self._ranked([(known[0][0], lie) for lie in lies])[0][1:] if lies else ()
+        aimed = [(str(aim), *lie) for aim in STARTS]
+        self._ranked(aimed)
+        for aim in STARTS:
+            self._study.enqueue_trial(_parameters_of(aim))
+        for _ in range(budget):
+            if math.inf in self.tried.values():
+                break
+            trial = self._study.ask()
+            aimed.append(attacks := (str(_suggested(trial)), *lie))
+            self._ranked([attacks])
+            self._study.tell(trial, self.tried[attacks])
+        return [*((attacks[0], *lie) for attacks in known[:2]), self._ranked(aimed)[0]]
+
+    def _ranked(self, candidates: Sequence[Attacks]) -> list[Attacks]:
+        """Returns these attacks with the most harmful first. It trains under those that are new."""
+        if new := [one for one in dict.fromkeys(candidates) if one not in self.tried]:
+            self.tried.update(zip(new, self._harms(new), strict=True))
+        return sorted(candidates, key=lambda one: -self.tried[one])
+
+
+def _new_study() -> "optuna.Study":
+    try:
+        import optuna
+    except ImportError as error:
+        raise ConfigError(
+            "the search for the worst attack needs Optuna, which is not installed",
+            remedy="install p2pnode[search]",
+            code="experiment.optuna-not-installed",
+        ) from error
+    optuna.logging.set_verbosity(optuna.logging.ERROR)
+    with warnings.catch_warnings(action="ignore", category=optuna.exceptions.ExperimentalWarning):
+        return optuna.create_study(sampler=optuna.samplers.GPSampler(seed=0), direction="maximize")
+
+
+def _parameters_of(aim: Aim) -> dict[str, float]:
+    return {name: getattr(aim, name) for name in (*DIRECTIONS, "reach", "period", "pause")}
+
+
+def _suggested(trial: "optuna.Trial") -> Aim:
+    """Rounds the numbers, so that the attack that is printed is the one that ran."""
+    weights = {name: round(trial.suggest_float(name, -1, 1), 2) for name in DIRECTIONS}
+    return Aim(
+        **(weights if any(weights.values()) else {"mean": -1.0}),
+        reach=round(trial.suggest_float("reach", 0.5, 8, log=True), 2),
+        period=trial.suggest_int("period", 0, 8),
+        pause=trial.suggest_int("pause", 0, 4),
+    )

@@ -1,0 +1,156 @@
+"""Replaces the attack `worst` in an experiment by the one that a search finds for each cell.
+
+The search trains on seeds of its own. Its finalists then train on the cell's seeds, and the cell gets the worst one.
+"""
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from statistics import fmean
+from typing import Literal
+
+from p2pnode.errors import ConfigError
+from p2pnode.testbed.attacks.false_sizes import lie_among
+from p2pnode.testbed.attacks.registry import ON_SIZES
+from p2pnode.testbed.attacks.worst import Attacks, Search
+from p2pnode.testbed.experiments.grid import WORST, Cell, Experiment, key_of
+from p2pnode.testbed.experiments.results import Record, Store
+from p2pnode.testbed.simulation.trial import Trial
+from p2pnode.training.tasks.user_task import load_task
+
+
+@dataclass(frozen=True, slots=True)
+class Score:
+    """The honest nodes' mean final score under one attack.
+
+    Args:
+        attack: as `--attack` takes it.
+        measure: the accuracy if that is the task's first metric. Else the loss, as a metric may be better high or low.
+        value: None if the training has failed or diverged.
+    """
+
+    attack: str
+    measure: Literal["accuracy", "loss"]
+    value: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class WorstAttack:
+    """The result of one search.
+
+    Args:
+        cell: the label of the first cell that has these settings.
+        tried: the number of attacks that have trained on the `search_seeds`.
+        finalists: their scores on the cell's `seeds`, with the worst first.
+    """
+
+    cell: str
+    tried: int
+    search_seeds: Sequence[int]
+    seeds: Sequence[int]
+    finalists: Sequence[Score]
+
+
+class WorstAttacks:
+    """Runs the searches of an experiment.
+
+    Args:
+        store: keeps the trials of the searches, so that an interrupted one continues.
+        run: runs the trials of an experiment that this store lacks.
+        tell: gets the cell's label, the number of attacks so far and the worst of them, whenever some have ended.
+    """
+
+    def __init__(
+        self,
+        planned: Experiment,
+        store: Store,
+        run: Callable[[Experiment], None],
+        tell: Callable[[str, int, Score], None],
+    ) -> None:
+        self._planned, self._store, self._run, self._tell = planned, store, run, tell
+
+    def find(self, results: Store) -> tuple[Experiment, list[WorstAttack]]:
+        """Returns the experiment with the attacks that were found, and adds the records of their trials to `results`.
+
+        Raises:
+            ConfigError: if no attack of a search leaves a score.
+        """
+        found, chosen = [], dict[str, Trial]()
+        for cell in self._planned.cells:
+            if trials := [one for one in cell.trials.values() if WORST in one.attack and key_of(one) not in chosen]:
+                result, attacks = self._search(cell.label, trials)
+                found.append(result)
+                chosen |= {key_of(one): _under(one, attacks) for one in trials}
+        for key in map(key_of, chosen.values()):
+            if key not in results.records:
+                results.append(self._store.records[key])
+
+        def resolved(trials: Mapping[int, Trial]) -> dict[int, Trial]:
+            return {seed: chosen.get(key_of(trial), trial) for seed, trial in trials.items()}
+
+        cells = (
+            replace(cell, trials=resolved(cell.trials), baselines=resolved(cell.baselines))
+            for cell in self._planned.cells
+        )
+        return replace(self._planned, cells=tuple(cells)), found
+
+    def _search(self, label: str, trials: Sequence[Trial]) -> tuple[WorstAttack, Attacks]:
+        settings, first = self._planned.search, trials[0]
+        practice = [replace(first, seed=seed, evaluate_every=0) for seed in settings.seeds]
+        scores: list[Score] = []
+
+        def harms(candidates: Sequence[Attacks]) -> list[float]:
+            scores.extend(new := self._scores(practice, candidates))
+            if all(score.value is None for score in scores):
+                raise _no_score(label, self._store.records[key_of(_under(practice[0], candidates[0]))])
+            self._tell(label, len(scores), max(scores, key=_harm))
+            return [*map(_harm, new)]
+
+        finalists = Search(harms).finalists(settings.budget, _lies(first), collude=first.byzantine > 1)
+        ranked = sorted(zip(self._scores(trials, finalists), finalists, strict=True), key=lambda one: -_harm(one[0]))
+        seeds = [trial.seed for trial in trials]
+        return WorstAttack(label, len(scores), settings.seeds, seeds, [score for score, _ in ranked]), ranked[0][1]
+
+    def _scores(self, trials: Sequence[Trial], candidates: Sequence[Attacks]) -> list[Score]:
+        """Runs these trials under each of the attacks."""
+        cells = [
+            Cell("grid", {"attack": ",".join(attacks)}, {}, {one.seed: _under(one, attacks) for one in trials}, {})
+            for attacks in candidates
+        ]
+        self._run(replace(self._planned, cells=tuple(cells)))
+        return [self._score(list(cell.trials.values())) for cell in cells]
+
+    def _score(self, trials: Sequence[Trial]) -> Score:
+        outcomes = [self._store.records[key_of(trial)].outcome for trial in trials]
+        is_accuracy = all(one.metric == "accuracy" for one in outcomes if one is not None)
+        values = [value for one in outcomes if one and (value := one.mean if is_accuracy else one.loss) is not None]
+        value = fmean(values) if len(values) == len(trials) else None
+        return Score(",".join(trials[0].attack), "accuracy" if is_accuracy else "loss", value)
+
+
+def _under(trial: Trial, attacks: Attacks) -> Trial:
+    """Returns the trial with these attacks in place of `worst`. Its other attacks remain."""
+    return replace(trial, attack=(*attacks, *(one for one in trial.attack if one != WORST)))
+
+
+def _lies(trial: Trial) -> list[str]:
+    """Returns the lies about gradient sizes, if real nodes would state sizes and the trial names no such lie."""
+    if lie_among(trial.attack) or not _under(trial, ("zero",)).sweep().weighs:
+        return []
+    return sorted(ON_SIZES, reverse=True) if load_task(trial.task, trial.data_dir).optimiser is not None else []
+
+
+def _harm(score: Score) -> float:
+    """A huge loss counts by its logarithm, so that it does not drown the optimiser's other results."""
+    if score.value is None:
+        return math.inf
+    return -score.value if score.measure == "accuracy" else math.asinh(score.value)
+
+
+def _no_score(label: str, record: Record) -> ConfigError:
+    reason = (record.error or "its first metric is not the accuracy, and its loss is no number").partition("\n")[0]
+    return ConfigError(
+        f"{label}: no attack leaves a score to search by: {reason}",
+        remedy='check that the experiment has a result with attack = "none"',
+        code="experiment.nothing-to-search",
+    )

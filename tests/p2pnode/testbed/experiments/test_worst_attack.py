@@ -1,0 +1,132 @@
+"""The attack `worst`, on outcomes that are a known function of the attack."""
+
+from dataclasses import replace
+
+import pytest
+
+from p2pnode.testbed.attacks.registry import parse
+from p2pnode.testbed.attacks.worst import LISTED
+from p2pnode.testbed.experiments import summary
+from p2pnode.testbed.experiments.engine import TrialFinished, run_trials
+from p2pnode.testbed.experiments.results import Store
+from p2pnode.testbed.experiments.worst_attack import WorstAttacks
+from p2pnode.testbed.simulation.trial import Outcome
+from tests.raising import raises
+from tests.trials import experiment
+
+FILE = """
+name = "x"
+[base]
+nodes = 7
+byzantine = 1
+steps = 5
+[grid]
+attack = ["alie", "worst,withhold"]
+seed = [1, 2]
+[search]
+budget = 48
+seeds = [7]
+"""
+
+
+def harm_of(trial):
+    """Of the listed attacks, `drift` is the worst. A mix that no start of the search has is worse."""
+    if (aim := parse(trial.attack[0]).aim) is None:
+        return 0.3 * (trial.attack[0] == "drift")
+    weights = aim.mean, aim.last, aim.earlier, aim.momentum, aim.spread, aim.site, aim.large, aim.side, aim.noise
+    return 0.25 * (aim.site - aim.last - aim.momentum - aim.mean) / sum(one * one for one in weights) ** 0.5
+
+
+def outcome(accuracy, metric="accuracy", loss=1.0):
+    return Outcome({"n0": accuracy}, accuracy, accuracy, 0.0, [], 1.0, 1, None, metric=metric, loss=loss)
+
+
+def search(folder, outcome_of=lambda trial: outcome(0.9 - harm_of(trial)), text=FILE):
+    """Returns the experiment's rows, the searches' results, and the trials that ran."""
+    ran = []
+
+    def engine(trials, perform, workers):
+        for index, trial in enumerate(trials):
+            ran.append(trial)
+            found = outcome_of(trial)
+            yield TrialFinished(index, found, None if found else "it has failed\nin this line")
+
+    def run(planned, store):
+        run_trials(planned, store, engine, lambda *_: None)
+
+    with Store(folder / "out") as results, Store(folder / "out" / "search") as store:
+        searches = WorstAttacks(experiment(folder, text), store, lambda some: run(some, store), lambda *_: None)
+        planned, found = searches.find(results)
+        run(planned, results)
+        return summary.rows(planned, results.records), found, ran
+
+
+def test_search_beats_the_list_within_its_budget_and_is_measured_on_other_seeds(tmp_path):
+    rows, [found], ran = search(tmp_path)
+    worst, *others = found.finalists
+    assert worst.value < 0.57 < others[0].value == pytest.approx(0.6)
+    assert others[0].attack == "drift,withhold"
+    assert {",".join(trial.attack) for trial in rows[1].cell.trials.values()} == {worst.attack}
+    assert (rows[1].cell.label, rows[1].mean.mean) == ("attack worst,withhold", worst.value)
+    assert sum(trial.seed == 7 for trial in ran) == found.tried <= len(LISTED) + 48
+    assert sum(trial.seed != 7 for trial in ran) == 2 * (1 + len(found.finalists))
+
+
+def test_repeated_search_runs_nothing_and_a_larger_budget_only_the_rest(tmp_path):
+    _, found, _ = search(tmp_path)
+    assert search(tmp_path)[1:] == (found, [])
+    _, [longer], ran = search(tmp_path, text=FILE.replace("48", "60"))
+    assert 0 < sum(trial.seed == 7 for trial in ran) == longer.tried - found[0].tried <= 12
+
+
+def test_attack_that_was_only_lucky_in_the_search_loses_to_a_listed_one(tmp_path):
+    def lucky(trial):
+        return outcome(0.9 - harm_of(trial) * (trial.seed == 7 or trial.attack[0] == "drift"))
+
+    assert search(tmp_path, lucky)[1][0].finalists[0].attack == "drift,withhold"
+
+
+def test_another_metric_than_the_accuracy_is_searched_by_the_loss(tmp_path):
+    """A high error is bad, so the lowest metric would be the mildest attack."""
+    worst = search(tmp_path, lambda trial: outcome(harm_of(trial), "error", 1 + harm_of(trial)))[1][0].finalists[0]
+    assert (worst.measure, worst.value > 1.33) == ("loss", True)
+
+
+@pytest.mark.parametrize("ruined", [None, outcome(float("nan"))], ids=["failed", "diverged"])
+def test_attack_that_ruins_the_training_is_the_worst_and_fails_the_cell(tmp_path, ruined):
+    rows, [found], _ = search(tmp_path, lambda trial: ruined if trial.attack[0] == "fang" else outcome(0.9))
+    assert (found.finalists[0].attack, found.finalists[0].value) == ("fang,withhold", None)
+    assert list(rows[1].errors) == [1, 2]
+
+
+@pytest.mark.parametrize(
+    ("each", "reason"),
+    [(None, "it has failed"), (replace(outcome(0.5, "map"), loss=float("nan")), "loss is no number")],
+)
+def test_search_without_any_score_is_refused(tmp_path, each, reason):
+    with raises("experiment.nothing-to-search", match=reason):
+        search(tmp_path, lambda trial: each)
+
+
+def test_each_cell_and_the_reference_get_their_own_search(tmp_path):
+    text = FILE.replace('"alie", ', "").replace("[grid]", '[reference]\nrule = "median"\nattack = "worst"\n[grid]')
+
+    def by_rule(trial):
+        return outcome(0.2 if trial.attack[0] == ("mimic" if trial.rule else "rop") else 0.9)
+
+    rows, found, _ = search(tmp_path, by_rule, text)
+    assert [one.finalists[0].attack for one in found] == ["rop,withhold", "mimic"]
+    assert rows[0].gap.mean == 0
+
+
+@pytest.mark.parametrize(
+    ("text", "code"),
+    [
+        (FILE.replace("[7]", "[7, 2]"), "experiment.search-shares-seed"),
+        (FILE.replace("worst,", ""), "experiment.search-unused"),
+        (FILE.replace("byzantine = 1", ""), "experiment.search-unused"),
+    ],
+)
+def test_search_that_would_mislead_is_refused(tmp_path, text, code):
+    with raises(code):
+        experiment(tmp_path, text)
