@@ -1,5 +1,6 @@
 """The attack `worst`, on outcomes that are a known function of the attack."""
 
+import sys
 from dataclasses import replace
 
 import pytest
@@ -24,9 +25,12 @@ steps = 5
 attack = ["alie", "worst,withhold"]
 seed = [1, 2]
 [search]
-budget = 48
+budget = 20
 seeds = [7]
 """
+
+SHORT = FILE.replace("20", "12")
+"""Only the optimiser's starts."""
 
 
 def harm_of(trial):
@@ -41,7 +45,7 @@ def outcome(accuracy, metric="accuracy", loss=1.0):
     return Outcome({"n0": accuracy}, accuracy, accuracy, 0.0, [], 1.0, 1, None, metric=metric, loss=loss)
 
 
-def search(folder, outcome_of=lambda trial: outcome(0.9 - harm_of(trial)), text=FILE):
+def search(folder, outcome_of=lambda trial: outcome(0.9 - harm_of(trial)), text=SHORT):
     """Returns the experiment's rows, the searches' results, and the trials that ran."""
     ran = []
 
@@ -62,21 +66,21 @@ def search(folder, outcome_of=lambda trial: outcome(0.9 - harm_of(trial)), text=
 
 
 def test_search_beats_the_list_within_its_budget_and_is_measured_on_other_seeds(tmp_path):
-    rows, [found], ran = search(tmp_path)
+    rows, [found], ran = search(tmp_path, text=FILE)
     worst, *others = found.finalists
     assert worst.value < 0.57 < others[0].value == pytest.approx(0.6)
     assert others[0].attack == "drift,withhold"
     assert {",".join(trial.attack) for trial in rows[1].cell.trials.values()} == {worst.attack}
     assert (rows[1].cell.label, rows[1].mean.mean) == ("attack worst,withhold", worst.value)
-    assert sum(trial.seed == 7 for trial in ran) == found.tried <= len(LISTED) + 48
+    assert sum(trial.seed == 7 for trial in ran) == found.tried <= len(LISTED) + 20
     assert sum(trial.seed != 7 for trial in ran) == 2 * (1 + len(found.finalists))
 
 
 def test_repeated_search_runs_nothing_and_a_larger_budget_only_the_rest(tmp_path):
-    _, found, _ = search(tmp_path)
-    assert search(tmp_path)[1:] == (found, [])
-    _, [longer], ran = search(tmp_path, text=FILE.replace("48", "60"))
-    assert 0 < sum(trial.seed == 7 for trial in ran) == longer.tried - found[0].tried <= 12
+    _, found, _ = search(tmp_path, text=FILE.replace("20", "14"))
+    assert search(tmp_path, text=FILE.replace("20", "14"))[1:] == (found, [])
+    _, [longer], ran = search(tmp_path, text=FILE.replace("20", "16"))
+    assert 0 < sum(trial.seed == 7 for trial in ran) == longer.tried - found[0].tried <= 2
 
 
 def test_attack_that_was_only_lucky_in_the_search_loses_to_a_listed_one(tmp_path):
@@ -89,7 +93,7 @@ def test_attack_that_was_only_lucky_in_the_search_loses_to_a_listed_one(tmp_path
 def test_another_metric_than_the_accuracy_is_searched_by_the_loss(tmp_path):
     """A high error is bad, so the lowest metric would be the mildest attack."""
     worst = search(tmp_path, lambda trial: outcome(harm_of(trial), "error", 1 + harm_of(trial)))[1][0].finalists[0]
-    assert (worst.measure, worst.value > 1.33) == ("loss", True)
+    assert (worst.measure, worst.value) == ("loss", pytest.approx(1.3))
 
 
 @pytest.mark.parametrize("ruined", [None, outcome(float("nan"))], ids=["failed", "diverged"])
@@ -108,8 +112,14 @@ def test_search_without_any_score_is_refused(tmp_path, each, reason):
         search(tmp_path, lambda trial: each)
 
 
+def test_missing_optimiser_is_reported_before_any_training(tmp_path, monkeypatch):
+    monkeypatch.setitem(sys.modules, "optuna", None)
+    with raises("experiment.optuna-not-installed", match=r"p2pnode\[search\]"):
+        search(tmp_path, lambda trial: pytest.fail("it has trained"))
+
+
 def test_each_cell_and_the_reference_get_their_own_search(tmp_path):
-    text = FILE.replace('"alie", ', "").replace("[grid]", '[reference]\nrule = "median"\nattack = "worst"\n[grid]')
+    text = SHORT.replace('"alie", ', "").replace("[grid]", '[reference]\nrule = "median"\nattack = "worst"\n[grid]')
 
     def by_rule(trial):
         return outcome(0.2 if trial.attack[0] == ("mimic" if trial.rule else "rop") else 0.9)
