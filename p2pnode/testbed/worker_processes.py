@@ -7,17 +7,20 @@ from multiprocessing.context import ForkServerContext, SpawnContext
 from threading import Thread
 
 
-def worker_context() -> ForkServerContext | SpawnContext:
+def worker_context(*, optimizers: bool = False) -> ForkServerContext | SpawnContext:
     """Starts processes that have loaded torch and the simulator.
 
     On Linux, one process loads them, and the workers are its forks: they start in milliseconds and share that memory.
     They have the environment of the first start. Elsewhere each worker loads all anew, as system libraries may not
     survive a fork.
+
+    Args:
+        optimizers: whether to load what torch's optimizers import on their first use, too. That takes two seconds.
     """
     if sys.platform != "linux":
         return get_context("spawn")
     context = get_context("forkserver")
-    context.set_forkserver_preload(["p2pnode.testbed.simulation.trial"])
+    context.set_forkserver_preload(["p2pnode.testbed.simulation.trial", *["torch._dynamo"] * optimizers])
     return context
 
 

@@ -80,7 +80,7 @@ def experiment(
         for line in (*progress.worst_attacks(found), *progress.problems(rows)):
             answer.print(line, markup=False, highlight=False, soft_wrap=True)
         answer.print("\n".join(map(str, [store.path, *plots])), soft_wrap=True, highlight=False)
-    if any(row.errors for row in rows):
+    if any(row.errors for row in rows) or any(one.failure for one in found):
         raise typer.Exit(EXIT_FAILED)
 
 
@@ -88,7 +88,7 @@ def _with_worst_attacks(
     planned: "Experiment", results: "Store", run: Callable[["Experiment", "Store"], None]
 ) -> tuple["Experiment", list["WorstAttack"]]:
     """Runs the searches that the experiment asks for. Their trials are kept apart from its results."""
-    from p2pnode.testbed.experiments.grid import WORST
+    from p2pnode.testbed.attacks.registry import WORST
     from p2pnode.testbed.experiments.progress import score_text
     from p2pnode.testbed.experiments.results import Store
     from p2pnode.testbed.experiments.worst_attack import Score, WorstAttacks

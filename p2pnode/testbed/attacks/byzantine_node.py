@@ -367,6 +367,8 @@ class ByzantineNode:
             centre=None if centre is None else torch.from_numpy(centre),
             rank=sum(one < self._me for one in self._colluders.intersection(committee.members)),
             steps=self._node.steps,
+            are_models=exchange.what == "model",
+            slice_index=slot.step % self._slices,
         )
 
     def _few(self, slot: Slot) -> list[PeerId]:

@@ -17,6 +17,9 @@ ROP_LAMBDA = 0.9
 SPARSE_SHARE = 0.005
 """The share of the coordinates that sparse ALIE attacks hard."""
 
+SPARSE_Z_MIN = 0.25
+"""Its z in all others is at least the paper's, of 5 attackers among 25. For 1 among 5, the paper's formula gives 0."""
+
 
 def min_max(context: AttackContext, perturbation: str) -> Tensor:
     """Returns mean + γ·p with the largest γ at which no honest vector is farther from it than two are from each other.
@@ -124,8 +127,8 @@ class SparseALittle:
         mean, std = spread(context.honest)
         if self._sensitive is None:
             self._sensitive = context.move_to(mean).abs().topk(ceil(SPARSE_SHARE * len(mean))).indices
-        factors = torch.full_like(mean, paper_z(context.n, context.f)).index_fill_(0, self._sensitive, self._z)
-        return mean - factors * std
+        small = torch.full_like(mean, max(SPARSE_Z_MIN, paper_z(context.n, context.f)))
+        return mean - small.index_fill_(0, self._sensitive, self._z) * std
 
 
 def _squared_distances(pulls: Tensor) -> Tensor:

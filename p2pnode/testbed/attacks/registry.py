@@ -166,6 +166,9 @@ ALIASES: dict[str, str] = {
 }
 """Names in the literature and in ByzFL → our name."""
 
+WORST = "worst"
+"""In an experiment, it stands for the attack on vectors that a search finds; see `p2pnode.testbed.attacks.worst`."""
+
 SEARCH = "search"
 """Parameter: a line search finds the strongest factor against the rule in use."""
 
@@ -483,6 +486,12 @@ def _resolve(given: str) -> str:
         return name
     if given.strip() in discover(PLUGINS):
         return given.strip()
+    if key == WORST:
+        raise ConfigError(
+            f"attack = {given.strip()!r}: only an experiment can search for it",
+            remedy="write it into the file of `p2pnode experiment`, and give the --attack that this prints",
+            code="attack.needs-experiment",
+        )
     known = known_attacks()
     near = get_close_matches(key, [*known, *ALIASES], n=1)
     hint = f"did you mean {near[0]!r}? " if near else ""

@@ -23,7 +23,7 @@ from p2pnode.testbed.attacks.registry import (
     Attack,
     load_attack,
 )
-from p2pnode.testbed.attacks.vector_attacks import AttackContext, PerExchange, VectorAttack, constant
+from p2pnode.testbed.attacks.vector_attacks import AttackContext, OnMoves, VectorAttack, constant
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +90,7 @@ def strategy_of(attack: Attack) -> AttackStrategy | None:
 
 def _compute(attack: Attack) -> VectorAttack:
     if attack.aim is not None:
-        return PerExchange(partial(Aimed, attack.aim))
+        return OnMoves(partial(Aimed, attack.aim))
     match attack.name, attack.parameter:
         case "strongest", _:
             return line_search.strongest([_compute(one) for one in attack.among])
@@ -105,15 +105,15 @@ def _compute(attack: Attack) -> VectorAttack:
         case "fan", str():
             return line_search.searched_fan
         case "min-max", str(word):
-            return partial(published.min_max, perturbation=word)
+            return OnMoves(lambda: partial(published.min_max, perturbation=word))
         case "min-sum", str(word):
-            return partial(published.min_sum, perturbation=word)
+            return OnMoves(lambda: partial(published.min_sum, perturbation=word))
         case "fang", word:
-            return published.fang_krum if word == "krum" else published.fang_trimmed
+            return OnMoves(lambda: published.fang_krum if word == "krum" else published.fang_trimmed)
         case "rop", float() | int() as z:
-            return PerExchange(partial(published.RelocatedOrthogonal, z))
+            return OnMoves(partial(published.RelocatedOrthogonal, z))
         case "sparse-alie", float() | int() as z:
-            return PerExchange(partial(published.SparseALittle, z))
+            return OnMoves(partial(published.SparseALittle, z))
         case "mimic", str():
             return vector_attacks.Mimic()
         case "mimic", float() | int() as steps:

@@ -50,6 +50,8 @@ class AttackContext:
         gathered: vectors that a receiver aggregates, the false ones included; None for n−f.
         rank: the node's place among the Byzantine members, from 0.
         steps: of the whole run; None if unknown.
+        are_models: whether the vectors are models, and not updates or gradients.
+        slice_index: which slice of the model they are, if the recipe exchanges slices in turn.
     """
 
     honest: Tensor
@@ -66,6 +68,8 @@ class AttackContext:
     gathered: int | None = None
     rank: int = 0
     steps: int | None = None
+    are_models: bool = False
+    slice_index: int = 0
 
     def move_to(self, vectors: Tensor) -> Tensor:
         """Returns these vectors less the `centre`, so that models can be attacked as updates and gradients are."""
@@ -261,14 +265,19 @@ class Stale:
         return (kept[0] if kept else context.own).clone()
 
 
-class PerExchange:
-    """Gives each exchange and sub-round of a step its own attack, so that a memory holds vectors of one kind."""
+class OnMoves:
+    """Runs an attack that needs the honest moves. While the model before the step is unknown, it sends the honest mean.
+
+    Each exchange, sub-round and slice gets its own attack from `make`, so that a memory holds vectors of one kind.
+    """
 
     def __init__(self, make: Callable[[], VectorAttack]) -> None:
-        self._attacks: dict[tuple[int, int], VectorAttack] = defaultdict(make)
+        self._attacks: dict[tuple[int, int, int], VectorAttack] = defaultdict(make)
 
     def __call__(self, context: AttackContext) -> Tensor:
-        return self._attacks[context.slot.exchange, context.slot.sub_round](context)
+        if context.are_models and context.centre is None:
+            return context.honest.mean(dim=0)
+        return self._attacks[context.slot.exchange, context.slot.sub_round, context.slice_index](context)
 
 
 def too_long(context: AttackContext) -> Tensor:

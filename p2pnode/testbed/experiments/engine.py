@@ -21,7 +21,7 @@ import torch
 
 from p2pnode.config.site.cores import usable_cores
 from p2pnode.errors import P2PNodeError
-from p2pnode.extensions.user_code import describe_error, user_code_errors
+from p2pnode.extensions.user_code import describe_error, is_code_reference, user_code_errors
 from p2pnode.testbed.experiments.grid import Experiment, key_of
 from p2pnode.testbed.experiments.provenance import foreign_code
 from p2pnode.testbed.experiments.results import Record, Store
@@ -123,7 +123,7 @@ def local(trials: Sequence[Trial], perform: Perform, workers: int = 0) -> Genera
 
 
 def _start(index: int, trials: Sequence[Trial], perform: Perform) -> tuple[Connection, _Worker]:
-    context = worker_context()
+    context = worker_context(optimizers=is_code_reference(trials[index].task))
     pipe, worker_pipe = context.Pipe()
     process = context.Process(target=_work, args=(worker_pipe,), daemon=True)
     process.start()

@@ -43,6 +43,7 @@ from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.findings import Refusal
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
 from p2pnode.testbed.attacks.registry import (
+    WORST,
     backdoor_among,
     check_attacks,
     require_masks,
@@ -59,9 +60,6 @@ from p2pnode.training.tasks.user_task import defaults_of
 
 NO_ATTACK = "none"
 """Value of `attack` that makes all nodes honest."""
-
-WORST = "worst"
-"""Item of `attack` that stands for the attack on vectors that a search finds; see `worst_attack`."""
 
 OMITTED = "default"
 """Value that omits a key."""
@@ -172,7 +170,7 @@ class TrialSettings(_Shared):
         Raises:
             ConfigError: if a name is unknown, n and f form no committee, or no theorem covers the settings.
         """
-        attack = () if self.attack == NO_ATTACK else tuple(name.strip() for name in self.attack.split(","))
+        attack = _items_of(self.attack)
         task = defaults_of(self.task)
         byzantine = self.byzantine if attack else 0
         f = self._tolerated()
@@ -273,6 +271,11 @@ class TrialSettings(_Shared):
         require_sizes(named, stated=is_code_reference(self.task) and would_weigh(chosen, own_task=True))
 
 
+def _items_of(attack: str) -> tuple[str, ...]:
+    items = () if attack == NO_ATTACK else (name.strip() for name in attack.split(","))
+    return tuple(WORST if name.lower() == WORST else name for name in items)
+
+
 def _canonical_rule(text: str) -> str:
     """The name that all aliases of a rule share. Code keeps its place, because other processes run the trial."""
     rule = rules.find(text)
@@ -311,7 +314,7 @@ class SearchSettings(Settings):
     """The search for the attack `worst`. It runs once for each cell that has this attack.
 
     Args:
-        budget: the most choices of `aimed` that the optimiser tries, after about 15 known attacks.
+        budget: the most choices of `aimed` that are tried, after about 15 known attacks. The first 12 are fixed.
         seeds: each attack of the search trains once for each of these. No cell may have one of them.
     """
 
@@ -460,12 +463,15 @@ class _Reader:
             for values in product(*lists):
                 cells.append(self._cell("reference", self._reference | dict(zip(self._same, values, strict=True))))
         self._check_search([trial for cell in cells for trial in cell.trials.values() if WORST in trial.attack])
-        return Experiment(self._tables.name, self._setting(cells[0]), tuple(cells), *self._axes(), self._tables.search)
+        return Experiment(self._tables.name, self._setting(cells), tuple(cells), *self._axes(), self._tables.search)
 
     def _check_search(self, searched: Sequence[Trial]) -> None:
-        if not searched and "search" in self._tables.model_fields_set:
+        others = [self._base, *self._tables.also, self._reference or {}]
+        attacks = [*self._grid.get("attack", ()), *(table.get("attack") for table in others)]
+        is_wanted = "search" in self._tables.model_fields_set or any(WORST in _items_of(str(one)) for one in attacks)
+        if is_wanted and not searched:
             raise ConfigError(
-                "[search]: no cell has Byzantine nodes whose attack is to be found",
+                "the search for the worst attack has no cell with this attack and with Byzantine nodes",
                 remedy=f'write attack = "{WORST}", and byzantine = 1 or more',
                 code="experiment.search-unused",
             )
@@ -547,9 +553,11 @@ class _Reader:
                 chosen[axis] = free.pop(0)
         return chosen.get("rows"), chosen.get("columns")
 
-    def _setting(self, cell: Cell) -> str:
-        trial = next(iter(cell.trials.values()))
+    def _setting(self, cells: Sequence[Cell]) -> str:
+        trial, *others = (one for cell in cells if cell.kind == "grid" for one in cell.trials.values())
         values = {key: _effective(key, trial) for key in _SETTING if key not in self._grid}
+        if any(other.f != trial.f for other in others):  # the plain mean has its own
+            values.pop("f", None)
         if "byzantine" in values:
             values["byzantine"] = self._base.get("byzantine", 0)  # the first cell may have no attack
         parts = [_SETTING[key].format(shown(value)) for key, value in values.items() if value != OMITTED]

@@ -5,6 +5,7 @@ runs again. The last valid line of a trial counts.
 """
 
 import fcntl
+import math
 import os
 from codecs import BOM_UTF8
 from collections.abc import Iterator
@@ -57,7 +58,9 @@ class Record(Settings):
     def of(cls, trial: Trial, outcome: Outcome | None, error: str | None) -> "Record":
         """The record of a trial. An outcome without its accuracies counts as an error."""
         result = None
-        if outcome is not None:
+        if outcome is not None and math.isnan(outcome.mean):
+            error = "invalid outcome: no accuracy. The model has diverged, or the task needs a `metric`"
+        elif outcome is not None:
             try:
                 result = Result.model_validate(finite(asdict(outcome)), strict=False)
             except ValidationError as mistake:

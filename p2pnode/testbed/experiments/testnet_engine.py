@@ -42,8 +42,8 @@ def on_testnet(trial: Trial, progress: Callable[[int, int], None] | None = None)
     """
     if trial.beyond_the_bound and trial.f:
         raise ConfigError(
-            "beyond_the_bound = true: real nodes refuse settings beyond the bound",
-            remedy="omit it, or choose f = 0 to see a network without a defence",
+            f"f = {trial.f}: real nodes refuse settings beyond the bound, such as the plain mean with f above 0",
+            remedy="omit any beyond_the_bound, or choose f = 0 to see a network without a defence",
             code="experiment.testnet-beyond-bound",
         )
     began = time.monotonic()

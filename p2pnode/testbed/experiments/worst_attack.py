@@ -11,10 +11,10 @@ from typing import Literal
 
 from p2pnode.errors import ConfigError
 from p2pnode.testbed.attacks.false_sizes import lie_among
-from p2pnode.testbed.attacks.registry import ON_SIZES
+from p2pnode.testbed.attacks.registry import ON_SIZES, WORST
 from p2pnode.testbed.attacks.worst import Attacks, Search
-from p2pnode.testbed.experiments.grid import WORST, Cell, Experiment, key_of
-from p2pnode.testbed.experiments.results import Record, Store
+from p2pnode.testbed.experiments.grid import Cell, Experiment, key_of
+from p2pnode.testbed.experiments.results import Store
 from p2pnode.testbed.simulation.trial import Trial
 from p2pnode.training.tasks.user_task import load_task
 
@@ -42,6 +42,8 @@ class WorstAttack:
         cell: the label of the first cell that has these settings.
         tried: the number of attacks that have trained on the `search_seeds`.
         finalists: their scores on the cell's `seeds`, with the worst first.
+        failure: the attack under which a training of the search has failed or diverged, with the error. The search ends
+            there, since no score can be worse.
     """
 
     cell: str
@@ -49,6 +51,7 @@ class WorstAttack:
     search_seeds: Sequence[int]
     seeds: Sequence[int]
     finalists: Sequence[Score]
+    failure: str | None
 
 
 class WorstAttacks:
@@ -78,7 +81,7 @@ class WorstAttacks:
         found, chosen = [], dict[str, Trial]()
         for cell in self._planned.cells:
             if trials := [one for one in cell.trials.values() if WORST in one.attack and key_of(one) not in chosen]:
-                result, attacks = self._search(cell.label, trials)
+                result, attacks = self._search(cell.label if cell.choices or cell.extra else self._planned.name, trials)
                 found.append(result)
                 chosen |= {key_of(one): _under(one, attacks) for one in trials}
         for key in map(key_of, chosen.values()):
@@ -97,19 +100,32 @@ class WorstAttacks:
     def _search(self, label: str, trials: Sequence[Trial]) -> tuple[WorstAttack, Attacks]:
         settings, first = self._planned.search, trials[0]
         practice = [replace(first, seed=seed, evaluate_every=0) for seed in settings.seeds]
-        scores: list[Score] = []
+        scores, failures = list[Score](), list[str]()
 
         def harms(candidates: Sequence[Attacks]) -> list[float]:
             scores.extend(new := self._scores(practice, candidates))
-            if all(score.value is None for score in scores):
-                raise _no_score(label, self._store.records[key_of(_under(practice[0], candidates[0]))])
+            failed = (attacks for attacks, score in zip(candidates, new, strict=True) if score.value is None)
+            failures.extend(self._failure([_under(trial, attacks) for trial in practice]) for attacks in failed)
+            if len(failures) == len(scores):
+                raise ConfigError(
+                    f"{label}: no attack leaves a score to search by. {failures[0]}",
+                    remedy='check that the experiment has a result with attack = "none"',
+                    code="experiment.nothing-to-search",
+                )
             self._tell(label, len(scores), max(scores, key=_harm))
             return [*map(_harm, new)]
 
         finalists = Search(harms).finalists(settings.budget, _lies(first), collude=first.byzantine > 1)
         ranked = sorted(zip(self._scores(trials, finalists), finalists, strict=True), key=lambda one: -_harm(one[0]))
-        seeds = [trial.seed for trial in trials]
-        return WorstAttack(label, len(scores), settings.seeds, seeds, [score for score, _ in ranked]), ranked[0][1]
+        seeds, measured = [trial.seed for trial in trials], [score for score, _ in ranked]
+        return WorstAttack(label, len(scores), settings.seeds, seeds, measured, next(iter(failures), None)), ranked[0][
+            1
+        ]
+
+    def _failure(self, trials: Sequence[Trial]) -> str:
+        errors = filter(None, (self._store.records[key_of(trial)].error for trial in trials))
+        reason = next(errors, "the first metric is not the accuracy, and the loss is no number").partition("\n")[0]
+        return f"Under {','.join(trials[0].attack)}: {reason}"
 
     def _scores(self, trials: Sequence[Trial], candidates: Sequence[Attacks]) -> list[Score]:
         """Runs these trials under each of the attacks."""
@@ -145,12 +161,3 @@ def _harm(score: Score) -> float:
     if score.value is None:
         return math.inf
     return -score.value if score.measure == "accuracy" else math.asinh(score.value)
-
-
-def _no_score(label: str, record: Record) -> ConfigError:
-    reason = (record.error or "its first metric is not the accuracy, and its loss is no number").partition("\n")[0]
-    return ConfigError(
-        f"{label}: no attack leaves a score to search by: {reason}",
-        remedy='check that the experiment has a result with attack = "none"',
-        code="experiment.nothing-to-search",
-    )

@@ -5,9 +5,12 @@ import torch
 
 from p2pnode.aggregation import aggregate
 from p2pnode.protocols.header import Slot
+from p2pnode.testbed.attacks.published import RelocatedOrthogonal
 from p2pnode.testbed.attacks.registry import parse
 from p2pnode.testbed.attacks.strategies import strategy_of
-from p2pnode.testbed.attacks.vector_attacks import AttackContext, paper_z
+from p2pnode.testbed.attacks.vector_attacks import AttackContext
+from p2pnode.testbed.experiments.grid import Options, TrialSettings
+from p2pnode.testbed.simulation.trial import perform
 
 
 def context(seed, *, is_model=False, rule="trimmed-mean", slot=Slot(0)):  # noqa: B008  it is immutable
@@ -80,10 +83,26 @@ def test_rop_adds_a_perpendicular_pull_to_the_last_aggregate_of_its_exchange(is_
     assert cosine(pull, torch.ones_like(pull)) > 0.9
 
 
+@pytest.mark.parametrize("slices", [1, 3])
+def test_no_model_is_taken_for_a_move_and_no_slice_for_another(monkeypatch, slices):
+    distances, rop = [], RelocatedOrthogonal.__call__
+
+    def record(self, known):
+        false = rop(self, known)
+        distances.append(float((false - known.honest.mean(0)).norm() / known.honest.mean(0).norm()))
+        return false
+
+    monkeypatch.setattr(RelocatedOrthogonal, "__call__", record)
+    options = Options(slices=slices)
+    perform(TrialSettings(nodes=5, byzantine=1, attack="rop=0.01", steps=3 * slices, lr=0.01, options=options).trial())
+    assert len(distances) >= 2 * slices
+    assert max(distances) < 0.1
+
+
 def test_sparse_alie_keeps_its_few_sensitive_coordinates():
     sparse, first = attack("sparse-alie=4"), context(0)
     for known in first, context(1, slot=Slot(1)):
         factors = (known.honest.mean(0) - sparse(known)) / known.honest.std(0, correction=0)
-        expected = torch.full_like(factors, paper_z(9, 2))
+        expected = torch.full_like(factors, 0.25)
         expected[first.honest.mean(0).abs().argsort()[-2:]] = 4
         assert torch.allclose(factors, expected)

@@ -67,6 +67,7 @@ def test_names_and_parameters_are_parsed(text, attack):
         ("SignFlipping", ["did you mean 'sign-flipping'?"]),
         ("ali", ["attack = 'ali'", "did you mean 'alie'?", "choose from alie, ipm"]),
         ("", ["attack = ''", "choose from alie"]),
+        ("worst", ["only an experiment can search"]),
         ("alie=", ["'' is no parameter of alie", "Remedy: choose a number from 0 (z", "default 1.5", "or search"]),
         ("alie=-1", ["'-1' is no parameter"]),
         ("alie=nan", ["'nan' is no parameter"]),

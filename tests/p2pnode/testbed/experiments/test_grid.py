@@ -59,6 +59,12 @@ def test_plain_mean_is_a_baseline_without_a_further_setting(settings, f, is_beyo
     trial.sweep()
 
 
+def test_title_has_no_f_if_the_plain_mean_has_another_one(tmp_path):
+    text = 'name = "x"\n[base]\nbyzantine = 1\nattack = "alie"\n[grid]\nrule = ["mean", "median"]'
+    assert "f =" not in experiment(tmp_path, text).setting
+    assert "f = 1" in experiment(tmp_path, text.replace("mean", "trimmed-mean")).setting
+
+
 def test_no_attack_means_no_byzantine_nodes_and_vice_versa(tmp_path):
     for text in ('byzantine = 2\nattack = "none"', 'f = 2\nattack = "alie"'):
         (trial,) = experiment(tmp_path, f'name = "x"\n[base]\nnodes = 9\n{text}').trials

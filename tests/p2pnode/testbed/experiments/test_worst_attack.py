@@ -101,6 +101,7 @@ def test_attack_that_ruins_the_training_is_the_worst_and_fails_the_cell(tmp_path
     rows, [found], _ = search(tmp_path, lambda trial: ruined if trial.attack[0] == "fang" else outcome(0.9))
     assert (found.finalists[0].attack, found.finalists[0].value) == ("fang,withhold", None)
     assert list(rows[1].errors) == [1, 2]
+    assert found.failure.startswith("Under fang,withhold: ")
 
 
 @pytest.mark.parametrize(
@@ -134,7 +135,10 @@ def test_each_cell_and_the_reference_get_their_own_search(tmp_path):
     [
         (FILE.replace("[7]", "[7, 2]"), "experiment.search-shares-seed"),
         (FILE.replace("worst,", ""), "experiment.search-unused"),
-        (FILE.replace("byzantine = 1", ""), "experiment.search-unused"),
+        (
+            FILE.replace("byzantine = 1", "").partition("[search]")[0].replace("worst", "Worst"),
+            "experiment.search-unused",
+        ),
     ],
 )
 def test_search_that_would_mislead_is_refused(tmp_path, text, code):
