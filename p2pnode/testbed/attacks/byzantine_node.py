@@ -250,7 +250,7 @@ class ByzantineNode:
             case PruneVectors():
                 self._prune(effect)
             case CommitModel() if (model := self._vectors.local_result(effect.digest)) is not None:
-                self._earlier.committed(model)
+                self._earlier.committed(model, effect.step)
             case CatchUp():
                 self._earlier.jumped()
             case ComputeUpdate(step) if self._colludes(Slot(step)):
@@ -352,7 +352,7 @@ class ByzantineNode:
 
     def _context(self, slot: Slot, honest: Mapping[PeerId, Vector]) -> AttackContext:
         exchange, committee = self._node.recipe.exchanges[slot.exchange], self._node.exchanging(slot.step)
-        centre = self._earlier.centre if exchange.what == "model" else None
+        centre = self._earlier.centre(slot.step) if exchange.what == "model" else None
         rows = torch.from_numpy(np.stack(list(honest.values())))
         return AttackContext(
             honest=rows,

@@ -16,13 +16,14 @@ class Forecast:
     """
 
     def __init__(self, slices: int) -> None:
-        self._slices = slices
+        self._slices, self._next_step = slices, 0
         self._outcomes: list[Vector] = []
         """Of the last steps, two for each slice."""
         self._honest: dict[Slot, dict[PeerId, Vector]] = {}
 
-    def committed(self, outcome: Vector) -> None:
+    def committed(self, outcome: Vector, step: int) -> None:
         """Remember the outcome of a step."""
+        self._next_step = step + 1
         self._outcomes = [*self._outcomes[1 - 2 * self._slices :], outcome]
 
     def jumped(self) -> None:
@@ -38,10 +39,10 @@ class Forecast:
     def kept(self, slot: Slot) -> dict[PeerId, Vector]:
         return self._honest.get(slot, {})
 
-    @property
-    def centre(self) -> Vector | None:
-        """The model before this step, in its slice."""
-        return self._outcomes[-self._slices] if len(self._outcomes) >= self._slices else None
+    def centre(self, step: int) -> Vector | None:
+        """The last known model in this step's slice. Peers may be at this step before the node has ended the last."""
+        age = self._slices - (step - self._next_step) % self._slices
+        return self._outcomes[-age] if len(self._outcomes) >= age else None
 
     def moved(self, honest: Mapping[PeerId, Vector]) -> dict[PeerId, Vector]:
         """Honest vectors of the last step of this slice, moved as its outcome moved; empty if that is unknown."""

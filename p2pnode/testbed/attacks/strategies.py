@@ -104,10 +104,10 @@ def _compute(attack: Attack) -> VectorAttack:
             return line_search.searched_inner_product
         case "fan", str():
             return line_search.searched_fan
-        case "min-max", str(word):
-            return OnMoves(lambda: partial(published.min_max, perturbation=word))
-        case "min-sum", str(word):
-            return OnMoves(lambda: partial(published.min_sum, perturbation=word))
+        case "min-max", word:
+            return OnMoves(lambda: partial(published.min_max, perturbation=str(word)))
+        case "min-sum", word:
+            return OnMoves(lambda: partial(published.min_sum, perturbation=str(word)))
         case "fang", word:
             return OnMoves(lambda: published.fang_krum if word == "krum" else published.fang_trimmed)
         case "rop", float() | int() as z:

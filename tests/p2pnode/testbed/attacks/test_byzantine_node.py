@@ -242,7 +242,7 @@ def test_gradients_have_no_centre():
     contexts = []
     attacker = Attacker("sign-flip", what="gradient")
     attacker.node._strategies = [[AttackStrategy(lambda one: contexts.append(one) or one.honest[0].clone())]]
-    attacker.node._earlier.committed(np.ones(1, np.float32))
+    attacker.node._earlier.committed(np.ones(1, np.float32), 0)
     attacker.receive_vectors()
     assert [context.centre for context in contexts] == [None]
 
