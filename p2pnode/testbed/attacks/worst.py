@@ -3,8 +3,8 @@
 Line searches ask how far one round's aggregate moves. This search asks only how the training ends, so it also finds
 attacks that excite an oscillation, or whose small pulls add up.
 
-The optimiser is Optuna's Bayesian optimisation with a Gaussian process. With a few dozen trainings, its attacks carried
-over to other seeds better than those of differential evolution, of COBYLA and of a Parzen estimator.
+The optimiser is Optuna's Bayesian optimisation with a Gaussian process. With 48 trainings on the benchmarks `text` and
+`lora`, its attacks harm other seeds more than those of differential evolution, COBYLA or a Parzen estimator.
 """
 
 import math

@@ -144,8 +144,8 @@ class TrialSettings(_Shared):
         data_dir: the folder of the task's data files.
         evaluate_every: steps between two points of the curve; by default the curve has 20.
         evaluate_samples: test samples per point; omitted, all.
-        beyond_the_bound: whether to run settings that the bound of the recipe refuses. The plain mean needs no such
-            leave, since it is the baseline.
+        beyond_the_bound: whether to run settings that the bound of the recipe refuses. The plain mean runs without it,
+            since it is the baseline.
     """
 
     task: str = Field("digits", description="choose one that `p2pnode list tasks` shows")

@@ -118,9 +118,8 @@ class WorstAttacks:
         finalists = Search(harms).finalists(settings.budget, _lies(first), collude=first.byzantine > 1)
         ranked = sorted(zip(self._scores(trials, finalists), finalists, strict=True), key=lambda one: -_harm(one[0]))
         seeds, measured = [trial.seed for trial in trials], [score for score, _ in ranked]
-        return WorstAttack(label, len(scores), settings.seeds, seeds, measured, next(iter(failures), None)), ranked[0][
-            1
-        ]
+        found = WorstAttack(label, len(scores), settings.seeds, seeds, measured, next(iter(failures), None))
+        return found, ranked[0][1]
 
     def _failure(self, trials: Sequence[Trial]) -> str:
         errors = filter(None, (self._store.records[key_of(trial)].error for trial in trials))
