@@ -23,7 +23,7 @@ EXTRAS = {
     "lightning": ("integrations/lightning.py",),
     "onnx": ("export/",),
     "ray": ("testbed/experiments/",),
-    "search": ("testbed/attacks/worst.py",),
+    "search": ("testbed/attacks/aiming/worst.py",),
     "tensorboard": ("monitoring/tensorboard.py",),
     "transformers": (
         "integrations/transformers.py",

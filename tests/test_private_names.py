@@ -8,6 +8,7 @@ import _thread
 import ast
 import concurrent.futures.thread
 import ctypes
+import inspect
 import io
 import os
 import random
@@ -432,3 +433,8 @@ def test_lightning_keeps_the_traces_of_a_validation(tmp_path):
     assert not trainer.callback_metrics
     if Version(lightning.__version__) >= Version("2.6"):  # which began to validate at intervals of time
         assert 0 < trainer._last_val_time <= time.monotonic()
+
+
+@asserts("_dynamo")
+def test_optimizers_import_the_module_that_workers_load_beforehand():
+    assert "import torch._dynamo" in inspect.getsource(torch._disable_dynamo)

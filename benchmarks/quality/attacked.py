@@ -19,8 +19,8 @@ from benchmarks.quality.lockstep import attacked_score
 from benchmarks.quality.results import Result, Results, Run
 from benchmarks.quality.workloads import WORKLOADS
 from p2pnode.cli.options import names, one_of
+from p2pnode.testbed.attacks.aiming.worst import STARTS, Attacks, Search
 from p2pnode.testbed.attacks.registry import ON_SIZES
-from p2pnode.testbed.attacks.worst import STARTS, Attacks, Search
 
 NODES = {1: 5, 2: 7}
 """The number of sites for each number of attackers."""

@@ -13,7 +13,7 @@ from typing import Any, Literal
 from p2pnode.errors import ConfigError
 from p2pnode.extensions.plugins import discover, distribution_of
 from p2pnode.extensions.user_code import import_object, is_code_reference
-from p2pnode.testbed.attacks.aims import AIMED, NAMED_AIMS, Aim
+from p2pnode.testbed.attacks.aiming.aims import AIMED, NAMED_AIMS, Aim
 
 PLUGINS = "p2pnode.attacks"
 """Entry-point group of attacks from other distributions: each a callable `AttackContext` → (d,) tensor."""
@@ -167,7 +167,7 @@ ALIASES: dict[str, str] = {
 """Names in the literature and in ByzFL → our name."""
 
 WORST = "worst"
-"""In an experiment, it stands for the attack on vectors that a search finds; see `p2pnode.testbed.attacks.worst`."""
+"""In an experiment, it stands for the attack on vectors that a search finds; see `aiming.worst`."""
 
 SEARCH = "search"
 """Parameter: a line search finds the strongest factor against the rule in use."""

@@ -11,8 +11,8 @@ from p2pnode.errors import ConfigError
 from p2pnode.extensions.plugins import discover, distribution_of, load
 from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.testbed.attacks import backdoor, line_search, published, vector_attacks
-from p2pnode.testbed.attacks.aimed import Aimed
-from p2pnode.testbed.attacks.aims import AIMED, NAMED_AIMS
+from p2pnode.testbed.attacks.aiming.aimed import Aimed
+from p2pnode.testbed.attacks.aiming.aims import AIMED, NAMED_AIMS
 from p2pnode.testbed.attacks.registry import (
     ATTACKS,
     BACKDOORS,

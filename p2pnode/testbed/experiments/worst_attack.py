@@ -10,9 +10,9 @@ from statistics import fmean
 from typing import Literal
 
 from p2pnode.errors import ConfigError
+from p2pnode.testbed.attacks.aiming.worst import Attacks, Search
 from p2pnode.testbed.attacks.false_sizes import lie_among
 from p2pnode.testbed.attacks.registry import ON_SIZES, WORST
-from p2pnode.testbed.attacks.worst import Attacks, Search
 from p2pnode.testbed.experiments.grid import Cell, Experiment, key_of
 from p2pnode.testbed.experiments.results import Store
 from p2pnode.testbed.simulation.trial import Trial

@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import pytest
 
+from p2pnode.testbed.attacks.aiming.worst import LISTED
 from p2pnode.testbed.attacks.registry import parse
-from p2pnode.testbed.attacks.worst import LISTED
 from p2pnode.testbed.experiments import summary
 from p2pnode.testbed.experiments.engine import TrialFinished, run_trials
 from p2pnode.testbed.experiments.results import Store

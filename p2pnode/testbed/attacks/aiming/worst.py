@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, TypeAlias
 
 from p2pnode.errors import ConfigError
-from p2pnode.testbed.attacks.aims import DIRECTIONS, Aim
+from p2pnode.testbed.attacks.aiming.aims import DIRECTIONS, Aim
 
 if TYPE_CHECKING:
     import optuna

@@ -8,7 +8,7 @@ import torch
 
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.header import Slot
-from p2pnode.testbed.attacks.aims import DIRECTIONS, NAMED_AIMS, Aim
+from p2pnode.testbed.attacks.aiming.aims import DIRECTIONS, NAMED_AIMS, Aim
 from p2pnode.testbed.attacks.registry import parse
 from p2pnode.testbed.attacks.strategies import strategy_of
 from p2pnode.testbed.attacks.vector_attacks import AttackContext, unit

@@ -3,7 +3,7 @@
 import torch
 from torch import Generator, Tensor
 
-from p2pnode.testbed.attacks.aims import DIRECTIONS, Aim
+from p2pnode.testbed.attacks.aiming.aims import DIRECTIONS, Aim
 from p2pnode.testbed.attacks.vector_attacks import AttackContext, spread, unit
 
 _DECAY = 0.9
