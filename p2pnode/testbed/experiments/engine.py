@@ -173,7 +173,7 @@ def attempt(index: int, trial: Trial, perform: Perform, report: Callable[[TrialP
     default generators, from which the user's rule or attack may draw.
     """
     torch.set_num_threads(1)
-    torch.manual_seed(trial.seed)
+    torch.default_generator.manual_seed(trial.seed)
     np.random.seed(np.random.SeedSequence(trial.seed).generate_state(4))
     random.seed(trial.seed)
     reported = 0.0
