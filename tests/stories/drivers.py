@@ -129,6 +129,8 @@ class _Stream:
 @cache
 def _share_the_process():
     """Give each command its own arguments, output, signal handler and disk, also in the threads that it starts."""
+    # If it is not set, typer sets and deletes it around each parser, and two threads may then both delete it.
+    os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "1")
     start, run, handle, app = threading.Thread.start, asyncio.Runner.run, signal.signal, cli.app
 
     def start_within(thread):
