@@ -85,6 +85,8 @@ def main() -> None:
 
     scripts/bench quality-under-attack --data-dir data  the same under the worst attacks, in one process
 
+    scripts/bench unusual-sites --data-dir data  what the rule's memory costs an honest site that is unlike the others
+
     scripts/bench weighting-cost               bytes, CPU time and memory that gradient weighting adds to a round
 
     scripts/bench balance --data-dir data/fashion-mnist  accuracy with skewed labels, under attacks

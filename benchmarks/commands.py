@@ -49,6 +49,7 @@ MODULES = (
     "benchmarks.speed.trace",
     "benchmarks.backdoors.sets",
     "benchmarks.quality.attacked",
+    "benchmarks.quality.unusual",
     "benchmarks.quality.gap",
     "benchmarks.quality.weighting_cost",
 )

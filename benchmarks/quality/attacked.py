@@ -25,16 +25,23 @@ from p2pnode.testbed.attacks.registry import ON_SIZES
 NODES = {1: 5, 2: 7}
 """The number of sites for each number of attackers."""
 
+FORMER_RULE = "narrow-huber-mean"
+"""The rule without a memory."""
+
 SEARCH_SEED = 0
 """The search runs with this seed. Only its finalists then run with the measured seeds."""
 
-COLUMNS = "undefended", "absent", "unweighted", "default"
+SEARCHED = "unweighted", "former", "default"
+COLUMNS = "undefended", "absent", *SEARCHED, "calm"
+
+RULES = {"undefended": "mean", "former": FORMER_RULE}
+"""The networks that do not have the default rule."""
 
 RUINED = -1000.0
 """The share in percent of a run that diverges, or whose loss has grown beyond any meaningful comparison."""
 
 UNDEFENDED = "undefended ipm=10,sizes-zero"
-ABSENT = "absent"
+ABSENT, CALM = "absent", "calm"
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,8 +51,9 @@ class Row:
     Args:
         undefended: The rule is the plain mean. A share below `RUINED` is shown as that.
         absent: The honest sites form the network alone.
-        unweighted, default: This is the mean over the seeds under the worst attack, without and with gradient
-            weighting. The next field names that attack.
+        unweighted, former, default: This is the mean over the seeds under the network's worst attack, which the next
+            field names. The first network lacks gradient weighting, and the second has `FORMER_RULE`.
+        former_calm, default_calm: All sites are honest, and the gap is that of all their data.
     """
 
     workload: str
@@ -54,8 +62,12 @@ class Row:
     absent: float | None
     unweighted: float | None
     unweighted_under: str | None
+    former: float | None
+    former_under: str | None
     default: float | None
     default_under: str | None
+    former_calm: float | None
+    default_calm: float | None
 
 
 @app.command()
@@ -73,7 +85,7 @@ def quality_under_attack(
     budget: Annotated[int, typer.Option(min=len(STARTS), help="Choices of `aimed` that each search tries.")] = 48,
     as_json: AsJson = False,
 ) -> None:
-    """How much of the gap to pooled training is closed under the worst attack, with and without gradient weighting.
+    """How much of the gap to pooled training is closed under each network's own worst attack.
 
     The search is that of `p2pnode experiment`, with a seed of its own. The sites run in one process.
     """
@@ -98,18 +110,22 @@ class _Grid:
         undefended, absent = (
             self._closes(run, seeds) if run.split()[0] in columns else None for run in (UNDEFENDED, ABSENT)
         )
-        unweighted, default = (
-            self._worst(network, seeds, budget) if network in columns else (None, None) for network in COLUMNS[2:]
+        # A search is partly luck. So each network also meets the attacks that were found for the others.
+        found = [one for network in SEARCHED if network in columns for one in self._finalists(network, budget)]
+        unweighted, former, default = (
+            min((self._closes(f"{network} {one}", seeds), one) for one in found) if network in columns else (None, None)
+            for network in SEARCHED
         )
-        return Row(self.workload, self.f, undefended, absent, *unweighted, *default)
+        calm = (self._closes(f"{network} {CALM}", seeds) if CALM in columns else None for network in SEARCHED[1:])
+        return Row(self.workload, self.f, undefended, absent, *unweighted, *former, *default, *calm)
 
-    def _worst(self, network: str, seeds: Sequence[int], budget: int) -> tuple[float, str]:
+    def _finalists(self, network: str, budget: int) -> list[str]:
         def harms(candidates: Sequence[Attacks]) -> list[float]:
             shares = (self._closes(f"{network} {','.join(attacks)}", [SEARCH_SEED]) for attacks in candidates)
             return [math.inf if share == RUINED else -share for share in shares]
 
-        finalists = Search(harms).finalists(budget, self._lies() if network == "default" else (), collude=self.f > 1)
-        return min((self._closes(f"{network} {attacks}", seeds), attacks) for attacks in map(",".join, finalists))
+        lies = () if network == "unweighted" else self._lies()
+        return [",".join(attacks) for attacks in Search(harms).finalists(budget, lies, collude=self.f > 1)]
 
     def _lies(self) -> list[str]:
         """A workload with SGD states no sizes."""
@@ -119,7 +135,8 @@ class _Grid:
 
     def _closes(self, run: str, seeds: Sequence[int]) -> float:
         """Returns the mean share of the gap in percent, but at least `RUINED`."""
-        scores = ([self._score(each, seed) for each in (run, *CENTRAL)] for seed in seeds)
+        ends = [f"{end} {CALM}" if run.endswith(CALM) else end for end in CENTRAL]
+        scores = ([self._score(each, seed) for each in (run, *ends)] for seed in seeds)
         share = 100 * fmean(training.share_closed(*each) for each in scores)
         return RUINED if math.isnan(share) else max(RUINED, share)
 
@@ -127,14 +144,15 @@ class _Grid:
         run = Run(self.workload, seed, f"{self.f} of {NODES[self.f]}: {name}")
         if (result := self.known.get(run)) is None:
             work, _ = training.prepare(self.workload, self.data, seed, NODES[self.f])
-            if name in CENTRAL:
-                score = CENTRAL[name](work, seed, NODES[self.f] - self.f)
+            network, _, listed = name.partition(" ")
+            attacks = () if listed == CALM else names(listed)
+            if network in CENTRAL:
+                score = CENTRAL[network](work, seed, NODES[self.f] - (0 if listed == CALM else self.f))
             elif name == ABSENT:
                 honest = replace(work, parts=work.parts[: -self.f])
                 score = attacked_score(honest, seed, (len(honest.parts) - 1) // 3, (), weighs=True)
             else:
-                network, attacks = name.split()
-                rule = "mean" if network == "undefended" else None
-                score = attacked_score(work, seed, self.f, names(attacks), weighs=network != "unweighted", rule=rule)
+                weighs = network != "unweighted"
+                score = attacked_score(work, seed, self.f, attacks, weighs=weighs, rule=RULES.get(network))
             self.known.add(run, result := Result(score))
         return result.score

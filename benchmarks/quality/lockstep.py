@@ -1,11 +1,12 @@
 """Runs the sites of a workload in one process, so that hundreds of attacked runs take minutes.
 
 The sites use the node's own weighting, codec, rule and outer step, and the attackers are the built-in ones. Only the
-protocol is left out: every update counts in every round, and an attacker sees all honest ones.
+protocol is left out: every update that is sent counts, and an attacker sees all honest ones.
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 
 import numpy as np
 import torch
@@ -32,11 +33,32 @@ from p2pnode.updates.codecs.codec import Bytes
 from p2pnode.updates.payload import Claim, UpdateFormat
 
 
+@dataclass(frozen=True, slots=True)
+class Habits:
+    """How a site differs from one that runs the workload's script in every round.
+
+    Args:
+        pace: It takes this share of a round's local steps.
+        misses: Whether it sends no update in a round.
+        samples: It states this number of samples, where the others state one.
+        script: It changes the workload for this site, such as its optimizer.
+    """
+
+    pace: float = 1.0
+    misses: Callable[[int], bool] = lambda step: False
+    samples: int = 1
+    script: Callable[[Workload], Workload] = lambda work: work
+
+
+USUAL = Habits()
+
+
 class Member:
     """An honest site, with the state that its node would keep."""
 
-    def __init__(self, site: training.Site, weighting: Weighting | None) -> None:
+    def __init__(self, site: training.Site, weighting: Weighting | None, habits: Habits) -> None:
         self.site, self.weighting, self._residual = site, weighting, torch.zeros_like(site.vector)
+        self.habits = habits
         self._observer = observer = Observer(site.weights)
         if weighting is not None:
             self.sizes = np.zeros(weighting.format.nbytes, np.uint8)
@@ -45,6 +67,7 @@ class Member:
     def update(self, step: int, common: torch.Tensor, local_steps: int, form: UpdateFormat) -> Bytes:
         """Takes a round's steps from the common model, and returns the encoded update."""
         site, factors = self.site, None
+        site.done, local_steps = step * local_steps, round(self.habits.pace * local_steps)
         site.vector.copy_(common)
         self._observer.accept()
         for _ in range(local_steps):
@@ -54,55 +77,67 @@ class Member:
             factors = self.weighting.factors(step, self._observer.read())
             self.weighting.state_sizes(self.sizes, trained=True)
         Transfers().add_difference([site.vector], common, self._residual, step, factors)
-        return form.take(self._residual.numpy(), Claim(local_steps))
+        return form.take(self._residual.numpy(), Claim(local_steps, self.habits.samples))
 
 
 def attacked_score(
-    work: Workload, seed: int, f: int, attacks: Sequence[str], *, weighs: bool, rule: str | None = None
+    work: Workload,
+    seed: int,
+    f: int,
+    attacks: Sequence[str],
+    *,
+    weighs: bool,
+    rule: str | None = None,
+    first: Habits = USUAL,
 ) -> float:
     """Returns the score of a network whose last f sites run these attacks, or NaN if its training diverges.
 
-    Without attacks, all sites are honest.
+    Without attacks, all sites are honest. `first` describes the first site.
     """
     model, n = training.initial_model(work, seed), len(work.parts)
-    sites = [training.Site(work, model, [part], seed) for part in range(n - f if attacks else n)]
+    habits = [first, *[USUAL] * ((n - f if attacks else n) - 1)]
+    sites = [training.Site(own.script(work), model, [part], seed) for part, own in enumerate(habits)]
     vector = sites[0].vector.clone()
     settings = RecipeSettings(name="consensus", rule=rule, codec="float32" if len(vector) <= SMALL_MODEL else None)
     recipe = settings.for_new_network().recipe(Committee(n, f))
     rounds = work.steps // recipe.local_steps
-    common = first_model(vector.numpy(), recipe, Training(steps=rounds, local_batch=1, momentum=0.9, lr=1.0), f)
+    agreed = Training(steps=rounds, local_batch=1, momentum=0.9, lr=1.0, average_samples=1)
+    common = first_model(vector.numpy(), recipe, agreed, f)
     members = [
-        Member(site, Weighting(site.weights, PeerId(index), f, rounds) if weighs else None)
+        Member(site, Weighting(site.weights, PeerId(index), f, rounds) if weighs else None, habits[index])
         for index, site in enumerate(sites)
     ]
     strategies = [[one for name in attacks if (one := strategy_of(parse(name)))] for _ in range(n - len(sites))]
     generator, form = torch.Generator().manual_seed(seed), common.format
     for step in range(rounds):
+        present = {PeerId(index): one for index, one in enumerate(members) if not one.habits.misses(step)}
         try:
-            updates = [member.update(step, vector, recipe.local_steps, form) for member in members]
+            updates = {index: one.update(step, vector, recipe.local_steps, form) for index, one in present.items()}
         except NonFinite:
             return math.nan
-        honest = torch.from_numpy(np.stack([form.decode(each) for each in updates])) if strategies else vector
+        honest = torch.from_numpy(np.stack([*map(form.decode, updates.values())])) if strategies else vector
         for rank, own in enumerate(strategies):
-            known = tuple(range(len(sites))), Slot(step), n, f, f, recipe.exchanges[0].rule, generator
+            known = tuple(present), Slot(step), n, f, f, recipe.exchanges[0].rule, generator
             context = AttackContext(honest, *known, centre=vector * 0, gathered=n, rank=rank, steps=rounds)
-            updates.append(form.encode(own[step % len(own)].compute(context).numpy(), form.claim(updates[0])))
-        common.advance(step, {PeerId(index): each for index, each in enumerate(updates) if form.is_valid(each)})
+            false = own[step % len(own)].compute(context).numpy()
+            updates[PeerId(len(sites) + rank)] = form.encode(false, Claim(recipe.local_steps, USUAL.samples))
+        common.advance(step, {index: each for index, each in updates.items() if form.is_valid(each)})
         if weighs:
-            _exchange_sizes(members, n, lie_among(attacks))
+            prior = common.prior([form.claim(each) for each in updates.values()])
+            _exchange_sizes(members, dict(zip(updates, prior.tolist(), strict=True)), lie_among(attacks))
     sites[0].vector.copy_(vector)
     _pool_statistics([site.model for site in sites], f)
     return work.score(sites[0].model)
 
 
-def _exchange_sizes(members: Sequence[Member], n: int, lie: str | None) -> None:
-    """Gives each honest member the statements of all n. An attacker without a lie states no sizes."""
+def _exchange_sizes(members: Sequence[Member], prior: Mapping[PeerId, float], lie: str | None) -> None:
+    """Gives each honest member the statements of all in `prior`. An attacker without a lie states no sizes."""
     honest = np.stack([member.sizes for member in members])
     false = np.zeros_like(honest[0]) if lie is None else false_sizes(lie, honest)
-    stated = {PeerId(index): honest[index] if index < len(honest) else false for index in range(n)}
+    stated = {index: honest[index] if index < len(honest) else false for index in prior}
     for member in members:
         assert member.weighting is not None
-        member.weighting.receive(stated, dict.fromkeys(stated, 1 / n))
+        member.weighting.receive(stated, prior)
 
 
 def _pool_statistics(models: Sequence[nn.Module], f: int) -> None:

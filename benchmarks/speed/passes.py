@@ -24,6 +24,7 @@ from p2pnode.config.recipe import build_recipe
 from p2pnode.errors import ConfigError
 from p2pnode.node.rounds.first_model import first_model
 from p2pnode.protocols.committee import Committee
+from p2pnode.protocols.header import PeerId
 from p2pnode.training.parameters.transfers import Transfers
 from p2pnode.updates.payload import Claim
 
@@ -86,8 +87,8 @@ class Site:
         timed("difference", lambda: self._transfers.add_difference(self._layers, vector, residual, self._step))
         timed("encode", lambda: form.take(self._residual, Claim(), payloads[0]))
         timed("validity", lambda: [form.is_valid(payload) for payload in payloads[1:]])
-        found = []
-        timed("inner products", lambda: found.append(common.aggregate(self._step, payloads, [Claim()] * len(payloads))))
+        found, claims = [], dict.fromkeys(map(PeerId, range(len(payloads))), Claim())
+        timed("inner products", lambda: found.append(common.aggregate(self._step, payloads, claims)))
         timed("sum and outer step", lambda: common.move(self._step, found[0], found[0].usual_length))
         state = [array.view(np.uint8) for array in (common.vector[:8], common.vector, common.momentum)]
         timed("hash", lambda: digest_of_parts(state, pool.granted()))

@@ -155,6 +155,14 @@ _RULES = (
         summary="group-huber-mean on which the 2f farthest pull only as hard as the next",
     ),
     Rule(
+        name="remembering-huber-mean",
+        aliases=("remembering-huber",),
+        kernel="clipping:floored_huber_mean",
+        arguments=("f",),
+        **_unproven(MAJORITY, "centred clipping, arXiv 2012.10333, with our own limit on groups and our own accounts"),
+        summary="narrow-huber-mean that, in consensus, lowers the weights of up to f that keep opposing the training",
+    ),
+    Rule(
         name="krum",
         kernel="krum:krum",
         arguments=("f",),

@@ -27,6 +27,9 @@ _SMOOTHING = 1e-6
 Huber mean.
 """
 
+REMEMBERING = "remembering-huber-mean"
+"""The one rule that has a state from round to round; see `p2pnode.updates.accounts`."""
+
 
 class PlainPreAggregation(NamedTuple):
     """A step that changes the updates before the aggregation rule sees them, described by plain values.
@@ -137,18 +140,32 @@ def narrow_huber_weights(products: Array, f: int, prior: Array) -> Array:
     return _grouped(products, f, prior, 2 * f + 1)
 
 
-def _grouped(products: Array, f: int, prior: Array, rank: int) -> Array:
+def floored_huber_weights(products: Array, f: int, prior: Array) -> Array:
+    """Returns the weights of `narrow_huber_weights` with a radius that copies of one honest point cannot shrink.
+
+    If f Byzantine points copy an honest one, and q ≤ 3f+1, these f+1 points are the nearest to the mean, and set its
+    radius. The mean then moves onto them, and all other sites are ignored. So the radius is at least half of a typical
+    distance between points: each point's distance to its (f+1)-th nearest neighbour, and of these the (f+1)-th
+    smallest. That is no more than the distance of two honest points.
+    """
+    neighbour = min(f + 1, len(prior) - f - 1)
+    typical = np.sqrt(np.sort(np.sort(squared_distances(products))[:, neighbour])[f])
+    return _grouped(products, f, prior, 2 * f + 1, typical / 2)
+
+
+def _grouped(products: Array, f: int, prior: Array, rank: int, least: float = 0.0) -> Array:
     """Returns each point's weight in a Huber mean that limits the joint pull of aligned points; see
     `group_huber_weights`.
 
-    The clipping radius is the `rank`-th largest distance from the mean, but at least the (f+1)-th smallest.
+    The clipping radius is the `rank`-th largest distance from the mean, but at least the (f+1)-th smallest, and at
+    least `least`.
     """
     if f <= 1:
         return huber_weights(products, f, prior)
     weights = _most_central(products, f)
     for _ in range(HUBER_STEPS):
         distances = distances_from(products, weights)
-        factors = clipping(distances, np.sort(distances)[max(f, len(prior) - rank)])
+        factors = clipping(distances, max(least, np.sort(distances)[max(f, len(prior) - rank)]))
         pulls = factors * distances
         support = np.sort(_alignment(products, weights, distances) * pulls)[:, 1 - f :]
         groups = pulls + total(support.T)

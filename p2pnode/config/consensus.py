@@ -16,7 +16,13 @@ CODECS = ("int4", "int8", "float32", "sparse")
 
 COORDINATE_RULES = ("trimmed-mean", "median")
 
-RULES = ("narrow-huber-mean", "group-huber-mean", "huber-mean", "geometric-median", "mean", *COORDINATE_RULES)
+REMEMBERING_RULE = "remembering-huber-mean"
+"""It equals `p2pnode.aggregation.reproducible.REMEMBERING`. That module loads numpy, which no setting may need."""
+
+RULES = (
+    *(REMEMBERING_RULE, "narrow-huber-mean", "group-huber-mean", "huber-mean", "geometric-median", "mean"),
+    *COORDINATE_RULES,
+)
 PRE_AGGREGATIONS = ("arc", "nnm", "clip")
 """The parts of a rule that give the same bits on every machine; see `p2pnode.updates.rule`."""
 
@@ -94,7 +100,7 @@ def collusion_risk(rule: str, f: int) -> str | None:
         return None
     return (
         f"if the sites' data differ much, {f} colluding members can stop {rule} from learning. "
-        "Remedy: create a new genesis with --rule narrow-huber-mean"
+        f"Remedy: create a new genesis with --rule {REMEMBERING_RULE}"
     )
 
 

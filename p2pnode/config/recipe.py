@@ -10,6 +10,7 @@ import p2pnode.aggregation.registry as rules
 from p2pnode.aggregation.rule import Rule
 from p2pnode.config.circles import check_circle, resolve_circle
 from p2pnode.config.consensus import (
+    REMEMBERING_RULE,
     Consensus,
     require_quorums,
     require_reproducible,
@@ -317,6 +318,7 @@ def build_recipe(
     for part in parts:
         part_rule = own_rule if part.rule is None else rules.find(part.rule)
         _check_centre(part, part_rule)
+        _check_memory(name, part_rule)
         if guarded:
             _check_theorem(committee, part, broadcast, part_rule, allowed)
         counts = _sub_rounds(committee, part, broadcast, part_rule.name, allowed) if dealt is None else (1,)
@@ -337,6 +339,15 @@ def build_recipe(
         chosen.patience or 0.0,
     )
     return recipe.with_gradients_only() if committee.f else recipe
+
+
+def _check_memory(recipe: str, rule: Rule) -> None:
+    if rule.name.endswith(REMEMBERING_RULE) and not rule.is_foreign:
+        raise ConfigError(
+            f"rule = {rule.name!r}: its memory needs a common model, and the nodes of {recipe} have none",
+            remedy="choose --recipe consensus, or --rule narrow-huber-mean",
+            code="rule.needs-consensus",
+        )
 
 
 def _check_centre(part: ExchangeTemplate, rule: Rule) -> None:

@@ -9,7 +9,7 @@ from p2pnode.outputs.export import ContributionsJson
 from p2pnode.outputs.history import HistoryJson
 from p2pnode.outputs.joining import JoiningJson
 from p2pnode.outputs.left_out import LeftOutJson
-from p2pnode.outputs.result import PrivacyJson, SamplesJson
+from p2pnode.outputs.result import LoweredJson, PrivacyJson, SamplesJson
 from p2pnode.outputs.scores import ScoresJson
 from p2pnode.outputs.study import StudyTableJson
 from p2pnode.outputs.summary import SummaryJson
@@ -139,6 +139,8 @@ class SiteOutcomeJson(TypedDict):
     """The ranges of the steps that it saw."""
     missed: list[list[int]] | None
     """The ranges of the steps that it missed."""
+    lowered: list[LoweredJson] | None
+    """The members whose weights the rule's memory has lowered."""
     accuracy: float | None
     """The final model's accuracy or first metric."""
     loss: float | None

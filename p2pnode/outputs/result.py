@@ -33,6 +33,21 @@ class SamplesJson(TypedDict):
     """The number of samples on which it tests. Without test data, it tests on its training data."""
 
 
+class LoweredJson(TypedDict):
+    """How the [rule's memory](rules.md#the-rule-with-a-memory) has lowered a member's weight. It proves no attack."""
+
+    member: str
+    """The member's name."""
+    factor: float
+    """The factor on its weight in the last round that it took part in."""
+    rounds: int
+    """The number of rounds in which the factor was below 1."""
+    mean: float
+    """The mean factor of these rounds."""
+    cause: str
+    """The account that last lowered the factor: `sway` or `setback`."""
+
+
 class VerdictJson(TypedDict):
     """A problem of the exported model."""
 
@@ -67,6 +82,8 @@ class ResultJson(TypedDict):
     """For each member, how often its vector was among those that were aggregated, in the steps of `seen`."""
     included: dict[str, int]
     """For each member, how often the rule gave its vector a part in the aggregate."""
+    lowered: list[LoweredJson]
+    """The present members whose weights the rule's memory has lowered in this run."""
     bytes_sent: int
     """The bytes that the node sent over all links, without the overhead of TLS."""
     bytes_received: int

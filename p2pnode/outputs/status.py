@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from typing import NotRequired, TypedDict, cast
 
 from p2pnode.outputs.insight import InsightJson
-from p2pnode.outputs.result import PrivacyJson
+from p2pnode.outputs.result import LoweredJson, PrivacyJson
 from p2pnode.outputs.scores import ScoresJson
 
 
@@ -188,6 +188,8 @@ class NodeStateJson(PositionJson):
     """For each member, how often its vector was among those that were aggregated."""
     included: dict[str, int]
     """For each member, how often the rule gave its vector a part in the aggregate."""
+    lowered: list[LoweredJson]
+    """The members whose weights the rule's memory has lowered in this run."""
     missed: list[list[int]] | None
     """The rounds that the node has skipped, as in the result."""
     bytes_sent: int

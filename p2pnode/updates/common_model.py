@@ -9,6 +9,7 @@ from p2pnode.arrays.vectors import Vector
 from p2pnode.config.round_settings import Consensus
 from p2pnode.protocols.header import PeerId
 from p2pnode.updates import kernels
+from p2pnode.updates.accounts import Accounts
 from p2pnode.updates.codecs.codec import Bytes
 from p2pnode.updates.outer_step import Direction, OuterStep
 from p2pnode.updates.payload import Claim, UpdateFormat
@@ -42,6 +43,7 @@ class CommonModel:
         memory: the local steps of a round, times (1 − the momentum factor of the sites' optimizers); see `OuterStep`.
         average_samples: the number of samples that is assumed for a member that states none. If it is None, all members
             weigh the same, whatever they state.
+        accounts: what the rule remembers, or None if it has no memory. Each round changes them in place.
     """
 
     def __init__(
@@ -54,6 +56,7 @@ class CommonModel:
         steps: int,
         memory: float,
         average_samples: float | None,
+        accounts: Accounts | None = None,
     ) -> None:
         self._settings, self._rule = settings, rule
         self._f, self._steps, self._average_samples = f, steps, average_samples
@@ -61,6 +64,7 @@ class CommonModel:
         self.format = UpdateFormat(self._settings.codec, len(vector))
         self.vector = vector
         self.momentum = self._outer.momentum
+        self.accounts = accounts
 
     def advance(self, step: int, updates: Mapping[PeerId, Bytes]) -> dict[PeerId, Contribution]:
         """Aggregates the valid, encoded updates of round `step`, and moves the model by the outer step.
@@ -72,23 +76,26 @@ class CommonModel:
         claims = {member: self.format.claim(update) for member, update in updates.items()}
         if not (members := self.counted(claims)):
             return {}
-        aggregate = self.aggregate(step, [updates[one] for one in members], [claims[one] for one in members])
+        aggregate = self.aggregate(step, [updates[one] for one in members], {one: claims[one] for one in members})
         self.move(step, aggregate, aggregate.usual_length)
         with kernels.ieee_arithmetic():
             shares = [share if math.isfinite(share) else None for share in aggregate.shares.tolist()]
         used = zip(members, map(Contribution, shares, aggregate.distances.tolist()), strict=True)
         return {member: contribution for member, contribution in used if claims[member].steps}
 
-    def aggregate(self, step: int, updates: Sequence[Bytes], claims: Sequence[Claim]) -> Aggregate:
+    def aggregate(self, step: int, updates: Sequence[Bytes], claims: Mapping[PeerId, Claim]) -> Aggregate:
         """Applies the aggregation rule to the updates of round `step`, and returns the aggregate without moving the
         model.
 
         `updates` and `claims` belong to the members that `counted` returned, in the same order. The result may hold
-        inner products with the present momentum, so it is valid only until the model moves.
+        inner products with the present momentum, so it is valid only until the model moves. A rule with a memory enters
+        the updates into its accounts, so each round calls this once.
         """
         momentum = self.momentum if self._outer.needs_products(step) else None
+        accounts = None if self.accounts is None else (self.accounts, [*claims])
         with kernels.ieee_arithmetic():
-            return Aggregate(self.format, updates, self._rule, self._f, self.prior(claims), momentum)
+            prior = self.prior([*claims.values()])
+            return Aggregate(self.format, updates, self._rule, self._f, prior, momentum, accounts)
 
     def counted(self, claims: Mapping[PeerId, Claim]) -> list[PeerId]:
         """Returns the members whose updates go into a round's aggregate, or none if too few state that they took a

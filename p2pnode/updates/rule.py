@@ -24,6 +24,7 @@ from p2pnode.arrays.vectors import Vector
 from p2pnode.protocols.committee import all_but_faulty, honest_majority_quorum, one_honest_quorum
 from p2pnode.protocols.header import PeerId
 from p2pnode.updates import kernels
+from p2pnode.updates.accounts import Accounts
 from p2pnode.updates.codecs.codec import Bytes
 from p2pnode.updates.outer_step import Products
 from p2pnode.updates.payload import Reader, UpdateFormat
@@ -38,6 +39,7 @@ _WEIGHTS = {
     "geometric-median": reproducible.median_weights,
     "group-huber-mean": reproducible.group_huber_weights,
     "narrow-huber-mean": reproducible.narrow_huber_weights,
+    reproducible.REMEMBERING: reproducible.floored_huber_weights,
 }
 
 
@@ -91,7 +93,9 @@ class Aggregate:
         f: the number of updates that may be Byzantine.
         prior: the updates' weights in a plain mean, of shape (q,), positive and of sum 1. The trimmed mean and the
             median need equal weights.
-        momentum: the outer momentum, if the caller wants `products`.
+        momentum: the outer momentum, if the caller wants `products`, or the accounts need it.
+        accounts: for a rule with a memory, the accounts, and the senders of the updates. The constructor enters the
+            updates into them.
 
     Attributes:
         usual_length: the median Euclidean norm of the updates. It lies between the norms of two honest updates.
@@ -109,6 +113,7 @@ class Aggregate:
         f: int,
         prior: Array,
         momentum: Vector | None = None,
+        accounts: tuple[Accounts, Sequence[PeerId]] | None = None,
     ) -> None:
         self._form, self._payloads, self._prior = form, payloads, prior
         q, name = len(payloads), rule.name
@@ -124,7 +129,14 @@ class Aggregate:
             self._points = product(_pre_aggregation(part, products, f, prior), self._points)
             products = product(product(self._points, given), self._points.T)
         weigh = _WEIGHTS.get(name, reproducible.huber_weights)
-        of_points = prior if name == "mean" else weigh(products, f, prior)
+        if accounts is None:
+            of_points = prior if name == "mean" else weigh(products, f, prior)
+        else:
+            kept, members = accounts
+            with_momentum = np.zeros(q + 1)
+            if momentum is not None:
+                with_momentum[:q], with_momentum[q] = total(self._points.T * whole[:q, q:]), whole[q, q]
+            of_points = kept.weights(members, weigh, products, with_momentum, f, prior)
         self._weights = total(self._points * of_points[:, None])
 
         self.distances = reproducible.distances_from(given, self._weights)

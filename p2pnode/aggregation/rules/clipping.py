@@ -5,7 +5,12 @@ from math import sqrt
 import numpy as np
 from torch import Tensor
 
-from p2pnode.aggregation.reproducible import group_huber_weights, huber_weights, narrow_huber_weights
+from p2pnode.aggregation.reproducible import (
+    floored_huber_weights,
+    group_huber_weights,
+    huber_weights,
+    narrow_huber_weights,
+)
 from p2pnode.aggregation.rules.coordinate import median
 from p2pnode.aggregation.rules.points import Array, RuleResult, WeightedPoints
 from p2pnode.aggregation.rules.pre_aggregation import shortening
@@ -74,6 +79,16 @@ def narrow_huber_mean(points: WeightedPoints, f: int) -> RuleResult:
     """
     points = _within_reach(points) if f else points
     return points.mean(narrow_huber_weights(points.squared / -2, f, np.ones(len(points))))
+
+
+def floored_huber_mean(points: WeightedPoints, f: int) -> RuleResult:
+    """Return what `remembering-huber-mean` computes while it has lowered no weight.
+
+    `p2pnode.aggregation.reproducible.floored_huber_weights` computes the weights. Only the rounds of `consensus` keep
+    the accounts; see `p2pnode.updates.accounts`.
+    """
+    points = _within_reach(points) if f else points
+    return points.mean(floored_huber_weights(points.squared / -2, f, np.ones(len(points))))
 
 
 def _within_reach(points: WeightedPoints) -> WeightedPoints:

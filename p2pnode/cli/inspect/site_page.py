@@ -6,6 +6,7 @@ from statistics import median_low
 
 from p2pnode.cli.inspect.markup import Html, gap, html_table, joined, section, tag
 from p2pnode.cli.inspect.study import SOURCES
+from p2pnode.cli.rendering.lowered import describe_lowered
 from p2pnode.cli.rendering.names import Names
 from p2pnode.export import contribution_words
 from p2pnode.node.runtime.spans import in_words
@@ -295,7 +296,10 @@ def _members(me: str, site: SiteJson) -> Html:
     if signers:
         note += " A certificate needs only a quorum, so a missing signature is no objection."
     table = html_table("members", head, rows, id="members")
-    return section("members", "Members, and how much each counted", tag("p", note, id="members-note"), table)
+    parts = [tag("p", note, id="members-note"), table]
+    if lines := describe_lowered(site["lowered"]):
+        parts.append(tag("p", f"The rule has lowered weights. {' '.join(lines)}", id="lowered"))
+    return section("members", "Members, and how much each counted", *parts)
 
 
 def _part_in_model(member: MemberJson, record: ContributionsJson | None) -> list[str]:

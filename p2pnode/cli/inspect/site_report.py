@@ -149,6 +149,7 @@ def _outcome(result: ResultJson, plain: Callable[[str], str]) -> SiteOutcomeJson
         "skipped": result.get("skipped"),
         "seen": result.get("seen"),
         "missed": result.get("missed"),
+        "lowered": result.get("lowered"),
         "accuracy": result.get("accuracy"),
         "loss": result.get("loss"),
         "metrics": result.get("metrics"),

@@ -5,6 +5,7 @@ from rich.text import Text
 
 from p2pnode.cli import scores
 from p2pnode.cli.rendering.cells import ID_DIGITS, least_value, mib, number, pairs, privacy_spent, used_by_peers
+from p2pnode.cli.rendering.lowered import describe_lowered
 from p2pnode.outputs.status import LastMessageJson, LatePeerJson, ProposalJson, SlotJson, StatusJson, WaitingJson
 
 
@@ -21,6 +22,7 @@ def status(found: StatusJson) -> Table:
         "work": describe_work(found) or "none",
         "used by peers": used_by_peers(used, "in {} of their steps, with weight {}"),
         **problem,
+        **({"lowered weights": Text("\n".join(lines))} if (lines := describe_lowered(found.get("lowered"))) else {}),
         "waiting for": _waiting(found["waiting"]),
         **({"start": Text(start_wait, "yellow")} if (start_wait := describe_start_wait(found)) else {}),
         "late": "\n".join(map(_late, found["late"])) or "none",

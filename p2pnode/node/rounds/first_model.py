@@ -1,25 +1,35 @@
 """Builds the common model from a network's settings. The trusted core receives these only as plain values."""
 
+from collections.abc import Sequence
+
 from p2pnode.aggregation.registry import find
-from p2pnode.aggregation.reproducible import PlainPreAggregation, PlainRule
+from p2pnode.aggregation.reproducible import REMEMBERING, PlainPreAggregation, PlainRule
 from p2pnode.aggregation.rule import PreAggregation
 from p2pnode.arrays.vectors import Vector
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
+from p2pnode.updates.accounts import Accounts
 from p2pnode.updates.common_model import CommonModel
 
 
-def first_model(vector: Vector, recipe: Recipe, training: Training, f: int) -> CommonModel:
-    """Returns the common model that starts at `vector`, of shape (d,), and changes this vector in place."""
+def first_model(vector: Vector, recipe: Recipe, training: Training, f: int, names: Sequence[str] = ()) -> CommonModel:
+    """Returns the common model that starts at `vector`, of shape (d,), and changes this vector in place.
+
+    `names` are the members' names; see `Accounts`. Newton's method keeps no accounts: it converges only if equal
+    statements always get equal weights.
+    """
     assert recipe.consensus is not None
+    rule = plain_rule(recipe.exchanges[0].rule)
+    remembers = rule.name == REMEMBERING and not training.newton
     return CommonModel(
         vector,
         recipe.consensus,
-        plain_rule(recipe.exchanges[0].rule),
+        rule,
         f,
         steps=training.steps,
         memory=recipe.local_steps * (1 - training.momentum),
         average_samples=training.average_samples,
+        accounts=Accounts(len(vector), names) if remembers else None,
     )
 
 

@@ -53,7 +53,7 @@ class LearningReplica:
     def __init__(self, learner: Learner, config: ReplicaConfig) -> None:
         terms = config.terms
         self.learner, self.config = learner, config
-        self.model = first_model(learner.vector.numpy(), terms.recipe, terms.training, terms.f)
+        self.model = first_model(learner.vector.numpy(), terms.recipe, terms.training, terms.f, terms.names)
         self.training = LocalTraining(learner, config, self.model.vector)
         self.sections = list_sections(config, self.model, self.training)
         assert isinstance(self.sections[0], UpdateSection)

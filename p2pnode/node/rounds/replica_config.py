@@ -27,6 +27,7 @@ class RoundTerms:
         network: the network's hash.
         first_step: the step with which the network begins.
         left_out: the member that has no effect on the model, whatever it sends; None if all members count.
+        names: the members' names, in the order of their indices.
     """
 
     recipe: Recipe
@@ -35,11 +36,13 @@ class RoundTerms:
     network: bytes = b""
     first_step: int = 0
     left_out: PeerId | None = None
+    names: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, genesis: Genesis) -> Self:
         recipe, left_out = genesis.resolved_recipe, genesis.left_out_index
-        return cls(recipe, genesis.training, genesis.f, genesis.network, genesis.first_step, left_out)
+        names = tuple(member.name for member in genesis.members)
+        return cls(recipe, genesis.training, genesis.f, genesis.network, genesis.first_step, left_out, names)
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,6 +26,7 @@ from p2pnode.node.runtime.spans import in_words
 from p2pnode.node.runtime.startup.member import AdmittedMember
 from p2pnode.node.runtime.startup.preparation import Prepared
 from p2pnode.node.runtime.worker import Worker, WorkerContext
+from p2pnode.outputs.result import LoweredJson
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.plan import OPENING, TRAINING, Plan
 from p2pnode.sitedata.cohort import ClaimRecorder
@@ -188,6 +189,14 @@ class RoundWorker(Worker):
             return newton.stop_at, "the fit has converged"
         stop_at = self.scores.stop_at
         return None if stop_at is None else (stop_at, f"{self._stop_after} scores in a row were no better")
+
+    @property
+    def lowered(self) -> list[LoweredJson]:
+        accounts, names = self.replica.model.accounts, self.replica.config.terms.names
+        return [
+            LoweredJson(member=names[member], factor=one.factor, rounds=one.rounds, mean=one.mean, cause=one.cause)
+            for member, one in ({} if accounts is None else accounts.lowered()).items()
+        ]
 
     def save_checkpoint(self) -> None:
         self.save()

@@ -25,7 +25,7 @@ from p2pnode.node.runtime.spans import Spans
 from p2pnode.node.runtime.tally import Totals
 from p2pnode.node.runtime.worker import Worker
 from p2pnode.outputs.insight import UsedByPeersJson
-from p2pnode.outputs.result import PrivacyJson, ResultJson
+from p2pnode.outputs.result import LoweredJson, PrivacyJson, ResultJson
 from p2pnode.outputs.scores import ScoresJson
 from p2pnode.outputs.status import (
     DiskJson,
@@ -97,6 +97,7 @@ class Result:
     version: str = field(default=__version__, kw_only=True)
     scores: ScoresJson | None = field(default=None, kw_only=True)
     verdicts: tuple[ModelVerdict, ...] = field(default=(), kw_only=True)
+    lowered: tuple[LoweredJson, ...] = field(default=(), kw_only=True)
     logged: tuple[RunWarning, ...] = field(default=(), kw_only=True, repr=False, compare=False)
 
     @property
@@ -124,6 +125,7 @@ class Result:
             "last_step_at": self.last_step_at,
             "aggregated": self.aggregated,
             "included": self.included,
+            "lowered": list(self.lowered),
             "bytes_sent": self.bytes_sent,
             "bytes_received": self.bytes_received,
             "peak_rss_mib": self.peak_rss_mib,
@@ -279,6 +281,7 @@ class NodeStatus:
             "links": [self._link(peer) for peer in self._genesis.committee.members if peer != self._mesh.me],
             "aggregated": self._worker.tally.aggregated,
             "included": self._worker.tally.included,
+            "lowered": self._worker.lowered,
             "missed": _ranges(self._worker.work.missed),
             "bytes_sent": self._mesh.bytes_sent,
             "bytes_received": self._mesh.bytes_received,
@@ -308,6 +311,7 @@ class NodeStatus:
             self._steps_taken,
             aggregated=tally.aggregated,
             included=tally.included,
+            lowered=tuple(self._worker.lowered),
             **tally.totals.model_dump(),
             metrics={name: finite(value) for name, value in evaluation.metrics.items()},
             skipped=self._worker.work.skipped,

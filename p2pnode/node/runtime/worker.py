@@ -26,7 +26,7 @@ from p2pnode.node.runtime.model_checks import (
 )
 from p2pnode.node.runtime.startup.member import AdmittedMember
 from p2pnode.node.runtime.tally import RunCounts
-from p2pnode.outputs.result import PrivacyJson
+from p2pnode.outputs.result import LoweredJson, PrivacyJson
 from p2pnode.storage.checkpoint import Checkpoint, save_checkpoint
 from p2pnode.storage.checkpoint_timer import CheckpointTimer
 from p2pnode.training.evaluation.scoring import Evaluation
@@ -152,6 +152,11 @@ class Worker(ABC):
     def early_stop(self) -> tuple[int, str] | None:
         """The step at which the common state wants the network to end, and why; None if it does not. Thread-safe."""
         return None
+
+    @property
+    def lowered(self) -> list[LoweredJson]:
+        """The members whose weights the rule's memory has lowered. Thread-safe."""
+        return []
 
     @property
     def privacy(self) -> PrivacyJson | None:

@@ -154,13 +154,18 @@ def narrow_huber_mean(rows, f, **_):
     return group_huber_mean(rows, f, inside=1)
 
 
-def group_huber_mean(rows, f, inside=0, **_):
+def remembering_huber_mean(rows, f, **_):
+    neighbours = [sorted(dist(row, other) for other in rows)[min(f + 1, len(rows) - f - 1)] for row in rows]
+    return group_huber_mean(rows, f, inside=1, least=sorted(neighbours)[f] / 2)
+
+
+def group_huber_mean(rows, f, inside=0, least=0, **_):
     if f <= 1:
         return huber_mean(rows, f)
     q, at = len(rows), min(rows, key=lambda at: sorted(dist(row, at) for row in rows)[-1 - f])
     for _ in range(12):
         away, far = np.subtract(rows, at), [dist(row, at) for row in rows]
-        tau = sorted(far)[max(f, q - 2 * f - inside)]
+        tau = max(least, sorted(far)[max(f, q - 2 * f - inside)])
         parts = [tau / one if one > tau else 1 for one in far]
         groups = []
         for i in range(q):

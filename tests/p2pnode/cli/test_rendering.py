@@ -118,6 +118,14 @@ def test_status_lists_the_open_changes_of_the_network():
     assert rows({**STATUS, "proposals": []})["open changes"] == ["none"]
 
 
+def test_status_says_whose_weight_was_lowered_and_why():
+    recovered = {"member": "node2", "factor": 1.0, "rounds": 1, "mean": 0.999, "cause": "setback"}
+    assert "lowered weights" not in rows(STATUS)
+    text = " ".join(rows({**STATUS, "lowered": [recovered]})["lowered weights"])
+    assert text.startswith("node2 kept 99% of its weight in 1 round, and all of it in its last one. Its updates undid")
+    assert "proves no attack" in text
+
+
 def test_status_lists_late_and_banned_peers():
     late = [
         {

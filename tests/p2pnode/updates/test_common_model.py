@@ -21,7 +21,7 @@ from p2pnode.updates.outer_step import Chunks
 from p2pnode.updates.payload import Claim
 from tests.p2pnode.aggregation import oracle
 
-DIGEST = "6370d76a89d9c1c0 7c6c4d8b017fd930 3ee5e6a6b39b2b14"
+DIGEST = "6370d76a89d9c1c0 7c6c4d8b017fd930 3ee5e6a6b39b2b14 b25e7d3d1295d96c"
 """If it changes, nodes of this release and of the last one compute different models from one genesis."""
 
 
@@ -40,8 +40,8 @@ def advance(model, step, numbers, claims=None):
 def digest_of_rounds():
     digest, length = blake3.blake3(), CHUNK + 200
     for options in (
-        {},
-        {"codec": "sparse", "average_samples": 3.0},
+        {"rule": "narrow-huber-mean"},
+        {"rule": "narrow-huber-mean", "codec": "sparse", "average_samples": 3.0},
         {"codec": "int8", "rule": "arc+nnm+trimmed-mean"},
         {"codec": "float32", "rule": "arc+geometric-median", "outer_momentum": 0.0},
     ):
@@ -56,7 +56,21 @@ def digest_of_rounds():
                 used = {member: one._replace(share=None) for member, one in used.items()}
             digest.update(repr(used).encode())
             digest.update(model.vector.tobytes() + model.momentum.tobytes())
-    return f"{digest.hexdigest(8)} {digest_of_groups('group-huber-mean')} {digest_of_groups('narrow-huber-mean')}"
+    groups = map(digest_of_groups, ("group-huber-mean", "narrow-huber-mean"))
+    return " ".join([digest.hexdigest(8), *groups, digest_of_accounts()])
+
+
+def digest_of_accounts():
+    digest, training = blake3.blake3(), Training(steps=9, local_batch=1, momentum=0.9, lr=1.0)
+    for n, f in ((5, 1), (7, 2), (40, 13)):
+        model = first_model(np.zeros(200, np.float32), build_recipe("consensus", Committee(n, f)), training, f)
+        for step in range(9):
+            rows = np.frombuffer(digest.digest(200 * n), np.int8).reshape(n, -1).astype(np.float32)
+            rows[:f] = -rows[f:].sum(axis=0) if step < 4 else -9 * model.momentum[:200]
+            model.advance(step, {i: model.format.encode(row, Claim()) for i, row in enumerate(rows)})
+            digest.update(model.vector.tobytes() + model.accounts.table.tobytes())
+        assert set(model.accounts.lowered()) >= set(range(f))
+    return digest.hexdigest(8)
 
 
 def digest_of_groups(rule):
@@ -295,7 +309,7 @@ def test_products_from_the_first_pass_move_the_model_as_those_of_the_aggregate_w
     for step in range(8):
         rows = random.normal(1, 0.7, (5, 300)) * np.c_[[1, 1, 1, 1, 1 if rule == "mean" else 1e9]]
         updates = [fused.format.encode(row, Claim()) for row in rows]
-        aggregate = fused.aggregate(step, updates, [Claim()] * 5)
+        aggregate = fused.aggregate(step, updates, dict.fromkeys(range(5), Claim()))
         assert (aggregate.products is not None) == (step > 0)
         aggregate.reader()(slice(0, 300), mean := np.empty(384, np.float32))
         for model, direction in ((fused, aggregate), (measured, Chunks(mean[:300])), (unlimited, aggregate)):

@@ -34,7 +34,7 @@ def test_false_updates_and_weights_of_any_size_leave_the_aggregate_near_the_hone
     radius = np.linalg.norm(honest - centre, axis=1).max()
     for false in (0 * centre, -centre, 1.1 * centre, 1e4 * centre, np.full(50, 3e38)):
         rows = np.concatenate([[false] * f, honest])
-        for rule in ("narrow-huber-mean", "group-huber-mean", "huber-mean", "arc+nnm+huber-mean", "geometric-median"):
+        for rule in (*(name for name in RULES if "huber" in name), "arc+nnm+huber-mean", "geometric-median"):
             assert np.linalg.norm(aggregated(rule, rows, f, samples)[0] - centre) < 1.5 * radius
     assert np.linalg.norm(aggregated("mean", rows, f, samples)[0] - centre) > 1e6 * radius
 
@@ -93,6 +93,13 @@ def test_colluders_cannot_cancel_orthogonal_updates_even_if_they_fan_out(h, f):
 def test_colluders_cannot_widen_the_narrow_radius_by_two_outlying_honest_updates():
     rows = np.diag([1.0, 1, 1, 20, 20, 1e6, 1e6])
     assert aggregated("narrow-huber-mean", rows, 2)[0][-1] < 0.5 < 2 < aggregated("group-huber-mean", rows, 2)[0][-1]
+
+
+@pytest.mark.parametrize(("h", "f"), [(5, 2), (7, 3), (21, 10)])
+def test_copies_of_one_honest_update_do_not_shut_the_others_out(h, f):
+    rows = np.eye(h)[[*range(h), *[0] * f]]
+    assert aggregated("narrow-huber-mean", rows, f)[0][1:].sum() < 0.05
+    assert aggregated("remembering-huber-mean", rows, f)[0][1:].sum() > 0.35
 
 
 def test_far_updates_pull_no_harder_because_one_honest_update_is_long():

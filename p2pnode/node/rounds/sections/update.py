@@ -3,6 +3,8 @@
 from abc import abstractmethod
 from collections.abc import Callable
 
+import numpy as np
+
 from p2pnode.arrays import scratch
 from p2pnode.node.rounds.local_training import LocalTraining
 from p2pnode.node.rounds.replica import Payload
@@ -12,8 +14,8 @@ from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.protocols.rounds.plan import TRAINING, Plan
 from p2pnode.updates.common_model import CommonModel, Contribution
 
-MODEL, OUTER_MOMENTUM = "model", "outer_momentum"
-"""The names of the common model and its momentum in a checkpoint."""
+MODEL, OUTER_MOMENTUM, ACCOUNTS = "model", "outer_momentum", "accounts"
+"""The names of the common model, its momentum and the rule's memory in a checkpoint."""
 
 
 class UpdateSection(Section):
@@ -31,7 +33,10 @@ class UpdateSection(Section):
         self._model = model
 
     def common_state(self) -> Arrays:
-        return {MODEL: self._model.vector, OUTER_MOMENTUM: self._model.momentum}
+        state: Arrays = {MODEL: self._model.vector, OUTER_MOMENTUM: self._model.momentum}
+        if self._model.accounts is not None:
+            state[ACCOUNTS] = self._model.accounts.table.reshape(-1).view(np.uint8)
+        return state
 
     def planned(self, plan: Plan) -> Plan:
         """Returns the plan with what the round protocol must do for such updates."""

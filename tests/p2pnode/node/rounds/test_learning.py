@@ -87,6 +87,15 @@ def test_attack_that_ruins_the_mean_leaves_the_default_learning(digits):
     assert accuracy(None) > 0.9
 
 
+@pytest.mark.parametrize("unusual", ["large among small ones that overfit", "only classes of its own"])
+def test_unusual_site_keeps_its_weight(digits, unusual):
+    _, labels = digits.train.take(rows := torch.arange(len(digits.train)))
+    owner = (rows // 50).clamp(max=4) if "large" in unusual else torch.where(labels >= 8, 4, rows % 4)
+    training = {"steps": 15, "average_samples": 280.0}
+    learn(sites := [replica(digits, i, rows[owner == i], None, training) for i in range(5)])
+    assert sites[0].model.accounts.lowered() == {}
+
+
 def test_weights_help_where_one_site_has_most_samples(digits):
     parts = torch.arange(len(digits.train)).tensor_split([13, 26, 39, 52])
 
@@ -165,3 +174,82 @@ def test_state_of_a_round_that_failed_halfway_is_not_saved(digits):
         first.apply(slot, {node: site.propose(slot, lambda: False) for node, site in enumerate(sites)})
     first.save()
     assert stored == []
+
+
+class Consortium:
+    """Replicas of named members, which restart, fetch states and change their members, while `liar` attacks."""
+
+    def __init__(self, task, seed):
+        self.task, self.random, self.saved, self.network = task, np.random.default_rng(seed), {}, 0
+        self.names, self.log = ["a", "b", "c", "d", "liar"], []
+        self.sites = {name: self.start(name) for name in self.names[:-1]}
+        self.save(*self.sites)
+
+    def start(self, name):
+        training = Training(steps=100, local_batch=4, momentum=0.0, lr=0.03)
+        recipe = build_recipe("consensus", Committee(len(self.names), 1), local_steps=5)
+        terms = RoundTerms(recipe, training, 1, bytes([self.network]), names=tuple(self.names))
+        site = SiteOptions(self.names.index(name), store=lambda one: self.saved.update({name: deepcopy(one)}))
+        trainer = Trainer(self.task, self.task.part(ord(name) % 5, 5, 0, None), 0, site.me, training, recipe, "cpu")
+        return LearningReplica(trainer, ReplicaConfig(terms, site))
+
+    def save(self, *names):
+        for name in names:
+            self.sites[name].save()
+
+    def restart(self, name):
+        self.sites[name] = site = self.start(name)
+        site.restore(deepcopy(self.saved[name]))
+        for slot, updates in self.log[site.position.step :]:
+            site.apply(slot, updates)
+
+    def fetch(self, name):
+        peer = next(site for other, site in self.sites.items() if other != name)
+        self.sites[name] = self.start(name)
+        self.sites[name].adopt(peer.position, np.frombuffer(state(peer), np.uint8))
+        self.save(name)
+
+    def change(self, name):
+        """Replaces a member by a new one, and gives all others new indices."""
+        del self.sites[name]
+        self.save(*self.sites)
+        self.network += 1
+        new = chr(ord("d") + self.network)
+        self.names = self.random.permutation([*self.sites, new, "liar"]).tolist()
+        for other in self.sites:
+            self.restart(other)
+        self.fetch(new)
+
+    def round(self):
+        first = next(iter(self.sites.values()))
+        slot, form = first.position, first.model.format
+        sent = {name: site.propose(slot, lambda: False) for name, site in self.sites.items()}
+        sent["liar"] = form.encode(-10 * np.mean([*map(form.decode, sent.values())], axis=0), Claim())
+        self.log.append((slot, {index: sent[name] for index, name in enumerate(self.names)}))
+        for site in self.sites.values():
+            site.apply(*self.log[-1])
+
+    def run(self):
+        for event in self.random.permutation([self.restart] * 9 + [self.fetch] * 4 + [self.change] * 3):
+            self.save(*(name for name in self.sites if self.random.random() < 0.3))
+            self.round()
+            event(self.random.choice([*self.sites]).item())
+            assert len({state(site) for site in self.sites.values()}) == 1, "the states differ"
+        return next(iter(self.sites.values())).model.accounts.lowered()[self.names.index("liar")]
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_accounts_outlast_restarts_fetched_states_and_changes_of_members(digits, seed):
+    assert Consortium(digits, seed).run().rounds >= 6
+
+
+def test_replica_that_forgets_the_accounts_at_a_restart_diverges(digits, monkeypatch):
+    restore = LearningReplica.restore
+
+    def forgetting(self, checkpoint):
+        restore(self, checkpoint)
+        self.model.accounts.table.fill(0)
+
+    monkeypatch.setattr(LearningReplica, "restore", forgetting)
+    with pytest.raises(AssertionError, match="the states differ"):
+        Consortium(digits, 1).run()

@@ -55,6 +55,7 @@ class Setting:
             evaluation=None,
             scores=None,
             privacy=None,
+            lowered=[],
             tally=SimpleNamespace(aggregated={}, included={}),
             work=SimpleNamespace(missed=(), taken=0),
         )

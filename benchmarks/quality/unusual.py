@@ -1,0 +1,118 @@
+"""What a rule costs an honest site that is unlike the others, also if an attacker tries to frame that site."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from statistics import fmean
+from typing import Annotated
+
+import torch
+import typer
+
+from benchmarks.app import AsJson, app, report, tracked
+from benchmarks.quality import workloads
+from benchmarks.quality.attacked import FORMER_RULE
+from benchmarks.quality.data import LAYOUT
+from benchmarks.quality.gap import SEEDS
+from benchmarks.quality.lockstep import USUAL, Habits, attacked_score
+from benchmarks.quality.workloads import SGD, SITES, Workload
+from p2pnode.cli.options import names, one_of
+
+
+def _with_classes(work: Workload, own: int, seed: int, *, others_too: bool) -> Workload:
+    """Gives the first site all rows of the last `own` classes, and deals the other rows out evenly."""
+    labels = work.train[1]
+    is_own = labels > labels.max() - own
+    rest = (~is_own).nonzero()[:, 0]
+    rest = rest[torch.randperm(len(rest), generator=torch.Generator().manual_seed(seed))]
+    shares = list(rest.chunk(SITES)) if others_too else [rest[:0], *rest.chunk(SITES - 1)]
+    return replace(work, parts=[torch.cat([is_own.nonzero()[:, 0], shares[0]]), *shares[1:]])
+
+
+def _among_small_sites(data: Path, seed: int) -> Workload:
+    """The other sites have 50 rows each, and soon know them by heart."""
+    work = workloads.sgd(data, seed)
+    rows = torch.randperm(len(work.train[1]), generator=torch.Generator().manual_seed(seed))
+    return replace(work, parts=[rows[200:], *rows[:200].chunk(SITES - 1)])
+
+
+def _rare_class(data: Path, seed: int) -> Workload:
+    return _with_classes(workloads.mlp(data, seed), 1, seed, others_too=True)
+
+
+def _rare_class_with_sgd(data: Path, seed: int) -> Workload:
+    return _with_classes(workloads.sgd(data, seed), 1, seed, others_too=True)
+
+
+def _own_rows(data: Path, seed: int) -> Workload:
+    return _with_classes(workloads.text(data, seed), 15, seed, others_too=False)
+
+
+CASES: dict[str, tuple[Callable[[Path, int], Workload], Habits]] = {
+    "rare-class": (_rare_class, USUAL),
+    "rare-class-sgd": (_rare_class_with_sgd, USUAL),
+    "own-rows": (_own_rows, USUAL),
+    "slow": (workloads.text, Habits(pace=0.2)),
+    "large": (workloads.text, Habits(samples=20, script=lambda work: replace(work, batch=8 * work.batch))),
+    "among-small-sites": (_among_small_sites, Habits(samples=100)),
+    "late": (workloads.text, Habits(misses=lambda step: step < 15 or step % 3 == 0)),
+    "other-optimizer": (workloads.text, Habits(script=lambda work: replace(work, optimizer=SGD, lr=1.0))),
+    "higher-rate": (workloads.text, Habits(script=lambda work: replace(work, lr=3 * work.lr))),
+}
+"""The name of each case → its workload, and the habits of its first site, which is the unusual one."""
+
+
+def _with_own_test(work: Workload) -> Workload:
+    """Returns the workload with test rows whose classes are as frequent as at the first site."""
+    x, y = work.test
+    own = torch.bincount(work.train[1][work.parts[0]], minlength=int(y.max()) + 1)
+    rows = torch.multinomial((own / torch.bincount(y))[y], 10000, True, generator=torch.Generator().manual_seed(0))
+    return replace(work, test=(x[rows], y[rows]))
+
+
+FRAMES = "frame", "mimic", "aimed=site=-1+reach=4", "aimed=site=1+momentum=0.6+last=0.6+reach=4"
+"""These side with the farthest honest site, copy an honest site, cancel the farthest one, or overshoot with it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """Each figure is the accuracy in percent on the unusual site's own classes, as a mean over the seeds.
+
+    Args:
+        former, default: All sites are honest. The first network has `FORMER_RULE`.
+        former_framed, default_framed: The last site runs the attack in `framed_by`. Of the `FRAMES`, it is the one
+            under which the default rule loses most against the former one.
+    """
+
+    site: str
+    former: float
+    default: float
+    former_framed: float
+    default_framed: float
+    framed_by: str
+
+
+@app.command()
+def unusual_sites(
+    data_dir: Annotated[Path, typer.Option(help=f"Folder that holds {LAYOUT}.")],
+    cases: Annotated[str, typer.Option(help="A list of the unusual sites.")] = ",".join(CASES),
+    seed: Annotated[list[int] | None, typer.Option(min=0, help="Default: 2, 3 and 4.")] = None,
+    as_json: AsJson = False,
+) -> None:
+    """What the rule's memory costs one unusual honest site among five. The sites run in one process."""
+    chosen = [one_of("cases", name, CASES) for name in names(cases)]
+    torch.set_num_threads(1)
+    report((_row(name, data_dir, seed or SEEDS) for name in tracked(chosen)), as_json, "The site's own accuracy")
+
+
+def _row(case: str, data: Path, seeds: Sequence[int]) -> Row:
+    make, habits = CASES[case]
+    works = {seed: _with_own_test(make(data, seed)) for seed in seeds}
+
+    def accuracy(rule: str | None, *attacks: str) -> float:
+        return 100 * fmean(
+            attacked_score(work, seed, 1, attacks, weighs=True, rule=rule, first=habits) for seed, work in works.items()
+        )
+
+    framed = [(accuracy(FORMER_RULE, attack), accuracy(None, attack), attack) for attack in FRAMES]
+    return Row(case, accuracy(FORMER_RULE), accuracy(None), *max(framed, key=lambda one: one[0] - one[1]))
