@@ -85,7 +85,7 @@ def quality_under_attack(
     budget: Annotated[int, typer.Option(min=len(STARTS), help="Choices of `aimed` that each search tries.")] = 48,
     as_json: AsJson = False,
 ) -> None:
-    """How much of the gap to pooled training is closed under each network's own worst attack.
+    """How much of the gap to pooled training is closed under the worst attack that the searches find.
 
     The search is that of `p2pnode experiment`, with a seed of its own. The sites run in one process.
     """

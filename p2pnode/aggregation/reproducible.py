@@ -27,9 +27,6 @@ _SMOOTHING = 1e-6
 Huber mean.
 """
 
-REMEMBERING = "remembering-huber-mean"
-"""The one rule that has a state from round to round; see `p2pnode.updates.accounts`."""
-
 
 class PlainPreAggregation(NamedTuple):
     """A step that changes the updates before the aggregation rule sees them, described by plain values.

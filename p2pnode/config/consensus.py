@@ -17,7 +17,7 @@ CODECS = ("int4", "int8", "float32", "sparse")
 COORDINATE_RULES = ("trimmed-mean", "median")
 
 REMEMBERING_RULE = "remembering-huber-mean"
-"""It equals `p2pnode.aggregation.reproducible.REMEMBERING`. That module loads numpy, which no setting may need."""
+"""The one rule that has a state from round to round; see `p2pnode.updates.accounts`."""
 
 RULES = (
     *(REMEMBERING_RULE, "narrow-huber-mean", "group-huber-mean", "huber-mean", "geometric-median", "mean"),

@@ -39,7 +39,7 @@ _WEIGHTS = {
     "geometric-median": reproducible.median_weights,
     "group-huber-mean": reproducible.group_huber_weights,
     "narrow-huber-mean": reproducible.narrow_huber_weights,
-    reproducible.REMEMBERING: reproducible.floored_huber_weights,
+    "remembering-huber-mean": reproducible.floored_huber_weights,
 }
 
 
@@ -93,7 +93,7 @@ class Aggregate:
         f: the number of updates that may be Byzantine.
         prior: the updates' weights in a plain mean, of shape (q,), positive and of sum 1. The trimmed mean and the
             median need equal weights.
-        momentum: the outer momentum, if the caller wants `products`, or the accounts need it.
+        momentum: the outer momentum, if the caller wants `products`. Without it, the accounts get no setback.
         accounts: for a rule with a memory, the accounts, and the senders of the updates. The constructor enters the
             updates into them.
 

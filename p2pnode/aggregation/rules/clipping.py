@@ -1,5 +1,6 @@
 """These rules limit how hard far points pull on a centre: the geometric median, Huber means, and centred clipping."""
 
+from collections.abc import Callable
 from math import sqrt
 
 import numpy as np
@@ -57,8 +58,7 @@ def huber_mean(points: WeightedPoints, f: int) -> RuleResult:
 
     `p2pnode.aggregation.reproducible.huber_weights` computes the weights. With f = 0 the result is the plain mean.
     """
-    points = _within_reach(points) if f else points
-    return points.mean(huber_weights(points.squared / -2, f, np.ones(len(points))))
+    return _weighted_by(huber_weights, points, f)
 
 
 def group_huber_mean(points: WeightedPoints, f: int) -> RuleResult:
@@ -67,8 +67,7 @@ def group_huber_mean(points: WeightedPoints, f: int) -> RuleResult:
     So f colluding points cannot simply add up their pulls. `p2pnode.aggregation.reproducible.group_huber_weights`
     computes the weights.
     """
-    points = _within_reach(points) if f else points
-    return points.mean(group_huber_weights(points.squared / -2, f, np.ones(len(points))))
+    return _weighted_by(group_huber_weights, points, f)
 
 
 def narrow_huber_mean(points: WeightedPoints, f: int) -> RuleResult:
@@ -77,8 +76,7 @@ def narrow_huber_mean(points: WeightedPoints, f: int) -> RuleResult:
     The radius beyond which a point's pull is limited is the (2f+1)-th largest distance from the mean, not the 2f-th.
     `p2pnode.aggregation.reproducible.narrow_huber_weights` computes the weights.
     """
-    points = _within_reach(points) if f else points
-    return points.mean(narrow_huber_weights(points.squared / -2, f, np.ones(len(points))))
+    return _weighted_by(narrow_huber_weights, points, f)
 
 
 def floored_huber_mean(points: WeightedPoints, f: int) -> RuleResult:
@@ -87,8 +85,13 @@ def floored_huber_mean(points: WeightedPoints, f: int) -> RuleResult:
     `p2pnode.aggregation.reproducible.floored_huber_weights` computes the weights. Only the rounds of `consensus` keep
     the accounts; see `p2pnode.updates.accounts`.
     """
+    return _weighted_by(floored_huber_weights, points, f)
+
+
+def _weighted_by(weigh: Callable[[Array, int, Array], Array], points: WeightedPoints, f: int) -> RuleResult:
+    """Return the mean of the points with the weights of a Huber mean, in which all points have the same prior."""
     points = _within_reach(points) if f else points
-    return points.mean(floored_huber_weights(points.squared / -2, f, np.ones(len(points))))
+    return points.mean(weigh(points.squared / -2, f, np.ones(len(points))))
 
 
 def _within_reach(points: WeightedPoints) -> WeightedPoints:
