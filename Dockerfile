@@ -1,6 +1,6 @@
 # One node. Its home, as `p2pnode keygen` or `init` made it, holds all that it keeps:
 #   docker build -t p2pnode .
-#   docker run --read-only --tmpfs /tmp --stop-timeout 60 --user "$(id -u):$(id -g)" -v "$PWD/a:/home/node" -p 7000:7000 p2pnode
+#   docker run --read-only --tmpfs /tmp --shm-size 1g --stop-timeout 60 --user "$(id -u):$(id -g)" -v "$PWD/a:/home/node" -p 7000:7000 p2pnode
 # pip's index decides which build of torch is installed. The ordinary one also runs on NVIDIA's GPUs. With torch's own
 # index of CPU builds, the image is much smaller:
 #   docker build --build-arg PIP_EXTRA_INDEX_URL=https://download.pytorch.org/whl/cpu -t p2pnode .

@@ -14,6 +14,7 @@ x-confined: &confined
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   tmpfs: [/tmp]
+  shm_size: 1gb # a loader's workers pass their batches through it
 
 x-node: &node
   <<: *confined

@@ -13,6 +13,7 @@ from p2pnode.system import interrupts
 def main() -> None:
     """Run the command line. The clock starts before the imports, since users wait for them too."""
     began = time.time()
+    interrupts.end_first_process_on_sigterm()
     prepare_libraries()
     try:
         with interrupts.remembered() if sys.argv[1:2] == ["run"] else nullcontext():

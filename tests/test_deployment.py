@@ -4,6 +4,7 @@ build of torch, and a relay needs only its own libraries. `.ci/containers` build
 
 import os
 import re
+import signal
 import subprocess
 import sys
 import tomllib
@@ -21,10 +22,12 @@ from p2pnode import __main__ as entry
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.errors import EXIT_SETTINGS
 from p2pnode.testbed.testnet.provider import free_ports
+from tests.machines import can_mount
 
 ROOT = Path(__file__).parents[1]
 SERVICES = yaml.safe_load((ROOT / "compose.yaml").read_text())["services"]
 DOCKERFILE = (ROOT / "Dockerfile").read_text().replace("\\\n", " ")
+POD = [*yaml.safe_load_all((ROOT / "deploy/kubernetes/p2pnode.yaml").read_text())][1]["spec"]["template"]["spec"]
 
 NEEDED_OF_TORCH = {"__init__.py", "bin/torch_shm_manager", "lib/libtorch.so", "testing/__init__.py"}
 LAYOUTS = {
@@ -48,16 +51,95 @@ def test_one_service_builds_the_image():
 
 
 def test_pods_use_a_loaded_image_keep_the_mode_of_keys_and_do_not_exit():
-    _, members = yaml.safe_load_all((ROOT / "deploy/kubernetes/p2pnode.yaml").read_text())
-    pod = members["spec"]["template"]["spec"]
-    (node,) = pod["containers"]
-    assert {one["imagePullPolicy"] for one in (*pod["initContainers"], node)} == {"IfNotPresent"}
-    assert pod["securityContext"]["fsGroupChangePolicy"] == "OnRootMismatch"
+    (node,) = POD["containers"]
+    assert {one["imagePullPolicy"] for one in (*POD["initContainers"], node)} == {"IfNotPresent"}
+    assert POD["securityContext"]["fsGroupChangePolicy"] == "OnRootMismatch"
     assert "--stay" in node["args"]
     start, life = (
         node[one]["periodSeconds"] * node[one]["failureThreshold"] for one in ("startupProbe", "livenessProbe")
     )
     assert life >= start, "a change of members builds the node again"
+
+
+def test_each_node_has_shared_memory_for_the_workers_of_its_loader():
+    assert {service["shm_size"] for service in SERVICES.values()} == {"1gb"}
+    volumes = {volume["name"]: volume for volume in POD["volumes"]}
+    for container in POD["containers"]:
+        (name,) = (mount["name"] for mount in container["volumeMounts"] if mount["mountPath"] == "/dev/shm")
+        assert volumes[name]["emptyDir"] == {"medium": "Memory", "sizeLimit": "1Gi"}
+    for text in (DOCKERFILE, (ROOT / "docs/how-to/operations.md").read_text()):
+        assert {"--shm-size 1g" in line for line in re.findall("docker run .*", text)} == {True}
+
+
+def with_programs(folder, **scripts):
+    """Returns an environment in which each of these shell scripts stands in for the program of its name."""
+    for name, script in scripts.items():
+        (folder / name).write_text(f"#!/bin/sh\n{script}\n")
+        (folder / name).chmod(0o755)
+    return os.environ | {"PATH": f"{folder}:{os.environ['PATH']}"}
+
+
+def exit_code_after_sigterm(command, environment=None):
+    """Runs a command as process 1, and sends it SIGTERM once it has printed a line."""
+    if not can_mount():
+        pytest.skip("a namespace of processes needs root and unshare")
+    first = ["unshare", "--pid", "--kill-child", *command]
+    with subprocess.Popen(first, env=environment, stdout=subprocess.PIPE) as container:
+        try:
+            assert container.stdout.readline()
+            os.kill(int(Path(f"/proc/{container.pid}/task/{container.pid}/children").read_text()), signal.SIGTERM)
+            return container.wait(30)
+        finally:
+            container.kill()
+
+
+def command_in(folder, container):
+    """Returns the command of an init container, with its volumes in this folder."""
+    (folder / "member").mkdir()
+    return [*container["command"], *(re.sub("/home/node|/charter", str(folder), each) for each in container["args"])]
+
+
+@pytest.mark.parametrize("has_genesis", [False, True])
+@pytest.mark.parametrize("container", POD["initContainers"], ids=lambda container: container["name"])
+def test_init_container_ends_on_sigterm_wherever_it_waits(tmp_path, container, has_genesis):
+    endless = "echo waiting; exec tail -f /dev/null"
+    if has_genesis:
+        (tmp_path / "genesis.json").touch()
+    environment = with_programs(tmp_path, sleep=endless, p2pnode=endless)
+    assert exit_code_after_sigterm(command_in(tmp_path, container), environment) == 128 + signal.SIGTERM
+
+
+@pytest.mark.parametrize("code", [0, EXIT_SETTINGS])
+@pytest.mark.parametrize("container", POD["initContainers"], ids=lambda container: container["name"])
+def test_init_container_has_the_exit_code_of_its_command(tmp_path, container, code):
+    (tmp_path / "genesis.json").touch()
+    environment = with_programs(tmp_path, p2pnode=f"exit {code}")
+    assert subprocess.run(command_in(tmp_path, container), env=environment, check=False).returncode == code
+
+
+def test_command_without_a_handler_ends_on_sigterm_as_the_first_process_of_a_container():
+    waiting = "lambda: (print(flush=True), time.sleep(1e6))"
+    script = f"import time, p2pnode.__main__ as entry; entry.prepare_libraries = {waiting}; entry.main()"
+    assert exit_code_after_sigterm([sys.executable, "-c", script]) == 128 + signal.SIGTERM
+
+
+def test_no_shell_of_compose_is_the_first_process():
+    assert {service["init"] for service in SERVICES.values()} == {True}
+
+
+@pytest.mark.parametrize(("gpus", "taken"), [(0, ""), (1, "00000"), (2, "01010"), (8, "01234")])
+def test_nodes_of_compose_take_the_gpus_in_turn(tmp_path, gpus, taken):
+    listing = "".join(f"GPU {number}: a model\n" for number in range(gpus))
+    programs = {"nvidia-smi": f"printf '{listing}'", "p2pnode": 'echo "$CUDA_VISIBLE_DEVICES $1 $2"'}
+    environment, printed = with_programs(tmp_path, **programs), []
+    for name, added in yaml.safe_load((ROOT / "compose.gpu.yaml").read_text())["services"].items():
+        service = SERVICES[name] | added
+        assert [each["count"] for each in service["deploy"]["resources"]["reservations"]["devices"]] == ["all"]
+        command = [each.replace("$$", "$") for each in (*service["entrypoint"], *service["command"])]
+        done = subprocess.run(command, env=environment | added["environment"], capture_output=True, check=False)
+        assert (done.returncode, b"no GPU" in done.stderr) == ((0, False) if gpus else (EXIT_SETTINGS, True))
+        printed += done.stdout.decode().splitlines()
+    assert printed == [f"{gpu} run /home/node" for gpu in taken]
 
 
 def test_services_of_the_relay_keep_its_url_and_log_no_token():

@@ -39,15 +39,16 @@ spec:
         seccompProfile: {type: RuntimeDefault}
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch # by default, each mount would make the key readable by the group
-      initContainers:
+      initContainers: # Each shell is process 1, which gets only the signals that it traps, and acts on them in `wait`.
         - name: keygen
           image: &image p2pnode
           imagePullPolicy: IfNotPresent
           command: [sh, -c]
           args:
             - >-
-              test -e /home/node/member/card.json || exec p2pnode keygen /home/node/member
-              --name "$NAME" --address "$NAME.p2pnode:7000"
+              trap 'exit 143' TERM;
+              test -e /home/node/member/card.json || p2pnode keygen /home/node/member
+              --name "$NAME" --address "$NAME.p2pnode:7000" & wait $!
           env: [{name: NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}]
           securityContext: &confined
             allowPrivilegeEscalation: false
@@ -57,15 +58,17 @@ spec:
             - {name: home, mountPath: /home/node}
             - {name: charter, mountPath: /charter}
             - {name: tmp, mountPath: /tmp}
+            - {name: shm, mountPath: /dev/shm}
         - name: join # ends when the genesis, or a later change of the network, has this member
           image: *image
           imagePullPolicy: IfNotPresent
           command: [sh, -c]
           args:
             - >-
-              until test -e /charter/genesis.json; do sleep 2; done;
+              trap 'exit 143' TERM;
+              until test -e /charter/genesis.json; do sleep 2 & wait $!; done;
               test -e /home/node/member/genesis.json || cp /charter/genesis.json /home/node/member/genesis.json;
-              exec p2pnode members join /home/node/member
+              p2pnode members join /home/node/member & wait $!
           securityContext: *confined
           volumeMounts: *mounts
       containers:
@@ -96,6 +99,8 @@ spec:
       volumes:
         - {name: charter, configMap: {name: p2pnode-charter, optional: true}}
         - {name: tmp, emptyDir: {}}
+        # A loader's workers pass their batches through it. What they use counts towards the limit of memory.
+        - {name: shm, emptyDir: {medium: Memory, sizeLimit: 1Gi}}
   volumeClaimTemplates:
     - metadata: {name: home}
       spec:

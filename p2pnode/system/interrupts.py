@@ -1,4 +1,4 @@
-"""Remembers a Ctrl-C that arrives while a node starts, because a library may swallow the KeyboardInterrupt."""
+"""Keeps Ctrl-C and SIGTERM from getting lost while a command has no handler of its own for them."""
 
 import os
 import signal
@@ -41,3 +41,12 @@ def came() -> bool:
         while _pipe:
             os.close(_pipe.pop())
     return signal.SIGINT in numbers
+
+
+def end_first_process_on_sigterm() -> None:
+    """Makes SIGTERM end this process at once if it is the first of a container, as it ends any other process.
+
+    Linux drops each signal for which process 1 has no handler. A command may later install a handler of its own.
+    """
+    if os.getpid() == 1:
+        signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))

@@ -36,8 +36,8 @@ _PREFIX = "p2pnode-"
 _PORT, _ADMIN_PORT = 7000, 7001
 _HOME = "/home/node"
 
-_SANDBOX = ("--read-only", "--tmpfs=/tmp", "--cap-drop=ALL", "--security-opt=no-new-privileges")
-"""A node needs nothing but its home."""
+_SANDBOX = ("--read-only", "--tmpfs=/tmp", "--shm-size=1g", "--cap-drop=ALL", "--security-opt=no-new-privileges")
+"""A node needs nothing but its home, and shared memory for the batches of a loader's workers."""
 
 
 class ContainerProvider(Provider):
