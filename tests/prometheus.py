@@ -21,9 +21,6 @@ def assert_alerts(folder, scrapes, firing, by=("alertname", "instance")):
         scrapes: for each instance, the metric families of each scrape; None where it did not answer.
         firing: for some minutes, the labels `by` of each alert.
     """
-    tool = shutil.which("promtool")
-    if tool is None:
-        pytest.skip("no promtool here. Remedy: apt-get install prometheus")
     question = f'group by ({", ".join(by)}) (ALERTS{{alertstate="firing"}})'
     tests = {
         "interval": f"{EVERY}m",
@@ -37,6 +34,14 @@ def assert_alerts(folder, scrapes, firing, by=("alertname", "instance")):
             for minute, alerts in sorted(firing.items())
         ],
     }
+    assert_passes(folder, tests)
+
+
+def assert_passes(folder, tests):
+    """This group of `promtool`'s unit tests passes, with the project's alerts."""
+    tool = shutil.which("promtool")
+    if tool is None:
+        pytest.skip("no promtool here. Remedy: apt-get install prometheus")
     file = folder / "tests.json"
     file.write_text(json.dumps({"rule_files": [str(RULES)], "evaluation_interval": f"{EVERY}m", "tests": [tests]}))
     done = subprocess.run([tool, "test", "rules", str(file)], capture_output=True, text=True, check=False)

@@ -3,9 +3,11 @@
 import re
 from pathlib import Path
 
+import pytest
+
 from p2pnode.monitoring.metrics import families
-from tests.p2pnode.monitoring.test_metrics import LINK, STATUS, names_and_labels
-from tests.prometheus import EVERY, RULES, SERIES, assert_alerts
+from tests.p2pnode.monitoring.test_metrics import LINK, STATUS, expressions, names_and_labels
+from tests.prometheus import EVERY, RULES, SERIES, assert_alerts, assert_passes
 
 ROOT = Path(__file__).parents[1]
 PEERS = [f"node{i}" for i in range(1, 5)]
@@ -88,3 +90,19 @@ def test_alerts_read_existing_series_and_have_a_severity_and_a_runbook():
         assert f"\n### {name}\n" in runbook, name
         assert set(re.findall(r"\$labels\.(\w+)", rule)) <= labels, name
     assert set(re.findall(r"\n### (P2PNode\w+)", runbook)) == {rule.split()[0] for rule in rules}
+
+
+@pytest.mark.parametrize("seconds", [5, 60, 120])
+def test_each_rate_of_the_board_has_data_between_two_scrapes(tmp_path, seconds):
+    """Grafana assumes a scrape every 15 seconds unless it is told otherwise, which makes its own range a minute."""
+    rates = [each.replace("$__rate_interval", "1m").replace("$node", ".*") for each in expressions() if "[" in each]
+    counters = {name for each in rates for name in re.findall(r"(\w+)\[", each)}
+    series = [{"series": f'{name}{{instance="a"}}', "values": "0+1x200"} for name in counters]
+    series.append({"series": 'p2pnode_node_info{instance="a",node="a"}', "values": "1+0x200"})
+    questions = [
+        {"expr": f"count({each})", "eval_time": f"{moment}s", "exp_samples": [{"labels": "{}", "value": 1}]}
+        for each in rates
+        for moment in (601, 719)
+    ]
+    assert len(rates) >= 7
+    assert_passes(tmp_path, {"interval": f"{seconds}s", "input_series": series, "promql_expr_test": questions})
