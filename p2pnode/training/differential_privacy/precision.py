@@ -7,6 +7,10 @@ sum of such gradients is itself a product of matrices.
 Torch has two sets of switches for this. The older set has `allow_tf32` and `set_float32_matmul_precision`. The newer
 one, since torch 2.9, has `fp32_precision` for each backend and operation. Reading an older switch fails if a newer one
 contradicts it, so both sets are changed, and both are restored. All of them hold for the whole process.
+
+Torch 2.13 starts cuDNN's newer switches in a state that no call can restore: they follow their backend if it has a
+value, and otherwise allow TensorFloat-32. They cannot stay in it, since `torch.backends.cudnn.flags` in a model would
+then fail to read the older switch. So each is restored to the state that does what it did under the present choices.
 """
 
 from collections.abc import Iterator
@@ -55,12 +59,9 @@ def true_float32() -> Iterator[None]:
 
 def _turn_off() -> ExitStack:
     """Turns all switches off, and returns the calls that restore them."""
-    newer = hasattr(torch._C, "_set_fp32_precision_setter")
     with ExitStack() as restore:
-        # A switch that is "none" reports the value of its backend. So each is read after its backend was cleared.
-        for switch in (*_BACKENDS, *_OPERATIONS) if newer else ():
-            restore.callback(torch._C._set_fp32_precision_setter, *switch, torch._C._get_fp32_precision_getter(*switch))
-            torch._C._set_fp32_precision_setter(*switch, "none")
+        if hasattr(torch._C, "_set_fp32_precision_setter"):
+            _clear_newer_switches(restore)
         restore.callback(torch.set_float32_matmul_precision, torch.get_float32_matmul_precision())
         torch.set_float32_matmul_precision("highest")
         restore.callback(torch._C._set_cudnn_allow_tf32, _cudnn_allows_tf32())
@@ -69,6 +70,26 @@ def _turn_off() -> ExitStack:
             restore.callback(torch._C._set_onednn_allow_tf32, True)
             torch._C._set_onednn_allow_tf32(False)
         return restore.pop_all()
+
+
+def _clear_newer_switches(restore: ExitStack) -> None:
+    """Sets each `fp32_precision` to "none", and adds the calls that restore them."""
+    read, write = torch._C._get_fp32_precision_getter, torch._C._set_fp32_precision_setter
+    chosen: dict[str, str] = {}
+    # A switch that is "none" reports the value of its backend. So each is read after its backend was cleared.
+    for backend, name in _BACKENDS:
+        chosen[backend] = read(backend, name)
+        restore.callback(write, backend, name, chosen[backend])
+        write(backend, name, "none")
+    for backend, name in _OPERATIONS:
+        own = read(backend, name)
+        if own == "tf32" and {chosen["generic"], chosen[backend]} != {"none"}:
+            # Only a switch in its initial state reports "tf32", and yet follows its backend.
+            write(backend, "all", "ieee")
+            own = "none" if read(backend, name) == "ieee" else own
+            write(backend, "all", "none")
+        restore.callback(write, backend, name, own)
+        write(backend, name, "none")
 
 
 def _cudnn_allows_tf32() -> bool:

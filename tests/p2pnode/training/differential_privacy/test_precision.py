@@ -1,4 +1,6 @@
 import random
+import subprocess
+import sys
 from contextlib import suppress
 from functools import partial
 
@@ -60,3 +62,35 @@ def test_switches_stay_off_until_the_last_of_several_passes_ends():
         first.__exit__(None, None, None)
         assert torch.get_float32_matmul_precision() == "highest"
     assert torch.get_float32_matmul_precision() == "medium"
+
+
+FROM_THE_START = """
+import os, torch
+from p2pnode.training.differential_privacy.precision import true_float32
+
+backends, cudnn = torch.backends, torch.backends.cudnn
+for choice, change, expected in [
+    ("", "", ("tf32", "tf32")),
+    ("backends.fp32_precision = 'ieee'", "", ("ieee", "ieee")),
+    ("cudnn.fp32_precision = 'ieee'", "", ("ieee", "ieee")),
+    ("backends.fp32_precision = 'ieee'; cudnn.rnn.fp32_precision = 'tf32'", "", ("ieee", "tf32")),
+    ("backends.fp32_precision = 'tf32'", "backends.fp32_precision = 'ieee'", ("ieee", "ieee")),
+]:
+    if not (child := os.fork()):
+        exec(choice)
+        for _ in range(2):
+            with true_float32():
+                assert "tf32" not in (cudnn.conv.fp32_precision, cudnn.rnn.fp32_precision), choice
+                with cudnn.flags(enabled=False):  # Models do this around recurrent layers.
+                    pass
+        exec(change)
+        assert (cudnn.conv.fp32_precision, cudnn.rnn.fp32_precision) == expected, choice
+        os._exit(0)
+    assert os.waitpid(child, 0)[1] == 0
+"""
+
+
+@pytest.mark.skipif(torch.__version__ < "2.13", reason="older releases of torch start cuDNN's switches at a value")
+def test_choices_hold_after_the_first_pass_of_a_process(warm):
+    """Torch starts cuDNN's switches in a state to which no call returns, so each trial needs a process of its own."""
+    subprocess.run([sys.executable, "-c", FROM_THE_START], check=True)
