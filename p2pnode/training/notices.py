@@ -154,14 +154,15 @@ def of_optimizer(optimizer: Optimizer) -> Iterator[str]:
     weights.
 
     The peers' updates do not reach such a copy, so steps from it undo them. The optimizer must have taken a step
-    already.
+    already. A quantized state is not compared, since its tensors support few operations.
     """
     compared = [
         (name, parameter, kept)
         for parameter, state in optimizer.state.items()
         if isinstance(parameter, Tensor) and parameter.ndim >= 2 and parameter.numel() >= _COMPARED_MIN
-        for name, kept in state.items()
-        if isinstance(kept, Tensor) and kept.shape == parameter.shape and not kept.is_sparse
+        for name, kept in (state.items() if isinstance(state, Mapping) else ())
+        if isinstance(kept, Tensor) and kept.shape == parameter.shape
+        if is_dense(local(parameter)) and is_dense(local(kept))
     ]
     rows = (leading_rows(local(each).detach(), _COMPARED_MAX) for _, *pair in compared for each in pair)
     heads = (head(each, _COMPARED_MAX).float() for each in each_on_host(rows, copied=False))

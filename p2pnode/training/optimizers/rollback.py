@@ -10,7 +10,7 @@ import tempfile
 import weakref
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -54,6 +54,22 @@ class _Kept:
     values: Tensor
     offset: int | None
     device: torch.device
+
+
+@dataclass(frozen=True, slots=True)
+class _Wrapper:
+    """This placeholder stands for a tensor that consists of other tensors, such as a quantized moment of torchao.
+
+    Such a subclass supports few operations. But it names its parts, and builds itself from them, for `torch.compile`.
+
+    Args:
+        parts: the inner tensors or their placeholders, by name.
+        rest: the further arguments of the subclass's `__tensor_unflatten__`.
+    """
+
+    kind: Any
+    parts: dict[str, Any]
+    rest: tuple[Any, ...]
 
 
 class SavedState:
@@ -139,7 +155,19 @@ def unpack(entries: Mapping[str, Tensor], *, copied: bool = True) -> tuple[str, 
 
 
 def _mapped(state: State, function: Callable[[Any], Any]) -> State:
-    """Returns a deep copy of a state, with the function's result in place of each tensor or tensor placeholder."""
+    """Returns a deep copy of a state, with the function's result in place of each tensor or tensor placeholder.
+
+    Of a tensor that consists of other tensors, the function gets these parts.
+    """
+    if isinstance(state, Tensor) and hasattr(state, "__tensor_flatten__"):
+        names, context = state.__tensor_flatten__()
+        parts = {name: getattr(state, name) for name in names}
+        state = _Wrapper(type(state), parts, (context, state.shape, state.stride()))
+    if isinstance(state, _Wrapper):
+        parts = _mapped(state.parts, function)
+        if all(isinstance(each, Tensor) for each in parts.values()):
+            return state.kind.__tensor_unflatten__(parts, *state.rest)
+        return replace(state, parts=parts)
     if isinstance(state, Tensor | _Kept):
         return function(state)
     if type(state) is dict:

@@ -9,6 +9,7 @@ from p2pnode.loop.background import learner
 from p2pnode.loop.steps import ALONE_STEPS, Steps, checked
 from tests.loopback import until
 from tests.loops import Loop, a_model, codes_of, homes_for, results, started, warnings_of
+from tests.low_bit import LowBit
 from tests.raising import raises
 
 
@@ -50,6 +51,20 @@ def test_optimizer_with_its_own_weights_is_reported(loop, home):
     [text] = warnings_of(home)
     assert codes_of(home) == ["attach.optimizer-keeps-weights"]
     assert "ASGD keeps a copy of the weights in 'ax'" in text
+
+
+class BareMomentum(torch.optim.SGD):
+    def step(self):
+        for weight in self.param_groups[0]["params"]:
+            self.state[weight] = self.state.get(weight, 0) / 2 + weight.grad
+            weight.data -= 0.01 * self.state[weight]
+
+
+@pytest.mark.parametrize("make", [LowBit, BareMomentum])
+def test_optimizer_with_an_unusual_state_trains_without_a_warning(loop, home, make):
+    loop.optimizer = make(loop.model.parameters())
+    assert loop.run(home).finished
+    assert not warnings_of(home)
 
 
 def test_later_group_outside_the_model_is_refused(loop, home):

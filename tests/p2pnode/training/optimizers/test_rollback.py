@@ -7,6 +7,7 @@ from torch.optim.lr_scheduler import StepLR
 
 from p2pnode.system.formats import NewerFormat
 from p2pnode.training.optimizers import rollback
+from tests.low_bit import LowBit
 from tests.raising import raises
 from tests.small_trainer import a_trainer, advance
 
@@ -15,16 +16,21 @@ def adam(module):
     return (made := Adam(module.parameters(), 0.1)), StepLR(made, 3, 0.9)
 
 
+def low_bit(module):
+    return LowBit(module.parameters())
+
+
+@pytest.mark.parametrize("make", [adam, low_bit])
 @pytest.mark.parametrize("folder", [".", "missing"])
-def test_state_on_disk_undoes_a_step_and_resumes_a_run(monkeypatch, tmp_path, folder):
-    expected = advance(a_trainer(optimiser=adam, local_steps=2), range(2)).step(2)
+def test_state_on_disk_undoes_a_step_and_resumes_a_run(monkeypatch, tmp_path, folder, make):
+    expected = advance(a_trainer(optimiser=make, local_steps=2), range(2)).step(2)
     monkeypatch.setattr(rollback, "MEMORY_BYTES_MAX", 0)
     monkeypatch.setattr(rollback, "_APART_BYTES_MIN", 16)
-    trainer, restarted = (a_trainer(optimiser=adam, local_steps=2, home=tmp_path / folder) for _ in range(2))
+    trainer, restarted = (a_trainer(optimiser=make, local_steps=2, home=tmp_path / folder) for _ in range(2))
     advance(trainer, range(2)).step(7)
     assert (trainer._optimiser._adopted._file is None) == (folder == "missing")
     state = trainer.state()
-    assert "optimiser.5" in state
+    assert ("optimiser.5" if make is adam else "optimiser.1") in state
     restarted.restore(state)
     assert trainer.step(2).equal(expected)
     assert restarted.step(2).equal(expected)
