@@ -10,7 +10,7 @@ the mean size of all sites. Only the sender computes that factor. So it needs no
 the outer step and the certificate do not know of it.
 
 - `observer` follows a site's optimizers. It reads their second moments through `moments`, and finds through `writes`
-  the tensors that something else has written, which are not weighed.
+  the tensors that something else has written, which are not weighed. `reach` bounds the optimizers' own steps.
 - `sizes` defines the bytes in which a site states its sizes.
 - `weighting` keeps the sites' sizes from round to round, and `factors` applies them to an update.
 """

@@ -1,6 +1,5 @@
 """Follows the optimizers of a model, and reads from them at the end of a round what the weighting needs."""
 
-import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TypeAlias
@@ -12,6 +11,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from p2pnode.training.gradient_weighting import moments
+from p2pnode.training.gradient_weighting.reach import Reach, reach_of
 from p2pnode.training.gradient_weighting.sizes import SizeFormat
 from p2pnode.training.gradient_weighting.weighting import Reading
 from p2pnode.training.gradient_weighting.writes import WriteWatch
@@ -28,11 +28,11 @@ class _Watches:
         held: the index of each tensor among the exchanged ones, the index of its parameter group, and its memory.
 
     Attributes:
-        rates: the largest learning rate of each parameter group in the present round, by the group's index.
+        reaches: the bounds of the steps of each parameter group in the present round, by the group's index.
     """
 
     def __init__(self, held: Sequence[tuple[int, int, Tensor]]) -> None:
-        self.indices, self.rates = {index for index, _, _ in held}, defaultdict[int, float](float)
+        self.indices, self.reaches = {index for index, _, _ in held}, defaultdict[int, Reach](Reach)
         self.by_device = [
             (WriteWatch([memory for _, _, memory in each]), [(index, group) for index, group, _ in each])
             for each in grouped(held, lambda one: (one[2].device, 0), 0)
@@ -41,17 +41,10 @@ class _Watches:
     def __iter__(self) -> Iterator[WriteWatch]:
         return (watch for watch, _ in self.by_device)
 
-    def note_rates(self, optimizer: Optimizer, *, may_wait: bool) -> None:
-        """Records the optimizer's present learning rates. One that is on a GPU is read only if the host may wait."""
+    def note_settings(self, optimizer: Optimizer, *, may_wait: bool) -> None:
+        """Records the optimizer's present settings. One that is on a GPU is read only if the host may wait."""
         for index, group in enumerate(optimizer.param_groups):
-            rate, momentum = group.get("lr"), group.get("momentum")
-            if isinstance(rate, Tensor) and (may_wait or rate.is_cpu):
-                rate = float(rate.detach().max())
-            if not isinstance(rate, Tensor):
-                # Some optimizers choose their own rate. RMSprop's momentum adds its steps up, and Adam's averages them.
-                rate = rate if isinstance(rate, float | int) else math.inf
-                rate /= 1 - momentum if isinstance(momentum, float) and momentum < 1 else 1
-                self.rates[index] = max(self.rates[index], rate)
+            self.reaches[index] = self.reaches[index].widened(reach_of(group, may_wait=may_wait))
 
 
 class Observer:
@@ -104,7 +97,7 @@ class Observer:
         if (watches := self._stepping.get(optimizer)) is not None:
             for watch in watches:
                 watch.stepped()
-            watches.note_rates(optimizer, may_wait=False)
+            watches.note_settings(optimizer, may_wait=False)
 
     def compare(self) -> None:
         """Records the changes since the last step as writes. Call it before the node changes trained weights."""
@@ -143,13 +136,13 @@ class Observer:
         understood = [
             optimizer
             for optimizer in stepping
-            if any(moments.is_understood(optimizer.state.get(each, {}), each) for each, _ in self._held(optimizer))
+            if any(moments.is_understood(moments.state_of(optimizer, each), each) for each, _ in self._held(optimizer))
         ]
         self._stepping.clear()
         self._ignored = WeakSet(each for each in stepping if each not in understood)
         kept = [self._watches_of(each) for each in understood]
         for optimizer, watches in zip(understood, kept, strict=True):
-            watches.note_rates(optimizer, may_wait=True)
+            watches.note_settings(optimizer, may_wait=True)
         self._watches = {addresses: each for addresses, each in self._watches.items() if each in kept}
         return understood
 
@@ -157,7 +150,7 @@ class Observer:
         """Adds this process's sums of the moments, its share of each tensor, and its writes to the three `totals`."""
         sums, copies, written = totals
         arriving: list[tuple[Tensor, NDArray[np.float64]]] = []
-        states = {each: optimizer.state.get(each) for optimizer in optimizers for each, _ in self._held(optimizer)}
+        states = {each: moments.state_of(one, each) for one in optimizers for each, _ in self._held(one)}
         for parameter, state in states.items():
             index, box = self._indices[parameter], self._own_box(parameter)
             part = self._format.parts[index]
@@ -175,10 +168,10 @@ class Observer:
         for _, place in arriving:
             place += next(downloaded).double().numpy().reshape(place.shape)
         for watches, watch, held in ended:
-            rates = [watches.rates[group] for _, group in held]
-            written[[index for index, _ in held]] += watch.written(next(downloaded), rates)
+            reaches = [watches.reaches[group] for _, group in held]
+            written[[index for index, _ in held]] += watch.written(next(downloaded), reaches)
         for watches in self._watches.values():
-            watches.rates.clear()
+            watches.reaches.clear()
         written[list(self._unwatched)] = 1
         self._unwatched.clear()
 

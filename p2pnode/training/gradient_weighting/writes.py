@@ -15,6 +15,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from p2pnode.training.gradient_weighting.reach import Reach
+
 SAMPLED = 1024
 """A sample has at least so many evenly spaced weights of a tensor, or all of them, and one of each row and column."""
 
@@ -27,12 +29,6 @@ Two passes over a large model in every step would cost too much.
 CHECKED_GAPS = 2
 """All tensors get checksums in so many of a round's first gaps. That finds a constraint that acts after every step."""
 
-REACH = 12.0
-"""A gradient step moves a weight by at most so many learning rates. A longer move inside `step()` is a write.
-
-With their default settings, Adam stays below 8, and RMSprop reaches 10.
-"""
-
 _INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
@@ -41,7 +37,7 @@ class WriteWatch:
 
     In the gap between two steps, it sees any change of a checksum or of a sampled weight. A checksum stays if weights
     only swap places, or an even number change their signs. Inside a step, as in a closure or a hook, it sees a change
-    of a sampled weight that is longer than `REACH` allows, or that leaves the weight at zero.
+    of a sampled weight that is longer than the optimizer's `Reach`, or that leaves the weight at zero.
 
     Args:
         tensors: the memory of the watched weights. None is empty. The watch begins at their present values.
@@ -49,17 +45,18 @@ class WriteWatch:
 
     def __init__(self, tensors: Sequence[Tensor]) -> None:
         self._views = [sample_of(each) for each in tensors]
+        self._lengths = [each.numel() for each in tensors]
         partly_sampled = (index for index, each in enumerate(tensors) if len(self._views[index]) < each.numel())
         self._checked = sorted(partly_sampled, key=lambda index: tensors[index].numel())
         self._bits = [tensors[index].view(_INTEGERS[tensors[index].itemsize]) for index in self._checked]
         self._always = sum(total <= ALWAYS_CHECKED for total in accumulate(each.numel() for each in self._bits))
-        self._last = torch.cat(self._views)
+        self._last, self._ended_steps = torch.cat(self._views), 0
         self._begin_round()
         self.accept()
 
     def _begin_round(self) -> None:
         self._changed, self._moved = torch.zeros_like(self._last, dtype=torch.bool), torch.zeros_like(self._last)
-        self._nonzero, self._steps = self._last != 0, 0
+        self._first, self._steps = self._last, 0
         self._differing = self._changed.new_zeros(len(self._bits))
         self._checksums: Tensor | None = None
 
@@ -71,7 +68,7 @@ class WriteWatch:
     def accept(self) -> None:
         """Takes the present weights as the new start, after the node itself has written them."""
         self._last, self._checksums = torch.cat(self._views), self._present_checksums()
-        self._nonzero = self._last != 0
+        self._first = self._last
 
     def compare(self) -> None:
         """Records each change since the last step, or since `accept`, as a write."""
@@ -93,24 +90,29 @@ class WriteWatch:
         """Returns the evidence of this round for `written`, still on its device, and begins the next round.
 
         It holds the longest step of each sampled weight, or infinity if the weight was written between two steps or has
-        become zero. One number for each tensor with checksums follows, which is 1 if these have differed.
+        become zero. Each weight's larger magnitude of the round's start and end follows, and then one number for each
+        tensor with checksums, which is 1 if these have differed.
         """
         self.compare()
-        moved = self._moved.masked_fill(self._changed | (self._nonzero & (self._last == 0)), math.inf)
-        evidence = torch.cat([moved, self._differing.to(moved.dtype)])
+        moved = self._moved.masked_fill(self._changed | ((self._first != 0) & (self._last == 0)), math.inf)
+        magnitudes = torch.maximum(self._first.abs(), self._last.abs())
+        evidence = torch.cat([moved, magnitudes, self._differing.to(moved.dtype)])
+        self._ended_steps = self._steps
         self._begin_round()
         return evidence
 
-    def written(self, evidence: Tensor, rates: Sequence[float]) -> list[bool]:
+    def written(self, evidence: Tensor, reaches: Sequence[Reach]) -> list[bool]:
         """Returns for each tensor whether it was written.
 
         Args:
-            evidence: the result of `end_round`, on the CPU.
-            rates: the largest learning rate of each tensor in that round, or infinity if it is unknown.
+            evidence: the last result of `end_round`, on the CPU.
+            reaches: the bounds of each tensor's steps in that round.
         """
-        moved, differing = np.split(evidence.float().numpy(), [len(self._last)])
-        longest = np.maximum.reduceat(moved, np.cumsum([0, *map(len, self._views[:-1])]))
-        written = ~np.isfinite(longest) | (longest > REACH * np.array(rates))
+        moves, magnitudes, differing = np.split(evidence.float().numpy(), [len(self._last), 2 * len(self._last)])
+        written, start = np.empty(len(self._views), bool), 0
+        for index, (view, length, reach) in enumerate(zip(self._views, self._lengths, reaches, strict=True)):
+            own, epsilon = slice(start, start := start + len(view)), torch.finfo(view.dtype).eps
+            written[index] = not reach.explains(moves[own], magnitudes[own], length, self._ended_steps, epsilon)
         written[self._checked] |= differing > 0
         return list(written)
 

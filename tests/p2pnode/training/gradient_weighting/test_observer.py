@@ -15,6 +15,7 @@ from p2pnode.training.gradient_weighting.observer import Observer
 from p2pnode.training.gradient_weighting.sizes import CODES_PER_OCTAVE, UNSTATED, SizeFormat
 from p2pnode.training.gradient_weighting.writes import sample_of
 from p2pnode.training.parameters.sharded import box_of, local
+from tests.low_bit import Quantized
 
 
 class Site:
@@ -27,10 +28,11 @@ class Site:
         self.observer.follow(self.optimizer)
         self.parts, self.unused = SizeFormat(shapes).parts, set()
 
-    def step(self, inside=lambda: None):
+    def step(self, inside=lambda: None, gradient=None):
         for index, each in enumerate(self.weights):
             each.grad = torch.empty_like(each).copy_(torch.randn(each.shape, generator=self.draws).sign())
             each.grad[0] *= 64
+            each.grad = gradient(each) if gradient else each.grad
             each.grad = None if index in self.unused else each.grad
         self.observer.before_step(self.optimizer)
         self.optimizer.step()
@@ -45,10 +47,10 @@ class Site:
         return reading
 
 
-def transformers_adafactor(weights, lr):
+def transformers_adafactor(weights, lr, **options):
     from transformers.optimization import Adafactor
 
-    return Adafactor(weights, lr=lr, relative_step=False, scale_parameter=False)
+    return Adafactor(weights, lr=lr, **{"relative_step": False, "scale_parameter": False, **options})
 
 
 ADAPTIVE = [
@@ -72,6 +74,22 @@ def test_adaptive_optimizers_state_the_same_sizes_and_are_only_read(make):
     assert reading.may_constrain == (make is transformers_adafactor)
 
 
+@pytest.mark.parametrize("make", [optim.Adafactor, transformers_adafactor])
+@pytest.mark.parametrize("shape", [(6, 5, 3), (6, 4, 3, 2), (6, 4, 1, 1), (1, 4, 3), (3, 2, 2, 3, 4)], ids=str)
+def test_adafactor_states_the_sizes_of_a_convolution_as_adam_does(make, shape):
+    draws = torch.Generator().manual_seed(0)
+    # Adafactor keeps a moment exactly if each matrix of the last two dimensions has rank one.
+    rows, columns = (
+        torch.randn(each, generator=draws).exp() for each in ((*shape[:-1], 1), (*shape[:-2], 1, shape[-1]))
+    )
+    sites = [Site(each, [shape]) for each in (make, optim.Adam)]
+    for site in sites:
+        site.step(gradient=lambda _: rows * columns)
+    found, expected = (site.round(0).sizes.astype(int) for site in sites)
+    assert expected.all()
+    assert np.abs(found - expected).max() <= 1
+
+
 @pytest.mark.parametrize("make", [optim.SGD, partial(optim.SGD, momentum=0.9), optim.Adamax, optim.Rprop])
 def test_optimizer_without_a_second_moment_states_nothing_and_is_no_longer_watched(make):
     site = Site(make)
@@ -80,10 +98,11 @@ def test_optimizer_without_a_second_moment_states_nothing_and_is_no_longer_watch
     assert not site.observer._watches
 
 
-def test_quantized_moment_is_not_stated():
+@pytest.mark.parametrize("kind", [lambda codes: codes, lambda codes: Quantized(codes, torch.ones(()))])
+def test_quantized_moment_is_not_stated(kind):
     site = Site()
     site.step()
-    site.optimizer.state[site.weights[1]]["exp_avg_sq"] = torch.ones(7, dtype=torch.uint8)
+    site.optimizer.state[site.weights[1]]["exp_avg_sq"] = kind(torch.ones(7, dtype=torch.uint8))
     sizes = site.observer.read().sizes
     assert sizes[site.parts[0].rows].all()
     assert not sizes[site.parts[1].rows].any()
