@@ -78,6 +78,7 @@ nav:
   - Explanation:
       - explanation/architecture.md
       - explanation/protocols.md
+      - explanation/waiting.md
       - explanation/proofs.md
       - explanation/estimates.md
       - explanation/threat-model.md

@@ -13,6 +13,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from p2pnode.compat.modules import serve_former_modules
+from p2pnode.system import start_directory as _start_directory  # noqa: F401  before the program changes its directory
 
 if TYPE_CHECKING:
     from p2pnode.api import Fitted as Fitted

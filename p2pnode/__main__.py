@@ -3,7 +3,7 @@
 import sys
 import time
 import traceback
-from contextlib import nullcontext
+from contextlib import ExitStack
 
 from p2pnode.config.site.threads import prepare_libraries
 from p2pnode.errors import EXIT_INTERRUPTED, EXIT_SETTINGS
@@ -16,7 +16,12 @@ def main() -> None:
     interrupts.end_first_process_on_sigterm()
     prepare_libraries()
     try:
-        with interrupts.remembered() if sys.argv[1:2] == ["run"] else nullcontext():
+        with ExitStack() as node:
+            if sys.argv[1:2] == ["run"]:
+                node.enter_context(interrupts.remembered())
+                from p2pnode.system.forced_exit import bounded_exit
+
+                node.enter_context(bounded_exit())
             from p2pnode.cli import run
 
             run(began)

@@ -21,6 +21,7 @@ from p2pnode.config.site.home import Home, load_genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.extensions.user_code import user_code_errors
+from p2pnode.loop.host_output import decoupled_output
 from p2pnode.loop.left_out import end_script_if_left_out, require_started_by_command, unattended_runs
 from p2pnode.monitoring.levels import Console
 from p2pnode.monitoring.log import finding_of, open_log
@@ -34,6 +35,7 @@ from p2pnode.node.runtime.task_setup import load_start, start_replaces_trained
 from p2pnode.node.runtime.worker import OnStep
 from p2pnode.sitedata.site import scaler_of
 from p2pnode.sitedata.statistics import Scaler
+from p2pnode.system.start_directory import located
 from p2pnode.training import notices
 from p2pnode.training.devices import is_gpu, occupied_gpus, wait_for
 from p2pnode.training.evaluation.scoring import BatchLoss, Metric
@@ -86,7 +88,8 @@ def fit(
 ) -> Fitted:
     """Train a model with the peers of a home until the network finishes.
 
-    Ctrl-C (SIGINT) and SIGTERM stop the node cleanly: it saves its model and the function returns.
+    Ctrl-C (SIGINT) and SIGTERM stop the node cleanly: it saves its model and the function returns. If your code hangs,
+    SIGTERM ends the process instead, with exit code 143.
 
     Args:
         model: a module that is neither lazy nor sharded.
@@ -128,9 +131,10 @@ def fit(
     unused = list(notices.of_signals()) if in_main else []
     with ExitStack() as settings:
         settings.callback(_restore_threads, torch.get_num_threads())
+        settings.enter_context(decoupled_output(console))
         signals = settings.enter_context(StopSignals()) if in_main else None
         options = test, metric, shared, optimiser, personal, on_step, console
-        return uvloop.run(_fit(model, data, loss, Path(home), *options, signals, unused))
+        return uvloop.run(_fit(model, data, loss, located(home), *options, signals, unused))
 
 
 async def fit_async(
@@ -153,7 +157,9 @@ async def fit_async(
     Signals are left to the caller. Cancelling the task stops the node cleanly.
     """
     optimiser = either_spelling(optimizer, optimiser)
-    return await _fit(model, data, loss, Path(home), test, metric, shared, optimiser, personal, on_step, console, None)
+    options = test, metric, shared, optimiser, personal, on_step, console
+    with decoupled_output(console):
+        return await _fit(model, data, loss, located(home), *options, None)
 
 
 async def _fit(
@@ -212,6 +218,8 @@ async def _fit(
         ask = cache(passphrase_prompt())  # for each network that the node takes part in
         try:
             while True:
+                if signals is not None:
+                    signals.watch(None)
                 with user_code_errors(), _handed_over(plain):
                     node = build_node(home, log, ask=ask, task=task, on_step=on_step, placed=placed)
                 genesis = load_genesis(home, config)  # now: the owner may copy the next one while the node runs
@@ -225,6 +233,7 @@ async def _fit(
                 if node.site is not None:
                     node.site.show_notes(printed.add)
                 if signals is not None:
+                    signals.watch(node)
                     signals.call(node.stop)
                 with _handed_over(plain):
                     result = await node.run()

@@ -5,6 +5,7 @@ They run in several processes, so torch takes one thread in each, unless a test 
 
 import gc
 import itertools
+import math
 import os
 import signal
 import sys
@@ -94,8 +95,13 @@ def seeded(monkeypatch):
 
 
 @pytest.fixture(autouse=True)
-def signals_as_before():
-    """Commands keep their signal handlers until the process ends, and tests run many in one process."""
+def signals_as_before(monkeypatch):
+    """Commands keep their signal handlers until the process ends, and tests run many in one process.
+
+    A stop that is slow on a busy machine must not end that process either.
+    """
+    monkeypatch.setattr("p2pnode.system.forced_exit.HUNG_S", math.inf)
+    monkeypatch.setattr("p2pnode.system.forced_exit.GRACE_S", math.inf)
     before = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)}
     yield
     for number, handler in before.items():

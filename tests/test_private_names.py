@@ -45,6 +45,7 @@ PRIVATE = re.compile(r"_(?!_.*__$)_?[A-Za-z]\w*")
 """Matches a whole name. A name such as `__init__` belongs to the language."""
 
 NOT_FOREIGN = {
+    "_call_back": "the status knows this method of our own `Worker`",
     "_own": "an attack writes into our own store of vectors",
     "_p2pnode": "names our service in mDNS",
     "_serve_callback": "the callbacks call it on our own `Network`",
@@ -166,9 +167,10 @@ def test_named_tuples():
     assert (pair._fields, pair._replace(b=3)) == (("a", "b"), (1, 3))
 
 
-@asserts("_exit", "_getframe")
+@asserts("_current_frames", "_exit", "_getframe")
 def test_documented_functions_of_the_interpreter():
     assert "without normal exit processing" in os._exit.__doc__
+    assert sys._current_frames()[threading.get_ident()] is sys._getframe()
     assert sys._getframe().f_code is test_documented_functions_of_the_interpreter.__code__
 
 
@@ -186,6 +188,12 @@ def test_threading_keeps_functions_to_call_before_it_joins_its_threads():
 def test_pools_list_their_threads():
     with concurrent.futures.ThreadPoolExecutor(1) as pool:
         assert pool.submit(threading.current_thread).result() in concurrent.futures.thread._threads_queues
+
+
+@asserts("_workers")
+def test_iterator_of_a_loader_lists_its_worker_processes():
+    batches = iter(DataLoader(range(2), num_workers=1, multiprocessing_context="fork"))
+    assert [worker.is_alive() for worker in batches._workers] == [True]
 
 
 @asserts("_inst", "_rand")

@@ -20,6 +20,7 @@ from p2pnode.integrations import options as rules
 from p2pnode.integrations.options import BestModelOption, Run
 from p2pnode.loop.entry_points import LIGHTNING
 from p2pnode.loop.weights.live_model import OTHER_SHARDS
+from p2pnode.system.start_directory import located
 
 
 def _packages() -> list[ModuleType]:
@@ -74,7 +75,7 @@ class P2PNodeCallback(Callback):
 
     def __init__(self, home: str | Path | None = None, **options: Any) -> None:
         self.network: p2pnode.Network | None = None
-        self._options = {"home": home, **options}
+        self._options = {"home": home and located(home), **options}
         self._attached = False
         self._counted = self._steps_left = 0
         self._run = Run([], None, options)

@@ -26,6 +26,7 @@ from p2pnode.integrations.options import BestModelOption, Run
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.entry_points import TRANSFORMERS
 from p2pnode.loop.weights.live_model import OTHER_SHARDS
+from p2pnode.system.start_directory import located
 from p2pnode.training.parameters.normalisation import norm_layers, set_modes
 from p2pnode.training.parameters.sharded import is_gathering
 
@@ -60,7 +61,7 @@ class P2PNodeCallback(TrainerCallback):
     def __init__(self, home: str | Path | None = None, **options: Any) -> None:
         self.network: p2pnode.Network | None = None
         self._options = options
-        self._home = None if home is None else Path(home).absolute()
+        self._home = None if home is None else located(home)
         self._run = Run([], None, options)
         self._stoppers: list[EarlyStoppingCallback] = []
 

@@ -36,6 +36,7 @@ from p2pnode.monitoring.log import NOT_AS_SET_UP
 from p2pnode.node.runtime.status import Result
 from p2pnode.sitedata.loop_data import LoopData
 from p2pnode.sitedata.statistics import Scaler
+from p2pnode.system.start_directory import located
 from p2pnode.training.parameters.personal import Personal
 
 
@@ -129,7 +130,7 @@ def attach(
             remedy="give the function itself, without calling it",
             code="evaluate.not-a-function",
         )
-    place = Home(Path(folder).absolute())
+    place = Home(located(folder, environment.HOME))
     # A rank on another machine has no home folder, so it keeps large copies in the temporary folder.
     live = LiveModel(model, personal, place.path if place.path.is_dir() else Path(gettempdir()))
     counted = None if optimizer is None else checked(optimizer, live.module)

@@ -6,21 +6,32 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import cache
 from types import FrameType
 from typing import Any
+
+from p2pnode.node.runtime.stop_signals import let_children_end
+from p2pnode.system.forced_exit import StopDeadline
 
 GRACE_S = 5.0
 """A loop still waits this many seconds for its peers after the script's own handler has received SIGTERM."""
 
+_deadlines: list[StopDeadline] = []
+"""These deadlines begin when the process receives SIGTERM."""
+
 
 @contextmanager
-def exit_on_signals() -> Iterator[None]:
+def exit_on_signals() -> Iterator[StopDeadline]:
     """Makes SIGTERM and SIGHUP raise `SystemExit` inside this context, instead of killing the process at once.
 
     A handler that the script has installed stays in place, and so does the ignoring of SIGHUP under `nohup`. Outside
     the main thread, this does nothing.
+
+    Python runs a handler only once the main thread returns from compiled code, and the script may catch the exception.
+    So SIGTERM also starts the deadline that this context gives, which ends a process that is still inside it.
     """
     main, process = threading.main_thread(), os.getpid()
+    deadline = StopDeadline(128 + signal.SIGTERM, unwinds=lambda: signal.getsignal(signal.SIGTERM) is not leave)
 
     def hand_over(old: tuple[object, ...], new: "signal._HANDLER") -> None:
         for number in (signal.SIGTERM, signal.SIGHUP):
@@ -31,6 +42,7 @@ def exit_on_signals() -> Iterator[None]:
         # A pool ends its forked workers by this signal, and they must exit at once.
         if os.getpid() != process:
             os._exit(128 + number)
+        deadline.start()
         hand_over((leave,), ignore)
         sys.exit(128 + number)
 
@@ -39,9 +51,50 @@ def exit_on_signals() -> Iterator[None]:
 
     hand_over((signal.SIG_DFL,), leave)
     try:
+        with _started_by_sigterm(deadline):
+            yield deadline
+    finally:
+        deadline.cancel()
+        hand_over((leave, ignore), signal.SIG_DFL)
+
+
+@contextmanager
+def _started_by_sigterm(deadline: StopDeadline) -> Iterator[None]:
+    """Starts the deadline at a SIGTERM inside the block, whatever the main thread does at that time."""
+    main = threading.main_thread()
+    if threading.current_thread() is not main:
+        yield
+        return
+    let_children_end()
+    pipe = _signal_pipe(os.getpid())
+    if (before := signal.set_wakeup_fd(pipe, warn_on_full_buffer=False)) != -1:
+        signal.set_wakeup_fd(before)  # An event loop of the script needs it.
+    _deadlines.append(deadline)
+    try:
         yield
     finally:
-        hand_over((leave, ignore), signal.SIG_DFL)
+        _deadlines.remove(deadline)
+        if (
+            before == -1
+            and threading.current_thread() is main
+            and (now := signal.set_wakeup_fd(-1)) != _signal_pipe(os.getpid())
+        ):
+            signal.set_wakeup_fd(now)
+
+
+@cache
+def _signal_pipe(_process: int) -> int:
+    """Returns the descriptor into which Python may write the number of each signal. A thread reads them."""
+    reader, writer = os.pipe()
+    os.set_blocking(writer, False)
+
+    def read() -> None:
+        while numbers := os.read(reader, 512):
+            for deadline in _deadlines.copy() if signal.SIGTERM in numbers else ():
+                deadline.start()
+
+    threading.Thread(target=read, name="signals", daemon=True).start()
+    return writer
 
 
 class Termination:

@@ -2,13 +2,16 @@
 
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 
+from p2pnode.extensions.whereabouts import whereabouts
 from p2pnode.monitoring.log import Log
 from p2pnode.outputs.status import ProgressJson, WorkJson
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.rounds.timing.loading import how_to_begin
+from p2pnode.system import streams
+from p2pnode.system.forced_exit import HUNG_S
 
 REMIND_EVERY_S = 5.0
 
@@ -21,32 +24,63 @@ _START_PATIENCE_S = 15.0
 _EXPLAINED_MAX = 16
 """Members for which one warning names the cause."""
 
+_NAMED_AFTER_S = 1.0
+"""The status says where a computation is once it has lasted so long."""
+
+_HUNG_FACTOR = 3
+"""A computation counts as hung once it has taken this many times as long as the longest one before it."""
+
 
 class Activity:
-    """What the worker's thread does. Any thread may read it."""
+    """What one of the node's threads does. Any thread may read it.
+
+    Attributes:
+        helpers: returns the ids of other threads for whose work this one may wait, such as that of the user's loop.
+    """
 
     def __init__(self) -> None:
+        self.helpers: Callable[[], Iterable[int | None]] = tuple
         self.gradients = 0
         """Gradients begun since the node started."""
         self._since: float | None = None
+        self._thread: int | None = None
+        self._longest_s = 0.0
 
     @contextmanager
     def computing(self) -> Iterator[None]:
-        self._since = time.monotonic()
+        self._thread, self._since = threading.get_ident(), time.monotonic()
         try:
             yield
         finally:
-            self._since = None
+            self._longest_s, self._since = max(self._longest_s, self._seconds or 0.0), None
 
     def begin_gradient(self) -> None:
         self.gradients += 1
         if self._since is not None:
-            self._since = time.monotonic()
+            self._longest_s, self._since = max(self._longest_s, self._seconds or 0.0), time.monotonic()
 
-    def snapshot(self) -> WorkJson:
-        """Returns the worker's part of `/status`."""
+    @property
+    def hangs(self) -> bool:
+        """Whether the present computation has lasted for `HUNG_S` seconds, and far longer than any before it."""
+        return (self._seconds or 0.0) >= max(HUNG_S, _HUNG_FACTOR * self._longest_s)
+
+    def held_up_by(self) -> str | None:
+        """Returns where a long computation is; see `whereabouts`."""
+        return whereabouts([self._thread, *self.helpers()]) if (self._seconds or 0.0) >= _NAMED_AFTER_S else None
+
+    def snapshot(self, writes: "Activity") -> WorkJson:
+        """Returns the threads' part of `/status`. This activity is the worker's, and `writes` that of the journal."""
+        return {
+            "gradients": self.gradients,
+            "computing_seconds": self._seconds,
+            "held_up_by": writes.held_up_by() or self.held_up_by(),
+            "dropped_lines": streams.dropped_lines(),
+        }
+
+    @property
+    def _seconds(self) -> float | None:
         since = self._since
-        return {"gradients": self.gradients, "computing_seconds": None if since is None else time.monotonic() - since}
+        return None if since is None else time.monotonic() - since
 
 
 def incoming(status: ProgressJson) -> tuple[int, int]:
@@ -57,9 +91,12 @@ def incoming(status: ProgressJson) -> tuple[int, int]:
 
 def describe_work(status: ProgressJson) -> str | None:
     """What keeps a node busy, for people; None if it only waits."""
+    place = status.get("held_up_by")
     if (seconds := status.get("computing_seconds")) is not None:
         begun = f", gradients: {status['gradients']}" if status["gradients"] else ""
-        return f"computes for {seconds:.0f} s{begun}"
+        return f"computes for {seconds:.0f} s{begun}" + (f"; held up by {place}" if place else "")
+    if place:
+        return f"held up by {place}"
     done, whole = incoming(status)
     return f"receives vectors, {done / whole:.0%} of {whole / 2**20:.1f} MiB" if whole else None
 
@@ -111,7 +148,7 @@ class ProgressLog:
             self._has_stepped = step > status.get("first_step", 0)
             self._step, self._step_began, self._step_s = step, now, now - self._step_began
             self._log.info("step", step=step, of=status["steps"])
-        elif arriving or status["computing_seconds"] is not None:
+        elif arriving or status["computing_seconds"] is not None or status.get("held_up_by"):
             self._log.info("working", step=step, doing=describe_work(status) or "receives vectors")
         else:
             if (step < status["steps"] or awaited) and not status["finished"]:

@@ -4,6 +4,8 @@ import http.client
 import json
 import urllib.error
 import urllib.request
+from collections import deque
+from contextlib import suppress
 
 from p2pnode.config.site.home import Home
 from p2pnode.errors import P2PNodeError
@@ -35,20 +37,45 @@ def query_node(home: Home, path: str, timeout_s: float = TIMEOUT_S) -> dict[str,
         raise P2PNodeError(
             f"no node answers for {home.path}: no such folder", remedy="name the home of a node", code="home.not-found"
         )
-    remedy = f"unless `p2pnode runs {home.path}` says that it has finished, start it with `p2pnode run {home.path}`"
     try:
         address = home.admin.read_text(encoding="utf-8").strip()
         with _OPENER.open(f"http://{address}{path}", timeout=timeout_s) as answer:
             found: dict[str, object] = json.load(answer)
     except urllib.error.HTTPError as error:
         found = json.load(error)
-    except FileNotFoundError as error:
-        raise P2PNodeError(
-            f"no node runs for {home.path}, or it is still starting", remedy=remedy, code="node.not-running"
-        ) from error
     except (OSError, ValueError, http.client.HTTPException) as error:
-        cause = error.reason if isinstance(error, urllib.error.URLError) else error
-        raise P2PNodeError(
-            f"no node answers for {home.path} ({cause})", remedy=remedy, code="node.no-answer"
-        ) from error
+        raise _silence(home, error.reason if isinstance(error, urllib.error.URLError) else error) from error
     return found
+
+
+def _silence(home: Home, cause: object) -> P2PNodeError:
+    """Explains why no node has answered. The home's lock tells a node that is stuck from one that has ended."""
+    process, listens = home.lock_owner_pid(), not isinstance(cause, FileNotFoundError)
+    code = "node.no-answer" if listens else "node.not-running"
+    if process is None and not isinstance(cause, TimeoutError):
+        text = f"no node answers for {home.path} ({cause})" if listens else f"no node runs for {home.path}"
+        remedy = f"unless `p2pnode runs {home.path}` says that it has finished, start it with `p2pnode run {home.path}`"
+        return P2PNodeError(text, remedy=remedy, code=code)
+    if isinstance(cause, TimeoutError):
+        return P2PNodeError(
+            f"the node of {home.path} runs as process {process or '?'}, but does not answer in time",
+            remedy="if Ctrl-Z or SIGSTOP has suspended it, resume it by `fg` or SIGCONT. Else check its machine",
+            code=code,
+        )
+    return P2PNodeError(
+        f"no node answers for {home.path}: its process {process} is starting or stopping{_last_stage(home)}",
+        remedy=f"wait, or see {home.log}",
+        code=code,
+    )
+
+
+def _last_stage(home: Home) -> str:
+    """Returns what the log's last line says about a slow start or stop, as the end of a sentence."""
+    with suppress(OSError, ValueError, LookupError, TypeError):
+        if home.log.is_file():
+            with home.log.open("rb") as file:
+                last = json.loads(deque(file, maxlen=1)[0])
+            if last["event"] == "still stopping":
+                return f": {last['reason']}"
+            return f", and {last['doing']}" + (f"; held up by {last['held_up_by']}" if "held_up_by" in last else "")
+    return ""

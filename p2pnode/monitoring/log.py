@@ -7,6 +7,9 @@ A warning or an error is also a `Finding`, and its line has `code` and `remedy`.
 follows from the event. `docs/reference/findings.md` lists all codes, so an event with new words must give its old code.
 
 A kill or a full disk may leave half a line. The next event then begins on a line of its own.
+
+A log whose file is a pipe or a terminal goes through an `Outlet`. For the terminal's own lines, see
+`p2pnode.system.streams`.
 """
 
 import json
@@ -28,6 +31,7 @@ from p2pnode.errors import disk_errors
 from p2pnode.findings import Finding
 from p2pnode.monitoring.levels import LEVELS, Console, Level
 from p2pnode.system.json_text import dump_json
+from p2pnode.system.outlet import Outlet, has_reader
 from p2pnode.system.user_text import printable
 
 Log = structlog.typing.FilteringBoundLogger
@@ -131,9 +135,22 @@ class _File(RotatingFileHandler):
     def __init__(self, path: Path, bytes_max: int, fall_back: bool) -> None:
         self._fall_back = fall_back
         super().__init__(path, maxBytes=bytes_max, backupCount=_OLD_FILES)
+        assert self.stream is not None
+        self._outlet = Outlet(self._report_dropped) if has_reader(self.stream.fileno()) else None
 
     def write(self, line: str) -> None:
-        self.handle(makeLogRecord({"msg": line}))
+        if self._outlet is None:
+            self.handle(makeLogRecord({"msg": line}))
+        elif self.stream is not None:
+            self._outlet.send(self.stream.fileno(), f"{line}\n".encode())
+
+    def flush(self) -> None:
+        """Gives the reader of a pipe a moment for the last lines. The library calls this when the process ends."""
+        if self._outlet is not None:
+            self._outlet.drain()
+
+    def _report_dropped(self, lines: int) -> None:
+        self.write(dump_json({"event": "log lines dropped", "level": "info", "lines": lines}))
 
     def format(self, record: LogRecord) -> str:
         line = str(record.msg)
@@ -167,7 +184,9 @@ class _Tee:
         self._exceptions = structlog.processors.ExceptionRenderer()
         # The default traceback shows local variables, which may hold training data.
         self._text = structlog.dev.ConsoleRenderer(
-            _EVENT_WIDTH, colors=sys.stderr.isatty(), exception_formatter=structlog.dev.plain_traceback
+            _EVENT_WIDTH,
+            colors=bool(sys.stderr and sys.stderr.isatty()),
+            exception_formatter=structlog.dev.plain_traceback,
         )
 
     def _write(self, **event: object) -> None:

@@ -41,6 +41,10 @@ class PhaseTimer:
         """A context in which the phase is active."""
         return self._contexts[phase]
 
+    def is_active(self, phase: str) -> bool:
+        """Whether any thread is in this phase, even if another phase counts."""
+        return bool(self._active[self._names.index(phase)])
+
     def rest(self, phase: str) -> None:
         """Set the phase for moments in which no other is active."""
         if phase == self._names[-1]:

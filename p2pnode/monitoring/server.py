@@ -23,6 +23,9 @@ from p2pnode.system.json_text import dump_json
 _SHUTDOWN_S = 0.5
 """Limit for answers in progress when the server stops; it may apply twice."""
 
+CONNECTIONS_MAX = 64
+"""A further connection closes the oldest one, so that clients which stall cannot use up the node's descriptors."""
+
 
 class AdminServer:
     """Serves a node's status.
@@ -49,6 +52,7 @@ class AdminServer:
         self._not_ready_reason = not_ready_reason
         self._names = names
         self._runner: web.AppRunner | None = None
+        self._listener: asyncio.Server | None = None
 
     async def start(self) -> None:
         """Listen, and set `address` to the actual port.
@@ -67,14 +71,23 @@ class AdminServer:
         self._runner = web.AppRunner(app, access_log=None, handle_signals=False, shutdown_timeout=_SHUTDOWN_S)
         await self._runner.setup()
         try:
-            await web.TCPSite(self._runner, host, port).start()
+            loop = asyncio.get_running_loop()
+            self._listener = await loop.create_server(self._accept, host, port, backlog=CONNECTIONS_MAX)
         except OSError as error:
             raise LinkError(
                 f"cannot listen on {self.address}: {error.strerror}", remedy="free it, or change `admin`"
             ) from error
-        self.address = f"{self.address.rpartition(':')[0]}:{self._runner.addresses[0][1]}"
+        self.address = f"{self.address.rpartition(':')[0]}:{self._listener.sockets[0].getsockname()[1]}"
+
+    def _accept(self) -> web.RequestHandler:
+        assert self._runner is not None
+        assert self._runner.server is not None
+        asyncio.get_running_loop().call_soon(_close_oldest, self._runner.server)
+        return self._runner.server()
 
     async def stop(self) -> None:
+        if self._listener is not None:
+            self._listener.close()
         if self._runner is not None:
             await self._runner.cleanup()
         # aiohttp caches its handlers for ever. Through these functions it would keep the node, with all its vectors.
@@ -101,6 +114,12 @@ class AdminServer:
     async def _get_readiness(self, _: web.Request) -> web.Response:
         reason = self._not_ready_reason()
         return web.json_response({"ready": reason is None, "reason": reason}, status=503 if reason else 200)
+
+
+def _close_oldest(server: web.Server) -> None:
+    transports = [each.transport for each in server.connections if each.transport is not None]
+    for transport in transports[:-CONNECTIONS_MAX]:
+        transport.abort()
 
 
 def _unavailable() -> NoReturn:

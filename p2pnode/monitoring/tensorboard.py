@@ -1,10 +1,26 @@
 """Writes a node's loss, accuracy and seconds by phase for TensorBoard, with its own library (extra `tensorboard`)."""
 
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from functools import partial
+from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 
-from p2pnode.errors import ConfigError, disk_errors
+from p2pnode.errors import ConfigError, P2PNodeError, disk_errors
+from p2pnode.monitoring.log import Log
 from p2pnode.outputs.status import StatusJson
+from p2pnode.system.outlet import Outlet
+
+_WRITE_EVERY_S = 1.0
+"""This many seconds pass between two points. A point also needs a new step."""
+
+_STATUS_BYTES = 2**16
+"""A status counts as this many bytes while it waits for a folder that stalls."""
+
+_LAST_POINT_S = 5.0
+"""A node that ends waits this many seconds for its last point to be written."""
 
 
 def require_tensorboard() -> None:
@@ -59,3 +75,44 @@ class Scalars:
     def close(self) -> None:
         with disk_errors(self._folder):
             self._writer.close()
+
+
+@asynccontextmanager
+async def writing_metrics(
+    status: Callable[[], StatusJson], name: str, log: Log, folder: Path | None
+) -> AsyncIterator[None]:
+    """Writes a node's status at intervals inside the block, and once more at its end. Without a folder it does nothing.
+
+    A thread writes, so a folder that stalls or fills up stops the writing, but not the node.
+    """
+    if folder is None:
+        yield
+        return
+    if find_spec("tensorboard") is not None:  # It takes seconds to load, which the last point could not wait for.
+        import_module("torch.utils.tensorboard")
+    outlet, scalars, failed = Outlet(), None, False
+
+    def write(point: StatusJson, *, last: bool) -> None:
+        nonlocal scalars, failed
+        try:
+            if not failed:
+                scalars = scalars or Scalars(folder, name)
+                scalars.note(point)
+                if last:
+                    scalars.close()
+        except P2PNodeError as error:
+            failed = True
+            log.warning("nothing more for TensorBoard", reason=str(error))
+
+    async def at_intervals() -> None:
+        while True:
+            outlet.put(partial(write, status(), last=False), _STATUS_BYTES)
+            await asyncio.sleep(_WRITE_EVERY_S)
+
+    task = asyncio.create_task(at_intervals())
+    try:
+        yield
+    finally:
+        task.cancel()
+        outlet.put(partial(write, status(), last=True), _STATUS_BYTES)
+        await asyncio.to_thread(outlet.drain, _LAST_POINT_S)

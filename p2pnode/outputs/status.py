@@ -213,12 +213,17 @@ class NodeStateJson(PositionJson):
 
 
 class WorkJson(TypedDict):
-    """The part of a status that says what the worker's thread does."""
+    """The part of a status that says what the node's threads do."""
 
     gradients: int
     """The number of gradients that the node has begun since it started."""
     computing_seconds: float | None
     """The age of the gradient or other computation that is under way; null at rest."""
+    held_up_by: str | None
+    """Where a computation or a write is that has lasted for over a second, such as `the data loader, at task.py:12 in
+    __getitem__`; null if there is none, or if it is the node's own work."""
+    dropped_lines: int
+    """The lines of standard output and standard error that this process has dropped, because nothing read them."""
 
 
 class ProgressJson(NodeStateJson, WorkJson):

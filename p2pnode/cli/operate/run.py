@@ -60,6 +60,9 @@ def run_home(
 
       p2pnode run a -- python train.py
     """
+    from p2pnode.system import streams
+
+    streams.decouple(keeps_results=False)  # for good: the process ends with this command
     if script := script_of(context):
         from p2pnode.cli.operate.script_runs import refuse_options, run_script
 
@@ -75,7 +78,7 @@ def run_home(
         check_attacks(attacks)
     from p2pnode.node.runtime.process import run_node
 
-    ask = passphrase_prompt(passphrase_file)
+    ask = passphrase_prompt(passphrase_file and passphrase_file.absolute())
     behaviour = None
     if attacks:
         from p2pnode.testbed.attacks.byzantine_node import byzantine

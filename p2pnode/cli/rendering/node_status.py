@@ -19,7 +19,7 @@ def status(found: StatusJson) -> Table:
     rows: dict[str, str | Text] = {
         "step": f"{found['step']} of {found['steps']}",
         "phase": f"{found['phase']} for {found['phase_seconds']:.1f} s, in slot {_slot(found)}",
-        "work": describe_work(found) or "none",
+        "work": Text(describe_work(found) or "none"),
         "used by peers": used_by_peers(used, "in {} of their steps, with weight {}"),
         **problem,
         **({"lowered weights": Text("\n".join(lines))} if (lines := describe_lowered(found.get("lowered"))) else {}),
@@ -44,6 +44,7 @@ def status(found: StatusJson) -> Table:
         "open changes": "\n".join(map(_open_change, found["proposals"])) or "none",
         "sent, received": f"{mib(found['bytes_sent'])} MiB, {mib(found['bytes_received'])} MiB",
         "peak memory": f"{found['peak_rss_mib']:.0f} MiB",
+        **({"output": f"{lost} lines dropped; the log has all events"} if (lost := found.get("dropped_lines")) else {}),
     }
     return pairs(f"{found['name']}, recipe {found['recipe']}", rows)
 

@@ -187,6 +187,9 @@ def run_testnet(
 
       p2pnode testnet --perturb random
     """
+    from p2pnode.system import streams
+
+    streams.decouple(keeps_results=True)  # for good: the process ends with this command
     if script := script_of(context):
         unused = {"table": data.table, "poisoned_share": committee.poisoned_share, "evaluations": evaluations}
         scripts.refuse_with_script(unused | {"compare": compare})
@@ -476,6 +479,7 @@ def _run(
     import uvloop
 
     from p2pnode.network.relay.service import load_url
+    from p2pnode.system import streams
     from p2pnode.testbed.testnet.dashboard import TestnetDashboard
     from p2pnode.testbed.testnet.perturbed_testnet import PerturbedTestnet
     from p2pnode.testbed.testnet.relaying import FOLDER
@@ -489,6 +493,7 @@ def _run(
     def stop(task: "asyncio.Task[Any]") -> None:
         if not task.cancelling():  # supervisors repeat their signals
             task.cancel()
+            streams.hurry()
             print_status("[yellow]stopping[/]", "the nodes end their gradients and save; Ctrl-C kills them")
             loop = asyncio.get_running_loop()
             loop.call_later(1.0, loop.add_signal_handler, signal.SIGINT, kill)  # wrappers pass one Ctrl-C on twice

@@ -32,6 +32,7 @@ from p2pnode.loop.background.pace import StepsPerRound
 from p2pnode.loop.background.progress import Progress
 from p2pnode.loop.background.reports import with_earlier_report, with_report
 from p2pnode.loop.evaluation import LoopExaminer
+from p2pnode.loop.host_output import decoupled_output
 from p2pnode.loop.left_out import require_started_by_command, unattended_runs
 from p2pnode.loop.requirements import require_loop_network
 from p2pnode.loop.signals import exit_on_signals
@@ -40,6 +41,7 @@ from p2pnode.loop.weights.live_model import LiveModel, checksum
 from p2pnode.monitoring.activity import reminding
 from p2pnode.monitoring.levels import Console
 from p2pnode.monitoring.log import NOT_AS_SET_UP, open_log
+from p2pnode.monitoring.tensorboard import writing_metrics
 from p2pnode.network.buffer_pool import BUFFERS
 from p2pnode.node.assembly import ByzantineWrapper
 from p2pnode.node.final_weights.saving import save_final
@@ -47,7 +49,6 @@ from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.rounds.scores.scoreboard import Scoreboard
 from p2pnode.node.runtime.build import build_node, open_run
 from p2pnode.node.runtime.event_loop import NodeRuntime
-from p2pnode.node.runtime.process import write_metrics
 from p2pnode.node.runtime.startup.preparation import Script
 from p2pnode.node.runtime.task_setup import load_start, start_replaces_trained
 from p2pnode.sitedata.loop_data import LoopData, require_data
@@ -125,7 +126,8 @@ class NodeThread(Backend):
         self._evaluate, self._examiner = evaluate, LoopExaminer(self._in_the_loop, evaluate)
         home, config, module = self._home, self._config, self._model.module
         self._held.enter_context(home.lock())
-        self._held.enter_context(exit_on_signals())
+        self._held.enter_context(decoupled_output(self._console))
+        self._deadline, self._loop_thread = self._held.enter_context(exit_on_signals()), threading.get_ident()
         progress = Progress(shown=self._console is None)
         self._log = open_log(
             home.log,
@@ -371,8 +373,11 @@ class NodeThread(Backend):
         Returns True if the members have agreed on a change, so that the node must go on in the next network.
         """
         repeated_result = partial(with_earlier_report, self._home)
-        script = Script(self._learner, self._examiner, self._check_data, self._opening, repeated_result)
+        script = Script(
+            self._learner, self._examiner, self._check_data, self._opening, repeated_result, self._loop_thread
+        )
         node = build_node(self._home, self._log, self._tamper(), ask=self._ask, script=script)
+        self._deadline.node = node
         self._scores = node.worker.scores
         self._genesis = load_genesis(self._home, self._config)
         self._learner.local_steps = self._config.local_steps or self._genesis.resolved_recipe.local_steps
@@ -385,11 +390,10 @@ class NodeThread(Backend):
         if self._stopping:
             node.stop()
         folder = self._testnet.get("tensorboard")
-        metrics = None if folder is None else asyncio.create_task(write_metrics(node, self._log, Path(folder)))
-        with kept_from_children(self._home.pid, self._ports(node)):
-            result = await node.run()
-        if metrics is not None:
-            metrics.cancel()
+        async with writing_metrics(node.status, self._config.name, self._log, folder and Path(folder)):
+            with kept_from_children(self._home.pid, self._ports(node)):
+                result = await node.run()
+        self._deadline.node = None  # The node's vectors must be freed before the next one is built.
         self.result, self._completed = result if node.decision is None else None, node.worker.model_step
         self._last_position, self._scores = self._position(State.FINISHED, self._completed), None
         return node.move_on()

@@ -142,6 +142,7 @@ def build_node(
             history=history,
             stopped=stopped,
             complete_result=script.repeated_result if script is not None and had_finished else lambda result: result,
+            script_thread=None if script is None else script.thread,
         )
     )
 

@@ -19,6 +19,7 @@ from p2pnode.arrays.vectors import WireVector, digest_of
 from p2pnode.config.genesis import Genesis
 from p2pnode.errors import ConfigError, DiskError, Interrupted, LinkError, PeersLeft, WireError
 from p2pnode.extensions.user_code import describe_error, user_code_errors
+from p2pnode.extensions.whereabouts import named_threads
 from p2pnode.monitoring.activity import Activity, ProgressLog, reminding
 from p2pnode.monitoring.history import History
 from p2pnode.monitoring.home_server import HomeServer
@@ -76,8 +77,10 @@ from p2pnode.sitedata.site import SiteData
 from p2pnode.storage.homes.run_sets import enter_run, main_run
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.vector_store import Admission
+from p2pnode.system import streams
 from p2pnode.system.files import replace_file, write_all
 from p2pnode.system.json_text import dump_json
+from p2pnode.system.outlet import DRAIN_S
 
 _LOG_PROGRESS_EVERY_S = 5.0
 
@@ -112,6 +115,7 @@ class NodeParts:
         history: what the owner may look at.
         stopped: set to end the run.
         complete_result: adds to the result what only the user's own loop knows.
+        script_thread: the id of the thread that runs that loop, if there is one.
     """
 
     member: AdmittedMember
@@ -127,6 +131,7 @@ class NodeParts:
     history: History
     stopped: asyncio.Event
     complete_result: Callable[[Result], Result]
+    script_thread: int | None = None
 
 
 class NodeRuntime:
@@ -153,6 +158,7 @@ class NodeRuntime:
         self._history = history
         self._log = log
         self._activity = Activity()
+        self._activity.helpers = lambda: (parts.script_thread, *named_threads("training"))
         self._usage = UsageReporter(
             history.usage, self._names, self._send_usage, log, lambda peer: peer in core.connected
         )
@@ -262,7 +268,20 @@ class NodeRuntime:
 
     def status(self) -> StatusJson:
         """What the node does right now, as `/status` answers."""
-        return {**self._status.snapshot(), **self._activity.snapshot(), **self._history.insight()}
+        return {**self._progress(), **self._history.insight()}
+
+    def _progress(self) -> ProgressJson:
+        return {**self._status.snapshot(), **self._activity.snapshot(self._threads.writes)}
+
+    def hangs(self) -> bool:
+        """Whether a computation hangs, so that a stop would wait for it in vain. A checkpoint is worth the wait."""
+        return self._activity.hangs and not self._phases.is_active("journal")
+
+    def log_forced_stop(self) -> None:
+        """Logs that the process ends without waiting for the node, and what that loses. Thread-safe."""
+        place = self._activity.held_up_by() or "a computation"
+        reason = f"the node was told to stop, and waits no longer for {place}; that loses {self._unsaved_steps()}"
+        self._log.warning("stop forced", saved_steps=max(0, self.worker.saved_step), reason=reason)
 
     def history(self, since: int = 0) -> HistoryJson:
         """What the node saw from step `since` on, with its proofs, as `/history` answers; in any thread."""
@@ -401,7 +420,7 @@ class NodeRuntime:
         progress = ProgressLog(self._log)
         while True:
             await asyncio.sleep(_LOG_PROGRESS_EVERY_S)
-            status: ProgressJson = {**self._status.snapshot(), **self._activity.snapshot()}
+            status = self._progress()
             progress.note(status)
             if status["step"] == status["first_step"] and status["waiting_for"]:
                 self.mesh.expect_late_starts()
@@ -516,8 +535,9 @@ class NodeRuntime:
         with reminding(self._log_slow_stop):
             self._threads.close()
         self._watch_gradients(lambda: None)
-        for driver in self._drivers:
-            driver.close()
+        with self._activity.computing():  # steps that run ahead of their round may still be under way
+            for driver in self._drivers:
+                driver.close()
         try:
             self._save_last_state()
         except Exception as error:
@@ -526,12 +546,18 @@ class NodeRuntime:
             self._log.warning("last model not saved", reason=describe_error(error))
         finally:
             self._signer.close()
+            if streams.dropped_lines() or streams.stalled_s() > DRAIN_S:
+                reason = "the terminal is paused, or a pipe's reader has stalled or ended. Remedy: read the log's file"
+                self._log.warning("output not read", dropped_lines=streams.dropped_lines(), reason=reason)
             self._log.info("node stops", step=self.core.engine.position.step)
 
     def _log_slow_stop(self, seconds: int) -> None:
-        completed, saved = self.worker.model_step, max(0, self.worker.saved_step)
-        risk = f"a kill now loses {completed - saved} steps" if completed > saved else "a kill now loses no step"
-        self._log.warning("still stopping", seconds=seconds, saved_steps=saved, reason=f"a computation runs; {risk}")
+        reason = f"{self._activity.held_up_by() or 'a computation'} runs; a kill now loses {self._unsaved_steps()}"
+        self._log.warning("still stopping", seconds=seconds, saved_steps=max(0, self.worker.saved_step), reason=reason)
+
+    def _unsaved_steps(self) -> str:
+        steps = self.worker.model_step - max(0, self.worker.saved_step)
+        return f"{steps} steps" if steps > 0 else "no step"
 
     def _save_last_state(self) -> None:
         """Save the model of the last step, also after a failure: the user's code may have failed long after it."""

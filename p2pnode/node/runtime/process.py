@@ -2,12 +2,12 @@
 
 SIGTERM and SIGINT stop the node at any time. It finishes its current work, saves the model of its last step, and exits
 with 0. Further SIGTERMs are ignored, because supervisors repeat them. A second SIGINT (Ctrl-C) ends the process at
-once, like a crash. No signature is lost by it.
+once, like a crash. No signature is lost by it. SIGTERM does the same if the node's work hangs; see
+`p2pnode.system.forced_exit`.
 """
 
 import asyncio
 import gc
-from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
@@ -18,21 +18,20 @@ from p2pnode.config.identity.keys import PassphrasePrompt, no_passphrase
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import EXIT_FAILED, EXIT_GOOD, ConfigError, P2PNodeError
-from p2pnode.extensions.user_code import describe_error, user_code_errors
+from p2pnode.extensions.user_code import absolute_reference, describe_error, user_code_errors
 from p2pnode.monitoring.home_server import HomeServer
 from p2pnode.monitoring.levels import Console, Level
 from p2pnode.monitoring.log import Log, open_log
-from p2pnode.monitoring.tensorboard import Scalars
+from p2pnode.monitoring.tensorboard import writing_metrics
 from p2pnode.node.assembly import ByzantineWrapper
 from p2pnode.node.runtime.build import TaskTransform, build_node
 from p2pnode.node.runtime.event_loop import NodeRuntime
 from p2pnode.node.runtime.stop_signals import StopSignals
 from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.homes.run_sets import RunSequence, is_due
+from p2pnode.system.start_directory import located
 from p2pnode.training.tasks.user_task import built_own
-
-_WRITE_EVERY_S = 1.0
-"""Interval between TensorBoard points; a point needs a new step."""
+from p2pnode.training.trainer import Trainer
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +93,9 @@ def run_node(
         DiskError: if the disk is full at the start.
     """
     config = NodeConfig.load(home.config)
+    # The task's code may change the directory.
+    home, tensorboard = Home(home.path.absolute()), tensorboard and tensorboard.absolute()
+    source = source and absolute_reference(source)
     options = _Options(byzantine, console, cache(ask), source, shown, tensorboard, stay)  # it asks for the key once
     worst = EXIT_GOOD
     with home.lock(), StopSignals(ends_process) as signals:
@@ -111,6 +113,7 @@ def run_node(
 def _run_in_network(home: Home, config: NodeConfig, options: _Options, signals: StopSignals) -> int | None:
     """Run the node until its network ends. Returns the exit code, or None if another network follows."""
     node: NodeRuntime | None = None
+    signals.watch(None)
 
     def where() -> dict[str, object]:
         return node.log_context() if node is not None else {}
@@ -129,7 +132,7 @@ def _run_in_network(home: Home, config: NodeConfig, options: _Options, signals: 
             log.warning("this node's data are poisoned", code="run.data-poisoned", attacks=byzantine.attacks)
     try:
         with user_code_errors():
-            data_dir = Path(config.data_dir) if config.data_dir else None
+            data_dir = located(config.data_dir) if config.data_dir else None
             task = None if source is None else partial(built_own, source, data_dir)
             node = build_node(home, log, tamper, prepare, options.ask, task)
     except ConfigError as error:
@@ -142,18 +145,18 @@ def _run_in_network(home: Home, config: NodeConfig, options: _Options, signals: 
         log.exception("failed", reason=describe_error(error), exc_info=True)
         return EXIT_FAILED
     gc.freeze()  # keeps torch's many objects out of garbage collection, which slows steps
+    signals.watch(node)
     code = uvloop.run(_run(node, log, signals, tensorboard, options.stay))
+    if isinstance(trainer := node.worker.trainer, Trainer):
+        trainer.close()
     return None if code == EXIT_GOOD and node.move_on() else code
 
 
 async def _run(node: NodeRuntime, log: Log, signals: StopSignals, tensorboard: Path | None, stay: bool) -> int:
     signals.call(node.stop)
-    metrics = asyncio.create_task(write_metrics(node, log, tensorboard)) if tensorboard is not None else None
     try:
-        result = await node.run()
-        if metrics is not None:
-            metrics.cancel()
-            await metrics
+        async with writing_metrics(node.status, node.config.name, log, tensorboard):
+            result = await node.run()
         if stay and result is not None and node.decision is None and not is_due(node.home):
             RunSequence(node.home, locked=True).enter()  # after the last run of a set, this enters the main run again
             stopped = asyncio.Event()
@@ -172,16 +175,3 @@ async def _run(node: NodeRuntime, log: Log, signals: StopSignals, tensorboard: P
         log.exception("failed", reason=describe_error(error), exc_info=True)
         return EXIT_FAILED
     return EXIT_GOOD
-
-
-async def write_metrics(node: NodeRuntime, log: Log, folder: Path) -> None:
-    """Write metrics at intervals, and once more on cancellation. A full disk stops the writing, but not the node."""
-    try:
-        with closing(Scalars(folder, node.config.name)) as scalars:
-            with suppress(asyncio.CancelledError):
-                while True:
-                    scalars.note(node.status())
-                    await asyncio.sleep(_WRITE_EVERY_S)
-            scalars.note(node.status())
-    except P2PNodeError as error:
-        log.warning("nothing more for TensorBoard", reason=str(error))

@@ -28,6 +28,7 @@ from p2pnode.sitedata.label_skew import with_balance
 from p2pnode.sitedata.own_data import at_site, schema_of
 from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.storage.start_file import StartFile
+from p2pnode.system.start_directory import located
 from p2pnode.training.minibatches import require_batch
 from p2pnode.training.notices import seem_trained
 from p2pnode.training.parameters import weights
@@ -302,7 +303,7 @@ def _may_be_small(genesis: Genesis, task: SiteTask) -> bool:
 
 
 def _configured_task(home: Home, genesis: Genesis, config: NodeConfig) -> Task:
-    data_dir = Path(config.data_dir) if config.data_dir else None
+    data_dir = located(config.data_dir) if config.data_dir else None
     if config.task is not None:
         return built_own(config.task, data_dir)
     name = genesis.training.task

@@ -22,6 +22,8 @@ class Threads:
     ) -> None:
         self.failure: BaseException | None = None
         """Of the first task that failed."""
+        self.writes = Activity()
+        """What the journal's thread does."""
         self._worker = worker
         self._journal = ThreadPoolExecutor(1, thread_name_prefix="journal")
         self._reader = ThreadPoolExecutor(1, thread_name_prefix="reader")
@@ -52,7 +54,7 @@ class Threads:
 
     def in_journal(self, job: Callable[[], None]) -> asyncio.Future[None]:
         """Write to disk. A job that has begun goes on if it is cancelled, and `close` waits for it."""
-        return asyncio.get_running_loop().run_in_executor(self._journal, job)
+        return asyncio.get_running_loop().run_in_executor(self._journal, self.writes.computing()(job))
 
     async def write(self, job: Callable[[], None]) -> None:
         """The same, for a write that a step waits for."""

@@ -197,13 +197,14 @@ class Worker(ABC):
         if self._on_step is not None and not self.enough:
             if isinstance(self.trainer, Trainer):
                 self.trainer.take_outcome()  # the callback may read the user's module
-            last = self.evaluation
-            accuracy, loss = (None, None) if last is None else (last.accuracy, last.loss)
-            batch_loss = self.trainer.batch_loss
-            metrics = {} if last is None else last.metrics
-            self._on_step(
-                Step(steps, self._steps, batch_loss, accuracy, loss, seen is not None, self._leave_early, metrics)
-            )
+            self._call_back(self._on_step, steps, evaluated=seen is not None)
+
+    def _call_back(self, on_step: OnStep, steps: int, *, evaluated: bool) -> None:
+        """Calls the user's callback. `p2pnode.extensions.whereabouts` knows this method by its name."""
+        last = self.evaluation
+        accuracy, loss, metrics = (None, None, {}) if last is None else (last.accuracy, last.loss, last.metrics)
+        batch_loss = self.trainer.batch_loss
+        on_step(Step(steps, self._steps, batch_loss, accuracy, loss, evaluated, self._leave_early, metrics))
 
     def _leave_early(self) -> None:
         self.enough = True

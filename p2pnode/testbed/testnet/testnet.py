@@ -326,7 +326,7 @@ class Testnet:
         poisons = [poison_attack(self.plan.poison_target, share)] if share else []
         order: StartOrder = {
             "name": node.name,
-            "home": str(node.home.path),
+            "home": str(node.home.path.absolute()),  # The task's code may change the directory.
             "attacks": poisons if node.honest else list(self.plan.attacks),
             "liars": [other.name for other in self.nodes if not other.honest],
             "tensorboard": str(folder.resolve()) if folder is not None else None,

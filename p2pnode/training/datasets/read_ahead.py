@@ -1,15 +1,18 @@
 """Prefetches batches in the worker processes that a user's `DataLoader` asks for.
 
 The seed fixes the samples of each batch, and the random numbers that reading them draws. So the workers give the same
-batches that the node would read itself, and the node takes over if they fail.
+batches that the node would read itself, and the node takes over if they fail or hang.
 """
 
 import copy
 import os
+import re
 import signal
+import threading
+import time
 import traceback
 from collections.abc import Callable, Iterator
-from concurrent.futures import thread
+from concurrent.futures import Future, thread, wait
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,12 +23,19 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, Subset, get_worker_info
 
 from p2pnode.config.site.home import Home
-from p2pnode.training.datasets.batches import Batch
+from p2pnode.training.datasets.batches import Batch, tensors_in
 from p2pnode.training.datasets.samples import Samples
-from p2pnode.training.devices import without_default_gpu
 
 _RECENT = 2
 """This many batches are kept after use, because the trial before a run reads two that training needs next."""
+
+PATIENCE_S = 10.0
+"""The node waits this many seconds for the workers, or three times as long as it needs to read a batch itself."""
+
+_NO_ROOM = re.compile("shared memory|No space left|Bus error")
+"""torch reports a full /dev/shm in these words."""
+
+_Pair = tuple[Batch, Batch]
 
 
 @dataclass
@@ -108,7 +118,7 @@ class ReadAhead:
             batch_size=None,
             sampler=self._keys,
             num_workers=given.num_workers,
-            collate_fn=_unchanged,
+            collate_fn=_shared,
             timeout=given.timeout,
             worker_init_fn=self._reader.start,
             multiprocessing_context=given.multiprocessing_context,
@@ -125,32 +135,85 @@ class ReadAhead:
         In a plain training loop, workers that are not persistent would copy the data set again in each epoch.
         """
         self._settings = _settings(self._watched)
-        self._recent: dict[int, tuple[Batch, Batch]] = {}
+        self._recent: dict[int, _Pair] = {}
+        self._late: Future[str] | None = None
+        """This is the request that the workers have not answered in time. They get no other until they have."""
+        self._patience_s = PATIENCE_S
 
     def batch(self, t: int) -> tuple[Batch, Batch]:
         """Returns the features and labels of batch number `t`, as a copy that the caller may change.
 
-        If the workers fail, this process reads the batch and all later ones itself, and gives a warning.
+        If the workers fail, this process reads the batch and all later ones itself. If they are late, it does so until
+        they answer. It gives a warning in both cases.
         """
-        failure = ""
-        if self._loader is not None:
-            self._report_changes()
-            try:
-                return copy.deepcopy(self._from_workers(self._loader, t))
-            except Exception as error:  # An error of the data set is raised again below, with its own traceback.
-                failure = repr(error)
-                # The error's frames hold the loader's iterator in a reference cycle. A later garbage collection would
-                # end its workers only after a timeout of 5 s each, in whichever thread it runs.
-                traceback.clear_frames(error.__traceback__)
-                self.close()
-        batch = self._reader[t, self._keys.numbers(t).tolist()]
-        if failure:
-            self._warn(f"data: the workers of its DataLoader failed, so the node reads by itself: {failure}")
+        if self._loader is None:
+            return self._read(t)
+        self._report_changes()
+        if t not in self._recent and (self._late is None or self._late.done()):
+            request, self._late = self._late or self._request(t), None
+            if not wait([request], self._patience_s).done:
+                self._late = request
+            elif failure := request.result():
+                return self._take_over(t, failure)
+            elif t not in self._recent:  # That was the answer to an earlier request.
+                return self.batch(t)
+        recent = self._recent
+        if (late := self._late) is None or t in recent:
+            return copy.deepcopy(recent[t])
+        began = time.monotonic()
+        try:
+            batch = self._read(t)
+        except Exception:  # Perhaps only the workers can read, because `worker_init_fn` opens the data.
+            wait([late])
+            return self.batch(t)
+        self._patience_s = max(self._patience_s, 3 * (time.monotonic() - began))
+        if not late.done():
+            self._warn("data: the workers of its DataLoader do not answer, so the node reads by itself until they do")
         return batch
 
     def close(self) -> None:
-        """Ends the worker processes. This process then reads any further batches itself."""
-        self._loader, self._batches = None, iter(())
+        """Ends the worker processes, also those that hang. This process then reads any further batches itself."""
+        hung = self._late is not None and not self._late.done()
+        for worker in getattr(self._batches, "_workers", ()):
+            if worker.is_alive():
+                with suppress(ProcessLookupError):
+                    os.kill(worker.pid, signal.SIGCONT)  # torch would wait for ever for a suspended one.
+                if hung:
+                    worker.terminate()
+        self._loader, self._batches, self._late = None, iter(()), None
+
+    def _read(self, t: int) -> _Pair:
+        return self._reader[t, self._keys.numbers(t).tolist()]
+
+    def _take_over(self, t: int, failure: str) -> _Pair:
+        """Ends the workers after their failure. An error of the data set recurs here, with its own traceback."""
+        self.close()
+        batch = self._read(t)
+        remedy = ". Remedy: give this machine or container a larger /dev/shm" if _NO_ROOM.search(failure) else ""
+        self._warn(f"data: the workers of its DataLoader failed, so the node reads by itself: {failure}{remedy}")
+        return batch
+
+    def _request(self, t: int) -> Future[str]:
+        """Fetches a batch into `_recent`. The future gives the workers' failure, which is empty if there was none.
+
+        A daemon thread waits for the workers, because torch's own timeout misses a batch that stops halfway. That
+        thread also forks them. It has no default GPU, which they would inherit and could not use.
+        """
+        request = Future[str]()
+
+        def fetch() -> None:
+            failure = ""
+            try:
+                self._from_workers(t)
+            except BaseException as error:
+                failure = str(error).strip().rpartition("\n")[2] or repr(error)  # torch's text holds a traceback.
+                # The error's frames hold the loader's iterator in a reference cycle. A later garbage collection would
+                # end its workers only after a timeout of 5 s each, in whichever thread it runs.
+                traceback.clear_frames(error.__traceback__)
+            request.set_result(failure)
+
+        threading.Thread(target=fetch, name="batches", daemon=True).start()
+        return request
 
     def _report_changes(self) -> None:
         """Warns once if a public attribute of the data set was replaced, since the workers keep their old copy."""
@@ -163,16 +226,12 @@ class ReadAhead:
                 )
                 return
 
-    def _from_workers(self, loader: DataLoader[Any], t: int) -> tuple[Batch, Batch]:
-        if t not in self._recent:
-            if t != self._next:
-                self._keys.first = t
-                with without_default_gpu():  # Forked workers would inherit it, and cannot use it.
-                    self._batches = iter(loader)
-            self._recent[t], self._next = next(self._batches), t + 1
-            if len(self._recent) > _RECENT:
-                del self._recent[next(iter(self._recent))]
-        return self._recent[t]
+    def _from_workers(self, t: int) -> None:
+        if t != self._next:
+            self._keys.first = t
+            self._batches = iter(() if self._loader is None else self._loader)
+        self._recent = dict([*self._recent.items(), (t, next(self._batches))][-_RECENT:])
+        self._next = t + 1
 
 
 def _settings(data: object) -> dict[str, object]:
@@ -182,7 +241,13 @@ def _settings(data: object) -> dict[str, object]:
     return {name: value for name, value in getattr(data, "__dict__", {}).items() if not name.startswith("_")}
 
 
-def _unchanged(batch: Batch) -> Batch:
+def _shared(batch: Batch) -> Batch:
+    """Moves a worker's batch into shared memory, and raises an error if that is full.
+
+    torch would do so in the background thread of a queue, where an error only loses the batch.
+    """
+    for tensor in tensors_in(batch):
+        tensor.share_memory_()
     return batch
 
 

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
+from threading import get_ident
 from typing import TYPE_CHECKING, TypeAlias
 
 import torch
@@ -15,6 +16,7 @@ from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.config.site.threads import threads_for
 from p2pnode.extensions.user_code import user_code_errors
+from p2pnode.extensions.whereabouts import whereabouts
 from p2pnode.monitoring.activity import reminding
 from p2pnode.node.admission import keeps_privacy_ledger
 from p2pnode.node.rounds.scores.examiner import Examiner
@@ -62,6 +64,7 @@ class Script:
         check_data: checks its data; None if they are unknown.
         opens: gives what else it takes into the opening round.
         repeated_result: completes the result of a node whose run had finished before it started.
+        thread: the id of the loop's thread.
     """
 
     learner: Learner
@@ -69,6 +72,7 @@ class Script:
     check_data: Callable[[Home, Genesis, NodeConfig], SiteData] | None
     opens: Callable[[Genesis], ExtraRound | None]
     repeated_result: Callable[[Result], Result]
+    thread: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,7 +139,12 @@ def prepare_learner(
             return _of_script(member, source)
         return _of_task(member, source, private, stopped, stages.append)
 
-    with reminding(lambda seconds: log.info("starting", doing=stages[-1], seconds=seconds)):
+    def remind(seconds: int) -> None:
+        place = whereabouts([builder])
+        log.info("starting", doing=stages[-1], seconds=seconds, **({"held_up_by": place} if place else {}))
+
+    builder = worker_thread.submit(get_ident).result()
+    with reminding(remind):
         prepared = worker_thread.submit(build).result()
     keep_inputs(home, genesis)
     learner = prepared.learner
