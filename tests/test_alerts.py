@@ -102,7 +102,7 @@ def test_each_rate_of_the_board_has_data_between_two_scrapes(tmp_path, seconds):
     questions = [
         {"expr": f"count({each})", "eval_time": f"{moment}s", "exp_samples": [{"labels": "{}", "value": 1}]}
         for each in rates
-        for moment in (601, 719)
+        for moment in (481, 599, 600)  # promtool loads samples only up to its last evaluation of the alerts.
     ]
     assert len(rates) >= 7
     assert_passes(tmp_path, {"interval": f"{seconds}s", "input_series": series, "promql_expr_test": questions})
