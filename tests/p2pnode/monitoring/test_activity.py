@@ -3,7 +3,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from p2pnode.monitoring.activity import ProgressLog
+from p2pnode.monitoring.activity import Activity, ProgressLog
 from tests.loopback import LogBook
 
 WAITS = {"step": 1, "steps": 9, "finished": False, "phase": "waiting", "gradients": 1, "computing_seconds": None}
@@ -74,3 +74,14 @@ def test_wait_for_a_member_that_has_not_started_repeats_little(connected, events
     for now in range(0, 900, 5):
         progress.note(status | {"seconds": now, "links": [{"peer": peer, "bulk_received": 0} for peer in "bcd"]})
     assert Counter(call.args[0] for call in log.method_calls) == {"step": 1, **events}
+
+
+def test_computation_hangs_only_if_it_takes_far_longer_than_the_earlier_ones(monkeypatch):
+    monkeypatch.setattr("p2pnode.monitoring.activity.time", clock := Mock())
+    activity, verdicts = Activity(), []
+    for seconds in (4, 11, 34, 100):
+        clock.monotonic.return_value = 0
+        with activity.computing():
+            clock.monotonic.return_value = seconds
+            verdicts.append(activity.hangs)
+    assert verdicts == [False, False, True, False]

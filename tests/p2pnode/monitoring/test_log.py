@@ -1,4 +1,5 @@
 import json
+import os
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -115,3 +116,12 @@ def test_control_codes_in_fields_and_tracebacks_do_not_reach_the_terminal(tmp_pa
     assert "\x1b" not in shown
     assert r"file=a\x1b[2J" in shown
     assert r"ValueError: b\x1b[2J" in shown
+
+
+def test_log_that_is_a_pipe_does_not_wait_for_its_reader(tmp_path):
+    os.mkfifo(path := tmp_path / "log.jsonl")
+    log = open_log(path, "node0")
+    for number in range(20):
+        log.info("step", number=number, text="." * 10_000)
+    with path.open() as reader:
+        assert [json.loads(reader.readline())["number"] for _ in range(20)] == [*range(20)]

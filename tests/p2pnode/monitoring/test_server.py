@@ -6,6 +6,7 @@ from pathlib import Path
 
 import aiohttp
 import pytest
+import uvloop
 from typer.testing import CliRunner
 
 from p2pnode import cli
@@ -184,3 +185,24 @@ def test_used_address_is_reported_with_a_remedy():
             await one.stop()
 
     asyncio.run(work())
+
+
+def test_clients_that_stall_lose_their_connections_to_newer_ones(monkeypatch):
+    monkeypatch.setattr("p2pnode.monitoring.server.CONNECTIONS_MAX", 2)
+
+    async def work():
+        server = AdminServer("127.0.0.1:0", lambda: STATUS)
+        await server.start()
+        clients = []
+        for _ in range(5):
+            clients.append(await asyncio.open_connection(*server.address.split(":")))
+            clients[-1][1].write(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\nGET /sta")
+            await clients[-1][0].readuntil(b"}")
+        assert [await reader.read() for reader, _ in clients[:2]] == [b"", b""]
+        assert not clients[-1][0].at_eof()
+        await server.stop()
+        for _, writer in clients:
+            writer.close()
+
+    for run in (asyncio.run, uvloop.run):
+        run(asyncio.wait_for(work(), PATIENCE_S))

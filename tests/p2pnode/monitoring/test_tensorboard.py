@@ -1,7 +1,11 @@
+import asyncio
+import threading
+from unittest.mock import Mock
+
 import pytest
 
 from p2pnode.errors import DiskError
-from p2pnode.monitoring.tensorboard import Scalars
+from p2pnode.monitoring.tensorboard import Scalars, writing_metrics
 from tests.raising import raises
 
 STATUS = {"step": 3, "accuracy": None, "loss": None, "phases": {"gradient": 0.5, "idle": 300.25}}
@@ -37,3 +41,17 @@ def test_unwritable_folder_and_missing_library_are_reported_with_a_remedy(tmp_pa
     monkeypatch.setattr("p2pnode.monitoring.tensorboard.find_spec", lambda name: None)
     with raises("tensorboard.not-installed", match=r"pip install 'p2pnode\[tensorboard\]'"):
         Scalars(tmp_path, "node0")
+
+
+def test_folder_that_stalls_holds_neither_the_event_loop_nor_its_end(tmp_path, monkeypatch):
+    resume, resumed = threading.Event(), []
+    monkeypatch.setattr("p2pnode.monitoring.tensorboard._LAST_POINT_S", 0.01)
+    monkeypatch.setattr("p2pnode.monitoring.tensorboard.Scalars", lambda *_: resumed.append(resume.wait(30)) or Mock())
+
+    async def run():
+        async with writing_metrics(lambda: STATUS, "node0", Mock(), tmp_path):
+            await asyncio.sleep(0)
+
+    asyncio.run(run())
+    assert not resumed
+    resume.set()

@@ -1,5 +1,7 @@
 import fcntl
-import multiprocessing
+import multiprocessing.connection
+import os
+import signal
 
 import pytest
 import torch
@@ -7,6 +9,7 @@ from torch.utils.data import DataLoader, TensorDataset, get_worker_info
 
 import p2pnode
 from p2pnode.config.site.home import Home
+from p2pnode.training.datasets import read_ahead
 from p2pnode.training.datasets.read_ahead import ReadAhead
 from tests.loops import homes_for, warnings_of
 from tests.small_trainer import X, Y, a_trainer, net
@@ -72,3 +75,50 @@ def test_node_takes_over_from_failed_workers_and_raises_the_data_sets_own_error(
     broken.start_workers()
     with pytest.raises(OSError, match=r"^closed$"):
         broken.step(0)
+
+
+def test_node_takes_over_if_shared_memory_is_full(tmp_path, monkeypatch):
+    def refuse(_):
+        raise RuntimeError("unable to allocate shared memory(shm): No space left on device (28)")
+
+    monkeypatch.setattr(torch.Tensor, "share_memory_", refuse)
+    monkeypatch.setattr(read_ahead, "PATIENCE_S", 60)
+    alone, ahead = (trainer_with(tmp_path, opened=True, in_workers=True) for _ in range(2))
+    ahead.start_workers()
+    torch.testing.assert_close(ahead.minibatch(0), alone.minibatch(0), rtol=0, atol=0)
+    assert "a larger /dev/shm" in ahead.notices.texts[0]
+
+
+@pytest.mark.parametrize("resumed", [False, True])
+def test_node_reads_by_itself_while_its_workers_hang(tmp_path, monkeypatch, resumed):
+    alone, ahead = (trainer_with(tmp_path, opened=True, in_workers=True) for _ in range(2))
+    before = set(multiprocessing.active_children())
+    ahead.start_workers()
+    ahead.minibatch(0)
+    workers, reader = set(multiprocessing.active_children()) - before, ahead._batches._train_ahead
+    for worker in workers:
+        os.kill(worker.pid, signal.SIGSTOP)
+    reader._patience_s = 0.01
+    for t in range(1, 9):
+        torch.testing.assert_close(ahead.minibatch(t), alone.minibatch(t), rtol=0, atol=0)
+    assert "do not answer" in ahead.notices.texts[0]
+    if resumed:
+        for worker in workers:
+            os.kill(worker.pid, signal.SIGCONT)
+        reader._late.result(60)
+        reader._patience_s = 60
+        monkeypatch.setattr(reader, "_read", None)
+        torch.testing.assert_close(ahead.minibatch(9), alone.minibatch(9), rtol=0, atol=0)
+    sentinels = [os.dup(worker.sentinel) for worker in workers]
+    ahead.close()
+    for sentinel in sentinels:
+        assert multiprocessing.connection.wait([sentinel], 60)
+        os.close(sentinel)
+
+
+def test_node_waits_for_late_workers_if_only_they_can_read(tmp_path, monkeypatch):
+    monkeypatch.setattr(read_ahead, "PATIENCE_S", 0)
+    alone, ahead = (trainer_with(tmp_path, opened=opened, in_workers=True) for opened in (True, False))
+    ahead.start_workers()
+    torch.testing.assert_close(ahead.minibatch(0), alone.minibatch(0), rtol=0, atol=0)
+    ahead.close()

@@ -1,0 +1,59 @@
+"""Each test runs a program without torch, whose readers stall or end."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+WRITES = """
+import logging, os, sys, warnings
+from p2pnode.system import streams
+streams.DRAIN_S = 0.01
+logging.basicConfig()
+streams.decouple(keeps_results={keeps})
+for number in range(600):
+    print(number, "." * 10_000)
+    logging.warning("." * 10_000)
+warnings.warn("." * 100_000)
+"""
+
+
+def start(code, **streams):
+    return subprocess.Popen([sys.executable, "-c", code], env=os.environ | {"PYTHONUNBUFFERED": ""}, **streams)
+
+
+@pytest.mark.parametrize("reader_ends", [False, True])
+def test_program_ends_well_although_nothing_reads_its_output(reader_ends):
+    reader, writer = os.pipe()
+    with os.fdopen(reader) as reading, os.fdopen(writer, "w") as writing:
+        if reader_ends:
+            reading.close()
+        program = start(WRITES.format(keeps=False) + "assert streams.dropped_lines()", stdout=writing, stderr=writing)
+        try:
+            assert program.wait(60) == 0
+        finally:
+            program.kill()
+
+
+def test_results_arrive_whole_and_in_order_while_nothing_reads_standard_error():
+    with start(WRITES.format(keeps=True), stdout=subprocess.PIPE, stderr=subprocess.PIPE) as program:
+        assert [int(line.split()[0]) for line in program.stdout] == [*range(600)]
+        assert program.wait(60) == 0
+
+
+def test_forked_process_writes_and_the_streams_are_as_before_afterwards():
+    code = """
+import os, sys
+from p2pnode.system import outlet, streams
+outlet._IN_ORDER_S = None
+with streams.decoupled(keeps_results=True):
+    if not os.fork():
+        print("child", flush=True)
+        print("child", file=sys.stderr)
+        os._exit(0)
+    os.wait()
+print("write" in vars(sys.stdout.buffer.raw))
+"""
+    with start(code, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as program:
+        assert program.communicate(timeout=60) == ("child\nFalse\n", "child\n")
