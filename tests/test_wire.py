@@ -231,6 +231,7 @@ def test_page_lists_the_messages_of_each_wire_version():
         compression.WIRE_VERSION,
         stalls.WIRE_VERSION,
         codec.MASKS_WIRE_VERSION,
+        codec.BEGIN_WIRE_VERSION,
     }
     assert WireVersions(listed[0][0], listed[-1][0]) == WIRE_VERSIONS
 

@@ -63,6 +63,7 @@ from p2pnode.protocols.header import (
 )
 from p2pnode.protocols.reconfiguration import Memory
 from p2pnode.protocols.rounds.messages import (
+    Begin,
     Choice,
     CoinShares,
     Fetch,
@@ -99,6 +100,9 @@ MASKS_WIRE_VERSION = 6
 
 An older release refuses a genesis with secure aggregation, and so never receives these messages.
 """
+
+BEGIN_WIRE_VERSION = 7
+"""The version of the wire protocol that added the round message `Begin`."""
 
 EVIDENCE_MAGIC = b"p2pnode evidence 1\n"
 
@@ -487,6 +491,7 @@ _BODIES = {
     19: _Kind(Commit, "commit", (_prepared_choice, _signature)),
     20: _Kind(Decision, "decision", (_ballot, _choice, _signatures)),
     21: _Kind(CoinShares, "coin shares", (_digests,)),
+    22: _Kind(Begin, "begin", ()),
 }
 """The table of all kinds of bodies that a `RoundMessage`, a message of `consensus`, can carry, by their tags."""
 
@@ -501,3 +506,9 @@ BODY_KINDS = {kind.make: kind.name for kind in _BODIES.values()}
 
 ADDED_IN = {kind.make: 1 if tag <= 12 else 2 if tag <= 20 else 3 for tag, kind in _KINDS.items()}
 """The version of the wire protocol that introduced each class of message."""
+
+
+def added_in(message: WireMessage) -> int:
+    """Returns the oldest version of the wire protocol whose links carry this message."""
+    is_begin = isinstance(message, RoundMessage) and isinstance(message.body, Begin)
+    return BEGIN_WIRE_VERSION if is_begin else ADDED_IN[type(message)]

@@ -20,7 +20,7 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import LinkError, Malformed, WireError
 from p2pnode.network import compression
 from p2pnode.network.channels import Channel, ControlChannel, IncomingVector, VectorChannel
-from p2pnode.network.codec import ADDED_IN, Heartbeat, WireMessage, decode, encode
+from p2pnode.network.codec import Heartbeat, WireMessage, added_in, decode, encode
 from p2pnode.network.health import stalls
 from p2pnode.network.health.connectivity import Connectivity
 from p2pnode.network.health.liveness import SILENCE_S, Pulse, set_socket_options
@@ -165,7 +165,7 @@ class Link:
 
     def carries(self, message: WireMessage) -> bool:
         """Whether the link's wire version has this kind of message."""
-        return ADDED_IN[type(message)] <= self.version
+        return added_in(message) <= self.version
 
     @property
     def dead(self) -> bool:

@@ -85,6 +85,11 @@ class Vouch:
 
 
 @dataclass(frozen=True, slots=True)
+class Begin:
+    """The message by which a member tells all others that it waits no longer for peers that are still starting."""
+
+
+@dataclass(frozen=True, slots=True)
 class Listing:
     """A member's signed list of the origins for whose updates it holds certificates.
 
@@ -208,7 +213,7 @@ class CoinShares:
 Unmask: TypeAlias = WantSeeds | Seeds | CoinShares | Pieces
 Broadcasting: TypeAlias = Proposal | Echo | Certificate | UncertifiedHeader
 Choosing: TypeAlias = Listing | Missing | UnionOffer | Vote[Choice]
-Body: TypeAlias = Vouch | Broadcasting | Choosing | Fetch | Lacks | Seal | ModelCertificate | Unmask
+Body: TypeAlias = Vouch | Begin | Broadcasting | Choosing | Fetch | Lacks | Seal | ModelCertificate | Unmask
 
 
 @dataclass(frozen=True, slots=True)

@@ -64,6 +64,7 @@ from p2pnode.protocols.rounds.ending import Ending
 from p2pnode.protocols.rounds.messages import (
     BYTES,
     PREFIX_BYTES,
+    Begin,
     Body,
     Choice,
     Fetch,
@@ -210,6 +211,7 @@ class Rounds:
         self.attendance.starting.discard(peer)
         if self._vouch is not None:
             self._out.append(SendRound(self._vouch, (peer,)))
+        self.loading.retransmit(peer, self.position)
         self._emit(self.unmasking.ask([peer]))
 
     def disconnected(self, peer: PeerId) -> None:
@@ -272,6 +274,8 @@ class Rounds:
                 if self.vouches.take(sender, slot, body):
                     self._serving.peer_entered(sender, slot)
                     self._welcome(sender, slot)
+            case Begin():
+                self.loading.asked_to_begin(sender, self.position)
             case Fetch():
                 self._emit(self._serving.request(sender, slot, body))
             case Lacks(digest):

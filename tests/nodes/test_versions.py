@@ -7,10 +7,11 @@ import uvloop
 
 from p2pnode.config.changes import ChangeDocument
 from p2pnode.network import mesh
+from p2pnode.network.codec import BEGIN_WIRE_VERSION
 from p2pnode.network.versions import WireVersions
 from p2pnode.storage.proposals import approve
 from tests.loopback import found_network, until
-from tests.running_nodes import make
+from tests.running_nodes import make, run_all
 
 
 def test_nodes_of_two_versions_learn_together_and_refuse_one_without_a_common_version(tmp_path, monkeypatch):
@@ -44,3 +45,23 @@ def test_nodes_of_two_versions_learn_together_and_refuse_one_without_a_common_ve
     assert [links[0][f"node{peer}"]["wire_version"] for peer in range(1, 5)] == [1, 2, 1, None]
     assert "this node 1 to 2, none in common. Remedy: upgrade p2pnode on this node" in links[0]["node4"]["obstacle"]
     assert "this node 3, none in common. Remedy: upgrade p2pnode on the peer" in links[4]["node0"]["obstacle"]
+
+
+def test_node_does_not_wait_for_the_begin_of_peers_whose_release_lacks_it(tmp_path, monkeypatch):
+    """The peers propose nothing here, so only the answers that the node gives for them let it train."""
+    _, homes = found_network(tmp_path, 4, 1, steps=1, recipe={"name": "consensus"}, start_wait_s=3600.0)
+    nodes = [make(homes[0])]
+    with patch.object(mesh, "WIRE_VERSIONS", WireVersions(1, BEGIN_WIRE_VERSION - 1)):
+        nodes += map(make, homes[1:])
+    for node in nodes[1:]:
+        monkeypatch.setattr(node.core.engine.rounds.loading, "ends", lambda *_, **__: False)
+
+    async def work():
+        runs = asyncio.create_task(run_all(*nodes))
+        await until(lambda: nodes[0].core.engine.rounds.loading.is_over, "the node begins")
+        for node in nodes:
+            node.stop()
+        await runs
+
+    uvloop.run(work())
+    assert [node._log.of("fault") for node in nodes] == [[]] * 4

@@ -1,13 +1,18 @@
 """Holds back a member's first update while its peers start or load their models, so that none of them loses a round.
 
-A member that has just started, or restarted, neither trains nor proposes until one of these holds:
+A member that has just started, or restarted, sends `Begin` to all as soon as one of these holds:
 
-* every peer has vouched for its round, so all train at the same time;
-* f+1 peers have proposed, so an honest one has stopped waiting. This lets one member rejoin a running network;
-* `Plan.wait_at_start` has passed since n−f members had its state, so since the network could have begun.
+* every peer has vouched for its round;
+* `Plan.wait_at_start` has passed since n−f members had its state, so since the network could have begun;
+* f+1 peers have sent `Begin` or proposed, so an honest one has. This also lets one member rejoin a running network.
 
-It then never waits again. So absent or Byzantine members delay a start by that time at most, all together.
-They cannot shorten the wait. A change of members is no start: the nodes run on, and do not wait for a joiner.
+It neither trains nor proposes until n−f members have done so, as in Bracha's broadcast. Then f+1 honest ones have, and
+all honest members begin within two message delays, whatever the others tell whom. A member that began alone would
+mistake its peers' wait for their training time, and one that began last would cut its training short.
+
+A member then never waits again. So absent or Byzantine members delay a start by that time at most, all together, and
+cannot shorten the wait. A change of members is no start: the nodes run on, and do not wait for a joiner. A member that
+does not wait sends `Begin` only in answer to one.
 """
 
 from collections.abc import Callable
@@ -16,7 +21,8 @@ from collections.abc import Set as AbstractSet
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.protocols.protocol import Context
-from p2pnode.protocols.rounds.effects import After, Notice, RoundEffect, RoundTimer, Wait
+from p2pnode.protocols.rounds.effects import After, Notice, RoundEffect, RoundTimer, SendRound, Wait
+from p2pnode.protocols.rounds.messages import Begin, RoundMessage
 from p2pnode.protocols.rounds.peers import Vouches
 from p2pnode.protocols.rounds.plan import Plan
 
@@ -44,10 +50,11 @@ class Loading:
         seconds: The longest wait. The member does not wait if it is 0, or if f is 0.
         vouches: The rounds and states that the peers have announced.
         convicted: The members that are not worth a wait, because they provably equivocated. The caller adds to them.
-        emit: The function that takes each timer and each warning.
+        emit: The function that takes each message, timer and warning.
 
     Attributes:
-        deadline: The time at which the wait ends at the latest. It is None before its timer runs, and once it is over.
+        deadline: The time at which the member sends `Begin` at the latest. It is None before its timer runs, and
+            afterwards.
     """
 
     def __init__(
@@ -64,7 +71,8 @@ class Loading:
         self._vouches = vouches
         self._convicted = convicted
         self._emit = emit
-        self._proposers: set[PeerId] = set()
+        self._willing: set[PeerId] = set()
+        """The members that have sent `Begin` or proposed an update."""
         self._expired = False
         self.deadline: float | None = None
 
@@ -82,7 +90,24 @@ class Loading:
 
         The peer itself must have sent the proposal, because a forwarded one may be from before a power cut.
         """
-        self._proposers.add(peer)
+        self._willing.add(peer)
+
+    def asked_to_begin(self, peer: PeerId, slot: Slot) -> None:
+        """Records a peer's `Begin`. `slot` is the round that this member has reached."""
+        self._willing.add(peer)
+        if self.is_over:
+            self._announce(slot)
+
+    def retransmit(self, peer: PeerId, slot: Slot) -> None:
+        """Repeats this member's `Begin` for a peer that has a new link, and may have restarted."""
+        if self._party.me in self._willing:
+            self._emit(SendRound(RoundMessage(slot, Begin()), (peer,)))
+
+    def _announce(self, slot: Slot) -> None:
+        party = self._party
+        if party.me not in self._willing:
+            self._willing.add(party.me)
+            self._emit(SendRound(RoundMessage(slot, Begin()), tuple(party.committee.receivers(party.me))))
 
     def ends(self, plan: Plan, slot: Slot, now: float, *, confirmed: bool) -> bool:
         """Returns whether the wait at the start is over, so that the member may train and propose in this round.
@@ -90,9 +115,11 @@ class Loading:
         Call it until it returns True. It starts the wait's timers once n−f members have the member's state
         (`confirmed`).
         """
-        begun = self._vouches.handover.has_honest(self._proposers)
-        self.is_over = self._expired or begun or plan.is_closing(slot) or not self.absent(slot)
-        if self.is_over:
+        has_honest = self._vouches.handover.has_honest(self._willing)
+        if self._expired or has_honest or plan.is_closing(slot) or not self.absent(slot):
+            self._announce(slot)
+        self.is_over = plan.is_closing(slot) or len(self._willing) >= self._party.committee.gather_quorum
+        if self._party.me in self._willing:
             self.deadline = None
         elif confirmed and self.deadline is None:
             self.deadline = now + self._seconds
@@ -101,7 +128,7 @@ class Loading:
         return self.is_over
 
     def expired(self, what: Wait, slot: Slot) -> None:
-        """Handles an expired timer: it either ends the wait at the start, or warns of each peer that is still absent.
+        """Handles an expired timer: it either lets the member send `Begin`, or warns of each absent peer.
 
         `slot` is the round that the member has reached by now.
         """

@@ -61,6 +61,7 @@ from p2pnode.protocols.effects import (
 from p2pnode.protocols.faults import Equivocation
 from p2pnode.protocols.header import FLOAT32, LENGTH_MAX, STEP_MAX, Header, SignedHeader, Slot
 from p2pnode.protocols.rounds.messages import (
+    Begin,
     Body,
     Choice,
     CoinShares,
@@ -126,6 +127,7 @@ IN_ROUNDS = [
         Missing((0, 200)),
         Seal(b"m" * 32, b"s" * 64),
         ModelCertificate(b"m" * 32, SIGNATURES),
+        Begin(),
         WantSeeds(200, b"d" * 32),
         Seeds(200, b"box" * 40),
         CoinShares((b"d" * 32, b"e" * 32)),

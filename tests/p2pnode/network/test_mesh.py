@@ -766,7 +766,9 @@ def test_members_without_a_common_wire_version_get_no_link_and_both_sides_say_wh
                 text = f"{have}. Remedy: upgrade p2pnode on {older}"
                 assert each.mesh.obstacle(other.me) == text
                 assert each.log.of("no link yet") == [{"peer": other.config.name, "reason": text}]
-            reader, _ = await old.dial(new, request().replace(b"01-06", b"01-02"))
+            reader, _ = await old.dial(
+                new, request().replace(WIRE_VERSIONS.header.encode(), WireVersions(1, 2).header.encode())
+            )
             assert b" 426 " in await reader.readline()
             assert old.strays == new.strays == []
 

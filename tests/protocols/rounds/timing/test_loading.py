@@ -2,8 +2,8 @@ import pytest
 
 from p2pnode.protocols.ballots import Votes
 from p2pnode.protocols.header import Slot
-from p2pnode.protocols.rounds.effects import Kept, MakeUpdate, RoundReceived, StateReady
-from p2pnode.protocols.rounds.messages import RoundMessage, Vouch
+from p2pnode.protocols.rounds.effects import Kept, MakeUpdate, RoundReceived, SendRound, StateReady
+from p2pnode.protocols.rounds.messages import Begin, RoundMessage, Vouch
 from p2pnode.protocols.rounds.plan import CLOSING, TRAINING, Plan
 from p2pnode.protocols.rounds.sequence import Rounds
 from tests.ideal import party
@@ -21,7 +21,40 @@ def trains(step=0, first_step=0, *, kept=None, f=1, ahead=(), behind=(), convict
     for peer, at in [*((one, slot) for one in ahead), *((one, plan.first) for one in behind)]:
         rounds.connected(peer)
         rounds.take(RoundReceived(peer, RoundMessage(at, Vouch(STATE, 1))), 0.0)
-    return any(isinstance(effect, MakeUpdate) for effect in rounds.proceed(0.0))
+    effects = rounds.proceed(0.0)
+    for peer in told_to_begin(effects):
+        rounds.take(RoundReceived(peer, RoundMessage(slot, Begin())), 0.0)
+    return any(isinstance(effect, MakeUpdate) for effect in effects + rounds.proceed(0.0))
+
+
+def told_to_begin(effects):
+    return [peer for one in effects if isinstance(one, SendRound) and one.message.body == Begin() for peer in one.to]
+
+
+def started(n, f, wait_s):
+    plan = Plan(0, 9, {TRAINING: 8}, 8, 5.0, first_wait_s=wait_s)
+    rounds = Rounds(party(0, n, f), plan, plan.first, Kept(), None)
+    rounds.start()
+    rounds.take(StateReady(plan.first, STATE, plan.first), 0.0)
+    return rounds
+
+
+def test_member_repeats_the_begin_of_f_plus_1_peers_and_trains_on_that_of_n_minus_f_members():
+    rounds, seen = started(7, 2, 900.0), []
+    for peer in (1, 1, 2, 3, 4):
+        rounds.take(RoundReceived(peer, RoundMessage(rounds.position, Begin())), 0.0)
+        seen.append((len(told_to_begin(rounds.proceed(0.0))), rounds.training))
+    assert seen == [(0, False), (0, False), (0, False), (6, False), (0, True)]
+    rounds.connected(5)
+    assert told_to_begin(rounds.proceed(0.0)) == [5]
+
+
+def test_member_that_does_not_wait_sends_begin_only_in_answer():
+    rounds = started(4, 1, 0.0)
+    rounds.connected(1)
+    assert not told_to_begin(rounds.proceed(0.0))
+    rounds.take(RoundReceived(1, RoundMessage(rounds.position, Begin())), 0.0)
+    assert told_to_begin(rounds.proceed(0.0)) == [1, 2, 3]
 
 
 @pytest.mark.parametrize("step", [0, 5])
