@@ -133,6 +133,15 @@ class PeersLeft(P2PNodeError):
     code = "run.peers-left"
 
 
+class CalledBack(P2PNodeError):
+    """The home has returned to an earlier run of its set, because the peers are there.
+
+    This ends a script. `p2pnode run` goes on with that run, and does not count it as a failure.
+    """
+
+    code = "run.called-back"
+
+
 class UserCodeError(P2PNodeError):
     """The user's code raised an exception that Python uses for control flow, such as StopIteration or SystemExit.
 

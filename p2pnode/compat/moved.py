@@ -10,6 +10,7 @@ _BELOW_P2PNODE = {
     "net": "network",
     "net.budget": "network.rate_limits",
     "net.conduct": "network.peer_scores",
+    "node.peers_ahead": "node.whereabouts",
     "node.process": "node.runtime.process",
     "process": "node.runtime.process",
     # The modules of 0.3 that moved into subpackages.

@@ -112,9 +112,9 @@ class Dialer:
                 await self._open(link.peer, ways)
             pause = min(2 * pause, _DIRECT_PAUSE_MAX_S)
 
-    async def ask_for_decision(self, peer: PeerId) -> bytes | None:
+    async def ask_for_decision(self, peer: PeerId, network: bytes | None = None) -> bytes | None:
         """See `Mesh.ask_for_decision`."""
-        return await fetch_decision(self._routes.to(peer), self._tls, self._network)
+        return await fetch_decision(self._routes.to(peer), self._tls, network or self._network)
 
     async def ask_for_vouch(self, peer: PeerId) -> bytes | None:
         """See `Mesh.ask_for_vouch`."""

@@ -212,9 +212,9 @@ class Mesh:
         for link in self._open_links(to):
             link.vectors.send(slot, digest, vector, offset)
 
-    async def ask_for_decision(self, peer: PeerId) -> bytes | None:
-        """What a member knows of the end of this network: an encoded decision, to be verified."""
-        return await self._dialer.ask_for_decision(peer)
+    async def ask_for_decision(self, peer: PeerId, network: bytes | None = None) -> bytes | None:
+        """What a member knows of the end of a network, by default this one: an encoded decision, to be verified."""
+        return await self._dialer.ask_for_decision(peer, network)
 
     async def ask_for_vouch(self, peer: PeerId) -> bytes | None:
         """The encoded vouch with which a member has left this network."""

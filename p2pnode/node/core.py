@@ -68,6 +68,7 @@ class NodeCore:
     Attributes:
         connected: the peers to which the node has a link.
         done: True once the final model is evaluated and saved, or the user has stopped the node early.
+        done_peers: the peers that have said so of themselves.
     """
 
     def __init__(
@@ -88,7 +89,7 @@ class NodeCore:
         self.done = False
         self._grace_s = grace_s
         self._end = None if changes is None else Ends(changes.steps, decided=True)
-        self._done_peers: set[PeerId] = set()
+        self.done_peers: set[PeerId] = set()
         self._finished_peers = FinishedPeers(engine, grace_s)
         self._actions: list[Action] = []
         self._now = 0.0
@@ -124,11 +125,11 @@ class NodeCore:
                 self._change(self.changes.start())
             self._tell_engine(event)
             self._take(event)
-        if self._done_peers and not self.done and (news := self._finished_peers.news(self._done_peers)):
+        if self.done_peers and not self.done and (news := self._finished_peers.news(self.done_peers)):
             self._tell_engine(news)
         self._emit(self.engine.proceed(now))
         if not self.done:
-            self._actions += self._finished_peers.watch(self._done_peers, self.connected, now)
+            self._actions += self._finished_peers.watch(self.done_peers, self.connected, now)
         return self._actions
 
     def _tell_engine(self, event: Event) -> None:
@@ -149,7 +150,7 @@ class NodeCore:
                 self.connected.add(peer)
                 # A peer that was stopped early may resume its training. A peer that is still done says so again on the
                 # new link.
-                self._done_peers.discard(peer)
+                self.done_peers.discard(peer)
                 if self.done:
                     # The peer may have missed the first notice, and would then stay for this node in vain.
                     self._actions.append(SendTransfer(peer, Done()))
@@ -165,12 +166,12 @@ class NodeCore:
                 self._actions += [SendTransfer(None, Done()), SetTimer(GraceOver(), self._grace_s)]
                 self._leave_if_alone()
             case TransferMessage(peer, Done()):
-                self._done_peers.add(peer)
+                self.done_peers.add(peer)
                 self._leave_if_alone()
             case TimerExpired(GraceOver()):
                 self._actions.append(Leave())
             case TimerExpired(PeersGone() as timer) if not self.done:
-                self._actions += self._finished_peers.expire(timer, self._done_peers, self.connected)
+                self._actions += self._finished_peers.expire(timer, self.done_peers, self.connected)
             case ChangeReceived(sender, message):
                 if self.changes is not None:
                     self._change(self.changes.handle(sender, message))
@@ -213,6 +214,6 @@ class NodeCore:
 
         Until then the node stays, because a peer may still need the node's last vectors.
         """
-        gone = {self.party.me, *self._done_peers, *self.scores.all_banned(self._now)}
+        gone = {self.party.me, *self.done_peers, *self.scores.all_banned(self._now)}
         if self.done and len(gone) == self.party.committee.n:
             self._actions.append(Leave())

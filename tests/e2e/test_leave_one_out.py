@@ -1,7 +1,11 @@
 """Real processes take all runs of a set, by one command at each site."""
 
+import asyncio
 import json
+import shutil
 import sys
+from contextlib import suppress
+from itertools import islice
 
 import pytest
 import uvloop
@@ -9,7 +13,9 @@ import uvloop
 from p2pnode.cli.inspect.site_report import site_report
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
-from p2pnode.storage.homes.run_sets import RunSet, is_due
+from p2pnode.errors import CalledBack
+from p2pnode.node import whereabouts
+from p2pnode.storage.homes.run_sets import RunSequence, RunSet, enter_due_run, has_returned, is_due
 from p2pnode.storage.homes.runs import Runs
 from tests.loopback import found_network, free_ports
 from tests.running_nodes import make, run_all, run_homes
@@ -80,6 +86,47 @@ def test_site_that_was_away_for_a_whole_run_and_its_change_follows_its_peers(tmp
     late.ends(1)
     whole, own = models(homes[0]), models(homes[3])
     assert (len(whole), own) == (5, {name: model for name, model in whole.items() if name})
+
+
+def test_site_that_has_begun_the_set_returns_for_a_late_change_and_counts_in_the_new_set(tmp_path, start, call):
+    homes = four_sites(tmp_path, 1, shutdown_grace_s=0.5)
+    uvloop.run(run_homes(homes))
+    assert enter_due_run(homes[0]).left_out_name == "node0"
+    assert [call("members", "propose", home.path, "--steps=2")[0] for home in homes[1:]] == [0] * 3
+    nodes = [make(home) for home in homes[1:]]
+    uvloop.run(run_all(*nodes))
+    assert all(node.move_on() for node in nodes)
+    for home in homes:
+        home.config.write_text(home.config.read_text().replace("start_wait_s = 0.0", "start_wait_s = 100.0"))
+    early, *others = (start("run", home.path) for home in homes[:3])
+    early.wait_for("changed the main run after this node had left it")
+    for node in (early, start("run", homes[3].path), *others):
+        node.ends()
+    first, *rest = map(models, homes)
+    assert (len(first), rest) == (5, [first] * 3)
+
+
+def test_site_returns_to_peers_that_cannot_finish_the_main_run_without_it(tmp_path, monkeypatch):
+    """The fourth site is gone, and two others have lost the last moments of the run."""
+    monkeypatch.setattr(whereabouts, "STUCK_MARGIN_S", 0.0)
+    ahead, *behind, _ = homes = four_sites(tmp_path, 1, shutdown_grace_s=0.0)
+    uvloop.run(run_homes(homes[:3]))
+    for home in behind:
+        shutil.rmtree(home.rounds)
+        home.result.unlink()
+    runs, taken = RunSequence(ahead), []
+
+    async def take_two_runs():
+        stuck = asyncio.create_task(run_homes(behind))
+        for genesis in islice(runs, 2):
+            taken.append((genesis.left_out_name, has_returned(ahead, genesis)))
+            with suppress(CalledBack):
+                await run_homes([ahead])
+        return await stuck
+
+    assert [result.certified for result in uvloop.run(take_two_runs())] == [True, True]
+    assert taken == [("node0", False), (None, True)]
+    assert (runs.enter(), Genesis.load(ahead.genesis).left_out_name) == (True, "node0")
 
 
 @pytest.mark.parametrize("steps", [1, 10_000], ids=["after the last step", "earlier"])

@@ -95,7 +95,7 @@ def run_script(home: Home, command: Sequence[str]) -> int:
             code = script.run(left_out)
             if script.stopped or not runs.has_left:
                 return code if code or script.stopped else _unfinished(home, command)
-            worst = worst or code
+            worst = worst or (EXIT_GOOD if runs.was_called_back else code)
         if left_out:
             print_status("[bold]ended[/]", f"all runs. `p2pnode export {home.path} FILE` writes their models")
     return worst

@@ -189,6 +189,14 @@ class NodeConfig(Settings):
         """
         return START_WAIT_S if self.start_wait_s is None else self.start_wait_s
 
+    @property
+    def set_stay_s(self) -> float:
+        """Return the longest time, in seconds, that this node waits for its peers at the end of a run of a set.
+
+        The members would wait for an absent peer in their next run anyway. Here that peer still gets this run's model.
+        """
+        return max(self.shutdown_grace_s, self.first_wait)
+
     @classmethod
     def load(cls, path: Path) -> "NodeConfig":
         """Read and check the node's settings from the `node.toml` at `path`.

@@ -240,8 +240,7 @@ def _grace_s(member: AdmittedMember) -> float:
     """Returns the seconds for which the node stays after its last step, for peers that still need it."""
     config = member.config
     if member.genesis.leave_one_out and not member.home.result.exists():
-        # The members would wait for an absent peer in their next run anyway. Here that peer still gets this model.
-        return max(config.shutdown_grace_s, config.first_wait)
+        return config.set_stay_s
     return config.shutdown_grace_s
 
 

@@ -27,7 +27,7 @@ from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.monitoring.run_warnings import logged_warnings
 from p2pnode.monitoring.usage_message import Usage
 from p2pnode.monitoring.usage_reports import UsageReporter
-from p2pnode.network.codec import Described, Done, Have, Heartbeat, Want, WireMessage
+from p2pnode.network.codec import Described, Done, Have, Heartbeat, Want, WireMessage, encode
 from p2pnode.network.mesh import Mesh
 from p2pnode.node.core import NodeCore
 from p2pnode.node.events import (
@@ -56,7 +56,7 @@ from p2pnode.node.events import (
 from p2pnode.node.events import Log as LogAction
 from p2pnode.node.membership.change_driver import ChangeDriver
 from p2pnode.node.membership.decisions import enter, load_decision, load_vouch
-from p2pnode.node.peers_ahead import PeersAhead
+from p2pnode.node.membership.set_driver import SetDriver
 from p2pnode.node.rounds.certified.final_model import Signed
 from p2pnode.node.runtime.driver import Driver, DriverContext
 from p2pnode.node.runtime.fault_log import FaultLog
@@ -74,7 +74,7 @@ from p2pnode.protocols.rounds.effects import (
 )
 from p2pnode.protocols.rounds.messages import RoundMessage
 from p2pnode.sitedata.site import SiteData
-from p2pnode.storage.homes.run_sets import enter_run, main_run
+from p2pnode.storage.homes.run_sets import main_run
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.vector_store import Admission
 from p2pnode.system import streams
@@ -86,6 +86,9 @@ _LOG_PROGRESS_EVERY_S = 5.0
 
 _STAY_AFTER_REFUSAL_S = 3.0
 """A node that refuses its peers' data keeps its links so long, so that they all learn the cause."""
+
+_LOOK_AGAIN_S = 1.0
+"""A node that stays beyond its grace time checks so often whether its peers still need it."""
 
 _UNREAD_MAX = 256
 """Messages of one peer that may wait for the core, while the disk is slow or other peers send much. At this number the
@@ -193,8 +196,7 @@ class NodeRuntime:
         self._stop = parts.stopped
         self._batch = asyncio.Lock()
         self._result: Result | None = None
-        self._ahead = PeersAhead(genesis)
-        self._follows_peers = False
+        self._set = SetDriver(home, genesis, config.set_stay_s, self.stop, context)
         self._ended_in = [home] if (main := main_run(home, genesis)) is None else [home, main.files]
         """The runs whose decisions the node serves. A late peer needs those of the main run to find its set."""
 
@@ -220,6 +222,7 @@ class NodeRuntime:
             LinkError: if the node cannot listen.
             DiskError: if the disk refuses what must be written: the node halts, and signs no more.
             PeersLeft: if the node cannot finish, because its peers have finished and left.
+            CalledBack: if the home has returned to an earlier run of its set.
             UserCodeError: if user code raised StopIteration, SystemExit or their like. Its other exceptions are passed
                 on.
         """
@@ -245,21 +248,8 @@ class NodeRuntime:
             await self._shut_down()
         if self._threads.failure is not None:  # perhaps of a job that ended during the shutdown
             raise self._threads.failure
-        if self._follows_peers and self._result is None:
-            self._follow_peers()
+        self._set.move()
         return self._result
-
-    def _follow_peers(self) -> None:
-        """Let the home enter the later run of its set that the peers have reached, and give this run up."""
-        later = self._ahead.run
-        assert later is not None
-        enter_run(self.home, later)
-        raise PeersLeft(
-            "the peers finished this run before this node could, and went on to a run that leaves a site out. This "
-            "home follows them, and lacks the models of the runs that it missed",
-            remedy="take a peer's export of the set. A larger start_wait_s in every node.toml gives absent nodes more "
-            "time",
-        )
 
     def stop(self) -> None:
         """End the run in good order, whatever network follows. A signal handler of the loop may call it."""
@@ -377,6 +367,8 @@ class NodeRuntime:
             case LogAction(event, fields, about, warning):
                 named = fields if about is None else {"peer": self._names[about], **fields}
                 (self._log.warning if warning else self._log.info)(event, **named)
+            case Leave() if self._set.must_stay and not self._changes.removed_from_set.is_set():
+                self._perform(SetTimer(GraceOver(), _LOOK_AGAIN_S))
             case Leave():
                 self._stop.set()
             case GiveUp(peers):
@@ -491,6 +483,7 @@ class NodeRuntime:
         if self.site is not None and (document := self.site.peers.own.document):
             self.mesh.send(peer, Described(document))  # before all that a step needs
         self._paused.discard(peer)
+        self._set.connected(peer)
         self._new_links[peer] += 1
         self._post(Connected(peer))
 
@@ -500,12 +493,13 @@ class NodeRuntime:
 
     def in_other_network(self, peer: PeerId, network: bytes) -> None:
         self._changes.in_other_network(peer)
-        self._ahead.note(peer, network)
-        if self._ahead.run is not None and not self._stop.is_set():
-            self._follows_peers = True
-            self.stop()
+        if not self._stop.is_set():
+            self._set.in_other_network(peer, network)
 
     def decision_after(self, network: bytes) -> bytes | None:
+        changes = self.core.changes
+        if network == self.core.party.network and changes is not None and changes.decision is not None:
+            return encode(changes.decision)
         return next(filter(None, (load_decision(files, network) for files in self._ended_in)), None)
 
     def last_vouch(self, network: bytes) -> bytes | None:

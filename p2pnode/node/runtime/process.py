@@ -17,7 +17,7 @@ import uvloop
 from p2pnode.config.identity.keys import PassphrasePrompt, no_passphrase
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
-from p2pnode.errors import EXIT_FAILED, EXIT_GOOD, ConfigError, P2PNodeError
+from p2pnode.errors import EXIT_FAILED, EXIT_GOOD, CalledBack, ConfigError, P2PNodeError
 from p2pnode.extensions.user_code import absolute_reference, describe_error, user_code_errors
 from p2pnode.monitoring.home_server import HomeServer
 from p2pnode.monitoring.levels import Console, Level
@@ -168,6 +168,8 @@ async def _run(node: NodeRuntime, log: Log, signals: StopSignals, tensorboard: P
             await last.serve_until(stopped)
         if result is not None and node.decision is None:
             result.require_success()
+    except CalledBack as error:
+        log.info("returns", reason=error.text)
     except P2PNodeError as error:
         log.error("failed", reason=str(error))  # noqa: TRY400
         return EXIT_FAILED

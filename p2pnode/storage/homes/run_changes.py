@@ -322,13 +322,15 @@ def _reopen(run: Run, genesis: Genesis, following: Genesis) -> None:
     """Prepare the present run to go on under `following`: copy any model and result with which it ended under
     `genesis`.
 
-    If `following` has steps left, the home's result file is deleted, so that the run counts as unfinished again.
+    If `following` has steps left, the home's result file is deleted, so that the run counts as unfinished again. So it
+    is in a set, whose next run must not begin before the members have certified the model under `following`.
     """
     home = run.home
     _keep_end(run, genesis)
     # The checkpoint is beyond this step if the owner has put an older genesis back.
     went_on = (step_of(home.checkpoint) or 0) > following.first_step
-    if following.training.steps > following.first_step and not went_on:
+    lacks_model_for_set = following.leave_one_out and network_of(home.model) != following.network.hex()
+    if (following.training.steps > following.first_step or lacks_model_for_set) and not went_on:
         with disk_errors(home.result):
             # The result file would mark the run as finished.
             home.result.unlink(missing_ok=True)

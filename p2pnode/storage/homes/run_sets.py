@@ -58,8 +58,10 @@ class RunSet:
         There is none before the main run has finished, after the last run has, and at a site that the members have
         removed. A run that the home has passed over is not due again, because its peers have left it.
         """
+        if self.main is not None and _is_removed(self.main):
+            return None
         if not self.begun:
-            may_begin = self.main is not None and _finished_as_member(self.main)
+            may_begin = self.main is not None and self.main.finished
             return next(iter(self.planned.values())) if may_begin else None
         names = list(self.planned)
         name, run = list(self.begun.items())[-1]
@@ -95,16 +97,27 @@ class RunSequence:
             yield self._entered
 
     def enter(self) -> bool:
-        """Move the home to the run that is due, and return whether one is. Raises as `enter_due_run`."""
+        """Move the home to the run that is due, and return whether one is. Raises as `enter_due_run`.
+
+        A run to which the node has just returned comes first.
+        """
         with self._lock():
-            due = enter_due_run(self._home)
+            goes_on = self.was_called_back or enter_due_run(self._home) is not None
             self._entered = genesis_in(self._home.genesis)
-        return due is not None
+        return goes_on
+
+    @property
+    def was_called_back(self) -> bool:
+        """Return whether the node has left the run that it entered last for an earlier one of its set."""
+        entered, present = self._entered, genesis_in(self._home.genesis)
+        if entered is None or present is None or _place(present) >= _place(entered):
+            return False
+        return any(one.first_network == present.first_network for one in earlier_runs(self._home, entered))
 
     @property
     def has_left(self) -> bool:
         """Return whether the node has finished the run that it entered last, or has followed its peers out of it."""
-        return has_left(self._home, self._entered)
+        return has_left(self._home, self._entered) or self.was_called_back
 
     @property
     def has_due_run(self) -> bool:
@@ -114,7 +127,7 @@ class RunSequence:
     @property
     def goes_on(self) -> bool:
         """Return whether the node has left its run, and another one follows."""
-        return self.has_left and self.has_due_run
+        return self.was_called_back or (self.has_left and self.has_due_run)
 
     def return_to_main(self) -> None:
         """Make the set's main run the present one again, also if runs are still due. Raises as `enter`."""
@@ -180,8 +193,37 @@ def _removal(home: Home, genesis: Genesis) -> Path:
     return home.changes / f"{genesis.network.hex()}.removed"
 
 
-def _finished_as_member(run: Run) -> bool:
-    return run.finished and not (run.genesis is not None and _removal(run.files, run.genesis).exists())
+def _is_removed(run: Run) -> bool:
+    return run.genesis is not None and _removal(run.files, run.genesis).exists()
+
+
+def earlier_runs(home: Home, genesis: Genesis) -> list[Genesis]:
+    """Return the last known genesis of each run before this one in its set, in the order of running.
+
+    The main run is among them only if it states the set. A run that the owner has deleted is not.
+    """
+    found = None if genesis.left_out is None else RunSet.of(Runs(Home(home.path)), genesis)
+    if found is None:
+        return []
+    main = None if found.main is None else found.main.genesis
+    earlier = [main] if main is not None and main.leave_one_out else []
+    for name, first in list(found.planned.items())[: genesis.left_out_index]:
+        if (run := found.begun.get(name)) is None or not run.entry.deleted:
+            earlier.append((run and run.genesis) or first)
+    return [_with_routes(one, genesis) for one in earlier]
+
+
+def has_returned(home: Home, genesis: Genesis) -> bool:
+    """Return whether the home has begun a later run of this run's set, and has not finished that."""
+    found = RunSet.of(Runs(Home(home.path)), genesis) if genesis.leave_one_out else None
+    if found is None or (due := found.due) is None:
+        return False
+    return due.left_out_name in found.begun and _place(due) > _place(genesis)
+
+
+def _place(genesis: Genesis) -> int:
+    """Return the position of a run in its set. The main run has 0."""
+    return 0 if genesis.left_out_index is None else 1 + genesis.left_out_index
 
 
 def main_run(home: Home, genesis: Genesis) -> Run | None:

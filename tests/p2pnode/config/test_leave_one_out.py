@@ -8,7 +8,6 @@ from p2pnode.config.leave_one_out import belongs_to, later_runs, left_out_runs, 
 from p2pnode.config.site.disclosure import disclosures
 from p2pnode.config.site.home import Home
 from p2pnode.node.membership.owner import Owner
-from p2pnode.node.peers_ahead import PeersAhead
 from tests.loopback import LogBook, found_network
 from tests.raising import raises
 
@@ -106,16 +105,3 @@ def test_option_is_refused_with_the_reason(tmp_path, code, options):
 def test_genesis_leaves_out_only_a_member_of_a_set(tmp_path, other):
     with raises("settings.invalid"):
         Genesis.checked(without(network(tmp_path), "node0").model_dump() | other, "a genesis")
-
-
-def test_node_follows_only_as_far_as_more_than_f_peers_have_gone(tmp_path):
-    main = network(tmp_path)
-    first, second, third, last = later_runs(main)
-    ahead = PeersAhead(second)
-    for peer, named in [(1, last), (1, last), (2, first), (3, main)]:
-        ahead.note(peer, named.network)
-        assert ahead.run is None
-    ahead.note(2, third.network)
-    assert ahead.run == third
-    ahead.note(3, last.network)
-    assert ahead.run == last

@@ -3,12 +3,21 @@
 import pytest
 
 from p2pnode.cli.draft.continuation import certified_models
+from p2pnode.config.changes import ChangeDocument, next_genesis
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.leave_one_out import later_runs, without
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.node.admission import admit
 from p2pnode.storage.homes import run_changes
-from p2pnode.storage.homes.run_sets import RunSequence, enter_due_run, enter_run, is_due, record_removal
+from p2pnode.storage.homes.run_sets import (
+    RunSequence,
+    earlier_runs,
+    enter_due_run,
+    enter_run,
+    has_returned,
+    is_due,
+    record_removal,
+)
 from p2pnode.storage.homes.runs import Runs
 from tests.loopback import found_network
 from tests.old_homes import leave_files, variant
@@ -59,6 +68,41 @@ def test_sequence_stops_at_an_unfinished_run_resumes_there_and_ends_in_the_main_
             seen.append(genesis.left_out_name)
             finish(home)
     assert (seen[3:], Genesis.load(home.genesis)) == (["node1", "node2"], main)
+
+
+def test_change_without_further_steps_is_certified_before_the_set_begins(tmp_path):
+    main, home = begun(tmp_path)
+    finish(home)
+    changed = next_genesis(main, ChangeDocument(network=main.network.hex(), lr=0.01), main.training.steps)
+    run_changes.continue_run(home, main, changed)
+    home.genesis.write_text(changed.text)
+    assert not is_due(home)
+    finish(home)
+    assert enter_due_run(home).left_out.main == changed.network.hex()
+
+
+def test_sequence_takes_the_run_to_which_the_node_returns_and_then_resumes_the_later_one(tmp_path):
+    main, home = begun(tmp_path)
+    seen, runs = [], RunSequence(home)
+    for genesis in runs:
+        seen.append((genesis.left_out_name, has_returned(home, genesis)))
+        if len(seen) == 3:
+            assert [one.left_out_name for one in earlier_runs(home, genesis)] == [None, "node0"]
+            finish(home, step=2)
+            enter_run(home, main)
+        else:
+            finish(home)
+        assert runs.was_called_back == (len(seen) == 3)
+    assert seen == [(None, False), ("node0", False), ("node1", False), (None, True), ("node1", False), ("node2", False)]
+
+
+def test_site_that_learns_of_its_removal_in_a_later_run_gives_the_set_up(tmp_path):
+    main, home = begun(tmp_path)
+    finish(home)
+    assert enter_due_run(home) is not None
+    enter_run(home, main)
+    record_removal(home, main)
+    assert not is_due(home)
 
 
 def test_sequence_of_a_run_without_a_set_has_that_run_alone(tmp_path):
