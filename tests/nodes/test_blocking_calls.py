@@ -86,7 +86,7 @@ BLOCKING = {
 """For each function that blocks the loop, why it does, and what bounds its wait."""
 
 BETWEEN_RUNS = {
-    "storage.homes.run_sets:enter_run": ("The home enters another run of its set.", STOP),
+    "node.membership.set_driver:SetDriver.move": ("The home enters another run of its set.", STOP),
     "storage.homes.run_sets:is_due": ("A node that stays asks whether another run follows.", STOP),
 }
 """These functions may block in any way, with all that they call. They come when a node has ended."""

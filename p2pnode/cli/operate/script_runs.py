@@ -4,6 +4,7 @@ import os
 import shlex
 import signal
 import subprocess
+import threading
 from collections.abc import Sequence
 from contextlib import ExitStack
 from types import FrameType
@@ -19,7 +20,10 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import EXIT_FAILED, EXIT_GOOD, ConfigError
 from p2pnode.loop import environment
 from p2pnode.storage.homes.run_sets import RunSequence
-from p2pnode.system import interrupts
+from p2pnode.system import forced_exit, interrupts
+
+_KILL_AFTER_S = forced_exit.GRACE_S + forced_exit.HUNG_S
+"""A node ends its process sooner after SIGTERM. But a script may ignore the signal before or after its training."""
 
 _OWN_FILES = f"Files that the script saves while it trains are of this model; {environment.LEFT_OUT} tells it so"
 
@@ -41,6 +45,10 @@ class _Script:
         self.stopped = True
         if self._process is not None and not (number == signal.SIGINT and _is_in_foreground()):
             self._process.send_signal(number)
+        if self._process is not None and number != signal.SIGINT:
+            kill = threading.Timer(_KILL_AFTER_S, self._process.kill)
+            kill.daemon = True
+            kill.start()
 
     def run(self, left_out: str) -> int:
         """Runs the script for the home's present run, and returns its exit code as a shell would."""

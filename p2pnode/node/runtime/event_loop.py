@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from p2pnode import compat
 from p2pnode.arrays.vectors import WireVector, digest_of
@@ -56,7 +56,6 @@ from p2pnode.node.events import (
 from p2pnode.node.events import Log as LogAction
 from p2pnode.node.membership.change_driver import ChangeDriver
 from p2pnode.node.membership.decisions import enter, load_decision, load_vouch
-from p2pnode.node.membership.set_driver import SetDriver
 from p2pnode.node.rounds.certified.final_model import Signed
 from p2pnode.node.runtime.driver import Driver, DriverContext
 from p2pnode.node.runtime.fault_log import FaultLog
@@ -81,6 +80,9 @@ from p2pnode.system import streams
 from p2pnode.system.files import replace_file, write_all
 from p2pnode.system.json_text import dump_json
 from p2pnode.system.outlet import DRAIN_S
+
+if TYPE_CHECKING:
+    from p2pnode.node.membership.set_driver import SetDriver
 
 _LOG_PROGRESS_EVERY_S = 5.0
 
@@ -196,7 +198,11 @@ class NodeRuntime:
         self._stop = parts.stopped
         self._batch = asyncio.Lock()
         self._result: Result | None = None
-        self._set = SetDriver(home, genesis, config.set_stay_s, self.stop, context)
+        self._set: SetDriver | None = None
+        if genesis.leave_one_out:
+            from p2pnode.node.membership import set_driver  # Only a set loads it.
+
+            self._set = set_driver.SetDriver(home, genesis, config.set_stay_s, self.stop, context)
         self._ended_in = [home] if (main := main_run(home, genesis)) is None else [home, main.files]
         """The runs whose decisions the node serves. A late peer needs those of the main run to find its set."""
 
@@ -248,7 +254,8 @@ class NodeRuntime:
             await self._shut_down()
         if self._threads.failure is not None:  # perhaps of a job that ended during the shutdown
             raise self._threads.failure
-        self._set.move()
+        if self._set is not None:
+            self._set.move()
         return self._result
 
     def stop(self) -> None:
@@ -367,7 +374,7 @@ class NodeRuntime:
             case LogAction(event, fields, about, warning):
                 named = fields if about is None else {"peer": self._names[about], **fields}
                 (self._log.warning if warning else self._log.info)(event, **named)
-            case Leave() if self._set.must_stay and not self._changes.removed_from_set.is_set():
+            case Leave() if self._set and self._set.must_stay and not self._changes.removed_from_set.is_set():
                 self._perform(SetTimer(GraceOver(), _LOOK_AGAIN_S))
             case Leave():
                 self._stop.set()
@@ -483,7 +490,8 @@ class NodeRuntime:
         if self.site is not None and (document := self.site.peers.own.document):
             self.mesh.send(peer, Described(document))  # before all that a step needs
         self._paused.discard(peer)
-        self._set.connected(peer)
+        if self._set is not None:
+            self._set.connected(peer)
         self._new_links[peer] += 1
         self._post(Connected(peer))
 
@@ -493,7 +501,7 @@ class NodeRuntime:
 
     def in_other_network(self, peer: PeerId, network: bytes) -> None:
         self._changes.in_other_network(peer)
-        if not self._stop.is_set():
+        if self._set is not None and not self._stop.is_set():
             self._set.in_other_network(peer, network)
 
     def decision_after(self, network: bytes) -> bytes | None:
