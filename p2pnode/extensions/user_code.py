@@ -23,6 +23,7 @@ from types import FrameType, ModuleType
 from typing import Any
 
 from p2pnode.errors import ConfigError, UserCodeError
+from p2pnode.system.start_directory import located
 from p2pnode.system.user_files import require_size
 
 CODE_BYTES_MAX = 2**24
@@ -136,7 +137,7 @@ def absolute_reference(text: str) -> str:
     Any other name, such as `MODULE:NAME`, is returned unchanged.
     """
     place, _, name = text.rpartition(":")
-    return f"{Path(place).resolve()}:{name}" if place.endswith(_FILE) else text
+    return f"{located(place).resolve()}:{name}" if place.endswith(_FILE) else text
 
 
 def import_object(text: str, what: str = "task") -> Any:  # noqa: ANN401  any object
@@ -158,11 +159,12 @@ def import_object(text: str, what: str = "task") -> Any:  # noqa: ANN401  any ob
             remedy="write FILE.py:NAME or MODULE:NAME",
             code="user-code.invalid-reference",
         )
-    if place.endswith(_FILE) and os.path.isfile(place):  # noqa: PTH113  never raises
-        require_size(Path(place), CODE_BYTES_MAX, "name a Python file")
+    file = located(place) if place.endswith(_FILE) else None
+    if file is not None and os.path.isfile(file):  # noqa: PTH113  never raises
+        require_size(file, CODE_BYTES_MAX, "name a Python file")
     try:
         with user_code_errors(), _no_arguments(place):
-            module = _run(Path(place).resolve()) if place.endswith(_FILE) else importlib.import_module(place)
+            module = importlib.import_module(place) if file is None else _run(file.resolve())
     except Exception as error:
         remedy = f"install {error.name}" if isinstance(error, ModuleNotFoundError) else "fix it"
         raise ConfigError(

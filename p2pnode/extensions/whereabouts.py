@@ -19,14 +19,19 @@ _ACTIVITIES = {
 }
 """A thread is in such an activity if the module and name of one of its running functions begin like this."""
 
+_SERVES_THE_NODE = "p2pnode.loop.background."
+"""A script that has called into these modules works or waits for the node, so its own line holds nothing up."""
 
-def whereabouts(threads: Iterable[int | None]) -> str | None:
-    """Returns the activity and the user's innermost line of the first of these threads that has either.
 
-    An example is "the data loader, at task.py:12 in __getitem__". The result is None if all are in other code.
+def whereabouts(thread: int | None, helpers: Iterable[int | None] = ()) -> str | None:
+    """Returns a thread's activity and the user's innermost line, as in "the data loader, at task.py:12 in __getitem__".
+
+    The result is None if the thread is in other code. If it waits there, the `helpers` are described in its place.
     """
     frames = sys._current_frames()
-    return next(filter(None, (_describe(frames[thread]) for thread in threads if thread in frames)), None)
+    waits = thread in frames and frames[thread].f_code.co_filename == threading.__file__
+    threads = (thread, *helpers) if waits else (thread,)
+    return next(filter(None, (_describe(frames[each]) for each in threads if each in frames)), None)
 
 
 def named_threads(prefix: str) -> list[int | None]:
@@ -39,6 +44,8 @@ def _describe(innermost: FrameType) -> str | None:
     for frame, number in walk_stack(innermost):
         code = frame.f_code
         name = f"{frame.f_globals.get('__name__')}.{code.co_name}"
+        if name.startswith(_SERVES_THE_NODE):
+            break
         activity = activity or next((text for start, text in _ACTIVITIES.items() if name.startswith(start)), "")
         if not line and is_own_file(code.co_filename):
             line = f"{Path(code.co_filename).name}:{number} in {code.co_name}"

@@ -32,6 +32,7 @@ from p2pnode.loop.weights.changes import ChangeDetector
 from p2pnode.loop.weights.live_model import LiveModel, checksum
 from p2pnode.loop.weights.swapping import WeightSwapper
 from p2pnode.sitedata.statistics import Scaler
+from p2pnode.system import streams
 from p2pnode.training.gradient_weighting.observer import Observer
 
 UNDONE_S = 10.0
@@ -94,6 +95,7 @@ class AttachSession:
         """
         model, options, home = self.model, self._options, self._home
         with ExitStack() as cleanup:
+            cleanup.enter_context(streams.decoupled(keeps_results=True))  # Any rank can hold up all the others.
             self._ranks = ranks = cleanup.enter_context(closing(Ranks(model.entry)))
             model.shards.connect(ranks)
             cleanup.callback(self._termination.close)

@@ -66,7 +66,7 @@ class Activity:
 
     def held_up_by(self) -> str | None:
         """Returns where a long computation is; see `whereabouts`."""
-        return whereabouts([self._thread, *self.helpers()]) if (self._seconds or 0.0) >= _NAMED_AFTER_S else None
+        return whereabouts(self._thread, self.helpers()) if (self._seconds or 0.0) >= _NAMED_AFTER_S else None
 
     def snapshot(self, writes: "Activity") -> WorkJson:
         """Returns the threads' part of `/status`. This activity is the worker's, and `writes` that of the journal."""

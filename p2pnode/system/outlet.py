@@ -35,7 +35,9 @@ class _Entry(NamedTuple):
 
 
 class Outlet:
-    """Performs writes in their order, in a daemon thread. Any thread may use it, and an event loop never waits for it.
+    """Performs writes in their order, in a daemon thread. Any thread may use it.
+
+    An event loop never waits for it, unless it is lossless and full.
 
     Args:
         caught_up: is called with the number of newly dropped lines, once the reader has taken all the others.
@@ -43,7 +45,7 @@ class Outlet:
 
     Attributes:
         dropped: the number of lines that found no room, or whose write failed.
-        lossless: whether a writer outside an event loop waits for room, so that a slow reader loses nothing.
+        lossless: whether every writer waits for room, so that a slow reader loses nothing.
     """
 
     def __init__(self, caught_up: Callable[[int], object] = lambda _: None, *, stays: bool = False) -> None:
@@ -78,7 +80,7 @@ class Outlet:
         may_wait = not in_event_loop() and threading.current_thread() is not self._thread
         with self._changed:
             kept_up = self.is_idle
-            if self.lossless and may_wait:
+            if self.lossless:
                 self._changed.wait_for(lambda: self._nbytes <= BACKLOG_BYTES_MAX // 2)
             else:
                 while self._backlog and self._nbytes + nbytes > BACKLOG_BYTES_MAX:

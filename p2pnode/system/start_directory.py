@@ -5,7 +5,8 @@
 
 import os
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from importlib import import_module
 from pathlib import Path
 
@@ -38,3 +39,14 @@ def located(path: str | Path, variable: str = "") -> Path:
     with suppress(OSError):
         places.insert(_INHERITED.get(variable) == path, Path(path).absolute())
     return next(filter(os.path.exists, places), places[0])
+
+
+@contextmanager
+def directory_kept() -> Iterator[None]:
+    """Returns to the present directory after a block that runs the user's code, so the command's paths stay valid."""
+    before = located(".")
+    try:
+        yield
+    finally:
+        with suppress(OSError):
+            os.chdir(before)

@@ -8,6 +8,7 @@ not cover what compiled code writes to the descriptors. A stream that leads to a
 
 import atexit
 import os
+import select
 import sys
 import threading
 from collections.abc import Iterator
@@ -50,7 +51,7 @@ def recouple() -> None:
     with _lock:
         _users -= 1
         for raw, outlet in () if _users else list(_decoupled.items()):
-            if outlet.drain() and not outlet.dropped:
+            if outlet.drain() and not outlet.dropped and not _has_ended(raw):
                 _restore(raw)
 
 
@@ -90,6 +91,15 @@ def _write(raw: FileIO, outlet: Outlet, data: bytes | memoryview) -> int:
     if not sys.is_finalizing():  # Daemon threads no longer run then.
         outlet.send(raw.fileno(), copy)
     return len(copy)
+
+
+def _has_ended(raw: FileIO) -> bool:
+    """Returns whether the stream's reader has gone, so that a write would fail."""
+    if raw.closed:
+        return False
+    poll = select.poll()
+    poll.register(raw, select.POLLOUT)
+    return any(events & (select.POLLERR | select.POLLHUP) for _, events in poll.poll(0))
 
 
 def _restore(raw: FileIO) -> None:

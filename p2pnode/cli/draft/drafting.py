@@ -16,6 +16,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.sitedata.schema_file import disclosure
 from p2pnode.sitedata.tables import schedule
+from p2pnode.system.start_directory import directory_kept
 from p2pnode.training.tasks import registry
 
 if TYPE_CHECKING:
@@ -55,6 +56,7 @@ class Draft:
         return schema is not None and schema.statistics == "agreed" and not _keeps_statistics(self.spec)
 
 
+@directory_kept()
 def draft_network(
     chosen: Choices,
     f: int,
@@ -175,6 +177,7 @@ def _task_spec(chosen: Choices, near: Path | None) -> "TaskSpec | None":
             return None
     from p2pnode.node.runtime.task_setup import describe_task
 
+    near = near and near.absolute()  # The task's code may change the directory.
     return describe_task(
         chosen.task, chosen.data_dir, chosen.seed, chosen.start, public=chosen.public_weights, near=near
     )

@@ -63,6 +63,7 @@ def relay(
     import uvloop
 
     from p2pnode.network.relay.service import URL_FILE, run_relay
+    from p2pnode.system import streams
 
     try:
         TypeAdapter(Address).validate_python(listen)
@@ -95,4 +96,5 @@ def relay(
             )
 
     files = None if certificate is None else (certificate, key or certificate)
+    streams.decouple(keeps_results=False)  # A paused terminal must not stop the links that the relay carries.
     uvloop.run(run_relay(folder, listen, address, files, connections, ready, proxies))

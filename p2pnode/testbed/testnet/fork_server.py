@@ -21,7 +21,7 @@ import tempfile
 import time
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, redirect_stdout, suppress
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn, NotRequired, TypedDict, final
@@ -118,7 +118,8 @@ def main() -> None:
 def _handle_command(order: "LoadOrder | StartOrder", nodes: dict[int, "StartOrder"]) -> None:
     if "load" in order:
         if _SHARES_MEMORY:
-            _load(order["load"])
+            with redirect_stdout(sys.stderr):  # The task may print, and standard output is for reports.
+                _load(order["load"])
         else:
             _report(LoadReport(loaded=True))
         return

@@ -49,7 +49,6 @@ def test_lossless_outlet_holds_a_thread_back_and_drops_nothing(stalled):
 def test_event_loop_never_waits(stalled, monkeypatch):
     monkeypatch.setattr(module, "_IN_ORDER_S", None)
     outlet, resume, written = stalled
-    outlet.lossless = True
 
     async def write():
         write_numbers(outlet, written)

@@ -42,6 +42,14 @@ def test_results_arrive_whole_and_in_order_while_nothing_reads_standard_error():
         assert program.wait(60) == 0
 
 
+def test_last_print_of_a_script_does_not_fail_if_the_reader_has_ended_during_its_run():
+    code = "from p2pnode.system import streams\nwith streams.decoupled(keeps_results=True): input()\nprint('done')"
+    with start(code, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as program:
+        program.stdout.close()
+        program.stdin.write(b"\n")
+    assert program.returncode == 0
+
+
 def test_forked_process_writes_and_the_streams_are_as_before_afterwards():
     code = """
 import os, sys

@@ -140,7 +140,7 @@ def prepare_learner(
         return _of_task(member, source, private, stopped, stages.append)
 
     def remind(seconds: int) -> None:
-        place = whereabouts([builder])
+        place = whereabouts(builder)
         log.info("starting", doing=stages[-1], seconds=seconds, **({"held_up_by": place} if place else {}))
 
     builder = worker_thread.submit(get_ident).result()

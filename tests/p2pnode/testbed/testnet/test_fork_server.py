@@ -182,3 +182,10 @@ def test_nodes_inherit_tensors_but_no_open_files_or_gpus(tmp_path, monkeypatch, 
     if name == "files":
         (opened,) = (tmp_path / "opened").read_text().split()
         assert not Path(opened).exists(), "temporary files are removed"
+
+
+def test_task_that_prints_does_not_spoil_the_reports(monkeypatch, capfd):
+    monkeypatch.setattr(fork_server, "_SHARES_MEMORY", True)
+    monkeypatch.setattr(fork_server, "_load", lambda _: print("loading") or fork_server._report({"loaded": True}))
+    fork_server._handle_command({"load": {}}, {})
+    assert capfd.readouterr() == ('{"loaded": true}\n', "loading\n")
