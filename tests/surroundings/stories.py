@@ -70,8 +70,9 @@ def play(story, folder):
     variables = os.environ | {"P2PNODE_HOME": "net/a", "PYTHONUNBUFFERED": "1" * story.unbuffered}
     with ExitStack() as stack:
         output = _output(story.reader, folder, stack)
-        # The end of a script or of a testnet waits for the reader of its results, as that of any program does.
-        has_results = story.entry == "testnet" or (story.entry != "run" and story.console != "json")
+        # The end of a script waits for the reader of its own standard output, as that of any program does.
+        prints = story.chatter in ("prints", "logging") or (story.entry, story.console) == ("fit", "none")
+        has_results = prints and story.entry not in ("run", "testnet") and story.console != "json"
         waits = has_results and not story.hang and not story.reader.startswith(("closed", "file"))
         if story.trouble == "log is a pipe":
             os.mkfifo(home.log)

@@ -189,7 +189,7 @@ def run_testnet(
     """
     from p2pnode.system import streams
 
-    streams.decouple(keeps_results=True)  # for good: the process ends with this command
+    streams.decouple(keeps_results=as_json)  # for good: the process ends with this command
     if script := script_of(context):
         unused = {"table": data.table, "poisoned_share": committee.poisoned_share, "evaluations": evaluations}
         scripts.refuse_with_script(unused | {"compare": compare})
