@@ -247,7 +247,7 @@ def _shared(batch: Batch) -> Batch:
     torch would do so in the background thread of a queue, where an error only loses the batch.
     """
     for tensor in tensors_in(batch):
-        tensor.share_memory_()
+        tensor.share_memory_()  # type: ignore[no-untyped-call]
     return batch
 
 
