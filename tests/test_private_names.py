@@ -416,6 +416,22 @@ def test_lightning_remembers_the_step_of_its_last_checkpoint(tmp_path):
     assert keeper._last_global_step_saved == 2
 
 
+@asserts("_pack_padded_sequence", "_pad_packed_sequence")
+def test_packing_calls_these_functions_with_the_arguments_that_a_trace_expects():
+    calls = {}
+
+    class Noting(torch.overrides.TorchFunctionMode):
+        def __torch_function__(self, func, types, args=(), kwargs=None):
+            calls[func] = args
+            return func(*args, **(kwargs or {}))
+
+    with Noting():
+        packed = nn.utils.rnn.pack_padded_sequence(torch.ones(2, 3, 1), torch.tensor([3, 2]), batch_first=True)
+        nn.utils.rnn.pad_packed_sequence(packed, padding_value=0.5)
+    assert calls[torch._pack_padded_sequence][2:] == (True,)
+    assert calls[torch._pad_packed_sequence][2:] == (False, 0.5, len(packed.batch_sizes))
+
+
 @asserts("_peft_config")
 def test_model_with_a_learned_prompt_keeps_its_configuration():
     sizes = {"vocab_size": 4, "n_embd": 2, "n_layer": 1, "n_head": 1, "n_positions": 4}

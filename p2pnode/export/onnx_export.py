@@ -75,6 +75,7 @@ def export_onnx(home: Home, out: Path, source: str | None = None) -> OnnxExportJ
         **_model_of(exported),
         "inputs": onnx_file.signature(converted.model.graph.input),
         "outputs": onnx_file.signature(converted.model.graph.output),
+        "metadata": {entry.key: entry.value for entry in converted.model.metadata_props},
         "source_sha256": digest,
         "source_certified": "certificate" in exported,
         **export_contributions(record, out),

@@ -1,7 +1,8 @@
 """Checks an ONNX model against the model that it was made from, and writes it."""
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -21,6 +22,8 @@ import onnxruntime
 Arrays: TypeAlias = Mapping[str, NDArray[Any]]
 
 BY_HAND = "export without --format, load the weights in your own code, and call torch.onnx.export there"
+
+ANY_SIZE = "let the model's code take the same steps for inputs of any size"
 
 _ONLY_FATAL = 4
 """The level of onnxruntime's log. Its errors arrive as exceptions."""
@@ -53,35 +56,60 @@ def write_checked(out: Path, converted: Converted, metadata: Mapping[str, str]) 
     model.ClearField("producer_version")  # that of torch
     onnx.helper.set_model_props(model, {**metadata, **converted.metadata})
     content = model.SerializeToString()
-    try:
-        results = run(content, [inputs for inputs, _ in converted.examples])
-    except Exception as error:  # the errors of onnxruntime have no common class
-        raise ConfigError(
-            f"{out}: onnxruntime cannot run the converted model ({str(error)[:300]!r})",
-            remedy=f"{BY_HAND}",
-            code="export.onnx-does-not-run",
-        ) from error
-    for found, (_, outputs) in zip(results, converted.examples, strict=True):
+    with _running(out, "load the converted model"):
+        session = _session(content)
+    for inputs, outputs in converted.examples:
+        shapes = ", ".join(dict.fromkeys(str(list(array.shape)) for array in inputs.values()))
+        with _running(out, f"run the converted model on inputs of shape {shapes}"):
+            found = _outputs(session, inputs)
         for name, expected in outputs.items():
-            if not _agree(found[name], expected, converted.tolerance):
+            if not agree(found[name], expected, converted.tolerance):
                 raise ConfigError(
-                    f"{out}: the converted model's output {name!r} differs from the model's, so nothing was written",
-                    remedy=f"check that the model draws no random numbers after eval(); or {BY_HAND}",
+                    f"{out}: for inputs of shape {shapes}, the converted model's output {name!r} "
+                    f"{_difference(found[name], expected)}, so nothing was written",
+                    remedy=f"{ANY_SIZE}; or export without --format",
                     code="export.onnx-outputs-differ",
                 )
     replace_file(out, lambda fd: write_all(fd, content))
 
 
+@contextmanager
+def _running(out: Path, action: str) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:  # the errors of onnxruntime have no common class
+        raise ConfigError(
+            f"{out}: onnxruntime cannot {action} ({str(error)[:300]!r})",
+            remedy=f"{BY_HAND}",
+            code="export.onnx-does-not-run",
+        ) from error
+
+
+def _difference(found: NDArray[Any], expected: NDArray[Any]) -> str:
+    if found.shape != expected.shape:
+        return f"has the shape {list(found.shape)}, and the model's has {list(expected.shape)}"
+    return "has other values than the model's"
+
+
 def run(content: bytes, batches: Sequence[Arrays]) -> list[Arrays]:
     """Returns onnxruntime's outputs by name, for each batch of inputs."""
+    session = _session(content)
+    return [_outputs(session, inputs) for inputs in batches]
+
+
+def _session(content: bytes) -> onnxruntime.InferenceSession:
     options = onnxruntime.SessionOptions()
     options.log_severity_level = _ONLY_FATAL
-    session = onnxruntime.InferenceSession(content, options, providers=["CPUExecutionProvider"])
+    return onnxruntime.InferenceSession(content, options, providers=["CPUExecutionProvider"])
+
+
+def _outputs(session: onnxruntime.InferenceSession, inputs: Arrays) -> Arrays:
     names = [output.name for output in session.get_outputs()]
-    return [dict(zip(names, session.run(names, dict(inputs)), strict=True)) for inputs in batches]
+    return dict(zip(names, session.run(names, dict(inputs)), strict=True))
 
 
-def _agree(found: NDArray[Any], expected: NDArray[Any], tolerance: float) -> bool:
+def agree(found: NDArray[Any], expected: NDArray[Any], tolerance: float) -> bool:
+    """Returns whether two outputs have one shape, and equal values within a tolerance as in `Converted`."""
     if found.shape != expected.shape or expected.dtype.kind != "f":
         return np.array_equal(found, expected)
     magnitude = np.abs(expected[np.isfinite(expected)]).max(initial=1)

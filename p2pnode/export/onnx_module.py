@@ -1,19 +1,19 @@
 """Converts a task's module to ONNX by torch's exporter, with the network's common scaling in front of it."""
 
-import logging
-import warnings
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, redirect_stderr
-from io import StringIO
+from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
-import onnx
 import torch
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError
-from p2pnode.export.onnx_file import BY_HAND, Arrays, Converted
-from p2pnode.extensions.user_code import describe_error
+from p2pnode.export.onnx_file import ANY_SIZE, BY_HAND, Converted, agree
+from p2pnode.export.tracing.probes import Example, example, probes
+from p2pnode.export.tracing.sizes import BATCH, Axis, Inputs, varying_axes
+from p2pnode.export.tracing.trace import Trace
+from p2pnode.extensions.user_code import place_of
 from p2pnode.sitedata.statistics import SCALED_MAX, Scaler
 from p2pnode.training.datasets.batches import Batch, call
 from p2pnode.training.datasets.samples import Samples
@@ -21,8 +21,11 @@ from p2pnode.training.datasets.samples import Samples
 _BYTES_MAX = 2**31 - 2**26
 """Of the weights. A protobuf message holds 2 GiB, and the graph needs some of them."""
 
-_BATCH_SIZES = (3, 1, 7)
-"""The exporter traces the first batch, and all are checked. It would take a size of 1 for a constant."""
+_BATCH_SIZES = (3, 7)
+"""The rows of the first two batches of test samples. The exporter traces the first one."""
+
+_SINGLES = 16
+"""So many single samples from all over the test data follow. Their shapes show which further axes vary."""
 
 _TOLERANCE = 1e-4
 """Both sides compute in float32, but sum in different orders."""
@@ -60,14 +63,16 @@ class _Flat(nn.Module):
 def convert_module(module: nn.Module, samples: Samples, scaler: Scaler) -> Converted:
     """Converts a module, which it moves to the CPU and sets to evaluation. Half precision becomes float32.
 
-    The batch axis is dynamic, and so is each axis whose size differs between the batches that are checked.
+    The batch axis is dynamic, and so is each axis whose size differs between the test samples that are read. The
+    result's examples have these samples, and the `probes` of each such axis.
 
     Args:
         samples: as the module takes them, so after scaling.
         scaler: has no columns if the network has no common statistics.
 
     Raises:
-        ConfigError: if the module is too large, takes anything but tensors, or the exporter fails.
+        ConfigError: if the module is too large, takes anything but tensors, gives no repeatable answers, or the
+            exporter fails.
     """
     module = module.cpu().eval()
     if any(_is_half(parameter) for parameter in module.parameters()):
@@ -79,21 +84,79 @@ def convert_module(module: nn.Module, samples: Samples, scaler: Scaler) -> Conve
             code="export.onnx-too-large",
         )
     numbers = torch.arange(sum(_BATCH_SIZES), device="cpu") % len(samples)
-    taken = [samples.take(part)[0] for part in torch.split(numbers, list(_BATCH_SIZES))]
+    spread = torch.arange(0, len(samples), max(1, len(samples) // _SINGLES), device="cpu")[:_SINGLES]
+    parts = [*torch.split(numbers, list(_BATCH_SIZES)), *torch.split(spread, 1)]
+    taken = [samples.take(part)[0] for part in parts]
     batches = [_inputs(features, scaler) for features in taken]
     flat = _Flat(module, list(batches[0]) if isinstance(taken[0], Mapping) else (), scaler).eval()
+    with _without_fast_path():
+        examples = _test_examples(flat, batches)
+        axes = varying_axes(batches, [len(part) for part in parts])
+        traced = partial(_traced, flat, axes, list(examples[0][1]))
+        trace, singles = traced(batches[0]), batches[len(_BATCH_SIZES) :]
+        # A single sample has no padding, so it is valid at any length.
+        starts = {axis: batches[1] if axis.name == BATCH else max(singles, key=axis.size) for axis in axes}
+        examples += probes(flat, trace, starts, traced)
+    return Converted(trace.model, examples, _TOLERANCE, {"usage": _SCALED_USAGE if scaler.centre else _USAGE})
+
+
+@contextmanager
+def _without_fast_path() -> Iterator[None]:
+    """Makes torch's transformers compute as in training and in the graph. Their fast path gives zeros for padding."""
+    enabled = torch.backends.mha.get_fastpath_enabled()
+    torch.backends.mha.set_fastpath_enabled(False)
     try:
-        with torch.no_grad():
-            examples = [(_arrays(batch), _arrays(flat(*batch.values()))) for batch in batches]
-        model = _traced(flat, batches, list(examples[0][1]))
-    except Exception as error:  # whatever the user's code or the exporter raises
-        cause = describe_error(error.__cause__ or error).splitlines()[0][:300]
+        yield
+    finally:
+        torch.backends.mha.set_fastpath_enabled(enabled)
+
+
+def _test_examples(flat: _Flat, batches: Sequence[Inputs]) -> list[Example]:
+    """Returns each batch with the module's outputs.
+
+    Raises:
+        ConfigError: if the module fails, returns no tensor, or answers the first batch differently the second time.
+    """
+    try:
+        *examples, (_, again) = (example(flat, batch) for batch in (*batches, batches[0]))
+    except Exception as error:  # whatever the user's code raises
         raise ConfigError(
-            f"--format onnx: torch cannot convert this model ({cause})",
-            remedy=f"{BY_HAND}",
+            f"--format onnx: the model fails on a batch of its test samples ({_cause(error)})",
+            remedy="let it take a batch of any size on the CPU, after eval() and without labels",
+            code="export.onnx-model-fails",
+        ) from error
+    if not again:
+        raise ConfigError(
+            "--format onnx: the model returns no tensor, but a graph returns only tensors",
+            remedy="let it return a tensor, or a tuple or dict of tensors",
+            code="export.onnx-not-a-tensor",
+        )
+    if not all(agree(again[name], first, _TOLERANCE) for name, first in examples[0][1].items()):
+        raise ConfigError(
+            "--format onnx: the model gives two different answers to one batch, so no graph can answer as it does",
+            remedy="let it draw no random numbers and keep no state between calls after eval()",
+            code="export.onnx-not-repeatable",
+        )
+    return examples
+
+
+def _traced(flat: _Flat, axes: Sequence[Axis], outputs: Sequence[str], inputs: Inputs) -> Trace:
+    try:
+        return Trace.of(flat, inputs, axes, outputs)
+    except Exception as error:  # whatever the user's code or the exporter raises
+        raise ConfigError(
+            f"--format onnx: torch cannot convert this model ({_cause(error)})",
+            remedy=f"{ANY_SIZE}, and branch on no value; or {BY_HAND}",
             code="export.onnx-conversion-failed",
         ) from error
-    return Converted(model, examples, _TOLERANCE, {"usage": _SCALED_USAGE if scaler.centre else _USAGE})
+
+
+def _cause(error: BaseException) -> str:
+    """Returns the first error of a chain in one line. It omits the error's notes, which advise on training."""
+    while error.__cause__ is not None:
+        error = error.__cause__
+    text = " ".join(" ".join(str(error).strip().splitlines()[:2]).split())
+    return f"{type(error).__name__}: {text[:300]}{place_of(error)}"
 
 
 def _is_half(tensor: Tensor) -> bool:
@@ -128,58 +191,3 @@ def _raw(scaled: Tensor, scaler: Scaler) -> Tensor:
     scaled = scaled.clone()
     scaled[1:2, 0], scaled[2:3, 0] = torch.nan, 2 * SCALED_MAX
     return scaled * scaled.new_tensor(scaler.scale) + scaled.new_tensor(scaler.centre)
-
-
-def _arrays(tensors: Mapping[str, Tensor]) -> Arrays:
-    """Copies, because a module may change its inputs in place."""
-    return {name: tensor.detach().numpy().copy() for name, tensor in tensors.items()}
-
-
-def _traced(flat: _Flat, batches: Sequence[Mapping[str, Tensor]], outputs: list[str]) -> onnx.ModelProto:
-    first = batches[0]
-    axes = tuple(
-        {
-            axis: torch.export.Dim.DYNAMIC
-            for axis in range(tensor.dim())
-            if any(batch[name].shape[axis] != tensor.shape[axis] for batch in batches)
-        }
-        for name, tensor in first.items()
-    )
-    with _quiet():
-        # Given the module itself, the exporter of torch 2.8 falls back on a trace that keeps only one side of a branch.
-        traced = torch.export.export(flat, tuple(first.values()), dynamic_shapes=(axes,), strict=False)
-        program = torch.onnx.export(traced, input_names=list(first), output_names=outputs, dynamo=True, verbose=False)
-    model: onnx.ModelProto = program.model_proto
-    _name_batch_axis(model.graph)
-    _drop_traces(model.graph)
-    return model
-
-
-def _name_batch_axis(graph: onnx.GraphProto) -> None:
-    symbols = {value.type.tensor_type.shape.dim[0].dim_param for value in graph.input} - {""}
-    for value in (*graph.input, *graph.output, *graph.value_info):
-        for axis in value.type.tensor_type.shape.dim:
-            if axis.dim_param in symbols:
-                axis.dim_param = "batch"
-
-
-def _drop_traces(graph: onnx.GraphProto) -> None:
-    """The exporter notes a stack trace at each node. It has the site's paths and code, which must not leave with it."""
-    graph.ClearField("metadata_props")
-    for node in graph.node:
-        node.ClearField("metadata_props")
-        for attribute in node.attribute:
-            if attribute.HasField("g"):
-                _drop_traces(attribute.g)
-
-
-@contextmanager
-def _quiet() -> Iterator[None]:
-    """The exporter warns of its own internals, and prints the partial graph if it fails."""
-    disabled = logging.root.manager.disable
-    logging.disable(logging.ERROR)
-    try:
-        with warnings.catch_warnings(action="ignore"), redirect_stderr(StringIO()):
-            yield
-    finally:
-        logging.disable(disabled)

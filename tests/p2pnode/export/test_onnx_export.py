@@ -69,6 +69,7 @@ def test_task_model_takes_any_batch_and_carries_no_paths(home, code, call, tmp_p
     exit_code, shown, _ = call("export", home.path, out := tmp_path / "model.onnx", "--format=onnx", "--json")
     assert exit_code == 0
     assert json.loads(shown)["inputs"] == [{"name": "input", "type": "float", "shape": ["batch", 4]}]
+    assert json.loads(shown)["metadata"] == {entry.key: entry.value for entry in onnx.load(out).metadata_props}
     call("export", home.path, tmp_path / "model.safetensors")
     module = built_own(code, None).factory().eval()
     module.load_state_dict(load_file(tmp_path / "model.safetensors"))
