@@ -5,13 +5,14 @@ name and no unsigned statement decides which member a model leaves out, or to wh
 """
 
 from collections import Counter
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.errors import ConfigError
 from p2pnode.export import set_files
 from p2pnode.export.checked_contributions import checked_contributions
+from p2pnode.export.contributions import Contributions
 from p2pnode.node.rounds.certified.certificate import Certificate, NotCertified, Verified, beside, verify_model
 from p2pnode.outputs.export import CheckedSetJson
 from p2pnode.sitedata.wording import listed
@@ -28,6 +29,7 @@ class CheckedSet:
         valid: what the certificate proves of the model without each member, as far as that model holds.
         missing: the members without which the set has no model.
         false: the fault of each model that does not belong where it lies.
+        records: the record of contributions of each valid model that has one.
     """
 
     folder: Path
@@ -35,6 +37,7 @@ class CheckedSet:
     valid: dict[str, Verified]
     missing: list[str]
     false: list[str]
+    records: dict[str, Contributions] = field(default_factory=dict)
 
     @property
     def complete(self) -> bool:
@@ -43,10 +46,13 @@ class CheckedSet:
 
     def as_json(self) -> CheckedSetJson:
         """Returns the result as `verify-model --json` prints it."""
+        records = {name: record.as_json() for name, record in self.records.items()}
         return {
             "folder": str(self.folder),
             "members": self.members,
-            "valid": {name: finite(asdict(one)) for name, one in self.valid.items()},
+            "valid": {
+                name: finite(asdict(one) | {"contributions": records.get(name)}) for name, one in self.valid.items()
+            },
             "missing": self.missing,
             "false": self.false,
             "checked": True,
@@ -89,11 +95,11 @@ def checked_set(model: Path, genesis: Genesis, certificate: Path | None = None) 
         )
     places = {member.name: set_files.model_without(model, member.name) for member in main.members}
     found = set_files.models_beside(model)
-    valid, false = {}, []
+    valid, records, false = {}, {}, []
     for name, path in places.items():
         if path in found:
             try:
-                valid[name] = _verified(path, main, name)
+                valid[name], records[name] = _verified(path, main, name), checked_contributions(path, main)
             except (NotCertified, ConfigError) as error:
                 false.append(error.text if error.text.startswith(str(path)) else f"{path}: {error.text}")
     plans = Counter(one.planned_steps for one in valid.values())
@@ -104,7 +110,8 @@ def checked_set(model: Path, genesis: Genesis, certificate: Path | None = None) 
             false.append(f"{places[name]}: it is of a set with {steps} planned steps, and others have {usual}")
     false += [f"{path}: the set has no place for it" for path in found if path not in places.values()]
     missing = [name for name, path in places.items() if path not in found]
-    return CheckedSet(set_files.set_beside(model), list(places), valid, missing, false)
+    stated = {name: record for name, record in records.items() if record is not None and name in valid}
+    return CheckedSet(set_files.set_beside(model), list(places), valid, missing, false, stated)
 
 
 def _last_network(model: Path, genesis: Genesis, certificate: Path | None) -> Genesis:
@@ -121,6 +128,5 @@ def _verified(path: Path, main: Genesis, name: str) -> Verified:
     elif found.left_out != name:
         problem = f"it is the model without {found.left_out}"
     else:
-        checked_contributions(path, main)
         return found
     raise NotCertified(f"{path}: {problem}", remedy=set_files.AGAIN, code="set.false")

@@ -3,6 +3,8 @@
 A record here is the `as_json` of a `Contributions`. Its validation admits no text but the names of members.
 """
 
+from collections.abc import Mapping
+
 from p2pnode.node.runtime.spans import in_words
 from p2pnode.outputs.export import ContributionsJson, ExportJson, OnnxExportJson
 from p2pnode.sitedata.wording import counted
@@ -29,6 +31,30 @@ def after_verification(record: ContributionsJson | None) -> str:
             ".contributions file was left behind. A signature does not show that its signer's data counted"
         )
     return f"{_lines(record)}\nrecord   fits the certificate and the genesis, but {_signatures(record, certified=True)}"
+
+
+def of_set(records: Mapping[str, ContributionsJson | None]) -> str:
+    """Returns the lines that `verify-model` adds for a set, given the record of the model without each member."""
+    lines = [
+        ("" if at else "counted", f"without {name}: {_in_one_line(one)}")
+        for at, (name, one) in enumerate(records.items())
+    ]
+    known = {name: record for name, record in records.items() if record is not None}
+    lines += [("warning", f"without {name}: {text}") for name, one in known.items() for text in rarely_counted(one)]
+    if authors := sorted({record["stated_by"] for record in known.values()}):
+        lines.append(("record", f"the counts in the set are not signed, and only {_few(authors)} states them"))
+    return "".join(f"\n{label:<8} {text}" for label, text in lines)
+
+
+def _in_one_line(record: ContributionsJson | None) -> str:
+    """Says how often each member counted. In a large network, it names only those that counted least."""
+    if record is None:
+        return "unknown, because the model has no record"
+    counts = {name: part["counted"] for name, part in record["members"].items() if name != record.get("left_out")}
+    names = sorted(counts, key=counts.__getitem__) if len(counts) > _MEMBERS_SHOWN_MAX else list(counts)
+    each = [f"{name} in {counts[name]:,}" for name in names]
+    line = f"of {counted(record['aggregations'], _unit(record))}, {_few(each)}"
+    return f"{line}; the record covers {coverage}" if (coverage := _coverage(record)) else line
 
 
 def for_the_report(record: ContributionsJson) -> str:

@@ -3,6 +3,7 @@
 import os
 import warnings
 from collections.abc import Callable, Mapping
+from dataclasses import asdict
 from pathlib import Path
 from typing import get_args
 
@@ -19,7 +20,9 @@ from p2pnode.export.file_formats import refuse_onnx
 from p2pnode.export.support import SupportedClasses, SupportedNumbers
 from p2pnode.export.supported_modules import Forward, Outputs, Question
 from p2pnode.node.rounds.certified.certificate import verify_model
+from p2pnode.node.rounds.certified.unsigned_parts import remarks
 from p2pnode.sitedata.site import read_metadata
+from p2pnode.system.json_text import finite
 from p2pnode.training.datasets.batches import Batch
 from p2pnode.training.parameters import weights
 from p2pnode.training.tasks import task
@@ -74,7 +77,8 @@ def predict(
             is true, `inputs` are raw features, and each model scales them by its own statistics. Choose False only if
             your script never applied `Network.scaler` to the module's inputs.
         genesis: Give the path of the main run's genesis to verify all models first, as `verify-model` does. The call
-            then raises `P2PNodeError` unless the certificates prove the whole set.
+            then raises `P2PNodeError` unless the certificates prove the whole set, and the module has the signed base
+            of an adapter. A Python warning names each part that nobody signed, such as personal layers.
     """
     path = Path(model)
     refuse_onnx(path)
@@ -87,8 +91,7 @@ def predict(
     if not isinstance(module, nn.Module | None):
         raise TypeError(f"module must be a torch.nn.Module, and not a {type(module).__name__}")
     if genesis is not None:
-        verify_model(path, trusted := Genesis.load(Path(genesis)))
-        checked_set(path, trusted).require_complete()
+        _verify(path, Genesis.load(Path(genesis)))
     files = _complete_set(path)
     metadata = weights.read_metadata(set_files.weights_in(path))
     name, has_statistics = metadata.get("task"), bool(read_metadata(metadata, path)[1].centre)
@@ -97,7 +100,7 @@ def predict(
         return _of_table(files, inputs)
     if module is not None:
         question = Question(_batches(inputs), _meaning(outputs), forward, _scales(path, scale, has_statistics))
-        return supported_modules.answers(module, files, question)
+        return supported_modules.answers(module, files, question, verified=genesis is not None)
     if name not in BUILT_IN:
         raise ConfigError(
             f"{path}: the model is of your own code or of a plug-in, and a file holds no code",
@@ -109,6 +112,15 @@ def predict(
     parts = [part for batch in _batches(inputs) for part in _in_parts(batch)]
     question = Question(parts, meaning, forward or _call_built_in, has_statistics)
     return supported_modules.answers(task.initial(factory, 0), files, question)
+
+
+def _verify(path: Path, genesis: Genesis) -> None:
+    """Verifies a model and its set, and warns of the unsigned parts. The loader checks what a folder lacks."""
+    main, others = verify_model(path, genesis), checked_set(path, genesis)
+    others.require_complete()
+    for remark in remarks(finite(asdict(model)) for model in (main, *others.valid.values())):
+        if remark.label == "unsigned":
+            warnings.warn(f"{path}: these unsigned parts can change answers and alarms: {remark}", stacklevel=3)
 
 
 def _call_built_in(module: nn.Module, batch: Batch) -> Tensor:

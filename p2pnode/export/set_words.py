@@ -1,5 +1,7 @@
 """Puts a set of models that each leave one site out into words, for the terminal."""
 
+from p2pnode.export import contribution_words
+from p2pnode.node.rounds.certified.unsigned_parts import remarks
 from p2pnode.outputs.export import CheckedSetJson, ExportedSetJson, UncheckedSetJson
 
 
@@ -54,11 +56,6 @@ def after_verification(found: CheckedSetJson | UncheckedSetJson | None) -> str:
     if found["missing"]:
         lines.append(f"missing  without {', '.join(found['missing'])}")
     lines += [f"false    {problem}" for problem in found["false"]]
-    unsigned = {
-        "each site has its own": {name for one in valid.values() for name in one["uncovered"]},
-        "check these, too": {name for one in valid.values() for name in one["unsigned_files"]},
-    }
-    lines += [
-        f"unsigned in the set, {', '.join(sorted(names))}: {remark}" for remark, names in unsigned.items() if names
-    ]
-    return "".join(f"\n{line}" for line in lines)
+    lines += [f"{remark.label:<8} in the set, {remark}" for remark in remarks(valid.values())]
+    counted = contribution_words.of_set({name: one["contributions"] for name, one in valid.items()})
+    return "".join(f"\n{line}" for line in lines) + counted

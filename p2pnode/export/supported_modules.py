@@ -4,7 +4,8 @@ The weights come from the files piece by piece, so the process holds one model. 
 they are logits, probabilities or numbers. The caller states that, and this module refuses outputs that contradict it.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import warnings
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from itertools import chain
@@ -19,6 +20,8 @@ from p2pnode.errors import ConfigError
 from p2pnode.export import set_files
 from p2pnode.export.support import SupportedClasses, SupportedNumbers, range_of, support_of
 from p2pnode.node.final_weights import pretrained
+from p2pnode.node.rounds.certified import folders
+from p2pnode.node.rounds.certified.certificate import Certificate, beside
 from p2pnode.sitedata.site import read_metadata
 from p2pnode.sitedata.statistics import Numbers, Scaler
 from p2pnode.training.datasets.batches import Batch, call, map_tensors, tensors_in
@@ -50,15 +53,21 @@ class Question:
     scale: bool
 
 
-def answers(module: nn.Module, files: set_files.ModelSet, question: Question) -> SupportedClasses | SupportedNumbers:
+def answers(
+    module: nn.Module, files: set_files.ModelSet, question: Question, *, verified: bool = False
+) -> SupportedClasses | SupportedNumbers:
     """Returns the main model's answers with their support or range. The set must be complete.
 
     The module keeps the mode of each layer, and ends with the main model's weights, also if a later step fails.
 
+    Args:
+        verified: whether the caller has verified the certificates. A weight that a folder leaves to the module must
+            then be the signed one. Otherwise, another value gives only a warning.
+
     Raises:
         ConfigError: if the weights do not fit the module, or its outputs do not fit the question.
     """
-    loader = _Loader(module)
+    loader = _Loader(module, verified=verified)
     metadata = loader.load(files.main)
     try:
         with _evaluating(module):
@@ -75,15 +84,16 @@ def answers(module: nn.Module, files: set_files.ModelSet, question: Question) ->
 class _Loader:
     """A loader copies exported weights into one module. It hashes a frozen base only once."""
 
-    def __init__(self, module: nn.Module) -> None:
+    def __init__(self, module: nn.Module, *, verified: bool) -> None:
         if any(getattr(layer, "merged", False) is True for layer in module.modules()):
             raise ConfigError(
                 "module: its adapter is merged into the base model, so another adapter would have no effect",
                 remedy="call unmerge_adapter() first",
                 code="predict.adapter-merged",
             )
-        self._module = module
+        self._module, self._verified = module, verified
         self._base: str | None = None
+        self._kept_digests: dict[str, str] = {}
 
     def load(self, model: Path) -> Mapping[str, str]:
         """Gives the module the weights of an exported file or folder, and returns their metadata."""
@@ -102,12 +112,50 @@ class _Loader:
     def _load_folder(self, folder: Path, stored: weights.Stored) -> None:
         """A folder has the names that transformers or peft save. The module keeps all weights that it leaves out."""
         description = pretrained.describe(self._module, folder / "no initial weights")
-        names = {} if description is None else description.names
-        own = {weights.plain_name(name): weights.plain_name(inside) for name, inside in names.items()}
-        if own.keys() != stored.keys():
+        state = self._module.state_dict(keep_vars=True)
+        held = {weights.plain_name(name): each for name, each in state.items() if isinstance(each, Tensor)}
+        if description is None or (own := _names_in_module(description, held, stored)) is None:
             raise _misfit(folder, "its weights have other names than transformers or peft would save for the module")
-        kept = {weights.plain_name(name) for name in weights.untied(self._module)} - set(own.values())
-        weights.load_weights(self._module, {own[name]: stored[name] for name in own}, folder, brought=kept)
+        loaded = {id(held[name]) for name in own.values()}
+        kept = {name: tensor for name, tensor in held.items() if id(tensor) not in loaded}
+        weights.load_weights(self._module, {own[name]: stored[name] for name in stored}, folder, brought=kept.keys())
+        known = self._kept_digests
+        self._kept_digests = {name: known.get(name) or weights.tensor_digest(kept[name]) for name in kept}
+        if beside(folder).exists():
+            self._compare_kept(folder, description)
+
+    def _compare_kept(self, folder: Path, description: pretrained.Description) -> None:
+        """Compares the weights that a folder leaves to the module, such as an adapter's base, with the signed ones."""
+        signed = Certificate.load(beside(folder)).manifest.weights
+        for name, digest in self._kept_digests.items():
+            digests = {signed[each] for each in folders.named_as(description.name_in_folder(name) or name, signed)}
+            if digests and digests.isdisjoint({digest, None}) and folders.REPLACED not in name:
+                error = ConfigError(
+                    f"{folder}: it lacks {name}, and the module's has other values than the members signed",
+                    remedy="load the same revision of the base model, in the same dtype. If training has changed this "
+                    "tensor, as it does the statistics of BatchNorm, export the model again",
+                    code="weights.other-frozen-base",
+                )
+                if self._verified:
+                    raise error
+                warnings.warn(str(error), stacklevel=1)
+                return
+
+
+def _names_in_module(
+    description: pretrained.Description, held: Mapping[str, Tensor], stored: Collection[str]
+) -> dict[str, str] | None:
+    """Returns the module's name for each name in a folder, or None if the folder has unknown weights or too few.
+
+    An adapter's folder may hold any weights of its base, and needs none of its buffers.
+    """
+    saved = {weights.plain_name(name): weights.plain_name(own) for name, own in description.names.items()}
+    known = {description.name_in_folder(name): name for name in held} | saved
+    if not all(name in known for name in stored):
+        return None
+    own = {name: known[name] for name in stored}
+    needed = {name for name in saved.values() if not description.is_adapter or isinstance(held[name], nn.Parameter)}
+    return own if needed <= set(own.values()) else None
 
 
 def _misfit(model: Path, cause: str) -> ConfigError:

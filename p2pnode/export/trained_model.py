@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import torch
@@ -16,11 +16,13 @@ from p2pnode.export.contributions import contributions_in, export_contributions
 from p2pnode.export.set_files import remove_set
 from p2pnode.extensions.user_code import user_code_errors
 from p2pnode.node.final_weights import base_files, pretrained
-from p2pnode.node.final_weights.saving import code_has_base, file_content, is_compact, run_metadata
+from p2pnode.node.final_weights.changed_weights import with_changed
+from p2pnode.node.final_weights.saving import code_has_base, file_content, folder_description, is_compact, run_metadata
 from p2pnode.node.final_weights.saving import final_content as final_content
 from p2pnode.node.final_weights.saving import save_final as save_final
 from p2pnode.node.final_weights.set_labels import left_out_in, set_metadata
 from p2pnode.node.rounds.certified.certificate import Certificate, NotCertified, beside, verify_model
+from p2pnode.node.rounds.certified.folder_metadata import for_folder
 from p2pnode.node.runtime.task_setup import build_trainer
 from p2pnode.outputs.export import ExportJson, MeasuredJson
 from p2pnode.sitedata.own_data import as_exported
@@ -30,7 +32,6 @@ from p2pnode.storage.homes.best_round import best_round
 from p2pnode.storage.homes.default_run import default_run
 from p2pnode.storage.homes.run_files import about as about_file
 from p2pnode.storage.homes.run_files import network_of, step_of
-from p2pnode.storage.homes.run_sets import stating_its_set
 from p2pnode.storage.homes.runs import Runs
 from p2pnode.system.json_text import finite
 from p2pnode.training.devices import resolve_devices
@@ -77,13 +78,13 @@ class TrainedModel:
         module = self.trainer.module
         metadata = {"task": self.task, "step": self.step, "network": self.network}
         start = self.start or (Home(self.where).start if self.where.is_dir() else self.where)
+        about = {**metadata, **self.label, **self.data, "seed": self.trainer.seed}
+        content = file_content(module, about, start if compact and not folder else None, plain=self.plain)
         if folder:
-            description = _required(pretrained.describe(module, start), out)
-            in_folder = _for_folder({**metadata, **self.label, **self.data})
-            pretrained.write_folder(out, description, weights.untied(module), in_folder)
+            description = folder_description(module, start, file_content(module, about, start, plain=self.plain)[1])
+            _write_folder(out, description, *content, start)
         else:
-            about = {**metadata, **self.label, **self.data, "seed": self.trainer.seed}
-            weights.write_tensors(out, *file_content(module, about, start if compact else None, plain=self.plain))
+            weights.write_tensors(out, *content)
         return _exported(out, self.task, self.step, self.network, self.label)
 
     @user_code_errors()
@@ -177,12 +178,6 @@ def of_one_run(home: Home, step: int | None = None) -> Home:
     return Runs(home).home_of(default_run(home), step)
 
 
-def _for_folder(metadata: Mapping[str, object]) -> dict[str, str]:
-    """Returns the metadata of a file that the weights in a folder need too, to be used in a set."""
-    kept = ("network", "leave_one_out", "left_out", "main_network", "data")
-    return {name: str(metadata[name]) for name in kept if name in metadata} if "leave_one_out" in metadata else {}
-
-
 def _genesis(home: Home, config: NodeConfig) -> Genesis:
     if isinstance(home, RunHome) and not home.genesis.exists():
         raise ConfigError(
@@ -220,6 +215,8 @@ def export_from_home(
         return {**result, **export_contributions(None, out)}
     genesis = _genesis(home, NodeConfig.load(home.config))
     result = _export_weights(home, genesis, out, source, folder=folder, compact=compact)
+    if home.start.is_file() and (outside := weights.unsaved_names(weights.Stored(home.start))):
+        result["outside_state"] = outside
     if genesis.ends_certified:
         _add_best_round(result, home)
         _add_certificate(result, home, genesis, out)
@@ -275,8 +272,7 @@ def _add_certificate(result: ExportJson, home: Home, genesis: Genesis, out: Path
 def _export_weights(
     home: Home, genesis: Genesis, out: Path, source: str | None, *, folder: bool, compact: bool
 ) -> ExportJson:
-    # A folder's metadata are unsigned, so they can also state a set that the members approved after the main run.
-    label = set_metadata(stating_its_set(home, genesis) if folder else genesis)
+    label = set_metadata(genesis)
     if source is None and home.model.exists():
         step = step_of(home.model) if _has_only_final_model(home, genesis) else _checkpoint(home, genesis).step
         now = run_metadata(genesis, step) | ({"left_out": label["left_out"]} if "left_out" in label else {})
@@ -284,16 +280,20 @@ def _export_weights(
         if {name: str(value) for name, value in now.items()}.items() <= metadata.items():
             if folder:
                 description = pretrained.Description.load(home.description) if home.description.exists() else None
-                pretrained.write_folder(out, _required(description, out), tensors, _for_folder(metadata | label))
+                _write_folder(out, description, tensors, metadata, home.start)
                 return _exported(out, genesis.training.task, step, genesis.network.hex(), label)
             if not compact and weights.BASE in metadata and home.base.exists():
                 tensors, metadata = base_files.BaseFiles.load(home.base).complete(tensors), weights.as_whole(metadata)
             too_much = compact and weights.is_whole(metadata) and is_compact(home.start)
+            if too_much and (proof := _certificate(home, genesis)) is not None:
+                too_much = (
+                    len(proof.manifest.outlines) > 1
+                )  # A model whose frozen base has changed has no compact form.
             if not too_much and (compact or not code_has_base(home, metadata)):
                 tensors.pop(weights.BASE, None)
                 weights.write_tensors(out, tensors, metadata)
                 return _exported(out, genesis.training.task, step, genesis.network.hex(), label)
-    return replace(load_from_home(home, source), label=label).export(out, folder=folder, compact=compact)
+    return load_from_home(home, source).export(out, folder=folder, compact=compact)
 
 
 def _exported(
@@ -310,14 +310,22 @@ def _exported(
     return result
 
 
-def _required(description: pretrained.Description | None, out: Path) -> pretrained.Description:
+def _write_folder(
+    out: Path,
+    description: pretrained.Description | None,
+    tensors: Mapping[str, torch.Tensor],
+    metadata: Mapping[str, str],
+    start: Path,
+) -> None:
+    """Writes the model whose file has these tensors and metadata as a folder."""
     if description is None:
         raise ConfigError(
-            f"{out}: a folder needs one model of transformers, or one peft adapter, that holds all trained weights",
+            f"{out}: a folder needs one model of transformers, or one peft adapter, that holds all weights that "
+            "training changed",
             remedy="name a file, such as model.safetensors",
             code="export.folder-unsupported",
         )
-    return description
+    pretrained.write_folder(out, with_changed(description, tensors, start), tensors, for_folder(tensors, metadata))
 
 
 def _checkpoint(home: Home, genesis: Genesis) -> Checkpoint:

@@ -102,6 +102,8 @@ class ExportJson(ModelJson, RecordedJson):
     """The path of the file or folder."""
     without: NotRequired[str]
     """What a compact file leaves out, in words."""
+    outside_state: NotRequired[list[str]]
+    """The tensors that the model's `state_dict` lacks, and so the export too, such as non-persistent buffers."""
     certificate: NotRequired[str]
     """The path of the certificate, if the model has one."""
     uncovered: NotRequired[list[str]]
@@ -128,6 +130,8 @@ class OnnxExportJson(ModelJson, RecordedJson):
     """The path of the file."""
     inputs: list[TensorJson]
     outputs: list[TensorJson]
+    metadata: dict[str, str]
+    """The file's metadata, for runtimes that cannot read them."""
     source_sha256: str
     """The hash of the safetensors export from which the file was converted."""
     source_certified: bool
@@ -154,6 +158,14 @@ class VerifiedJson(TypedDict):
     left_out: str | None
     main_network: str | None
     planned_steps: int | None
+    unsigned_metadata: list[str]
+
+
+class SetModelJson(VerifiedJson):
+    """A valid model of a set."""
+
+    contributions: ContributionsJson | None
+    """Whose data the model has; null if its record is missing."""
 
 
 @final
@@ -162,7 +174,7 @@ class CheckedSetJson(TypedDict):
 
     folder: str
     members: list[str]
-    valid: dict[str, VerifiedJson]
+    valid: dict[str, SetModelJson]
     missing: list[str]
     false: list[str]
     checked: Literal[True]

@@ -16,7 +16,9 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.export import contribution_words, set_words
 from p2pnode.export.file_formats import ExportFormat, is_onnx, misleading_name, refuse_onnx
+from p2pnode.node.rounds.certified.unsigned_parts import remarks
 from p2pnode.outputs.export import CheckedSetJson, ModelJson, OnnxExportJson, UncheckedSetJson
+from p2pnode.system.json_text import finite
 
 commands = typer.Typer()
 
@@ -69,6 +71,11 @@ def export(
     text = f"weights  {out}: {_which_model(result)}" + set_words.left_out_line(result.get("left_out"))
     if "without" in result:
         text += f"\nwithout  {result['without']}: load it with strict=False"
+    if "outside_state" in result:
+        text += (
+            f"\nwithout  {rendering.few(result['outside_state'], 3)}: no state_dict holds these, so your code "
+            "makes them. If they are random or change in training, it gets other answers; make them persistent buffers"
+        )
     if "certificate" in result:
         text += f"\nsigned   {result['certificate']}: keep it beside the weights" + _uncovered(result["uncovered"])
     if "uncertified" in result:
@@ -193,14 +200,9 @@ def verify_model(
         text += f"\npart     only the submodule {found.part} of the signed model"
     if found.adapter:
         text += "\nadapter  its base model is not checked; an export to a file covers that, too"
-    if found.absent:
-        more = f" and {len(found.absent) - 3} more (see --json)" if found.absent[3:] else ""
-        source = "the base model" if found.adapter else "tied weights"
-        text += f"\nwithout  {', '.join(found.absent[:3])}{more}: signed, but the loader must take them from {source}"
-    if found.unsigned_files:
-        text += f"\nunsigned {', '.join(found.unsigned_files)}: check these as you would the model's code"
+    text += "".join(f"\n{remark.label:<8} {remark}" for remark in remarks([finite(asdict(found))]))
     trusted = f"\nkeys     those of {genesis}; if any was replaced since, check again with the newest genesis"
-    text += _uncovered(found.uncovered) + contribution_words.after_verification(record)
+    text += contribution_words.after_verification(record)
     text += set_words.after_verification(of_set) + trusted
     print_result(result, lambda _: text, as_json=as_json)
     if others is not None:

@@ -29,6 +29,9 @@ from p2pnode.training.parameters.sharded import is_sharded, own_class
 
 _FORMAT = Format("model description", 1)
 
+_PEFT = "base_model.model."
+"""All names in an adapter's file begin with this prefix of peft's wrapper."""
+
 _WEIGHTS_FILE = re.compile(r"(?:pytorch_)?model(?:\.(?:safetensors|bin)\.index)?(?:\.(.+))?\.(?:safetensors|bin|json)")
 """The pattern for the name of a pretrained model's single weights file, or of the index of several such files.
 
@@ -51,6 +54,17 @@ class Description(BaseModel, frozen=True):
     names: dict[str, str]
     prefix: str
     origin: str = ""
+
+    @property
+    def is_adapter(self) -> bool:
+        """Returns whether the folder holds only an adapter, so that its loader needs the base model."""
+        return "adapter_config" in self.configs
+
+    def name_in_folder(self, own: str) -> str | None:
+        """Returns the folder's name for a tensor that `names` lacks, or None if it lies outside the folder's model."""
+        if not (own := weights.plain_name(own)).startswith(prefix := weights.plain_name(self.prefix)):
+            return None
+        return _PEFT * self.is_adapter + own.removeprefix(prefix).removeprefix(_PEFT * self.is_adapter)
 
     def save(self, path: Path) -> None:
         _write_json(path, self.model_dump())
@@ -99,7 +113,7 @@ def write_folder(
         description: the model's configuration, and the names that its weights have in the folder.
         tensors: the weights of the trained module, by name. If they lack frozen weights that the folder needs,
             transformers loads those from the pretrained model.
-        about: further entries for the metadata of the weights' file. A certificate does not cover them in a folder.
+        about: further entries for the metadata of the weights' file.
 
     Raises:
         ConfigError: if the frozen weights cannot be loaded, or differ from those in training.
@@ -110,7 +124,7 @@ def write_folder(
         tensors = _with_base(description, tensors)
     with disk_errors(folder):
         folder.mkdir(parents=True, exist_ok=True)
-    file = "adapter_model.safetensors" if "adapter_config" in description.configs else "model.safetensors"
+    file = "adapter_model.safetensors" if description.is_adapter else "model.safetensors"
     renamed = {name: tensors[own] for name, own in names.items()}
     weights.write_tensors(folder / file, renamed, {"format": "pt", **(about or {})})
     for name, config in description.configs.items():
@@ -124,7 +138,14 @@ def _of_model(model: Any, prefix: str) -> Description:  # noqa: ANN401
     configs: dict[Any, Any] = {"config": config}
     if model.can_generate():
         configs["generation_config"] = json.loads(model.generation_config.to_json_string())
-    names = {name: prefix + name for name in weights.untied(model)}
+    first = {id(tensor): name for name, tensor in weights.untied(model).items()}
+    # `from_pretrained` restores only the ties that the model's class declares, so the folder needs any other copy.
+    copies = model.state_dict(keep_vars=True)
+    declared = getattr(model, "all_tied_weights_keys", copies)  # Version 4 does not tell.
+    names = {name: prefix + name for name in first.values()}
+    names |= {
+        name: prefix + first[id(each)] for name, each in copies.items() if id(each) in first and name not in declared
+    }
     return Description(configs=configs, names=names, prefix=prefix, origin=_origin(model))
 
 
@@ -155,7 +176,7 @@ def _of_adapter(model: Any, prefix: str, start: Path) -> Description | None:  # 
     if not trainable <= set(map(id, saved.values())) <= own.keys():
         return None
     # After transformers' `add_adapter` the model has no peft wrapper, but peft's file expects the wrapper's prefix.
-    wrapper = "" if isinstance(model, peft.PeftModel) else "base_model.model."
+    wrapper = "" if isinstance(model, peft.PeftModel) else _PEFT
     settings = json.loads(json.dumps(config.to_dict(), default=_as_json)) | {"inference_mode": True}
     base = own_class(model if wrapper else model.get_base_model())
     # `AutoPeftModel` needs either a task type or this mapping to find the class of the base model.
@@ -167,28 +188,30 @@ def _of_adapter(model: Any, prefix: str, start: Path) -> Description | None:  # 
             settings["revision"] = settings.get("revision") or folder.revision
     names = {wrapper + name: own[id(tensor)] for name, tensor in saved.items()}
     # No pretrained file has resized embeddings or a new pooler, so the adapter's file must include them.
-    random = {id(parameter) for parameter in _possibly_random(model, own, start)} - set(map(id, saved.values()))
+    random = set(map(id, _possibly_random(model, own, start))) - set(map(id, saved.values()))
     for name, tensor in weights.untied(model).items():
         if id(tensor) in random and ".original_module." not in name:
             names[wrapper + name] = own[id(tensor)]
     return Description(configs={"adapter_config": settings}, names=names, prefix=prefix)
 
 
-def _possibly_random(model: nn.Module, names: Mapping[int, str], start: Path) -> set[nn.Parameter]:
-    """Returns the model's frozen parameters that may be random, so that no pretrained model restores them.
+def _possibly_random(model: nn.Module, names: Mapping[int, str], start: Path) -> list[Tensor]:
+    """Returns the tensors of an adapter's base that may be random or trained, and that its loader may thus lack.
 
-    These are the parameters that the pretrained files lack. If they are small enough, the result also has the
-    parameters that the network's initial weights carried because no pretrained file was found for them.
+    These are the frozen parameters that the pretrained files lack. As far as each group is small, the result also has
+    the buffers, and the frozen parameters that the network's initial weights carry although no file is known for them.
 
     Args:
         model: the model that has the adapter.
         names: the name of each weight in the trained module, by the `id` of its tensor.
         start: the path of the network's file of initial weights. The file need not exist.
     """
-    missing = unmatched(model)
-    initial = set(weights.Stored(start)) if missing.unexplained and start.is_file() else set()
-    travelled = {each for each in missing.unexplained if weights.plain_name(names.get(id(each), "")) in initial}
-    return missing.new | travelled if are_small(travelled) else missing.new
+    missing, initial = unmatched(model), set(weights.Stored(start) if start.is_file() else ())
+    loaded = {each for layer in model.modules() if vars(layer).get("name_or_path") for each in layer.parameters()}
+    unknown = missing.unexplained | {each for each in model.parameters() if not each.requires_grad} - loaded
+    travelled = [each for each in unknown if weights.plain_name(names.get(id(each), "")) in initial]
+    buffers = [each for each in model.buffers() if id(each) in names]
+    return [*missing.new, *(each for group in (travelled, buffers) if are_small(group) for each in group)]
 
 
 def _adapter_weights(model: Any, adapter: str) -> dict[str, Tensor]:  # noqa: ANN401
@@ -215,7 +238,7 @@ def _with_base(description: Description, tensors: Mapping[str, Tensor]) -> dict[
     Raises:
         ConfigError: if the description is of an adapter, or if no copy both loads and has the right frozen weights.
     """
-    if "adapter_config" in description.configs:
+    if description.is_adapter:
         raise ConfigError(
             "export: the adapter needs frozen weights that its pretrained model lacks, such as resized embeddings, "
             "and this run did not keep them",

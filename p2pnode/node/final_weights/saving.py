@@ -25,11 +25,11 @@ def save_final(home: Home, genesis: Genesis, module: nn.Module, step: int, *, co
             If it is False, the home records which pretrained files hold that base. The base is copied into the home
             only if neither these files nor the task in `node.toml` can supply it.
     """
-    if (description := pretrained.describe(module, home.start)) is None:
+    kept, base = final_content(home, genesis, module, step), None
+    if (description := folder_description(module, home.start, kept[1])) is None:
         home.description.unlink(missing_ok=True)
     else:
         description.save(home.description)
-    kept, base = final_content(home, genesis, module, step), None
     if not compact:
         whole = final_content(home, genesis, module, step, whole=True)
         base = base_files.locate(module, whole[0], kept[0]) if weights.BASE in kept[1] else None
@@ -40,6 +40,17 @@ def save_final(home: Home, genesis: Genesis, module: nn.Module, step: int, *, co
     else:
         base.save(home.base)
     weights.write_tensors(home.model, *kept)
+
+
+def folder_description(module: nn.Module, start: Path, compact: Mapping[str, str]) -> pretrained.Description | None:
+    """Returns what `pretrained.describe` does, or None for an adapter whose frozen base has changed in training.
+
+    Args:
+        compact: the metadata that `file_content` returns for this module and this file of initial weights.
+    """
+    description = pretrained.describe(module, start)
+    has_changed = start.is_file() and compact.get(weights.BASE) != weights.read_metadata(start).get(weights.BASE)
+    return None if description is not None and description.is_adapter and has_changed else description
 
 
 def code_has_base(home: Home, metadata: Mapping[str, str]) -> bool:
@@ -78,7 +89,8 @@ def file_content(
 ) -> tuple[dict[str, torch.Tensor], dict[str, str]]:
     """Returns the tensors and the metadata for a weights file of this module.
 
-    The tensors lack the frozen weights that the file of initial weights also omits.
+    The tensors lack the frozen weights that the file of initial weights also omits, unless training has changed any of
+    them, as a moving average does. No reader could then restore them.
 
     Args:
         about: the entries for the metadata. They are stored as strings, and entries that are None are skipped.
@@ -86,10 +98,13 @@ def file_content(
             whole `state_dict`.
         plain: True removes the segments that `torch.compile` and `checkpoint_wrapper` insert into the weights' names.
     """
-    base = None
+    base, initial = None, None
     if start is not None and is_compact(start):
         stored = weights.Stored(start)
         base = weights.left_out(module, {*stored, *weights.public_names(stored.metadata, start)})
+        initial = stored.metadata.get(weights.BASE)
     known = {name: str(value) for name, value in about.items() if value is not None}
     tensors, metadata = weights.content(module, known, base)
+    if metadata.get(weights.BASE, initial) != initial:
+        tensors, metadata = weights.content(module, known, None)
     return weights.plain_names(tensors) if plain else tensors, metadata

@@ -332,6 +332,11 @@ def in_form_of(
     return serialized(tensors, {"format": "pt", **about, **form})
 
 
+def unsaved_names(start: Iterable[str]) -> list[str]:
+    """Returns, of the names in a file of initial weights, those of the tensors that the model's `state_dict` lacks."""
+    return [name.removeprefix(_UNSAVED).removeprefix(KEPT).lstrip(".") for name in start if name.startswith(_UNSAVED)]
+
+
 def public_of(metadata: Mapping[str, str], source: Path) -> Public | None:
     """Returns the description of the pretrained weights that a file leaves out, or None if it leaves out none.
 

@@ -11,8 +11,9 @@ import p2pnode
 from p2pnode.config.leave_one_out import without
 from p2pnode.errors import ConfigError
 from p2pnode.export.checked_set import checked_set
+from p2pnode.export.contributions import Contributions
 from p2pnode.export.set_files import model_without, set_beside
-from p2pnode.node.rounds.certified.certificate import Certificate, NotCertified, beside, verify_model
+from p2pnode.node.rounds.certified.certificate import Certificate, NotCertified, beside, record_beside, verify_model
 from p2pnode.training.parameters import weights
 from tests.model_sets import network, with_steps, write_set, write_signed
 from tests.raising import raises
@@ -103,6 +104,20 @@ def test_whole_set_is_accepted(call, model):
     code, result = verify(call, model)
     assert (code, result["set"]["complete"]) == (0, True)
     assert {name: one["left_out"] for name, one in result["set"]["valid"].items()} == {name: name for name in "abcd"}
+
+
+def test_command_shows_who_counted_in_each_model_of_a_set(call, model):
+    proof = Certificate.load(beside(file := model_without(model, "b")))
+    members = {name: {"counted": 30 * (name in "ad"), "eligible": 30, "weight": None} for name in "abcd"}
+    stated = {"network": proof.network, "model": proof.manifest.digest.hex(), "stated_by": "a", "left_out": "b"}
+    stated |= {"unit": "round", "rounds": 30, "seen": [[1, 30]], "aggregations": 30, "missed": 0, "members": members}
+    Contributions(**stated, masked=False, by_samples=False).save(record_beside(file))
+    valid = verify(call, model)[1]["set"]["valid"]
+    assert (valid["a"]["contributions"], valid["b"]["contributions"]["rarely_counted"]) == (None, ["c"])
+    out = call("verify-model", model, "--genesis", model.with_name("genesis.json"))[1]
+    assert "counted  without a: unknown" in out
+    assert "without b: of 30 rounds, a in 30, c in 0, d in 30\n" in out
+    assert "warning  without b: c counted in none of 30 rounds" in out
 
 
 def copy(source, target):

@@ -169,7 +169,8 @@ def test_folder_for_from_pretrained_has_a_set_of_folders_also_if_that_was_approv
     main.save(genesis := tmp_path / "genesis.json")
     batch = {"input_ids": torch.randint(1, 9, (6, 5))}
     module = make() if stated else peft.PeftModel.from_pretrained(adapted().unload(), out)
-    found = p2pnode.predict(out, batch, module, outputs="logits", genesis=genesis)
+    with pytest.warns(UserWarning, match="unsigned parts .*config.json"):
+        found = p2pnode.predict(out, batch, module, outputs="logits", genesis=genesis)
     main_gives, *others = (one.eval()(**batch).logits.softmax(1).detach() for one in modules.values())
     expected = torch.stack(others)[:, range(6), main_gives.argmax(1)].min(0).values
     assert found.support == pytest.approx(expected.numpy(), abs=1e-6)

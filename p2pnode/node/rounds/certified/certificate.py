@@ -4,7 +4,7 @@ It lies beside the model, not in it: sites may hold the signatures of different 
 equal. Any site's certificate fits every site's file.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Self
 
@@ -210,11 +210,14 @@ class Verified:
         uncovered: the weights of which every site has its own.
         part: the submodule that a folder holds, if the signed model wraps it.
         adapter: whether a folder holds only an adapter. Its base model is then not checked.
-        unsigned_files: all else in a folder, except the record of contributions.
-        absent: signed weights that a folder leaves to its loader: copies of others, or biases of an adapter's base.
+        unsigned_files: all else in a folder, except the record of contributions. The loader's configuration counts also
+            if it is missing, because the loader may then take defaults.
+        absent: signed weights that a folder leaves to its loader: copies of others, an adapter's base, and all
+            outside `part`.
         left_out: the member that had no effect on the model. It is None only for the network's model.
         main_network: with `left_out`, the hash of the network with which the main run finished.
         planned_steps: with `left_out`, the rounds with which the run began.
+        unsigned_metadata: the entries of a folder's metadata whose value, or absence, nothing proves.
     """
 
     model: str
@@ -232,6 +235,7 @@ class Verified:
     left_out: str | None = None
     main_network: str | None = None
     planned_steps: int | None = None
+    unsigned_metadata: list[str] = field(default_factory=list)
 
 
 def beside(model: Path) -> Path:
@@ -253,20 +257,27 @@ def verify_model(model: Path, genesis: Genesis, certificate: Path | None = None)
         ConfigError: if a file is missing or unreadable.
         NotCertified: if the certificate does not prove it.
     """
-    from p2pnode.node.rounds.certified import folders  # A running node writes certificates, but verifies no file.
+    # A running node writes certificates, but verifies no file.
+    from p2pnode.node.rounds.certified import folder_metadata, folders
 
     file = folders.weights_file(model) if model.is_dir() else model
     tensors, metadata = weights.read(file, as_stored=True)
     proof = Certificate.load(certificate or beside(model))
     last, manifest = proof.signed_in(genesis), proof.manifest
+    unsigned: set[str] = set()
     if file == model:
         part, difference, absent = folders.FolderCheck("", manifest.difference(tensors, metadata), [])
     else:
         trained = 0 if last.training.model is None else last.training.model.parameters
         part, difference, absent = folders.compare(manifest, file, tensors, trained)
+        if folder_metadata.OUTLINE not in metadata:
+            unsigned = metadata.keys() - {"format"} | ({"data"} if last.training.data else set())
+        elif not (difference or folder_metadata.are_signed(manifest, metadata, file)):
+            difference = "the metadata of its weights are not those that the members signed"
     if difference:
         raise NotCertified(f"{model}: {difference}", remedy=f"{_AGAIN}", code="certificate.other-model")
-    accounted_for, run = (file, beside(model), record_beside(model)), proof.left_out
+    run, accounted_for = proof.left_out, {file, beside(model), record_beside(model)}
+    other_files = set() if file == model else {*model.iterdir(), folders.config_file(file)} - accounted_for
     return Verified(
         model=str(model),
         digest=manifest.digest.hex(),
@@ -278,9 +289,10 @@ def verify_model(model: Path, genesis: Genesis, certificate: Path | None = None)
         uncovered=sorted(name for name, digest in manifest.weights.items() if digest is None),
         part=part,
         adapter=file != model and folders.is_adapter(file),
-        unsigned_files=sorted(path.name for path in model.glob("*") if path not in accounted_for),
+        unsigned_files=sorted(path.name for path in other_files),
         absent=absent,
         left_out=None if run is None else run.member,
         main_network=None if run is None else run.main,
         planned_steps=None if run is None else run.steps,
+        unsigned_metadata=sorted(unsigned),
     )

@@ -6,7 +6,7 @@ by a false table. Configurations name paths and versions of one site; like the m
 
 import os
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
@@ -24,10 +24,13 @@ _LOADED = re.compile(r"(.*\.safetensors|(adapter_|pytorch_)?model\b.*\.bin)(\.in
 _PEFT = "base_model.model."
 """Begins all names in the file of an adapter."""
 
-_ADAPTED = re.compile(r"\.(modules_to_save|original_module|lora_B)\.")
-"""In the names of biases that belong to an adapter, or that it replaces."""
+REPLACED = ".original_module."
+"""In the names of the layers that an adapter replaces by trained copies. They decide no answer."""
 
 Digests = Mapping[str, str | None]
+
+Names = Mapping[str, str]
+"""Maps the name that a weight has, or would have, in a folder to its signed name."""
 
 
 class FolderCheck(NamedTuple):
@@ -36,8 +39,8 @@ class FolderCheck(NamedTuple):
     Args:
         part: the submodule that the folder holds; "" for all.
         difference: None if the folder is valid.
-        absent: signed weights that a valid folder lacks: copies of others, or biases of an adapter's base. The manifest
-            does not show whether the copies are tied, or the biases frozen.
+        absent: signed weights that a valid folder lacks: copies of others, an adapter's base, and all outside `part`.
+            The manifest does not show whether the copies are tied, or whether training left the rest unchanged.
     """
 
     part: str
@@ -73,37 +76,39 @@ def is_adapter(file: Path) -> bool:
     return file.name == _ADAPTER
 
 
+def config_file(file: Path) -> Path:
+    """Where a loader looks for the configuration of a folder's `weights_file`."""
+    return file.with_name("adapter_config.json" if is_adapter(file) else "config.json")
+
+
 def compare(manifest: Manifest, file: Path, tensors: Mapping[str, Tensor], trained: int) -> FolderCheck:
     """Compare the file with the submodule that fits best. Every export holds all the `trained` parameters."""
     found = {name: tensor_digest(tensor) for name, tensor in tensors.items()}
-    signed, root = (_adapter(manifest.weights, found), _PEFT) if is_adapter(file) else (manifest.weights, "")
-    # An adapter may bring frozen weights of its base, such as resized embeddings.
-    frozen = {name for name in found if root and not _named_as(name, signed)}
-    of_base = {name: manifest.weights[name] for each in frozen for name in _named_as(each, manifest.weights)}
+    signed, root = manifest.weights, _PEFT if is_adapter(file) else ""
+    own = _adapter(signed, found) if root else {name: name for name in signed}
+    # An adapter may bring weights of its base, such as resized embeddings or the statistics of BatchNorm.
+    frozen = {name for name in found if root and not named_as(name, own)}
+    of_base = {name: name for each in frozen for name in named_as(each, signed)}
     verdicts = []
-    for part, of in _submodules({**of_base, **signed}, found, root):
+    for part, names in _submodules({**of_base, **own}, found, root):
+        of = {name: signed[each] for name, each in names.items()}
         difference = _difference(found, of, ties=not root)
         counted = [name for name in found if of[name] and name not in frozen]
         if not difference and (held := sum(tensors[name].numel() for name in counted)) < trained:
             difference = f"it lacks trained weights: it has {held} signed parameters, and the members trained {trained}"
-        absent = _absent_biases(manifest.weights, signed) if root else sorted(of.keys() - found.keys())
-        verdicts.append(FolderCheck(part, difference, absent))
+        absent = signed.keys() - {names[name] for name in found}
+        verdicts.append(FolderCheck(part, difference, sorted(name for name in absent if REPLACED not in name)))
     unknown = FolderCheck("", "the names of its weights are not those that the members signed", [])
     return min(verdicts, key=lambda verdict: verdict.difference is not None, default=unknown)
 
 
-def _named_as(found: str, signed: Digests) -> list[str]:
-    """The signed names that this one of an adapter's file may stand for."""
-    return [name for name in signed if f".{name}".endswith(f".{found.removeprefix(_PEFT)}")]
+def named_as(found: str, signed: Iterable[str]) -> list[str]:
+    """The signed names that this name in a folder may stand for."""
+    ending = f".{found.removeprefix(_PEFT)}"
+    return [name for name in signed if name.endswith(ending) or name == ending[1:]]
 
 
-def _absent_biases(signed: Digests, adapter: Digests) -> list[str]:
-    """Base biases that the adapter lacks. The count of parameters misses a trained one swapped for a frozen one."""
-    base = (name for name in signed if f".{name}".endswith(".bias") and not _ADAPTED.search(name))
-    return sorted(name for name in base if name not in adapter)
-
-
-def _adapter(signed: Digests, found: Digests) -> Digests:
+def _adapter(signed: Digests, found: Digests) -> Names:
     """The weights of the adapter, named as peft saves them: `q.lora_A.NAME.weight` lies beside `q.base_layer`.
 
     It may also have trained biases of the base. The manifest does not tell which, so those count that were found.
@@ -116,11 +121,11 @@ def _adapter(signed: Digests, found: Digests) -> Digests:
     own = re.escape(adapters.pop())
     marker = re.compile(rf"(?<=lora_magnitude_vector)\.{own}\.weight$|(\.modules_to_save)?\.{own}(?=\.|$)")
     endings = tuple(f".{name.removeprefix(_PEFT)}" for name in found if name.endswith("bias"))
-    biases = {name: digest for name, digest in signed.items() if f".{name}".endswith(endings)}
-    return biases | {marker.sub("", name): digest for name, digest in signed.items() if marker.search(name)}
+    biases = {name: name for name in signed if f".{name}".endswith(endings)}
+    return biases | {marker.sub("", name): name for name in signed if marker.search(name)}
 
 
-def _submodules(signed: Digests, found: Digests, root: str) -> Iterator[tuple[str, Digests]]:
+def _submodules(signed: Names, found: Digests, root: str) -> Iterator[tuple[str, Names]]:
     """Each submodule that has a weight of every name found, and its weights by such names."""
     first = min(found, default="").removeprefix(root)
     for prefix in sorted(name.removesuffix(first) for name in signed if f".{name}".endswith(f".{first}")):

@@ -12,6 +12,8 @@ from p2pnode.training.parameters.weights import tensor_digest
 
 _DOMAIN = b"p2pnode/manifest/v1\0"
 
+Layout = dict[str, tuple[str, tuple[int, ...]]]
+
 
 class Manifest(Settings):
     """A model, as far as it is the same at all sites.
@@ -40,8 +42,17 @@ class Manifest(Settings):
 
 def outline(tensors: Mapping[str, Tensor], metadata: Mapping[str, str]) -> str:
     """The digest of a file without the values of its weights. The metadata hold schema, statistics and frozen base."""
-    layout = {name: (str(tensor.dtype), tensor.shape) for name, tensor in tensors.items()}
-    return _digest([layout, dict(metadata)]).hex()
+    return outline_of(layout(tensors), metadata)
+
+
+def layout(tensors: Mapping[str, Tensor]) -> Layout:
+    """Returns the dtype and the shape of each tensor."""
+    return {name: (str(tensor.dtype), tuple(tensor.shape)) for name, tensor in tensors.items()}
+
+
+def outline_of(forms: Layout, metadata: Mapping[str, str]) -> str:
+    """Returns the `outline` of a file whose tensors have this layout."""
+    return _digest([forms, dict(metadata)]).hex()
 
 
 def _digest(value: object) -> bytes:

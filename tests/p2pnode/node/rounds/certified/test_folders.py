@@ -17,6 +17,12 @@ from tests.loops import homes_for
 from tests.raising import raises
 
 
+@pytest.fixture(autouse=True)
+def base_stays_at_each_site(monkeypatch):
+    """An adapter's folder would otherwise bring these tiny bases along."""
+    monkeypatch.setattr(weights, "_SAVING_MIN", 1)
+
+
 def gpt(kind=transformers.GPT2LMHeadModel):
     return kind(transformers.GPT2Config(vocab_size=9, n_embd=8, n_layer=2, n_head=1, n_positions=8))
 
@@ -96,7 +102,7 @@ def test_exported_folder_is_valid_until_a_weight_is_changed_swapped_dropped_or_a
 def test_adapter_without_a_trained_bias_is_refused(tmp_path, bias):
     pytest.importorskip("peft", minversion=None if bias == "all" else "0.18")  # 0.17 saves no such bias, so no folder
     folder, genesis = trained_folder(tmp_path, lambda: adapted(bias=bias))
-    assert bool(verify_model(folder, genesis).absent) == (bias != "all")
+    assert any(name.endswith("bias") for name in verify_model(folder, genesis).absent) == (bias != "all")
     true, metadata = weights.read(file := folder / "adapter_model.safetensors")
     biases = [name for name in true if name.endswith("bias")]
     for dropped in (biases, biases[:1]):
