@@ -40,8 +40,9 @@ def with_steps(genesis, steps, keys=KEYS):
     return next_genesis(genesis, document, wanted.step), {genesis.network.hex(): encode(decision).hex()}
 
 
-def _manifest(*forms):
+def _manifest(*forms, personal=()):
     digests = {name: weights.tensor_digest(tensor) for name, tensor in forms[0][0].items()}
+    digests |= {name: None for name in digests if name.endswith(personal)}
     return Manifest(outlines=sorted({outline(*form) for form in forms}), weights=digests)
 
 
@@ -82,11 +83,15 @@ def begin(home, genesis):
     keep_inputs(home, genesis)
 
 
-def finish(home, genesis, module, keys):
-    """Leaves in the home what its node stores at the end of the present run, signed by these keys of all members."""
+def finish(home, genesis, module, keys, personal=()):
+    """Leaves in the home what its node stores at the end of the present run, signed by these keys of all members.
+
+    The weights whose names end with one of `personal` are not signed.
+    """
     steps = genesis.training.steps
     save_final(home, genesis, module, steps)
-    manifest = _manifest(*(final_content(home, genesis, module, steps, whole=whole) for whole in (True, False)))
+    forms = (final_content(home, genesis, module, steps, whole=whole) for whole in (True, False))
+    manifest = _manifest(*forms, personal=personal)
     signed = ModelCertificate(manifest.digest, tuple(enumerate(_signatures(genesis, manifest, keys).values())))
     Certificate.of(home, genesis, manifest, signed).save(home.model_certificate)
     home.result.write_text(json.dumps({"network": genesis.network.hex(), "certified": True}))
