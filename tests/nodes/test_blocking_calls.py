@@ -1,6 +1,7 @@
 """Lists each call that can block a node's event loop, with its reason and its bound, and fails on any other.
 
 `tests/blocking_calls.py` finds the calls. A new one belongs into a thread, unless it has a bound as good as these.
+The list covers a node's run. `fit` and `attach` also build the node inside the loop, when it has no link yet.
 """
 
 import asyncio
