@@ -5,17 +5,14 @@ needs neither the user's code nor the base model of an adapter.
 """
 
 import json
-import re
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
-from importlib import import_module
 from pathlib import Path
 from typing import Any, Literal
 
 import torch
 from pydantic import BaseModel
-from safetensors import SafetensorError
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError, disk_errors
@@ -31,12 +28,6 @@ _FORMAT = Format("model description", 1)
 
 _PEFT = "base_model.model."
 """All names in an adapter's file begin with this prefix of peft's wrapper."""
-
-_WEIGHTS_FILE = re.compile(r"(?:pytorch_)?model(?:\.(?:safetensors|bin)\.index)?(?:\.(.+))?\.(?:safetensors|bin|json)")
-"""The pattern for the name of a pretrained model's single weights file, or of the index of several such files.
-
-Its group captures the file's variant, such as `fp16`, which `from_pretrained` needs as `variant` to load that file.
-"""
 
 
 class Description(BaseModel, frozen=True):
@@ -121,7 +112,17 @@ def write_folder(
     names = {weights.plain_name(name): weights.plain_name(own) for name, own in description.names.items()}
     tensors = weights.plain_names(tensors)
     if not set(names.values()) <= tensors.keys():
-        tensors = _with_base(description, tensors)
+        if description.is_adapter:
+            raise ConfigError(
+                "export: the adapter needs frozen weights that its pretrained model lacks, such as resized embeddings, "
+                "and this run did not keep them",
+                remedy="add --task FILE.py:NAME, or call save_pretrained in your script",
+                code="export.adapter-weights-not-kept",
+            )
+        from p2pnode.node.final_weights.pretrained_base import with_base  # A running node writes no folder.
+
+        config, prefix = description.configs.get("config", {}), weights.plain_name(description.prefix)
+        tensors = with_base(config, description.origin, prefix, tensors)
     with disk_errors(folder):
         folder.mkdir(parents=True, exist_ok=True)
     file = "adapter_model.safetensors" if description.is_adapter else "model.safetensors"
@@ -228,78 +229,6 @@ def _adapter_weights(model: Any, adapter: str) -> dict[str, Tensor]:  # noqa: AN
     real = {id(state[name]): each for name, each in sharded.items()}
     saved = sys.modules["peft"].get_peft_model_state_dict(model, dict(state), adapter, save_embedding_layers=False)
     return {name: real.get(id(each), each) for name, each in saved.items()}
-
-
-def _with_base(description: Description, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Returns all weights of a partly trained model, by loading its pretrained model and copying `tensors` into it.
-
-    It tries each copy of the pretrained model until one has the frozen weights of the training.
-
-    Raises:
-        ConfigError: if the description is of an adapter, or if no copy both loads and has the right frozen weights.
-    """
-    if description.is_adapter:
-        raise ConfigError(
-            "export: the adapter needs frozen weights that its pretrained model lacks, such as resized embeddings, "
-            "and this run did not keep them",
-            remedy="add --task FILE.py:NAME, or call save_pretrained in your script",
-            code="export.adapter-weights-not-kept",
-        )
-    prefix = weights.plain_name(description.prefix)
-    own = {name.removeprefix(prefix): tensor for name, tensor in tensors.items()}
-    failures = []
-    for source, variant in _sources(description.origin):
-        try:
-            model = weights.load_weights(_loaded(description, source, variant), own, description.origin)
-        # This includes the error that the source's frozen weights have another digest than in training.
-        except ConfigError as error:
-            # The traceback is dropped, because its frames would keep the model in memory.
-            failures.append(error.with_traceback(None))
-        else:
-            return {prefix + name: tensor for name, tensor in weights.untied(model).items()}
-    raise failures[0]
-
-
-def _sources(origin: str) -> Iterator[tuple[str, str | None]]:
-    """Yields each source from which the pretrained model `origin` may be loaded, as a folder or name and a variant.
-
-    The folders on this machine come first, once for each variant of their weights, such as `fp16`. The last source is
-    `origin` itself, which transformers may download from the Hub.
-    """
-    seen = set()
-    for folder in candidate_folders(origin) if origin else []:
-        for file in sorted(folder.path.glob("*model*"), key=lambda file: (len(file.name), file.name)):
-            named = _WEIGHTS_FILE.fullmatch(file.name)
-            if named and "-of-" not in file.name and (source := (str(folder.path), named[1])) not in seen:
-                seen.add(source)
-                yield source
-    if (origin, None) not in seen:
-        yield origin, None
-
-
-def _loaded(description: Description, source: str, variant: str | None) -> nn.Module:
-    """Returns a transformers model of the described class and configuration, with pretrained weights from `source`.
-
-    Raises:
-        ConfigError: if transformers is not installed, or cannot load the model.
-    """
-    try:
-        config = description.configs["config"]
-        library = import_module("transformers")
-        kind = getattr(library, config["architectures"][0])
-        # Before release 4.56, transformers called this argument `torch_dtype`.
-        dtype = "dtype" if hasattr(library.PretrainedConfig(), "dtype") else "torch_dtype"
-        options = {"config": kind.config_class.from_dict(config), dtype: getattr(torch, config["dtype"])}
-        model: nn.Module = kind.from_pretrained(source, variant=variant, ignore_mismatched_sizes=True, **options)
-    except (ImportError, AttributeError, KeyError, OSError, RuntimeError, SafetensorError, ValueError) as error:
-        raise ConfigError(
-            f"export: the folder needs the frozen weights of {description.origin or 'the model'}, which do not load "
-            f"({error})",
-            remedy="if your script passes cache_dir, set HF_HUB_CACHE to that folder. Else add --task FILE.py:NAME, "
-            "or call save_pretrained in your script",
-            code="export.pretrained-model-does-not-load",
-        ) from error
-    return model
 
 
 def _as_json(value: object) -> object:
