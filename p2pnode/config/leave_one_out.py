@@ -43,6 +43,15 @@ def later_runs(genesis: Genesis) -> list[Genesis]:
     return list(left_out_runs(genesis).values())[first:]
 
 
+def is_void(genesis: Genesis, step: int) -> bool:
+    """Returns whether the members ignore a change of this network that they have decided for this step.
+
+    A run without a member can only stop early, which changes nothing after its last step. Some members may have left
+    by then, and the others could not certify the model again without them.
+    """
+    return genesis.left_out is not None and step >= genesis.training.steps
+
+
 def allows_steps(main: Genesis, steps: int) -> bool:
     """Returns whether the runs that leave a member out of this main run may have so many rounds.
 

@@ -9,6 +9,9 @@ tell whom, and however long any of them was away:
 * **Change.** The members can decide a change of their main run after some of them have begun its set. That decision
   proves itself, so a node takes it from any peer, and returns to the main run with it. The changed run has its own set.
 
+A run that stops early goes on under a hash that its genesis does not tell. A node asks a peer in an unknown network
+which run that continues. The answer needs no proof, because the peer could as well have named that run.
+
 Of n−f ≥ 2f+1 honest members, more than f are in the median run or beyond it, and more than f are in it or before it. So
 the first two rules bring all of them to that run. The module does no I/O, and reads no clock.
 """
@@ -33,9 +36,8 @@ class PeersAhead:
         self._needed = one_honest_quorum(genesis.f)
         self._reached: dict[PeerId, int] = {}
 
-    def has(self, network: bytes) -> bool:
-        """Returns whether this network begins a later run of the set."""
-        return network in self._places
+    def has(self, peer: PeerId) -> bool:
+        return peer in self._reached
 
     def note(self, peer: PeerId, network: bytes) -> None:
         """Records where a peer states to be. A peer that has returned to this run or an earlier one is not ahead."""
@@ -106,11 +108,16 @@ class Whereabouts:
         self._network = genesis.network
         self._set = {one.network for one in later_runs(self.main)} if self.main else set()
         self._has_returned = has_returned
+        self._other_runs = [one.first_network for one in (*earlier, *later_runs(genesis)) if one.left_out is not None]
+        self._known = {self._network, *(one.network for one in earlier), *self._other_runs}
+        self._continued: dict[PeerId, tuple[bytes, bytes]] = {}
+        """The unknown network that a peer has last named, and the first network of its run."""
         self._ahead = PeersAhead(genesis)
         self._behind = PeersBehind(earlier, genesis.f, stay_s)
 
     def note(self, peer: PeerId, network: bytes, now: float) -> None:
         """Records the network that a peer has named when it refused a link. `now` is the time in seconds."""
+        network = self._first_network(peer, network)
         self._ahead.note(peer, network)
         self._behind.note(peer, network, now)
 
@@ -118,9 +125,22 @@ class Whereabouts:
         """Records that a peer is in this node's network."""
         self.note(peer, self._network, now)
 
-    def is_later(self, network: bytes) -> bool:
-        """Returns whether a peer in this network is done with the node's run."""
-        return self._ahead.has(network)
+    def may_continue(self, peer: PeerId, network: bytes) -> Sequence[bytes]:
+        """Returns the first networks of the runs about which the node must ask a peer that is in this network."""
+        is_known = self._first_network(peer, network) in self._known
+        return () if is_known or not self._genesis.may_stop_early else self._other_runs
+
+    def continues(self, peer: PeerId, network: bytes, first: bytes) -> None:
+        """Records a peer's word that its network continues the run that began as `first`."""
+        self._continued[peer] = network, first
+
+    def _first_network(self, peer: PeerId, network: bytes) -> bytes:
+        named, first = self._continued.get(peer, (network, network))
+        return first if named == network else network
+
+    def is_ahead(self, peer: PeerId) -> bool:
+        """Returns whether this peer is in a later run, and so is done with the node's."""
+        return self._ahead.has(peer)
 
     def may_know_a_change(self, network: bytes) -> bool:
         """Returns whether the node must ask a peer in this network how the main run has ended."""

@@ -11,11 +11,14 @@ import pytest
 import uvloop
 
 from p2pnode.cli.inspect.site_report import site_report
+from p2pnode.config.changes import ChangeDocument
 from p2pnode.config.genesis import Genesis
+from p2pnode.config.leave_one_out import without
 from p2pnode.config.site.home import Home
 from p2pnode.errors import CalledBack
 from p2pnode.node import whereabouts
-from p2pnode.storage.homes.run_sets import RunSequence, RunSet, enter_due_run, has_returned, is_due
+from p2pnode.node.events import OwnerApproves
+from p2pnode.storage.homes.run_sets import RunSequence, RunSet, enter_due_run, enter_run, has_returned, is_due
 from p2pnode.storage.homes.runs import Runs
 from tests.loopback import found_network, free_ports
 from tests.running_nodes import make, run_all, run_homes
@@ -127,6 +130,21 @@ def test_site_returns_to_peers_that_cannot_finish_the_main_run_without_it(tmp_pa
     assert [result.certified for result in uvloop.run(take_two_runs())] == [True, True]
     assert taken == [("node0", False), (None, True)]
     assert (runs.enter(), Genesis.load(ahead.genesis).left_out_name) == (True, "node0")
+
+
+def test_stop_that_is_decided_for_the_last_step_of_a_run_without_a_site_changes_nothing(tmp_path):
+    scoring = {"leave_one_out": True, "keep_best": True, "stop_after": 2}
+    main, homes = found_network(
+        tmp_path, 4, 1, steps=2, recipe={"name": "consensus", "local_steps": 1}, scoring=scoring
+    )
+    run = without(main, "node0")
+    for home in homes:
+        enter_run(home, run)
+    nodes = [make(home) for home in homes]
+    for node in nodes:
+        node._post(OwnerApproves(ChangeDocument(network=run.network.hex(), steps=1).encoded))
+    assert [result.certified for result in uvloop.run(run_all(*nodes))] == [True] * 4
+    assert [(node.core.changes.done, node.move_on()) for node in nodes] == [(True, False)] * 4
 
 
 @pytest.mark.parametrize("steps", [1, 10_000], ids=["after the last step", "earlier"])

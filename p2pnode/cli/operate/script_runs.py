@@ -46,9 +46,7 @@ class _Script:
         if self._process is not None and not (number == signal.SIGINT and _is_in_foreground()):
             self._process.send_signal(number)
         if self._process is not None and number != signal.SIGINT:
-            kill = threading.Timer(_KILL_AFTER_S, self._process.kill)
-            kill.daemon = True
-            kill.start()
+            _kill_later(self._process)
 
     def run(self, left_out: str) -> int:
         """Runs the script for the home's present run, and returns its exit code as a shell would."""
@@ -63,8 +61,15 @@ class _Script:
             ) from error
         if self.stopped:
             self._process.terminate()
+            _kill_later(self._process)
         code = self._process.wait()
         return code if code >= 0 else 128 - code
+
+
+def _kill_later(process: subprocess.Popen[bytes]) -> None:
+    timer = threading.Timer(_KILL_AFTER_S, process.kill)
+    timer.daemon = True
+    timer.start()
 
 
 def refuse_options(context: typer.Context) -> None:

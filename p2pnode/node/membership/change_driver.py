@@ -5,6 +5,7 @@ from collections.abc import Collection, Sequence
 from functools import partial
 
 from p2pnode.config.genesis import Genesis
+from p2pnode.config.leave_one_out import is_void
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError, WireError
 from p2pnode.node.events import Action, ChangeReceived, OwnerApproves
@@ -130,12 +131,15 @@ class ChangeDriver(Driver):
                 return
             successor(self._genesis, decision)
             context.post(ChangeReceived(peer, decision))
-            context.post(PeerMoved(peer, vouch_of(vouch)))  # one member's word must not make the node leave
+            if not is_void(self._genesis, decision.change.step):
+                context.post(PeerMoved(peer, vouch_of(vouch)))  # one member's word must not make the node leave
         except (WireError, ConfigError) as error:
             context.log.warning("no proof of a change", peer=context.names[peer], reason=str(error))
 
     def _decided(self, decision: Decision) -> None:
         change = decision.change
+        if is_void(self._genesis, change.step):
+            return
         self._context.log.info("network changes", at_step=change.step, change=document_digest(change.document).hex())
         if self._engine.finished:  # perhaps long ago: it has stayed for its peers
             self._follow(decision)
@@ -146,7 +150,7 @@ class ChangeDriver(Driver):
         """End this run if the decision leads to another network of which this node is a member: whether it does."""
         if decision is None or self._stopped.is_set():
             return self.decision is not None
-        if self._removes(decision):
+        if is_void(self._genesis, decision.change.step) or self._removes(decision):
             return False
         self.decision = decision
         self._stopped.set()

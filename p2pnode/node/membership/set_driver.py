@@ -50,22 +50,31 @@ class SetDriver:
     def in_other_network(self, peer: PeerId, network: bytes) -> None:
         context, core, whereabouts = self._context, self._context.core, self._whereabouts
         whereabouts.note(peer, network, time.monotonic())
-        if whereabouts.is_later(network) and peer not in core.done_peers:
+        if whereabouts.is_ahead(peer) and peer not in core.done_peers:
             context.post(TransferMessage(peer, Done()))
-        if whereabouts.main is not None and whereabouts.may_know_a_change(network) and peer not in self._asked:
+        if peer not in self._asked:
             self._asked.add(peer)
-            context.threads.spawn(self._ask(peer, whereabouts.main))
+            context.threads.spawn(self._ask(peer, network))
         if self._later is None and self._earlier is None:
             self._later = whereabouts.later_run(is_changed=core.changes is not None and core.changes.done)
             self._earlier = None if self._later else whereabouts.earlier_run(core.engine.position.step)
             if self._later or self._earlier:
                 self._stop()
 
-    async def _ask(self, peer: PeerId, main: Genesis) -> None:
-        context = self._context
-        data = await context.mesh.ask_for_decision(peer, main.network)
+    async def _ask(self, peer: PeerId, network: bytes) -> None:
+        """Finds out what a peer's network follows from. A peer has the decisions of its own run and of its main run."""
+        whereabouts = self._whereabouts
+        if whereabouts.main is not None and whereabouts.may_know_a_change(network):
+            await self._ask_for_change(peer, whereabouts.main)
+        for first in whereabouts.may_continue(peer, network):
+            if await self._context.mesh.ask_for_decision(peer, first) is not None:
+                whereabouts.continues(peer, network, first)
+                break
         self._asked.discard(peer)
-        if data is None:
+
+    async def _ask_for_change(self, peer: PeerId, main: Genesis) -> None:
+        context = self._context
+        if (data := await context.mesh.ask_for_decision(peer, main.network)) is None:
             return
         try:
             successor(main, decision := decision_of(data))

@@ -56,6 +56,21 @@ def test_node_returns_only_to_more_than_f_peers_that_stay_longer_than_finished_o
     assert node.earlier_run(0) is None
 
 
+def test_peer_in_the_network_after_an_early_stop_counts_for_its_run(runs):
+    assert not at(runs, 2).may_continue(1, b"stopped")
+    main = runs[0].model_copy(update={"keep_best": True, "stop_after": 2})
+    stopping = [main, *later_runs(main)]
+    node = at(stopping, 2)
+    assert not node.may_continue(1, stopping[4].network)
+    for peer in (1, 2, 3):
+        assert len(node.may_continue(peer, b"stopped")) == 6
+        node.continues(peer, b"stopped", stopping[4].network)
+        node.note(peer, b"stopped", 0.0)
+    assert (node.later_run(is_changed=False), node.may_continue(1, b"stopped")) == (stopping[4], ())
+    node.note(1, b"elsewhere", 0.0)
+    assert not node.is_ahead(1)
+
+
 def test_node_that_has_returned_stays_until_n_minus_f_members_are_done(runs):
     returned = at(runs, 1, has_returned=True)
     assert [returned.must_stay(range(done)) for done in (3, 4)] == [True, False]

@@ -33,6 +33,7 @@ class Run(RoundNetwork):
     Attributes:
         later: the first genesis of each run of this main run's set, by its hash.
         following: the network after this one's change, once a member needs it.
+        proposal: the change that some owners approve, if any.
         decision: the change that ends this network, once any member knows it.
         hurried: the honest members that had to cut their training short.
         entered_at, first_decided_at: when the last honest member came, and when the first round was decided.
@@ -42,7 +43,7 @@ class Run(RoundNetwork):
 
     def __init__(self, whole, genesis, before=None):
         self.whole, self.genesis, self.before = whole, genesis, before
-        self.network, self.following = genesis.network, None
+        self.network, self.following, self.proposal = genesis.network, None, None
         self.later = {one.network: one for one in later_runs(genesis)} if genesis.left_out is None else {}
         self.names = [member.name for member in genesis.members]
         self.decision, self.hurried = None, set()

@@ -3,6 +3,7 @@
 The product's `Whereabouts` makes the decisions.
 """
 
+from p2pnode.config import leave_one_out
 from p2pnode.config.site.node_config import START_WAIT_S
 from p2pnode.network.codec import Done
 from p2pnode.node.events import ChangeReceived, GraceOver, OwnerApproves, TimerExpired, TransferMessage
@@ -32,7 +33,8 @@ class Site:
         self.whole, self.name = whole, name
         self.main = self.run = main
         self.finished, self.left, self.is_removed = set(), {}, False
-        self.is_on = self.has_ended = self.approves = False
+        self.is_on = self.has_ended = False
+        self.approves = set()
         self._begun = set()
         self._whereabouts = None
         self._starts = 0
@@ -51,8 +53,13 @@ class Site:
         begun = [place for place, network in enumerate(self.main.later) if network in self._begun]
         if self.is_removed or not (begun or self.main in self.finished):
             return None
-        place = begun[-1] + (self.whole.run_of(planned[begun[-1]]) in self.finished) if begun else 0
-        return self.whole.run_of(planned[place]) if place < len(planned) else None
+        place = begun[-1] + (self.run_of(planned[begun[-1]]) in self.finished) if begun else 0
+        return self.run_of(planned[place]) if place < len(planned) else None
+
+    def run_of(self, genesis):
+        """Returns the last network that this site knows of the run with this genesis."""
+        run = self.whole.run_of(genesis)
+        return run.following if run in self.left else run
 
     # The command.
 
@@ -81,15 +88,16 @@ class Site:
             return
         run, due = self.run, self._due()
         place = run.genesis.left_out_index
-        earlier = [] if place is None else [self.main.genesis, *self.main.later.values()][: 1 + place]
+        firsts = [] if place is None else [self.main.genesis, *self.main.later.values()][: 1 + place]
+        earlier = [self.run_of(genesis).genesis for genesis in firsts]
         has_returned = due is not None and due is not run and due.network in self._begun
         self._whereabouts = Whereabouts(run.genesis, earlier, START_WAIT_S, has_returned=has_returned)
         run.start(self.name, GRACE_S if run in self.finished else START_WAIT_S)
         self.tell_approval()
 
     def tell_approval(self):
-        if self.approves and self.run.network.hex() == self.whole.proposal.network:
-            self.run.post(self.name, OwnerApproves(self.whole.proposal.encoded))
+        if self.run in self.approves:
+            self.run.post(self.name, OwnerApproves(self.run.proposal.encoded))
 
     def leave(self):
         """The core asks to leave."""
@@ -106,7 +114,7 @@ class Site:
         else:
             self._enter(due)
 
-    # Changes of the main run.
+    # Changes of the main run, and early stops of the others.
 
     def decided(self):
         if self.process.rounds.finished:
@@ -120,18 +128,21 @@ class Site:
         run, core = self.run, self.process.core
         if not is_proven and (core.changes is None or not core.changes.done):
             return False
+        if leave_one_out.is_void(run.genesis, run.decision.change.step):
+            return False
         if self.name not in (following := self.whole.after(run)).names:
             self.is_removed = True
             return False
         run.save(self.name)
-        self.left[run], self.main = core.engine.held, following
+        self.left[run], self.main = core.engine.held, following if run is self.main else self.main
         self._enter(following)
         return True
 
     def decision_after(self, run):
         """Returns the decision on this network that the node gives to a peer, if it has one."""
         changes = self.process.core.changes
-        return run.decision if run in self.left or (run is self.run and changes and changes.done) else None
+        has_left = run in self.left and run.following in (self.run, self.main)
+        return run.decision if has_left or (run is self.run and changes and changes.done) else None
 
     # Peers in other networks.
 
@@ -145,9 +156,13 @@ class Site:
             if core.engine.may_leave and self.follow_change(is_proven=True):
                 return
             run.post(self.name, ChangeReceived(member, decision))
-            run.post(self.name, PeerMoved(member, peer.left.get(run)))
+            if not leave_one_out.is_void(run.genesis, decision.change.step):
+                run.post(self.name, PeerMoved(member, peer.left.get(run)))
         whereabouts.note(member, network, self.whole.now)
-        if whereabouts.is_later(network) and member not in core.done_peers:
+        for first in whereabouts.may_continue(member, network):
+            if first in self.whole.runs and peer.decision_after(self.whole.runs[first]) is not None:
+                whereabouts.continues(member, network, first)
+        if whereabouts.is_ahead(member) and member not in core.done_peers:
             run.post(self.name, TransferMessage(member, Done()))
         if whereabouts.may_know_a_change(network) and (decision := peer.decision_after(self.main)) is not None:
             self.main.process(self.name).disk.change_memory = Memory(decision=decision)
@@ -158,10 +173,10 @@ class Site:
                 self._go_on()
             else:
                 self.whole.events["gives a run up"] += 1
-                self._enter(self.whole.run_of(later))
+                self._enter(self.run_of(later))
         elif earlier := whereabouts.earlier_run(core.engine.position.step):
             self.whole.events["returns to stuck peers"] += 1
-            self._enter(self.whole.run_of(earlier))
+            self._enter(self.run_of(earlier))
 
     def linked(self, name):
         self._whereabouts.linked(self.run.names.index(name), self.whole.now)

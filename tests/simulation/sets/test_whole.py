@@ -2,6 +2,7 @@
 
 import pytest
 
+from p2pnode.config import leave_one_out
 from p2pnode.node.whereabouts import Whereabouts
 from p2pnode.protocols.rounds.timing.loading import Loading
 from p2pnode.testbed.simulation.invariants import Violation
@@ -27,6 +28,10 @@ def never_returns_to_stuck_peers(patch):
     patch.setattr(Whereabouts, "earlier_run", lambda *_: None)
 
 
+def follows_a_stop_after_the_last_step(patch):
+    patch.setattr(leave_one_out, "is_void", lambda *_: False)
+
+
 def begins_without_its_peers(patch):
     """A member trains once its own wait is over, or f+1 peers have proposed."""
 
@@ -41,6 +46,7 @@ def begins_without_its_peers(patch):
     [
         (never_asks_for_a_change_of_the_main_run, "split between two sets", 33),
         (never_returns_to_stuck_peers, "the set is never finished", 11),
+        (follows_a_stop_after_the_last_step, "do not finish", 276),
         (begins_without_its_peers, "cut their training short", 107),
         (begins_without_its_peers, "the first round takes", 23),
     ],

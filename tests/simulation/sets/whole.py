@@ -1,7 +1,7 @@
 """Simulates a whole set: the main run, its changes, and the runs that each leave one site out. A seed determines all.
 
 The liars are in all runs at once. They withhold any messages from any members, name any network, and reveal a decision
-when they like. A proposal is open, and may lack only their approvals. In half of the seeds, honest sites also crash or
+when they like. Proposals are open, and may lack only their approvals. In half of the seeds, honest sites also crash or
 lose their links, mostly at the end of a run.
 """
 
@@ -67,12 +67,14 @@ class WholeSet:
         self.random = random = Random(f"set {seed}")
         n, f = random.choice(((4, 1), (4, 1), (4, 1), (4, 1), (5, 1), (5, 1), (7, 2)))
         genesis = first_genesis(Terms(n, f, 0, False, STEPS)).model_copy(update={"leave_one_out": True})
+        if Random(f"stops {seed}").random() < 0.3:
+            genesis = genesis.model_copy(update={"keep_best": True, "stop_after": 2})
         names = [member.name for member in genesis.members]
         self.liars = set(random.sample(names, f))
         self.scenario = Sweep(n, f, f, "consensus", (random.choice(ATTACKS),), (TIMELY_SCHEDULE,), STEPS).scenario(seed)
         self.train_s = random.choice((1.0, 10.0, 300.0))
         self.now, self.events = 0.0, Counter()
-        self._heap, self._posted, self._runs, self._entries = [], count(), {}, 0
+        self._heap, self._posted, self.runs, self._entries = [], count(), {}, 0
         self._quiet_from = 0.0
         self._faults_left = random.choice((0, 0, 0, 2, 4, 8))
         self._is_timely = not self._faults_left
@@ -81,22 +83,24 @@ class WholeSet:
         self.first = self.run_of(genesis)
         self.sites = {name: Site(self, name, self.first) for name in names if name not in self.liars}
         self._talkers = {name: Liar(self) for name in sorted(self.liars)}
-        self._propose(genesis)
+        self._propose(self.first)
 
-    def _propose(self, genesis):
-        random, committee = self.random, genesis.committee
+    def _propose(self, run):
+        """Opens a proposal: any change of the first network, or an early stop of a run that leaves a site out."""
+        random, committee = self.random, run.genesis.committee
         changes = [{"lr": 0.5}, {"steps": STEPS + 2}]
-        changes += [{"remove": (random.choice(self.first.names),)}] * (committee.n > 3 * committee.f + 1)
-        self.proposal = ChangeDocument(network=genesis.network.hex(), **random.choice(changes))
-        short = committee.echo_quorum - committee.f
-        for name in random.sample(sorted(self.sites), random.choice((0, short, short, short, len(self.sites)))):
-            self.at(random.choice((0.0, 0.0, 0.0, some_time(random))), self._approve, self.sites[name])
-        late = random.choice((0.0, STEPS * self.train_s)) + some_time(random)
-        for name in sorted(self.liars):
-            self.at(late, self.first.post, name, OwnerApproves(self.proposal.encoded))
+        changes += [{"remove": (random.choice(run.names),)}] * (committee.n > 3 * committee.f + 1)
+        change = random.choice(changes) if run is self.first else {"steps": STEPS - 1}
+        run.proposal = ChangeDocument(network=run.network.hex(), **change)
+        short, honest = committee.echo_quorum - committee.f, [name for name in run.names if name in self.sites]
+        for name in random.sample(honest, random.choice((0, short, short, short, len(honest)))):
+            self.at(self.now + random.choice((0.0, 0.0, 0.0, some_time(random))), self._approve, self.sites[name], run)
+        late = self.now + random.choice((0.0, STEPS * self.train_s)) + some_time(random)
+        for name in sorted(self.liars.intersection(run.names)):
+            self.at(late, run.post, name, OwnerApproves(run.proposal.encoded))
 
-    def _approve(self, site):
-        site.approves = True
+    def _approve(self, site, run):
+        site.approves.add(run)
         site.tell_approval()
 
     # What the runs and the sites use.
@@ -105,17 +109,19 @@ class WholeSet:
         heappush(self._heap, (time, next(self._posted), action, arguments))
 
     def run_of(self, genesis, before=None):
-        if genesis.network not in self._runs:
-            self._runs[genesis.network] = run = Run(self, genesis, before)
+        if genesis.network not in self.runs:
+            self.runs[genesis.network] = run = Run(self, genesis, before)
             for name in sorted(self.liars.intersection(run.names)):
                 if before is not None:
                     before.save(name)
                 self.at(self.now, run.start, name)
-        return self._runs[genesis.network]
+            if genesis.left_out is not None and genesis.may_stop_early and before is None:
+                self._propose(run)
+        return self.runs[genesis.network]
 
     def after(self, run):
         if run.following is None:
-            genesis = next_genesis(run.genesis, self.proposal, run.decision.change.step, decided=True)
+            genesis = next_genesis(run.genesis, run.proposal, run.decision.change.step, decided=True)
             run.following = self.run_of(genesis, run)
         return run.following
 
@@ -212,10 +218,12 @@ class WholeSet:
         (main,) = mains
         runs = [main, *map(self.run_of, main.later.values())]
         self.events["changed main runs"] += main is not self.first
-        if not any(site.has_ended and runs[-1] in site.finished for site in sites):
+        self.events["late stops"] += sum(run.decision is not None for run in runs[1:])
+        if not any(site.has_ended and site.run_of(runs[-1].genesis) in site.finished for site in sites):
             raise Violation("liveness", f"the set is never finished: {self._places()}")
         for run in runs:
-            if len(set(run.round_checks._certified.values())) != 1:
+            networks = [run] if run is main or run.following is None else [run, run.following]
+            if len({model for one in networks for model in one.round_checks._certified.values()}) != 1:
                 raise Violation("one model", f"the honest sites do not certify one model {self._name(run)}")
         self.events["late for the end"] += sum(not site.has_ended for site in sites)
         if self._is_timely:
@@ -227,7 +235,8 @@ class WholeSet:
         A change is no start, so the rounds that follow one do not wait for a site.
         """
         for run in runs:
-            if lacking := [site.name for site in sites if run not in site.finished or not site.has_ended]:
+            finished = [site for site in sites if site.has_ended and site.run_of(run.genesis) in site.finished]
+            if lacking := [site.name for site in sites if site not in finished]:
                 raise Violation("inclusion", f"{lacking} do not finish {self._name(run)}")
             if run.before is not None:
                 continue

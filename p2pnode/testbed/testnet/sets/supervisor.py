@@ -76,7 +76,9 @@ class SetSupervisor:
                 node.run = 1 + place
                 node.left_out, node.status, node.result = genesis.left_out_name, {}, None
             elif genesis.left_out is None and (index := Index.load(node.home)) is not None and len(index.runs) > 1:
-                node.run = node.runs - 1  # the home has returned to the main run
+                found = set_of(node.home)  # The home has returned to the main run: at the end, or for its peers.
+                is_through = bool(found.begun) and found.due is None
+                node.run, node.left_out = (node.runs - 1, node.left_out) if is_through else (0, None)
         return self._geneses[node.name]
 
     def follow(self) -> list[NodeView]:
