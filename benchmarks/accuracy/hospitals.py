@@ -19,6 +19,7 @@ import typer
 from numpy.typing import NDArray
 
 from benchmarks.app import AsJson, BenchFailed, Repeats, app, report, tracked
+from benchmarks.attacks.searched import SEARCH_SEED, finalists
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.errors import ConfigError
 
@@ -61,11 +62,16 @@ def hospitals(
     repeats: Repeats = None,
     as_json: AsJson = False,
 ) -> None:
-    """Train on four hospitals' tables, with five seeds."""
+    """Train on four hospitals' tables, with five seeds. The attack `worst` searches for the highest log loss."""
     with TemporaryDirectory() as name:
         tables = [option for site in SITES for option in split(data_dir, site, Path(name))]
         options = [*tables, "--target=ill", f"--out={name}/run", "--json"]
-        rows = (_run(one, options, range(42, 42 + (repeats or 5))) for one in tracked(network or NETWORKS))
+
+        def harm(case: str) -> float:
+            return _run(case, options, [SEARCH_SEED]).loss
+
+        cases = (case for one in tracked(network or NETWORKS) for case in finalists(one, harm))
+        rows = (_run(case, options, range(42, 42 + (repeats or 5))) for case in cases)
         report(rows, as_json, "Accuracy on the pooled test")
 
 
@@ -84,7 +90,7 @@ def split(data_dir: Path, site: str, folder: Path) -> list[str]:
     return [f"--{option}={path}" for option, path in files.items()]
 
 
-def _run(network: str, options: Sequence[str], seeds: range) -> Row:
+def _run(network: str, options: Sequence[str], seeds: Sequence[int]) -> Row:
     summaries = [json.loads(_p2pnode("testnet", *options, *network.split(), f"--seed={seed}")) for seed in seeds]
     joined, pooled = ([one["joining"]["all"][model] for one in summaries] for model in ("joined", "pooled"))
     counted = [liar["aggregated"] / liar["exchanges"] for one in summaries for liar in one["attackers"]]

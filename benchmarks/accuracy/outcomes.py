@@ -9,6 +9,7 @@ import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Annotated, Any
@@ -17,6 +18,7 @@ import numpy as np
 import typer
 
 from benchmarks.app import AsJson, BenchFailed, app, report, tracked
+from benchmarks.attacks.searched import SEARCH_SEED, finalists
 from p2pnode.errors import ConfigError
 from p2pnode.outputs.summary import SummaryJson, as_summary
 from p2pnode.sitedata.tables.model import TableModel
@@ -65,12 +67,21 @@ def outcomes(
     seed: Annotated[int, typer.Option(help="Of the deal to the sites.")] = 7,
     as_json: AsJson = False,
 ) -> None:
-    """Deal public tables out to four sites, and compare the coefficients. It needs lifelines and statsmodels."""
+    """Deal public tables out to four sites, and compare the coefficients. It needs lifelines and statsmodels.
+
+    The attack `worst` searches for the worst score, on another deal.
+    """
     if unknown := set(table or ()) - set(TABLES):
         raise ConfigError(f"--table {min(unknown)}: no such table. Remedy: choose from {', '.join(TABLES)}")
     cases = [(name, one) for name in table or TABLES for one in network or NETWORKS]
-    rows = (_compare(name, one, seed) for name, one in tracked(cases, " ".join))
+    searched = ((name, finalists(one, partial(_harm, name))) for name, one in tracked(cases, " ".join))
+    rows = (_compare(name, one, seed) for name, found in searched for one in found)
     report(rows, as_json, "Coefficients beside lifelines and statsmodels")
+
+
+def _harm(name: str, network: str) -> float:
+    row = _compare(name, network, SEARCH_SEED)
+    return row.deviance or -(row.c_index or 0.0)
 
 
 def _load(name: str) -> Any:  # noqa: ANN401  a data frame

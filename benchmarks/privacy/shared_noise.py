@@ -1,6 +1,7 @@
 """Accuracy with shared noise and all defaults, beside each site's own noise, no defence, and Opacus on pooled data."""
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import fmean
@@ -10,6 +11,7 @@ import torch
 import typer
 
 from benchmarks.app import AsJson, BenchFailed, app, report, tracked
+from benchmarks.attacks.searched import SEARCH_SEED, finalists
 from p2pnode.cli.console import people
 from p2pnode.cli.draft.drafting import draft_network
 from p2pnode.config.settings.table import choose
@@ -28,7 +30,7 @@ SCHEMES: dict[str, dict[str, Any]] = {
 }
 """Name → settings beside --privacy."""
 
-CASES = ("shared", "shared:false-labels", "shared:sign-flip", "own", "own:false-labels", "undefended:ipm=10", "opacus")
+CASES = ("shared", "shared:false-labels", "shared:worst", "own", "own:false-labels", "undefended:ipm=10", "opacus")
 
 _OF_TRAINING = ("steps", "local_batch", "momentum", "lr", "lr_decay_every", "lr_cooldown", "clip", "clip_samples")
 
@@ -62,15 +64,19 @@ def shared_noise(
     torch.set_num_threads(1)
     network = Trial(task, "consensus", sites, 1, 1, alpha=ALPHA, privacy=privacy, data_dir=data_dir)
 
-    def row(name: str) -> Row:
+    def row(name: str, seeds: Sequence[int]) -> Row:
         scheme, _, attacks = name.partition(":")
         trial = _with_defaults(network, SCHEMES.get(scheme, SCHEMES["shared"]))
         trial = replace(trial, attack=tuple(filter(None, attacks.split(","))))
         run = _pooled if scheme == "opacus" else _simulated
-        accuracies = {one: run(replace(trial, seed=one)) for one in seed or SEEDS}
+        accuracies = {one: run(replace(trial, seed=one)) for one in seeds}
         return Row(name, accuracies, fmean(accuracies.values()))
 
-    report(map(row, tracked(case or list(CASES))), as_json, f"Accuracy of {sites} sites at ε = {privacy:g}")
+    def harm(name: str) -> float:
+        return -row(name, [SEARCH_SEED]).mean
+
+    rows = (row(name, seed or SEEDS) for one in tracked(case or list(CASES)) for name in finalists(one, harm))
+    report(rows, as_json, f"Accuracy of {sites} sites at ε = {privacy:g}")
 
 
 def _with_defaults(trial: Trial, settings: dict[str, Any]) -> Trial:
