@@ -9,7 +9,6 @@ import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from typing import NamedTuple
 
 BACKLOG_BYTES_MAX = 4 * 2**20
@@ -54,7 +53,7 @@ class Outlet:
 
     def reset(self) -> None:
         """Forgets the backlog and the thread. A forked process must do so, because both are its parent's."""
-        self.dropped = self._reported = self._nbytes = 0
+        self.dropped = self._reported = self._nbytes = self._queued = 0
         self._backlog = deque[_Entry]()
         self._changed = threading.Condition()
         self._writing_since: float | None = None
@@ -71,9 +70,16 @@ class Outlet:
         since = self._writing_since
         return 0.0 if since is None else time.monotonic() - since
 
-    def send(self, fd: int, data: bytes) -> None:
-        """Queues bytes for a file descriptor, which must stay open."""
-        self.put(partial(_write_all, fd, data), len(data), data.count(b"\n"))
+    def send(self, fd: int, data: bytes, after: "Outlet | None" = None) -> None:
+        """Queues bytes for a file descriptor, which must stay open. They follow all that `after` has queued so far."""
+        earlier = 0 if after is None else after._queued
+
+        def write() -> None:
+            if after is not None:
+                after._await(earlier)
+            _write_all(fd, data)
+
+        self.put(write, len(data), data.count(b"\n"))
 
     def put(self, write: Callable[[], object], nbytes: int, lines: int = 1) -> None:
         """Queues a call that writes so many bytes and lines."""
@@ -87,6 +93,7 @@ class Outlet:
                     self.dropped += self._take().lines
             self._backlog.append(_Entry(write, nbytes + _ENTRY_BYTES, lines))
             self._nbytes += nbytes + _ENTRY_BYTES
+            self._queued += 1
             self.start()
             self._changed.notify_all()
             if kept_up and may_wait:
@@ -105,6 +112,11 @@ class Outlet:
         """
         with self._changed:
             return self._changed.wait_for(lambda: self.is_idle, seconds and max(0.0, seconds - self.stalled_s))
+
+    def _await(self, count: int) -> None:
+        """Waits until so many of all queued writes are done or dropped."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._queued - len(self._backlog) - bool(self._writing_since) >= count)
 
     def _take(self) -> _Entry:
         entry = self._backlog.popleft()

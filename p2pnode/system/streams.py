@@ -3,7 +3,8 @@
 A terminal can be paused, and the reader of a pipe can stall or end. So the raw file at the bottom of each stream gets a
 `write` that hands its bytes to an `Outlet`. The streams stay the same objects. That covers all that Python writes, also
 through a reference that was taken earlier: prints, warnings, tracebacks, logging handlers and progress bars. It does
-not cover what compiled code writes to the descriptors. A stream that leads to a file is left alone.
+not cover what compiled code writes to the descriptors. A stream that leads to a file is left alone. Two streams
+with the same reader keep their common order.
 """
 
 import atexit
@@ -42,7 +43,8 @@ def decouple(*, keeps_results: bool) -> None:
             outlet = _decoupled[raw] = _OUTPUT if is_output else _ERROR
             outlet.lossless = keeps_results and is_output
             outlet.start()
-            vars(raw)["write"] = partial(_write, raw, outlet)
+            other = _ERROR if is_output else _OUTPUT
+            vars(raw)["write"] = partial(_write, raw, outlet, other if _share_reader() else None)
 
 
 def recouple() -> None:
@@ -86,10 +88,16 @@ def drain(seconds: float) -> None:
     _ERROR.drain(seconds)
 
 
-def _write(raw: FileIO, outlet: Outlet, data: bytes | memoryview) -> int:
+def _share_reader() -> bool:
+    with suppress(OSError):  # One of them may be closed.
+        return os.path.sameopenfile(1, 2)
+    return False
+
+
+def _write(raw: FileIO, outlet: Outlet, after: Outlet | None, data: bytes | memoryview) -> int:
     copy = bytes(data)
     if not sys.is_finalizing():  # Daemon threads no longer run then.
-        outlet.send(raw.fileno(), copy)
+        outlet.send(raw.fileno(), copy, after)
     return len(copy)
 
 
@@ -115,7 +123,8 @@ def _finish() -> None:
     for stream in (sys.stdout, sys.stderr) if _decoupled else ():
         with suppress(AttributeError, OSError, ValueError):
             stream.flush()
-    for raw, outlet in list(_decoupled.items()):
+    # The results come first, so that a reader that returns for them also gets the last error.
+    for raw, outlet in sorted(_decoupled.items(), key=lambda pair: not pair[1].lossless):
         if outlet.drain(None if outlet.lossless else DRAIN_S) and outlet.lossless and not outlet.dropped:
             _restore(raw)
 

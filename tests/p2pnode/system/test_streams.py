@@ -42,6 +42,22 @@ def test_results_arrive_whole_and_in_order_while_nothing_reads_standard_error():
         assert program.wait(60) == 0
 
 
+@pytest.mark.parametrize("keeps", [False, True])
+def test_streams_with_one_reader_keep_their_order_although_the_writer_does_not_wait(keeps):
+    code = f"""
+import asyncio, sys
+from p2pnode.system import streams
+streams.DRAIN_S = 60
+streams.decouple(keeps_results={keeps})
+async def write():
+    for number in range(200):
+        print(number, file=(sys.stdout, sys.stderr)[number % 2], flush=True)
+asyncio.run(write())
+"""
+    with start(code, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as program:
+        assert [*map(int, program.communicate(timeout=60)[0].split())] == [*range(200)]
+
+
 def test_last_print_of_a_script_does_not_fail_if_the_reader_has_ended_during_its_run():
     code = "from p2pnode.system import streams\nwith streams.decoupled(keeps_results=True): input()\nprint('done')"
     with start(code, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as program:
