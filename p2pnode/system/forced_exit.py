@@ -22,6 +22,9 @@ HUNG_S = 5.0
 LINGER_S = 20.0
 """After its last run, `p2pnode run` waits this many seconds for the threads and exit handlers of the user's code."""
 
+_BUSY_CPU_S = 0.5
+"""A process that uses this much processor time within `HUNG_S` seconds still works, and so does not hang."""
+
 _LOOK_EVERY_S = 0.25
 
 _LAST_WORDS_S = 0.5
@@ -38,7 +41,7 @@ class Stoppable(Protocol):
 
 
 class StopDeadline:
-    """Ends the process if a stop takes `GRACE_S` seconds, or `HUNG_S` seconds while the node's work hangs.
+    """Ends the process if a stop takes `GRACE_S` seconds, or if the node's work hangs idly for `HUNG_S` seconds.
 
     Args:
         code: the exit code of a process that is ended in this way.
@@ -66,9 +69,13 @@ class StopDeadline:
         self._met.set()
 
     def _watch(self, began: float) -> None:
+        busy_at, used = 0.0, time.process_time()
         while not self._met.wait(_LOOK_EVERY_S):
             seconds, node = time.monotonic() - began, self.node
-            if seconds >= GRACE_S or (seconds >= HUNG_S and not self._unwinds() and (node is None or node.hangs())):
+            if time.process_time() - used >= _BUSY_CPU_S:
+                busy_at, used = seconds, time.process_time()
+            is_in_vain = seconds >= HUNG_S if node is None else seconds - busy_at >= HUNG_S and node.hangs()
+            if seconds >= GRACE_S or (is_in_vain and not self._unwinds()):
                 last_words = partial(_say, "stopped during its start") if node is None else node.log_forced_stop
                 _exit_now(self._code, last_words)
 

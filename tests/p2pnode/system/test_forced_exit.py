@@ -1,3 +1,4 @@
+import itertools
 import subprocess
 import sys
 import threading
@@ -10,9 +11,10 @@ from p2pnode.system.forced_exit import StopDeadline
 
 
 @pytest.mark.parametrize(
-    ("hangs", "unwinds", "seconds"), [(None, False, 5), (True, False, 5), (False, False, 50), (True, True, 50)]
+    ("hangs", "unwinds", "busy", "seconds"),
+    [(None, False, 1, 5), (True, False, 0, 5), (False, False, 0, 50), (True, True, 0, 50), (True, False, 1, 50)],
 )
-def test_stop_waits_the_whole_grace_only_for_work_that_may_end(monkeypatch, hangs, unwinds, seconds):
+def test_stop_waits_the_whole_grace_only_for_work_that_may_end(monkeypatch, hangs, unwinds, busy, seconds):
     clock, ends, ended = iter(range(99)), [], threading.Event()
 
     def exit_now(code, _):
@@ -21,7 +23,8 @@ def test_stop_waits_the_whole_grace_only_for_work_that_may_end(monkeypatch, hang
         ended.set()
 
     patches = {"HUNG_S": 5, "GRACE_S": 50, "_LOOK_EVERY_S": 0, "_exit_now": exit_now}
-    for name, value in (patches | {"time": Mock(monotonic=clock.__next__)}).items():
+    patches["time"] = Mock(monotonic=clock.__next__, process_time=itertools.count(0, busy).__next__)
+    for name, value in patches.items():
         monkeypatch.setattr(forced_exit, name, value)
     deadline = StopDeadline(143, lambda: unwinds)
     deadline.node = None if hangs is None else Mock(hangs=lambda: hangs)
