@@ -32,6 +32,9 @@ _RECENT = 2
 PATIENCE_S = 10.0
 """The node waits this many seconds for the workers, or three times as long as it needs to read a batch itself."""
 
+START_PATIENCE_S = 60.0
+"""It waits so long for the first batch after a `worker_init_fn`, which may load data that the node itself lacks."""
+
 _NO_ROOM = re.compile("shared memory|No space left|Bus error")
 """torch reports a full /dev/shm in these words."""
 
@@ -139,6 +142,7 @@ class ReadAhead:
         self._late: Future[str] | None = None
         """This is the request that the workers have not answered in time. They get no other until they have."""
         self._patience_s = PATIENCE_S
+        self._start_s = 0.0 if given.worker_init_fn is None else START_PATIENCE_S
 
     def batch(self, t: int) -> tuple[Batch, Batch]:
         """Returns the features and labels of batch number `t`, as a copy that the caller may change.
@@ -151,7 +155,8 @@ class ReadAhead:
         self._report_changes()
         if t not in self._recent and (self._late is None or self._late.done()):
             request, self._late = self._late or self._request(t), None
-            if not wait([request], self._patience_s).done:
+            patience_s, self._start_s = max(self._patience_s, self._start_s), 0.0
+            if not wait([request], patience_s).done:
                 self._late = request
             elif failure := request.result():
                 return self._take_over(t, failure)

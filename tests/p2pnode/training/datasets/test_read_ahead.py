@@ -116,8 +116,20 @@ def test_node_reads_by_itself_while_its_workers_hang(tmp_path, monkeypatch, resu
         os.close(sentinel)
 
 
+def test_node_does_not_read_in_place_of_workers_that_still_start(tmp_path, monkeypatch):
+    monkeypatch.setattr(read_ahead, "PATIENCE_S", 0)
+    own_reads = []
+    monkeypatch.setattr(ReadAhead, "_read", lambda _, t: own_reads.append(t))
+    ahead = trainer_with(tmp_path, opened=True, in_workers=True)
+    ahead.start_workers()
+    ahead._batches._train_ahead.batch(0)
+    ahead.close()
+    assert (own_reads, ahead.notices.texts) == ([], [])
+
+
 def test_node_waits_for_late_workers_if_only_they_can_read(tmp_path, monkeypatch):
     monkeypatch.setattr(read_ahead, "PATIENCE_S", 0)
+    monkeypatch.setattr(read_ahead, "START_PATIENCE_S", 0)
     alone, ahead = (trainer_with(tmp_path, opened=opened, in_workers=True) for opened in (True, False))
     ahead.start_workers()
     torch.testing.assert_close(ahead.minibatch(0), alone.minibatch(0), rtol=0, atol=0)
