@@ -5,7 +5,8 @@
 
 `models` draws models with buffers, tied weights, adapters and recurrent layers. It trains each in a real network, and
 exports it in each format. Each export must answer batches of many sizes as the model does, or be refused for a cause
-that is true of it.
+that is true of it. No loader restores a random buffer outside the `state_dict`. The export must name it, and must
+answer as the model does once it is copied from the initial weights.
 
 `edits` changes or removes each file, tensor and metadata entry of each kind of export. An edit that alters an answer
 must fail `verify-model` and `predict` with a genesis, or both must name the edited part.

@@ -5,6 +5,7 @@ from unittest.mock import patch
 
 import numpy as np
 import torch
+import transformers
 from safetensors.torch import load_file
 
 import p2pnode
@@ -16,7 +17,7 @@ from tests.loops import homes_for
 
 FORMATS = ("file", "compact", "folder", "onnx")
 
-SAME, NAMED = "answers the same", "names a tensor outside the state_dict"
+SAME, RESTORED = "answers the same", "answers the same once a named tensor is copied from start.safetensors"
 
 SIZES = ((1, 1), (2, 5), (33, 40), (3, 150), (450, 3))
 """The rows and the length of each batch that an export must answer. No export has seen them."""
@@ -29,13 +30,14 @@ def true_refusals(case, kind):
         return {"export.onnx-depends-on-size", "export.onnx-outputs-differ"} if parts & {"in pieces", "cut off"} else ()
     has_lost_base = case.adapter and case.compact and "moving teacher" in parts
     is_plain = case.adapter is None and case.body not in models.OF_TRANSFORMERS
-    if kind == "folder" and (is_plain or has_lost_base or {"wrapped", "batch norm"} <= parts):
+    is_tied_again = case.adapter is None and "own head" in parts and transformers.__version__.startswith("4.")
+    if kind == "folder" and (is_plain or has_lost_base or is_tied_again or {"wrapped", "batch norm"} <= parts):
         return {"export.folder-unsupported"}
     return ()
 
 
 def is_right(outcome):
-    return outcome in (SAME, NAMED) or outcome.startswith("refused")
+    return outcome in (SAME, RESTORED) or outcome.startswith("refused")
 
 
 def outcomes(case, folder, kinds=FORMATS):
@@ -45,8 +47,8 @@ def outcomes(case, folder, kinds=FORMATS):
     with patch.object(weights, "_SAVING_MIN", 1) if is_compact else nullcontext():
         home, model = trained(case, folder / "net")
         batches = [models.batch(models.samples(case, *size)) for size in SIZES]
-        expected = [_answer(model, batch) for batch in batches]
-        return {kind: _outcome(case, kind, home, folder / kind, zip(batches, expected, strict=True)) for kind in kinds}
+        examples = [(batch, _answer(model, batch)) for batch in batches]
+        return {kind: _outcome(case, kind, home, folder / kind, examples) for kind in kinds}
 
 
 def trained(case, folder):
@@ -65,20 +67,29 @@ def trained(case, folder):
 
 def _outcome(case, kind, home, out, examples):
     try:
-        result, answer = _export(case, kind, home, out)
+        result, loaded = _export(case, kind, home, out)
     except ConfigError as error:
         return f"{'refused' if error.code in true_refusals(case, kind) else 'FALSELY refused'}: {error.code}"
     if "uncertified" in result:
         return f"UNSIGNED: {result['uncertified']}"
+    difference = _difference(loaded, examples)
+    if difference and (named := [name for name in result.get("outside_state", ()) if name.endswith("phase")]):
+        layer, _, name = named[0].rpartition(".")
+        loaded.get_buffer(named[0]).copy_(load_file(home.start)[f"not in the state_dict: {layer}.{name}"])
+        return _difference(loaded, examples) or RESTORED
+    return difference or SAME
+
+
+def _difference(loaded, examples):
     for batch, expected in examples:
-        if (found := answer(batch)).shape != expected.shape or not np.allclose(found, expected, atol=1e-3, rtol=1e-4):
-            is_named = any(name.endswith("phase") for name in result.get("outside_state", ()))
-            return NAMED if is_named else f"DIFFERS for {list(batch.shape)}"
-    return SAME
+        found = _answer(loaded, batch) if isinstance(loaded, torch.nn.Module) else loaded(batch)
+        if found.shape != expected.shape or not np.allclose(found, expected, atol=1e-3, rtol=1e-4):
+            return f"DIFFERS for {list(batch.shape)}"
+    return None
 
 
 def _export(case, kind, home, out):
-    """Returns the result of an export, and the function by which its user gets an answer from it."""
+    """Returns the result of an export, and the module that its user loads, or a function that runs its graph."""
     if kind == "onnx":
         from p2pnode.export.onnx_export import export_onnx
         from p2pnode.export.onnx_file import run
@@ -96,7 +107,7 @@ def _export(case, kind, home, out):
         import peft
 
         model = models.wrapped(case, peft.PeftModel.from_pretrained(models.base(case), out))
-    return result, lambda batch: _answer(model, batch)
+    return result, model
 
 
 def _answer(model, batch):

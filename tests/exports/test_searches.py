@@ -27,7 +27,7 @@ BUFFERS = Case(0, "dense", ("batch norm", "moving buffer", "random buffer", "tie
         (BUFFERS, answers.SAME, answers.SAME),
         (Case(1, "convolutional", ("random base",), "lora"), answers.SAME, answers.SAME),
         (Case(2, "dense", ("moving teacher",), "lora", compact=True), answers.SAME, REFUSED),
-        (Case(3, "dense", ("unsaved buffer",)), answers.NAMED, REFUSED),
+        (Case(3, "dense", ("unsaved buffer",)), answers.RESTORED, REFUSED),
         (Case(4, "resnet", ("wrapped", "batch norm")), answers.SAME, REFUSED),
     ],
     ids=lambda value: "+".join(value.parts) if isinstance(value, Case) else "",
@@ -37,7 +37,6 @@ def test_export_answers_as_the_certified_model_or_says_why_not(tmp_path, case, a
 
 
 def test_folder_has_the_copies_of_weights_that_only_the_script_ties(tmp_path):
-    pytest.importorskip("transformers", minversion="5")
     assert answers.outcomes(Case(0, "gpt", ("shared layer",)), tmp_path, ["folder"]) == {"folder": answers.SAME}
 
 

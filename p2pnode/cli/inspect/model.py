@@ -74,7 +74,8 @@ def export(
     if "outside_state" in result:
         text += (
             f"\nwithout  {rendering.few(result['outside_state'], 3)}: no state_dict holds these, so your code "
-            "makes them. If they are random or change in training, it gets other answers; make them persistent buffers"
+            "makes them. If it draws them at random, copy them from the network's start.safetensors. If training "
+            "changes them, make them persistent buffers"
         )
     if "certificate" in result:
         text += f"\nsigned   {result['certificate']}: keep it beside the weights" + _uncovered(result["uncovered"])

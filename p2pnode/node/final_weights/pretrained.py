@@ -24,7 +24,7 @@ from p2pnode.training.parameters.pretrained_files import are_small, matching_fol
 from p2pnode.training.parameters.pretrained_folders import candidate_folders
 from p2pnode.training.parameters.sharded import is_sharded, own_class
 
-_FORMAT = Format("model description", 1)
+_FORMAT = Format("model description", 2)
 
 _PEFT = "base_model.model."
 """All names in an adapter's file begin with this prefix of peft's wrapper."""
@@ -38,13 +38,15 @@ class Description(BaseModel, frozen=True):
         names: a map from each weight's name in the folder to its name in the trained module.
         prefix: the prefix of the model's weight names in the trained module, which may be a wrapper around the model.
         origin: the name or path from which the model was loaded. A path is absolute if its folder was found.
+        misfits: the parameters that keep `from_pretrained` from restoring the model. Only version 2 has any.
     """
 
-    version: int = _FORMAT.version
+    version: int = 1
     configs: dict[Literal["config", "generation_config", "adapter_config"], dict[str, Any]]
     names: dict[str, str]
     prefix: str
     origin: str = ""
+    misfits: list[str] = []
 
     @property
     def is_adapter(self) -> bool:
@@ -58,7 +60,7 @@ class Description(BaseModel, frozen=True):
         return _PEFT * self.is_adapter + own.removeprefix(prefix).removeprefix(_PEFT * self.is_adapter)
 
     def save(self, path: Path) -> None:
-        _write_json(path, self.model_dump())
+        _write_json(path, self.model_dump(exclude=None if self.misfits else {"misfits"}))
 
     @classmethod
     def load(cls, path: Path) -> "Description":
@@ -107,8 +109,15 @@ def write_folder(
         about: further entries for the metadata of the weights' file.
 
     Raises:
-        ConfigError: if the frozen weights cannot be loaded, or differ from those in training.
+        ConfigError: if the model has misfits, or its frozen weights cannot be loaded or differ from those in training.
     """
+    if description.misfits:
+        raise ConfigError(
+            f"export: from_pretrained would not restore {description.misfits[0]}, because your code builds that part "
+            "of the model otherwise than its configuration says",
+            remedy="name a file, such as model.safetensors, and load it into the model that your code builds",
+            code="export.folder-unsupported",
+        )
     names = {weights.plain_name(name): weights.plain_name(own) for name, own in description.names.items()}
     tensors = weights.plain_names(tensors)
     if not set(names.values()) <= tensors.keys():
@@ -134,20 +143,22 @@ def write_folder(
 
 def _of_model(model: Any, prefix: str) -> Description:  # noqa: ANN401
     """Returns the configuration and the weight names with which a whole model of transformers is saved as a folder."""
+    from p2pnode.node.final_weights.rebuilt_model import rebuilt  # Other models need none of this.
+
     config = json.loads(model.config.to_json_string())
     config |= {"architectures": [own_class(model).__name__], "dtype": str(model.dtype).removeprefix("torch.")}
     configs: dict[Any, Any] = {"config": config}
     if model.can_generate():
         configs["generation_config"] = json.loads(model.generation_config.to_json_string())
     first = {id(tensor): name for name, tensor in weights.untied(model).items()}
-    # `from_pretrained` restores only the ties that the model's class declares, so the folder needs any other copy.
-    copies = model.state_dict(keep_vars=True)
-    declared = getattr(model, "all_tied_weights_keys", copies)  # Version 4 does not tell.
+    (tied, misfits), copies = rebuilt(model), model.state_dict(keep_vars=True)
     names = {name: prefix + name for name in first.values()}
-    names |= {
-        name: prefix + first[id(each)] for name, each in copies.items() if id(each) in first and name not in declared
-    }
-    return Description(configs=configs, names=names, prefix=prefix, origin=_origin(model))
+    # The folder needs each copy that the loader does not tie.
+    names |= {name: prefix + first[id(each)] for name, each in copies.items() if id(each) in first and name not in tied}
+    version = 2 if misfits else 1
+    return Description(
+        version=version, configs=configs, names=names, prefix=prefix, origin=_origin(model), misfits=misfits
+    )
 
 
 def _origin(model: Any) -> str:  # noqa: ANN401
