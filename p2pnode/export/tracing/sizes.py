@@ -34,12 +34,19 @@ class Axis:
 
         The given entries come first, or last with `at_end`. A graph that drops either end then answers differently,
         even if it takes a maximum over the axis, which would not notice one of many repetitions.
+
+        Each copy of fractional numbers is scaled by its own factor, because torch and ONNX rank equal values in
+        different orders. Whole numbers may be tokens or masks, so they stay as they are.
         """
         kept = torch.arange(min(size, self.size(inputs)), device="cpu")
         copies = kept.new_zeros(size - len(kept))
         indices, found = torch.cat([copies, kept] if at_end else [kept, copies]), dict(inputs)
+        factors = torch.cat([torch.ones(len(kept), device="cpu"), torch.linspace(0.5, 0.9, len(copies), device="cpu")])
+        factors = factors.roll(len(copies) * at_end)
         for name, dimension in self.places:
             found[name] = found[name].index_select(dimension, indices)
+            if found[name].is_floating_point() and found[name].nan_to_num().frac().any():
+                found[name].movedim(dimension, -1).mul_(factors)
         return found
 
     def blank(self, inputs: Inputs, size: int) -> dict[str, Tensor]:

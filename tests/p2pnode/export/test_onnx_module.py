@@ -10,6 +10,7 @@ from torch.utils.data import DataLoader
 
 from p2pnode.export.onnx_file import run, signature, write_checked
 from p2pnode.export.onnx_module import convert_module
+from p2pnode.export.tracing.sizes import Axis
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.training.datasets.samples import Samples
 from tests.raising import raises
@@ -90,3 +91,12 @@ def test_padded_transformer_is_exported_and_torch_keeps_its_fast_path(tmp_path):
     module = Applying(lambda x, layer: layer(x, src_key_padding_mask=x[..., 0] == 0), encoder)
     assert exported(tmp_path, module, sequences([2, 3, 5]))[1] == ["batch", "length", 2]
     assert torch.backends.mha.get_fastpath_enabled()
+
+
+@pytest.mark.parametrize("at_end", [False, True])
+def test_longer_inputs_have_no_equal_entries_whose_rank_the_graph_may_choose_and_keep_their_mask(at_end):
+    inputs = {"x": FEATURES[None], "mask": torch.ones(1, 5)}
+    found = Axis("length", (("x", 1), ("mask", 1))).resized(inputs, 101, at_end=at_end)
+    assert len(found["x"][0, :, 0].unique()) == 101
+    assert torch.equal(found["x"][0, -5:] if at_end else found["x"][0, :5], FEATURES)
+    assert torch.equal(found["mask"], torch.ones(1, 101))
