@@ -27,9 +27,10 @@ NEVER_LONG = (
     "tests/sabotage/",
     "tests/search/",
     "tests/releases/",
-    # The next eight plant mutants.
+    # The next nine plant mutants.
     "tests/left_out/test_no_effect.py::test_search_finds_a_best_round_that_follows_the_left_out_scores",
     "tests/left_out/test_no_effect.py::test_search_finds_a_round_that_uses_the_left_out_payload",
+    "tests/simulation/sets/",
     "tests/simulation/test_changes.py::test_weaker_rule_breaks_a_guarantee_that_the_real_one_keeps",
     "tests/simulation/test_handover.py::test_weaker_handover_stalls_where_the_real_one_does_not",
     "tests/simulation/test_masked_rounds.py::test_simulator_notices_the_mutant",

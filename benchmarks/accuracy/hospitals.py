@@ -19,7 +19,7 @@ import typer
 from numpy.typing import NDArray
 
 from benchmarks.app import AsJson, BenchFailed, Repeats, app, report, tracked
-from benchmarks.attacks.searched import SEARCH_SEED, finalists
+from benchmarks.searched import SEARCH_SEED, finalists
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.errors import ConfigError
 

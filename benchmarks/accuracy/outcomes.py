@@ -18,7 +18,7 @@ import numpy as np
 import typer
 
 from benchmarks.app import AsJson, BenchFailed, app, report, tracked
-from benchmarks.attacks.searched import SEARCH_SEED, finalists
+from benchmarks.searched import SEARCH_SEED, finalists
 from p2pnode.errors import ConfigError
 from p2pnode.outputs.summary import SummaryJson, as_summary
 from p2pnode.sitedata.tables.model import TableModel

@@ -11,7 +11,7 @@ import torch
 import typer
 
 from benchmarks.app import AsJson, BenchFailed, app, report, tracked
-from benchmarks.attacks.searched import SEARCH_SEED, finalists
+from benchmarks.searched import SEARCH_SEED, finalists
 from p2pnode.cli.console import people
 from p2pnode.cli.draft.drafting import draft_network
 from p2pnode.config.settings.table import choose

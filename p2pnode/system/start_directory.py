@@ -7,13 +7,12 @@ import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from importlib import import_module
 from pathlib import Path
 
 
 def _find_start() -> Path:
     """Python has joined the start directory with the script's name. Without a script, the present one must do."""
-    script, named = str(getattr(import_module("__main__"), "__file__", "")), "".join(sys.argv[:1])
+    script, named = str(getattr(sys.modules.get("__main__"), "__file__", "")), "".join(sys.argv[:1])
     if named and script.endswith(os.sep + named):
         return Path(script.removesuffix(named))
     with suppress(OSError):  # The directory may have been deleted.

@@ -44,7 +44,11 @@ def status(found: StatusJson) -> Table:
         "open changes": "\n".join(map(_open_change, found["proposals"])) or "none",
         "sent, received": f"{mib(found['bytes_sent'])} MiB, {mib(found['bytes_received'])} MiB",
         "peak memory": f"{found['peak_rss_mib']:.0f} MiB",
-        **({"output": f"{lost} lines dropped; the log has all events"} if (lost := found.get("dropped_lines")) else {}),
+        **(
+            {"output": f"{lost} lines dropped; log.jsonl has the node's own"}
+            if (lost := found.get("dropped_lines"))
+            else {}
+        ),
     }
     return pairs(f"{found['name']}, recipe {found['recipe']}", rows)
 

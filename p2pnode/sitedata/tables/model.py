@@ -109,7 +109,7 @@ class TableModel:
                 if schema.target is None:
                     raise ConfigError(
                         f"{path}: not trained by --table",
-                        remedy="load its weights into your own model",
+                        remedy="load its weights into your own model, or give that to `p2pnode.predict`",
                         code="model.not-for-tables",
                     )
                 sizes, outcome = layer_sizes(schema), outcome_in(file.metadata() or {}, path)
