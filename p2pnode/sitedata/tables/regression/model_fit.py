@@ -32,6 +32,12 @@ They are the scales that Gelman and others recommend for logistic regression (An
 _CLOSE, _ROUGHLY, _ROBUSTLY = 0.002, 0.3, 0.01
 """The length of a step, in standard errors, below which a stage ends: the second, the first, and the only one."""
 
+_OVERSHOOT = 1.0
+"""The gradient at the trial must show an overshoot by more than this many standard errors to have a robust step cut.
+
+The rule's weights change from round to round, so its aggregates are not exactly the gradients of one function.
+"""
+
 _GROWING, _NEGLIGIBLE = 1.1, 0.01
 """A robust fit goes on while a term's information grows by more than this factor and this amount in a round.
 
@@ -148,9 +154,15 @@ class ModelFit:
         """
         step, length = self.search.trial - self.search.anchor, self.step_length
         change = algebra.dot(step, self._pull - self._prior * step / 2) - summed[-1] * length
+        gradient = algebra.times(self.factor, summed[:-1])
+        if self._robust:
+            # A liar that has lengthened the step has also raised the gain that the anchor's gradient promises. It could
+            # so drive an oscillation that grows without limit. Seen from the trial, the same lie shows the overshoot.
+            pull = gradient - self._prior * (self.search.trial - step / 2)
+            change = min(change, algebra.dot(step, pull) + (summed[-1] + _OVERSHOOT) * length)
         if not self.search.accepts(has_fallen=change < -max(_CLOSE, error) * length):
             return False
-        self._record["gradient"] = algebra.times(self.factor, summed[:-1])
+        self._record["gradient"] = gradient
         self._record["error"] = error
         self._record["awaits_information"] = True
         return True

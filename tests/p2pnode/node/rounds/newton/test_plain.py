@@ -1,10 +1,16 @@
 """With f = 1, the model's fit ends near the estimate, whatever matrix or shortfall one member states."""
 
+from itertools import count
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
+import torch
 
-from p2pnode.protocols.header import PeerId
-from p2pnode.sitedata.tables.regression import algebra
+from p2pnode.protocols.header import PeerId, Slot
+from p2pnode.sitedata.tables.regression import algebra, model_fit
+from p2pnode.testbed.attacks.aiming.aimed import Aimed
+from p2pnode.testbed.attacks.aiming.aims import Aim
 from p2pnode.testbed.attacks.false_matrices import false_matrix, vetoed
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX
 from p2pnode.updates.payload import Claim
@@ -12,6 +18,9 @@ from tests.newton_rounds import PlainRounds, logistic_rows
 
 CORRELATED = logistic_rows([1000] * 5, [2, -2, 1, -1.5], correlation=0.99)
 LIAR = PeerId(4)
+
+RESONANT = "mean=-0.39+last=-0.42+earlier=-0.14+momentum=-0.28+spread=-0.6+site=-0.41+large=-0.06+reach=1.13"
+"""The search for the worst attack found these parameters on four hospitals' tables."""
 
 
 def known_to_one_site():
@@ -128,3 +137,24 @@ def test_any_valid_bytes_leave_a_finite_model(f):
             rounds.take(lie)
             assert np.isfinite(rounds.model.vector).all()
         assert rounds.fit.undetermined(np.eye(3)).shape == (3,)
+
+
+def test_liar_cannot_drive_an_oscillation_among_unlike_sites(monkeypatch):
+    """The liar pulls against the last round's gradient, which lengthens each step back."""
+    random, alike = np.random.default_rng(2), logistic_rows([200, 170, 30, 90, 200], [0.5, -0.5, 0, 1] * 3, seed=2)
+    rows = [(x * random.uniform(0.2, 1.5, 12) + random.normal(size=12), y) for x, y in alike]
+
+    def errors():
+        aimed, steps = Aimed(Aim.parse(RESONANT)), count()
+
+        def lie(rounds, own, honest):
+            seen = torch.tensor(np.array(honest), dtype=torch.float32)
+            context = SimpleNamespace(honest=seen, slot=Slot(next(steps)), move_to=lambda mean: mean, n=5, rank=0)
+            lying("signal")(rounds, own, honest)
+            states(rounds, own, aimed(context).numpy())
+
+        return PlainRounds(rows, 1).run(lie).errors_from(4)
+
+    assert errors() < 2
+    monkeypatch.setattr(model_fit, "_OVERSHOOT", 1e9)
+    assert errors() > 10
