@@ -33,8 +33,8 @@ class PlainNewtonSection(NewtonSection):
     The network's rule aggregates the statements. They are sums over rows, so with f = 0 each row counts alike.
 
     With f ≥ 1, a member whose matrix fails the checks of `matrices` counts with zeros. Each site also scales its
-    shortfall from its own curvature up to that of all sites, and the median stands for the sum. So liars can neither
-    have a step cut that suits all honest sites, nor let one pass that overshoots at all of them.
+    shortfall from its own curvature up to that of all sites, and the median stands for the sum. So liars cannot
+    choose that value. Their gradients can still have a good step cut, but only once; see `ModelFit.take_gradient`.
 
     Attributes:
         format: that of the statement.

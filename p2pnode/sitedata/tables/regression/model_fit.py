@@ -155,9 +155,10 @@ class ModelFit:
         step, length = self.search.trial - self.search.anchor, self.step_length
         change = algebra.dot(step, self._pull - self._prior * step / 2) - summed[-1] * length
         gradient = algebra.times(self.factor, summed[:-1])
-        if self._robust:
+        if self._robust and not self._record["retreats"]:
             # A liar that has lengthened the step has also raised the gain that the anchor's gradient promises. It could
             # so drive an oscillation that grows without limit. Seen from the trial, the same lie shows the overshoot.
+            # A liar can also feign one there, so this cuts a step only once.
             pull = gradient - self._prior * (self.search.trial - step / 2)
             change = min(change, algebra.dot(step, pull) + (summed[-1] + _OVERSHOOT) * length)
         if not self.search.accepts(has_fallen=change < -max(_CLOSE, error) * length):

@@ -158,3 +158,15 @@ def test_liar_cannot_drive_an_oscillation_among_unlike_sites(monkeypatch):
     assert errors() < 2
     monkeypatch.setattr(model_fit, "_OVERSHOOT", 1e9)
     assert errors() > 10
+
+
+def test_liar_that_feigns_an_overshoot_has_each_step_cut_only_once():
+    def lie(rounds, own, honest):
+        fit, mean = rounds.fit, np.mean(honest, axis=0)
+        step = fit.factor.T @ (fit.search.trial - fit.search.anchor)
+        pull = 2 * np.linalg.norm(honest - mean, axis=1).max() * step / (np.linalg.norm(step) or 1)
+        states(rounds, own, np.append(mean[:-1] - pull, 0))
+
+    rounds = PlainRounds(logistic_rows([500] * 5, [0.5, -0.5, 0, 1] * 3), 1).run(lie)
+    assert rounds.rounds / 2 <= rounds.fit.steps < rounds.rounds
+    assert rounds.errors_from(4) < 1
