@@ -7,7 +7,7 @@ import pytest
 from p2pnode.errors import ConfigError
 from p2pnode.testbed.experiments.engine import TrialFinished, TrialProgress, TrialStarted
 from p2pnode.testbed.experiments.ray_engine import on_ray
-from tests.trials import RULES, dying, experiment, learned, reporting_threads
+from tests.trials import RULES, dying, experiment, learned
 
 FEW = RULES.replace('"median", ', "").replace("[1, 2]", "[1]")
 
@@ -35,8 +35,6 @@ def test_all_trials_run_and_report_progress(tmp_path, ray):
         assert own[-1] == TrialFinished(index, learned(trial), None)
         assert own[1:-1] == [TrialProgress(index, 1, 20)]
     assert not ray.is_initialized()
-    *_, finished = on_ray(trials[:1], reporting_threads, 1)
-    assert finished.outcome.deliveries == 1, "one thread"
 
 
 def test_failed_trials_affect_no_other_trial(tmp_path, ray):

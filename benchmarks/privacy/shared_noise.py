@@ -30,7 +30,7 @@ SCHEMES: dict[str, dict[str, Any]] = {
 }
 """Name → settings beside --privacy."""
 
-CASES = ("shared", "shared:false-labels", "shared:worst", "own", "own:false-labels", "undefended:ipm=10", "opacus")
+CASES = ("shared", "shared:false-labels", "shared:sign-flip", "own", "own:false-labels", "undefended:ipm=10", "opacus")
 
 _OF_TRAINING = ("steps", "local_batch", "momentum", "lr", "lr_decay_every", "lr_cooldown", "clip", "clip_samples")
 

@@ -55,8 +55,8 @@ def models(home):
     return {name: files.model.read_bytes() for name, files in runs.items()}
 
 
-def four_sites(folder, steps, **settings):
-    options = {"recipe": {"name": "consensus", "local_steps": 1}, "scoring": {"leave_one_out": True}}
+def four_sites(folder, steps, recipe=(), **settings):
+    options = {"recipe": {"name": "consensus", "local_steps": 1, **dict(recipe)}, "scoring": {"leave_one_out": True}}
     return found_network(folder, 4, 1, steps=steps, **options, **settings)[1]
 
 
@@ -73,7 +73,7 @@ def test_site_that_is_killed_in_the_third_run_comes_back_and_has_the_whole_set(t
 
 
 def test_site_that_was_away_for_a_whole_run_and_its_change_follows_its_peers(tmp_path, start, call):
-    homes = four_sites(tmp_path, 1, shutdown_grace_s=0.0)
+    homes = four_sites(tmp_path, 1, {"patience": 1.0}, shutdown_grace_s=0.0)
     uvloop.run(run_homes(homes[:3]))
     assert [call("members", "propose", home.path, "--steps=2")[0] for home in homes[:3]] == [0] * 3
     nodes = [make(home) for home in homes[:3]]
@@ -112,7 +112,7 @@ def test_site_that_has_begun_the_set_returns_for_a_late_change_and_counts_in_the
 def test_site_returns_to_peers_that_cannot_finish_the_main_run_without_it(tmp_path, monkeypatch):
     """The fourth site is gone, and two others have lost the last moments of the run."""
     monkeypatch.setattr(whereabouts, "STUCK_MARGIN_S", 0.0)
-    ahead, *behind, _ = homes = four_sites(tmp_path, 1, shutdown_grace_s=0.0)
+    ahead, *behind, _ = homes = four_sites(tmp_path, 1, {"patience": 0.2}, shutdown_grace_s=0.0)
     uvloop.run(run_homes(homes[:3]))
     for home in behind:
         shutil.rmtree(home.rounds)
