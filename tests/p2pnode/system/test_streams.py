@@ -68,9 +68,10 @@ def test_last_print_of_a_script_does_not_fail_if_the_reader_has_ended_during_its
 
 def test_forked_process_writes_and_the_streams_are_as_before_afterwards():
     code = """
-import os, sys
+import os, sys, warnings
 from p2pnode.system import outlet, streams
 outlet._IN_ORDER_S = None
+warnings.filterwarnings("ignore", "This process .* is multi-threaded")  # Python 3.12 says so at each fork.
 with streams.decoupled(keeps_results=True):
     if not os.fork():
         print("child", flush=True)
