@@ -17,8 +17,8 @@ from p2pnode.config.site.home import START
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding
-from p2pnode.node.membership.founding.terms import short_name
 from p2pnode.sitedata.schema_file import outcome_words
+from p2pnode.system.network_name import network_name
 
 Row = tuple[str, str]
 
@@ -34,7 +34,7 @@ _SHOWN_APART |= {"leave_one_out", "left_out", "newton"}
 
 def print_genesis(genesis: Genesis, file: Path, config: NodeConfig | None = None, *, as_json: bool) -> None:
     """Print all that a genesis says."""
-    rows = [("network", genesis.network.hex()), ("name", short_name(genesis)), ("genesis", str(file))]
+    rows = [("name", network_name(genesis.network)), ("hash", genesis.network.hex()), ("genesis", str(file))]
     members, *rest = _terms(genesis)
     text = f"{as_text([*rows, members, *_addresses(genesis), *rest])}\n\n{_leaving(genesis, config)}"
     print_result(facts(genesis, file, config), lambda _: text, as_json=as_json)
@@ -53,7 +53,7 @@ def print_joined(
     """Print the members, and the name that they compare. People have seen the notes already."""
     rows = [
         *_addresses(genesis),
-        ("name", short_name(genesis)),
+        ("name", network_name(genesis.network)),
         ("compare", "this name with every other site, by phone or chat. If one differs, do not run."),
         ("next", run),
     ]
@@ -67,7 +67,7 @@ def facts(genesis: Genesis, file: Path, config: NodeConfig | None) -> dict[str, 
     training = genesis.training.model_dump()
     return {
         "network": genesis.network.hex(),
-        "name": short_name(genesis),
+        "name": network_name(genesis.network),
         "genesis": str(file),
         "members": [member.name for member in genesis.members],
         "addresses": {member.name: member.where for member in genesis.members},
@@ -183,7 +183,7 @@ def cost_of_set(genesis: Genesis) -> str:
     if genesis.left_out is None:
         runs = f"the main run, and then {n} runs that each leave one site out"
     else:
-        runs = f"network {genesis.left_out.main[:8]} again without {genesis.left_out.member}"
+        runs = f"network {network_name(genesis.left_out.main)} again without {genesis.left_out.member}"
         runs += f", and then without each of the {later} sites after it" * (later > 0)
     return f"{runs}. Together they take about {later + 1} times the time, traffic and disk space of one run."
 

@@ -26,6 +26,7 @@ from p2pnode.protocols.change import Change, document_digest
 from p2pnode.protocols.committee import RECONFIGURATION, f_after_expulsion, honest_majority_quorum, staying_min
 from p2pnode.protocols.rounds.handover import Succession
 from p2pnode.system.formats import CHANGE
+from p2pnode.system.network_name import network_name
 
 CHANGE_BYTES_MAX = 8192
 """Largest change, some 14 new members. Bounds the memory that a peer's proposal takes."""
@@ -156,7 +157,7 @@ def next_genesis(genesis: Genesis, change: ChangeDocument, step: int, *, decided
     _require_changeable(genesis)
     if change.network != genesis.network.hex():
         raise ConfigError(
-            f"the change is one of network {change.network[:8]}, and this is {genesis.network.hex()[:8]}",
+            f"the change is one of network {network_name(change.network)}, and this is {network_name(genesis.network)}",
             remedy="another change came first, so propose this one again",
             code="change.other-network",
         )

@@ -30,6 +30,7 @@ from p2pnode.network.versions import WireVersions
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import Admission
+from p2pnode.system.network_name import network_name
 
 CONTROL, VECTORS = CHANNELS = ("control", "bulk")
 """The channels in the order in which they are opened, as requests and `/status` name them."""
@@ -72,7 +73,7 @@ def other_network(head: bytes, network: bytes) -> bytes | None:
 def other_network_error(theirs: bytes, ours: bytes) -> LinkError:
     """The error for a peer that is in another network than this node."""
     return LinkError(
-        f"the peer is in network {theirs.hex()}, this node in {ours.hex()}",
+        f"the peer is in network {network_name(theirs)}, this node in {network_name(ours)}",
         remedy="none if one missed a change, as it follows when it runs; else compare both genesis files with "
         "`p2pnode genesis show`",
         code="link.other-network",

@@ -84,7 +84,7 @@ def test_machines_that_follow_the_tutorial_learn(tmp_path, commands, warm):
         fewer = new.replace("cards/*.json", " ".join(cards)).replace("--f 1 --steps 500", "--f 0 --steps 30")
         code, output = first.run(fewer)
         assert code == 0, output
-        network = re.search(r"network +(\w+)", output)[1]
+        network = re.search(r"(?m)^name +(\S+)", output)[1]
         for machine in machines:
             if machine is not first:
                 (machine.folder / "genesis.json").write_bytes((first.folder / "genesis.json").read_bytes())

@@ -32,6 +32,7 @@ from p2pnode.findings import Finding, FindingJson
 from p2pnode.node.membership.founding.terms import SHORT_DIGITS
 from p2pnode.node.membership.relay_move import genesis_to_move, move_relay, relay_to_replace
 from p2pnode.storage import proposals as files
+from p2pnode.system.network_name import network_name
 
 commands = typer.Typer(
     name="members", help="Change the members, f or the schedule while the network learns.", no_args_is_help=True
@@ -354,7 +355,7 @@ def _summary(network: NetworkView) -> MembersJson:
 def _text(found: MembersJson) -> str:
     members = "\n         ".join(f"{member['name']}  {member['address']}" for member in found["members"])
     lines = [
-        f"network  {found['network']}",
+        f"network  {network_name(found['network'])}",
         f"steps    {found['first_step']} to {found['steps']}, f = {found['f']}",
         f"members  {members}",
     ]

@@ -30,6 +30,7 @@ from p2pnode.node.membership.network_creation import (
     genesis_from_cards,
     listen_for,
 )
+from p2pnode.system.network_name import network_name
 
 _LOCAL = "127.0.0.1:7000"
 
@@ -233,7 +234,7 @@ def init(
     if genesis.leave_one_out and (script or not has_code):
         start = f"p2pnode run HOME -- {shlex.join(script) or 'python YOUR_SCRIPT'}"
     result = {"network": genesis.network.hex(), "genesis": str(genesis_file), "homes": homes}
-    text = f"network {result['network']}\nhomes   {', '.join(homes)}\nnext    {start}, on each machine"
+    text = f"network {network_name(genesis.network)}\nhomes   {', '.join(homes)}\nnext    {start}, on each machine"
     print_result(result, lambda _: text, as_json=as_json)
 
 

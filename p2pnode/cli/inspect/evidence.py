@@ -14,6 +14,7 @@ from p2pnode.config.settings import check
 from p2pnode.errors import P2PNodeError, WireError
 from p2pnode.network.codec import decode_evidence
 from p2pnode.system.formats import EVIDENCE
+from p2pnode.system.network_name import network_name
 from p2pnode.system.user_files import RECORD_FILE_BYTES_MAX, read_bytes
 
 commands = typer.Typer()
@@ -42,7 +43,7 @@ def verify_evidence(
     theirs = evidence.first.header.network
     if theirs != network.network:
         raise P2PNodeError(
-            f"{file} proves nothing in network {network.network.hex()[:8]}: it is of {theirs.hex()[:8]}",
+            f"{file} proves nothing in network {network_name(network.network)}: it is of {network_name(theirs)}",
             remedy="name that network's genesis. The home where you found the proof has it in the same folder",
             code="evidence.other-network",
         )

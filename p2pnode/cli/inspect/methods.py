@@ -9,13 +9,13 @@ from p2pnode.cli.rendering.testnet import convergence
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.newton import CELL_PATIENTS_MIN, ROWS_PER_TERM, regression_of
-from p2pnode.node.membership.founding.terms import short_name
 from p2pnode.outputs.estimates import EstimatesJson
 from p2pnode.outputs.left_out import LeftOutJson
 from p2pnode.outputs.study import GroupJson, StudyTableJson
 from p2pnode.outputs.summary import NewtonJson
 from p2pnode.sitedata.study_table import ALL_SITES
 from p2pnode.sitedata.wording import counted
+from p2pnode.system.network_name import network_name
 
 _REGRESSIONS = {
     "linear": "linear regression",
@@ -241,7 +241,7 @@ def _software(genesis: Genesis, estimates: EstimatesJson | None, version: str | 
         yield f"The run did not record its version of p2pnode. Version {__version__} made this report."
     else:
         yield f"The analysis used p2pnode {version}."
-    yield f"The network’s name is {short_name(genesis)}, and its hash begins with {genesis.network.hex()[:8]}."
+    yield f"The network’s name is {network_name(genesis.network)}."
     if estimates is not None:
         yield f"The estimates have the signatures of {counted(len(estimates['signers']), 'member')}."
 

@@ -19,6 +19,7 @@ from p2pnode.export.file_formats import ExportFormat, is_onnx, misleading_name, 
 from p2pnode.node.rounds.certified.unsigned_parts import remarks
 from p2pnode.outputs.export import CheckedSetJson, ModelJson, OnnxExportJson, UncheckedSetJson
 from p2pnode.system.json_text import finite
+from p2pnode.system.network_name import network_name
 
 commands = typer.Typer()
 
@@ -190,13 +191,15 @@ def verify_model(
         others = None if no_set else checked_set(file, network, certificate)
         of_set = UncheckedSetJson(checked=False) if others is None else others.as_json()
         result["set"] = of_set
-    run = f"network {found.network[:8]}"
+    run = f"network {network_name(found.network)}"
     if found.main_network is not None:
-        run = f"the run without {found.left_out}, which belongs to network {found.main_network[:8]}"
+        run = f"the run without {found.left_out}, which belongs to network {network_name(found.main_network)}"
     text = (
         f"valid    {file}: {found.task} after {found.step} steps of {run}{set_words.left_out_line(found.left_out)}\n"
         f"signed   by {len(found.signers)} of {found.members} members: {', '.join(found.signers)}"
     )
+    if found.main_network is None and network.previous is not None:
+        text += f"\nbegan    as network {network_name(network.first_network)}, which its members have changed since"
     if found.part:
         text += f"\npart     only the submodule {found.part} of the signed model"
     if found.adapter:

@@ -10,7 +10,6 @@ from rich.table import Table
 
 from p2pnode.cli.console import print_result, print_status
 from p2pnode.cli.options import AsJson, HomeFolder
-from p2pnode.cli.rendering import ID_DIGITS
 from p2pnode.config.site.home import Home, load_genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
@@ -18,6 +17,7 @@ from p2pnode.storage.homes import run_changes
 from p2pnode.storage.homes.best_round import best_round
 from p2pnode.storage.homes.run_files import about, genesis_in, network_of, step_of
 from p2pnode.storage.homes.runs import Run, Runs
+from p2pnode.system.network_name import abridged_name
 
 commands = typer.Typer()
 
@@ -190,7 +190,8 @@ def _table(listing: RunsJson) -> Table | str:
     if listing["deleted"]:
         notes.append(f"deleted: {', '.join(map(str, listing['deleted']))}")
     if listing["not_begun"]:
-        notes.append(f"the run of the genesis, {listing['not_begun'][:ID_DIGITS]}, begins with the node's next start")
+        name = abridged_name(listing["not_begun"])
+        notes.append(f"the run of the genesis, {name}, begins with the node's next start")
     if not listing["runs"]:
         return "\n".join(["no runs", *notes])
     if any(run["present"] for run in listing["runs"]):
@@ -201,7 +202,7 @@ def _table(listing: RunsJson) -> Table | str:
     for run in listing["runs"]:
         table.add_row(
             f"{run['run']}{'*' if run['present'] else ''}",
-            (run["network"] or "–")[:ID_DIGITS],
+            abridged_name(run["network"]) if run["network"] else "–",
             (run["began"] or "–").partition("T")[0],
             run["task"] or "–",
             run["recipe"] or "–",

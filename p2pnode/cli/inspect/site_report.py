@@ -19,7 +19,6 @@ from p2pnode.config.site.home import Home, load_genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import P2PNodeError
 from p2pnode.monitoring.run_warnings import RunWarning, logged_warnings, with_result
-from p2pnode.node.membership.founding.terms import short_name
 from p2pnode.outputs.estimates import EstimatesJson
 from p2pnode.outputs.export import ContributionsJson
 from p2pnode.outputs.history import HistoryJson, as_history
@@ -39,6 +38,7 @@ from p2pnode.storage.homes.best_round import best_round
 from p2pnode.storage.homes.run_files import step_of
 from p2pnode.storage.homes.run_sets import stating_its_set
 from p2pnode.system.formats import RESULTS
+from p2pnode.system.network_name import network_name
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_json
 
 _KEY_DIGITS = 16
@@ -124,7 +124,7 @@ def _setting(genesis: Genesis, plain: Callable[[str], str]) -> SiteSettingJson:
     training, recipe = genesis.training, genesis.resolved_recipe
     target = None if training.data is None else training.data.target
     return {
-        "network": short_name(genesis),
+        "network": network_name(genesis.network),
         "task": plain(training.task) if target is None else f"predicting {target.name} from a table",
         "recipe": recipe.name,
         "rule": "secure aggregation of bounded updates" if recipe.collusion else recipe.exchanges[0].rule,

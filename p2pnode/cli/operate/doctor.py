@@ -27,6 +27,7 @@ from p2pnode.storage.checkpoint import load_checkpoint
 from p2pnode.storage.homes.run_changes import require_resumable
 from p2pnode.storage.homes.runs import Runs
 from p2pnode.storage.signer import DurableSigner
+from p2pnode.system.network_name import network_name
 from p2pnode.testbed.planning.footprint import footprint
 from p2pnode.training.devices import resolve_devices
 
@@ -232,7 +233,7 @@ class _Examination:
 
 
 def _describe_genesis(genesis: Genesis) -> str:
-    return f"network {genesis.network.hex()[:16]}…, n={len(genesis.members)}, f={genesis.f}, {genesis.recipe.name}"
+    return f"network {network_name(genesis.network)}, n={len(genesis.members)}, f={genesis.f}, {genesis.recipe.name}"
 
 
 def _mib(nbytes: int) -> str:

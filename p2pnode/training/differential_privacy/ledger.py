@@ -19,6 +19,7 @@ from p2pnode.config.genesis import Genesis, Training
 from p2pnode.config.settings import Settings
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding
+from p2pnode.system.network_name import network_name
 from p2pnode.training.differential_privacy.accountant import Spending, epsilon, require_budget_left
 from p2pnode.training.differential_privacy.private_gradients import Budget, plan_budget, sample_rate
 
@@ -108,7 +109,8 @@ class Ledger:
                 yield Finding("privacy.dropped", "bad", text, remedy)
         elif (plain := next((other for other in self.used_steps if other not in self.runs), None)) is not None:
             text = f"privacy: this home has sent vectors of {self.used_steps[plain]} steps without noise in network"
-            yield Finding("privacy.too-late", "bad", f"{text} {plain.hex()[:8]}, or {self.source} is lost", _NEW_HOME)
+            text += f" {network_name(plain)}, or {self.source} is lost"
+            yield Finding("privacy.too-late", "bad", text, _NEW_HOME)
         elif _gradient_steps(genesis, genesis.first_step):
             yield from self._overspending(genesis, training.privacy, training.delta)
 

@@ -45,6 +45,7 @@ from p2pnode.protocols.change import Wish
 from p2pnode.protocols.effects import Certificate, Hello
 from p2pnode.protocols.header import Header, PeerId, SignedHeader, Slot
 from p2pnode.storage.vector_store import Admission
+from p2pnode.system.network_name import network_name
 from p2pnode.testbed.testnet import netns
 from p2pnode.testbed.testnet.netns import NetnsProvider
 from tests.loopback import PATIENCE_S, LogBook, found_network, until
@@ -538,7 +539,7 @@ async def test_member_with_another_genesis_gets_no_link_and_both_sides_say_why(t
         assert [each.mesh.connected for each in (a, b, c)] == [(2,), (), (0,)]
         for each, ours, theirs in ((a, genesis, changed), (b, changed, genesis), (c, genesis, changed)):
             reasons = [details["reason"] for details in each.log.of("no link yet")]
-            differs = f"in network {theirs.network.hex()}, this node in {ours.network.hex()}. "
+            differs = f"in network {network_name(theirs.network)}, this node in {network_name(ours.network)}. "
             assert any(differs in reason for reason in reasons)
         assert (set(a.strays), set(b.strays), set(c.strays)) == ({1}, {0, 2}, {1})
         a.decisions[changed.network] = b"how it went on"

@@ -11,6 +11,7 @@ from p2pnode.findings import Finding
 from p2pnode.node.membership.founding.messages import PAST_MAX
 from p2pnode.storage.homes.runs import Runs
 from p2pnode.storage.signer import signed_steps
+from p2pnode.system.network_name import network_name
 
 _SEEDS = 2**63
 
@@ -46,6 +47,7 @@ def forgotten(home: Home, name: str, peer: str, past: Mapping[str, int]) -> list
     lacking = [network for network, steps in past.items() if used.get(bytes.fromhex(network), 0) < steps]
     if not lacking:
         return []
-    text = f"{peer} has taken steps in network {lacking[-1][:8]} that the privacy budget of {name} does not count"
+    network = network_name(lacking[-1])
+    text = f"{peer} has taken steps in network {network} that the privacy budget of {name} does not count"
     remedy = "if this site was absent then, none. If its home is from a backup, bring only data that no run has seen"
     return [Finding("privacy.forgotten", "note", text, remedy)]

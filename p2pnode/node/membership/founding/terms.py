@@ -1,6 +1,5 @@
 """The terms of a network: all of its genesis but the members' cards, and its initial weights."""
 
-import base64
 import json
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
@@ -23,8 +22,6 @@ _SPARE_BYTES, _BYTES_PER_PARAMETER = 2**30, 2**10
 
 SHORT_DIGITS = 32
 """Of the terms' digest, for people to pass on: 128 bits."""
-
-_NAME_GROUPS, _GROUP_LETTERS = 5, 5
 
 _CHUNK_BYTES = 2**20
 
@@ -106,15 +103,6 @@ def changes(before: Genesis, after: Genesis) -> list[str]:
     """How the terms of two networks differ, as `training.steps: 60 → 100`."""
     old, new = dict(_flat(_without_cards(before))), dict(_flat(_without_cards(after)))
     return [f"{key}: {_change(old.get(key), new.get(key))}" for key in old | new if old.get(key) != new.get(key)]
-
-
-def short_name(genesis: Genesis) -> str:
-    """The network's hash for people to compare: 125 bits.
-
-    A founder may search for two networks with one name, which takes only the square root of 2¹²⁵ attempts.
-    """
-    letters = base64.b32encode(genesis.network).decode().lower()
-    return "-".join(letters[i * _GROUP_LETTERS : (i + 1) * _GROUP_LETTERS] for i in range(_NAME_GROUPS))
 
 
 def require_room(terms: Terms, folder: Path) -> None:

@@ -24,6 +24,7 @@ from p2pnode.storage.homes.run_sets import main_run
 from p2pnode.system.files import replace_file, write_all
 from p2pnode.system.formats import Format
 from p2pnode.system.json_text import dump_json
+from p2pnode.system.network_name import network_name
 from p2pnode.system.user_files import read_json
 from p2pnode.training.parameters import weights
 
@@ -141,7 +142,8 @@ class Certificate(Settings):
         while (network := genesis.network.hex()) != end:
             if network not in self.changes:
                 raise NotCertified(
-                    f"the certificate is of network {end[:8]}, and shows no way there from {network[:8]}",
+                    f"the certificate is of network {network_name(end)}, and shows no way there from "
+                    f"{network_name(network)}",
                     remedy="name the genesis with which the model's network finished. A home has that of an earlier "
                     "run in runs/N/genesis.json",
                     code="certificate.other-network",
@@ -150,7 +152,7 @@ class Certificate(Settings):
                 genesis = successor(genesis, decision_of(bytes.fromhex(self.changes[network])))
             except (WireError, ConfigError) as error:
                 raise NotCertified(
-                    f"network {network[:8]} did not decide its change",
+                    f"network {network_name(network)} did not decide its change",
                     remedy=f"{_AGAIN}",
                     code="certificate.undecided-change",
                 ) from error

@@ -10,6 +10,7 @@ from p2pnode.config.identity.keys import NodeKey, certified_key
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.storage.signer import DurableSigner
+from p2pnode.system.network_name import network_name
 from tests.own_code import written
 
 ADDRESSES = [part for i in range(5) for part in ("--address", f"n{i}=127.0.0.1:{7000 + i}")]
@@ -44,7 +45,7 @@ def test_genesis_is_created_from_join_cards(call, rejected, tmp_path):
     code, out, err = call("genesis", "new", *cards, "--out", file, "--f", 1, "--steps", 9)
     assert (code, err) == (0, "")
     genesis = Genesis.load(file)
-    assert genesis.network.hex() in out
+    assert network_name(genesis.network) in out
     assert [member.name for member in genesis.members] == list("abcde")
     assert (genesis.f, genesis.training.steps) == (1, 9)
     code, out, _ = call("genesis", "show", file, "--json")
@@ -99,7 +100,7 @@ def test_init_creates_a_genesis_and_homes(call, rejected, tmp_path):
     assert (code, err) == (0, "")
     genesis = Genesis.load(net / "genesis.json")
     assert (genesis.f, genesis.seed, genesis.training.steps, genesis.training.lr) == (1, 4, 9, 0.25)
-    assert genesis.network.hex() in out
+    assert network_name(genesis.network) in out
     for i in range(5):
         assert str(net / f"n{i}") in out
         assert NodeConfig.load(Home(net / f"n{i}").config).listen == f"127.0.0.1:{7000 + i}"

@@ -18,6 +18,7 @@ from p2pnode.network.mesh import Mesh
 from p2pnode.network.versions import WireVersions
 from p2pnode.storage.checkpoint import Checkpoint, save_checkpoint
 from p2pnode.storage.vector_store import Admission
+from p2pnode.system.network_name import network_name
 from tests.loopback import LogBook, found_network, free_ports, until
 
 
@@ -45,7 +46,7 @@ def test_valid_home_passes_and_is_not_changed(network):
     assert tree(homes[0].path) == before
     assert bad(findings) == {}
     found = {finding.check: finding for finding in findings}
-    assert genesis.network.hex()[:16] in found["genesis"].message
+    assert network_name(genesis.network) in found["genesis"].message
     assert found["task"].message == "4,810 parameters"
     for peer in range(1, 5):
         assert found[f"peer node{peer}"].verdict == "note"
@@ -272,7 +273,8 @@ def test_peer_with_another_genesis_of_the_same_members_is_reported(network):
 
     found = bad(asyncio.run(work()))
     assert set(found) == {"peer node1"}
-    assert f"in network {changed.network.hex()}, this node in {genesis.network.hex()}" in found["peer node1"]
+    theirs, ours = network_name(changed.network), network_name(genesis.network)
+    assert f"in network {theirs}, this node in {ours}" in found["peer node1"]
 
 
 def test_peer_without_a_common_wire_version_is_reported(network, monkeypatch):

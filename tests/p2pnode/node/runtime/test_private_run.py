@@ -8,6 +8,7 @@ from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.site.home import Home
 from p2pnode.node.membership.network_creation import MemberSpec, build_genesis
 from p2pnode.node.runtime.private_run import private_sums
+from p2pnode.system.network_name import network_name
 from tests.raising import raises
 
 KEY, OTHER_KEY = NodeKey.of_seed(b"k" * 32), NodeKey.of_seed(b"l" * 32)
@@ -137,7 +138,7 @@ def test_new_key_in_an_old_home_renews_no_budget(tmp_path):
 def test_run_without_noise_or_a_lost_file_ends_the_home_s_private_runs(tmp_path):
     genesis, other = a_genesis(), a_genesis(seed=1)
     open_run(tmp_path, genesis)
-    with raises("privacy.too-late", match=f"network {other.network.hex()[:8]}"):
+    with raises("privacy.too-late", match=f"network {network_name(other.network)}"):
         open_run(tmp_path, genesis, {other.network: 1})
     Home(tmp_path).privacy.unlink()
     with raises("privacy.too-late", match=r"privacy\.json"):
