@@ -19,7 +19,7 @@ from torch.multiprocessing.spawn import start_processes
 import p2pnode
 from benchmarks.support.ddp_baseline import average_models
 from p2pnode.loop import environment
-from p2pnode.monitoring.memory import peak_bytes
+from p2pnode.system.memory import peak_bytes
 from p2pnode.testbed.testnet import netns
 
 

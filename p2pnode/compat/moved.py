@@ -42,6 +42,7 @@ _BELOW_P2PNODE = {
     "formats": "system.formats",
     "interrupts": "system.interrupts",
     "json_text": "system.json_text",
+    "monitoring.memory": "system.memory",
     "loop.copies": "loop.guesses.copies",
     "loop.description": "loop.probing.description",
     "loop.fitness": "loop.requirements",

@@ -74,6 +74,7 @@ class Activity:
             "gradients": self.gradients,
             "computing_seconds": self._seconds,
             "held_up_by": writes.held_up_by() or self.held_up_by(),
+            "hangs": writes.hangs or self.hangs,
             "dropped_lines": streams.dropped_lines(),
         }
 

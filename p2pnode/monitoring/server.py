@@ -93,8 +93,13 @@ class AdminServer:
         # aiohttp caches its handlers for ever. Through these functions it would keep the node, with all its vectors.
         self._status, self._history, self._not_ready_reason = _unavailable, lambda _: {}, lambda: "stopped"
 
-    async def _get_status(self, _: web.Request) -> web.Response:
-        return web.json_response(compat.with_former_keys(self._status()), dumps=dump_json)
+    async def _get_status(self, request: web.Request) -> web.Response:
+        answer = compat.with_former_keys(status := self._status())
+        if "headlines" in request.query:
+            from p2pnode.monitoring.headlines import Observation, headlines  # Only the page asks for them.
+
+            answer["headlines"] = headlines([Observation.of(status)])
+        return web.json_response(answer, dumps=dump_json)
 
     async def _get_metrics(self, request: web.Request) -> web.Response:
         status, accept = self._status(), request.headers.get("Accept", "")

@@ -5,7 +5,7 @@ from typing import Literal, NotRequired, TypedDict, cast
 
 from p2pnode.outputs.insight import InsightJson
 from p2pnode.outputs.scores import ScoresJson
-from p2pnode.outputs.status import SlotJson
+from p2pnode.outputs.status import ProofJson
 
 
 class ExchangeJson(TypedDict):
@@ -70,17 +70,6 @@ class EvaluationJson(TypedDict):
     """The mean loss of the node's batches since the previous evaluation."""
 
 
-class EvidenceJson(SlotJson):
-    """A proof that a member signed two different vectors for this place in the run."""
-
-    accused: str
-    """The member's name."""
-    digests: list[str]
-    """The digests of both vectors, in hexadecimal."""
-    check: str
-    """The command that verifies the proof."""
-
-
 class RecordsJson(TypedDict):
     """The part of a history that has the steps and the evaluations."""
 
@@ -113,7 +102,7 @@ class RecordsJson(TypedDict):
 class HistoryJson(RecordsJson, InsightJson):
     """What a node saw in its steps."""
 
-    evidence: list[EvidenceJson]
+    evidence: list[ProofJson]
     """The node's proofs of equivocation. `history.json` has them only after the node has stopped."""
     scores: NotRequired[ScoresJson | None]
     """The sites' [scores](#scores) of the common model. `history.json` has them only after the node has stopped."""

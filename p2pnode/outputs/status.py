@@ -98,6 +98,21 @@ class FaultJson(TypedDict):
     """How often this process has seen it."""
 
 
+class ProofJson(SlotJson):
+    """A proof that a member signed two different vectors for this place in the run."""
+
+    accused: str
+    """The member's name."""
+    digests: list[str]
+    """The digests of both vectors, in hexadecimal."""
+    file: str
+    """The path of the proof."""
+    check: str
+    """The command that verifies the proof."""
+    expelled: bool
+    """Whether the member has been removed from the network since."""
+
+
 class LinkJson(TypedDict):
     """The link to another member. Bytes and vectors count from the start of this process."""
 
@@ -181,7 +196,9 @@ class NodeStateJson(PositionJson):
     faults: list[FaultJson]
     """The faults that it has seen."""
     evidence: list[str]
-    """The members against which it has a proof of equivocation."""
+    """The members against which it has a proof of equivocation in the present network."""
+    proofs: list[ProofJson]
+    """Its proofs of the whole run, including those against expelled members."""
     links: list[LinkJson]
     """The link to each other member."""
     aggregated: dict[str, int]
@@ -222,6 +239,8 @@ class WorkJson(TypedDict):
     held_up_by: str | None
     """Where a computation or a write is that has lasted for over a second, such as `the data loader, at task.py:12 in
     __getitem__`; null if there is none, or if it is the node's own work."""
+    hangs: bool
+    """Whether a computation or a write has lasted for five seconds, and three times as long as any before it."""
     dropped_lines: int
     """The lines of standard output and standard error that this process has dropped, because nothing read them."""
 

@@ -7,8 +7,9 @@ from p2pnode.findings import FindingJson
 from p2pnode.outputs.comparison import CalibrationJson, RocJson
 from p2pnode.outputs.insight import UsedByPeersJson
 from p2pnode.outputs.joining import JoiningJson
-from p2pnode.outputs.result import PrivacyJson, VerdictJson
+from p2pnode.outputs.result import LoweredJson, PrivacyJson, VerdictJson
 from p2pnode.outputs.scores import ScoresJson
+from p2pnode.outputs.status import ProofJson
 
 
 class RecipeExchangeJson(TypedDict):
@@ -252,6 +253,10 @@ class SummaryJson(TypedDict):
     """The Byzantine nodes. Under `false-alarms` alone, their counts add up the runs that leave another site out."""
     evidence: list[EvidenceFileJson]
     """The proofs in the honest nodes' homes."""
+    proofs: list[ProofJson]
+    """One verified proof against each proven member."""
+    lowered: list[LoweredJson]
+    """The members whose weights the rule's memory has lowered, from the honest result that names the most."""
     failures: list[str]
     """A sentence for each failed or missing run, and for each broken guarantee. If there is one, the exit code is 1."""
     leave_one_out: NotRequired[LeaveOneOutJson]

@@ -150,6 +150,7 @@ def test_proven_equivocator_is_expelled_and_the_others_learn_on(tmp_path, warm):
     with running_testnet(out, "--nodes", 5, "--attack", "equivocate", "--expel", "--steps", 60) as process:
         summary = summary_of(process, out)
     assert summary["accuracy_min"] >= 0.9
+    assert [(proof["accused"], proof["expelled"]) for proof in summary["proofs"]] == [("node4", True)]
     for node in summary["honest"]:
         assert (node["steps"], node["exit"]) == (60, 0)
         genesis = Genesis.load(out / node["name"] / "genesis.json")

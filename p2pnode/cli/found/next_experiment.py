@@ -63,7 +63,7 @@ def propose(
     passphrase_file: options.PassphraseFile = None,
     as_json: options.AsJson = False,
 ) -> None:
-    """Propose the next experiment, and wait until every other site has approved it. Any member can propose.
+    """Propose the next experiment, as any member can, and wait until every other site has approved it.
 
     Options that you leave out stay as they are in the present experiment; --no-OPTION drops one, such as
     --no-secure-aggregation or --no-clip. With a script, or another task, model, recipe or --privacy, the steps, batch
@@ -75,8 +75,6 @@ def propose(
     Examples:
 
       p2pnode next propose a --continue
-
-      p2pnode next propose a --model mlp
 
       p2pnode next propose a --no-overlap --no-keep-best
 

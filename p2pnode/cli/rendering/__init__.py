@@ -5,7 +5,7 @@ from p2pnode.cli.rendering.node_status import status
 from p2pnode.cli.rendering.plan import forecast
 from p2pnode.cli.rendering.progress import Bar, Progress
 from p2pnode.cli.rendering.results import audits, evaluation, findings, signed_data, simulation, violations
-from p2pnode.cli.rendering.testnet import closing, perturbations, summary
+from p2pnode.cli.rendering.testnet import closing, opening, perturbations, summary
 
 __all__ = (
     "ID_DIGITS",
@@ -18,6 +18,7 @@ __all__ = (
     "findings",
     "forecast",
     "number",
+    "opening",
     "perturbations",
     "signed_data",
     "simulation",

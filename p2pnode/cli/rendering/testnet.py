@@ -9,6 +9,9 @@ from rich.text import Text
 from p2pnode.cli import scores, unequal_sites
 from p2pnode.cli.console import fits
 from p2pnode.cli.rendering.cells import backdoor_success, exit_code, few, mib, number, privacy_spent, used_by_peers
+from p2pnode.cli.rendering.headlines import Headlines
+from p2pnode.cli.rendering.lowered import describe_lowered
+from p2pnode.monitoring.headlines import Observation, headlines
 from p2pnode.outputs.summary import (
     AlarmsJson,
     AttackerJson,
@@ -21,6 +24,12 @@ from p2pnode.outputs.summary import (
 from p2pnode.sitedata.wording import counted
 
 
+def opening(result: SummaryJson) -> Headlines:
+    """Returns the headlines of a finished testnet: its first failure, and the proven members with their proofs."""
+    failure = next(iter(result["failures"]), None)
+    return Headlines(headlines([Observation("the testnet", proofs=result["proofs"], failure=failure)]))
+
+
 def summary(result: SummaryJson, width: int) -> Table:
     """The honest nodes of a finished testnet, for a terminal of `width` columns."""
     byzantine = f"{result['byzantine']} Byzantine ({result['attack']})" if result["byzantine"] else "all honest"
@@ -31,7 +40,9 @@ def summary(result: SummaryJson, width: int) -> Table:
     if t := result.get("collusion"):
         exchanges = f"mean of masked, bounded updates, hidden from t = {t}"
         exchanges += ", with shared noise" * bool(result.get("shared_noise"))
-    title = f"{result['recipe']} on {result['task']}: {result['nodes']} nodes, {byzantine}, f = {result['f']}"
+    title = (
+        f"{result['recipe']} on {result['task']}: {counted(result['nodes'], 'node')}, {byzantine}, f = {result['f']}"
+    )
     legend = (
         "used: the share of the steps in which the peers used the node's update\n"
         "weight: how much of it their rule kept; 100% is an equal weight"
@@ -103,7 +114,9 @@ def closing(result: SummaryJson, path: Path) -> Text:
     """The result of a finished testnet in a few lines."""
     rate = number(result["steps_per_second"], ".1f")
     accused = sorted({row["accused"] for row in result["evidence"]})
-    proof = f"against {', '.join(accused)}, {len(result['evidence'])} files" if accused else "none"
+    proof = f"against {', '.join(accused)}, {counted(len(result['evidence']), 'file')}" if accused else "none"
+    expelled = [one["accused"] for one in result.get("proofs", ()) if one["expelled"]]
+    lowered = describe_lowered(result.get("lowered"))
     least, mean = number(result["accuracy_min"], ".4f"), number(result["accuracy_mean"], ".4f")
     alarms = result["leave_one_out"].get("alarms") if "leave_one_out" in result else None
     compared = result["joining"]["sites"] if "joining" in result else ()
@@ -124,7 +137,9 @@ def closing(result: SummaryJson, path: Path) -> Text:
         *[f"{row['name']:<13} {_attacker(row, result)}" for row in result["attackers"]],
         *_usage_warnings(result["honest"]),
         *unequal_sites.weight_lines(result["honest"]),
+        *(f"{'' if place else 'lowered':<13} {line}" for place, line in enumerate(lowered)),
         f"evidence      {proof}",
+        *([f"expelled      {', '.join(expelled)}"] if expelled else []),
         f"summary       {path}",
     ]
     return Text("\n".join(lines))
@@ -137,7 +152,7 @@ def convergence(fit: NewtonJson) -> str:
 
 def _certified(nodes: Sequence[HonestNodeJson]) -> list[str]:
     signed = [bool(node["certified"]) for node in nodes if node.get("certified") is not None]
-    return [f"certified     the model of {sum(signed)} of {len(nodes)} honest nodes"] if signed else []
+    return [f"certified     the model of {sum(signed)} of {counted(len(nodes), 'honest node')}"] if signed else []
 
 
 def _set_lines(found: LeaveOneOutJson | None) -> list[str]:
@@ -198,8 +213,8 @@ def _alarm_lines(alarms: AlarmsJson | None) -> list[str]:
 
 def _attacker(row: AttackerJson, result: SummaryJson) -> str:
     rule = "bounded sum" if result.get("collusion") else result["exchanges"][0]["rule"]
-    unit = "steps" if row["exchanges"] == result["steps"] else "exchanges"
-    text = f"its false vectors reached the {rule} in {row['aggregated']} of {row['exchanges']} {unit}"
+    unit = "step" if row["exchanges"] == result["steps"] else "exchange"
+    text = f"its false vectors reached the {rule} in {row['aggregated']} of {counted(row['exchanges'], unit)}"
     if row["excluded"] is None:
         return text
     return f"{text}; the rule cut {row['excluded']:.0%} of each, and {row['excluded_usual']:.0%} of an average vector"

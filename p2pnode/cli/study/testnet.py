@@ -171,10 +171,6 @@ def run_testnet(
 
       p2pnode testnet --page
 
-      p2pnode testnet --relay
-
-      p2pnode testnet --device cpu
-
       p2pnode testnet --task mnist --data-dir data/mnist --recipe monna --alpha 1
 
       p2pnode testnet --task examples/own_cnn.py:task --nodes 5
@@ -212,6 +208,7 @@ def run_testnet(
     if as_json:
         print(dump_json(summary, indent=2))
     else:
+        answer.print(rendering.opening(summary), soft_wrap=True, end="")
         answer.print(rendering.summary(summary, answer.width))
         if perturbations is not None:
             answer.print(rendering.perturbations(summary))

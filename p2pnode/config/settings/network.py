@@ -171,7 +171,7 @@ class NetworkFields(Growing):
         bool,
         Setting(
             "Certify the model of the best round, not of the last.",
-            Panel.USUAL,
+            Panel.SCORES,
             example=True,
             needs=_SCORES,
             inherit=with_recipe,

@@ -94,8 +94,8 @@ class RecipeFields(Growing):
     broadcast: Annotated[
         str | None,
         Setting(
-            f"Broadcast protocol; default: the recipe's. One of {', '.join(BROADCASTS)}.",
-            Panel.ASYNCHRONOUS,
+            f"One of {', '.join(BROADCASTS)}; default: by recipe.",
+            Panel.USUAL,
             example="reliable",
             needs=(
                 Need(
@@ -113,9 +113,8 @@ class RecipeFields(Growing):
     rule: Annotated[
         Annotated[str, Field(pattern=r"^[^:]+$")] | None,
         Setting(
-            "Aggregation rule; default: the recipe's. A name or pipeline of `p2pnode list rules`; or your "
-            "FILE.py:NAME, which a genesis names with the digest of the file, as `name@digest`.",
-            Panel.DEFENCE,
+            "One of `p2pnode list rules`, or your FILE.py:NAME; default: the recipe's.",
+            Panel.USUAL,
             example="median",
             needs=(
                 Need(

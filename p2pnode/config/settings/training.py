@@ -172,7 +172,7 @@ class TrainingFields(Growing):
         Field(ge=0, lt=1),
         Setting(
             "Polyak's β in m ← βm + (1−β)g; default: the task's.",
-            Panel.TRAINING,
+            Panel.USUAL,
             example=0.5,
             needs=(NO_SCRIPT, NO_OWN_OPTIMISER),
             scheduled=True,

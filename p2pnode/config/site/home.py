@@ -8,6 +8,7 @@ stays in place whatever genesis the home has. A run's file moves to the run's ow
 import errno
 import fcntl
 import os
+import shlex
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -130,6 +131,19 @@ class Home(_Folder):
     )
     moved = _File("moved", "The file into which `p2pnode move` put this home. With it, the node does not run.")
     pid = _File("pid", "Process id of the running node, which locks the file.")
+
+    def proof(self, member: str) -> Path:
+        """Return the path of the proof that this member equivocated."""
+        return self.evidence / f"{member}.equivocated.evidence"
+
+    def proof_genesis(self, member: str) -> Path:
+        """Return the path of the genesis that this proof needs. The home's own changes with the network."""
+        return self.evidence / f"{member}.genesis.json"
+
+    def proof_command(self, member: str) -> str:
+        """Return the shell's command that verifies this proof."""
+        files = str(self.proof(member)), "--genesis", str(self.proof_genesis(member))
+        return shlex.join(["p2pnode", "verify-evidence", *files])
 
     def new_recording(self) -> Path:
         """Return the path for the node's next recording, which `p2pnode replay` reads, and create the folder for it.

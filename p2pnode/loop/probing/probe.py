@@ -22,12 +22,12 @@ from p2pnode.loop.requirements import require_loop_network
 from p2pnode.loop.site import Backend, Position, State
 from p2pnode.loop.stopping_options import StoppingOptions
 from p2pnode.loop.weights.live_model import LiveModel
-from p2pnode.monitoring.memory import peak_bytes
 from p2pnode.node.runtime.task_setup import load_start
 from p2pnode.sitedata.loop_data import LoopData, require_data
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.storage.start_file import write_parts
 from p2pnode.system.json_text import dump_json
+from p2pnode.system.memory import peak_bytes
 from p2pnode.training.devices import wait_for
 from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.personal import frees_outputs

@@ -11,15 +11,16 @@ from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError, WireError
 from p2pnode.network.codec import decode_evidence
 from p2pnode.node.membership.decisions import decision_of, ended_networks, load_decision, successor
-from p2pnode.protocols.faults import Fault
+from p2pnode.outputs.status import ProofJson
+from p2pnode.protocols.faults import Equivocation, Fault
 from p2pnode.storage.homes.run_files import genesis_in
 
 
 class _Conviction(NamedTuple):
-    """A member, and the network in which it equivocated."""
+    """A member, and the proof that it equivocated."""
 
     member: Member
-    network: str
+    proof: Equivocation
 
 
 def equivocators(run: Home, genesis: Genesis) -> set[str]:
@@ -33,7 +34,8 @@ def equivocators(run: Home, genesis: Genesis) -> set[str]:
     """
     networks = {genesis.network.hex(), None if genesis.previous is None else genesis.previous.network}
     names = {member.public_key: member.name for member in genesis.members}
-    keys = (member.public_key for member, network in _convictions(run, genesis) if network in networks)
+    convictions = _convictions(run, genesis)
+    keys = (member.public_key for member, proof in convictions if proof.first.header.network.hex() in networks)
     return {names[key] for key in keys if key in names}
 
 
@@ -46,6 +48,31 @@ def expelled(run: Home, genesis: Genesis, accused: Collection[Member] = ()) -> i
     present = {one for member in genesis.members for one in (member.name, member.public_key)}
     liars = [*(member for member, _ in _convictions(run, genesis)), *_called_proven(run, genesis), *accused]
     return len({member.public_key for member in liars if member.name not in present} - present)
+
+
+def stored_proofs(run: Home, genesis: Genesis) -> list[ProofJson]:
+    """Returns the valid proofs of this network's run. One against a replaced key no longer accuses its member."""
+    names, keys = {one.name for one in genesis.members}, {one.public_key for one in genesis.members}
+    return [
+        describe_proof(run, member.name, proof, is_expelled=member.public_key not in keys)
+        for member, proof in _convictions(run, genesis)
+        if run.proof(member.name).exists() and (member.public_key in keys or member.name not in names)
+    ]
+
+
+def describe_proof(run: Home, accused: str, proof: Equivocation, *, is_expelled: bool = False) -> ProofJson:
+    """Returns what a proof shows, where this home keeps it, and how to verify it."""
+    slot = proof.first.header.slot
+    return {
+        "accused": accused,
+        "step": slot.step,
+        "exchange": slot.exchange,
+        "sub_round": slot.sub_round,
+        "digests": [signed.header.digest.hex() for signed in (proof.first, proof.second)],
+        "file": str(run.proof(accused)),
+        "check": run.proof_command(accused),
+        "expelled": is_expelled,
+    }
 
 
 def _called_proven(run: Home, genesis: Genesis) -> Iterator[Member]:
@@ -61,11 +88,11 @@ def _called_proven(run: Home, genesis: Genesis) -> Iterator[Member]:
 def _convictions(run: Home, genesis: Genesis) -> Iterator[_Conviction]:
     """A damaged file proves nothing. `p2pnode.node.runtime.fault_log` writes the files, and reports damaged ones."""
     for path in sorted(run.evidence.glob(f"*.{Fault.EQUIVOCATED.value}.evidence")):
-        then = genesis_in(path.with_name(f"{path.name.partition('.')[0]}.genesis.json"))
+        then = genesis_in(run.proof_genesis(path.name.partition(".")[0]))
         if then is None or then.first_network != genesis.first_network:
             continue
         keys = SignatureVerifier([bytes.fromhex(member.public_key) for member in then.members])
         with suppress(OSError, WireError):
             proof = decode_evidence(path.read_bytes())
             if proof.holds(then.network, keys):
-                yield _Conviction(then.members[proof.accused], then.network.hex())
+                yield _Conviction(then.members[proof.accused], proof)

@@ -5,11 +5,9 @@ genesis that verifies it. Scores and bans (`p2pnode.network.peer_scores`) share 
 job, and the caller chooses when and in which thread to run it.
 """
 
-import shlex
 import time
 from collections import Counter
 from collections.abc import Callable
-from pathlib import Path
 from typing import TypeAlias
 
 from p2pnode.config.genesis import Genesis
@@ -20,8 +18,8 @@ from p2pnode.monitoring.log import Log
 from p2pnode.network.codec import decode_evidence, encode_evidence
 from p2pnode.network.peer_scores import PeerScores
 from p2pnode.node.assembly import bans_max
-from p2pnode.outputs.history import EvidenceJson
-from p2pnode.outputs.status import FaultJson
+from p2pnode.node.membership.equivocators import describe_proof, stored_proofs
+from p2pnode.outputs.status import FaultJson, ProofJson
 from p2pnode.protocols.effects import ReportFault
 from p2pnode.protocols.faults import Equivocation, Fault
 from p2pnode.protocols.header import PeerId, Verify
@@ -48,6 +46,7 @@ class FaultLog:
         self._own_name = config.name
         self.faults: Counter[tuple[PeerId, Fault]] = Counter()
         self.proofs = self._load_proofs(verify)
+        self._stored = stored_proofs(home, genesis)
         self.scores = self._load_scores(config)
         self.scores_saved = True
         """Whether the file holds the current scores."""
@@ -76,19 +75,12 @@ class FaultLog:
         ordered = sorted(self.faults.items(), key=lambda item: (item[0][0], item[0][1].value))
         return [{"peer": self._name(peer), "fault": fault.value, "count": count} for (peer, fault), count in ordered]
 
-    def evidence(self) -> list[EvidenceJson]:
-        """The proofs, for `/history`: the conflicting digests, and the command that verifies them. Thread-safe."""
-        return [
-            {
-                "accused": self._name(peer),
-                "step": proof.first.header.slot.step,
-                "exchange": proof.first.header.slot.exchange,
-                "sub_round": proof.first.header.slot.sub_round,
-                "digests": [signed.header.digest.hex() for signed in (proof.first, proof.second)],
-                "check": shlex.join(self._verify_command(peer)),
-            }
-            for peer, proof in sorted(self.proofs.copy().items())
+    def evidence(self) -> list[ProofJson]:
+        """Returns the run's proofs, one for each accused, with those from before the network changed. Thread-safe."""
+        new = [
+            describe_proof(self._home, self._name(peer), proof) for peer, proof in sorted(self.proofs.copy().items())
         ]
+        return list({proof["accused"]: proof for proof in (*self._stored, *new)}.values())
 
     def save_scores_job(self) -> Job:
         """The job that saves scores and bans.
@@ -100,26 +92,16 @@ class FaultLog:
         return lambda: replace_file(self._home.peer_scores, lambda fd: write_all(fd, saved))
 
     def _save_proof(self, peer: PeerId, proof: Equivocation) -> None:
-        path = self._proof_file(peer)
+        path, genesis = self._home.proof(self._name(peer)), self._home.proof_genesis(self._name(peer))
         make_folder(path.parent)
-        replace_file(self._genesis_file(peer), lambda fd: write_all(fd, self._genesis.public.text.encode()))
+        replace_file(genesis, lambda fd: write_all(fd, self._genesis.public.text.encode()))
         replace_file(path, lambda fd: write_all(fd, encode_evidence(proof)))
-
-    def _verify_command(self, peer: PeerId) -> list[str]:
-        return ["p2pnode", "verify-evidence", str(self._proof_file(peer)), "--genesis", str(self._genesis_file(peer))]
-
-    def _proof_file(self, peer: PeerId) -> Path:
-        return self._home.evidence / f"{self._name(peer)}.{Fault.EQUIVOCATED.value}.evidence"
-
-    def _genesis_file(self, peer: PeerId) -> Path:
-        """The genesis that a proof needs. The home's own is another one after a change of the network."""
-        return self._home.evidence / f"{self._name(peer)}.genesis.json"
 
     def _load_proofs(self, verify: Verify) -> dict[PeerId, Equivocation]:
         """Load the saved proofs, by accused. A damaged one is ignored, and the next proof replaces it."""
         proofs = {}
         for peer in self._genesis.committee.members:
-            path = self._proof_file(peer)
+            path = self._home.proof(self._name(peer))
             if not path.exists():
                 continue
             data = path.read_bytes()

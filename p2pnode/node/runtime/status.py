@@ -12,7 +12,6 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.errors import RunFailed
 from p2pnode.findings import Finding
-from p2pnode.monitoring.memory import peak_bytes
 from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.monitoring.run_warnings import RunWarning, with_result
 from p2pnode.network.codec import BODY_KINDS, KINDS, WireMessage
@@ -46,6 +45,7 @@ from p2pnode.sitedata.evaluation.roc import Roc
 from p2pnode.sitedata.site import Counts
 from p2pnode.system.files import replace_file, write_all
 from p2pnode.system.json_text import dump_json, finite
+from p2pnode.system.memory import peak_bytes
 from p2pnode.training.evaluation.scoring import Evaluation
 
 VECTOR = "vector"
@@ -278,6 +278,7 @@ class NodeStatus:
             "privacy": self._worker.privacy,
             "faults": self._faults.snapshot(),
             "evidence": self._named(sorted(self._faults.proofs)),
+            "proofs": self._faults.evidence(),
             "links": [self._link(peer) for peer in self._genesis.committee.members if peer != self._mesh.me],
             "aggregated": self._worker.tally.aggregated,
             "included": self._worker.tally.included,
@@ -341,7 +342,11 @@ class NodeStatus:
     def _position(self, banned: Collection[PeerId], now: float) -> PositionJson:
         """Where the node is, since when, and which peers keep it waiting."""
         engine = self._core.engine
-        waiting, late = engine.waiting, [one for one in engine.late(now) if one.peer not in banned]
+        waiting = engine.waiting
+        # A vector that lacks only the other members' echoes has been sent, so its sender is not late.
+        parts = {} if waiting is None else waiting.missing
+        sent = {(peer, engine.position) for peer, part in parts.items() if part == "confirmation"}
+        late = [one for one in engine.late(now) if one.peer not in banned and (one.peer, one.slot) not in sent]
         return {
             **place(engine.position),
             "phase": self.phase,

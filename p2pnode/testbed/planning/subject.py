@@ -12,7 +12,7 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.extensions.user_code import user_code_errors
 from p2pnode.loop.probing.description import Description
-from p2pnode.monitoring.memory import peak_bytes
+from p2pnode.system.memory import peak_bytes
 from p2pnode.training.devices import is_gpu, wait_for
 from p2pnode.training.differential_privacy.private_gradients import seeded_sums
 from p2pnode.training.rehearsal import on_a_device_that_works

@@ -33,13 +33,16 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.config.site.threads import threads_for
 from p2pnode.errors import EXIT_GOOD, ConfigError
 from p2pnode.loop.probing.script_output import last_lines
+from p2pnode.monitoring.headlines import one_proof_each
 from p2pnode.network.relay.service import save_url
+from p2pnode.node.membership.equivocators import stored_proofs
 from p2pnode.node.membership.network_creation import MemberSpec, build_genesis, create_network, toml_entries
 from p2pnode.outputs.history import as_history
 from p2pnode.outputs.result import ResultJson, as_result
-from p2pnode.outputs.status import as_status
+from p2pnode.outputs.status import ProofJson, as_status
 from p2pnode.outputs.summary import AttackerJson, EvidenceFileJson, HonestNodeJson, SummaryJson
 from p2pnode.sitedata.fit_record import read_fit
+from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.start_file import StartFile
 from p2pnode.system.json_text import dump_json
 from p2pnode.testbed.attacks.registry import FALSE_ALARMS, PoisonTarget, backdoor_among, parse, poison_attack
@@ -517,6 +520,8 @@ class Testnet:
             "honest": [_node_row(node) for node in self.honest],
             "attackers": [_attacker_row(node.name, finished, recipe) for node in self.nodes if not node.honest],
             "evidence": [row for node in self.honest for row in _evidence_rows(node)],
+            "proofs": one_proof_each(proof for node in self.honest for proof in _proofs_in(node.home)),
+            "lowered": max((result["lowered"] for result in results), key=len),
             "failures": failed_runs(results, self.genesis.f),
         }
         if not recipe.shares_noise:
@@ -664,6 +669,10 @@ def _attacker_row(name: str, honest: list[NodeView], recipe: Recipe) -> Attacker
         "excluded": excluded,
         "excluded_usual": usual,
     }
+
+
+def _proofs_in(home: Home) -> list[ProofJson]:
+    return [] if (genesis := genesis_in(home.genesis)) is None else stored_proofs(home, genesis)
 
 
 def _evidence_rows(node: NodeView) -> list[EvidenceFileJson]:

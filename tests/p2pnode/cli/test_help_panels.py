@@ -1,5 +1,6 @@
 """`--help` shows the usual commands and options first."""
 
+import pytest
 import typer
 
 from p2pnode.cli import app
@@ -16,6 +17,12 @@ def test_every_named_option_exists():
     commands = [one for top in TOP.commands.values() for one in (top, *getattr(top, "commands", {}).values())]
     flags = {one.opts[0].removeprefix("--") for command in commands for one in command.params}
     assert set(" ".join(OPTIONS.values()).split()) <= flags
+
+
+@pytest.mark.parametrize("command", ["testnet", "init", "invite"])
+def test_short_help_has_the_rule_the_broadcast_and_the_momentum(call, command):
+    options = {line.split()[0] for line in call(command, "--help")[1].splitlines() if line.startswith("  --")}
+    assert {"--rule", "--broadcast", "--momentum"} <= options
 
 
 def test_full_help_of_a_testnet_begins_with_the_usual_options(call):

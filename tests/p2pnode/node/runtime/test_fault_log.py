@@ -37,8 +37,17 @@ def test_proof_can_be_verified_after_the_network_changed(call, tmp_path):
     save = faults.record(ReportFault(PeerId(4), Fault.EQUIVOCATED, proof))
     save()
     expelled = genesis.members[4].name
-    next_genesis(genesis, change(genesis, remove=[expelled], f=0), 3).save(homes[0].genesis)
-    _, *command = shlex.split(faults.evidence()[0]["check"])
+    following = next_genesis(genesis, change(genesis, remove=[expelled], f=0), 3)
+    following.save(homes[0].genesis)
+
+    def proofs_after_a_restart():
+        return FaultLog(homes[0], following, NodeConfig.load(homes[0].config), keys, LogBook()).evidence()
+
+    [before], [after] = faults.evidence(), proofs_after_a_restart()
+    assert (before["expelled"], after) == (False, before | {"expelled": True})
+    _, *command = shlex.split(after["check"])
     code, out, _ = call(*command)
     assert (code, out.split()[0]) == (0, expelled)
     assert "Remedy: name that network's genesis" in call(*command[:-1], homes[0].genesis)[2]
+    homes[0].proof(expelled).write_bytes(homes[0].proof(expelled).read_bytes()[:-1] + b"?")
+    assert proofs_after_a_restart() == [], "a damaged file accuses nobody"

@@ -50,7 +50,7 @@ class Setting:
         links["unlinked"] = lambda peer: frozenset()
         links["traffic"] = lambda peer: Counter()
         mesh = SimpleNamespace(me=0, connected=(), bytes_sent=0, bytes_received=0, **links)
-        faults = SimpleNamespace(snapshot=list, proofs={})
+        faults = SimpleNamespace(snapshot=list, evidence=list, proofs={})
         worker = SimpleNamespace(
             evaluation=None,
             scores=None,
@@ -120,6 +120,12 @@ def test_status_names_the_missing_part_of_each_vector(setting):
     setting.certify(3)
     assert set(setting.missing(101.0)) == {"node1", "node2"}
     assert setting.at(101.0)["waiting"]["received"] == 2
+
+
+def test_peer_whose_vector_lacks_only_the_echoes_of_others_is_not_late(setting):
+    setting.announce(2)
+    setting.bring(2)
+    assert [one["peer"] for one in setting.at(100 + FIRST_S + 1)["late"]] == ["node1", "node3"]
 
 
 def test_straggler_is_late_after_the_deadline_and_has_its_last_message(setting):

@@ -1,0 +1,170 @@
+"""Decides what a view of a network says first. The dashboard, `top`, `status` and a testnet's summary all begin so.
+
+The order is: a failed run, a stall, the proven members, the finished nodes. So a proof, which stays for ever, never
+hides that the network is stuck now. Only a proof accuses a member: a stall names what is missing, and no culprit.
+"""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Literal, Self, TypedDict
+
+from p2pnode.config.site.home import Home
+from p2pnode.monitoring.activity import describe_start_wait, describe_work
+from p2pnode.outputs.status import ProofJson, StatusJson
+
+STALL_S = 10.0
+"""A shorter wait or silence is no headline."""
+
+_NAMES_MAX = 12
+
+
+class HeadlineJson(TypedDict):
+    """One statement about the network, in whole sentences."""
+
+    kind: Literal["failed", "stalled", "proven", "finished"]
+    text: str
+    proofs: list[ProofJson]
+    """One proof for each member that the text accuses."""
+
+
+@dataclass(frozen=True, slots=True)
+class Observation:
+    """Holds what is known about one node.
+
+    Args:
+        status: its latest status, or None if it has not answered.
+        silent_s: the age of that status.
+        proofs: the proofs that it holds.
+        finished: whether it has its result.
+        failure: the cause and the remedy if that result is a failure.
+    """
+
+    name: str
+    status: StatusJson | None = None
+    silent_s: float = 0.0
+    proofs: Sequence[ProofJson] = ()
+    finished: bool = False
+    failure: str | None = None
+
+    @classmethod
+    def of(cls, status: StatusJson, silent_s: float = 0.0, home: Home | None = None) -> Self:
+        """Returns what a status says. With `home`, the proofs get its paths: a node in a container has other ones."""
+        proofs = status.get("proofs", [])  # an earlier release lists none
+        if home is not None:
+            proofs = [
+                {**one, "file": str(home.proof(one["accused"])), "check": home.proof_command(one["accused"])}
+                for one in proofs
+            ]
+        return cls(status["name"], status, silent_s, proofs, status.get("finished", False))
+
+
+def headlines(nodes: Sequence[Observation]) -> list[HeadlineJson]:
+    """Returns at most one headline of each kind, the most important first.
+
+    The troubles of a node that another one has proven are left out, since its peers shut it out on purpose.
+    """
+    proven = {proof["accused"] for node in nodes for proof in node.proofs if proof["accused"] != node.name}
+    others = [node for node in nodes if node.name not in proven]
+    proofs = one_proof_each(proof for node in (*others, *nodes) for proof in node.proofs)
+    found: list[HeadlineJson] = [
+        {"kind": "failed", "text": _failure(others), "proofs": []},
+        {"kind": "stalled", "text": _silence(others) or _stall(others), "proofs": []},
+        {"kind": "proven", "text": _accusation(proofs), "proofs": proofs},
+        {"kind": "finished", "text": _end(nodes), "proofs": []},
+    ]
+    return [one for one in found if one["text"]]
+
+
+def one_proof_each(proofs: Iterable[ProofJson]) -> list[ProofJson]:
+    """Returns the first proof against each member. A member counts as expelled as soon as one node knows that."""
+    first: dict[str, ProofJson] = {}
+    for proof in proofs:
+        known = first.setdefault(proof["accused"], proof)
+        first[proof["accused"]] = {**known, "expelled": known["expelled"] or proof["expelled"]}
+    return list(first.values())
+
+
+def _failure(nodes: Sequence[Observation]) -> str:
+    failed = [node for node in nodes if node.failure]
+    return f"{failed[0].name}: {str(failed[0].failure).rstrip('.')}.{_likewise(failed[1:])}" if failed else ""
+
+
+def _silence(nodes: Sequence[Observation]) -> str:
+    ages = [node.silent_s for node in nodes if node.status is not None]
+    if not ages or min(ages) < STALL_S or any(node.finished for node in nodes):
+        return ""
+    return f"No node has answered for {min(ages):.0f} s."
+
+
+def _stall(nodes: Sequence[Observation]) -> str:
+    """Describes a node whose own code hangs, or else the one that is furthest behind: the others may wait for it."""
+    current = {
+        node.name: node.status for node in nodes if node.status and node.silent_s < STALL_S and not node.finished
+    }
+    hung = [name for name, status in current.items() if _hangs(status)]
+    waiting = [name for name, status in current.items() if _waits_too_long(status) and name not in hung]
+    waiting.sort(key=lambda name: (current[name]["step"], current[name]["exchange"], current[name]["sub_round"]))
+    if not (stalled := hung + waiting):
+        return ""
+    name, status = stalled[0], current[stalled[0]]
+    if hung:
+        text = f"At step {status['step']}, {name} {describe_work(status)}."
+    else:
+        text = f"{name} has waited {status['phase_seconds']:.0f} s at step {status['step']}.{_lack(status)}"
+    return text + _likewise([node for node in nodes if node.name in stalled[1:]])
+
+
+def _hangs(status: StatusJson) -> bool:
+    """The last evaluation may be far longer than any step."""
+    is_long = status["phase"] != "evaluating" and status.get("phase_seconds", 0) >= STALL_S
+    return is_long and status.get("hangs", False) and describe_work(status) is not None
+
+
+def _waits_too_long(status: StatusJson) -> bool:
+    deadline = waiting["deadline"] if (waiting := status.get("waiting")) else 0.0
+    return status["phase"] == "waiting" and status.get("phase_seconds", 0) >= max(STALL_S, deadline)
+
+
+def _lack(status: StatusJson) -> str:
+    """Says what a waiting node lacks. A peer whose vector only awaits the others' echoes has done its part."""
+    missing = status["waiting"]["missing"] if status["waiting"] else []
+    absent = [link["peer"] for link in status["links"] if link["peer"] not in status["connected"]]
+    awaited = [one["peer"] for one in missing if one["connected"] and one["missing_part"] != "confirmation"]
+    work, start = describe_work(status), describe_start_wait(status)
+    return "".join(
+        [
+            f" It has no link to {_listed(absent)}." if absent else "",
+            f" It awaits {_listed(awaited)}." if awaited else "",
+            f" It {work}." if work else "",
+            f" {start[0].upper()}{start[1:]}." if start else "",
+        ]
+    )
+
+
+def _accusation(proofs: Sequence[ProofJson]) -> str:
+    if not proofs:
+        return ""
+    expelled = [one["accused"] for one in proofs if one["expelled"]]
+    if len(proofs) == 1:
+        text = f"{proofs[0]['accused']} equivocated: it signed two vectors for step {proofs[0]['step']}."
+    else:
+        names = _listed([one["accused"] for one in proofs])
+        text = f"{len(proofs)} members equivocated: {names}. Each signed two vectors for one step."
+    return text + (f" The members have expelled {_listed(expelled)}." if expelled else "")
+
+
+def _end(nodes: Sequence[Observation]) -> str:
+    finished = [node.name for node in nodes if node.finished and not node.failure]
+    if len(finished) <= 1:
+        return f"{finished[0]} has finished its run." if finished else ""
+    return f"{'All' if len(finished) == len(nodes) else f'{len(finished)} of'} {len(nodes)} nodes have finished."
+
+
+def _likewise(nodes: Sequence[Observation]) -> str:
+    return f" Likewise {_listed([node.name for node in nodes])}." if nodes else ""
+
+
+def _listed(names: Sequence[str]) -> str:
+    if len(names) > _NAMES_MAX:
+        names = [*names[: _NAMES_MAX - 1], f"{len(names) - _NAMES_MAX + 1} more"]
+    return " and ".join(filter(None, [", ".join(names[:-1]), names[-1]]))
