@@ -35,6 +35,7 @@ MODULES = (
     "benchmarks.privacy.privacy_audit",
     "benchmarks.privacy.private_tables",
     "benchmarks.speed.relay",
+    "benchmarks.speed.round_cost",
     "benchmarks.speed.rounds",
     "benchmarks.speed.rules",
     "benchmarks.speed.scale",
