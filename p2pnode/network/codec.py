@@ -7,7 +7,8 @@ differ, so a message has exactly one encoding. Decoding verifies no signature: t
 The module also encodes the evidence and the votes that a node keeps on disk.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sized
+from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from functools import partial
 from operator import call
@@ -353,16 +354,28 @@ def _integer(value: Any, most: int) -> int:  # noqa: ANN401
     return value
 
 
-def _digests(value: object) -> tuple[bytes, ...]:
-    return tuple(map(_digest, _tuple(value)))
-
-
 def _member(value: Any) -> PeerId:  # noqa: ANN401
     return PeerId(_integer(value, MEMBERS_MAX - 1))
 
 
+# Proofs are long arrays, and a node reads several from each member in each round. So the next two functions check all
+# items of an array at once.
+
+
 def _members(value: Any) -> tuple[PeerId, ...]:  # noqa: ANN401
-    return tuple(map(_member, _tuple(value)))
+    items = _tuple(value)
+    if items and not (set(map(type, items)) == {int} and min(items) >= 0 and max(items) < MEMBERS_MAX):
+        raise Malformed(f"expected an integer from 0 to {MEMBERS_MAX - 1}")
+    return items
+
+
+def _sized(value: Any, kind: type[Sized], lengths: AbstractSet[int]) -> tuple[Any, ...]:  # noqa: ANN401
+    """Checks an array whose items must all have this type, and one of these lengths."""
+    items = _tuple(value)
+    if not (set(map(type, items)) <= {kind} and set(map(len, items)) <= lengths):
+        expected = " or ".join(map(str, sorted(lengths)))
+        raise Malformed(f"expected {expected} bytes" if kind is bytes else f"expected an array of {expected}")
+    return items
 
 
 def _bytes(value: Any, length: int) -> bytes:  # noqa: ANN401
@@ -388,14 +401,22 @@ def _document(value: Any) -> bytes:  # noqa: ANN401
 _step = partial(_integer, most=STEP_MAX)
 _ballot = partial(_integer, most=_BALLOT_MAX)
 _nbytes = partial(_integer, most=_NBYTES_MAX)
+_digests = partial(_sized, kind=bytes, lengths={DIGEST_BYTES})
+_plain_signatures = partial(_sized, kind=bytes, lengths={SIGNATURE_BYTES})
+_echo_signatures = partial(_sized, kind=bytes, lengths=LENGTHS)
 
 
-def _pairs(first: _Reader, second: _Reader) -> _Reader:
-    """Returns a function that checks an array of pairs, and reads each pair's items with `first` and `second`."""
+def _each(item: _Reader) -> _Reader:
+    """Returns a function that checks an array, and reads each of its items with `item`."""
+    return lambda value: tuple(map(item, _tuple(value)))
 
-    def read(value: Any) -> tuple[tuple[Any, Any], ...]:  # noqa: ANN401
-        pairs = [_array(pair, 2) for pair in _tuple(value)]
-        return tuple([(first(one), second(other)) for one, other in pairs])
+
+def _table(*columns: _Reader) -> _Reader:
+    """Returns a function that checks an array of rows. Each reader gets one column, as an array."""
+
+    def read(value: Any) -> tuple[tuple[Any, ...], ...]:  # noqa: ANN401
+        rows = _sized(value, tuple, {len(columns)})
+        return tuple(zip(*map(call, columns, zip(*rows, strict=True)), strict=True))
 
     return read
 
@@ -405,26 +426,17 @@ def _record(make: Callable[..., Any], *fields: _Reader) -> _Reader:
     return lambda value: make(*map(call, fields, _array(value, len(fields))))
 
 
-def _statements(content: _Reader) -> _Reader:
-    """Returns a function that checks and reads an array of signed statements, each `[member, content, signature]`.
-
-    The argument `content` reads the value that a member has signed. No signature is verified.
-    """
-    statement = _record(lambda *parts: parts, _member, content, _signature)
-    return lambda value: tuple(map(statement, _tuple(value)))
-
-
 def _body(value: Any) -> Any:  # noqa: ANN401
     return _message(value, _BODIES)
 
 
-_signatures = _pairs(_member, _signature)
+_signatures = _table(_members, _plain_signatures)
 _change = _record(Change, _document, _step)
 _carried = _record(Carried, _document, _signatures)
 _prepared = _record(Prepared, _ballot, _change, _signatures)
 _decision = _record(Decision, _ballot, _change, _signatures)
-_stops = _statements(_step)
-_choice = _record(Choice, _digest, _pairs(_member, _digest))
+_stops = _table(_members, _each(_step), _plain_signatures)
+_choice = _record(Choice, _digest, _table(_members, _digests))
 _prepared_choice = _record(Prepared, _ballot, _choice, _signatures)
 _decided_choice = _record(Decision, _ballot, _choice, _signatures)
 
@@ -446,7 +458,7 @@ class _Kind(NamedTuple):
 _KINDS = {
     1: _Kind(Proposal, "proposal", (_signed,)),
     2: _Kind(Echo, "echo", (_slot, _member, _echo_signature)),
-    3: _Kind(Certificate, "certificate", (_signed, _pairs(_member, _echo_signature))),
+    3: _Kind(Certificate, "certificate", (_signed, _table(_members, _echo_signatures))),
     4: _Kind(UncertifiedHeader, "uncertified header", (_signed,)),
     5: _Kind(Want, "want", (_slot, _digest, _nbytes)),
     6: _Kind(Done, "done", ()),
@@ -455,7 +467,7 @@ _KINDS = {
     9: _Kind(Ready, "ready", (_slot, _member, _digest)),
     10: _Kind(WitnessReport, "witness report", (_slot, _members)),
     11: _Kind(Evidence, "evidence", (_signed, _signed)),
-    12: _Kind(Have, "have", (_pairs(_slot, _digest), _pairs(_digest, _nbytes))),
+    12: _Kind(Have, "have", (_table(_each(_slot), _digests), _table(_digests, _each(_nbytes)))),
     13: _Kind(Approval, "approval", (_document, _signature)),
     14: _Kind(Stop, "stop", (_step, _signature, _carried)),
     15: _Kind(Wish, "wish", (_ballot,)),
@@ -486,7 +498,7 @@ _BODIES = {
     12: _Kind(WantSeeds, "want seeds", (_member, _digest)),
     13: _Kind(Seeds, "seeds", (_member, _document)),
     14: _Kind(Pieces, "pieces", (_digests,)),
-    16: _Kind(UnionOffer, "offer", (_ballot, _choice, _statements(_members))),
+    16: _Kind(UnionOffer, "offer", (_ballot, _choice, _table(_members, _each(_members), _plain_signatures))),
     17: _Kind(Renewal, "renewal", (_ballot, _prepared_choice)),
     19: _Kind(Commit, "commit", (_prepared_choice, _signature)),
     20: _Kind(Decision, "decision", (_ballot, _choice, _signatures)),

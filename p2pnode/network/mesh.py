@@ -191,9 +191,9 @@ class Mesh:
         return {name: self._replaced[peer, name] + current.get(name, 0) for name in TRAFFIC}
 
     def _total(self, direction: str) -> int:
-        return sum(
-            count for peer in self._limiters for name, count in self.traffic(peer).items() if name.endswith(direction)
-        )
+        replaced = sum(count for (_, name), count in self._replaced.items() if name.endswith(direction))
+        channels = (channel for link in self._links.values() for channel in link.channels.values())
+        return replaced + sum(one.bytes_sent if direction == "sent" else one.bytes_received for one in channels)
 
     def send(self, to: PeerId, message: WireMessage) -> None:
         """Send a message to one member, if it is connected."""
