@@ -1,6 +1,6 @@
 """Handles the bytes of rounds, which the protocol knows by their digests. Real and simulated nodes both run this."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -17,7 +17,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.errors import WireError
 from p2pnode.network.buffer_pool import BUFFERS
 from p2pnode.network.codec import decode_kept, encode_kept
-from p2pnode.node.events import VectorSend
+from p2pnode.node.events import Action, SetTimer, VectorSend
 from p2pnode.node.rounds.replica import Payload, Replica
 from p2pnode.node.rounds.round_engine import RoundHandler
 from p2pnode.protocols.header import Digest, Slot
@@ -30,13 +30,14 @@ from p2pnode.protocols.rounds.effects import (
     MasksSummed,
     RoundEvent,
     RoundJob,
+    SendRound,
     SendState,
     SendUpdate,
     StateArrived,
     StateReady,
     UpdateKept,
 )
-from p2pnode.protocols.rounds.messages import PREFIX_BYTES, ModelCertificate, round_name
+from p2pnode.protocols.rounds.messages import PREFIX_BYTES, Fetch, ModelCertificate, round_name
 from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.protocols.rounds.sequence import Rounds
 from p2pnode.protocols.rounds.transfers.downloads import Incoming
@@ -44,6 +45,8 @@ from p2pnode.storage.round_log import LARGE_BYTES, Record, RoundLog
 
 PEER_UPDATE, OWN_UPDATE, VOTES, PIECE, SUMMED = 1, 2, 3, 4, 5
 """Kinds of records. The last two are those of `p2pnode.node.rounds.masked.work`."""
+
+_WAITING_BYTES_MAX = 2**20
 
 Outcome: TypeAlias = StateReady | Record | VectorSend
 
@@ -117,6 +120,19 @@ class RoundWork:
     def keep(self, action: Keep) -> None:
         data = np.frombuffer(encode_kept(action.record), np.uint8)
         self.log.add(Record(VOTES, action.slot, digest_of(data), data))
+
+    def must_flush(self, actions: Sequence[Action]) -> bool:
+        """Whether the log must be durable before these actions.
+
+        A peer's small update can wait in memory until the node echoes it, so that several share one flush. Timers,
+        requests and the bytes of an update promise nothing. Larger updates are written while the next ones arrive.
+        """
+        plan = self.replica.plan
+        return max(plan.piece_bytes, *plan.update_bytes.values()) > _WAITING_BYTES_MAX or not all(
+            isinstance(action, SetTimer | SendUpdate)
+            or (isinstance(action, SendRound) and isinstance(action.message.body, Fetch))
+            for action in actions
+        )
 
     def sending(self, action: SendUpdate) -> VectorSend:
         """The answer is in memory, so the event loop sends it without waiting for the disk."""

@@ -35,16 +35,18 @@ class RoundDriver(Driver):
         self._work = work
         self._context = context
         self._downloads = engine.rounds.downloads
+        self._must_flush = False
         self._turns = defaultdict[PeerId, asyncio.Lock](asyncio.Lock)
 
     def keep(self, actions: Sequence[Action]) -> None:
         for action in actions:
             if isinstance(action, Keep):
                 self._work.keep(action)
+        self._must_flush = self._work.log.dirty and self._work.must_flush(actions)
 
     @property
     def dirty(self) -> bool:
-        return self._work.log.dirty
+        return self._must_flush
 
     def flush(self) -> None:
         self._work.log.flush()

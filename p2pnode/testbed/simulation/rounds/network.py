@@ -296,7 +296,7 @@ class RoundNetwork(PacedNetwork):
                 self._check_kept(process.member, action)
         if process.crash_after == 0 and self._draws.random() < 0.5:  # between the two flushes
             self._work[process.disk].log.flush()
-        else:
+        elif self._work[process.disk].must_flush(actions):
             process.disk.flush()
 
     def _check_kept(self, me: PeerId, kept: Keep) -> None:
