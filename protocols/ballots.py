@@ -223,6 +223,8 @@ class Ballots(ABC, Generic[C, N]):
             case Wish(ballot):
                 self._wish(sender, ballot)
                 return True
+            case Prepare(ballot) if self._prepared is not None and ballot <= self._prepared.ballot:
+                return True  # The member already has a quorum's prepares, so it need not check further ones.
             case Prepare(ballot, digest, signature):
                 return self._take_vote(self._prepares, prepare, sender, (ballot, digest, signature))
             case Commit(prepared, signature):

@@ -5,9 +5,10 @@ carry different domain prefixes, so a signature on one is never valid for the ot
 """
 
 import struct
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import NamedTuple, NewType, Protocol
+from typing import NamedTuple, NewType, Protocol, TypeAlias
 
 PeerId = NewType("PeerId", int)
 """A member's index in the genesis, 0 … n−1."""
@@ -150,6 +151,13 @@ class Signer(Protocol):
 
     def reserved(self, slot_key: str) -> bytes | None:
         """Returns the statement that was signed or reserved under this key, also before a restart, or None."""
+
+
+BATCH_MAX = 8
+"""The most statements that one signature covers. Larger batches would make certificates longer, and save little."""
+
+SignBatch: TypeAlias = Callable[[list[SigningRequest]], None]
+"""A function that signs several statements at once, so that the next calls of `Signer.sign` find them signed."""
 
 
 class Verify(Protocol):

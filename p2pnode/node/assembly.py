@@ -15,7 +15,7 @@ from p2pnode.node.engine import Engine
 from p2pnode.node.rounds.round_engine import RoundEngine, RoundHandler
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.evidence import EvidencePool
-from p2pnode.protocols.header import Signer, SigningRequest, Verify
+from p2pnode.protocols.header import SignBatch, Signer, Verify
 from p2pnode.protocols.protocol import Context
 from p2pnode.protocols.reconfiguration import Reconfiguration
 from p2pnode.protocols.rounds.messages import ModelCertificate
@@ -51,7 +51,7 @@ def assemble(
     vectors: VectorStore,
     partials: PartialTransfers[Any],
     scores: PeerScores,
-    sign_batch: Callable[[list[SigningRequest]], None] | None,
+    sign_batch: SignBatch | None,
     tamper: ByzantineWrapper | None = None,
     corrupt: Callable[[Rounds], RoundHandler] | None = None,
 ) -> Assembly:
@@ -71,7 +71,7 @@ def assemble(
 
     def round_engine(proofs: EvidencePool, pruned: PartialTransfers[Any] | None = None) -> RoundEngine:
         assert start.rounds is not None
-        rounds = Rounds(party, start.rounds.plan, start.rounds.position, start.rounds.kept, partials.offset)
+        rounds = Rounds(party, start.rounds.plan, start.rounds.position, start.rounds.kept, partials.offset, sign_batch)
         handler = None if corrupt is None else corrupt(rounds)
         return RoundEngine(rounds, pruned, None if tamper else proofs, partial(succession, genesis), handler)
 

@@ -13,9 +13,18 @@ from collections.abc import Set as AbstractSet
 
 from p2pnode.protocols.ballots import Votes
 from p2pnode.protocols.broadcasts.signed_echo import SignedEchoBroadcast
-from p2pnode.protocols.effects import AcceptVector, Certificate, Effect, FetchVector, ReportFault, Send, SendAll
+from p2pnode.protocols.effects import (
+    AcceptVector,
+    Certificate,
+    Effect,
+    FetchVector,
+    ReportFault,
+    Send,
+    SendAll,
+    UncertifiedHeader,
+)
 from p2pnode.protocols.faults import Fault
-from p2pnode.protocols.header import Digest, PeerId, Slot
+from p2pnode.protocols.header import Digest, PeerId, SignBatch, Slot
 from p2pnode.protocols.protocol import Context
 from p2pnode.protocols.rounds.choosing import RoundBallots
 from p2pnode.protocols.rounds.effects import CheckUpdate, RoundEffect, SendRound
@@ -49,6 +58,8 @@ class Round:
         self.unchecked: dict[PeerId, Digest] = {}
         """The digest of each origin's announced update, until the update has arrived and is checked."""
         self.checked: dict[PeerId, Digest] = {}
+        self.unechoed: dict[PeerId, Digest] = {}
+        """The valid updates that wait for `echo`, in the order of their arrival."""
         self.verdicts: dict[tuple[PeerId, Digest], bool | None] = {}
         """The result of checking each masked update, by origin and digest. It is None while the check runs."""
         self.announced: set[PeerId] = set()
@@ -66,6 +77,11 @@ class Round:
         decision = self.ballots.decision
         return None if decision is None else decision.change
 
+    @property
+    def here(self) -> set[PeerId]:
+        """Returns the members whose updates this member holds, or knows to be certified."""
+        return {*self.checked, *self.certificates, *([self.party.me] if self.proposed else [])}
+
     def propose(self, update: Digest) -> list[RoundEffect]:
         self.proposed = True
         return self._translate(self.party.me, self._broadcasts[self.party.me].start(update))
@@ -77,6 +93,8 @@ class Round:
             known = sender in self.faulty
             self.faulty.add(sender)
             return [] if known else [ReportFault(sender, Fault.MALFORMED)]
+        if isinstance(message, Certificate) and self._is_settled(message.origin):
+            message = UncertifiedHeader(message.signed)  # The header may still prove an equivocation.
         return self._translate(message.origin, self._broadcasts[message.origin].handle(sender, message))
 
     def retransmit(self, peer: PeerId) -> list[RoundEffect]:
@@ -85,7 +103,7 @@ class Round:
         return out + self.ballots.retransmit(peer)
 
     def check_updates(self) -> list[RoundEffect]:
-        """Echoes each valid update that has arrived, and reports the origin of each invalid one.
+        """Queues each valid update that has arrived for `echo`, and reports the origin of each invalid one.
 
         A valid update starts from this member's state. A masked update without a certificate must also pass a
         `CheckUpdate` job, which this method requests.
@@ -93,7 +111,7 @@ class Round:
         out: list[RoundEffect] = []
         for origin, digest in list(self.unchecked.items()):
             if self.ballots.base is not None and digest in self._bases:
-                broadcast, valid = self._broadcasts[origin], self._bases[digest] == self.ballots.base
+                valid = self._bases[digest] == self.ballots.base
                 # A certificate outweighs this member's own check, which a Byzantine origin can make fail at some
                 # members only.
                 if valid and self._masked and origin not in self.certificates:
@@ -104,10 +122,22 @@ class Round:
                     valid = verdict
                 del self.unchecked[origin]
                 if valid:
-                    self.checked[origin] = digest
-                effects = broadcast.payload_received(digest) if valid else broadcast.payload_invalid(digest)
-                out += self._translate(origin, effects)
+                    self.checked[origin] = self.unechoed[origin] = digest
+                else:
+                    out += self._translate(origin, self._broadcasts[origin].payload_invalid(digest))
         return out
+
+    def echo(self, count: int, sign_batch: SignBatch | None) -> list[RoundEffect]:
+        """Echoes the first `count` updates that wait for it, with batch signatures. A certified one needs no echo."""
+        due = [(origin, self.unechoed.pop(origin)) for origin in list(self.unechoed)[:count]]
+        requests = [one for origin, digest in due for one in self._broadcasts[origin].pending_signatures(digest)]
+        if sign_batch is not None:
+            sign_batch(requests)
+        return [
+            effect
+            for origin, digest in due
+            for effect in self._translate(origin, self._broadcasts[origin].payload_received(digest))
+        ]
 
     def lacking(self, members: AbstractSet[PeerId]) -> set[PeerId]:
         """Returns those of `members` whose updates have no certificate here yet,
@@ -124,6 +154,13 @@ class Round:
         self.listed = True
         shown = [e for origin, one in self._broadcasts.items() for e in self._translate(origin, one.finalize())]
         return shown + self.ballots.sign_list()
+
+    def _is_settled(self, origin: PeerId) -> bool:
+        """Returns whether a certificate of this origin's update is of no more use, so that its echoes need no check.
+
+        After the decision, it only names the holders of a chosen update that this member lacks.
+        """
+        return self.choice is not None and (origin in self.checked or origin not in self.choice.origins)
 
     def _translate(self, origin: PeerId, effects: list[Effect]) -> list[RoundEffect]:
         """Converts the effects of `origin`'s broadcast into effects of the round,

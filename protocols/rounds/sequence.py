@@ -28,7 +28,7 @@ from dataclasses import replace
 from p2pnode.protocols.ballots import BallotTimer, Votes
 from p2pnode.protocols.effects import Certificate, Proposal, ReportFault
 from p2pnode.protocols.faults import Fault
-from p2pnode.protocols.header import Digest, PeerId, Slot
+from p2pnode.protocols.header import Digest, PeerId, SignBatch, Slot
 from p2pnode.protocols.protocol import Context
 from p2pnode.protocols.rounds.effects import (
     AdoptState,
@@ -80,6 +80,7 @@ from p2pnode.protocols.rounds.phases import BUSY, PHASES, TRAININGS, Cause, Phas
 from p2pnode.protocols.rounds.plan import TRAINING, Plan
 from p2pnode.protocols.rounds.round import Round
 from p2pnode.protocols.rounds.sealing import Sealing
+from p2pnode.protocols.rounds.timing.echoes import EchoBatches
 from p2pnode.protocols.rounds.timing.lagging import Lagging
 from p2pnode.protocols.rounds.timing.leaders import Leaders
 from p2pnode.protocols.rounds.timing.loading import Loading
@@ -99,6 +100,12 @@ START_PATIENCES = 4
 STUCK_S = 5.0
 """The seconds after which a member stops waiting for peers that have left its round, or its network."""
 
+UNDECIDED_S = 0.5
+"""The seconds after which a member that has committed and decided sends the decision to the peers that are still there.
+
+A peer needs it only if it lacks a quorum's commits, as when a link is down. The wait must not make a leader look slow.
+"""
+
 
 class Rounds:
     """The state machine that takes one member through all rounds of `consensus`.
@@ -112,10 +119,17 @@ class Rounds:
         kept: The records of recent rounds on the member's disk.
         offset: A function that returns from which byte on a peer must send the bytes of a digest, if an interrupted
             transfer has left their beginning.
+        sign_batch: Signs several echoes at once. With None, the signer signs each alone.
     """
 
     def __init__(
-        self, party: Context, plan: Plan, position: Slot, kept: Kept, offset: Callable[[Digest, PeerId], int]
+        self,
+        party: Context,
+        plan: Plan,
+        position: Slot,
+        kept: Kept,
+        offset: Callable[[Digest, PeerId], int],
+        sign_batch: SignBatch | None = None,
     ) -> None:
         self.party = party
         self.plan = plan
@@ -130,6 +144,7 @@ class Rounds:
         self.attendance = Attendance(party.me)
         self.downloads = Downloads(party.committee, offset)
         self.sealing = Sealing(party, plan.final, kept.certificate)
+        self._sign_batch = sign_batch
         self._disk = Holdings(kept)
         self.unmasking = Unmasking(party, plan, kept, self._disk, self.attendance.connected)
         self._unsigned = kept.unsigned
@@ -146,6 +161,7 @@ class Rounds:
         self.loading = Loading(party, seconds, self.vouches, self.attendance.convicted, lambda one: self._emit([one]))
         self._lagging = Lagging(self.retention.rounds, self.vouches, self.downloads, self._waits, STUCK_S)
         self._ending = Ending(party.committee, plan, self.vouches, self._waits, STUCK_S)
+        self._echoes = EchoBatches(plan, self.attendance, self._waits, 0.0)
         self._leaders = Leaders(party.committee)
         self._serving = Serving(party.committee, plan, self._find)
         self._rules: dict[Phase, tuple[Callable[[float], Cause | None], ...]] = {
@@ -302,6 +318,12 @@ class Rounds:
         elif self.round is not None and slot == self.round.slot:
             self._emit(self.round.retransmit(peer))
 
+    def _tell_decision(self, slot: Slot) -> None:
+        """Sends the decision of a round, if this member has it, to the peers that are still in that round."""
+        decision = self._disk.votes[slot].decision if slot in self._disk.votes else None
+        if decision is not None and (peers := self.vouches.present(slot)):
+            self._out.append(SendRound(RoundMessage(slot, decision), peers))
+
     def _find(self, peer: PeerId, slot: Slot, digest: Digest) -> Held | None:
         """Returns what kind of data this member can send to `peer` under this digest, or None if it has none."""
         if (slot, digest) == self.held:
@@ -318,6 +340,8 @@ class Rounds:
                 self._emit(self.downloads.expired(what))
             case Wait.UPDATE_BUDGET | Wait.STATE_BUDGET:
                 self._emit(self._serving.expired(what))
+            case Wait.UNDECIDED:
+                self._tell_decision(slot)
             case Wait():
                 self._waits.expired(slot, what)
             case BallotTimer() if self.round is not None and slot == self.round.slot:
@@ -343,6 +367,7 @@ class Rounds:
         self._waits.enter(slot)
         self.unmasking.enter(slot)
         self._patience.enter(now)
+        self._echoes = EchoBatches(self.plan, self.attendance, self._waits, now)
         self._serial += 1
         self._vouch = RoundMessage(slot, Vouch(ready.digest, self._serial))
         self.vouches.note(self.party.me, slot, ready.digest)
@@ -419,6 +444,8 @@ class Rounds:
                 self._out.append(MakeUpdate(slot, self.state))
             elif current.ballots.base is not None:
                 self._emit(current.propose(own))
+        if due := self._echoes.due(current, now):
+            self._emit(current.echo(due, self._sign_batch))
         if self.training and self._patience.must_hurry(slot, now):
             self._train(Signal.HURRY)
         if self.party.me in current.certificates:
@@ -451,8 +478,14 @@ class Rounds:
         return Cause.LISTED if current.listed else None
 
     def _vote(self, now: float) -> Cause | None:
-        current = self._current
-        self._emit(current.ballots.proceed(self._leaders.able(current, self.attendance)))
+        current, lock = self._current, self._current.ballots.votes.lock
+        effects = current.ballots.proceed(self._leaders.able(current, self.attendance))
+        if (decision := current.ballots.decision) is not None and lock is not None and lock.ballot == decision.ballot:
+            # The peers have this member's commit, and usually decide by themselves. So only those that are still in
+            # this round after a while get the decision, which has the signatures of a whole quorum.
+            effects = [one for one in effects if not isinstance(one, SendRound)]
+            effects.append(After(RoundTimer(current.slot, Wait.UNDECIDED), UNDECIDED_S))
+        self._emit(effects)
         self._leaders.watch(current.ballots, now)
         return None if current.choice is None else Cause.DECIDED
 
@@ -490,6 +523,8 @@ class Rounds:
     def _leave(self, now: float) -> Cause | None:
         if not self._is_over():
             return None
+        for slot in sorted(set(self.vouches.at.values())):
+            self._tell_decision(slot)
         self._out += [Hurry(), RoundsOver()]
         return Cause.OVER
 

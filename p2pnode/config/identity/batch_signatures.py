@@ -13,16 +13,14 @@ from itertools import pairwise
 
 import blake3
 
-from p2pnode.protocols.header import SIGNATURE_BYTES, Signature
+from p2pnode.protocols.header import BATCH_MAX, SIGNATURE_BYTES, Signature
 
 DOMAIN = b"p2pnode/joint/v1\0"
 """This prefix begins the bytes that a batch signature signs, so that it cannot pass for a signature on one statement.
 """
 
-BATCH_MIN, BATCH_MAX = 2, 8
-"""One batch signature covers at least `BATCH_MIN` and at most `BATCH_MAX` statements. Larger batches would make
-certificates longer, and would save little.
-"""
+BATCH_MIN = 2
+"""One batch signature covers at least `BATCH_MIN` and at most `BATCH_MAX` statements."""
 
 BATCH_MEMBERS_MAX = 256
 """Only networks of at most this many members use batch signatures. In a larger network, a certificate that consists of
@@ -60,24 +58,22 @@ def sign_batch(sign: Callable[[bytes], Signature], statements: Sequence[bytes]) 
     signed: dict[bytes, Signature] = {}
     for first in range(0, len(distinct), BATCH_MAX):
         batch = distinct[first : first + BATCH_MAX]
-        hashes = b"".join(sorted(map(_hash, batch)))
+        hashes = b"".join(sorted(map(statement_hash, batch)))
         signature = sign(batch[0]) if len(batch) < BATCH_MIN else sign(DOMAIN + hashes) + hashes
         signed.update(dict.fromkeys(batch, signature))
     return signed
 
 
-def batch_hashes(statement: bytes, signature: Signature) -> bytes | None:
-    """Return the concatenated statement hashes that a batch signature carries, if one of them is this statement's.
+def batch_hashes(signature: Signature) -> frozenset[bytes]:
+    """Return the statement hashes that a batch signature carries, or none if the signature is malformed.
 
-    Return None if the signature is malformed, or does not include the statement. The caller must still verify the
-    Ed25519 signature on the hashes.
+    The caller must still verify the Ed25519 signature on the hashes.
     """
-    hashes = signature[SIGNATURE_BYTES:]
-    each = [hashes[begin : begin + HASH_BYTES] for begin in range(0, len(hashes), HASH_BYTES)]
+    each = [signature[begin : begin + HASH_BYTES] for begin in range(SIGNATURE_BYTES, len(signature), HASH_BYTES)]
     # The strict order gives each set of statements exactly one encoding.
     increasing = all(one < other for one, other in pairwise(each))
-    return hashes if len(signature) in LENGTHS and increasing and _hash(statement) in each else None
+    return frozenset(each if len(signature) in LENGTHS and increasing else ())
 
 
-def _hash(statement: bytes) -> bytes:
+def statement_hash(statement: bytes) -> bytes:
     return blake3.blake3(statement).digest()

@@ -9,6 +9,7 @@ import base64
 import datetime
 import os
 import struct
+from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from pathlib import Path
@@ -33,7 +34,7 @@ from nacl.secret import Aead
 from nacl.signing import SigningKey, VerifyKey
 from nacl.utils import random
 
-from p2pnode.config.identity.batch_signatures import DOMAIN, batch_hashes, enabled_for
+from p2pnode.config.identity.batch_signatures import DOMAIN, LENGTHS, batch_hashes, enabled_for, statement_hash
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.committee import MEMBERS_MAX
 from p2pnode.protocols.header import SIGNATURE_BYTES, PeerId, Signature, Verify
@@ -68,9 +69,9 @@ its own cost, so without a limit it could exhaust the machine.
 _KEY_BYTES_MAX = 16 * 1024
 """A node reads at most this many bytes of a key file."""
 
-_BATCHES_CACHED = 1024
-"""A verifier caches its results for this many batch signatures. They take about 0.7 MiB, and suffice for the echoes of
-one slot (one broadcast by every member) among a hundred members.
+_BATCHES_CACHED = 2048
+"""A verifier caches its results for this many batch signatures. They take about 4 MiB, and suffice for the echoes of
+one slot (one broadcast by every member) among 128 members.
 """
 
 _SEALED = "P2PNODE SEALED KEY"
@@ -296,7 +297,7 @@ class SignatureVerifier:
         # `VerifyKey` raises for a key of a wrong length.
         self._keys = [bytes(VerifyKey(key)) for key in public_keys]
         # All statements of a batch share one signature, so the cache saves all verifications but the first.
-        self._verify_batch = lru_cache(_BATCHES_CACHED)(self._verify)
+        self._covered = lru_cache(_BATCHES_CACHED)(self._verify_batch)
 
     def __call__(self, member: PeerId, statement: bytes, signature: Signature, /) -> bool:
         """Return whether `signature` is a valid signature of `member` on `statement`.
@@ -308,8 +309,13 @@ class SignatureVerifier:
             return False
         if len(signature) == SIGNATURE_BYTES:
             return self._verify(member, statement, signature)
-        hashes = batch_hashes(statement, signature) if enabled_for(len(self._keys)) else None
-        return hashes is not None and self._verify_batch(member, DOMAIN + hashes, signature[:SIGNATURE_BYTES])
+        is_batch = len(signature) in LENGTHS and enabled_for(len(self._keys))
+        return is_batch and statement_hash(statement) in self._covered(member, signature)
+
+    def _verify_batch(self, member: PeerId, signature: Signature) -> frozenset[bytes]:
+        """Return the hashes of the statements that a member's batch signature covers, or none if it is invalid."""
+        hashes, signed = batch_hashes(signature), DOMAIN + signature[SIGNATURE_BYTES:]
+        return hashes if hashes and self._verify(member, signed, signature[:SIGNATURE_BYTES]) else frozenset()
 
     def _verify(self, member: PeerId, statement: bytes, signature: Signature) -> bool:
         try:
@@ -324,9 +330,10 @@ Signed: TypeAlias = tuple[PeerId, bytes, Signature]
 
 
 class VerificationCache:
-    """A VerificationCache verifies signatures, but skips those that another thread has verified in advance.
+    """A VerificationCache verifies signatures, but skips those that it has lately found valid.
 
-    That thread calls `check`, and the cache's owner then passes the valid signatures to `remember`.
+    A vote arrives alone, and again inside proofs. Another thread may also verify in advance: it calls `check`, and
+    the cache's owner then passes the valid signatures to `remember`.
 
     Args:
         verify: the function that verifies one signature. It must be thread-safe.
@@ -336,11 +343,15 @@ class VerificationCache:
     def __init__(self, verify: Verify, most: int) -> None:
         self._verify = verify
         self._most = most
-        self._valid: dict[Signed, None] = {}
+        self._valid = OrderedDict[Signed, None]()
 
     def __call__(self, member: PeerId, statement: bytes, signature: Signature, /) -> bool:
         """Return whether `signature` is valid for `member` and `statement`. Verify it only if it is not cached."""
-        return self.known((member, statement, signature)) or self._verify(member, statement, signature)
+        if (signed := (member, statement, signature)) in self._valid:
+            return True
+        if is_valid := self._verify(*signed):
+            self.remember((signed,))
+        return is_valid
 
     def known(self, signed: Signed) -> bool:
         """Return whether the cache remembers this signature as valid, without verifying it."""
@@ -352,9 +363,10 @@ class VerificationCache:
 
     def remember(self, signed: Iterable[Signed]) -> None:
         """Add signatures that `check` found valid to the cache, and evict the oldest ones if the cache is full."""
-        self._valid.update(dict.fromkeys(signed))
+        for each in signed:
+            self._valid[each] = None
         while len(self._valid) > self._most:
-            del self._valid[next(iter(self._valid))]
+            self._valid.popitem(last=False)
 
 
 @lru_cache(MEMBERS_MAX)

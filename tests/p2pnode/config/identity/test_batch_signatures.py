@@ -46,11 +46,10 @@ def test_set_of_statements_has_one_encoding():
     assert signed[some[0]] == sign(DOMAIN + hashes) + hashes
 
 
-def test_hashes_are_those_of_a_well_formed_batch_with_the_statement():
+def test_hashes_are_those_of_a_well_formed_batch():
     batch = sign_batch(sign, [b"one", b"two", b"three"])[b"one"]
     hashes = batch[64:]
-    assert batch_hashes(b"two", batch) == hashes
-    assert batch_hashes(b"four", batch) is None
+    assert batch_hashes(batch) == {blake3.blake3(statement).digest() for statement in (b"one", b"two", b"three")}
     first, rest = hashes[:HASH_BYTES], hashes[HASH_BYTES:]
     for changed in (rest + first, first + hashes, first, b"", hashes + b"x", hashes[:-1], hashes * 3):
-        assert batch_hashes(b"two", batch[:64] + changed) is None
+        assert not batch_hashes(batch[:64] + changed)
