@@ -8,7 +8,7 @@ import asyncio
 import random
 import secrets
 import ssl
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -43,6 +43,9 @@ _FIRST_PAUSE_S = 0.05
 _HEAD_START = 1 / 40
 """Share of `handshake_s` by which the member of the lower index dials first, so that attempts rarely cross."""
 
+_HEAD_STARTS_MAX = 20
+"""A starting node extends the head start to at most so many times its length, while peers are opening links to it."""
+
 _DIRECT_PAUSE_MAX_S = 120.0
 """Longest pause between two attempts to replace a relayed link by a direct one."""
 
@@ -74,13 +77,20 @@ class Dialer:
         self._mesh = callbacks
         self._versions = versions
 
-    async def maintain(self, peer: PeerId) -> None:
-        """Keep a link to this peer open until cancelled, except while it is banned."""
+    async def maintain(self, peer: PeerId, is_answering: Callable[[], bool] = bool) -> None:
+        """Keep a link to this peer open until cancelled, except while it is banned.
+
+        `is_answering` says whether peers are opening links to this node. If many nodes start on a busy machine, that
+        takes long, and a second attempt for each pair would double the work.
+        """
         head_start = _HEAD_START * self._config.handshake_s if peer < self._me else 0.0
         if self._genesis.members[peer].address is None and self._genesis.members[self._me].address is not None:
             head_start = HEAD_START_S  # the peer may get a direct link
         pause = _FIRST_PAUSE_S
-        await asyncio.sleep(head_start)
+        for _ in range(_HEAD_STARTS_MAX):
+            await asyncio.sleep(head_start)
+            if peer > self._me or self._mesh.link_to(peer) is not None or not is_answering():
+                break
         while True:
             if self._mesh.link_to(peer) is None and self._mesh.is_allowed(peer):
                 try:

@@ -156,6 +156,10 @@ class Listener:
         else:
             self._serving = asyncio.create_task(self._served.serve(server, self._beside_relay))
 
+    def is_answering(self) -> bool:
+        """Return whether an accepted connection is in its handshake, or a member has opened only half of a link."""
+        return bool(self._handshakes or self._half_open)
+
     def register(self) -> None:
         """Listen at each of the node's relays, unless it does so already."""
         for relay in self._routes.own:
@@ -216,7 +220,7 @@ class Listener:
                     await asyncio.sleep(_ACCEPT_RETRY_S)
                     continue
                 if self._limiter.admits(host, time.monotonic()):
-                    self._spawn(self._handshake(connection, host)).add_done_callback(lambda _: free.release())
+                    self._begin_handshake(connection, host).add_done_callback(lambda _: free.release())
                 else:
                     free.release()
                     self._delay(connection, host)
@@ -226,10 +230,14 @@ class Listener:
         if self._stopped or len(self._handshakes) >= _HANDSHAKES_MAX:
             connection.close()
         elif self._limiter.admits(host, time.monotonic()):
-            self._handshakes.add(task := self._spawn(self._handshake(connection, host)))
-            task.add_done_callback(self._handshakes.discard)
+            self._begin_handshake(connection, host)
         else:
             self._delay(connection, host)
+
+    def _begin_handshake(self, connection: socket.socket, host: str) -> "asyncio.Task[None]":
+        self._handshakes.add(task := self._spawn(self._handshake(connection, host)))
+        task.add_done_callback(self._handshakes.discard)
+        return task
 
     def _welcome(self, relay: RelayUrl, caller: bytes) -> bool:
         """Whether to answer a call. A relay that lies about its callers uses up only their limits at that relay."""

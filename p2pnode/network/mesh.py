@@ -121,7 +121,7 @@ class Mesh:
         self._listener.register()
         await self._discovery.start()
         for peer in self._peers:
-            self._spawn(self._dialer.maintain(peer))
+            self._spawn(self._dialer.maintain(peer, self._listener.is_answering))
         self._spawn(self._watch_links())
         if self._genesis.vectors != "plain":
             self._spawn(self._seek_relays())
@@ -258,12 +258,18 @@ class Mesh:
                 link.tick(_DEAD_LINKS_EVERY_S, heartbeat)
 
     async def _seek_relays(self) -> None:
-        """Ask peers for their relays while they have links that this node lacks. Each link is asked once."""
+        """Ask peers for their relays while they have links that this node lacks. Each link is asked once.
+
+        A question costs a handshake. So the node asks none while it has more links at each look than ever before.
+        """
         asked: dict[PeerId, Link] = {}
         lacking: set[PeerId] = set()
+        most = 0
         while True:
             before, lacking = lacking, {p for p in self._peers if self.link(p) is None and self._delegate.is_allowed(p)}
-            for link in self._open_links(None):
+            links = self._open_links(None)
+            are_opening, most = len(links) > most, max(most, len(links))
+            for link in () if are_opening else links:
                 may_relay = link.version >= stalls.WIRE_VERSION and self._genesis.members[link.peer].address is not None
                 if may_relay and asked.get(link.peer) is not link and (before & lacking) - link.unlinked:
                     asked[link.peer] = link

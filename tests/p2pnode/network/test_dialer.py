@@ -72,3 +72,38 @@ def test_silent_address_does_not_hide_a_working_one():
         return await addresses.try_addresses("peer:1", 0.01, attempt)
 
     assert (asyncio.run(work()), tried) == ("link", ["::1", "127.0.0.1"])
+
+
+@pytest.mark.parametrize(("busy_looks", "looks"), [(0, 1), (3, 4), (10**6, 20)])
+def test_starting_node_dials_lower_members_once_it_has_answered_the_others(tmp_path, monkeypatch, busy_looks, looks):
+    monkeypatch.setattr(dialer, "_HEAD_START", 0)
+    asked = []
+
+    class Dialled(Exception):
+        pass
+
+    def dial(*_):
+        raise Dialled
+
+    async def work():
+        own = members_of(tmp_path, 2)[1].mesh._dialer
+        monkeypatch.setattr(own, "_dial", dial)
+        with pytest.raises(Dialled):
+            await own.maintain(0, lambda: asked.append(1) or len(asked) <= busy_looks)
+
+    asyncio.run(work())
+    assert len(asked) == looks
+
+
+def test_listener_is_answering_only_during_a_handshake(tmp_path):
+    async def work():
+        member = members_of(tmp_path, 2)[0]
+        listener = member.mesh._listener
+        async with running(member):
+            assert not listener.is_answering()
+            _, writer = await asyncio.open_connection(*listener._config.listen.split(":"))
+            await until(listener.is_answering, "the handshake")
+            writer.close()
+            await until(lambda: not listener.is_answering(), "its end")
+
+    asyncio.run(work())

@@ -3,6 +3,7 @@
 import asyncio
 import random
 from ipaddress import ip_address
+from types import SimpleNamespace
 
 import pytest
 
@@ -178,3 +179,23 @@ def test_relay_that_meddles_forges_nothing_and_gets_nobody_blamed(tmp_path, how)
             assert not any(isinstance(reason, WireError) for _, reason in a.ends + b.ends)
 
     asyncio.run(work())
+
+
+def test_node_asks_for_relays_only_when_no_further_links_open(tmp_path, monkeypatch):
+    genesis, homes = found_network(tmp_path, 5)
+    own, looks, asked = Member(genesis, homes[0]).mesh, [], []
+
+    async def open_a_link(_):
+        looks.append(len(asked))
+        if len(looks) <= 3:  # The fourth peer stays away.
+            peer = len(looks)
+            own._links[peer] = SimpleNamespace(peer=peer, up=True, version=stalls.WIRE_VERSION, unlinked=frozenset())
+        elif len(looks) == 6:
+            raise TimeoutError
+
+    monkeypatch.setattr(mesh, "asyncio", SimpleNamespace(sleep=open_a_link))
+    monkeypatch.setattr(own, "_ask_for_relay", asked.append)
+    monkeypatch.setattr(own, "_spawn", lambda _: None)
+    with pytest.raises(TimeoutError):
+        asyncio.run(own._seek_relays())
+    assert looks == [0, 0, 0, 0, 3, 3]
