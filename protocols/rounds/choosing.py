@@ -34,9 +34,9 @@ from p2pnode.protocols.rounds.messages import (
 from p2pnode.protocols.votes import Renewal, commit, prepare
 
 BALLOT_S = 2.0
-"""The timeout, in seconds, of each of a round's first f+1 ballots that run. A leader that stalls costs this time.
+"""The least timeout, in seconds, of each of a round's first f+1 ballots that run. A leader that stalls costs this time.
 
-One of those leaders is honest. So if they all fail, messages are slow, and each further timeout grows by this much.
+One of those leaders is honest. So if they all fail, messages are slow, and each further timeout grows by the first one.
 """
 
 _CHECKED_BALLOTS = 1024
@@ -70,6 +70,8 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
         self.lists: dict[PeerId, Listing] = {}
         self.timed = False
         """True once n−f members have sent their lists, from which point on the ballots have timeouts."""
+        self.timeout_s = BALLOT_S
+        """The timeout of each of the first f+1 ballots that run. The caller may raise it while `timed` is False."""
         self._certificates = certificates
         self._stored = votes
         self._passed: set[int] = set()
@@ -216,7 +218,7 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
 
     def _seconds(self) -> float:
         # The timeout grows only after f+1 ballots have run, since up to f leaders may stall on purpose.
-        return BALLOT_S * max(1, self.ballot - len(self._passed) - self.party.committee.f + 1)
+        return self.timeout_s * max(1, self.ballot - len(self._passed) - self.party.committee.f + 1)
 
     def _start_timers(self) -> list[StartTimer]:
         return super()._start_timers() if self.timed else []

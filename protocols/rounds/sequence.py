@@ -30,6 +30,7 @@ from p2pnode.protocols.effects import Certificate, Proposal, ReportFault
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import Digest, PeerId, SignBatch, Slot
 from p2pnode.protocols.protocol import Context
+from p2pnode.protocols.rounds.choosing import BALLOT_S
 from p2pnode.protocols.rounds.effects import (
     AdoptState,
     After,
@@ -479,6 +480,8 @@ class Rounds:
 
     def _vote(self, now: float) -> Cause | None:
         current, lock = self._current, self._current.ballots.votes.lock
+        if len(current.ballots.lists) >= self.party.committee.gather_quorum and not current.ballots.timed:
+            current.ballots.timeout_s = self.downloads.timeout(BALLOT_S)
         effects = current.ballots.proceed(self._leaders.able(current, self.attendance))
         if (decision := current.ballots.decision) is not None and lock is not None and lock.ballot == decision.ballot:
             # The peers have this member's commit, and usually decide by themselves. So only those that are still in

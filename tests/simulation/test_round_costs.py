@@ -6,8 +6,10 @@ import pytest
 
 from p2pnode.protocols.rounds.effects import ApplyChoice, Forget, SendRound, SendUpdate
 from p2pnode.protocols.rounds.messages import Lacks, RoundMessage
+from p2pnode.protocols.rounds.transfers import pace
 from p2pnode.protocols.rounds.transfers.budget import Budget
 from p2pnode.protocols.rounds.transfers.retention import Retention
+from p2pnode.protocols.votes import Wish
 from p2pnode.storage.round_log import FILE_STEPS
 from p2pnode.testbed.simulation.rounds.network import RoundNetwork
 from tests.simulation.sites import LOCAL_STEPS, MBIT_20, Sites, run
@@ -157,3 +159,23 @@ class Restarting(RoundNetwork):
 def test_restarted_member_forgets_whole_files_of_its_log(monkeypatch):
     monkeypatch.setattr(Retention, "of", lambda *_: Retention.within(100))
     assert run((1,) * 4, 42, kind=Restarting).forgets == [FILE_STEPS, 2 * FILE_STEPS, 3 * FILE_STEPS]
+
+
+class Counting(Sites):
+    """Counts the wishes for another ballot."""
+
+    wishes = 0
+
+    def _perform(self, process, action):
+        self.wishes += isinstance(action, SendRound) and isinstance(action.message.body, Wish)
+        super()._perform(process, action)
+
+
+@pytest.mark.parametrize("message_s", [1.5, 10])
+def test_first_ballot_decides_although_all_messages_are_slow(monkeypatch, message_s):
+    network = run((0.1,) * 7, 3, message_s=message_s, kind=Counting)
+    assert network.wishes == 0
+    monkeypatch.setattr(pace, "ROUND_TRIPS", 0)
+    fixed = run((0.1,) * 7, 3, message_s=message_s, kind=Counting)
+    assert fixed.wishes >= 3 * 7
+    assert sum(fixed.seconds) > sum(network.seconds)

@@ -17,7 +17,7 @@ class Lagging:
         vouches: The rounds and states that the peers have announced.
         downloads: The member's open requests.
         waits: The timers of the present round.
-        stuck_s: The seconds for which the member waits for a round that the peers have left but still keep.
+        stuck_s: The least seconds for which the member waits for a round that the peers have left but still keep.
     """
 
     def __init__(self, retained: int, vouches: Vouches, downloads: Downloads, waits: Waits, stuck_s: float) -> None:
@@ -56,9 +56,10 @@ class Lagging:
         coming = self._downloads.updates_are_coming(now)
         if self._forgotten(position) > (1 if coming else 0):
             return True
-        if coming and self._waits.is_over(Wait.DECISION, self._stuck_s):
+        seconds = self._downloads.timeout(self._stuck_s)
+        if coming and self._waits.is_over(Wait.DECISION, seconds):
             self._waits.cancel(Wait.DECISION)
-        return self._waits.is_over(Wait.DECISION, self._stuck_s)
+        return self._waits.is_over(Wait.DECISION, seconds)
 
     def _forgotten(self, position: Slot) -> int:
         """Returns how many rounds from `position` on the peers no longer keep.

@@ -2,13 +2,13 @@
 
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import PeerId
-from p2pnode.protocols.rounds.choosing import BALLOT_S, RoundBallots
+from p2pnode.protocols.rounds.choosing import RoundBallots
 from p2pnode.protocols.rounds.round import Round
 from p2pnode.protocols.rounds.timing.patience import Attendance
 from p2pnode.protocols.rounds.transfers.budget import RETRY_EVERY, Budget
 
 FREE_SHARE = 0.5
-"""The share of a ballot's timeout (`BALLOT_S`) within which the ballot must end for its leader not to be charged.
+"""The share of a ballot's timeout within which the ballot must end for its leader not to be charged.
 
 It is also the size of a leader's budget, so one stall for the whole timeout spends the budget.
 """
@@ -56,6 +56,6 @@ class Leaders:
             watched, ballot, leader, since = self._running
             if watched is ballots and ballot == ballots.ballot and not ballots.done:
                 return
-            if watched is ballots and (share := (now - since) / BALLOT_S) > FREE_SHARE:
+            if watched is ballots and (share := (now - since) / ballots.timeout_s) > FREE_SHARE:
                 self.budget.charge(leader, min(1.0, share))
         self._running = (ballots, ballots.ballot, ballots.leader, now) if ballots.timed and not ballots.done else None

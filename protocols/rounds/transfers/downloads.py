@@ -128,6 +128,10 @@ class Downloads:
             if name != STATE
         )
 
+    def timeout(self, least_s: float) -> float:
+        """Returns a timeout that fits the peers' answers to this member's requests; see `DownloadSpeeds.timeout`."""
+        return self._pace.timeout(least_s)
+
     def wants(self, digest: Digest) -> bool:
         """Returns whether a partial transfer of this digest is worth keeping, because a download may still need it."""
         return digest in self._searches or STATE in self._searches

@@ -26,6 +26,9 @@ SLOW_BYTES_PER_S = 250_000
 The member's own link never counts as busy below this rate.
 """
 
+ROUND_TRIPS = 6
+"""The least length of a timeout, in measured round trips. A ballot is proven to need at most twelve message delays."""
+
 _MEAN_S = 0.5
 """The time constant, in seconds, of the moving mean that estimates the download rate of the member's link."""
 
@@ -51,6 +54,14 @@ class DownloadSpeeds:
         or 0 until f+1 peers have been measured.
         """
         return self._usual(self._delays.values(), largest=False) or 0.0
+
+    def timeout(self, least_s: float) -> float:
+        """Returns a timeout of `least_s` seconds, or a longer one if the peers answer slowly, as on a busy machine.
+
+        The round trip that counts is the (f+1)-th longest. An honest peer has taken as long, so the others cannot
+        stretch the timeout.
+        """
+        return max(least_s, ROUND_TRIPS * (self._usual(self._delays.values(), largest=True) or 0.0))
 
     def is_busy(self, now: float) -> bool:
         """Returns whether bytes arrive about as fast as the member's link can take them,

@@ -8,6 +8,7 @@ from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import Slot
 from p2pnode.protocols.rounds.effects import After
 from p2pnode.protocols.rounds.transfers.downloads import STATE, Downloads, Source
+from p2pnode.protocols.rounds.transfers.pace import DownloadSpeeds
 from tests.ideal import A, B, digest
 
 SLOT, MB, TICK_S = Slot(0, 1), 1_000_000, 0.1
@@ -157,3 +158,11 @@ def test_only_the_requested_bytes_of_the_asked_peer_are_admitted():
     assert not any(map(downloads.admits, others))
     assert not downloads.incoming
     assert downloads.admits(source)
+
+
+@pytest.mark.parametrize(("slow", "seconds"), [(2, 2.0), (3, 30.0)])
+def test_timeout_grows_only_if_more_than_f_peers_answer_slowly(slow, seconds):
+    speeds = DownloadSpeeds(Committee(7, 2))
+    for peer in range(1, 7):
+        speeds.answered(peer, 5.0 if peer <= slow else 0.01)
+    assert speeds.timeout(2.0) == seconds
