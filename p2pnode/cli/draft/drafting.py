@@ -66,6 +66,7 @@ def draft_network(
     *,
     sites: int = 0,
     spent: float = 0.0,
+    parameters: int | None = None,
     near: Path | None = None,
     tell: Tell = lambda note: print_findings([note]),
 ) -> Draft:
@@ -74,6 +75,7 @@ def draft_network(
     Args:
         trial: how a testnet or a forecast runs the script; None for real sites.
         sites, spent: as in `Facts`. A trial has its own number of sites.
+        parameters: the size of a model that a forecast takes in place of the built-in task's.
         near: where the initial weights will go. Until then they wait on that disk.
         tell: takes each note on the settings.
 
@@ -85,6 +87,8 @@ def draft_network(
     facts = Facts(
         new=True, members=None if trial is None else trial.nodes, f=f, source="task", shards=trial is not None
     )
+    if trial is not None:
+        facts = replace(facts, colocated=trial.colocated and parameters is None, parameters=parameters)
     if script:
         scripts.refuse_with_script({"table": data.table})
         facts = replace(facts, source="script", loop=True)
@@ -201,7 +205,7 @@ def _values(chosen: Choices, facts: Facts, spec: "TaskSpec | None", plan: DataPl
         facts = replace(facts, parameters=parameters, wishes=wishes)
     elif spec is None:
         defaults = registry.find(chosen.task)
-        facts = replace(facts, parameters=defaults.parameters)
+        facts = replace(facts, parameters=facts.parameters or defaults.parameters)
     else:
         defaults = spec.defaults
     values, notes = genesis_values(chosen, facts, defaults.schedule)

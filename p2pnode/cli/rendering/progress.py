@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 _LINE_EVERY_S = 5.0
 """Interval of progress lines without a terminal."""
 
+_MINUTES_MIN = 1.5
+"""A testnet shows the time that is left only from so many minutes on."""
 
 _REPEAT_AFTER_S = 60.0
 """The time after which an unchanged progress line is first repeated. It doubles with each repeat."""
@@ -56,16 +58,32 @@ class Progress(_Display):
     def __init__(self, console: Console, plan: "TestnetConfig", *, quiet: bool) -> None:
         super().__init__(console, Live(console=console, transient=True, refresh_per_second=4), quiet=quiet)
         self._plan = plan
+        self._first: tuple[str, int, float] | None = None
+        """The run, the first completed step that was seen in it, and when. Before it, the nodes open their links."""
+        self._left = (0, "")
+        """The step at which the time left was last estimated, and its words."""
 
     def show(self, nodes: "list[NodeView]") -> None:
         from p2pnode.testbed.testnet.supervision import describe_run
 
         seconds, run = time.monotonic() - self._began, describe_run([node for node in nodes if node.honest])
+        left = self._time_left(run, max((node.step for node in nodes if node.honest), default=0), seconds)
         if isinstance(self._live, Live):
-            clock = f"{seconds:.0f} s" + (f", {run}" if run else "")
-            self._live.update(Group(_live_table(nodes, self._plan), Text(clock, style="dim")))
+            # The clock comes first, because a terminal cuts off the end of a long table.
+            clock = f"{seconds:.0f} s" + (f", {run}" if run else "") + left
+            self._live.update(Group(Text(clock, style="dim"), _live_table(nodes, self._plan)))
         else:
-            self._print((f"{run}: " if run else "") + _line(nodes, self._plan), f"{seconds:4.0f} s  ")
+            self._print((f"{run}: " if run else "") + _line(nodes, self._plan) + left, f"{seconds:4.0f} s  ")
+
+    def _time_left(self, run: str, step: int, seconds: float) -> str:
+        """Returns the words for the time that the run still needs at its pace so far, if that is some minutes."""
+        if self._first is None or self._first[0] != run or step < self._first[1]:
+            self._first, self._left = (run, step, seconds) if step else None, (step, "")
+        elif step > self._left[0]:
+            _, first, since = self._first
+            minutes = (self._plan.values["training"]["steps"] - step) * (seconds - since) / (step - first) / 60
+            self._left = (step, f"; about {minutes:.0f} min left" if minutes >= _MINUTES_MIN else "")
+        return self._left[1]
 
 
 class Bar(_Display):

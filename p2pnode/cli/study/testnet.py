@@ -54,6 +54,8 @@ if TYPE_CHECKING:
 
 ENGINES = ("processes", "netns", "containers")
 
+_STALL_S = 60.0
+
 _SCRIPT_POLL_S = 1.0
 """A status takes its time from the training loop, and scripts run for long."""
 
@@ -150,7 +152,13 @@ def run_testnet(
     data: Data,
     compare: Compare = None,
     machines: Machines,
-    stall: Annotated[float, typer.Option(help="Stop after this many seconds in which all nodes only wait.")] = 60.0,
+    stall: Annotated[
+        float | None,
+        typer.Option(
+            help="Stop after this many seconds in which all nodes only wait; default: 60, or three times the longest "
+            "step so far."
+        ),
+    ] = None,
     evaluations: Annotated[
         int | None, typer.Option(min=1, help="How often each node tests its model on the way; default: 20 times.")
     ] = None,
@@ -249,7 +257,7 @@ def _plan(
     committee: TestnetNodes,
     chosen: Choices,
     data: Data,
-    stall: float,
+    stall: float | None,
     tensorboard: Path | None,
     script: tuple[str, ...],
     machines: Machines,
@@ -331,7 +339,7 @@ def _plan(
         byzantine,
         attacks,
         folder,
-        stall,
+        _STALL_S if stall is None else stall,
         source=source,
         start=start,
         tensorboard=tensorboard,
@@ -341,6 +349,9 @@ def _plan(
         script=script,
         poll_s=_SCRIPT_POLL_S if script else POLL_S,
         devices=devices,
+        fits_batch=chosen.local_batch is None,
+        adapts_stall=stall is None,
+        tell=tell,
     )
 
 

@@ -50,6 +50,7 @@ class Facts:
         source: whether a draft trains a task, the sites' tables or a user's script. It is None if that is unknown.
         loop: whether the user's own training loop computes the steps, so that the node sees only weights.
         shards: whether the nodes split one data set among them, as in a testnet.
+        colocated: whether the nodes share one machine, as in a testnet.
         schema: the description of the columns and classes that every site's data must have.
         rows: the number of training rows in each table that is available on this machine.
         class_counts: the number of training rows of each class in these tables.
@@ -73,6 +74,7 @@ class Facts:
     source: Literal["task", "table", "script"] | None = None
     loop: bool = False
     shards: bool = False
+    colocated: bool = False
     schema: DataSchema | None = None
     rows: Sequence[int] = ()
     class_counts: Sequence[int] = ()

@@ -25,6 +25,12 @@ _CALIBRATE = "adjust them to a site's patients by `p2pnode predict --calibrate T
 
 _SKEWED_ALPHA = 0.5
 
+LARGE_TESTNET = 32
+"""A testnet of more nodes than this is large."""
+
+_DIGITS_STEPS, _DIGITS_GRADIENTS = 20, 60
+"""The fewest steps and gradients of a node with which a large testnet learns `digits`, to an accuracy of about 0.96."""
+
 
 BARRING_NEWTON = ("overlap", "balance", "clip_samples", "proximal", "keep_best", "stop_after")
 """No genesis with `newton` has these settings."""
@@ -84,6 +90,18 @@ def note_weights_of_newton(c: Choices, tell: Tell) -> None:
             "lean towards small sites"
         )
         tell(Finding("default.unweighted", "note", text, _CALIBRATE))
+
+
+def steps(c: Choices, tell: Tell) -> int | None:
+    """A large testnet of `digits` takes fewer steps than the task, because their cost grows with n² or faster."""
+    is_large = c.facts.colocated and (c.facts.members or 0) > LARGE_TESTNET
+    # Slices need a step for each of them, and the schedule of a private run follows its budget.
+    if not (is_large and c.facts.source == "task" and c.task == "digits") or c.slices or c.privacy:
+        return None
+    fewer = max(_DIGITS_STEPS, -(-_DIGITS_GRADIENTS // c.gradients))
+    text = f"a step of {c.facts.members} nodes on one machine takes seconds, so the run has only {fewer} steps"
+    tell(Finding("default.steps", "note", text, "--steps chooses another number"))
+    return fewer
 
 
 def codec(c: Choices, _tell: Tell) -> str | None:

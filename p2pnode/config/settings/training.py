@@ -140,6 +140,7 @@ class TrainingFields(Growing):
             "most rounds.",
             Panel.USUAL,
             example=7,
+            default=defaults.steps,
             scheduled=True,
             simulated=True,
             planned=True,

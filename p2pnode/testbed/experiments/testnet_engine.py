@@ -100,4 +100,5 @@ def _plan(trial: Trial, out: Path) -> TestnetConfig:
     byzantine = trial.byzantine if trial.attack else 0
     devices = devices_of_tasks(trial.device)
     config = TestnetConfig(out, values, trial.nodes, byzantine, trial.attack, data_dir, STALL_S, devices=devices)
+    config = replace(config, fits_batch=trial.local_batch is None, adapts_stall=True)
     return config if spec is None else replace(config, source=spec.source, start=spec.start)

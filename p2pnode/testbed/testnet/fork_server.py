@@ -48,12 +48,21 @@ _PR_SET_PDEATHSIG = 1  # prctl(2)
 _SHARES_MEMORY = sys.platform == "linux"
 
 
+class Split(TypedDict):
+    """The arguments of `Task.part` that all nodes have in common."""
+
+    nodes: int
+    seed: int
+    alpha: float | None
+
+
 class TaskToLoad(TypedDict):
-    """The task's name, the place of its code if it is the user's own, and the folder of its files."""
+    """The task's name, the place of its code if it is the user's own, the folder of its files, and how to split it."""
 
     task: str
     source: str | None
     data_dir: str | None
+    split: NotRequired[Split]
 
 
 @final
@@ -78,6 +87,8 @@ class LoadReport(TypedDict, total=False):
     refused: TaskRefusal
     gpus: list[str]
     """The names of the machine's GPUs. A server that loads nothing does not know them."""
+    samples: list[int]
+    """The number of training samples of each node, if the order has a `split` and the server has loaded the task."""
     libraries: list[str]
     """The installed modules that the task uses. Only the server reads this key and `shared`, from its own fork."""
     shared: bool
@@ -183,6 +194,7 @@ def _try_task(order: TaskToLoad) -> LoadReport:
     try:
         with user_code_errors():
             task = _build(order)
+            counted: LoadReport = {"samples": _count(task, order["split"])} if "split" in order else {}
             with seeded(seed_sequence(0, Stream.SAMPLES), torch.device("cpu")):  # unlike any node
                 for samples in (task.train, task.test):
                     samples.take(torch.arange(1, device="cpu"))
@@ -198,7 +210,19 @@ def _try_task(order: TaskToLoad) -> LoadReport:
     files = {name: getattr(module, "__file__", None) or "" for name, module in sys.modules.items()}
     libraries = [name for name, file in files.items() if file.startswith(folders)]
     shared = not (task.train.draws or task.test.draws)
-    return {"loaded": True, "libraries": libraries, "shared": shared}
+    return {"loaded": True, "libraries": libraries, "shared": shared, **counted}
+
+
+def count_samples(order: TaskToLoad) -> list[int]:
+    """Returns each node's number of training samples, where no server loads the task. It is empty if that fails."""
+    try:
+        return _count(_build(order), order["split"])
+    except Exception:  # torch or the data may be in the containers only, and the nodes report all other errors
+        return []
+
+
+def _count(task: "Task", split: Split) -> list[int]:
+    return [len(task.part(node, **split)) for node in range(split["nodes"])]
 
 
 def _refusal(text: str, code: str, remedy: str) -> LoadReport:

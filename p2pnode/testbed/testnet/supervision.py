@@ -13,7 +13,34 @@ from p2pnode.testbed.testnet.provider import NodeView
 BUSY_STALLS = 60
 """Busy nodes get so many times `--stall` for a step or gradient. Beyond that, their code probably hangs."""
 
+STALL_STEPS = 3
+"""By default, nodes that wait have stalled only after so many times the longest step so far."""
+
 _LOG_TAIL_BYTES = 1024
+
+
+class StepTimes:
+    """Measures the network's longest step, which is long if many nodes share a busy machine.
+
+    The present step counts up to its latest sign of progress. So the time for opening the links also gives the first
+    step room, and a stall does not lengthen its own deadline.
+    """
+
+    def __init__(self) -> None:
+        self._present: tuple[object, float] | None = None
+        """The present step, and the time of its first progress."""
+        self._longest_s = 0.0
+
+    def progressed(self, step: object, now: float) -> None:
+        """Records progress of some node, at a time when the foremost node is in `step`."""
+        if self._present is not None:
+            self._longest_s = max(self._longest_s, now - self._present[1])
+        if self._present is None or self._present[0] != step:
+            self._present = (step, now)
+
+    def stall_s(self, least_s: float) -> float:
+        """Returns the seconds without progress after which the nodes have stalled, which are at least `least_s`."""
+        return max(least_s, round(STALL_STEPS * self._longest_s))
 
 
 def work_of(node: NodeView) -> str | None:

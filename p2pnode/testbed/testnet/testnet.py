@@ -2,12 +2,17 @@
 
 Each node is an ordinary one, with a home, a key and sockets of its own. `p2pnode.testbed.testnet.fork_server` starts
 their processes, and makes some of the nodes Byzantine.
+
+A default must not make an accepted testnet fail, whatever its size, its data or the load of the machine. So the default
+batch shrinks to a node's samples, and the default time for a stall grows with the steps' time. A value that the user
+has chosen stays as it is.
 """
 
 import asyncio
 import json
 import math
 import os
+import resource
 import signal
 import statistics
 import sys
@@ -28,10 +33,12 @@ from p2pnode.arrays.vectors import digest_of
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.recipe import Recipe
 from p2pnode.config.relay_url import RelayUrl
+from p2pnode.config.settings.declaration import Tell
 from p2pnode.config.site.home import Home, NetworkFolder
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.config.site.threads import threads_for
 from p2pnode.errors import EXIT_GOOD, ConfigError
+from p2pnode.findings import Finding
 from p2pnode.loop.probing.script_output import last_lines
 from p2pnode.monitoring.headlines import one_proof_each
 from p2pnode.network.relay.service import save_url
@@ -46,14 +53,14 @@ from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.start_file import StartFile
 from p2pnode.system.json_text import dump_json
 from p2pnode.testbed.attacks.registry import FALSE_ALARMS, PoisonTarget, backdoor_among, parse, poison_attack
-from p2pnode.testbed.testnet.fork_server import LoadOrder, LoadReport, NodeReport
+from p2pnode.testbed.testnet.fork_server import LoadOrder, LoadReport, NodeReport, TaskToLoad, count_samples
 from p2pnode.testbed.testnet.placement import CPU, present_gpus
 from p2pnode.testbed.testnet.processes import ProcessProvider
 from p2pnode.testbed.testnet.provider import NodeView, Provider, StartOrder, TestnetFailed, free_ports
 from p2pnode.testbed.testnet.relaying import FOLDER, relaying
 from p2pnode.testbed.testnet.scripts import script_notes, script_order
 from p2pnode.testbed.testnet.sets.supervisor import RunResults, SetSupervisor, attacker_in_later_runs, start_wait
-from p2pnode.testbed.testnet.supervision import BUSY_STALLS, work_of
+from p2pnode.testbed.testnet.supervision import BUSY_STALLS, StepTimes, work_of
 
 __all__ = ("EVALUATIONS", "Ask", "NodeView", "Testnet", "TestnetConfig", "TestnetFailed", "Watcher", "free_ports")
 
@@ -63,6 +70,10 @@ EVALUATIONS = 20
 POLL_S = 0.25
 
 _POLL_TIMEOUT_S = 2.0
+"""The time for an answer of one of a few nodes. It grows with the pause between the polls of many."""
+
+_FILES, _FILES_PER_MEMBER = 64, 8
+"""The open files that a node may need. While attempts to link cross, it has twice as many as afterwards."""
 
 _LINK_S = 0.06
 """Time for each link on a busy machine; a free core opens one in 10 ms. All nodes open their links at once, so each
@@ -98,6 +109,10 @@ class TestnetConfig:
         relay: whether all links run through one relay.
         devices: the devices among which the nodes are dealt in turn; see `placement`. If it is empty, plain nodes are
             dealt among the machine's GPUs, and scripts see the machine as it is. A `device` in `sites` comes first.
+        fits_batch: whether the batch is a default, so that a node with fewer samples takes them all. Otherwise such a
+            testnet is refused.
+        adapts_stall: whether `stall_s` is a default, which grows where steps are slow; see `StepTimes`.
+        tell: takes the notes on defaults that were adapted.
     """
 
     out: Path
@@ -121,6 +136,9 @@ class TestnetConfig:
     poison_target: PoisonTarget = "ascent"
     relay: bool = False
     devices: tuple[str, ...] = ()
+    fits_batch: bool = False
+    adapts_stall: bool = False
+    tell: Tell = field(default=lambda _: None, compare=False)
 
     def draft(self, relays: tuple[str, ...] = ()) -> Genesis:
         """The genesis, with made-up keys and addresses.
@@ -165,6 +183,9 @@ class Testnet:
         self._moved = (0, 0.0)
         """Steps and gradients of all honest nodes, and when that number last changed."""
         self._busy_at = -math.inf
+        self._links = 0
+        """The most links that the honest nodes have had together."""
+        self._step_times = StepTimes()
 
     @property
     def honest(self) -> list[NodeView]:
@@ -183,11 +204,16 @@ class Testnet:
             if self.plan.relay:
                 self._relay = await running.enter_async_context(relaying(self.plan.provider.host, self.plan.nodes))
             self._create()
+            _allow_open_files(_FILES + _FILES_PER_MEMBER * self.plan.nodes)
             reports = await running.enter_async_context(self._forking())
             devices = self.plan.devices
+            order, samples = self._task_to_load(), None
             if self.plan.provider.preloads and not self.plan.script:
-                gpus = await self._preload(reports)
+                gpus, samples = await self._preload(reports, order)
                 devices = devices or gpus
+            if "split" in order:
+                counted = await asyncio.to_thread(count_samples, order) if samples is None else samples
+                self._fit_batches(counted)
             self._deal(devices)
             assert self.genesis is not None
             if self.genesis.leave_one_out:
@@ -271,8 +297,44 @@ class Testnet:
             if "device" in config.model_fields_set:
                 node.device = config.device
             elif self.plan.devices or len(devices) > 1:
-                with node.home.config.open("a", encoding="utf-8") as file:
-                    file.write(toml_entries({"device": device}))
+                _add_settings(node.home, device=device)
+
+    def _fit_batches(self, samples: Sequence[int]) -> None:
+        """Lets each node with fewer samples than a default batch take them all, by `local_batch` in its `node.toml`.
+
+        Raises:
+            ConfigError: if a node has no sample, or fewer than a batch that the user has chosen.
+        """
+        assert self.genesis is not None
+        batch, plan = self.genesis.training.local_batch, self.plan
+        small = [
+            (node, count)
+            for node, count in zip(self.nodes, samples, strict=False)
+            if count < batch and NodeConfig.load(node.home.config).local_batch is None
+        ]
+        if not small:
+            return
+        poorest, least = min(small, key=lambda pair: pair[1])
+        if not least:
+            raise ConfigError(
+                f"--nodes {plan.nodes}: the split of {sum(samples)} training samples leaves none for {poorest.name}",
+                remedy="choose fewer nodes, or a larger --alpha",
+                code="data.fewer-samples-than-nodes",
+            )
+        if not plan.fits_batch:
+            raise ConfigError(
+                f"--local-batch {batch}: {poorest.name} has only {least} training samples",
+                remedy=f"choose {least} or fewer, or leave it out",
+                code="data.fewer-samples-than-batch",
+            )
+        for node, count in small:
+            _add_settings(node.home, local_batch=count)
+        most = max(count for _, count in small)
+        text = (
+            f"{len(small)} of the {plan.nodes} nodes have fewer samples than the task's batch of {batch}, so each of "
+            f"them takes all its {least}{f' to {most}' * (most > least)} in every step"
+        )
+        plan.tell(Finding("default.batch", "note", text))
 
     # Processes.
 
@@ -306,10 +368,20 @@ class Testnet:
     def _order(self, order: LoadOrder | StartOrder) -> None:
         self._orders.write(json.dumps(order).encode() + b"\n")
 
-    async def _preload(self, reports: asyncio.StreamReader) -> tuple[str, ...]:
-        """Lets the fork server load torch and the task, and returns the names of the machine's GPUs."""
-        task = self.plan.values["training"]["task"]
-        self._order({"load": {"task": task, "source": self.plan.source, "data_dir": self.plan.data_dir}})
+    def _task_to_load(self) -> TaskToLoad:
+        """The task has no `split` for scripts, tables and padded batches, where a node may have less than a batch."""
+        assert self.genesis is not None
+        plan, training = self.plan, self.genesis.training
+        order: TaskToLoad = {"task": training.task, "source": plan.source, "data_dir": plan.data_dir}
+        if not (plan.script or training.is_of_tables or training.pad_batch):
+            order["split"] = {"nodes": plan.nodes, "seed": self.genesis.seed, "alpha": training.alpha}
+        return order
+
+    async def _preload(
+        self, reports: asyncio.StreamReader, order: TaskToLoad
+    ) -> tuple[tuple[str, ...], list[int] | None]:
+        """Lets the fork server load torch and the task. Returns the machine's GPUs, and the report's `samples`."""
+        self._order({"load": order})
         loading = asyncio.create_task(reports.readline())
         while not loading.done():
             self._watch(self.nodes)
@@ -320,7 +392,8 @@ class Testnet:
         if (refusal := report.get("refused")) is not None:
             raise ConfigError(refusal["text"], code=refusal["code"], remedy=refusal["remedy"])
         # Outside Linux, the fork server loads nothing.
-        return tuple(report["gpus"]) if "gpus" in report else await asyncio.to_thread(present_gpus)
+        gpus = tuple(report["gpus"]) if "gpus" in report else await asyncio.to_thread(present_gpus)
+        return gpus, report.get("samples")
 
     def _start(self, node: NodeView) -> None:
         if self._set is not None:
@@ -369,21 +442,26 @@ class Testnet:
 
     async def _until_finished(self) -> None:
         self._moved = (0, time.monotonic())
-        pause = max(self.plan.poll_s, len(self.nodes) / _POLLS_PER_S)
         async with self._asking() as ask:
             while not self._all_over():
-                await asyncio.gather(ask(), asyncio.sleep(pause))
+                await asyncio.gather(ask(), asyncio.sleep(max(self.plan.poll_s, self._polls_s)))
                 for node in () if self._set is None else self._set.follow():
                     with suppress(OSError, TestnetFailed):  # it has just ended
                         self.plan.provider.signal(node, signal.SIGTERM)
                 self._watch(self.nodes)
                 self._check()
 
+    @property
+    def _polls_s(self) -> float:
+        """The least time between two polls of all nodes."""
+        return len(self.nodes) / _POLLS_PER_S
+
     @asynccontextmanager
     async def _asking(self) -> AsyncIterator[Ask]:
         """A function that polls all nodes at once. A paused node delays no other: its poll continues."""
         polls: dict[str, asyncio.Task[None]] = {}
-        async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=_POLL_TIMEOUT_S)) as session:
+        timeout = aiohttp.ClientTimeout(total=_POLL_TIMEOUT_S * max(1.0, self._polls_s / POLL_S))
+        async with aiohttp.ClientSession(timeout=timeout, connector=aiohttp.TCPConnector(limit=0)) as session:
 
             async def ask() -> None:
                 for node in self.nodes:
@@ -423,14 +501,20 @@ class Testnet:
         self._check_fork_server()
         progress = sum(node.step + 1 for node in self.honest if node.status) + sum(n.over for n in self.honest)
         progress += sum(node.latest.get("gradients", 0) for node in self.honest if node.latest)
-        now, limit = time.monotonic(), self.plan.stall_s
+        # A link that closes and opens again is no progress.
+        self._links = max(self._links, sum(len(n.latest.get("connected", ())) for n in self.honest if n.latest))
+        progress += self._links
+        now, stall_s = time.monotonic(), self.plan.stall_s
+        limit = self._step_times.stall_s(stall_s) if self.plan.adapts_stall else stall_s
         alive = (node for node in self.nodes if node.script or not node.status or now - node.heard_at <= limit)
         if any(work_of(node) for node in alive if node.honest or self._is_awaited(node)):
             self._busy_at = now
         if progress != self._moved[0]:
             self._moved = (progress, now)
+            self._step_times.progressed(max((node.run, node.step) for node in self.honest), now)
             return
-        for since, seconds in ((max(self._moved[1], self._busy_at), limit), (self._moved[1], BUSY_STALLS * limit)):
+        busy_s = max(limit, BUSY_STALLS * stall_s)
+        for since, seconds in ((max(self._moved[1], self._busy_at), limit), (self._moved[1], busy_s)):
             if now - since > seconds:
                 remedy = "if the nodes only need more time, raise --stall"
                 raise TestnetFailed(
@@ -553,6 +637,20 @@ class Testnet:
     def _new_notes(self, result: ResultJson) -> list[str]:
         """A node's notes on its data. Those on its table's file were shown when the network was created."""
         return [note for note in result.get("data_notes", ()) if not note.startswith(str(self.plan.out))]
+
+
+def _add_settings(home: Home, **settings: object) -> None:
+    with home.config.open("a", encoding="utf-8") as file:
+        file.write(toml_entries(settings))
+
+
+def _allow_open_files(needed: int) -> None:
+    """Raises this process's limit of open files as far as needed and allowed. The nodes inherit it."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft != resource.RLIM_INFINITY and soft < needed:
+        resource.setrlimit(
+            resource.RLIMIT_NOFILE, (needed if hard == resource.RLIM_INFINITY else min(needed, hard), hard)
+        )
 
 
 async def _poll(session: aiohttp.ClientSession, node: NodeView) -> None:

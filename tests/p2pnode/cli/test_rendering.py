@@ -169,3 +169,14 @@ def test_unchanged_progress_is_repeated_ever_more_rarely(monkeypatch):
         status = {"step": min(now // 5, 2), "accuracy": None, "waiting_for": [], "phase": "evaluating"}
         progress.show([NodeView("node0", Home(Path("node0")), honest=True, status=status)])
     assert [int(line.split()[0]) for line in file.getvalue().splitlines()] == [5, 10, 70, 190]
+
+
+def test_time_left_follows_the_pace_after_the_first_step(monkeypatch):
+    now, file = 0, StringIO()
+    monkeypatch.setattr(rendering.progress, "time", SimpleNamespace(monotonic=lambda: now))
+    plan = TestnetConfig(Path("out"), {"training": {"steps": 62}}, 1, 0, (), None, 60.0)
+    progress = rendering.Progress(Console(file=file), plan, quiet=True)
+    for now, step in ((50, 0), (100, 1), (110, 2), (640, 55)):  # noqa: B007  the clock reads it
+        status = {"step": step, "accuracy": None, "waiting_for": [], "phase": "waiting"}
+        progress.show([NodeView("node0", Home(Path("node0")), honest=True, status=status)])
+    assert [line.partition("; ")[2] for line in file.getvalue().splitlines()] == ["", "", "about 10 min left", ""]

@@ -165,14 +165,17 @@ def test_nodes_inherit_tensors_but_no_open_files_or_gpus(tmp_path, monkeypatch, 
     monkeypatch.chdir(tmp_path)
     (tmp_path / "code_with_files.py").write_text(CODE)
     built_own.cache_clear()
+    split = {"nodes": 2, "seed": 0, "alpha": None}
     try:
-        fork_server._load({"source": f"code_with_files.py:{name}", "task": "identity", "data_dir": None})
+        fork_server._load(
+            {"source": f"code_with_files.py:{name}", "task": "identity", "data_dir": None, "split": split}
+        )
     finally:
         gc.unfreeze()
         torch.set_num_threads(threads)
     assert built_own.cache_info().currsize == shared
     if isinstance(report, dict):
-        assert reports == [report | {"gpus": []}]
+        assert reports == [report | {"gpus": [], "samples": [4, 4]}]
     else:
         refusal = reports[0]["refused"]
         assert report in refusal["text"]
