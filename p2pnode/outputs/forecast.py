@@ -130,7 +130,7 @@ class ForecastJson(TypedDict):
     cores: float
     """The cores that the nodes on this machine get together."""
     devices: list[str]
-    """The devices on which the steps were timed."""
+    """The devices on which the steps were timed. It is empty with `--parameters`, where training counts as free."""
     gpus: int
     """The number of GPUs that the nodes on this machine share."""
     share: dict[str, float]

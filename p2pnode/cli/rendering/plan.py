@@ -2,13 +2,13 @@
 
 import math
 from collections.abc import Sequence
+from decimal import Decimal
 
 from rich.console import Group
 from rich.table import Table
 
 from p2pnode.cli.rendering.cells import (
     least_value,
-    mib,
     pairs,
 )
 from p2pnode.outputs.forecast import ForecastJson, GuaranteesJson, OverlapAdviceJson, ProposedSettingsJson
@@ -33,8 +33,25 @@ _PRIVATE = {
 _WORK = {"carrying": "transfers", "handling": "messages"}
 
 
+def _figure(value: float, digits: int = 3) -> str:
+    """Rounds a number to so many significant digits, and writes it without an exponent."""
+    return f"{Decimal(f'{value:.{digits}g}'):,f}"
+
+
 def _duration(seconds: float) -> str:
-    return f"{seconds:,.1f} s" if seconds >= 1 else f"{1e3 * seconds:.3g} ms"
+    return f"{seconds:,.1f} s" if seconds >= 1 else f"{_figure(1e3 * seconds)} ms"
+
+
+def _traffic(nbytes: int) -> str:
+    unit, size = next(((unit, size) for unit, size in (("TB", 1e12), ("GB", 1e9)) if nbytes >= size), ("MB", 1e6))
+    return f"{_figure(nbytes / size)} {unit}"
+
+
+def _space(nbytes: int) -> str:
+    unit, size = next(
+        ((unit, size) for unit, size in (("TiB", 2**40), ("GiB", 2**30)) if nbytes >= size), ("MiB", 2**20)
+    )
+    return f"{nbytes / size:,.1f} {unit}"
 
 
 def forecast(plan: ForecastJson) -> Group:
@@ -68,23 +85,26 @@ def _limits(found: Sequence[LimitJson]) -> Table:
 
 def _costs(plan: ForecastJson) -> Table:
     """What a network tolerates and costs."""
-    level, ahead = plan["memory_bytes"] / 2**20, plan["memory_ahead_bytes"] / 2**20
-    needs = {name: mib(nbytes) for name, nbytes in plan["footprint"].items()}
+    level, ahead = _space(plan["memory_bytes"]), _space(plan["memory_ahead_bytes"])
+    needs = {name: _space(nbytes) for name, nbytes in plan["footprint"].items()}
     where = "all on this machine" if plan["link"] is None else f"one machine each, {plan['link'] / 1e6:g} Mbit/s"
     step = "round" if plan["recipe"] == "consensus" else "step"
+    training = (
+        f"{needs['training_bytes']} to train alone" if plan["footprint"]["training_bytes"] else "that of training"
+    )
     rows = {
         f"{one['what']} by {one['rule']} over {one['broadcast']}": (
             f"{one['needs']}, so f ≤ {one['tolerates']} of {plan['nodes']}\n{one['source']}"
         )
         for one in plan["exchanges"]
     } | {
-        f"sent and received per {step}": f"{plan['bytes'] / 1e6:.3g} MB, {plan['words']} messages per node",
-        "vectors in memory": f"{level:.1f} MiB per node; {ahead:.1f} MiB if all others are an exchange ahead",
-        "peak memory": "{training_bytes} MiB to train alone, and {memory_bytes} MiB for the node".format(**needs)
+        f"sent and received per {step}": f"{_traffic(plan['bytes'])}, {plan['words']} messages per node",
+        "vectors in memory": f"{level} per node; {ahead} if all others are an exchange ahead",
+        "peak memory": f"{training}, and {needs['memory_bytes']} for the node"
         + (", on the host. The GPU's memory is not forecast" if set(plan.get("devices", ())) - {"cpu"} else ""),
-        "home on disk": "{disk_bytes} MiB at the end, {disk_peak_bytes} MiB at most".format(**needs)
-        + (f", and {needs['scratch_bytes']} MiB in place of memory" if plan["footprint"].get("scratch_bytes") else ""),
-        f"time per {step}": f"{_duration(plan['seconds'])}, {plan['steps_per_second']:.3g} {step}s/s; {where}",
+        "home on disk": "{disk_bytes} at the end, {disk_peak_bytes} at most".format(**needs)
+        + (f", and {needs['scratch_bytes']} in place of memory" if plan["footprint"].get("scratch_bytes") else ""),
+        f"time per {step}": f"{_duration(plan['seconds'])}, {_figure(plan['steps_per_second'])} {step}s/s; {where}",
         "training timed on": _timed_on(plan),
         "a node computes": f"{plan['computing_share']:.0%} of the time",
         "without protection": f"{_duration(plan['seconds_undefended'])} (dsgd): × {plan['slowdown']:.2f}",
@@ -92,17 +112,19 @@ def _costs(plan: ForecastJson) -> Table:
             f"{_WORK.get(name, name)} {_duration(seconds)}" for name, seconds in plan["share"].items()
         ),
     }
+    if not plan["devices"]:
+        del rows["a node computes"]
     if masks := plan.get("secure_aggregation"):
         t, bits = masks["collusion"], 8 * masks["update_bytes"] / plan["parameters"]
         rows["secure aggregation"] = (
             f"t = {t}, of at most {masks['collusion_max']}: "
             f"any {revealing_coalition(t)} members together can read updates\n"
             f"a sum has {masks['least_summed']} updates or more\n"
-            f"{bits:.0f} bits a parameter to each peer, and {masks['piece_bytes'] / 1e6:.3g} MB to open the sum"
+            f"{bits:.0f} bits a parameter to each peer, and {_traffic(masks['piece_bytes'])} to open the sum"
         ) + f"\n{masks['warning']}" * bool(masks["warning"])
     if closing := plan.get("closing_round"):
         time = "" if closing["seconds"] is None else f"; at least {_duration(closing['seconds'])}"
-        rows["--certify, once"] = f"{closing['bytes'] / 1e6:.3g} MB more to send, receive, hold and store{time}"
+        rows["--certify, once"] = f"{_traffic(closing['bytes'])} more to send, receive, hold and store{time}"
     if overlap := _overlap(plan):
         rows["overlap"] = overlap
     if proposal := plan["proposal"]:
@@ -111,7 +133,7 @@ def _costs(plan: ForecastJson) -> Table:
             for name, value in proposal["settings"].items()
         )
         cost = _cost(proposal, plan.get("overlap"))
-        rows["proposal"] = f"{choices}: as many gradients in {100 * proposal['ratio']:.2g}% of the time, {cost}"
+        rows["proposal"] = f"{choices}: as many gradients in {_figure(100 * proposal['ratio'], 2)}% of the time, {cost}"
     for name, figure in (plan["privacy"] or {}).items():
         value = "none" if figure["value"] in (None, math.inf) else f"{figure['value']:.3g}"
         rows[_PRIVATE[name]] = f"{value}\n{figure['formula']} ({figure['source']})"
@@ -122,6 +144,8 @@ def _costs(plan: ForecastJson) -> Table:
 
 def _timed_on(plan: ForecastJson) -> str:
     """Says where the measured steps ran, and how many GPUs the nodes of one machine share."""
+    if not plan["devices"]:
+        return "nothing: add the time of your local steps, or plan with your script"
     on_gpus = [device for device in plan["devices"] if device != "cpu"]
     if not on_gpus:
         return "the CPU"

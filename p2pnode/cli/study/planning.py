@@ -1,5 +1,6 @@
 """Commands to prepare a network: `plan`, `list`."""
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated
 
@@ -15,12 +16,15 @@ from p2pnode.cli.repeats import CommaList
 from p2pnode.cli.script_words import TakesScript, script_of
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.settings.declaration import Choices
+from p2pnode.config.settings.table import OPTIONS
 from p2pnode.errors import ConfigError
 
 LISTS = ("rules", "attacks", "recipes", "tasks")
 
 _TIMED_STEPS = 5
 """Optimizer steps that a script takes for `plan`."""
+
+_OF_TRAINING = ("task", "data_dir", "local_batch", "momentum", "privacy")
 
 commands = typer.Typer()
 
@@ -33,6 +37,14 @@ def plan(
     nodes: Annotated[int, typer.Option(min=1, help="Number of nodes.")] = 7,
     byzantine: Annotated[int, typer.Option(min=0, help="f, the nodes that may be Byzantine or offline.")] = 1,
     chosen: Annotated[Choices, Only(lambda setting: setting.planned, "the forecast does not take it into account")],
+    parameters: Annotated[
+        str | None,
+        typer.Option(
+            metavar="N",
+            help="Plan for a model of so many trained parameters, such as 125M or 7B, in place of a task or script. "
+            "The forecast then leaves out the time and memory of training.",
+        ),
+    ] = None,
     link: Annotated[
         str | None,
         typer.Option(
@@ -66,11 +78,13 @@ def plan(
 
       p2pnode plan --nodes 5 --task mnist --data-dir data/mnist --link 1Gbit
 
+      p2pnode plan --nodes 100 --byzantine 33 --recipe consensus --parameters 1B --link 1Gbit
+
       p2pnode plan --nodes 9 --byzantine 2 --privacy 16 --steps 30 --local-batch 8
 
       p2pnode plan --nodes 4 --link 100Mbit -- python examples/own_loop.py
     """
-    from p2pnode.testbed.planning.cost_model import bits_per_second
+    from p2pnode.testbed.planning.cost_model import bits_per_second, parameter_count
     from p2pnode.testbed.planning.plan import plan
     from p2pnode.testbed.testnet import placement
 
@@ -97,8 +111,10 @@ def plan(
     if chosen.keep_best and chosen.privacy and chosen.recipe in (None, "consensus"):
         chosen |= {"score_every": 1}  # such a network must state an interval, and the forecast depends on none
     rate = None if link is None else bits_per_second(link)
+    script, size = script_of(context), None if parameters is None else parameter_count(parameters)
+    if size is not None:
+        _refuse_training_options(chosen, script, device)
     folder = data_folder(chosen.task, chosen.data_dir)
-    script = script_of(context)
     devices = placement.devices_of_scripts(device) if script else placement.devices_of_tasks(device)
     if placement.CPU in devices and len(set(devices)) > 1:
         raise ConfigError(
@@ -107,17 +123,28 @@ def plan(
             code="device.invalid-combination",
         )
     trial = scripts.Trial(nodes, _TIMED_STEPS, link is None, placement.script_variables(devices, 0))
-    drafted = draft_network(chosen, byzantine, script=script, trial=trial, near=Path())
+    drafted = draft_network(chosen, byzantine, script=script, trial=trial, parameters=size, near=Path())
     if drafted.found is not None:
         devices = placement.followed(device, devices, drafted.found.devices)
-    values, spec, own = drafted.values, drafted.spec, drafted.found or chosen.task
+    values, spec, own = drafted.values, drafted.spec, size or drafted.found or chosen.task
     print_status("measuring", "this machine")
-    data_dir, start_bytes = None if folder is None else Path(folder), len(spec.start) if spec else 0
-    estimate = plan(values, nodes, data_dir, rate, own, start_bytes, devices)
+    data_dir, start_bytes = None if folder is None else Path(folder), len(spec.start) if spec else 4 * (size or 0)
+    estimate = plan(values, nodes, data_dir, rate, own, start_bytes, devices, fits_batch=chosen.local_batch is None)
     estimate["sole_relays"] = relays
     print_result(compat.with_former_plan_keys(estimate), lambda _: rendering.forecast(estimate), as_json=as_json)
     for relay in relays:
         print_status("[yellow]note[/]", f"the network stops if the relay {relay} does. Remedy: add a second relay")
+
+
+def _refuse_training_options(chosen: Choices, script: Sequence[str], device: str | None) -> None:
+    """Raises `ConfigError` for an option that needs a model or data, which `--parameters` does not give."""
+    given = [OPTIONS[name].flag for name in _OF_TRAINING if OPTIONS[name].in_use(chosen)]
+    if conflicts := given + ["--device"] * (device is not None) + ["a script"] * bool(script):
+        raise ConfigError(
+            f"--parameters: the forecast then has no model and no data, so it cannot take {conflicts[0]}",
+            remedy="leave one of the two out",
+            code="option.not-applicable",
+        )
 
 
 @commands.command("list")

@@ -56,6 +56,9 @@ BRIEF_S = 0.02
 AGGREGATED_MAX = 2**21
 """Numbers that a measured aggregation takes at most. The time for longer vectors is in proportion."""
 
+_LOAD_PER_CORE = 4
+"""The most background processes for each core. More would only slow the measurement."""
+
 _WRITTEN_BYTES = 4 * 2**20
 STREAM_BYTES = 16 * 2**20
 STREAM_CHUNK_BYTES = 2**18
@@ -113,7 +116,7 @@ def calibrate(
             if recipe.consensus is not None:
                 parts["writing"] = _writing()
             contexts = tls_contexts(Path(folder) / "net")
-            with _background_load(nodes - 1 if here else 0) as load:
+            with _background_load(min(nodes - 1, _LOAD_PER_CORE * usable_cores()) if here else 0) as load:
                 rounds = [
                     {part: _processor_seconds(run) for part, run in parts.items()} | uvloop.run(_traffic(contexts, tls))
                     for _ in range(ROUNDS)

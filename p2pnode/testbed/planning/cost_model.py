@@ -7,6 +7,7 @@ docs/explanation/cost.md, for a network without faults.
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
+from decimal import Decimal
 
 from p2pnode.arrays.vectors import wire_bytes
 from p2pnode.config.identity.batch_signatures import HASH_BYTES, signatures
@@ -44,6 +45,8 @@ CARRYING = 1.7
 ON_A_LINK = 1.14
 """Transfer time relative to bytes / bandwidth: 6 % for headers and acknowledgements, 7 % unused by several connections.
 Measured with five hosts at 100 Mbit/s."""
+
+PARAMETERS_MAX = 10**13
 
 Aggregation = tuple[str, int]
 """(rule, number of vectors)."""
@@ -314,6 +317,25 @@ def tolerated(network: Workload) -> list[ToleranceJson]:
         }
         for exchange, bound in zip(network.recipe.exchanges, proven(network.recipe, network.committee), strict=True)
     ]
+
+
+def parameter_count(text: str) -> int:
+    """Returns the number that a text such as `7B`, `1.5M`, `3e8` or `25,000` states.
+
+    Raises:
+        ConfigError: if it has another form, or is no whole number from 1 to `PARAMETERS_MAX`.
+    """
+    digits = r"(?:[0-9]{1,20}|[0-9]{1,3}(?:[,_][0-9]{3}){1,6})(?:\.[0-9]{1,20})?(?:e\+?[0-9]{1,2})?"
+    count = Decimal(0)
+    if match := re.fullmatch(rf"({digits})([kmbgt]?)", text.strip().lower()):
+        count = Decimal(match[1].replace(",", "")) * 1000 ** {"": 0, "k": 1, "m": 2, "b": 3, "g": 3, "t": 4}[match[2]]
+    if not 1 <= count <= PARAMETERS_MAX or count % 1:
+        raise ConfigError(
+            f"--parameters {text!r}: no whole number from 1 to 10T",
+            remedy="write it as 25000, 125M or 7B",
+            code="plan.invalid-parameters",
+        )
+    return int(count)
 
 
 def bits_per_second(text: str) -> float:

@@ -34,7 +34,7 @@ from p2pnode.testbed.planning.hiding import hiding, propose_overlap
 from p2pnode.testbed.planning.masks import described
 from p2pnode.testbed.planning.privacy import privacy_plan
 from p2pnode.testbed.planning.proposal import propose
-from p2pnode.testbed.planning.subject import of_script, of_task
+from p2pnode.testbed.planning.subject import of_script, of_size, of_task
 from p2pnode.testbed.testnet.placement import AUTO, CPU, present_gpus
 from p2pnode.testbed.testnet.testnet import EVALUATIONS
 from p2pnode.training.tasks.user_task import load_task
@@ -45,19 +45,22 @@ def plan(
     nodes: int,
     data_dir: Path | None,
     link: float | None,
-    own: str | Description | None = None,
+    own: str | Description | int | None = None,
     start_bytes: int = 0,
     devices: Sequence[str] = (),
+    *,
+    fits_batch: bool = False,
 ) -> ForecastJson:
     """Forecast a network's tolerance, traffic, memory and speed.
 
     Args:
         values: `f`, `recipe`, `vectors`, `training` of its genesis.
         link: bits per second of each node's link; None if all nodes share this machine.
-        own: the code of the user's own task, or what their script has measured.
+        own: the code of the user's own task, what their script has measured, or just a number of parameters.
         start_bytes: of its initial weights.
         devices: among which the nodes on this machine are dealt. A task is timed on the first one; by default on the
             device that a node would choose.
+        fits_batch: as in `TestnetConfig`.
 
     Raises:
         ConfigError: if a value is wrong, or the recipe needs more members.
@@ -86,9 +89,11 @@ def plan(
         subject = of_script(own, recipe)
         if devices and len(subject.devices) == 1:  # the script calls the GPU that it was dealt its first one
             subject = replace(subject, devices=devices[:1])
+    elif isinstance(own, int):
+        subject = of_size(own)
     else:
         task = load_task(own or training.task, data_dir)
-        subject = of_task(task, training, recipe, nodes, devices[0] if devices else AUTO)
+        subject = of_task(task, training, recipe, nodes, devices[0] if devices else AUTO, fits_batch=fits_batch)
         devices = devices or present_gpus()
     training.require_shareable(recipe, committee, subject.parameters)
     private = None
@@ -104,13 +109,14 @@ def plan(
     aggregations = {*network.aggregations, *undefended.aggregations}
     tls = values["vectors"] == "tls"
     # A script that is not dealt a GPU takes the same one in every node.
-    gpus = 0 if set(subject.devices) == {CPU} else len(set(devices[:nodes])) or 1
+    gpus = 0 if set(subject.devices) <= {CPU} else len(set(devices[:nodes])) or 1
     machine = calibrate(
         subject, recipe, nodes, network.exchanging.f, aggregations, here=link is None, tls=tls, gpus=gpus
     )
     seconds, without = (step_seconds(one, machine, link) for one in (network, undefended))
     proposal, hidden = None, None
-    if not recipe.shares_noise:  # it has one gradient a round
+    # Both follow from the time of a gradient, and shared noise has only one in a round.
+    if subject.devices and not recipe.shares_noise:
         proposal = propose(network, training, machine, link) or propose_overlap(network, training, machine, link)
         hidden = hiding(network, machine, link)
     in_place = scratch.overwrites_in_place(Path())
@@ -129,7 +135,7 @@ def plan(
         "nodes": nodes,
         "f": f,
         "recipe": recipe.name,
-        "task": training.task,
+        "task": f"{own:,} parameters" if isinstance(own, int) else training.task,
         "parameters": subject.parameters,
         "exchanges": tolerated(network),
         "guarantees": finite(asdict(guarantees(recipe, committee, training))),

@@ -35,7 +35,7 @@ class Subject:
         peak_bytes: of a process that only trains.
         trainer_bytes: as in `footprint`.
         parts, seconds: `gradient` and `evaluation` of a `Calibration`, still to be measured or known already.
-        devices: on which the model trains.
+        devices: on which the model trains; none if its training is not timed.
     """
 
     parameters: int
@@ -48,13 +48,19 @@ class Subject:
 
 
 @user_code_errors()
-def of_task(task: Task, training: Training, recipe: Recipe, nodes: int, device: str = "auto") -> Subject:
+def of_task(
+    task: Task, training: Training, recipe: Recipe, nodes: int, device: str = "auto", *, fits_batch: bool = False
+) -> Subject:
     """Take one step of a task on the device, which by default is the one that a node would choose.
+
+    With `fits_batch`, a node with less than a batch takes all its samples, as in a testnet.
 
     Raises:
         ConfigError: if the batch is larger than a node's part of the data.
     """
     indices = task.part(0, nodes, 0, training.alpha)
+    if fits_batch and not training.pad_batch:
+        training = training.model_copy(update={"local_batch": min(training.local_batch, len(indices))})
 
     def parts_of(trainer: Trainer) -> dict[str, Callable[[], object]]:
         return {
@@ -88,6 +94,11 @@ def _elapsed_seconds(run: Callable[[], object], gpu: torch.device) -> float:
         wait_for([gpu])
         calls += 1
     return (time.perf_counter() - began) / calls
+
+
+def of_size(parameters: int) -> Subject:
+    """Returns a model of which only the size is known. It trains on no device, in no time."""
+    return Subject(parameters, 0, seconds={"gradient": 0.0, "evaluation": 0.0}, devices=())
 
 
 def of_script(script: Description, recipe: Recipe) -> Subject:

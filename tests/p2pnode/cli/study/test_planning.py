@@ -5,7 +5,7 @@ from collections import defaultdict
 import pytest
 
 from p2pnode.cli.study import planning
-from p2pnode.testbed.planning.cost_model import Calibration
+from p2pnode.testbed.planning.cost_model import Calibration, parameter_count
 
 
 @pytest.mark.parametrize("what", planning.LISTS)
@@ -83,9 +83,45 @@ def test_private_network_that_keeps_its_best_round_can_be_planned(call, monkeypa
     class Measures(Exception):
         pass
 
-    def stop(*_):
+    def stop(*_, **__):
         raise Measures
 
     monkeypatch.setattr("p2pnode.testbed.planning.plan.of_task", stop)
     with pytest.raises(Measures):
         pytest.fail(call("plan", "--privacy", 16, "--keep-best")[2])
+
+
+def test_plan_takes_a_number_of_parameters_and_prints_no_exponents(call, monkeypatch):
+    def calibrate(subject, recipe, nodes, f, aggregations, **_):
+        return Calibration(0.0, dict.fromkeys(aggregations, 1e4), 1e-5, 1e-4, 1e-9, 1e-9, 1e-5, 0.0, cores=2)
+
+    monkeypatch.setattr("p2pnode.testbed.planning.plan.calibrate", calibrate)
+    options = "plan", "--nodes", 100, "--byzantine", 33, "--recipe", "consensus", "--link", "1Gbit", "--parameters"
+    plan = json.loads(call(*options, "1B", "--json")[1])
+    assert (plan["parameters"], plan["devices"], plan["proposal"]) == (10**9, [], None)
+    assert plan["bytes"] == pytest.approx(99 * 0.52e9, rel=0.02), "a large model's updates have 4 bits"
+    for size, traffic in (("1B", "51 GB"), ("1T", "51 TB")):
+        code, out, _ = call(*options, size)
+        assert code == 0
+        assert traffic in out
+        assert not re.search(r"\de[+-]\d", out)
+
+
+@pytest.mark.parametrize(
+    ("text", "count"),
+    [("25000", 25_000), ("1,000,000", 10**6), ("1.5M", 1_500_000), ("7b", 7 * 10**9), ("3e8", 3 * 10**8)],
+)
+def test_number_of_parameters_is_read_as_people_write_it(text, count):
+    assert parameter_count(text) == count
+
+
+def test_unusable_number_of_parameters_is_rejected(rejected):
+    for text in ("0", "-5", "1.5", "1,5M", "many", "nan", "9e99", ""):
+        assert "125M or 7B" in rejected("plan", f"--parameters={text}")
+    assert "cannot take --task" in rejected("plan", "--parameters", "1M", "--task", "mnist")
+    assert "cannot take a script" in rejected("plan", "--parameters", "1M", "--", "python", "train.py")
+
+
+def test_plan_fits_only_a_default_batch_to_a_nodes_samples(call, rejected, measured_once):
+    assert call("plan", "--nodes", 64, "--link", "1Gbit")[0] == 0
+    assert "22 or fewer" in rejected("plan", "--nodes", 64, "--local-batch", 32)
