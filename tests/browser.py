@@ -28,6 +28,33 @@ FLAGS = (
 )
 
 
+CUT_OFF = """
+(() => {
+  const found = [], page = { left: 0, right: document.documentElement.clientWidth, top: -Infinity, bottom: Infinity };
+  const texts = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT);
+  for (let text; (text = texts.nextNode()); ) {
+    const own = text.parentElement;
+    if (!text.data.trim() || !own.checkVisibility() || own.closest(".skip, .unseen, #js-plotly-tester")) continue;
+    const range = document.createRange();
+    range.selectNode(text);
+    const frames = [page];
+    for (let one = own; one; one = one.parentElement) {
+      const clips = getComputedStyle(one).overflowX !== "visible";
+      if (clips || one.matches("section, article, svg, td, th, dd")) frames.push(one.getBoundingClientRect());
+      if (one.matches("g.legend")) frames.push(one.querySelector(".bg").getBoundingClientRect());
+    }
+    const outside = (box) => (frame) => Math.max(
+      frame.left - box.left, box.right - frame.right, frame.top - box.top - 2, box.bottom - frame.bottom - 2) > 1;
+    if ([...range.getClientRects()].some((box) => box.width && frames.some(outside(box)))) {
+      found.push(`${own.closest("[id]").id}: ${text.data}`);
+    }
+  }
+  return found;
+})()
+"""
+"""Lists each visible text that leaves the window, its card, its cell, its plot, or a box that scrolls."""
+
+
 @contextmanager
 def chromium(folder: Path):
     """The debugging address of a new browser. Skips the test if there is none."""

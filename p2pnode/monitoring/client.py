@@ -18,6 +18,10 @@ TIMEOUT_S = 5.0
 """A running node answers within milliseconds."""
 
 
+class NodeNotRunning(P2PNodeError):
+    """No process runs the home's node. Any other failure to answer may pass by itself."""
+
+
 def node_status(home: Home, timeout_s: float = TIMEOUT_S) -> StatusJson:
     """Returns the status of the home's running node.
 
@@ -55,7 +59,7 @@ def _silence(home: Home, cause: object) -> P2PNodeError:
     if process is None and not isinstance(cause, TimeoutError):
         text = f"no node answers for {home.path} ({cause})" if listens else f"no node runs for {home.path}"
         remedy = f"unless `p2pnode runs {home.path}` says that it has finished, start it with `p2pnode run {home.path}`"
-        return P2PNodeError(text, remedy=remedy, code=code)
+        return NodeNotRunning(text, remedy=remedy, code=code)
     if isinstance(cause, TimeoutError):
         return P2PNodeError(
             f"the node of {home.path} runs as process {process or '?'}, but does not answer in time",

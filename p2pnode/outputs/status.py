@@ -171,6 +171,8 @@ class NodeStateJson(PositionJson):
     """The node's name."""
     network: str
     """The hash of its genesis, in hexadecimal."""
+    network_name: str
+    """The name by which the commands call this network."""
     recipe: str
     """The name of the network's [recipe](recipes.md)."""
     f: int

@@ -22,8 +22,9 @@ from p2pnode.protocols.header import Slot
 from p2pnode.testbed.testnet import dashboard
 from p2pnode.testbed.testnet.dashboard import TestnetDashboard
 from p2pnode.testbed.testnet.testnet import NodeView
-from tests.browser import chromium, tab
+from tests.browser import CUT_OFF, chromium, tab
 from tests.loopback import PATIENCE_S, until
+from tests.made_up import proof
 
 NAMES = [f"node{i}" for i in range(7)]
 LENGTH = 200
@@ -55,6 +56,7 @@ class Node:
         self.step = 0
         self.faults = [{"peer": names[6], "fault": "equivocated", "count": 3}]
         self.seconds = seconds
+        self.proofs, self.waited_s = [proof(names[6])], 0.1
         echo = {"what": "echo", "step": 28, "exchange": 0, "sub_round": 0, "seconds": 3.0}
         slot = {"step": 29, "exchange": 0, "sub_round": 0}
         self.late = [{"peer": names[3], **slot, "seconds": 2.5, "deadline": 0.5, "last_message": echo}]
@@ -80,13 +82,19 @@ class Node:
         return {
             "name": self.names[0],
             "network": "ab" * 32,
+            "network_name": "vorxk-vorxk-vorxk-vorxk-vorxk",
             "first_step": 12,
             "proposals": [{"proposal": "cd" * 32, "approved": ["node1", "node2"]}],
             "recipe": "trimmed",
             "step": self.step,
             "steps": 100,
             "phase": "waiting",
+            "phase_seconds": self.waited_s,
+            "exchange": 0,
             "sub_round": 0,
+            "waiting": None,
+            "links": [],
+            "proofs": self.proofs,
             "waiting_for": [self.names[5]],
             "late": self.late,
             "connected": self.names[1:],
@@ -99,8 +107,7 @@ class Node:
         }
 
     def full_history(self, since):
-        proof = {"accused": self.names[6], "step": 7, "exchange": 0, "sub_round": 0, "digests": ["aa" * 32, "bb" * 32]}
-        return {**self.history.snapshot(since), "evidence": [{**proof, "check": "p2pnode verify-evidence FILE"}]}
+        return {**self.history.snapshot(since), "evidence": self.proofs}
 
     def server(self, address="127.0.0.1:0"):
         return AdminServer(address, self.status, lambda: None, self.full_history)
@@ -177,7 +184,7 @@ def test_late_peer_is_shown_and_read_out_once(browser):
         late = rf"… node3 is late since {CLOCK}, for \d+\.\d s: slot 29\.0\.0 is missing, expected within 0\.5 s\. "
         last = rf"Last message: echo of slot 28\.0\.0, at {CLOCK}, 3\.0 s ago\."
         assert re.fullmatch(late + last, words), words
-        assert await page.js("document.title") == "node3 late. node0: step 30 of 100"
+        assert await page.js("document.title") == "node6 proven. node3 late. node0: step 30 of 100"
         # A peer that is late again is not read out again; another one is.
         aloud = await page.js("document.querySelector('#late-news').textContent")
         assert re.fullmatch(rf"node3 is late since {CLOCK}; last message: echo of slot 28\.0\.0 at {CLOCK}\.", aloud)
@@ -187,7 +194,7 @@ def test_late_peer_is_shown_and_read_out_once(browser):
             ".observe(document.querySelector('#late-news'), {childList: true, characterData: true, subtree: true})"
         )
         was, node.late = node.late, []
-        await page.until("document.querySelector('#late').textContent === 'No peer is late.'")
+        await page.until("document.querySelector('#late').textContent === 'No other peer is late.'")
         node.late = was
         await page.until("document.querySelector('#late').textContent.includes('node3')")
         assert await page.js("window.aloud") == 0
@@ -241,7 +248,7 @@ def test_hanging_node_does_not_delay_the_page(browser, tmp_path, monkeypatch):
         async with answering(views[:1]), TestnetDashboard(views) as net, tab(browser, net.address, PATIENT) as page:
             await page.show("light")
             await asyncio.wait_for(asked.wait(), PATIENCE_S)
-            await page.until("document.querySelector('#late').textContent === 'No peer is late.'")
+            await page.until("document.querySelector('#late').textContent === 'No other peer is late.'")
             assert (await table(page, "#nodes"))[2][1].startswith("no answer for ")
             # The outdated status of the hanging node does not count.
             views[1].status["late"] = Node().late
@@ -253,6 +260,38 @@ def test_hanging_node_does_not_delay_the_page(browser, tmp_path, monkeypatch):
         await server.stop()
 
     asyncio.run(work())
+
+
+def test_proof_heads_the_page_until_the_network_stalls(browser):
+    async def work(page, server, node):
+        assert (await page.text("header h2")) == "Proven: node6 equivocated: it signed two vectors for step 7."
+        shown = await page.js("[...document.querySelectorAll('#headlines code')].map(one => one.innerText)")
+        assert shown == [node.proofs[0]["file"], node.proofs[0]["check"]]
+        await page.js("window.command = document.querySelector('#headlines code')")
+        node.waited_s, node.late = 75.0, [{**node.late[0], "peer": "node6"}]
+        await page.until("document.querySelector('header h2').innerText.startsWith('Stalled: node0 has waited 75 s')")
+        assert await page.text("#late") == "No other peer is late."
+        assert await page.js("command.isConnected"), "a reader can select the command while the page changes"
+        assert (await page.js("document.querySelector('#news').textContent")).startswith("Stalled")
+
+    looking(browser, work, Node(steps=3))
+
+
+def test_no_text_is_cut_off_with_64_members_of_which_10_are_proven(browser):
+    async def work(page, server, node):
+        await page.js("document.querySelectorAll('details').forEach(one => one.open = true)")
+        for width in (1300, 400):
+            await page.show("light", width)
+            await page.until(f"!{CUT_OFF}.length")
+        assert await page.js("document.querySelector('#headlines').innerText.split('verify-evidence').length") == 11
+        assert await page.js("document.querySelectorAll('#late li').length") == 4
+        await page.js("document.querySelector('#pause').click()")
+        assert await page.js(f"document.querySelector('#peers').className = ''; {CUT_OFF}.length") > 0
+
+    node = Node([f"university-hospital-{i}" for i in range(64)], steps=3)
+    node.proofs = [proof(name) for name in node.names[54:]]
+    node.late = [{**node.late[0], "peer": name} for name in node.names[30:]]
+    looking(browser, work, node)
 
 
 def test_controls_change_the_view(browser):
@@ -385,7 +424,7 @@ def test_names_are_never_interpreted_as_markup(browser):
     async def work(page, server, node):
         assert [row[0] for row in await table(page, "#peers")][2:4] == [evil, link]
         assert evil in await page.text("#evidence")
-        for within in ("#peers", "#graph", "#distance", "#excluded", "#evidence", "#now", "#loss"):
+        for within in ("#headlines", "#peers", "#graph", "#distance", "#excluded", "#evidence", "#now", "#loss"):
             found = await page.js(f"document.querySelectorAll('{within} :is(img, a, b, script)').length")
             assert found == 0, within
         ticks = await page.js("[...document.querySelectorAll('#distance .ytick text')].map(one => one.textContent)")

@@ -10,14 +10,18 @@ import typer
 from p2pnode import compat
 from p2pnode.cli import options, rendering
 from p2pnode.cli.console import answer, print_result, print_status
+from p2pnode.cli.operate.finished import finished_node
 from p2pnode.cli.operate.top import EVERY_S, homes_of
 from p2pnode.cli.operate.top import show as show_nodes
 from p2pnode.cli.options import one_of
+from p2pnode.cli.rendering.headlines import Headlines
+from p2pnode.cli.rendering.node_status import final_status
 from p2pnode.config.identity.passphrase import passphrase_prompt
 from p2pnode.config.site.home import Home
-from p2pnode.errors import EXIT_FAILED, ConfigError
+from p2pnode.errors import EXIT_FAILED, ConfigError, P2PNodeError
 from p2pnode.findings import Finding
-from p2pnode.monitoring.client import node_status, query_node
+from p2pnode.monitoring.client import NodeNotRunning, node_status, query_node
+from p2pnode.monitoring.headlines import Observation, headlines
 from p2pnode.system.json_text import dump_json
 
 __getattr__ = compat.former_exports(__name__)
@@ -161,7 +165,7 @@ def status(
     ] = None,
     as_json: options.AsJson = False,
 ) -> None:
-    """Show what a running node does, and which peers it waits for.
+    """Show what a node does, and which peers it waits for. Exit code 1 if it does not run, or has finished.
 
     Examples:
 
@@ -173,7 +177,20 @@ def status(
         result = query_node(Home(home), PROBES[one_of("probe", probe, PROBES)])
         print(dump_json(result))
         raise typer.Exit(0 if result.get("ready", True) else EXIT_FAILED)
-    print_result(node_status(Home(home)), rendering.status, as_json=as_json)
+    try:
+        found = node_status(Home(home))
+    except NodeNotRunning as error:
+        if (node := finished_node(Home(home))) is None:
+            raise
+        if as_json:
+            text, remedy = f"the node of {home} has finished its run", f"see {Home(home).result}"
+            raise P2PNodeError(text, remedy=remedy, code=error.code) from error
+        answer.print(Headlines(headlines([node.observation])), soft_wrap=True)
+        answer.print(final_status(node.name, node.result, Home(home).result))
+        raise typer.Exit(EXIT_FAILED) from None
+    if not as_json:
+        answer.print(Headlines(headlines([Observation.of(found, home=Home(home))])), soft_wrap=True)
+    print_result(found, rendering.status, as_json=as_json)
 
 
 @commands.command()
@@ -185,7 +202,7 @@ def top(
     ] = False,
     as_json: options.AsJson = False,
 ) -> None:
-    """Watch the nodes of this machine: step, loss, missing and late peers. Ctrl-C ends it.
+    """Watch the nodes of this machine: stalls, proofs, step, loss and late peers. It ends when they have finished.
 
     Examples:
 

@@ -6,21 +6,27 @@ Each node is queried in its own thread, so a stopped node does not delay the oth
 import re
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeAlias, TypedDict, final
 
-from rich.console import Console
+import typer
+from rich.console import Console, ConsoleOptions, RenderResult
 from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
 from p2pnode import compat
+from p2pnode.cli.operate.finished import FinishedNode, finished_node
 from p2pnode.cli.rendering import ID_DIGITS, few, number
+from p2pnode.cli.rendering.headlines import Headlines
 from p2pnode.config.site.home import Home
-from p2pnode.errors import ConfigError, P2PNodeError
-from p2pnode.monitoring.client import node_status
+from p2pnode.errors import EXIT_FAILED, ConfigError, P2PNodeError
+from p2pnode.monitoring.client import NodeNotRunning, node_status
+from p2pnode.monitoring.headlines import HeadlineJson, Observation, headlines
 from p2pnode.outputs.status import LatePeerJson, MissingPeerJson, ProposalJson, StatusJson
 from p2pnode.system.json_text import dump_json
 
@@ -41,21 +47,26 @@ class UnansweredRowJson(TypedDict):
 
     node: str
     silent: None
+    running: bool
+    """False if it is known that no process runs the node."""
 
 
 @final
 class AnsweredRowJson(TypedDict):
-    """The row of a node that has answered. Keys without a description are those of its latest status."""
+    """The row of a node that has answered or finished. Keys without a description are those of its latest status."""
 
     node: str
     silent: float
-    """The seconds since that answer."""
+    """The seconds since that answer, or since its result."""
+    running: bool
+    """False if it is known that no process runs the node."""
     seconds: float
     step: int
     steps: int
     loss: float | None
     accuracy: float | None
     phase: str
+    """As in the status. A node that has ended with a result is `finished` or `failed`."""
     phase_seconds: float
     steps_per_second: float | None
     """The recent speed, by the node's own clock."""
@@ -69,6 +80,38 @@ class AnsweredRowJson(TypedDict):
 
 
 RowJson: TypeAlias = AnsweredRowJson | UnansweredRowJson
+
+
+@dataclass(frozen=True, slots=True)
+class Overview:
+    """Holds what `top` shows at one moment."""
+
+    rows: list[RowJson]
+    headlines: list[HeadlineJson]
+
+    @property
+    def is_over(self) -> bool:
+        """Whether no node runs, and one has a result. A testnet stops its attackers before they have theirs."""
+        has_result = any("phase" in row and row["phase"] in ("finished", "failed") for row in self.rows)
+        return has_result and not any(row["running"] for row in self.rows)
+
+    @property
+    def proven(self) -> set[str]:
+        return {proof["accused"] for headline in self.headlines for proof in headline["proofs"]}
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        """Renders the live display, with as many rows as the terminal has room for."""
+        top = Headlines(self.headlines, every_proof=False)
+        yield top
+        room = console.height - len(console.render_lines(top, options))
+        count = min(len(self.rows), max(1, room))
+        while True:
+            shown = table(self.rows[:count], self.proven, left_out=len(self.rows) - count)
+            excess = len(console.render_lines(shown, options)) - room
+            if excess <= 0 or count <= 1:
+                break
+            count = max(1, count - max(1, excess * count // (room + excess or 1)))
+        yield shown
 
 
 def homes_of(folders: Sequence[Path]) -> list[Home]:
@@ -95,38 +138,61 @@ def _natural_order(name: str) -> list[tuple[int, str]]:
 
 
 class Watched:
-    """The latest status of one node."""
+    """The latest status of one node, or its result once it has ended."""
 
     def __init__(self, home: Home, query: Callable[[Home], StatusJson]) -> None:
         self.home = home
         self._query = query
         self._status: StatusJson | None = None
+        self._finished: FinishedNode | None = None
+        self._running = True
         self._answered = 0.0
-        self._pending: Future[StatusJson] | None = None
+        self._pending: Future[StatusJson | FinishedNode | None] | None = None
         self._trail: deque[tuple[float, int]] = deque(maxlen=_TRAIL)
 
     def update(self, threads: ThreadPoolExecutor, now: float) -> None:
         """Take the node's answer, if there is one, and query it again."""
-        if self._pending is not None and not self._pending.done():
-            return
-        if self._pending is not None and self._pending.exception() is None:
-            self._take(self._pending.result(), now)
-        self._pending = threads.submit(self._query, self.home)
+        if self._pending is not None:
+            if not self._pending.done():
+                return
+            if self._pending.exception() is not None:  # it starts, stops or hangs
+                self._running, self._finished = True, None
+            elif isinstance(found := self._pending.result(), dict):
+                self._take(found, now)
+            else:
+                self._running, self._finished = False, found
+        self._pending = threads.submit(self._look)
+
+    def _look(self) -> StatusJson | FinishedNode | None:
+        try:
+            return self._query(self.home)
+        except NodeNotRunning:
+            return self._finished or finished_node(self.home)
 
     def _take(self, status: StatusJson, now: float) -> None:
         if self._trail and status["seconds"] < self._trail[-1][0]:  # the node restarted
             self._trail.clear()
-        self._status, self._answered = status, now
+        self._status, self._answered, self._running, self._finished = status, now, True, None
         self._trail.append((status["seconds"], status["steps_taken"]))
+
+    def observation(self, now: float) -> Observation:
+        if self._finished is not None:
+            return self._finished.observation
+        if self._status is None:
+            return Observation(self.home.path.name)
+        return Observation.of(self._status, now - self._answered, self.home)
 
     def row(self, now: float) -> RowJson:
         """Returns the node's row for the table."""
+        if self._finished is not None:
+            return _finished_row(self._finished)
         if (status := self._status) is None:
-            return {"node": self.home.path.name, "silent": None}
+            return {"node": self.home.path.name, "silent": None, "running": self._running}
         waiting = status["waiting"]
         return {
             "node": status["name"],
             "silent": round(now - self._answered, 3),
+            "running": self._running,
             "seconds": status["seconds"],
             "step": status["step"],
             "steps": status["steps"],
@@ -151,8 +217,31 @@ class Watched:
         return round((last - first) / (ended - began), 3)
 
 
-def watch(homes: Sequence[Home], every_s: float = EVERY_S) -> Iterator[list[RowJson]]:
-    """The rows of all nodes, repeatedly."""
+def _finished_row(node: FinishedNode) -> AnsweredRowJson:
+    result, age = node.result, round(time.time() - node.ended_at, 3)
+    return {
+        "node": node.name,
+        "silent": age,
+        "running": False,
+        "seconds": result.get("seconds", 0.0),
+        "step": node.step,
+        "steps": node.steps,
+        "loss": result.get("loss"),
+        "accuracy": result.get("accuracy"),
+        "phase": "failed" if result.get("failure") else "finished",
+        "phase_seconds": age,
+        "steps_per_second": None,
+        "waiting_for": [],
+        "late": [],
+        "banned": [],
+        "evidence": [proof["accused"] for proof in node.proofs],
+        "peak_rss_mib": result.get("peak_rss_mib", 0.0),
+        "proposals": [],
+    }
+
+
+def watch(homes: Sequence[Home], every_s: float = EVERY_S) -> Iterator[Overview]:
+    """Yields an overview of all nodes at intervals, up to one that is over."""
     nodes = [Watched(home, lambda home: node_status(home, _TIMEOUT_S)) for home in homes]
     threads = ThreadPoolExecutor(len(nodes), thread_name_prefix="top")
     try:
@@ -163,77 +252,112 @@ def watch(homes: Sequence[Home], every_s: float = EVERY_S) -> Iterator[list[RowJ
             now = time.monotonic()
             for node in nodes:
                 node.update(threads, now)
-            yield [node.row(now) for node in nodes]
+            overview = Overview([node.row(now) for node in nodes], headlines([node.observation(now) for node in nodes]))
+            yield overview
+            if overview.is_over:
+                return
     finally:
         threads.shutdown(wait=False, cancel_futures=True)
 
 
 def show(homes: Sequence[Home], console: Console, every_s: float, *, once: bool, as_json: bool) -> None:
-    """Show the table until Ctrl-C, live on a terminal or as JSON lines. Without a terminal or with `once`, print it
-    once.
+    """Shows the nodes until they have finished, or until Ctrl-C: live on a terminal, or as JSON lines.
+
+    Without a terminal or with `once`, it prints them once.
 
     Raises:
-        P2PNodeError: if it is printed once and no node answers.
+        P2PNodeError: if they are printed once, and no node answers or has finished.
+        typer.Exit: if `once` finds only finished nodes. Scripts wait for the end of a run by this exit code.
     """
     updates = watch(homes, every_s)
     if once or not (as_json or console.is_terminal):
-        next(updates)  # the speed needs two samples
-        rows = next(updates)
-        if all(row["silent"] is None for row in rows):
+        first = next(updates)
+        overview = next(updates, first)  # the speed needs two samples
+        if all(row["silent"] is None for row in overview.rows):
             raise P2PNodeError("no node answers", remedy="start one with `p2pnode run HOME`", code="node.not-running")
-        _print(rows, console, as_json=as_json)
+        _print(overview, console, as_json=as_json)
+        if once and overview.is_over:
+            raise typer.Exit(EXIT_FAILED)
         return
-    try:
+    with suppress(KeyboardInterrupt):
         if as_json:
-            for rows in updates:
-                _print(rows, console, as_json=True)
+            for overview in updates:
+                _print(overview, console, as_json=True)
         else:
-            with Live(console=console, auto_refresh=False) as live:
-                for rows in updates:
-                    live.update(table(rows), refresh=True)
-    except KeyboardInterrupt:
-        return
+            _show_live(updates, console)
 
 
-def _print(rows: list[RowJson], console: Console, *, as_json: bool) -> None:
+def _show_live(updates: Iterator[Overview], console: Console) -> None:
+    """The last overview stays on the terminal, with all its rows."""
+    latest = None
+    try:
+        with Live(console=console, auto_refresh=False, transient=True) as live:
+            for latest in updates:
+                live.update(latest, refresh=True)
+    finally:
+        if latest is not None:
+            _print(latest, console, as_json=False)
+
+
+def _print(overview: Overview, console: Console, *, as_json: bool) -> None:
     if as_json:
-        print(dump_json({"at": round(time.time(), 3), "nodes": [*map(compat.with_former_keys, rows)]}), flush=True)
+        nodes = [*map(compat.with_former_keys, overview.rows)]
+        print(dump_json({"at": round(time.time(), 3), "headlines": overview.headlines, "nodes": nodes}), flush=True)
     else:
-        console.print(table(rows))
+        console.print(Headlines(overview.headlines), soft_wrap=True)
+        console.print(table(overview.rows, overview.proven))
 
 
-def table(rows: list[RowJson]) -> Table:
-    """A table of all nodes, which fits into 80 columns."""
-    shown = Table(padding=0)
+def table(rows: list[RowJson], proven: Collection[str] = (), left_out: int = 0) -> Table:
+    """Returns a table of these nodes, which fits into 80 columns.
+
+    Args:
+        proven: the members that the headlines accuse. No row repeats them.
+        left_out: the number of further nodes, for which the terminal has no room.
+    """
+    shown = Table(padding=0, caption_justify="left")
     for name in ("node", "step", "steps/s", "loss", "accuracy", "MiB", "phase", "peers"):
-        shown.add_column(name, justify="right" if name in _NUMBERS else "left", no_wrap=name != "peers")
+        shown.add_column(name, justify="right" if name in _NUMBERS else "left", overflow="fold")
     for row in rows:
+        node = Text(row["node"], "magenta" if row["node"] in proven else "")
         if "step" not in row:
-            shown.add_row(row["node"], *[""] * 5, Text("no answer yet", "dim"))
+            shown.add_row(node, *[""] * 5, Text("no answer yet" if row["running"] else "not running", "dim"))
             continue
-        silent = row["silent"] > 2 * _TIMEOUT_S
-        phase = f"no answer for {row['silent']:.0f} s" if silent else f"{row['phase']} {row['phase_seconds']:.1f} s"
         shown.add_row(
-            row["node"],
+            node,
             f"{row['step']} / {row['steps']}",
             number(row["steps_per_second"], ".1f"),
             number(row["loss"], ".4f"),
             number(row["accuracy"], ".4f"),
             f"{row['peak_rss_mib']:.0f}",
-            Text(phase, "bold red" if silent else ""),
-            _peers(row),
+            _phase(row),
+            _peers(row, proven) if row["running"] else "",
         )
+    notes = [f"and {left_out} more: --once prints all nodes"] if left_out else []
     if changes := {one["proposal"][:ID_DIGITS] for row in rows if "proposals" in row for one in row["proposals"]}:
-        shown.caption = f"members propose {', '.join(sorted(changes))}: see `p2pnode members show HOME`"
+        notes.append(f"members propose {', '.join(sorted(changes))}: see `p2pnode members show HOME`")
+    shown.caption = "\n".join(notes)
     return shown
 
 
-def _peers(row: AnsweredRowJson) -> str:
-    """What is wrong with which peers, a line for each kind of trouble. `--json` has all."""
+def _phase(row: AnsweredRowJson) -> Text:
+    if row["phase"] == "finished":
+        return Text("finished")
+    if not row["running"]:
+        return Text("failed" if row["phase"] == "failed" else "not running", "bold red")
+    if row["silent"] > 2 * _TIMEOUT_S:
+        return Text(f"no answer for {row['silent']:.0f} s", "bold red")
+    return Text(f"{row['phase']} {row['phase_seconds']:.1f} s")
+
+
+def _peers(row: AnsweredRowJson, proven: Collection[str]) -> str:
+    """Returns a line for each kind of trouble with peers. To be awaited is none: each step waits for some peer."""
+    unlinked = {one["peer"]: "" for one in row["waiting_for"] if not one["connected"]}
     kinds = {
-        "missing": [f"{one['peer']} ({one['missing_part']})" for one in row["waiting_for"]],
-        "late": [f"{one['peer']} ({one['seconds']:.1f} s)" for one in row["late"]],
-        "banned": row["banned"],
-        "proven": row["evidence"],
+        "no link to": unlinked,
+        "late": {one["peer"]: f" ({one['seconds']:.1f} s)" for one in row["late"] if one["peer"] not in unlinked},
+        "banned": dict.fromkeys(row["banned"], ""),
+        "proven": dict.fromkeys(row["evidence"], ""),  # A node of an earlier release lists no proofs for a headline.
     }
-    return "\n".join(f"{kind} {few(peers, most=3)}" for kind, peers in kinds.items() if peers)
+    named = {kind: [peer + more for peer, more in peers.items() if peer not in proven] for kind, peers in kinds.items()}
+    return "\n".join(f"{kind} {few(peers, most=3)}" for kind, peers in named.items() if peers)

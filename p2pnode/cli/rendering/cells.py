@@ -16,6 +16,8 @@ ID_DIGITS = 8
 def pairs(title: str, rows: Mapping[str, "str | Text"]) -> Table:
     """A table of names and values."""
     table = Table(show_header=False, title=title, title_justify="left")
+    for _ in ("name", "value"):
+        table.add_column(overflow="fold")
     for name, value in rows.items():
         table.add_row(name, value)
     return table

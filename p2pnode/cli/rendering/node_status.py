@@ -1,12 +1,17 @@
 """Shows one node's status."""
 
+from pathlib import Path
+
 from rich.table import Table
 from rich.text import Text
 
 from p2pnode.cli import scores
 from p2pnode.cli.rendering.cells import ID_DIGITS, least_value, mib, number, pairs, privacy_spent, used_by_peers
 from p2pnode.cli.rendering.lowered import describe_lowered
+from p2pnode.outputs.result import ResultJson
 from p2pnode.outputs.status import LastMessageJson, LatePeerJson, ProposalJson, SlotJson, StatusJson, WaitingJson
+from p2pnode.sitedata.wording import counted
+from p2pnode.system.network_name import network_name
 
 
 def status(found: StatusJson) -> Table:
@@ -33,24 +38,38 @@ def status(found: StatusJson) -> Table:
         "loss": number(found["loss"], ".4f"),
         **{label: Text(text) for label, text in scores.lines(found.get("scores")).items()},
         "privacy": privacy_spent(found["privacy"]),
-        "Goodhart's law": f"{found['goodhart']['verdict']}, from {found['goodhart']['pairs']} evaluations",
+        "Goodhart's law": f"{found['goodhart']['verdict']}, from {counted(found['goodhart']['pairs'], 'evaluation')}",
         **{
             f"least {row['name']}": f"{least_value(row)} = {row['formula']}, {row['status']}" for row in found["limits"]
         },
         "faults": faults or "none",
         "banned": ", ".join(found["banned"]) or "none",
         "proven to equivocate": ", ".join(found["evidence"]) or "none",
-        "network": f"{found['network'][:16]}, from step {found['first_step']} on",
+        "network": f"{network_name(found['network'])}, from step {found['first_step']} on",
         "open changes": "\n".join(map(_open_change, found["proposals"])) or "none",
         "sent, received": f"{mib(found['bytes_sent'])} MiB, {mib(found['bytes_received'])} MiB",
         "peak memory": f"{found['peak_rss_mib']:.0f} MiB",
         **(
-            {"output": f"{lost} lines dropped; log.jsonl has the node's own"}
+            {"output": f"{counted(lost, 'line')} dropped; log.jsonl has the node's own"}
             if (lost := found.get("dropped_lines"))
             else {}
         ),
     }
     return pairs(f"{found['name']}, recipe {found['recipe']}", rows)
+
+
+def final_status(name: str, result: ResultJson, file: Path) -> Table:
+    """Returns the main figures of a node that has finished, whose result is in this file."""
+    lowered, certified = describe_lowered(result.get("lowered")), result.get("certified")
+    rows = {
+        "steps taken": number(result.get("steps"), "d"),
+        "accuracy": number(result.get("accuracy"), ".4f"),
+        "loss": number(result.get("loss"), ".4f"),
+        **({} if certified is None else {"certified": "yes" if certified else "no"}),
+        **({"lowered weights": "\n".join(lowered)} if lowered else {}),
+        "result": str(file),
+    }
+    return pairs(name, rows)
 
 
 def _open_change(row: ProposalJson) -> str:
@@ -66,10 +85,12 @@ def _waiting(found: WaitingJson | None) -> str:
     """How many vectors have arrived, and a line for each missing one."""
     if found is None:
         return "none"
-    lines = [f"{found['received']} of {found['needed']} vectors received"]
+    lines = [f"{found['received']} of {counted(found['needed'], 'vector')} received"]
     for row in found["missing"]:
         state = "".join([", late" if row["late"] else "", "" if row["connected"] else ", not connected"])
-        lines.append(f"{row['peer']}{state}: no {row['missing_part']} yet; {_last_message(row['last_message'])}")
+        part = row["missing_part"]
+        lack = "its vector awaits the other members' echoes" if part == "confirmation" else f"no {part} yet"
+        lines.append(f"{row['peer']}{state}: {lack}; {_last_message(row['last_message'])}")
     return "\n".join(lines)
 
 

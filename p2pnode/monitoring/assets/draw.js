@@ -8,6 +8,8 @@ const Draw = (() => {
   const FAR = 3; // times the median: end of the colour scale
   const TABLE_STEPS = 12;
   const STEPS_MAX = 4000;
+  const CROWD = 16; // more members get smaller marks, and no legend of their curves
+  const LATE_MAX = 3; // late peers with a line of their own
   const SILENT_S = 2; // without an answer
   const STATES = {
     good: ["✓", "in step"],
@@ -53,12 +55,30 @@ const Draw = (() => {
         const cell = element(column ? "td" : "th");
         if (!column) cell.scope = "row";
         if (words.includes(column)) cell.classList.add("words");
+        cell.dataset.column = head[column];
+        cell.classList.toggle("empty", content === "–");
         cell.append(content);
         made.append(cell);
       });
       body.append(made);
     }
     into.replaceChildren(top, body);
+  }
+
+  // Turns each table that is wider than its place into a list, so that nothing is cut off.
+  function fitTables() {
+    for (const one of document.querySelectorAll(".scroll > table")) {
+      one.classList.remove("stacked");
+      one.classList.toggle("stacked", one.offsetWidth > one.parentElement.clientWidth + 1);
+    }
+  }
+
+  // Whether an element must be drawn anew for these values. Drawing would end the reader's selection.
+  const drawnWith = new WeakMap();
+  function isOutdated(into, values) {
+    const [before, now] = [drawnWith.get(into), JSON.stringify(values)];
+    drawnWith.set(into, now);
+    return before !== now;
   }
 
   // Offer these [value, text] pairs, keep the choice if possible, and hide the control if there is no choice.
@@ -72,9 +92,10 @@ const Draw = (() => {
   }
 
   function list(into, pairs) {
-    into.replaceChildren(...pairs.map(([term, text]) => {
-      const pair = element("div");
-      pair.append(element("dt", term), element("dd", text));
+    into.replaceChildren(...pairs.map(([term, content]) => {
+      const [pair, value] = [element("div"), element("dd")];
+      value.append(content);
+      pair.append(element("dt", term), value);
       return pair;
     }));
   }
@@ -84,6 +105,8 @@ const Draw = (() => {
   const number = (value, digits = 3) => (value === null || value === undefined ? "–" : Number(value.toPrecision(digits)).toString());
   const percent = (value, digits = 0) => (value === null || value === undefined ? "–" : `${(100 * value).toFixed(digits)} %`);
   const times = (value) => (value === null || value === undefined ? "–" : `${value.toFixed(2)} ×`);
+  const counted = (count, noun) => `${count} ${noun}${count === 1 ? "" : "s"}`;
+  const few = (names, most = 4) => (names.length > most ? `${names.slice(0, most - 1).join(", ")} and ${names.length - most + 1} more` : names.join(", "));
   const lines = () => [...LINES, dark() ? "#f0e442" : "#882255"];
   const mean = (values) => (values.length ? values.reduce((sum, value) => sum + value, 0) / values.length : null);
 
@@ -169,6 +192,32 @@ const Draw = (() => {
     table(into, ["peer", "state", "on time (in all)", "distance", "excluded", "remarks"], rows, [1, 5]);
   }
 
+  // The headlines, in the order that the server gives them.
+
+  function headlines(into, found) {
+    if (isOutdated(into, found.map((one) => one.kind))) {
+      const known = new Map([...into.children].map((part) => [part.className, part]));
+      into.replaceChildren(...found.map((one) => known.get(one.kind) ?? element("article", undefined, one.kind)));
+    }
+    found.forEach((one, i) => {
+      if (isOutdated(into.children[i], one)) into.children[i].replaceChildren(element("h2", headlineWords(one)), ...proofsOf(one.proofs));
+    });
+  }
+
+  const headlineWords = ({ kind, text }) => `${kind[0].toUpperCase()}${kind.slice(1)}: ${text}`;
+
+  function proofsOf([first, ...others]) {
+    const described = (proof) => {
+      const made = element("dl");
+      list(made, [["proof", element("code", proof.file)], ["verify", element("code", proof.check)]]);
+      return others.length ? [element("h3", `${proof.accused} signed two vectors for step ${proof.step}`), made] : [made];
+    };
+    if (!others.length) return first ? described(first) : [];
+    const rest = element("details");
+    rest.append(element("summary", counted(others.length, "more proof")), ...others.flatMap(described));
+    return [...described(first), rest];
+  }
+
   // Late peers.
 
   const seconds = (ms) => Math.max(0, ms / 1000).toFixed(1);
@@ -197,24 +246,26 @@ const Draw = (() => {
 
   const lateWords = (row) => `${row.peer} is late since ${clock(row.since)}; last message: ${describe(row.last_message)}${row.last_message ? ` at ${clock(row.messageAt)}` : ""}.`;
 
-  function late(into, rows, net) {
-    const parts = rows.map((row) => {
+  function late(into, rows, net, hasProven) {
+    const parts = rows.slice(0, LATE_MAX).map((row) => {
       const part = element("li");
       const ago = row.last_message ? `, at ${clock(row.messageAt)}, ${seconds(row.answered - row.messageAt)} s ago` : "";
       const link = row.away ? ", not connected" : "";
-      const by = net ? ` Reported by ${row.by.join(", ")}.` : "";
+      const by = net ? ` Reported by ${few(row.by)}.` : "";
       part.append(
         element("span", `${STATES.late[0]} ${row.peer}`, "state", "late"),
         ` is late since ${clock(row.since)}, for ${seconds(row.answered - row.since)} s${link}: slot ${slotName(row)} is missing, expected within ${number(row.deadline, 2)} s. Last message: ${describe(row.last_message)}${ago}.${by}`,
       );
       return part;
     });
-    into.replaceChildren(...(parts.length ? parts : [element("li", "No peer is late.", "note")]));
+    if (rows.length > LATE_MAX) parts.push(element("li", `Also late: ${few(rows.slice(LATE_MAX).map((row) => row.peer), CROWD)}.`));
+    into.replaceChildren(...(parts.length ? parts : [element("li", `No ${hasProven ? "other " : ""}peer is late.`, "note")]));
   }
 
   // links: pairs of connected peers, other than the observer's own links.
-  function graph(svg, known, links = [], byzantine = {}) {
-    const size = Math.max(0.5, Math.min(1, 14 / known.length));
+  function graph(svg, known, links = []) {
+    const size = Math.min(1, 22 / known.length, Math.max(0.6, 14 / known.length));
+    const crowded = known.length > CROWD;
     const place = new Map(known.map((peer, i) => {
       const angle = (2 * Math.PI * i) / known.length - Math.PI / 2;
       return [peer.name, [220 + 150 * Math.cos(angle), 190 + 145 * Math.sin(angle), Math.cos(angle), Math.sin(angle)]];
@@ -225,21 +276,27 @@ const Draw = (() => {
     };
     const title = svg.querySelector("title");
     title.textContent = `${known.map((peer) => `${peer.name} ${stateWords(peer)}`).join("; ")}.`;
-    const drawn = links.filter(([one, other]) => place.has(one) && place.has(other)).map(([one, other]) => line(one, other, "link"));
+    const drawn = links.filter(([one, other]) => !crowded && place.has(one) && place.has(other)).map(([one, other]) => line(one, other, "link"));
     const me = known.find((peer) => peer.me);
     if (me) drawn.push(...known.filter((peer) => !peer.me).map((peer) => line(me.name, peer.name, peer.state)));
     for (const peer of known) {
       const [x, y, across, down] = place.get(peer.name);
       const anchor = Math.abs(across) < 0.2 ? "middle" : across > 0 ? "start" : "end";
+      const [left, top] = [x + (17 * size + 7) * across, y + (17 * size + (crowded ? 7 : 12)) * down];
+      const spoke = { "text-anchor": across > 0 ? "start" : "end", transform: `rotate(${(Math.atan(down / across) * 180) / Math.PI} ${left} ${top})` };
       const group = shape("g", { class: peer.state });
       group.append(
         shape("circle", { cx: x, cy: y, r: 17 * size }),
         shape("text", { x, y, class: "sign" }, peer.me ? "●" : STATES[peer.state][0]),
-        shape("text", { x: x + (17 * size + 7) * across, y: y + 4 + (17 * size + 12) * down, "text-anchor": anchor }, byzantine[peer.name] ? `${peer.name} (Byzantine)` : peer.name),
+        shape("text", { x: left, y: top + 4, "text-anchor": anchor, ...crowded && spoke }, peer.name),
       );
       drawn.push(group);
     }
     svg.replaceChildren(title, ...drawn);
+    svg.classList.toggle("crowded", crowded);
+    svg.style.setProperty("--size", crowded ? size : 1);
+    const box = svg.getBBox();
+    svg.setAttribute("viewBox", [box.x - 6, box.y - 6, box.width + 12, box.height + 12].map(Math.round).join(" "));
   }
 
   function legend(into) {
@@ -247,19 +304,22 @@ const Draw = (() => {
   }
 
   function evidence(into, proofs, faults) {
+    if (!isOutdated(into, [proofs, faults])) return;
     const parts = proofs.map((proof) => {
       const part = element("article");
       const where = `step ${proof.step}` + (proof.exchange ? `, exchange ${proof.exchange}` : "") + (proof.sub_round ? `, sub-round ${proof.sub_round}` : "");
       part.append(element("h3", `${proof.accused} equivocated: it signed two vectors for ${where}`));
       for (const digest of proof.digests) part.append(element("code", digest), element("br"));
+      if (proof.expelled) part.append(element("p", "The members have expelled it."));
       if (proof.holders) part.append(element("p", `Stored by ${proof.holders.join(", ")}.`, "note"));
       part.append(element("p", "Anyone with the genesis file can verify it:", "note"), element("code", proof.check));
       return part;
     });
     if (faults.length) {
-      const counts = element("table");
+      const [frame, counts] = [element("div", undefined, "scroll"), element("table")];
       table(counts, ["peer", "fault", "times"], faults.map((row) => [row.peer, row.fault, String(row.count)]), [1]);
-      parts.push(counts);
+      frame.append(counts);
+      parts.push(frame);
     }
     into.replaceChildren(...(parts.length ? parts : [element("p", "No faults and no evidence.")]));
   }
@@ -267,6 +327,9 @@ const Draw = (() => {
   // Plots. Plotly interprets markup in texts, so all texts are escaped.
 
   const plain = (text) => String(text).replace(/&/g, "&amp;").replace(/</g, "&lt;");
+  const linesOf = (name) => name.match(/.{1,24}/gu) ?? [name]; // Plotly breaks no line by itself
+  const broken = (name) => linesOf(name).map(plain).join("<br>");
+  const mostLines = (names) => Math.max(1, ...names.map((name) => linesOf(name).length));
   const colour = (name) => getComputedStyle(document.documentElement).getPropertyValue(name).trim();
   const dark = () => matchMedia("(prefers-color-scheme: dark)").matches;
 
@@ -286,7 +349,7 @@ const Draw = (() => {
       into.replaceChildren(element("p", "Plots need the Python package plotly. The tables have the same data."));
       return;
     }
-    Plotly.react(into, traces, layout(more), { displayModeBar: false, responsive: true });
+    Plotly.react(into, traces, layout({ height: into.clientHeight || undefined, ...more }), { displayModeBar: false, responsive: true });
   }
 
   // One plot for each column, one colour for each row. columns: lists of [name, series as in curves].
@@ -316,9 +379,9 @@ const Draw = (() => {
   function curves(into, series, what, more = {}, legend = series.length > 1, unit = "step", marks = {}) {
     const [kept, missed] = [marks.kept ?? null, marks.missed ?? []];
     const gapBetween = ([from], [to]) => missed.some(([first, last]) => from < last && to >= first);
-    const broken = (points) => points.flatMap((point, i) => (i && gapBetween(points[i - 1], point) ? [[point[0], null], point] : [point]));
-    const traces = series.map((one) => ({ ...one, points: broken(one.points) })).map(({ name, points, faint, strong, marked }, i) => ({
-      type: "scatter", name: plain(name), x: points.map((point) => point[0]), y: points.map((point) => point[1]),
+    const withGaps = (points) => points.flatMap((point, i) => (i && gapBetween(points[i - 1], point) ? [[point[0], null], point] : [point]));
+    const traces = series.map((one) => ({ ...one, points: withGaps(one.points) })).map(({ name, points, faint, strong, marked }, i) => ({
+      type: "scatter", name: broken(name), x: points.map((point) => point[0]), y: points.map((point) => point[1]),
       mode: marked ? "lines+markers" : "lines", opacity: faint ? 0.55 : 1,
       line: { color: faint ? colour("--soft") : strong ? colour("--ink") : lines()[i % lines().length], width: faint ? 1.2 : strong ? 3 : 2, dash: strong || i < lines().length ? "solid" : "dot" },
       marker: { size: 5 }, hovertext: points.map((point) => `${plain(name)}, ${unit} ${point[0]}: ${number(point[1], 4)}`), hoverinfo: "text",
@@ -329,7 +392,16 @@ const Draw = (() => {
       ...missed.map(([first, last]) => ({ ...upright, type: "rect", x0: first - 1, x1: last, fillcolor: colour("--gap-late"), opacity: 0.5, line: { width: 0 }, label: label("missed", "bottom left") })),
       ...kept === null ? [] : [{ ...upright, type: "line", x0: kept, x1: kept, line: { color: colour("--ink"), width: 1.5, dash: "dash" }, label: label(`best: ${unit} ${kept}`, "end") }],
     ];
-    plot(into, traces, { shapes, xaxis: { title: { text: unit }, rangemode: "tozero" }, yaxis: { title: { text: plain(what) }, ...more }, showlegend: legend });
+    const showlegend = legend && series.length <= CROWD;
+    makeRoomForLegend(into, showlegend ? series.map((one) => one.name) : []);
+    plot(into, traces, { shapes, xaxis: { title: { text: unit }, rangemode: "tozero" }, yaxis: { title: { text: plain(what) }, ...more }, showlegend });
+  }
+
+  // Plotly gives a legend at most half of a plot's height, and hides the rest behind a scroll bar.
+  function makeRoomForLegend(into, names) {
+    const entry = 50 + 8 * Math.max(0, ...names.map((name) => linesOf(name)[0].length));
+    const rows = Math.ceil(names.length / Math.max(1, Math.floor((into.clientWidth - 60) / entry)));
+    into.style.minHeight = `${2 * (rows * (6 + 16 * mostLines(names)) + 10)}px`;
   }
 
   const KINDS = {
@@ -357,8 +429,8 @@ const Draw = (() => {
     const hover = cells.map((row, i) => row.map((one, j) => `${plain(names[i])}, step ${steps[j].step}: ${one.why ?? words(one)}`));
     const gap = { "late": 0, "missing": 1 };
     const grey = [[0, colour("--gap-late")], [0.5, colour("--gap-late")], [0.5, colour("--gap-absent")], [1, colour("--gap-absent")]];
-    const shared = { type: "heatmap", x: steps.map((step) => step.step), y: names.map(plain), text: hover, hoverinfo: "text", xgap: steps.length < 150 ? 1 : 0, ygap: 1, hoverongaps: false };
-    into.style.height = `${Math.min(900, 92 + 22 * names.length)}px`;
+    const shared = { type: "heatmap", x: steps.map((step) => step.step), y: names.map(broken), text: hover, hoverinfo: "text", xgap: steps.length < 150 ? 1 : 0, ygap: 1, hoverongaps: false };
+    into.style.height = `${92 + (16 * mostLines(names) + (names.length > CROWD ? 0 : 6)) * names.length}px`;
     plot(into, [
       { ...shared, z: cells.map((row) => row.map((one) => gap[one.why] ?? null)), zmin: 0, zmax: 1, colorscale: grey, showscale: false },
       {
@@ -366,7 +438,7 @@ const Draw = (() => {
         colorscale: dark() ? "Viridis" : "YlOrRd", reversescale: !dark(),
         colorbar: { title: { text: bar, side: "right" }, thickness: 12, outlinewidth: 0, tickvals: ticks[0], ticktext: ticks[1] },
       },
-    ], { xaxis: { title: { text: "step" }, showgrid: false, zeroline: false }, yaxis: { autorange: "reversed", showgrid: false, type: "category" } });
+    ], { xaxis: { title: { text: "step" }, showgrid: false, zeroline: false }, yaxis: { autorange: "reversed", showgrid: false, type: "category", dtick: 1 } });
   }
 
   // cells: down, column and mean of an experiment, in any order.
@@ -416,7 +488,7 @@ const Draw = (() => {
     const all = stepsOf(from, span);
     const examined = examinedOf(all, exchange).length;
     const { masked } = from.about;
-    const share = masked ? " With secure aggregation, no node can examine single updates." : time_share === 0 ? " This node examines no vectors: monitoring_time_share is 0." : examined === all.length ? "" : ` ${examined} of these ${all.length} steps were examined, to limit this to ${number(100 * time_share)} % of the time.`;
+    const share = masked ? " With secure aggregation, no node can examine single updates." : time_share === 0 ? " This node examines no vectors: monitoring_time_share is 0." : examined === all.length ? "" : ` ${examined} of these ${all.length} steps ${examined === 1 ? "was" : "were"} examined, to limit this to ${number(100 * time_share)} % of the time.`;
     return {
       distance: `‖x − aggregate‖₂ of each peer's ${of.what}, ${estimate}, relative to the step's median. ${grey}${share}`,
       excluded: of.excluded === "unknown"
@@ -444,5 +516,5 @@ const Draw = (() => {
     table(into, ["ms", ...steps.map((step) => `step ${step.step}`)], names.map((name) => [name, ...steps.map((step) => number(1000 * (step.seconds[name] ?? 0)))]));
   }
 
-  return { element, table, options, list, number, percent, history, merge, stepsOf, peers, peerTable, unanswered, lateness, lateWords, late, graph, legend, evidence, curves, multiples, grid, heatSection, timeSection, evaluations };
+  return { element, table, fitTables, isOutdated, options, list, number, percent, counted, few, headlines, headlineWords, history, merge, stepsOf, peers, peerTable, unanswered, lateness, lateWords, late, graph, legend, evidence, curves, multiples, grid, heatSection, timeSection, evaluations };
 })();

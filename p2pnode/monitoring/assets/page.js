@@ -10,6 +10,7 @@
   const at = (id) => document.getElementById(id);
 
   let nodes = []; // name, honest, exit, silent, status, and the time of that answer
+  let headlines = []; // what matters most comes first
   let histories = new Map();
   let since = new Map(); // late peer and slot → since when; the first estimate stays, so that the clock time is stable
   let readOut = new Map(); // late peer → when it was last late
@@ -33,7 +34,8 @@
   }
 
   async function updateStatus() {
-    const status = await query("status");
+    const status = await query("status?headlines");
+    headlines = status.headlines;
     net = Array.isArray(status.nodes);
     const found = net ? status.nodes : [{ name: status.name, honest: null, exit: null, silent: 0, status }];
     nodes = found.map((node) => ({ ...node, answered: Date.now() - 1000 * node.silent }));
@@ -62,12 +64,20 @@
   const observer = () => nodes.find((node) => node.name === at("observer").value);
   const byzantine = () => Object.fromEntries(nodes.map((node) => [node.name, node.honest === false]));
 
-  // Late peers as reported by responsive honest nodes; the status of a stopped node is outdated.
+  const proven = () => new Set(headlines.flatMap((one) => one.proofs).map((proof) => proof.accused));
+
+  // The seconds of a stall change all the time, so only a new kind or a new proof is read out.
+  function drawHeadlines() {
+    Draw.headlines(at("headlines"), headlines);
+    if (Draw.isOutdated(at("news"), headlines.map((one) => [one.kind, one.proofs.length]))) at("news").textContent = headlines.map(Draw.headlineWords).join(" ");
+  }
+
+  // Late peers as reported by responsive honest nodes; the status of a stopped node is outdated. A proven member has its headline.
   function drawLate() {
     const responsive = nodes.filter((node) => node.honest !== false && node.exit === null && node.status.late && !Draw.unanswered(node));
-    const rows = Draw.lateness(responsive).map((row) => ({ ...row, since: since.get(row.key) ?? row.since }));
+    const rows = Draw.lateness(responsive).filter((row) => !proven().has(row.peer)).map((row) => ({ ...row, since: since.get(row.key) ?? row.since }));
     since = new Map(rows.map((row) => [row.key, row.since]));
-    Draw.late(at("late"), rows, net);
+    Draw.late(at("late"), rows, net, proven().size > 0);
     readOutLate(rows);
     return rows;
   }
@@ -84,7 +94,11 @@
 
   function drawUnused() {
     const unused = nodes.filter((node) => node.honest !== false && node.status.used_by_peers?.problem);
-    const lines = unused.map(({ name, status }) => `${name} is ${status.used_by_peers.problem}: ${status.used_by_peers.warning}.`);
+    const lines = [...new Set(unused.map((node) => node.status.used_by_peers.problem))].map((problem) => {
+      const [first, ...others] = unused.filter((node) => node.status.used_by_peers.problem === problem);
+      const likewise = others.length ? ` Likewise ${Draw.few(others.map((node) => node.name))}.` : "";
+      return `${first.name} is ${problem}: ${first.status.used_by_peers.warning}.${likewise}`;
+    });
     if (at("unused").textContent !== lines.join("")) at("unused").replaceChildren(...lines.map((line) => Draw.element("li", line, "state", "late")));
   }
 
@@ -99,6 +113,7 @@
   // By the median of the latest steps, so that a restart or one long wait does not count.
   function timeLeft(status) {
     if (status.step >= status.steps) return "none";
+    if (headlines.some((one) => one.kind === "stalled")) return "unknown";
     const steps = observed() ? Draw.stepsOf(observed(), PACE_STEPS) : [];
     const paces = steps.slice(1).map((step, i) => (step.time - steps[i].time) / (step.step - steps[i].step)).sort((one, other) => one - other);
     if (!paces.length) return "unknown";
@@ -108,10 +123,11 @@
   }
 
   function drawNow(status, late) {
-    const waiting = late.length ? `${late.map((row) => row.peer).join(", ")} late. ` : "";
-    document.title = `${waiting}${status.name}: step ${status.step} of ${status.steps}`;
-    at("title").textContent = net ? `A testnet of ${nodes.length} nodes` : status.name;
-    at("setting").textContent = `Recipe ${status.recipe}, network ${status.network.slice(0, 16)}… from step ${status.first_step} on`;
+    const news = headlines.map(({ kind }) => (kind === "proven" ? `${Draw.few([...proven()])} proven` : kind));
+    if (late.length) news.push(`${Draw.few(late.map((row) => row.peer))} late`);
+    document.title = `${news.map((words) => `${words}. `).join("")}${status.name}: step ${status.step} of ${status.steps}`;
+    at("title").textContent = net ? `A testnet of ${Draw.counted(nodes.length, "node")}` : status.name;
+    at("setting").textContent = `Recipe ${status.recipe}, network ${status.network_name}, from step ${status.first_step} on`;
     at("progress").max = status.steps;
     at("progress").value = status.step;
     at("progress").textContent = `step ${status.step} of ${status.steps}`;
@@ -120,8 +136,8 @@
       ["time left", timeLeft(status)],
       ["phase", phaseOf(status)],
       ["time spent computing", Draw.percent(status.computing_share)],
-      ["waiting for", status.waiting_for.join(", ") || "none"],
-      ["connected", `${status.connected.length} peers`],
+      ["waiting for", Draw.few(status.waiting_for) || "none"],
+      ["connected", Draw.counted(status.connected.length, "peer")],
       ["accuracy", Draw.percent(status.accuracy, 1)],
       ["loss", Draw.number(status.loss)],
       ["used by peers", Draw.percent(status.used_by_peers?.counted)],
@@ -134,11 +150,11 @@
     at("nodes-section").hidden = !net;
     if (!net) return;
     const rows = nodes.map((node) => {
-      const name = Draw.element("span", node.honest ? node.name : `${node.name} (Byzantine)`, "state", node.honest ? "good" : "byzantine");
+      const name = Draw.element("span", node.honest ? node.name : `${node.name} (Byzantine${proven().has(node.name) ? ", proven" : ""})`, "state", node.honest ? "good" : "byzantine");
       const silent = Draw.unanswered(node) ? `no answer for ${Math.floor(node.silent)} s` : null;
       const phase = node.exit !== null ? `ended, exit code ${node.exit}` : silent ?? phaseOf(node.status) ?? "starting";
       const used = ["counted", "weight"].map((key) => Draw.percent(node.status.used_by_peers?.[key]));
-      return [name, phase, String(node.status.step ?? "–"), Draw.percent(node.status.accuracy, 1), Draw.number(node.status.loss), ...used, (node.status.waiting_for ?? []).join(", ") || "none"];
+      return [name, phase, String(node.status.step ?? "–"), Draw.percent(node.status.accuracy, 1), Draw.number(node.status.loss), ...used, Draw.few(node.status.waiting_for ?? []) || "none"];
     });
     Draw.table(at("nodes"), ["node", "phase", "step", "accuracy", "loss", "used by peers", "weight", "waiting for"], rows, [1, 7]);
   }
@@ -157,19 +173,20 @@
   function drawAccuracy(from) {
     Draw.curves(at("accuracy"), curvesOf("accuracy"), "accuracy", { range: [0, 1.02] });
     const last = [...from.measured.values()].pop();
-    at("measured").textContent = last ? `${at("observer").value} after ${last.step} steps: accuracy ${Draw.percent(last.accuracy, 1)}, loss ${Draw.number(last.loss)}.` : "No evaluation yet; the loss is that of the last batches.";
+    at("measured").textContent = last ? `${at("observer").value} after ${Draw.counted(last.step, "step")}: accuracy ${Draw.percent(last.accuracy, 1)}, loss ${Draw.number(last.loss)}.` : "No evaluation yet; the loss is that of the last batches.";
   }
 
   function drawPeers(status, exchange) {
     const known = Draw.peers(observed(), status, exchange);
     const links = net ? nodes.filter((node) => node.exit === null).flatMap((node) => (node.status.connected ?? []).filter((name) => name > node.name).map((name) => [node.name, name])) : [];
-    Draw.graph(at("graph"), known, links, byzantine());
+    Draw.graph(at("graph"), known, links);
     Draw.peerTable(at("peers"), known, byzantine());
   }
 
   const exchangeShown = () => Number(at("exchange").value || 0);
 
   function drawState() {
+    drawHeadlines();
     drawNodes();
     const status = observer()?.status;
     if (!status?.name) return;
@@ -177,6 +194,7 @@
     drawNow(status, drawLate());
     drawUnused();
     drawMembers(status);
+    Draw.fitTables();
   }
 
   function drawMembers(status) {
@@ -201,6 +219,7 @@
   function drawPiece(piece) {
     const from = observed();
     if (from?.steps.size && observer()?.status.name) piece(from, exchangeShown(), Number(at("span").value));
+    Draw.fitTables();
   }
 
   function draw() {
@@ -256,6 +275,8 @@
   });
   for (const id of ["observer", "exchange", "span"]) at(id).addEventListener("change", draw);
   matchMedia("(prefers-color-scheme: dark)").addEventListener("change", draw);
+  addEventListener("resize", Draw.fitTables);
+  addEventListener("toggle", Draw.fitTables, true);
   Draw.legend(at("legend"));
   pollStatus().then(pollHistory);
 })();

@@ -46,6 +46,7 @@ from p2pnode.sitedata.site import Counts
 from p2pnode.system.files import replace_file, write_all
 from p2pnode.system.json_text import dump_json, finite
 from p2pnode.system.memory import peak_bytes
+from p2pnode.system.network_name import network_name
 from p2pnode.training.evaluation.scoring import Evaluation
 
 VECTOR = "vector"
@@ -264,6 +265,7 @@ class NodeStatus:
         return {
             "name": self._name,
             "network": self._network,
+            "network_name": network_name(self._network),
             "recipe": self._recipe,
             "f": self._genesis.f,
             "first_step": self._genesis.first_step,

@@ -2,12 +2,15 @@
 
 import json
 import time
+from collections.abc import Sequence
+from dataclasses import replace
 from typing import Self
 
 import aiohttp
 from aiohttp import web
 
 from p2pnode.monitoring.dashboard import add_page, since_of
+from p2pnode.monitoring.headlines import HeadlineJson, Observation, headlines
 from p2pnode.monitoring.host_check import check_host_header
 from p2pnode.outputs.history import HistoryJson, as_history
 from p2pnode.system.json_text import dump_json
@@ -22,9 +25,9 @@ _SHUTDOWN_S = 0.5
 class TestnetDashboard:
     """Serves the page while a testnet runs.
 
-    `/status` has the latest status of all nodes, and its age in seconds. `/history?node=NAME` has what that node
-    recorded: from the node itself, or from its home after it ended. It reaches no other address. In a set, both are of
-    the present run.
+    `/status` has the honest nodes' headlines, and the latest status of each node with its age in seconds.
+    `/history?node=NAME` has what that node recorded: from the node itself, or from its home after it ended. It reaches
+    no other address. In a set, both are of the present run.
 
     Args:
         nodes: the list that the testnet updates.
@@ -69,7 +72,8 @@ class TestnetDashboard:
             }
             for node in self._nodes
         ]
-        return web.json_response({"nodes": nodes, "seconds": now - self._began}, dumps=dump_json)
+        first = headlines_of(self._nodes)
+        return web.json_response({"headlines": first, "nodes": nodes, "seconds": now - self._began}, dumps=dump_json)
 
     async def _history(self, request: web.Request) -> web.Response:
         since, name = since_of(request), request.query.get("node", "")
@@ -89,6 +93,18 @@ class TestnetDashboard:
         except (OSError, aiohttp.ClientError, TimeoutError, ValueError):
             return None
         return history
+
+
+def headlines_of(nodes: Sequence[NodeView]) -> list[HeadlineJson]:
+    """Returns the headlines of a running testnet, by what its honest nodes report."""
+    return headlines([_observation(node) for node in nodes])
+
+
+def _observation(node: NodeView) -> Observation:
+    if node.latest is None or not node.honest:
+        return Observation(node.name)
+    seen = Observation.of(node.latest, time.monotonic() - node.heard_at, node.home)
+    return seen if node.result is None else replace(seen, finished=True, failure=node.result.get("failure"))
 
 
 def _stored_history(node: NodeView, since: int) -> HistoryJson | None:

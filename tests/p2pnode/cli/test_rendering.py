@@ -1,3 +1,4 @@
+import shlex
 from dataclasses import asdict
 from io import StringIO
 from pathlib import Path
@@ -8,8 +9,11 @@ from rich.console import Console
 
 from p2pnode.aggregation.limits import limits
 from p2pnode.cli import rendering
+from p2pnode.cli.rendering.headlines import Headlines
 from p2pnode.config.site.home import Home
+from p2pnode.system.network_name import network_name
 from p2pnode.testbed.testnet.testnet import NodeView, TestnetConfig
+from tests.made_up import proof
 from tests.p2pnode.monitoring import test_metrics as metrics
 
 ECHO = {"what": "header echo", "step": 3, "exchange": 0, "sub_round": 2, "seconds": 1.26}
@@ -84,6 +88,36 @@ def test_summary_fits_narrow_terminals(width):
     ]  # fmt: skip
 
 
+def printed(shown, width, **options):
+    console = Console(width=width, file=StringIO())
+    console.print(shown, **options)
+    return console.file.getvalue()
+
+
+def test_summary_names_a_failure_first_and_then_every_proof_and_the_expelled_and_lowered_members():
+    proofs = [proof(f"node{i}", expelled=i == 63) for i in range(54, 64)]
+    lowered = [{"member": "node2", "factor": 0.5, "rounds": 1, "mean": 0.5, "cause": "sway"}]
+    figures = ("steps_per_second", "accuracy_min", "accuracy_mean", "disagreement", "seconds", "startup_seconds")
+    summary = SUMMARY | dict.fromkeys(figures, 1.0) | {"honest": [], "attackers": [], "evidence": proofs[:1]}
+    summary |= {"proofs": proofs, "lowered": lowered, "failures": ["node0: it skipped most steps"]}
+    lines = printed(rendering.opening(summary), 40, soft_wrap=True).splitlines()
+    assert [line.split()[0] for line in lines] == ["failed", "proven", "proof", *["verify"] * 10]
+    assert [line.split(maxsplit=1)[1] for line in lines[3:]] == [one["check"] for one in proofs]
+    closing = rendering.closing(summary, Path("summary.json")).plain
+    assert "against node54, 1 file\nexpelled      node63\n" in closing
+    assert "lowered       node2 kept 50% of its weight in 1 round" in closing
+    assert "proves no attack" in closing
+
+
+def test_command_that_a_live_display_must_break_is_still_one_command():
+    one = proof("node4", home="my runs/node0")
+    shown = printed(Headlines([{"kind": "proven", "text": "node4 equivocated.", "proofs": [one]}]), 70)
+    command = shown.partition("\nverify")[2]
+    assert command.count("\n") > 1
+    assert shlex.split(command.replace("\\\n", "")) == shlex.split(one["check"])
+    assert all(line.endswith("\\") for line in command.splitlines()[:-1])
+
+
 @pytest.mark.parametrize(
     ("code", "result", "shown"), [(0, {"steps": 200}, "200 / 200 done"), (2, None, "59 / 200 ended: 2")]
 )
@@ -113,7 +147,7 @@ def test_status_lists_missing_vectors():
 
 def test_status_lists_the_open_changes_of_the_network():
     result = rows(STATUS)
-    assert result["network"] == ["abababababababab, from step 2 on"]
+    assert result["network"] == [f"{network_name(STATUS['network'])}, from step 2 on"]
     assert result["open changes"] == ["ab, approved by node0", "cd, approved by node1, node2"]
     assert rows({**STATUS, "proposals": []})["open changes"] == ["none"]
 

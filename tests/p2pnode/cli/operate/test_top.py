@@ -1,14 +1,22 @@
 import json
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from io import StringIO
+from itertools import islice
 
 import pytest
 from rich.console import Console
 
 from p2pnode.cli.operate import top
-from p2pnode.cli.operate.top import Watched, homes_of, show, table, watch
+from p2pnode.cli.operate.finished import finished_node
+from p2pnode.cli.operate.top import Overview, Watched, homes_of, show, table, watch
 from p2pnode.config.site.home import Home
 from p2pnode.errors import P2PNodeError
+from p2pnode.monitoring.client import NodeNotRunning
+from p2pnode.monitoring.headlines import Observation, headlines
+from p2pnode.storage.homes.run_changes import take_up
+from tests.loopback import found_network
+from tests.made_up import proof
 from tests.p2pnode.monitoring import test_metrics as metrics
 from tests.raising import raises
 
@@ -71,13 +79,80 @@ def test_row_shows_position_and_missing_peers(tmp_path):
         "3 / 9",
         "0.5000",
         "waiting 1.5 s",
-        "missing node2 (bytes)",
         "late node2 (2.2 s)",
         "banned node4",
         "+1",
         "propose ab, cd",
     ):
         assert word in shown, word
+
+
+def test_peer_that_is_only_awaited_is_not_named(tmp_path):
+    healthy = MISSING | {"peer": "node1", "missing_part": "confirmation", "late": False}
+    status = STATUS | {"waiting": {"missing": [healthy, MISSING | {"connected": False}]}}
+    shown = text(rows_of(tmp_path, status, status))
+    assert ("node1" in shown, "no link to node2" in shown) == (False, True)
+
+
+def test_live_display_of_64_nodes_fits_the_terminal_and_begins_with_the_proofs(tmp_path):
+    proofs = [proof(f"node{i}") for i in range(54, 64)]
+    status = STATUS | {"evidence": [one["accused"] for one in proofs]}
+    rows = [rows_of(tmp_path, status, status)[0] | {"node": f"node{i}"} for i in range(64)]
+    console = Console(width=80, height=30, file=StringIO())
+    console.print(Overview(rows, headlines([Observation("node0", proofs=proofs)])))
+    shown = console.file.getvalue()
+    assert shown.startswith("proven        10 members equivocated")
+    assert (len(shown.splitlines()) <= 30, "…" in shown, shown.count("node63")) == (True, False, 1)
+    assert f"and {64 - shown.count('│node')} more" in shown
+
+
+def finish(home, genesis, **result):
+    take_up(home, genesis)
+    home.result.write_text(json.dumps({"name": home.path.name, "steps": 1, "accuracy": 0.5, **result}))
+
+
+def test_top_ends_once_no_node_runs_and_one_has_finished(tmp_path):
+    genesis, homes = found_network(tmp_path, 3)
+    assert len(list(islice(watch(homes, 0.01), 5))) == 5, "nodes that have not started may still do so"
+    finish(homes[0], genesis)
+    finish(homes[1], genesis, failure="it skipped most steps")
+    with homes[2].lock():
+        assert len(list(islice(watch(homes, 0.01), 5))) == 5
+    *_, last = islice(watch(homes, 0.01), 1000)
+    assert last.is_over
+    assert [one["kind"] for one in last.headlines] == ["failed", "finished"]
+    assert [line.split("│")[7].strip() for line in text(last.rows).splitlines() if "│" in line] == [
+        "finished", "failed", "not running",
+    ]  # fmt: skip
+
+
+def test_node_that_starts_again_is_no_longer_finished(tmp_path):
+    genesis, [home] = found_network(tmp_path, 1)
+    finish(home, genesis)
+    ended, starting = NodeNotRunning("ended"), P2PNodeError("starting")
+    assert [row["running"] for row in rows_of(tmp_path, ended, starting, STATUS, STATUS)] == [False, True, True]
+
+
+def test_result_of_an_earlier_run_or_a_damaged_one_finishes_nothing(tmp_path):
+    genesis, [home] = found_network(tmp_path, 1)
+    finish(home, genesis)
+    genesis.model_copy(update={"seed": genesis.seed + 1}).save(home.genesis)
+    assert finished_node(home) is None
+    genesis.save(home.genesis)
+    assert finished_node(home) is not None
+    home.result.write_text("{")
+    assert finished_node(home) is None
+
+
+def test_status_and_top_say_that_a_node_has_finished_and_keep_their_exit_codes(call, tmp_path):
+    genesis, [home] = found_network(tmp_path, 1)
+    finish(home, genesis)
+    for code, words in ((1, ["status"]), (1, ["top", "--once"]), (0, ["top"])):
+        found, out, _ = call(*words, home.path)
+        assert (found, out.splitlines()[0]) == (code, "finished      node0 has finished its run.")
+        assert "0.5000" in out
+    code, _, err = call("status", home.path, "--json")
+    assert (code, "has finished its run" in err) == (1, True)
 
 
 def test_speed_uses_the_nodes_clock_and_resets_after_a_restart(tmp_path):
@@ -90,7 +165,7 @@ def test_speed_uses_the_nodes_clock_and_resets_after_a_restart(tmp_path):
 def test_unresponsive_node_keeps_its_row(tmp_path):
     failed = P2PNodeError("no answer")
     never, *_ = rows_of(tmp_path, failed, failed)
-    assert never == {"node": "node0", "silent": None}
+    assert never == {"node": "node0", "silent": None, "running": True}
     assert "no answer yet" in text([never])
     rows = rows_of(tmp_path, STATUS, failed, failed, failed, failed)
     assert [row["silent"] for row in rows] == [0, 1, 2, 3]
@@ -109,10 +184,10 @@ def test_hanging_node_does_not_delay_others(tmp_path, monkeypatch):
     monkeypatch.setattr(top, "node_status", ask)
     updates = watch([Home(tmp_path / "node0"), Home(tmp_path / "node1")], 0.01)
     try:
-        rows = next(rows for rows in updates if rows[0]["silent"] is not None)
-        assert rows[1] == {"node": "node1", "silent": None}
+        rows = next(one.rows for one in updates if one.rows[0]["silent"] is not None)
+        assert rows[1] == {"node": "node1", "silent": None, "running": True}
         free.set()
-        assert next(rows for rows in updates if rows[1]["silent"] is not None)[1]["step"] == 3
+        assert next(one.rows for one in updates if one.rows[1]["silent"] is not None)[1]["step"] == 3
     finally:
         free.set()
 
@@ -123,7 +198,7 @@ def test_table_is_printed_once_without_a_terminal_and_fails_without_an_answer(tm
     [line] = capsys.readouterr().out.splitlines()
     assert json.loads(line)["nodes"][0]["late"] == [LATE | {"said": ECHO}]
     show([Home(tmp_path / "node0")], Console(width=200), 0.05, once=False, as_json=False)
-    assert "missing node2 (bytes)" in capsys.readouterr().out
+    assert "late node2" in capsys.readouterr().out
 
     monkeypatch.undo()
     with raises("node.not-running", P2PNodeError, match="`p2pnode run HOME`"):
@@ -133,7 +208,7 @@ def test_table_is_printed_once_without_a_terminal_and_fails_without_an_answer(tm
 @pytest.mark.parametrize("as_json", [True, False])
 def test_ctrl_c_ends_top_without_an_error(tmp_path, monkeypatch, as_json):
     def two(homes, every):
-        yield [{"node": "node0", "silent": None}]
+        yield Overview([{"node": "node0", "silent": None, "running": True}], [])
         raise KeyboardInterrupt
 
     monkeypatch.setattr(top, "watch", two)
