@@ -170,6 +170,16 @@ def test_page_shows_the_status_and_follows_it(browser):
         node.go_on()
         await page.until("document.querySelector('#now').innerText.includes('31 of 100')")
         await page.until("document.querySelector('#distance').data[1].x.at(-1) === 30")
+        # The proof heads the page until the network stalls.
+        assert (await page.text("header h2")) == "Proven: node6 equivocated: it signed two vectors for step 7."
+        shown = await page.js("[...document.querySelectorAll('#headlines code')].map(one => one.innerText)")
+        assert shown == [node.proofs[0]["file"], node.proofs[0]["check"]]
+        await page.js("window.command = document.querySelector('#headlines code')")
+        node.waited_s, node.late = 75.0, [{**node.late[0], "peer": "node6"}]
+        await page.until("document.querySelector('header h2').innerText.startsWith('Stalled: node0 has waited 75 s')")
+        assert await page.text("#late") == "No other peer is late."
+        assert await page.js("command.isConnected"), "a reader can select the command while the page changes"
+        assert (await page.js("document.querySelector('#news').textContent")).startswith("Stalled")
         assert page.errors == []
 
     looking(browser, work)
@@ -260,21 +270,6 @@ def test_hanging_node_does_not_delay_the_page(browser, tmp_path, monkeypatch):
         await server.stop()
 
     asyncio.run(work())
-
-
-def test_proof_heads_the_page_until_the_network_stalls(browser):
-    async def work(page, server, node):
-        assert (await page.text("header h2")) == "Proven: node6 equivocated: it signed two vectors for step 7."
-        shown = await page.js("[...document.querySelectorAll('#headlines code')].map(one => one.innerText)")
-        assert shown == [node.proofs[0]["file"], node.proofs[0]["check"]]
-        await page.js("window.command = document.querySelector('#headlines code')")
-        node.waited_s, node.late = 75.0, [{**node.late[0], "peer": "node6"}]
-        await page.until("document.querySelector('header h2').innerText.startsWith('Stalled: node0 has waited 75 s')")
-        assert await page.text("#late") == "No other peer is late."
-        assert await page.js("command.isConnected"), "a reader can select the command while the page changes"
-        assert (await page.js("document.querySelector('#news').textContent")).startswith("Stalled")
-
-    looking(browser, work, Node(steps=3))
 
 
 def test_no_text_is_cut_off_with_64_members_of_which_10_are_proven(browser):

@@ -11,6 +11,7 @@ from rich.table import Table
 from rich.text import Text
 
 from p2pnode.cli.rendering.cells import exit_code, few, number
+from p2pnode.cli.rendering.headlines import Headlines
 
 if TYPE_CHECKING:
     from p2pnode.testbed.testnet.testnet import NodeView, TestnetConfig
@@ -64,14 +65,16 @@ class Progress(_Display):
         """The step at which the time left was last estimated, and its words."""
 
     def show(self, nodes: "list[NodeView]") -> None:
+        from p2pnode.testbed.testnet.dashboard import headlines_of
         from p2pnode.testbed.testnet.supervision import describe_run
 
         seconds, run = time.monotonic() - self._began, describe_run([node for node in nodes if node.honest])
         left = self._time_left(run, max((node.step for node in nodes if node.honest), default=0), seconds)
         if isinstance(self._live, Live):
-            # The clock comes first, because a terminal cuts off the end of a long table.
+            # The clock comes before the table, because a terminal cuts off the end of a long table.
             clock = f"{seconds:.0f} s" + (f", {run}" if run else "") + left
-            self._live.update(Group(Text(clock, style="dim"), _live_table(nodes, self._plan)))
+            first = Headlines(headlines_of(nodes), every_proof=False)
+            self._live.update(Group(first, Text(clock, style="dim"), _live_table(nodes, self._plan)))
         else:
             self._print((f"{run}: " if run else "") + _line(nodes, self._plan) + left, f"{seconds:4.0f} s  ")
 
