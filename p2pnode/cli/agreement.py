@@ -17,6 +17,7 @@ from p2pnode.config.site.home import START
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding
+from p2pnode.node.task_code import is_name_of_script
 from p2pnode.sitedata.schema_file import outcome_words
 from p2pnode.system.network_name import network_name
 
@@ -35,7 +36,7 @@ _SHOWN_APART |= {"leave_one_out", "left_out", "newton"}
 def print_genesis(genesis: Genesis, file: Path, config: NodeConfig | None = None, *, as_json: bool) -> None:
     """Print all that a genesis says."""
     rows = [("name", network_name(genesis.network)), ("hash", genesis.network.hex()), ("genesis", str(file))]
-    members, *rest = _terms(genesis)
+    members, *rest = _terms(genesis, config)
     text = f"{as_text([*rows, members, *_addresses(genesis), *rest])}\n\n{_leaving(genesis, config)}"
     print_result(facts(genesis, file, config), lambda _: text, as_json=as_json)
     note_loopback(genesis)
@@ -43,7 +44,7 @@ def print_genesis(genesis: Genesis, file: Path, config: NodeConfig | None = None
 
 def print_offer(draft: Genesis, config: NodeConfig, first: Sequence[Row] = ()) -> None:
     """Print the terms of a network whose members are not all known, to standard error."""
-    text = f"\n{as_text([*first, *_terms(draft)])}\n\n{_leaving(draft, config)}\n"
+    text = f"\n{as_text([*first, *_terms(draft, config)])}\n\n{_leaving(draft, config)}\n"
     people.print(text, highlight=False, soft_wrap=True)
 
 
@@ -129,7 +130,7 @@ def _addresses(genesis: Genesis) -> list[Row]:
     return labelled("sites", [f"{member.name:{width}}  {member.where}" for member in genesis.members])
 
 
-def _terms(genesis: Genesis) -> Iterator[Row]:
+def _terms(genesis: Genesis, config: NodeConfig | None) -> Iterator[Row]:
     training, recipe = genesis.training, genesis.resolved_recipe
     yield "members", f"{', '.join(member.name for member in genesis.members)}; f = {genesis.f}, {recipe.name}"
     if (schema := training.data) is not None and schema.target is not None:
@@ -156,9 +157,7 @@ def _terms(genesis: Genesis) -> Iterator[Row]:
     yield "steps", steps + f", from {genesis.first_step:,} on" * (genesis.first_step > 0)
     if genesis.leave_one_out:
         yield from _wrapped("runs", cost_of_set(genesis))
-    yield ("method", "Newton's, which ends the training when it has converged") if training.newton else _rate(training)
-    if training.has_coded_model:
-        yield "", "A script, or a task with an optimizer of its own, uses its own instead."
+    yield from _optimizer(training, config)
     others: dict[str, object] = {"rule": recipe.exchanges[0].rule}
     for table in (genesis.recipe, training, genesis):
         stated = _set_apart(table.model_dump(exclude_defaults=True))
@@ -167,14 +166,26 @@ def _terms(genesis: Genesis) -> Iterator[Row]:
     yield from _wrapped("settings", settings)
 
 
-def _rate(training: Training) -> Row:
+def _optimizer(training: Training, config: NodeConfig | None) -> list[Row]:
+    """Says how this site takes its steps. It shows the genesis' rate and batch only where they may apply."""
+    if training.newton:
+        return [("method", "Newton's, which ends the training when it has converged")]
+    if not training.has_coded_model:
+        return [("lr", _rate(training))]
+    has_script, has_task = (False, False) if config is None else (bool(config.script), config.task is not None)
+    if has_script or (is_name_of_script(training.task) and not has_task):
+        return [("method", "the script's own optimizer, learning rate and batches")]
+    return _wrapped("lr", f"unless the task has its own optimizer: {_rate(training)}")
+
+
+def _rate(training: Training) -> str:
     decay = f", divided by 2, 3, … every {training.lr_decay_every:,} steps" * (training.lr_decay_every > 0)
     if cooldown := training.lr_cooldown:
         decay += ", falling to 0" + f" in the last {100 * cooldown:g} % of the run" * (cooldown < 1)
     rate = f"{training.lr:g}"
     if training.lr_is_step_size:
         rate += f" of the first release, as --lr {training.lr * (1 - training.momentum):g} now"
-    return "lr", f"{rate}{decay}; momentum {training.momentum:g}, batches of {training.local_batch:,}"
+    return f"{rate}{decay}; momentum {training.momentum:g}, batches of {training.local_batch:,}"
 
 
 def cost_of_set(genesis: Genesis) -> str:

@@ -33,6 +33,12 @@ LEFT_OUT = "P2PNODE_LEFT_OUT"
 It is empty in the main run. A script can read it to give each run its own folder of checkpoints.
 """
 
+ADMIN = "P2PNODE_ADMIN"
+"""This variable holds the address that `p2pnode run --admin` gives the dashboard of a script's node."""
+
+LAST_PAGE = "P2PNODE_LAST_PAGE"
+"""This variable names a file for the node's last status and history, which `p2pnode run --stay` goes on serving."""
+
 PROBE = "P2PNODE_PROBE"
 """This variable makes `attach` describe the script instead of starting a node. It holds a number of optimizer steps.
 

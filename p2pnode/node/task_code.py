@@ -4,6 +4,14 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.training.tasks.registry import known
 
+UNNAMED_SCRIPT = "script"
+"""The task of a network that a script has founded is named after the script's file, or else like this."""
+
+
+def is_name_of_script(task: str) -> bool:
+    """Whether a task of this name is a script that attaches its own loop."""
+    return task.endswith(".py") or task == UNNAMED_SCRIPT
+
 
 def needs_code(genesis: Genesis, config: NodeConfig) -> bool:
     """Whether the task is somebody's own, and only `p2pnode.fit` or an option of the command can provide its code."""

@@ -166,7 +166,7 @@ def test_finished_script_gets_its_set_by_one_approval_and_keeps_its_own_results(
     script, homes = ("--", sys.executable, "train.py"), [Home(tmp_path / "net" / name) for name in "ab"]
     addresses = (f"--address={name}=127.0.0.1:{port}" for name, port in zip("ab", free_ports(2), strict=True))
     start("init", "net", *addresses, "--local-steps=2", *script).ends()
-    assert "a script starts its node itself" in start("run", "net/a", "--stay", *script).ends(2).err
+    assert "a script starts its node itself" in start("run", "net/a", "--json", *script).ends(2).err
     assert all(node.ends().out.count("saves") == 1 for node in [start("run", home.path, *script) for home in homes])
     main = homes[0].model.read_bytes()
 

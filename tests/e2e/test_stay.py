@@ -1,14 +1,18 @@
 """With `--stay`, a finished node answers probes until it is stopped."""
 
 import json
+import shlex
+import signal
 import subprocess
 import sys
 import time
 
 import pytest
 
+from p2pnode.config.site.home import Home
 from p2pnode.monitoring.client import query_node
-from tests.loopback import found_network
+from tests.consortium import short_names
+from tests.loopback import found_network, free_ports
 
 
 @pytest.mark.parametrize(("lr", "code"), [(0.05, 0), (1e30, 1)])
@@ -26,3 +30,41 @@ def test_finished_node_stays_until_sigterm_and_is_ready_unless_it_failed(tmp_pat
             node.terminate()
     assert node.returncode == code
     assert not home.admin.exists()
+
+
+SCRIPT = """
+import torch, p2pnode
+model = torch.nn.Linear(3, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+with p2pnode.attach(model, optimizer) as network:
+    while not network.finished:
+        optimizer.zero_grad()
+        model(torch.rand(8, 3)).square().mean().backward()
+        optimizer.step()
+"""
+
+
+def test_home_starts_its_script_from_any_folder_and_keeps_its_dashboard(tmp_path, forks, warm):
+    (code := tmp_path / "code").mkdir()
+    (code / "train.py").write_text(SCRIPT)
+    own, other, admin = (f"127.0.0.1:{port}" for port in free_ports(3))
+    a, b = Home(tmp_path / "a"), Home(tmp_path / "b")
+    with forks.within(code) as beside_script, forks.within(tmp_path) as start:
+        invite = ("invite", a.path, f"--site=b={other}", f"--address={own}", "--steps=3")
+        founder = beside_script(*invite, "--", sys.executable, "train.py")
+        words = shlex.split(founder.wait_for(r"p2pnode join (.*)\n")[1])
+        short_names(beside_script("join", "--yes", "--home", b.path, *words), founder)
+        assert "only the script sees" in start("run", "b", "--attack=label-flip").ends(2).err
+        assert "--admin" in start("run", "b", "--admin=7001").ends(2).err
+        node, attacker = start("run", "a", "--stay", f"--admin={admin}"), start("run", "b", "--attack=ipm=0.1")
+        attacker.ends()
+        node.wait_for("node stays")
+        while node.code is None and not (a.admin.exists() and a.admin.read_text()):
+            time.sleep(0.01)
+        assert a.admin.read_text() == f"{admin}\n"
+        assert query_node(a, "/status", 60)["phase"] == "finished"
+        assert [one["step"] for one in query_node(a, "/history?since=1", 60)["steps"]] == [1, 2]
+        node.kill(signal.SIGTERM)
+        node.ends()
+    assert "this node is Byzantine" in b.log.read_text()
+    assert "Byzantine" not in a.log.read_text()

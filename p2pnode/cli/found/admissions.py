@@ -101,7 +101,8 @@ def invite(
             if network.home.lock_owner_pid() is None and venue.listen is None:
                 stack.enter_context(relaying(network.home, network.genesis, network.config, applicant.key))
             memory = memory.inviting(terms, [site], renewed, time.time(), validity.seconds)
-            ready = partial(hosting.print_invitations, memory, applicant.key.public_key, venue, as_json=as_json)
+            inviter = applicant.key.public_key
+            ready = partial(hosting.print_invitations, memory, inviter, venue, terms, network.config, as_json=as_json)
             final = hosting.serve(applicant, terms, memory, venue, ready, lambda _: None)
         now = NetworkView.of(home)  # the members may have decided another change meanwhile
         change = _change(now, next(member for member in final.members if member.name == site), settings)

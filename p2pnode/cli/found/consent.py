@@ -146,7 +146,7 @@ class Consent:
         if not has_terminal():
             raise ConfigError(
                 "there is no terminal to ask whether you agree",
-                remedy=f"add --yes if you do\n{kept}",
+                remedy=f"add --yes if you do, before any `-- SCRIPT`\n{kept}",
                 code="consent.no-terminal",
             )
         require_yes(question, kept)

@@ -18,6 +18,7 @@ from p2pnode.cli.draft import continuation, scripts
 from p2pnode.cli.draft.data_options import DataPlan, Decimal, Encoding
 from p2pnode.cli.draft.drafting import data_folder
 from p2pnode.cli.found import hosting
+from p2pnode.cli.found.command_lines import run_line
 from p2pnode.cli.found.hosting import Venue, warn
 from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.relay_url import RelayUrl
@@ -27,7 +28,6 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, disk_errors
 from p2pnode.extensions.user_code import absolute_reference, is_code_reference, user_code_errors
 from p2pnode.findings import Finding
-from p2pnode.loop import environment
 from p2pnode.loop.probing.description import check_script
 from p2pnode.monitoring.activity import reminding
 from p2pnode.node.membership.founding.homes import Applicant
@@ -113,7 +113,12 @@ def settings_for(draft: Genesis, site: JoiningSite, home: Home, script: Sequence
             remedy="leave it out",
             code="option.not-applicable",
         )
-    return dict.fromkeys(unused) | given
+    return dict.fromkeys(unused) | given | script_settings(script)
+
+
+def script_settings(script: Sequence[str]) -> dict[str, object]:
+    """The entries of `node.toml` by which `p2pnode run` starts this script. Without one, they remove an earlier one."""
+    return {"script": list(script) or None, "script_dir": str(Path.cwd()) if script else None}
 
 
 def check_site(applicant: Applicant, draft: Genesis, config: NodeConfig, script: Sequence[str]) -> None:
@@ -209,19 +214,24 @@ def serve_terms(
     *,
     as_json: bool,
     former_relays: Sequence[RelayUrl] = (),
+    addresses: Mapping[str, str] | None = None,
 ) -> Genesis:
     """As the founder: print the invitations, and answer the sites until all have the genesis. This home gets it first.
 
     Args:
         settings: gives the changes to `node.toml` for the final genesis.
         former_relays: where the founder listens, too.
+        addresses: of the invited sites, as far as the founder knows them.
     """
-    listen = None if card.address is None else applicant.config(settings(terms.draft)).listen
+    config = applicant.config(settings(terms.draft))
+    listen = None if card.address is None else config.listen
     venue = Venue(card.address, listen, tuple(map(RelayUrl.parse, card.relays)))
 
     def ready() -> None:
         if not all(seat.is_of_member for seat in memory.seats):
-            hosting.print_invitations(memory, applicant.key.public_key, venue, as_json=as_json)
+            hosting.print_invitations(
+                memory, applicant.key.public_key, venue, terms, config, addresses, as_json=as_json
+            )
         if any(seat.is_of_member for seat in memory.seats):
             way = " --relay URL" * bool(terms.relays and not former_relays and card.address is None)
             print_status("[bold]proposed[/]", f"each other member now runs `p2pnode next approve HOME{way}`")
@@ -230,7 +240,7 @@ def serve_terms(
         applicant.install(genesis, settings(genesis))
 
     if terms.has_large_start:
-        warn(f"the initial weights take {terms.start_bytes:,} bytes, so each site must add --large-start")
+        warn(f"the initial weights take {terms.start_bytes:,} bytes, so each site needs --large-start")
     everywhere = replace(venue, relays=(*venue.relays, *former_relays))
     return hosting.serve(applicant, terms, memory, everywhere, ready, install, card)
 
@@ -270,17 +280,10 @@ def accept(applicant: Applicant, guest: "Guest", terms: Terms, card: Member | No
     return asyncio.run(guest.accept(terms, card, waiting, applicant, *known))
 
 
-def report(
-    applicant: Applicant, genesis: Genesis, script: Sequence[str], notes: Sequence[Finding] = (), *, as_json: bool
-) -> None:
+def report(applicant: Applicant, genesis: Genesis, notes: Sequence[Finding] = (), *, as_json: bool) -> None:
     home = applicant.home
     config = NodeConfig.load(home.config)
-    run = f"p2pnode run {shlex.quote(str(home.path))}"
-    if script or needs_code(genesis, config):
-        command = shlex.join(script) or "python YOUR_SCRIPT"
-        directly = f"{environment.HOME}={shlex.quote(str(home.path))} {command}"
-        run = f"{run} -- {command}" if genesis.leave_one_out else directly
-    print_joined(genesis, home.genesis, config, run, notes, as_json=as_json)
+    print_joined(genesis, home.genesis, config, run_line(home, genesis, config), notes, as_json=as_json)
 
 
 def staged(offer: Home, terms: Terms) -> Terms:

@@ -2,7 +2,7 @@
 
 import asyncio
 import ssl
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -13,8 +13,10 @@ import typer
 
 from p2pnode.cli import options
 from p2pnode.cli.console import answer, print_findings, print_status
+from p2pnode.cli.found.command_lines import join_line
 from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.relay_url import RelayUrl
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.network.tls import server_context
 from p2pnode.node.membership.founding.homes import Applicant
@@ -137,23 +139,35 @@ def serve(
     return asyncio.run(answer_all())
 
 
-def print_invitations(memory: Memory, founder: bytes, venue: Venue, *, as_json: bool) -> None:
-    """Print those that no site has used."""
-    unused = [seat for seat in memory.seats if seat.card is None]
-    texts = {
-        one.name: Invitation(
-            one.name, founder, bytes.fromhex(one.secret), one.expires, venue.address, venue.relays
-        ).text
-        for one in unused
+def print_invitations(
+    memory: Memory,
+    founder: bytes,
+    venue: Venue,
+    terms: Terms,
+    config: NodeConfig,
+    addresses: Mapping[str, str] | None = None,
+    *,
+    as_json: bool,
+) -> None:
+    """Print the command of each invitation that no site has used. The last arguments are those of `join_line`."""
+    unused = {
+        one.name: Invitation(one.name, founder, bytes.fromhex(one.secret), one.expires, venue.address, venue.relays)
+        for one in memory.seats
+        if one.card is None
     }
+    lines = {name: join_line(one, terms, config, (addresses or {}).get(name)) for name, one in unused.items()}
     if as_json:
-        expires = {seat.name: seat.expires for seat in unused}
-        print(dump_json({"invitations": texts, "expires": expires, "terms": memory.terms}), flush=True)
+        texts = {name: one.text for name, one in unused.items()}
+        expires = {name: one.expires for name, one in unused.items()}
+        print(
+            dump_json({"invitations": texts, "commands": lines, "expires": expires, "terms": memory.terms}), flush=True
+        )
     elif unused:
-        until = date(min(seat.expires for seat in unused))
+        until = date(min(one.expires for one in unused.values()))
         head = f"Send each site its line, and keep it from others. Each works once, until {until}."
-        lines = [f"  p2pnode join {text}" for text in texts.values()]
-        answer.print("\n\n".join([head, *lines]) + "\n", highlight=False, soft_wrap=True)
+        if terms.draft.training.is_of_tables and not config.script:
+            head += "\nThe file after --table is that site's own table."
+        answer.print("\n\n  ".join([head, *lines.values()]) + "\n", highlight=False, soft_wrap=True)
 
 
 def date(seconds: int) -> str:

@@ -32,7 +32,7 @@ from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.findings import Finding
 from p2pnode.node.admission import admit
 from p2pnode.node.membership.founding.homes import Applicant, Application
-from p2pnode.node.membership.founding.invitation import Invitation
+from p2pnode.node.membership.founding.invitation import Invitation, is_address
 from p2pnode.node.membership.founding.regrouping import placeholder, require_names
 from p2pnode.node.membership.founding.terms import Terms
 from p2pnode.node.membership.network_creation import genesis_of, listen_for
@@ -84,7 +84,9 @@ def invite(
     *,
     context: typer.Context,
     home: Annotated[Path, typer.Argument(help="The founder's home folder; it is created if it is missing.")],
-    site: Annotated[list[str], typer.Option(help="Name of a site to invite; repeat for each, or give a list.")],
+    site: Annotated[
+        list[str], typer.Option(help="A site to invite, NAME or NAME=HOST:PORT; repeat for each, or give a list.")
+    ],
     name: Annotated[str | None, typer.Option(help="The founder's name; default: that of its home.")] = None,
     node: Node,
     validity: Validity,
@@ -106,7 +108,7 @@ def invite(
 
       p2pnode invite a --site b,c,d --relay ws://192.0.2.9:7100/TOKEN --f 1 --table a.csv --target ill
 
-      p2pnode invite a --site b,c,d --address 192.0.2.1:7000 --f 1 -- python train.py
+      p2pnode invite a --site b=192.0.2.2:7000,c,d --address 192.0.2.1:7000 --f 1 -- python train.py
     """
     if node.address is None and not node.relay:
         raise ConfigError(
@@ -117,7 +119,9 @@ def invite(
     place, script = Home(home), script_of(context)
     known = NodeConfig.load(place.config).name if place.key.exists() else home.resolve().name
     applicant = node.applicant(place, name or known)
-    require_names("--site", sites := hosting.names_in(site))
+    addresses = _addresses(site, node.address)
+    sites = [text.partition("=")[0] for text in hosting.names_in(site)]
+    require_names("--site", sites)
     renewed = validity.renewed(sites, "--site")
     card = applicant.card(node.address, options.relay_urls(node.relay))
     drafted = draft_network(chosen, f, data, script, sites=1 + len(sites), near=home)
@@ -146,8 +150,10 @@ def invite(
         if own_relay in relays:
             print_status("[bold]relay[/]", f"this node will relay at {card.address} for sites without an --address")
         memory = applicant.memory().inviting(terms, sites, renewed, time.time(), validity.seconds)
-        genesis = founding.serve_terms(applicant, terms, memory, card, final_settings, as_json=as_json)
-    founding.report(applicant, genesis, script, notes, as_json=as_json)
+        genesis = founding.serve_terms(
+            applicant, terms, memory, card, final_settings, as_json=as_json, addresses=addresses
+        )
+    founding.report(applicant, genesis, notes, as_json=as_json)
 
 
 @commands.command(cls=TakesScript)
@@ -191,19 +197,22 @@ def join(
             )
         consent.require_named(receipt.terms)
         print_status("[yellow]note[/]", "this home has joined by this invitation already, and keeps its network")
+        if script and list(script) != config.script and genesis.training.has_coded_model:
+            with applicant.held():
+                applicant.configure(founding.script_settings(script))
         if consent.policy:
             with applicant.held():
                 admit(applicant.home, config, genesis)
                 applicant.configure(consent.lasting_policy(genesis, config, ask=False))
         asyncio.run(guest.confirm(receipt.terms))
-        founding.report(applicant, genesis, script, as_json=as_json)
+        founding.report(applicant, genesis, as_json=as_json)
         return
     if (application := applicant.application(ticket)) is not None:
         with applicant.held():
             application = _amended(applicant, application, site, node, consent, script)
             asyncio.run(guest.confirm(application.terms))
             genesis, notes = await_admission(applicant, ticket, application, consent)
-        founding.report(applicant, genesis, script, notes, as_json=as_json)
+        founding.report(applicant, genesis, notes, as_json=as_json)
         return
     replaced = _replaced(applicant.home, ticket, named=home is not None)
     terms = _offer(guest, ticket, patience)
@@ -242,7 +251,30 @@ def join(
             asyncio.run(guest.confirm(terms.digest))
             genesis, later = await_admission(applicant, ticket, application, consent)
             notes = list(dict.fromkeys([*notes, *later]))
-    founding.report(applicant, genesis, script, notes, as_json=as_json)
+    founding.report(applicant, genesis, notes, as_json=as_json)
+
+
+def _addresses(sites: Sequence[str], own: str | None) -> dict[str, str]:
+    """The addresses that the values of `--site` state, by the site's name."""
+    addresses: dict[str, str] = {}
+    for text in hosting.names_in(sites):
+        name, has_address, address = text.partition("=")
+        if not has_address:
+            continue
+        if not is_address(address):
+            raise ConfigError(
+                f"--site {text}: this is no address",
+                remedy="write NAME=HOST:PORT, such as b=192.0.2.2:7000",
+                code="option.invalid-address",
+            )
+        if address in (own, *addresses.values()):
+            raise ConfigError(
+                f"--site {text}: another member has this address",
+                remedy="give each site its own host or port",
+                code="card.address-taken",
+            )
+        addresses[name] = address
+    return addresses
 
 
 def _amended(

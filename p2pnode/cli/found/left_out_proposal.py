@@ -67,4 +67,4 @@ def propose(applicant: Applicant, present: Genesis, first: Genesis, validity: Va
         genesis = founding.serve_terms(
             applicant, terms, seating.memory(terms), seating.card, lambda _: {}, as_json=as_json
         )
-    founding.report(applicant, genesis, (), notes, as_json=as_json)
+    founding.report(applicant, genesis, notes, as_json=as_json)

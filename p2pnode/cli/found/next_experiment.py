@@ -146,7 +146,7 @@ def propose(
         genesis = founding.serve_terms(
             applicant, terms, memory, card, final_settings, as_json=as_json, former_relays=seating.former_relays
         )
-    founding.report(applicant, genesis, script, notes, as_json=as_json)
+    founding.report(applicant, genesis, notes, as_json=as_json)
 
 
 @commands.command(cls=TakesScript)
@@ -204,7 +204,7 @@ def approve(
         applicant.install(genesis, settings)
         applicant.conclude(None, terms.digest, genesis)
         asyncio.run(guest.confirm(terms.digest, for_all=config.relay))
-    founding.report(applicant, genesis, script, notes, as_json=as_json)
+    founding.report(applicant, genesis, notes, as_json=as_json)
 
 
 def _open(home: Home, passphrase_file: Path | None) -> tuple[Applicant, Genesis, NodeConfig]:

@@ -21,7 +21,7 @@ from p2pnode.network.diagnosis.survey import survey
 from p2pnode.network.listener import listen
 from p2pnode.node import admission
 from p2pnode.node.runtime.task_setup import require_trainable, site_task
-from p2pnode.node.task_code import needs_code
+from p2pnode.node.task_code import is_name_of_script, needs_code
 from p2pnode.protocols.header import NETWORK_BYTES
 from p2pnode.storage.checkpoint import load_checkpoint
 from p2pnode.storage.homes.run_changes import require_resumable
@@ -113,6 +113,8 @@ class _Examination:
         model = genesis.training.model
         if model is not None and needs_code(genesis, config):
             code = "p2pnode.fit brings the code, or `p2pnode run --task`"
+            if config.script or is_name_of_script(genesis.training.task):
+                code = "the script brings the code"
             self._find("task", "note", f"{model.parameters:,} parameters; {code}")
             return model.parameters
         me = next((i for i, member in enumerate(genesis.members) if member.name == config.name), 0)

@@ -12,7 +12,9 @@ from p2pnode.cli.options import names, one_of
 from p2pnode.cli.repeats import CommaList
 from p2pnode.cli.script_words import TakesScript, script_of
 from p2pnode.config.identity.passphrase import passphrase_prompt
+from p2pnode.config.settings import check
 from p2pnode.config.site.home import Home
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.monitoring.levels import LEVELS, Console
 
 LOG_FORMATS = ("text", "json")
@@ -46,13 +48,16 @@ def run_home(
     tensorboard: options.TensorboardDir = None,
     as_json: Annotated[bool, typer.Option("--json", help="Same as --log-format json.")] = False,
     stay: Annotated[
-        bool, typer.Option("--stay", help="After the last step, answer probes until stopped, as Kubernetes needs.")
+        bool, typer.Option("--stay", help="After the last step, serve the dashboard and probes until stopped.")
     ] = False,
+    admin: Annotated[
+        str | None, typer.Option(metavar="HOST:PORT", help="Serve the dashboard here; default: as node.toml says.")
+    ] = None,
 ) -> None:
     """Run a node until the network finishes. Ctrl-C stops it cleanly.
 
     The home's log.jsonl has the full log; the options affect only the terminal. With --leave-one-out, the node takes
-    all runs, and starts a script once for each.
+    all runs, and starts a script once for each. A home that has joined with a script starts that one.
 
     Examples:
 
@@ -63,11 +68,6 @@ def run_home(
     from p2pnode.system import streams
 
     streams.decouple(keeps_results=False)  # for good: the process ends with this command
-    if script := script_of(context):
-        from p2pnode.cli.operate.script_runs import refuse_options, run_script
-
-        refuse_options(context)
-        raise typer.Exit(run_script(Home(home), script))
     level = one_of("log-level", log_level, LEVELS)
     log_as_json = one_of("log-format", log_format, LOG_FORMATS) == "json"
     console: Console = "json" if as_json or log_as_json else "people"
@@ -76,6 +76,15 @@ def run_home(
         from p2pnode.testbed.attacks.registry import check_attacks
 
         check_attacks(attacks)
+    config, liars = NodeConfig.load(Home(home).config), tuple(filter(None, names(accomplices)))
+    if admin is not None:
+        check(NodeConfig, config.model_dump(exclude_unset=True) | {"admin": admin}, "--admin")
+    if (script := script_of(context)) or (config.script and task is None and config.task is None):
+        from p2pnode.cli.operate.script_runs import Wishes, refuse_options, run_script
+
+        refuse_options(context)
+        wishes = Wishes(None if script else config.script_dir, attacks, liars, admin, stay)
+        raise typer.Exit(run_script(Home(home), script or config.script, wishes))
     from p2pnode.node.runtime.process import run_node
 
     ask = passphrase_prompt(passphrase_file and passphrase_file.absolute())
@@ -83,7 +92,7 @@ def run_home(
     if attacks:
         from p2pnode.testbed.attacks.byzantine_node import byzantine
 
-        behaviour = byzantine(Home(home), attacks, tuple(filter(None, names(accomplices))), ask)
+        behaviour = byzantine(Home(home), attacks, liars, ask)
     code = run_node(
         Home(home),
         behaviour,
@@ -94,5 +103,6 @@ def run_home(
         tensorboard=tensorboard,
         ends_process=True,
         stay=stay,
+        admin=admin,
     )
     raise typer.Exit(code)

@@ -1,12 +1,17 @@
 """The form `p2pnode run HOME -- python SCRIPT`, which starts a script once for each run that the home has to do."""
 
+import asyncio
+import json
 import os
 import shlex
 import signal
 import subprocess
 import threading
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from types import FrameType
 
 import typer
@@ -19,6 +24,7 @@ from p2pnode.config.site.home import Home, load_genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import EXIT_FAILED, EXIT_GOOD, ConfigError
 from p2pnode.loop import environment
+from p2pnode.outputs.history import HistoryJson
 from p2pnode.storage.homes.run_sets import RunSequence
 from p2pnode.system import forced_exit, interrupts
 
@@ -26,6 +32,42 @@ _KILL_AFTER_S = forced_exit.GRACE_S + forced_exit.HUNG_S
 """A node ends its process sooner after SIGTERM. But a script may ignore the signal before or after its training."""
 
 _OWN_FILES = f"Files that the script saves while it trains are of this model; {environment.LEFT_OUT} tells it so"
+
+_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+
+_WITH_A_SCRIPT = {"attack", "accomplices", "admin", "stay"}
+"""The options of `run` that reach a script's node."""
+
+
+@dataclass(frozen=True)
+class Wishes:
+    """How the owner wants a script to run.
+
+    Args:
+        folder: in which the script starts; None for the present one.
+        attacks, accomplices, admin, stay: as the options of `run`.
+    """
+
+    folder: str | None = None
+    attacks: Sequence[str] = ()
+    accomplices: Sequence[str] = ()
+    admin: str | None = None
+    stay: bool = False
+
+    def variables(self) -> dict[str, str]:
+        """Returns the environment variables that pass the attacks and the admin address on to the script's node.
+
+        Raises:
+            ConfigError: if an attack needs the script's data.
+        """
+        variables = {} if self.admin is None else {environment.ADMIN: self.admin}
+        if self.attacks:
+            from p2pnode.testbed.testnet.scripts import BYZANTINE, require_no_attack_on_data
+
+            require_no_attack_on_data(self.attacks)
+            orders = {"attacks": self.attacks, "liars": self.accomplices, "byzantine": BYZANTINE}
+            variables[environment.TESTNET] = json.dumps(orders)
+        return variables
 
 
 class _Script:
@@ -35,8 +77,8 @@ class _Script:
         stopped: whether a signal has come, so that no further run may begin.
     """
 
-    def __init__(self, command: Sequence[str], home: Home) -> None:
-        self._command, self._home = command, home
+    def __init__(self, command: Sequence[str], folder: str | None, variables: Mapping[str, str]) -> None:
+        self._command, self._folder, self._variables = command, folder, variables
         self._process: subprocess.Popen[bytes] | None = None
         self.stopped = False
 
@@ -50,12 +92,12 @@ class _Script:
 
     def run(self, left_out: str) -> int:
         """Runs the script for the home's present run, and returns its exit code as a shell would."""
-        variables = {environment.HOME: str(self._home.path.absolute()), environment.LEFT_OUT: left_out}
+        variables = {**self._variables, environment.LEFT_OUT: left_out}
         try:
-            self._process = subprocess.Popen(self._command, env=os.environ | variables)
+            self._process = subprocess.Popen(self._command, cwd=self._folder, env=os.environ | variables)
         except OSError as error:
             raise ConfigError(
-                f"{shlex.join(self._command)}: {error.strerror}",
+                f"{shlex.join(self._command)}{f', in {self._folder}' if self._folder else ''}: {error.strerror}",
                 remedy="end the command with `-- python SCRIPT`",
                 code="script.cannot-start",
             ) from error
@@ -73,14 +115,14 @@ def _kill_later(process: subprocess.Popen[bytes]) -> None:
 
 
 def refuse_options(context: typer.Context) -> None:
-    """Checks that `run` has no option beside a script, which runs its own node.
+    """Checks that `run` has no option that the script's own node would ignore.
 
     Raises:
         ConfigError: if it has one.
     """
     given = given_of(context)
     for option in context.command.params:
-        if option.param_type_name == "option" and option.name in given:
+        if option.param_type_name == "option" and option.name in given - _WITH_A_SCRIPT:
             raise ConfigError(
                 f"{option.opts[0]}: a script starts its node itself",
                 remedy=f"leave the option out. The script takes a key's passphrase from {passphrase.VARIABLE}",
@@ -88,17 +130,20 @@ def refuse_options(context: typer.Context) -> None:
             )
 
 
-def run_script(home: Home, command: Sequence[str]) -> int:
+def run_script(home: Home, command: Sequence[str], wishes: Wishes) -> int:
     """Runs the script for the home's present run, and then for each further run of its set. Returns the exit code.
 
     Raises:
         ConfigError: if the home is invalid or in use, or the script cannot start, or ends without finishing its run.
     """
-    config, script, worst = NodeConfig.load(home.config), _Script(command, home), EXIT_GOOD
-    with ExitStack() as handlers:
-        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+    config, worst = NodeConfig.load(home.config), EXIT_GOOD
+    variables = wishes.variables() | {environment.HOME: str(home.path.absolute())}
+    with ExitStack() as held:
+        page = Path(held.enter_context(TemporaryDirectory()), "page.json") if wishes.stay else None
+        script = _Script(command, wishes.folder, variables | ({environment.LAST_PAGE: str(page)} if page else {}))
+        for number in _SIGNALS:
             if signal.getsignal(number) != signal.SIG_IGN:
-                handlers.callback(signal.signal, number, signal.signal(number, script.stop))
+                held.callback(signal.signal, number, signal.signal(number, script.stop))
         script.stopped |= interrupts.came()
         runs, left_out = RunSequence(home), ""
         for _ in runs:
@@ -111,7 +156,32 @@ def run_script(home: Home, command: Sequence[str]) -> int:
             worst = worst or (EXIT_GOOD if runs.was_called_back else code)
         if left_out:
             print_status("[bold]ended[/]", f"all runs. `p2pnode export {home.path} FILE` writes their models")
+        if page is not None and page.exists():
+            failure = f"{shlex.join(command)} has ended with the exit code {worst}" if worst else None
+            print_status("[bold]node stays[/]", failure or "the script has ended")
+            with home.lock():
+                config = config.model_copy(update={"admin": wishes.admin or config.admin})
+                asyncio.run(_stay(home, config, page, failure, script))
     return worst
+
+
+async def _stay(home: Home, config: NodeConfig, page: Path, failure: str | None, script: _Script) -> None:
+    """Serves the last page of the script's node until a signal comes. `failure` makes the node not ready."""
+    from p2pnode.monitoring.home_server import HomeServer
+
+    last, stopped = json.loads(page.read_bytes()), asyncio.Event()
+    for number in _SIGNALS:
+        if signal.getsignal(number) != signal.SIG_IGN:
+            asyncio.get_running_loop().add_signal_handler(number, stopped.set)
+
+    def history(since: int) -> HistoryJson:
+        found: HistoryJson = last["history"].copy()
+        found["steps"] = [one for one in found["steps"] if one["step"] >= since]
+        found["measured"] = [one for one in found["measured"] if one["step"] >= since]
+        return found
+
+    if not script.stopped:
+        await HomeServer(home, config, last["status"].copy, lambda: failure, history).serve_until(stopped)
 
 
 def _announce(genesis: Genesis) -> str:

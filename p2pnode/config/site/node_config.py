@@ -55,6 +55,8 @@ class NodeConfig(Settings):
         compare: whether the site also trains alone, to see whether joining helped; by default only on a table.
         own_scaling: whether features may be scaled by this site's own statistics, which other sites do not share.
         task: the code of your own task: FILE.py:NAME or MODULE:NAME.
+        script: the words of the command that `p2pnode run` starts, if a script trains at this site.
+        script_dir: the folder in which that command starts; by default the present one.
         rule: the code of the genesis' rule, if that is nobody's plug-in: FILE.py:NAME.
         local_batch: samples in this node's mini-batch; by default as many as the genesis says.
         local_steps: of this node in a round of consensus, if it is to take fewer than the genesis says.
@@ -120,6 +122,8 @@ class NodeConfig(Settings):
     compare: bool | None = None
     own_scaling: bool = False
     task: Annotated[str, Field(pattern=r"^.+:[^:]+$")] | None = None
+    script: list[str] = Field([], description='write a list of words: ["python", "train.py"]')
+    script_dir: str | None = None
     rule: Annotated[str, Field(pattern=r"^.+\.py:[^:]+$")] | None = None
     local_batch: Annotated[int, Field(ge=1, le=2**20)] | None = None
     local_steps: Annotated[int, Field(ge=1)] | None = None
@@ -204,7 +208,7 @@ class NodeConfig(Settings):
         Raises:
             ConfigError: the file is missing or has a mistake.
         """
-        remedy = "make a home with `p2pnode init`"
+        remedy = "make a home with `p2pnode init`, `invite` or `join`"
         # The call of `load` below reports such an error.
         with suppress(OSError):
             if not path.exists() and (below := sorted(path.parent.glob(f"*/{path.name}"))):

@@ -54,6 +54,7 @@ from p2pnode.node.runtime.task_setup import load_start, start_replaces_trained
 from p2pnode.sitedata.loop_data import LoopData, require_data
 from p2pnode.sitedata.site import scaler_of
 from p2pnode.sitedata.statistics import Scaler
+from p2pnode.system.json_text import dump_json
 from p2pnode.training.evaluation.scoring import Evaluation
 from p2pnode.training.parameters.personal import frees_outputs
 from p2pnode.training.parameters.start_weights import Start
@@ -376,7 +377,8 @@ class NodeThread(Backend):
         script = Script(
             self._learner, self._examiner, self._check_data, self._opening, repeated_result, self._loop_thread
         )
-        node = build_node(self._home, self._log, self._tamper(), ask=self._ask, script=script)
+        admin = os.environ.get(environment.ADMIN)
+        node = build_node(self._home, self._log, self._tamper(), ask=self._ask, script=script, admin=admin)
         self._deadline.node = node
         self._scores = node.worker.scores
         self._genesis = load_genesis(self._home, self._config)
@@ -393,6 +395,9 @@ class NodeThread(Backend):
         async with writing_metrics(node.status, self._config.name, self._log, folder and Path(folder)):
             with kept_from_children(self._home.pid, self._ports(node)):
                 result = await node.run()
+        if result is not None and (page := os.environ.get(environment.LAST_PAGE)):
+            with suppress(OSError):  # Without the file, the command merely does not stay.
+                Path(page).write_text(dump_json({"status": node.status(), "history": node.history()}), encoding="utf-8")
         self._deadline.node = None  # The node's vectors must be freed before the next one is built.
         self.result, self._completed = result if node.decision is None else None, node.worker.model_step
         self._last_position, self._scores = self._position(State.FINISHED, self._completed), None

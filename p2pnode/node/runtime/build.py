@@ -84,6 +84,7 @@ def build_node(
     *,
     script: Script | None = None,
     placed: torch.device | None = None,
+    admin: str | None = None,
 ) -> NodeRuntime:
     """The node of a home, ready to run.
 
@@ -97,6 +98,7 @@ def build_node(
         on_step: called after every step.
         script: trains in place of the built-in trainer, and needs no task.
         placed: the GPU on which the user has put the model. The node trains there, unless its home names a device.
+        admin: takes the place of that entry of `node.toml`.
 
     Raises:
         ConfigError: if anything in the home is wrong or missing.
@@ -106,6 +108,8 @@ def build_node(
     config = NodeConfig.load(home.config)
     if placed is not None and config.device == "auto":
         config = config.model_copy(update={"device": str(placed)})
+    if admin is not None:
+        config = config.model_copy(update={"admin": admin})
     member = admit_member(home, config, log, ask)
     choose_threads(member, of_a_script=script is not None)
     stores, stopped = open_stores(member), asyncio.Event()

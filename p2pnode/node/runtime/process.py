@@ -60,6 +60,7 @@ class _Options:
     shown: Level
     tensorboard: Path | None
     stay: bool
+    admin: str | None
 
 
 def run_node(
@@ -72,6 +73,7 @@ def run_node(
     tensorboard: Path | None = None,
     ends_process: bool = False,
     stay: bool = False,
+    admin: str | None = None,
 ) -> int:
     """Run the node of a home until it finishes or a signal stops it. Returns the exit code.
 
@@ -87,6 +89,7 @@ def run_node(
         tensorboard: folder for TensorBoard files; None writes none.
         ends_process: as in `StopSignals`.
         stay: whether a finished node answers probes until a signal stops it.
+        admin: the address of the dashboard; None uses the entry in `node.toml`.
 
     Raises:
         ConfigError: if the home has an error; nothing was started.
@@ -96,7 +99,7 @@ def run_node(
     # The task's code may change the directory.
     home, tensorboard = Home(home.path.absolute()), tensorboard and tensorboard.absolute()
     source = source and absolute_reference(source)
-    options = _Options(byzantine, console, cache(ask), source, shown, tensorboard, stay)  # it asks for the key once
+    options = _Options(byzantine, console, cache(ask), source, shown, tensorboard, stay, admin)  # asks for the key once
     worst = EXIT_GOOD
     with home.lock(), StopSignals(ends_process) as signals:
         for place, _ in enumerate(RunSequence(home, locked=True)):
@@ -134,7 +137,7 @@ def _run_in_network(home: Home, config: NodeConfig, options: _Options, signals: 
         with user_code_errors():
             data_dir = located(config.data_dir) if config.data_dir else None
             task = None if source is None else partial(built_own, source, data_dir)
-            node = build_node(home, log, tamper, prepare, options.ask, task)
+            node = build_node(home, log, tamper, prepare, options.ask, task, admin=options.admin)
     except ConfigError as error:
         log.error("refused", reason=str(error))  # noqa: TRY400  users need no traceback
         raise

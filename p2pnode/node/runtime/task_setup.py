@@ -23,7 +23,7 @@ from p2pnode.config.site.home import Home, member_index
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.extensions.user_code import absolute_reference, import_object, is_code_reference, user_code_errors
-from p2pnode.node.task_code import needs_code
+from p2pnode.node.task_code import is_name_of_script, needs_code
 from p2pnode.sitedata.label_skew import with_balance
 from p2pnode.sitedata.own_data import at_site, schema_of
 from p2pnode.sitedata.site_task import SiteTask
@@ -307,9 +307,17 @@ def _configured_task(home: Home, genesis: Genesis, config: NodeConfig) -> Task:
     if config.task is not None:
         return built_own(config.task, data_dir)
     name = genesis.training.task
+    if needs_code(genesis, config) and is_name_of_script(name):
+        file = name if name.endswith(".py") else "SCRIPT"
+        raise ConfigError(
+            f"{home.genesis}: a script trains this network's model, and this command lacks the model's code",
+            remedy=f"start the node by `p2pnode run {home.path} -- python {file}`. To use the model without the "
+            "script, add --task FILE.py:NAME, where NAME is a p2pnode.task(model, data, loss)",
+            code="task.code-not-given",
+        )
     if needs_code(genesis, config):
         raise ConfigError(
-            f"task = {name!r}: {home.genesis} names a task of somebody's own, and its code is not configured",
+            f"task = {name!r}: {home.genesis} names a task that is not built in, and this home lacks its code",
             remedy=f'add --task FILE.py:NAME, or task = "FILE.py:NAME" to {home.config}, where NAME is a '
             "p2pnode.task(model, data, loss); or run the node by p2pnode.fit, or by your script with P2PNODE_HOME"
             + f", as `p2pnode run {home.path} -- python SCRIPT` does for each run"

@@ -94,6 +94,15 @@ class Invitation:
         return cls(site, data[:_KEY_BYTES], data[_KEY_BYTES:secret_end], expires, address or None, relays)
 
 
+def is_address(text: str) -> bool:
+    """Returns whether the text is a HOST:PORT that a member can have."""
+    try:
+        _ADDRESS.validate_python(text)
+    except ValueError:
+        return False
+    return True
+
+
 def _base32(data: bytes) -> str:
     return base64.b32encode(data).decode().rstrip("=").lower()
 

@@ -216,7 +216,11 @@ def test_script_is_checked_at_the_site_and_its_random_weights_travel(start, port
     assert "refused data: it has NaN" in refused
     site = start(*join, *script, 3)
     assert len(short_names(site, founder)) == 1
-    assert f"P2PNODE_HOME=b {sys.executable} train.py 3" in site.out
+    assert f"{join[1]} -- {sys.executable} train.py 3\n" in founder.out
+    assert "next     p2pnode run b\n" in site.out
+    for text in (founder.err, site.err, start("genesis", "show", tmp_path / "b/genesis.json").ends().out):
+        assert "the script's own optimizer" in text
+        assert not re.search(r"lr |momentum 0|batches of", text)
     assert (tmp_path / "a/start.safetensors").read_bytes() == (tmp_path / "b/start.safetensors").read_bytes()
 
 

@@ -10,4 +10,4 @@ def test_script_that_ignores_sigterm_is_killed_after_the_grace(tmp_path, monkeyp
     monkeypatch.setattr(script_runs, "_KILL_AFTER_S", 0.0)
     _, (home,) = found_network(tmp_path, 1)
     deaf = ["sh", "-c", "trap '' TERM; kill -TERM $PPID; exec sleep 60"]
-    assert script_runs.run_script(home, deaf) == 128 + signal.SIGKILL
+    assert script_runs.run_script(home, deaf, script_runs.Wishes()) == 128 + signal.SIGKILL

@@ -1,0 +1,65 @@
+"""Spells the commands that `invite` and `join` print for people to paste."""
+
+import os
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.site.home import Home
+from p2pnode.config.site.node_config import NodeConfig
+from p2pnode.node.membership.founding.invitation import Invitation
+from p2pnode.node.membership.founding.terms import Terms
+from p2pnode.node.task_code import needs_code
+
+JOIN = "P2PNODE_JOIN_COMMAND"
+"""This variable holds the words that are printed in place of `p2pnode join`, where p2pnode runs in containers."""
+
+RUN = "P2PNODE_RUN_COMMAND"
+"""This variable holds the words that are printed in place of `p2pnode run HOME`."""
+
+_ANY_SCRIPT = ("python", "YOUR_SCRIPT")
+
+
+def join_line(invitation: Invitation, terms: Terms, config: NodeConfig, address: str | None) -> str:
+    """Returns the command by which a site joins, with every option that the network needs of it.
+
+    The site needs the same code as the inviter, and a table of its own. Words in capitals stand for what only the
+    site knows.
+
+    Args:
+        config: the inviter's settings for this network.
+        address: the site's, if the inviter has named it.
+    """
+    words = [invitation.text, *_options(invitation.site, terms, config, address)]
+    if config.script or needs_code(terms.draft, config):
+        words += ["--", *(config.script or _ANY_SCRIPT)]
+    return f"{os.environ.get(JOIN) or 'p2pnode join'} {shlex.join(words)}"
+
+
+def run_line(home: Home, genesis: Genesis, config: NodeConfig) -> str:
+    """Returns the command that starts the node of a home."""
+    run = os.environ.get(RUN) or f"p2pnode run {shlex.quote(str(home.path))}"
+    if config.script or not needs_code(genesis, config):
+        return run
+    if os.environ.get(RUN):  # Its words are fixed, so the home must know the script.
+        return f"repeat the command with `-- {shlex.join(_ANY_SCRIPT)}` at its end; then {run}"
+    return f"{run} -- {shlex.join(_ANY_SCRIPT)}"
+
+
+def _options(site: str, terms: Terms, config: NodeConfig, address: str | None) -> Iterator[str]:
+    is_relayed = any(member.relays for member in terms.draft.members if member.name == site)
+    if address is not None or not is_relayed:
+        yield from ("--address", address or "HOST:PORT")
+    if terms.draft.training.is_of_tables and not config.script:
+        yield from ("--table", site + (Path(config.table).suffix if config.table else ".csv"))
+    for flag, value in (("--task", config.task), ("--data-dir", config.data_dir), ("--rule", config.rule)):
+        if value is not None:
+            yield from (flag, _from_here(value))
+    if terms.has_large_start:
+        yield "--large-start"
+
+
+def _from_here(path: str) -> str:
+    """Returns a path below the present folder without that folder, which is another one at each site."""
+    return os.path.relpath(path) if Path(path).is_relative_to(Path.cwd()) else path
