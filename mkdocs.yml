@@ -50,6 +50,7 @@ nav:
       - how-to/runs.md
       - how-to/membership.md
       - how-to/ports.md
+      - how-to/lan.md
       - how-to/five-machines.md
       - how-to/operations.md
       - how-to/monitoring.md

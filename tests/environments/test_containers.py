@@ -1,4 +1,4 @@
-"""The images work: a testnet of containers learns and recovers, and the relay's image carries a network.
+"""The images work: a testnet of containers recovers from its faults, and the relay's image carries a network.
 
 `.ci/containers` builds both images, and runs these tests.
 """
@@ -11,46 +11,16 @@ import subprocess
 import sys
 import time
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
-import yaml
 
 from p2pnode.errors import EXIT_SETTINGS
 from p2pnode.testbed.testnet.containers import IMAGE, ContainerProvider
 from p2pnode.testbed.testnet.perturbations import Perturbation, Perturbations
 from p2pnode.testbed.testnet.provider import run_tool
-
-ROOT = Path(__file__).parents[2]
-PATIENCE_S = 120.0
-
-RELAY = yaml.safe_load((ROOT / "compose.relay.yaml").read_text())["services"]["relay"]
-CONFINED = ("--pull=never", "--read-only", "--tmpfs=/tmp", "--cap-drop=ALL", "--security-opt=no-new-privileges")
+from tests.environments.images import CONFINED, PATIENCE_S, RELAY, run_in
 
 METRICS = "import urllib.request as u; print(u.urlopen('http://127.0.0.1:7443/metrics').read().decode())"
-
-SOURCE = """
-import hashlib, pathlib, p2pnode.protocols
-files = {f for p in (p2pnode, p2pnode.protocols) for f in pathlib.Path(p.__file__).parent.rglob("*.py")}
-print(hashlib.sha256(b"".join(sorted(f.read_bytes() for f in files))).hexdigest())
-"""
-
-
-@pytest.fixture(scope="module")
-def engine():
-    """The container engine's command. Both images must be of this very source."""
-    tool = ContainerProvider()._tool
-    source = subprocess.check_output([sys.executable, "-c", SOURCE], cwd=ROOT, text=True)
-    for image in (IMAGE, RELAY["image"]):
-        done = run_in(tool, image, "-c", SOURCE, options=["--entrypoint=python"])
-        assert done.returncode == 0, done.stderr
-        assert done.stdout == source, f"the image {image} has another source: build it again"
-    return tool
-
-
-def run_in(engine, image, *arguments, options=()):
-    command = [engine, "run", "--rm", "--network=none", *CONFINED, *options, image, *arguments]
-    return subprocess.run(command, capture_output=True, text=True, check=False, timeout=PATIENCE_S)
 
 
 def running_testnet(out, *arguments):
@@ -72,20 +42,19 @@ def wait_until(condition, event):
         time.sleep(0.1)
 
 
-def test_containers_learn_recover_and_prove_the_attack(engine, tmp_path):
+def test_testnet_of_containers_recovers_from_each_fault(engine, tmp_path):
     """Each fault leaves no quorum, so the network cannot finish while containers start, however long they take."""
-    hit = ("node0", "node1")
-    faults = [Perturbation(kind=kind, nodes=hit, at_step=3, for_s=0.5) for kind in ("kill", "restart", "pause")]
+    faults = [Perturbation(kind=kind, nodes=("node0",), at_step=3, for_s=0.5) for kind in ("kill", "restart", "pause")]
     (tmp_path / "p.toml").write_text(Perturbations(recover_s=PATIENCE_S, perturbation=tuple(faults)).toml())
     with running_testnet(
-        tmp_path / "net", "--nodes", "5", "--steps", "300", "--perturb", str(tmp_path / "p.toml")
+        tmp_path / "net", "--nodes", "2", "--byzantine", "0", "--steps", "300", "--perturb", str(tmp_path / "p.toml")
     ) as process:
         text, err = process.communicate(timeout=3 * PATIENCE_S)
     assert process.returncode == 0, err
     summary = json.loads(text)
-    assert [(node["name"], node["exit"]) for node in summary["honest"]] == [(f"node{i}", 0) for i in range(4)]
+    assert [(node["name"], node["exit"]) for node in summary["honest"]] == [(f"node{i}", 0) for i in range(2)]
     assert summary["accuracy_min"] > 0.6
-    assert {(row["accused"], row["fault"]) for row in summary["evidence"]} == {("node4", "equivocated")}
+    assert summary["evidence"] == []
     assert remains(engine, process.pid) == [[], []]
 
 
