@@ -11,6 +11,12 @@ from p2pnode.testbed.attacks import byzantine_node, registry
 ADDRESSES = [part for i in range(5) for part in ("--address", f"n{i}=127.0.0.1:{7000 + i}")]
 
 
+@pytest.fixture
+def settings(tmp_path):
+    """Makes the test's folder a home, as far as `run` reads it before it starts a node."""
+    Home(tmp_path).config.write_text('name = "a"\nlisten = "127.0.0.1:7000"\n')
+
+
 def test_doctor_sets_the_exit_code(call, tmp_path):
     call("init", tmp_path / "net", *ADDRESSES, "--f", 1)
     home = tmp_path / "net" / "n0"
@@ -23,6 +29,7 @@ def test_doctor_sets_the_exit_code(call, tmp_path):
     assert "chmod 600" in out
 
 
+@pytest.mark.usefixtures("settings")
 def test_run_reads_the_passphrase_from_a_file(call, tmp_path, monkeypatch):
     monkeypatch.setattr(keys, "SEAL_MEMORY_BYTES", 8192)
     (tmp_path / "secret").write_text("right")
@@ -30,6 +37,7 @@ def test_run_reads_the_passphrase_from_a_file(call, tmp_path, monkeypatch):
     assert call("run", tmp_path, "--passphrase-file", tmp_path / "secret")[0] == 0
 
 
+@pytest.mark.usefixtures("settings")
 def test_run_passes_attacks_and_accomplices(call, tmp_path, monkeypatch):
     monkeypatch.setattr(process, "run_node", lambda home, behaviour, *_, **__: behaviour != [("a",), ("b", "c")])
     monkeypatch.setattr(byzantine_node, "byzantine", lambda home, attacks, accomplices, ask: [attacks, accomplices])
@@ -45,6 +53,7 @@ def test_run_rejects_invalid_homes_and_attacks(call, rejected, tmp_path):
         assert f"process {os.getpid()} runs this node; stop it first" in rejected("run", tmp_path / "net" / "n0")
 
 
+@pytest.mark.usefixtures("settings")
 def test_log_options_choose_level_and_format(call, rejected, tmp_path, monkeypatch):
     seen = []
 

@@ -263,9 +263,9 @@ def test_read_only_home_is_a_configuration_error(home, monkeypatch, number):
 def test_signal_during_startup_stops_the_node_cleanly(tmp_path, monkeypatch, number):
     _, (home,) = found_network(tmp_path, 1, steps=50, shutdown_grace_s=0.1)
 
-    def signalled(*arguments):
+    def signalled(*arguments, **options):
         os.kill(os.getpid(), number)
-        return build_node(*arguments)
+        return build_node(*arguments, **options)
 
     monkeypatch.setattr(process, "build_node", signalled)
     before = signal.getsignal(number)
