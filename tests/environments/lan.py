@@ -82,7 +82,7 @@ class Machine:
     def __init__(self, name, address, folder, stack):
         self.name, self.address, self.clone = name, address, folder / "clone"
         self.namespace = f"p2pnode-lan-{os.getpid()}-{name}"
-        self._folder, self._stack, self._service = folder, stack, None
+        self.folder, self._stack, self._service = folder, stack, None
         self._volatile, self._socket = folder / "run", folder / "run/engine.sock"
         for made in (self.clone, folder / "bin"):
             made.mkdir(parents=True)
@@ -165,7 +165,7 @@ class Machine:
         self._service.kill()
         self._service.wait()
         mounts = [line.split()[1] for line in Path("/proc/mounts").read_text().splitlines()]
-        for mount in sorted((one for one in mounts if Path(one).is_relative_to(self._folder)), reverse=True):
+        for mount in sorted((one for one in mounts if Path(one).is_relative_to(self.folder)), reverse=True):
             run_tool(["umount", "--lazy", mount])
         shutil.rmtree(self._volatile)
 

@@ -55,42 +55,77 @@ def found_network(founder, sites):
     return name
 
 
-@pytest.mark.usefixtures("engine")
-def test_five_machines_learn_through_an_attack_a_crash_a_cut_link_and_a_reboot():
-    with lan(ADDRESSES) as machines:
-        a, b, c, d, e = machines.values()
-        honest = [a, b, c, d]
-        name = found_network(a, [b, c, d, e])
-        e.run(ATTACK)
-        d.run(f"echo {OPEN_DASHBOARD} >> .env")
-        for starting in [machine.start(UP) for machine in machines.values()]:
-            starting.ends()
+def has_finished(status):
+    return status["phase"] == "finished"
 
-        status_of(b, lambda status: status["step"] >= 3)
-        c.set_link("down")
-        b.crash()
-        time.sleep(LINK_CUT_S)
-        c.set_link("up")
-        for machine in honest:
-            status_of(machine, lambda status: status["phase"] == "finished")
 
-        port = DASHBOARD.rpartition(":")[2]
-        assert "Connection refused" in b.get(f"http://{a.address}:{port}/status")
-        assert b.get(f"http://{d.address}:{port}/status")["name"] == "d"
-        for machine, url in ((a, DASHBOARD), (b, f"http://{d.address}:{port}")):
-            assert "421" in machine.get(f"{url}/status", "rebound.example")
+@pytest.fixture(scope="module")
+def machines(engine):
+    with lan(ADDRESSES) as running:
+        yield running
 
-        a.cut_power()
-        a.boot()
-        status_of(a, lambda status: status["phase"] == "finished")
-        for machine, typed in [(one, one.start(WATCH + TAKE)) for one in honest]:
-            assert "e equivocated" in shown(machine, typed.ends())
-            assert machine.get(f"{DASHBOARD}/history")["measured"][-1]["accuracy"] > 0.9
-        assert len({(machine.clone / "export/model.safetensors").read_bytes() for machine in honest}) == 1
-        verify = "docker compose -f compose.lan.yaml exec node p2pnode verify-model /home/node/export/model.safetensors"
-        assert f"of network {name}" in shown(c, c.run(f"{verify} --genesis /home/node/genesis.json"))
-        assert [machine.container()["RestartCount"] for machine in machines.values()] == [0, 1, 0, 0, 0]
 
-        d.run(DOWN)
-        assert d.podman("ps", "--all", "--quiet") == ""
-        assert d.podman("volume", "ls", "--quiet").split() == ["p2pnode-lan_home"]
+@pytest.fixture(scope="module")
+def name(machines):
+    """The name of the network that the machines have founded."""
+    founder, *sites = machines.values()
+    return found_network(founder, sites)
+
+
+@pytest.fixture(scope="module")
+def honest(machines, name):
+    """The honest machines, after a run in which e attacks, b crashes, c loses its link, and d opens its dashboard."""
+    a, b, c, d, e = machines.values()
+    e.run(ATTACK)
+    d.run(f"echo {OPEN_DASHBOARD} >> .env")
+    for starting in [machine.start(UP) for machine in machines.values()]:
+        starting.ends()
+    status_of(b, lambda status: status["step"] >= 3)
+    c.set_link("down")
+    b.crash()
+    time.sleep(LINK_CUT_S)
+    c.set_link("up")
+    for machine in (a, b, c, d):
+        status_of(machine, has_finished)
+    return a, b, c, d
+
+
+@pytest.mark.usefixtures("name")
+def test_each_key_is_on_its_own_machine_only(machines):
+    keys = [
+        [file.read_bytes() for file in machine.folder.glob("storage/volumes/**/key.pem")]
+        for machine in machines.values()
+    ]
+    assert [len(found) for found in keys] == [1] * len(machines)
+    assert len({key for (key,) in keys}) == len(machines)
+
+
+def test_only_its_own_machine_opens_a_dashboard_unless_the_site_says_otherwise(honest):
+    a, b, _, d = honest
+    closed, opened = (DASHBOARD.replace("localhost", machine.address) for machine in (a, d))
+    assert "Connection refused" in b.get(f"{closed}/status")
+    assert b.get(f"{opened}/status")["name"] == "d"
+    for machine, url in ((a, DASHBOARD), (b, opened)):
+        assert "421" in machine.get(f"{url}/status", "rebound.example")
+
+
+def test_honest_machines_hold_one_model_and_a_proof_also_after_a_reboot(machines, name, honest):
+    a, _, c, _ = honest
+    a.cut_power()
+    a.boot()
+    status_of(a, has_finished)
+    for machine, typed in [(one, one.start(WATCH + TAKE)) for one in honest]:
+        assert "e equivocated" in shown(machine, typed.ends())
+        assert machine.get(f"{DASHBOARD}/history")["measured"][-1]["accuracy"] > 0.9
+    assert len({(machine.clone / "export/model.safetensors").read_bytes() for machine in honest}) == 1
+    verify = "p2pnode verify-model /home/node/export/model.safetensors --genesis /home/node/genesis.json"
+    assert f"of network {name}" in shown(c, c.run(f"docker compose -f compose.lan.yaml exec node {verify}"))
+    assert [machine.container()["RestartCount"] for machine in machines.values()] == [0, 1, 0, 0, 0]
+
+
+@pytest.mark.usefixtures("honest")
+def test_machine_that_stops_its_node_keeps_its_home(machines):
+    machine = machines["e"]
+    machine.run(DOWN)
+    assert machine.podman("ps", "--all", "--quiet") == ""
+    assert machine.podman("volume", "ls", "--quiet").split() == ["p2pnode-lan_home"]
