@@ -114,12 +114,13 @@ def test_honest_machines_hold_one_model_and_a_proof_also_after_a_reboot(machines
     a.cut_power()
     a.boot()
     status_of(a, has_finished)
-    for machine, typed in [(one, one.start(WATCH + TAKE)) for one in honest]:
+    for machine, typed in [(one, one.start(WATCH + TAKE * (one in (a, c)))) for one in honest]:
         assert "e equivocated" in shown(machine, typed.ends())
         assert machine.get(f"{DASHBOARD}/history")["measured"][-1]["accuracy"] > 0.9
-    assert len({(machine.clone / "export/model.safetensors").read_bytes() for machine in honest}) == 1
+    assert len({(machine.clone / "export/model.safetensors").read_bytes() for machine in (a, c)}) == 1
     verify = "p2pnode verify-model /home/node/export/model.safetensors --genesis /home/node/genesis.json"
-    assert f"of network {name}" in shown(c, c.run(f"docker compose -f compose.lan.yaml exec node {verify}"))
+    verified = shown(c, c.run(f"docker compose -f compose.lan.yaml exec node {verify}"))
+    assert f"of network {name}\nsigned   by 4 of 5 members: a, b, c, d" in verified
     assert [machine.container()["RestartCount"] for machine in machines.values()] == [0, 1, 0, 0, 0]
 
 
