@@ -19,6 +19,7 @@ from p2pnode.node.rounds.masked.member import scheme_of
 from p2pnode.outputs.forecast import ToleranceJson
 from p2pnode.protocols.circle import RISK_MAX, most_byzantine
 from p2pnode.protocols.committee import Committee
+from p2pnode.protocols.header import BATCH_MAX
 from p2pnode.protocols.rounds.transfers.retention import Retention
 from p2pnode.storage.cold_vectors import COLD_BYTES_MIN
 from p2pnode.storage.round_log import LARGE_BYTES
@@ -180,10 +181,13 @@ def tally(network: Workload) -> OperationCounts:
     scenario = Scenario(network.committee.n, 0, network.committee.f, network.recipe, (), (), "", network.steps)
     cost = of_step(scenario, network.length, last)
     if network.recipe.consensus is not None:
-        # It signs its header, n−1 echoes, a listing and two votes. It checks a quorum of each, and n certificates.
-        checks = (n + 3) * network.committee.echo_quorum
-        vectors = (n - 1) * network.held_bytes + fetched_bytes(network.scheme)
-        return OperationCounts(cost.messages // n, cost.bytes // n, vectors, n + 3, checks, 1)
+        # It signs its header, a listing, two votes, and its echoes in batches. It checks these of each peer once.
+        batches = _batches(quorum - 1) + _batches(n - quorum)
+        signed, vectors = 4 + len(batches), (n - 1) * network.held_bytes + fetched_bytes(network.scheme)
+        # An echo names all headers of its batch. It travels once by itself, and a quorum of them in each certificate.
+        names = network.committee.echo_quorum * sum(size**2 for size in batches if size > 1)
+        nbytes = cost.bytes // n + HASH_BYTES * names
+        return OperationCounts(cost.messages // n, nbytes, vectors, signed, (n - 1) * signed, 1)
     signed = checked = slots = names = 0
     for exchange in network.recipe.exchanges:
         rounds = exchange.sub_rounds(last)
@@ -198,6 +202,11 @@ def tally(network: Workload) -> OperationCounts:
     vectors = slots * (n - 1) * wire_bytes(network.length, network.recipe.dtype)
     nbytes = cost.bytes // network.committee.n + HASH_BYTES * names
     return OperationCounts(cost.messages // network.committee.n, nbytes, vectors, signed, checked, slots)
+
+
+def _batches(echoes: int) -> list[int]:
+    """Returns the number of echoes under each signature, if a node signs so many at once."""
+    return [min(BATCH_MAX, echoes - first) for first in range(0, echoes, BATCH_MAX)]
 
 
 def memory(network: Workload, *, in_place: bool = True) -> tuple[int, int]:

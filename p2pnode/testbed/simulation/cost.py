@@ -33,7 +33,7 @@ from p2pnode.protocols.rounds.messages import (
     UnionOffer,
     Vouch,
 )
-from p2pnode.protocols.votes import Commit, Decision, Prepare, Prepared
+from p2pnode.protocols.votes import Commit, Prepare, Prepared
 from p2pnode.testbed.simulation.scenario import Scenario
 from p2pnode.updates.payload import UpdateFormat
 
@@ -80,7 +80,10 @@ def of_step(scenario: Scenario, length: int, step: int) -> Cost:
 
 
 def _of_round(scenario: Scenario, update_bytes: int, slot: Slot) -> Cost:
-    """Each member sends every other one its update and nine messages, and the leader its offer."""
+    """Each member sends every other one its update and eight messages, and the leader its offer.
+
+    Only a peer that lags gets the decision.
+    """
     n, members = scenario.nodes, scenario.committee.members
     digest, signature = bytes(DIGEST_BYTES), bytes(SIGNATURE_BYTES)
     choice = Choice(digest, tuple((member, digest) for member in members))
@@ -88,7 +91,7 @@ def _of_round(scenario: Scenario, update_bytes: int, slot: Slot) -> Cost:
     broadcast = _message_counts(scenario, scenario.recipe.exchanges[0], slot)
     each: list[Body] = [message for message, _ in broadcast if isinstance(message, Broadcasting)]
     each += [Vouch(digest, 0), Fetch(digest), Listing(members, signature), Prepare(0, digest, signature)]
-    each += [Commit(Prepared(0, choice, quorum), signature), Decision(0, choice, quorum)]
+    each += [Commit(Prepared(0, choice, quorum), signature)]
     offer = UnionOffer(0, choice, tuple((member, members, signature) for member in members[scenario.f :]))
     size = PREFIX_BYTES + update_bytes + sum(len(encode(RoundMessage(slot, body))) for body in each)
     return Cost((n - 1) * (n * len(each) + 1), (n - 1) * (n * size + len(encode(RoundMessage(slot, offer)))))
