@@ -47,6 +47,7 @@ MODULES = (
     "benchmarks.overhead.step_cost",
     "benchmarks.overhead.tables",
     "benchmarks.attacks.taggants",
+    "benchmarks.speed.testnets",
     "benchmarks.speed.trace",
     "benchmarks.backdoors.sets",
     "benchmarks.quality.attacked",

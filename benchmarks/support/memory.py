@@ -24,6 +24,19 @@ def peak_of(pid: int) -> int:
     return _field(f"{pid}/status", "VmHWM")
 
 
+def proportional(pid: int) -> int:
+    """Returns the summed PSS of a process and its descendants in bytes, in which a shared page counts once.
+
+    It needs Linux. A process that has ended counts as 0.
+    """
+    try:
+        own = _field(f"{pid}/smaps_rollup", "Pss")
+        children = [path.read_text(encoding="ascii") for path in Path(f"/proc/{pid}/task").glob("*/children")]
+    except (OSError, StopIteration):
+        return 0
+    return own + sum(proportional(int(child)) for text in children for child in text.split())
+
+
 def libraries() -> int:
     """Bytes of library code and tables, which the kernel shares between processes. Needs Linux."""
     return _field("self/status", "RssFile")
