@@ -155,7 +155,7 @@ def run_testnet(
     stall: Annotated[
         float | None,
         typer.Option(
-            help="Stop after this many seconds in which all nodes only wait; default: 60, or three times the longest "
+            help="Stop after this many seconds in which all nodes only wait; default: 60.0, or three times the longest "
             "step so far."
         ),
     ] = None,

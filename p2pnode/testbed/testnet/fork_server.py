@@ -121,12 +121,18 @@ def main() -> None:
             if not data:
                 break
             *orders, unread = (unread + data).split(b"\n")
+            # Nodes that are ordered together begin together. Otherwise the first would take the cores from this server,
+            # and dial the last in vain.
+            gate = os.pipe()
             for order in orders:
-                _handle_command(json.loads(order), nodes)
+                _handle_command(json.loads(order), nodes, gate)
+            for end in gate:
+                os.close(end)
     _stop(nodes)
 
 
-def _handle_command(order: "LoadOrder | StartOrder", nodes: dict[int, "StartOrder"]) -> None:
+def _handle_command(order: "LoadOrder | StartOrder", nodes: dict[int, "StartOrder"], gate: tuple[int, int]) -> None:
+    """Loads a task, or forks a node, which begins once this process has closed the pipe `gate`."""
     if "load" in order:
         if _SHARES_MEMORY:
             with redirect_stdout(sys.stderr):  # The task may print, and standard output is for reports.
@@ -138,7 +144,7 @@ def _handle_command(order: "LoadOrder | StartOrder", nodes: dict[int, "StartOrde
         order["command"] = [sys.executable, "-m", "p2pnode.testbed.testnet.fork_server", json.dumps(order)]
     pid = os.fork()
     if pid == 0:
-        _become_node(order)
+        _become_node(order, gate)
     nodes[pid] = order
     _report(NodeReport(name=order["name"], pid=pid))
 
@@ -259,10 +265,13 @@ def _in_a_fork(work: Callable[[], LoadReport]) -> LoadReport:
     return found
 
 
-def _become_node(order: "StartOrder") -> NoReturn:
+def _become_node(order: "StartOrder", gate: tuple[int, int]) -> NoReturn:
     code = 1
     try:
         _become_child()
+        os.close(gate[1])
+        os.read(gate[0], 1)
+        os.close(gate[0])
         output = os.open(Path(order["home"]) / "output.txt", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
         for fd, target in ((os.open(os.devnull, os.O_RDONLY), 0), (output, 1), (output, 2)):
             os.dup2(fd, target)

@@ -11,6 +11,7 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from itertools import permutations, product
 from pathlib import Path
+from tempfile import NamedTemporaryFile
 from typing import Self
 
 from p2pnode.errors import ConfigError
@@ -26,6 +27,10 @@ LINK_DELAY_S_MAX = 0.3
 
 _PREFIX = "p2pn"
 """Names of bridges, links and namespaces are this, and the id of the process that made them."""
+
+_NEIGHBOURS_MAX = 512
+"""The most addresses that the hosts may learn by ARP. By default, Linux keeps 1,024 for all namespaces together, and
+drops the packets for further ones."""
 
 _NAMESPACES = Path("/run/netns")
 _CLONE_NEWNET = 0x40000000  # setns(2)
@@ -187,6 +192,20 @@ class NetnsProvider(ProcessProvider):
             run_tool(["ip", "-n", name, "link", "set", "lo", "up"])
             if self._discipline(self._megabits) is not None:
                 self.slow(host, None)
+        if self._count**2 > _NEIGHBOURS_MAX:
+            self._introduce_hosts()
+
+    def _introduce_hosts(self) -> None:
+        """Tell each host the hardware addresses of all others. Such permanent entries count towards no limit."""
+        hardware = [f"02:00:00:00:00:{host:02x}" for host in range(self._count)]
+        for host, own in enumerate(hardware):
+            with NamedTemporaryFile("w", encoding="ascii") as commands:
+                print(f"link set eth0 address {own}", file=commands)
+                for peer, address in enumerate(hardware):
+                    if peer != host:
+                        print(f"neigh add {self.address(peer)} lladdr {address} dev eth0 nud permanent", file=commands)
+                commands.flush()
+                run_tool(["ip", "-n", self.namespace(host), "-batch", commands.name])
 
     def _link_by_relay(self) -> None:
         """Link the hosts by TAP devices, between which a process carries the packets and delays them."""

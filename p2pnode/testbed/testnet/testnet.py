@@ -82,6 +82,9 @@ attempt may take as long as all together. With less time, most attempts would fa
 _POLLS_PER_S = 30
 """Most answers of all nodes in a second. Each takes some milliseconds of the shared cores."""
 
+_POLLED_LINKS_PER_S, _POLLED_LINKS_S_MAX = 500, 8.0
+"""A status describes each of the node's links. So many nodes are polled more rarely still, up to this pause."""
+
 
 @dataclass(frozen=True, slots=True)
 class TestnetConfig:
@@ -454,7 +457,8 @@ class Testnet:
     @property
     def _polls_s(self) -> float:
         """The least time between two polls of all nodes."""
-        return len(self.nodes) / _POLLS_PER_S
+        n = len(self.nodes)
+        return max(n / _POLLS_PER_S, min(n**2 / _POLLED_LINKS_PER_S, _POLLED_LINKS_S_MAX))
 
     @asynccontextmanager
     async def _asking(self) -> AsyncIterator[Ask]:

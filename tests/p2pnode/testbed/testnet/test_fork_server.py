@@ -2,6 +2,7 @@
 
 import gc
 import json
+import os
 import subprocess
 import sys
 import time
@@ -190,5 +191,17 @@ def test_nodes_inherit_tensors_but_no_open_files_or_gpus(tmp_path, monkeypatch, 
 def test_task_that_prints_does_not_spoil_the_reports(monkeypatch, capfd):
     monkeypatch.setattr(fork_server, "_SHARES_MEMORY", True)
     monkeypatch.setattr(fork_server, "_load", lambda _: print("loading") or fork_server._report({"loaded": True}))
-    fork_server._handle_command({"load": {}}, {})
+    fork_server._handle_command({"load": {}}, {}, None)
     assert capfd.readouterr() == ('{"loaded": true}\n', "loading\n")
+
+
+def test_forked_node_begins_only_when_its_gate_is_closed(tmp_path, monkeypatch):
+    """The node's command shows whether it can see the file that this process makes just before it closes the gate."""
+    monkeypatch.setattr(fork_server, "_report", lambda _: None)
+    nodes, (read, write) = {}, os.pipe()
+    order = {"name": "a", "home": str(tmp_path), "command": ["test", "-e", str(tmp_path / "open")]}
+    fork_server._handle_command(order, nodes, (read, write))
+    subprocess.run([sys.executable, "-S", "-c", "open('open', 'w')"], cwd=tmp_path, check=True)
+    os.close(write)
+    os.close(read)
+    assert os.waitpid(*nodes, 0)[1] == 0

@@ -214,3 +214,14 @@ def test_impossible_hosts_are_refused_with_a_remedy(monkeypatch):
     monkeypatch.setattr(netns.shutil, "which", lambda name: None)
     with raises("testnet.no-iproute2"):
         NetnsProvider(2)
+
+
+@needs_hosts
+def test_many_hosts_reach_each_other_without_arp(serve, monkeypatch):
+    monkeypatch.setattr(netns, "_NEIGHBOURS_MAX", 8)
+    with NetnsProvider(3) as provider:
+        serve(provider, 2)
+        assert on(provider.namespace(0), reaches, provider.address(2))
+        assert reaches(provider.address(2))
+        known = netns.run_tool(["ip", "-4", "-n", provider.namespace(0), "neigh"])
+        assert [line.split()[-1] for line in known.splitlines()] == ["PERMANENT"] * 2
