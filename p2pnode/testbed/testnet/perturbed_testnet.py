@@ -50,6 +50,9 @@ class PerturbedTestnet(Testnet):
         report: called with a line after each perturbation.
     """
 
+    _LINK_S = 0.06
+    """Faults drop packets, so an attempt to open a link must be given up sooner."""
+
     def __init__(
         self, plan: TestnetConfig, began: float, watch: Watcher, perturbations: Perturbations, report: Report
     ) -> None:

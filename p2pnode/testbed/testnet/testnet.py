@@ -23,7 +23,7 @@ from dataclasses import dataclass, field, replace
 from importlib.util import find_spec
 from itertools import cycle
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 import aiohttp
 import numpy as np
@@ -75,9 +75,8 @@ _POLL_TIMEOUT_S = 2.0
 _FILES, _FILES_PER_MEMBER = 64, 8
 """The open files that a node may need. While attempts to link cross, it has twice as many as afterwards."""
 
-_LINK_S = 0.06
-"""Time for each link on a busy machine; a free core opens one in 10 ms. All nodes open their links at once, so each
-attempt may take as long as all together. With less time, most attempts would fail and begin again."""
+_LINKS_S_MAX = 86400.0
+"""The longest `handshake_s` that a `node.toml` accepts."""
 
 _POLLS_PER_S = 30
 """Most answers of all nodes in a second. Each takes some milliseconds of the shared cores."""
@@ -165,6 +164,10 @@ class Testnet:
         began: when the command started, seconds since the epoch.
         watch: called with all nodes after each poll.
     """
+
+    _LINK_S: ClassVar[float] = 0.3
+    """The time for each link; a free core opens one in 10 ms. All nodes open their links at once, so each attempt may
+    take as long as all together. No packet is lost here, so an attempt that timed out would only waste its work."""
 
     def __init__(self, plan: TestnetConfig, began: float, watch: Watcher) -> None:
         self.plan = plan
@@ -263,6 +266,7 @@ class Testnet:
         relays = () if self._relay is None else (self._relay.text,)
         draft = plan.draft(relays)
         steps = int(plan.values["training"]["steps"])
+        links_s = self._LINK_S * math.comb(plan.nodes, 2)
         settings = {
             "data_dir": plan.data_dir,
             "task": plan.source,
@@ -271,7 +275,7 @@ class Testnet:
             "ban_s": plan.ban_s,
             # All start at once, and some are killed. The later runs of a set begin whenever a node is ready.
             "start_wait_s": start_wait(plan.stall_s) if draft.leave_one_out else 0.0,
-            "handshake_s": max(NodeConfig.model_fields["handshake_s"].default, _LINK_S * math.comb(plan.nodes, 2)),
+            "handshake_s": min(max(NodeConfig.model_fields["handshake_s"].default, links_s), _LINKS_S_MAX),
         }
         members = [
             replace(member, settings={**member.settings, **site, "compare": plan.compare if node.honest else False})

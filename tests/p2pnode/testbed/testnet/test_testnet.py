@@ -49,7 +49,7 @@ def test_nodes_evaluate_as_often_as_planned(tmp_path, evaluations, every):
     assert NodeConfig.load(Home(tmp_path / "net" / "node0").config).evaluate_every == every
 
 
-@pytest.mark.parametrize(("nodes", "least_s"), [(5, 10), (30, 26)])
+@pytest.mark.parametrize(("nodes", "least_s"), [(7, 10), (12, 19.8)])
 def test_nodes_have_time_to_open_all_links_at_once_on_a_shared_machine(tmp_path, nodes, least_s):
     a_testnet(tmp_path / "net", nodes=nodes)._create()
     assert NodeConfig.load(Home(tmp_path / "net" / "node0").config).handshake_s == pytest.approx(least_s, rel=0.01)
