@@ -255,6 +255,5 @@ def test_network_runs_by_hand_and_a_waiting_node_stops_beside_a_hanging_peer(tmp
     assert events == log_of(homes[1])
     assert not (homes[1] / "pid").exists()
     assert [json.loads((home / "result.json").read_text())["steps"] for home in homes] == [10] * 3
-    code, _, err = call("status", homes[1])
-    assert code == 1
-    assert f"start it with `p2pnode run {homes[1]}`" in err
+    code, text, _ = call("status", homes[1])
+    assert (code, text.splitlines()[0]) == (1, "finished      hand1 has finished its run.")

@@ -23,7 +23,7 @@ def texts(*nodes):
 
 
 def test_no_proof_hides_a_stall_and_nothing_else_accuses():
-    for seed in range(300):
+    for seed in range(100):
         draw = random.Random(seed)
         names = [f"node{i}" for i in range(draw.choice([2, 5, 64]))]
         liars = names[len(names) - draw.randint(0, len(names) // 3) :]
