@@ -8,6 +8,7 @@ import struct
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
+from itertools import islice
 from pathlib import Path
 from typing import Protocol, cast
 
@@ -364,38 +365,46 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
     def _write_turn(self) -> None:
         if self._write_scheduled:
             return
-        for _ in range(_TURN_PIECES):
+        pieces = 0
+        while pieces < _TURN_PIECES:
             if not (self._writable and self.open and (self._sending or self._queue)):
                 return
-            self._write_piece()
+            pieces += self._write_pieces()
         self._write_scheduled = True
         asyncio.get_running_loop().call_soon(self._write_next)
 
-    def _write_piece(self) -> None:
+    def _write_pieces(self) -> int:
+        """Make one write, and return the number of its pieces.
+
+        Each write may wake the peer up. So a head goes with the first bytes, and compressed pieces go several at once.
+        """
+        parts: list[bytes | memoryview] = []
         if not self._sending:
-            self._sending = self._write_head(*self._queue.popleft())
-        most = PIECE_BYTES if self._compressing else _PIECE_BYTES
-        piece, self._sending = self._sending[:most], self._sending[most:] or None
-        if piece:
-            self._write(next(self._compressing) if self._compressing else piece)
-            scratch.touched(piece)
+            slot, digest, offset, vector = self._queue.popleft()
+            parts.append(self._head_of(slot, digest, offset, vector))
+            self._sending = vector.view(np.uint8).data[offset:]
+        piece, self._sending = self._sending[:_PIECE_BYTES], self._sending[_PIECE_BYTES:] or None
+        body = [piece] if self._compressing is None else [*islice(self._compressing, _PIECE_BYTES // PIECE_BYTES)]
+        self._write(*parts, *body)
+        scratch.touched(piece)
         if not self._sending:
             self._compressing = None  # it holds the vector
+        return max(1, len(body))
 
-    def _write_head(self, slot: Slot, digest: Digest, offset: int, vector: WireVector) -> memoryview:
-        """Begin a vector. Returns the bytes that must follow."""
+    def _head_of(self, slot: Slot, digest: Digest, offset: int, vector: WireVector) -> bytes:
+        """Decide whether a vector is compressed, and return the head that says so."""
         if self._compressor and self._compressor.pays(vector):
             self._compressing = self._compressor.frames(vector, offset)
         stated = offset + _COMPRESSED if self._compressing else offset
-        self._write(_VECTOR_HEAD.pack(slot.step, slot.exchange, slot.sub_round, vector.nbytes, stated, digest))
-        return vector.view(np.uint8).data[offset:]
+        return _VECTOR_HEAD.pack(slot.step, slot.exchange, slot.sub_round, vector.nbytes, stated, digest)
 
     def _write_next(self) -> None:
         self._write_scheduled = False
         self._write_turn()
 
-    def _write(self, data: bytes | memoryview) -> None:
+    def _write(self, *parts: bytes | memoryview) -> None:
         assert self.transport is not None
+        data = parts[0] if len(parts) == 1 else b"".join(parts)
         self.transport.write(data)
         self.bytes_sent += len(data)
 
@@ -475,6 +484,7 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
 
     def _begin_body(self, digest: Digest, length: int, offset: int, *, wanted: bool) -> None:
         self._left, self._filled = length - offset, 0
+        self._progress_due = time.monotonic() + _PROGRESS_EVERY_S  # A short transfer reports only its end.
         if wanted and offset:
             part = self._partials.resume(digest, self._peer, offset)
             # A liar may have begun an update under the digest of a state.

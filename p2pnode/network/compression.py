@@ -45,6 +45,8 @@ class Compressor:
         stride = len(vector) // _SAMPLES
         if vector.dtype != np.uint8 or stride < _SAMPLE_BYTES:
             return False
+        if id(vector) in _SHARED:  # Another channel has decided that already.
+            return True
         sample = vector[: _SAMPLES * stride].reshape(_SAMPLES, stride)[:, :_SAMPLE_BYTES].tobytes()
         return len(self._zstd.compress(sample)) <= _WORTHWHILE * len(sample)
 

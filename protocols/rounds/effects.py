@@ -84,6 +84,9 @@ class Wait(Enum):
     STATE_BUDGET = "the time to serve another state"
 
 
+_WITHIN_A_ROUND = frozenset({Wait.GRACE, Wait.PATIENCE, Wait.OWN_UPDATE, Wait.FIRST_ECHOES, Wait.LATER_ECHOES})
+
+
 @dataclass(frozen=True, slots=True)
 class DownloadTimer:
     """A timer that makes a member check whether the peers that it asked for an update or a state are too slow.
@@ -103,6 +106,11 @@ class RoundTimer:
 
     slot: Slot
     what: Wait | BallotTimer | DownloadTimer
+
+    @property
+    def ends_with_round(self) -> bool:
+        """Returns whether the timer has no effect in later rounds, so that the caller may then cancel it."""
+        return isinstance(self.what, BallotTimer) or self.what in _WITHIN_A_ROUND
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,17 +1,17 @@
 """Performs the actions of rounds. They reserve no steps: a node must go on in the round in which its power was cut."""
 
 import asyncio
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Sequence
 from functools import partial
 
 from p2pnode.arrays.vectors import WireVector
 from p2pnode.network.codec import BEGIN_WIRE_VERSION
-from p2pnode.node.events import Action, VectorSend
+from p2pnode.node.events import Action, SetTimer, TimerExpired, VectorSend
 from p2pnode.node.rounds.payloads import Outcome, RoundWork
 from p2pnode.node.rounds.round_engine import RoundEngine
 from p2pnode.node.runtime.driver import Driver, DriverContext
-from p2pnode.protocols.header import Digest, PeerId
+from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.effects import (
     ApplyChoice,
     Forget,
@@ -20,8 +20,10 @@ from p2pnode.protocols.rounds.effects import (
     Receiving,
     RoundJob,
     RoundReceived,
+    RoundTimer,
     SendRound,
     SendUpdate,
+    StateReady,
 )
 from p2pnode.protocols.rounds.messages import Begin, Lacks, RoundMessage
 from p2pnode.protocols.rounds.plan import TRAINING
@@ -36,6 +38,8 @@ class RoundDriver(Driver):
         self._context = context
         self._downloads = engine.rounds.downloads
         self._must_flush = False
+        self._timers = deque[tuple[Slot, asyncio.TimerHandle]]()
+        """Most timers of a round outlast it. They are cancelled then, so that they do not wake the node up."""
         self._turns = defaultdict[PeerId, asyncio.Lock](asyncio.Lock)
 
     def keep(self, actions: Sequence[Action]) -> None:
@@ -57,6 +61,10 @@ class RoundDriver(Driver):
                 self._context.mesh.broadcast(message, to)
                 if isinstance(message.body, Begin):
                     self._answer_for_earlier_releases(message, to or ())
+            case SetTimer(RoundTimer() as timer, seconds):
+                handle = asyncio.get_running_loop().call_later(seconds, self._context.post, TimerExpired(timer))
+                if timer.ends_with_round:
+                    self._timers.append((timer.slot, handle))
             case SendUpdate():
                 self._context.threads.spawn(self._serve(action))
             case Hurry():
@@ -100,6 +108,8 @@ class RoundDriver(Driver):
         context = self._context
         if isinstance(job, ApplyChoice) and job.slot.exchange == TRAINING:
             context.record_step(job.slot.step)
+        while isinstance(outcome, StateReady) and self._timers and self._timers[0][0] < outcome.slot:
+            self._timers.popleft()[1].cancel()
         if isinstance(result := self._work.finished(outcome), VectorSend):
             context.stream(result)
         else:

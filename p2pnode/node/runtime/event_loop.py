@@ -68,9 +68,7 @@ from p2pnode.outputs.status import ProgressJson, StatusJson
 from p2pnode.protocols.change import Decision
 from p2pnode.protocols.effects import Evidence, Hello, Message, ReportFault, Send, SendAll
 from p2pnode.protocols.header import Digest, PeerId, Slot
-from p2pnode.protocols.rounds.effects import (
-    RoundReceived,
-)
+from p2pnode.protocols.rounds.effects import RoundReceived, RoundTimer
 from p2pnode.protocols.rounds.messages import RoundMessage
 from p2pnode.sitedata.site import SiteData
 from p2pnode.storage.homes.run_sets import main_run
@@ -359,7 +357,7 @@ class NodeRuntime:
             case Compute(Finish()):
                 if not self._changes.go_on():
                     self._threads.in_worker(self._finish, lambda _: self._threads.spawn(self._conclude()))
-            case SetTimer(timer, seconds):
+            case SetTimer(timer, seconds) if not isinstance(timer, RoundTimer):
                 asyncio.get_running_loop().call_later(seconds, self._post, TimerExpired(timer))
             case PauseReading(peer, paused):
                 (self._paused.add if paused else self._paused.discard)(peer)
