@@ -9,6 +9,7 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
 from multiprocessing import get_context
 from pathlib import Path
+from pkgutil import resolve_name
 from statistics import fmean
 from tempfile import TemporaryDirectory
 from typing import Annotated
@@ -18,7 +19,6 @@ import numpy as np
 import torch
 import typer
 import uvloop
-from nacl.bindings import crypto_sign_open
 
 from benchmarks.app import AsJson, DataDir, app, report, tracked
 from benchmarks.speed.rounds import Network, settings_of
@@ -31,6 +31,8 @@ from p2pnode.testbed.testnet.provider import free_ports
 from p2pnode.training.tasks.task import build
 
 LOCAL_STEPS = 16
+
+_VERIFY = "p2pnode.config.identity.keys.crypto_sign_open"
 
 _BATCH_MAX = 16
 """Each of 64 members has so many samples of `digits`."""
@@ -85,12 +87,12 @@ def _measure(n: int, rounds: int, data_dir: Path | None) -> Row:
 def _cost_of_a_round(home: Home) -> list[float]:
     """Runs the node of a home to its end, and returns the figures of a `Row`."""
     totals: list[list[float]] = []
-    checked = 0
+    checked, verify = 0, resolve_name(_VERIFY)
 
-    def counted(signed: bytes, key: bytes) -> bytes:
+    def counted(signed: bytes, key: bytes) -> object:
         nonlocal checked
         checked += 1
-        return crypto_sign_open(signed, key)
+        return verify(signed, key)
 
     def note_totals(_: object) -> None:
         """Runs in the thread that trains."""
@@ -100,6 +102,6 @@ def _cost_of_a_round(home: Home) -> list[float]:
 
     node = build_node(home, open_log(home.log, home.path.name), on_step=note_totals)
     gc.freeze()  # A node's process does the same.
-    with patch("p2pnode.config.identity.keys.crypto_sign_open", counted):
+    with patch(_VERIFY, counted):
         uvloop.run(node.run())
     return list(np.diff(totals[:-1], axis=0).mean(axis=0))

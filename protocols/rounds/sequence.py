@@ -101,8 +101,8 @@ START_PATIENCES = 4
 STUCK_S = 5.0
 """The seconds after which a member stops waiting for peers that have left its round, or its network."""
 
-UNDECIDED_S = 0.5
-"""The seconds after which a member that has committed and decided sends the decision to the peers that are still there.
+UNDECIDED_SHARE = 0.25
+"""The share of a ballot's timeout after which a member that has committed sends the decision to the peers still there.
 
 A peer needs it only if it lacks a quorum's commits, as when a link is down. The wait must not make a leader look slow.
 """
@@ -487,7 +487,7 @@ class Rounds:
             # The peers have this member's commit, and usually decide by themselves. So only those that are still in
             # this round after a while get the decision, which has the signatures of a whole quorum.
             effects = [one for one in effects if not isinstance(one, SendRound)]
-            effects.append(After(RoundTimer(current.slot, Wait.UNDECIDED), UNDECIDED_S))
+            effects.append(After(RoundTimer(current.slot, Wait.UNDECIDED), UNDECIDED_SHARE * current.ballots.timeout_s))
         self._emit(effects)
         self._leaders.watch(current.ballots, now)
         return None if current.choice is None else Cause.DECIDED

@@ -5,9 +5,10 @@ from collections import Counter
 import pytest
 
 from p2pnode.protocols.header import BATCH_MAX
+from p2pnode.protocols.rounds.choosing import BALLOT_S
 from p2pnode.protocols.rounds.effects import SendRound, SendUpdate
 from p2pnode.protocols.rounds.round import Round
-from p2pnode.protocols.rounds.sequence import UNDECIDED_S
+from p2pnode.protocols.rounds.sequence import UNDECIDED_SHARE
 from p2pnode.protocols.rounds.transfers.budget import Budget
 from p2pnode.protocols.votes import Commit, Decision
 from tests.simulation.sites import Sites, run
@@ -65,4 +66,4 @@ def test_member_that_gets_no_commit_learns_the_decision_after_a_while(monkeypatc
     monkeypatch.setattr(Counting, "lost", Commit)
     network = run((0.1,) * 4, 4, kind=Counting)
     assert all(network.counts(0))
-    assert max(network.seconds) < UNDECIDED_S + 0.2
+    assert max(network.seconds) < UNDECIDED_SHARE * BALLOT_S + 0.2
