@@ -4,6 +4,7 @@ from statistics import fmean
 
 import pytest
 
+from p2pnode.protocols.rounds.choosing import BALLOT_S
 from p2pnode.protocols.rounds.effects import ApplyChoice, Forget, SendRound, SendUpdate
 from p2pnode.protocols.rounds.messages import Lacks, RoundMessage
 from p2pnode.protocols.rounds.transfers import pace
@@ -178,4 +179,5 @@ def test_first_ballot_decides_although_all_messages_are_slow(monkeypatch, messag
     monkeypatch.setattr(pace, "ROUND_TRIPS", 0)
     fixed = run((0.1,) * 7, 3, message_s=message_s, kind=Counting)
     assert fixed.wishes >= 3 * 7
-    assert sum(fixed.seconds) > (1.0 if message_s == 10 else 0.95) * sum(network.seconds)
+    if message_s > BALLOT_S:  # Otherwise the first ballot still decides in spite of the wishes.
+        assert sum(fixed.seconds) > sum(network.seconds)
