@@ -22,6 +22,7 @@ SITES = {name: number for number, name in enumerate(("north", "south", "east", "
 
 _SITE = re.compile(rf"(?<![a-z])(?:{'|'.join(SITES)})(?![a-z])")
 _DIGEST = re.compile(r"\b[0-9a-f]{8,}\b")
+_ABRIDGED_NAME = re.compile(r"\b[a-z2-7]{5}-…")
 
 
 class Reader(Consortium):
@@ -114,7 +115,7 @@ class Reader(Consortium):
 
 
 def _form(text):
-    return form(_DIGEST.sub("0", text).replace(" MB", " kB"))
+    return form(_DIGEST.sub("0", _ABRIDGED_NAME.sub("0", text)).replace(" MB", " kB"))
 
 
 @pytest.fixture

@@ -308,10 +308,9 @@ def _configured_task(home: Home, genesis: Genesis, config: NodeConfig) -> Task:
         return built_own(config.task, data_dir)
     name = genesis.training.task
     if needs_code(genesis, config) and is_name_of_script(name):
-        file = name if name.endswith(".py") else "SCRIPT"
         raise ConfigError(
             f"{home.genesis}: a script trains this network's model, and this command lacks the model's code",
-            remedy=f"start the node by `p2pnode run {home.path} -- python {file}`. To use the model without the "
+            remedy=f"start the node by `p2pnode run {home.path} -- python SCRIPT`. To use the model without the "
             "script, add --task FILE.py:NAME, where NAME is a p2pnode.task(model, data, loss)",
             code="task.code-not-given",
         )

@@ -137,6 +137,13 @@ def test_unknown_task_asks_the_owner_for_its_code(of_code):
         resolve_task(home, genesis, config.model_copy(update={"task": None}))
 
 
+def test_network_of_a_script_asks_first_for_the_script(of_code):
+    genesis, home, config = of_code
+    of_script = genesis.model_copy(update={"training": genesis.training.model_copy(update={"task": "train.py"})})
+    with raises("task.code-not-given", match=r"Remedy: start the node by `p2pnode run \S+ -- python SCRIPT`"):
+        resolve_task(home, of_script, config.model_copy(update={"task": None}))
+
+
 def test_code_of_a_different_task_is_rejected(of_code):
     genesis, home, config = of_code
     with raises("task.other-than-genesis", match=r"task = 'net': .*genesis\.json .*'digits'"):
