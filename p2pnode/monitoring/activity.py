@@ -138,6 +138,8 @@ class ProgressLog:
         self._step: int | None = None
         self._has_stepped = False
         self._received: dict[str, int] = {}
+        self._links = 0
+        """The most links that the node has had. Many nodes on one machine need minutes to open them all."""
         self._step_began = self._step_s = self._busy_at = self._warned_after_s = self._reminded_after_s = 0.0
         self._causes: dict[str, str] = {}
 
@@ -145,12 +147,15 @@ class ProgressLog:
         step, now, awaited = status["step"], status["seconds"], status["waiting_for"]
         before, self._received = self._received, {link["peer"]: link["bulk_received"] for link in status["links"]}
         arriving = any(self._received.get(peer, 0) > before.get(peer, 0) for peer in awaited)
+        opening, self._links = len(status["connected"]) > self._links, max(self._links, len(status["connected"]))
         if step != self._step:
             self._has_stepped = step > status.get("first_step", 0)
             self._step, self._step_began, self._step_s = step, now, now - self._step_began
             self._log.info("step", step=step, of=status["steps"])
         elif arriving or status["computing_seconds"] is not None or status.get("held_up_by"):
             self._log.info("working", step=step, doing=describe_work(status) or "receives vectors")
+        elif opening:
+            self._log.info("working", step=step, doing="opens its links")
         else:
             if (step < status["steps"] or awaited) and not status["finished"]:
                 self._note_wait(status, now - self._busy_at)

@@ -85,3 +85,13 @@ def test_computation_hangs_only_if_it_takes_far_longer_than_the_earlier_ones(mon
             clock.monotonic.return_value = seconds
             verdicts.append(activity.hangs)
     assert verdicts == [False, False, True, False]
+
+
+def test_node_does_not_warn_while_further_links_open():
+    log, times = Mock(), []
+    log.warning.side_effect = lambda event, **_: times.append(now) if event == "no progress" else None
+    progress = ProgressLog(log)
+    for now, links in zip(range(0, 40, 5), (0, 1, 2, 3, 4, 3, 4, 4), strict=True):  # The last link only returns.
+        waits = {"seconds": now, "connected": list("bcde")[:links], "waiting": {"needed": 9}, "links": []}
+        progress.note(WAITS | waits)
+    assert times == [25, 30]
