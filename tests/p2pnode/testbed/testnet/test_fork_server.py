@@ -70,7 +70,7 @@ def temporary_files():
     os.kill(os.getpid(), signal.SIGTERM)
 
 fork_server._own_temporary_files = temporary_files
-fork_server._become_node({"home": sys.argv[1], "attacks": ""})
+fork_server._become_node({"home": sys.argv[1], "attacks": ""}, os.pipe())
 """
 
 
