@@ -29,7 +29,7 @@ CHOSEN += ["relay", "seed", "steps"]
 SPEED = ["seconds", "startup_seconds", "steps_per_second"]
 PLACED = ["devices", "device_notes"]
 LEARNED = ["accuracy_min", "accuracy_mean", "disagreement", "scores", "data_notes"]
-LEARNED += ["honest", "attackers", "evidence", "failures"]
+LEARNED += ["honest", "attackers", "evidence", "proofs", "lowered", "failures"]
 HONEST = [
     "name",
     "accuracy",
