@@ -74,7 +74,7 @@ class Wait(Enum):
     PATIENCE = "slow members that have a budget left"
     OWN_UPDATE = "its own update"
     HEAD_START = "its own update, which needs long to reach the others"
-    FIRST_ECHOES = "n−f updates, to echo them together"
+    FIRST_ECHOES = "the first updates, to echo them together"
     LATER_ECHOES = "further updates, to echo them together"
     UNDECIDED = "the time to tell the decision to peers that have not moved on"
     DECISION = "a decision that others have passed"

@@ -100,8 +100,8 @@ class Plan:
         """Returns the longest wait, in seconds, for the remaining updates of a round once n−f are certified.
 
         `quorum_s` is the time in which those n−f updates were trained, sent and certified. Honest members alone make
-        that quorum. So while they all run, no Byzantine member can stretch it beyond the slowest one's time. Nothing
-        carries over to the next round.
+        that quorum. So while they all run, no Byzantine member can stretch it beyond the slowest one's time and
+        the short wait of its echoes. Nothing carries over to the next round.
         """
         return max(self.patience_s, min(PATIENCE_FACTOR * quorum_s, self.patience_max_s))
 

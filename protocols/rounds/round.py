@@ -160,7 +160,7 @@ class Round:
 
         After the decision, it only names the holders of a chosen update that this member lacks.
         """
-        return self.choice is not None and (origin in self.checked or origin not in self.choice.origins)
+        return self.choice is not None and dict(self.choice.updates).get(origin) in (None, self.checked.get(origin))
 
     def _translate(self, origin: PeerId, effects: list[Effect]) -> list[RoundEffect]:
         """Converts the effects of `origin`'s broadcast into effects of the round,

@@ -102,7 +102,7 @@ STUCK_S = 5.0
 """The seconds after which a member stops waiting for peers that have left its round, or its network."""
 
 UNDECIDED_SHARE = 0.25
-"""The share of a ballot's timeout after which a member that has committed sends the decision to the peers still there.
+"""The share of a ballot's usual time after which a member that has committed sends the decision to peers still there.
 
 A peer needs it only if it lacks a quorum's commits, as when a link is down. The wait must not make a leader look slow.
 """
@@ -162,8 +162,10 @@ class Rounds:
         self.loading = Loading(party, seconds, self.vouches, self.attendance.convicted, lambda one: self._emit([one]))
         self._lagging = Lagging(self.retention.rounds, self.vouches, self.downloads, self._waits, STUCK_S)
         self._ending = Ending(party.committee, plan, self.vouches, self._waits, STUCK_S)
-        self._echoes = EchoBatches(plan, self.attendance, self._waits, 0.0)
+        self._echoes = EchoBatches(plan, self.attendance, self._waits)
         self._leaders = Leaders(party.committee)
+        self._ballot_s = BALLOT_S
+        """The time that a ballot may usually take. Unlike its timeout, slow members do not lengthen it."""
         self._serving = Serving(party.committee, plan, self._find)
         self._rules: dict[Phase, tuple[Callable[[float], Cause | None], ...]] = {
             Phase.STATELESS: (self._leave,),
@@ -368,7 +370,7 @@ class Rounds:
         self._waits.enter(slot)
         self.unmasking.enter(slot)
         self._patience.enter(now)
-        self._echoes = EchoBatches(self.plan, self.attendance, self._waits, now)
+        self._echoes = EchoBatches(self.plan, self.attendance, self._waits)
         self._serial += 1
         self._vouch = RoundMessage(slot, Vouch(ready.digest, self._serial))
         self.vouches.note(self.party.me, slot, ready.digest)
@@ -445,7 +447,7 @@ class Rounds:
                 self._out.append(MakeUpdate(slot, self.state))
             elif current.ballots.base is not None:
                 self._emit(current.propose(own))
-        if due := self._echoes.due(current, now):
+        if due := self._echoes.due(current):
             self._emit(current.echo(due, self._sign_batch))
         if self.training and self._patience.must_hurry(slot, now):
             self._train(Signal.HURRY)
@@ -482,14 +484,15 @@ class Rounds:
         current, lock = self._current, self._current.ballots.votes.lock
         if len(current.ballots.lists) >= self.party.committee.gather_quorum and not current.ballots.timed:
             current.ballots.timeout_s = self.downloads.timeout(BALLOT_S)
+            self._ballot_s = self.downloads.usual_timeout(BALLOT_S)
         effects = current.ballots.proceed(self._leaders.able(current, self.attendance))
         if (decision := current.ballots.decision) is not None and lock is not None and lock.ballot == decision.ballot:
             # The peers have this member's commit, and usually decide by themselves. So only those that are still in
             # this round after a while get the decision, which has the signatures of a whole quorum.
             effects = [one for one in effects if not isinstance(one, SendRound)]
-            effects.append(After(RoundTimer(current.slot, Wait.UNDECIDED), UNDECIDED_SHARE * current.ballots.timeout_s))
+            effects.append(After(RoundTimer(current.slot, Wait.UNDECIDED), UNDECIDED_SHARE * self._ballot_s))
         self._emit(effects)
-        self._leaders.watch(current.ballots, now)
+        self._leaders.watch(current.ballots, now, self._ballot_s)
         return None if current.choice is None else Cause.DECIDED
 
     def _fetch(self, now: float) -> Cause | None:

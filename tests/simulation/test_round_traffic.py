@@ -1,12 +1,15 @@
 """Echoes go in batches, and decisions only to peers that need them. Neither costs a round its time."""
 
 from collections import Counter
+from statistics import fmean
 
 import pytest
 
+from p2pnode.protocols.effects import Certificate, Echo, Proposal
 from p2pnode.protocols.header import BATCH_MAX
 from p2pnode.protocols.rounds.choosing import BALLOT_S
 from p2pnode.protocols.rounds.effects import SendRound, SendUpdate
+from p2pnode.protocols.rounds.messages import UnionOffer
 from p2pnode.protocols.rounds.round import Round
 from p2pnode.protocols.rounds.sequence import UNDECIDED_SHARE
 from p2pnode.protocols.rounds.transfers.budget import Budget
@@ -42,6 +45,38 @@ def test_echoes_that_wait_for_a_mute_member_do_not_make_a_slow_one_late(monkeypa
     assert charged == {6}
 
 
+class Starving(Sites):
+    """Member 4 is honest, but slow. The last two keep their updates from member 0, and do not echo member 1."""
+
+    def _perform(self, process, action):
+        body = action.message.body if isinstance(action, SendRound) else None
+        if process.member == 4 and isinstance(body, Proposal):
+            self._at_time(self.now + 8, super()._perform, process, action)
+        elif process.member > 4 and isinstance(body, Proposal | Certificate) and body.origin == process.member:
+            super()._perform(process, SendRound(action.message, tuple(peer for peer in action.to if peer != 0)))
+        elif not (process.member > 4 and isinstance(body, Echo) and body.origin == 1):
+            super()._perform(process, action)
+
+
+def test_members_that_keep_updates_from_a_peer_cannot_make_it_shut_out_an_honest_one():
+    assert all(run((0.5,) * 7, 12, kind=Starving).counts(1))
+
+
+class Withholding(Sites):
+    """Member 5 proposes at once and withholds its certificate, and member 6 is silent. Both come a little too late."""
+
+    def _perform(self, process, action):
+        body = action.message.body if isinstance(action, SendRound) else None
+        if process.member > 4 and isinstance(body, Certificate if process.member == 5 else Proposal):
+            self._at_time(self.now + 116, super()._perform, process, action)
+        else:
+            super()._perform(process, action)
+
+
+def test_members_that_keep_echoes_waiting_do_not_lengthen_their_own_grace():
+    assert fmean(run((60, 60.1, 60.2, 60.3, 60.4, 59.9, 59.9), 8, kind=Withholding).seconds) < 2 * 60
+
+
 class Counting(Sites):
     lost = ()
 
@@ -67,3 +102,19 @@ def test_member_that_gets_no_commit_learns_the_decision_after_a_while(monkeypatc
     network = run((0.1,) * 4, 4, kind=Counting)
     assert all(network.counts(0))
     assert max(network.seconds) < UNDECIDED_SHARE * BALLOT_S + 0.2
+
+
+class SlowLeaders(Sites):
+    """Member 4 is honest, but slow to answer. The last two answer as slowly, and take their time when they lead."""
+
+    def _perform(self, process, action):
+        if process.member >= 4 and isinstance(action, SendUpdate):
+            self._at_time(self.now + 2, super()._perform, process, action)
+        elif process.member > 4 and isinstance(action, SendRound) and isinstance(action.message.body, UnionOffer):
+            self._at_time(self.now + 5, super()._perform, process, action)
+        else:
+            super()._perform(process, action)
+
+
+def test_leaders_that_stretch_the_timeout_and_use_it_are_passed_over():
+    assert sum(seconds > 6 for seconds in run((1,) * 7, 16, kind=SlowLeaders).seconds) <= 2

@@ -42,6 +42,9 @@ LINE_BYTES_MAX = 2**26
 
 FORMAT = f"p2pnode recording {RECORDING.version}"
 
+_EARLIER_FORMATS = ("p2pnode recording 1", "p2pnode recording 2")
+"""Their releases sent each echo and each decision of a round at once."""
+
 _INPUTS = {
     "core": ("handle", "admit"),
     "vectors": ("take", "keep_computed"),
@@ -158,7 +161,7 @@ def replay(path: Path) -> Replay:
     """Run the core over a recording, until a decision differs.
 
     Raises:
-        ConfigError: if the file is no recording.
+        ConfigError: if the file is no recording, or only an earlier release can replay it.
     """
     calls = actions = 0
     with TemporaryDirectory() as folder:
@@ -167,7 +170,7 @@ def replay(path: Path) -> Replay:
             kind, *head = next(lines)[1]
             RECORDING.refuse_newer_mark(str(kind).encode(), path)
             network, start = head
-            assert kind in (FORMAT, "p2pnode recording 1")
+            assert kind in (FORMAT, *_EARLIER_FORMATS)
             replayed = _Replayed(check(Genesis, network, str(path)), from_json(start), Path(folder))
         except (StopIteration, AssertionError, KeyError, TypeError, ValueError) as error:
             raise ConfigError(
@@ -180,6 +183,12 @@ def replay(path: Path) -> Replay:
                 continue
             found = to_json(replayed.call(name, method, from_json(arguments), from_json(result)))
             calls, actions = calls + 1, actions + (len(result) if method == "handle" else 0)
+            if found != result and kind in _EARLIER_FORMATS and replayed.has_rounds:
+                raise ConfigError(
+                    f"{path}: an earlier release has recorded it, and timed the messages of its rounds otherwise",
+                    remedy="replay it with that release",
+                    code="recording.earlier-release",
+                )
             if found != result:
                 return Replay(calls, actions, (number, *_first_difference(result, found)))
     return Replay(calls, actions)
@@ -214,6 +223,7 @@ class _Replayed:
     def __init__(self, genesis: Genesis, start: CoreStart, folder: Path) -> None:
         recipe, committee = genesis.resolved_recipe, genesis.committee
         self.vectors = _NamedVectors(start, recipe.dtype, recipe.total, folder)
+        self.has_rounds = start.rounds is not None
         self.signer = _RecordedSigner()
         self.partials: PartialTransfers[Any] = PartialTransfers()
         keys = SignatureVerifier([bytes.fromhex(member.public_key) for member in genesis.members])

@@ -8,7 +8,7 @@ from p2pnode.protocols.rounds.timing.patience import Attendance
 from p2pnode.protocols.rounds.transfers.budget import RETRY_EVERY, Budget
 
 FREE_SHARE = 0.5
-"""The share of a ballot's timeout within which the ballot must end for its leader not to be charged.
+"""The share of a ballot's usual time within which the ballot must end for its leader not to be charged.
 
 It is also the size of a leader's budget, so one stall for the whole timeout spends the budget.
 """
@@ -47,15 +47,15 @@ class Leaders:
         able = attendance.awaited(current.slot, current.announced) - self.budget.spent
         return able.intersection(current.certificates) if current.listed else able
 
-    def watch(self, ballots: RoundBallots, now: float) -> None:
+    def watch(self, ballots: RoundBallots, now: float, usual_s: float) -> None:
         """Times the present ballot, and charges the leader of one that has just ended slowly.
 
-        Call it whenever the ballots have proceeded.
+        Call it whenever the ballots have proceeded. `usual_s` is the time that a ballot may usually take.
         """
         if self._running is not None:
             watched, ballot, leader, since = self._running
             if watched is ballots and ballot == ballots.ballot and not ballots.done:
                 return
-            if watched is ballots and (share := (now - since) / ballots.timeout_s) > FREE_SHARE:
+            if watched is ballots and (share := (now - since) / usual_s) > FREE_SHARE:
                 self.budget.charge(leader, min(1.0, share))
         self._running = (ballots, ballots.ballot, ballots.leader, now) if ballots.timed and not ballots.done else None

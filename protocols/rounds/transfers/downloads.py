@@ -65,6 +65,7 @@ class _Request:
     offset: int
     sent: float
     pause: float
+    is_state: bool
     turn: float | None = None
     """The time from which the peer's link was free to answer this request. It is None until the answer begins."""
     filled: int = 0
@@ -132,6 +133,10 @@ class Downloads:
         """Returns a timeout that fits the peers' answers to this member's requests; see `DownloadSpeeds.timeout`."""
         return self._pace.timeout(least_s)
 
+    def usual_timeout(self, least_s: float) -> float:
+        """Returns a timeout that fits the prompt peers' answers; see `DownloadSpeeds.usual_timeout`."""
+        return self._pace.usual_timeout(least_s)
+
     def wants(self, digest: Digest) -> bool:
         """Returns whether a partial transfer of this digest is worth keeping, because a download may still need it."""
         return digest in self._searches or STATE in self._searches
@@ -176,7 +181,8 @@ class Downloads:
             request.offset = 0
         if (nbytes := filled - max(request.filled, request.offset)) <= 0:
             return
-        if not request.filled:
+        # A state waits for the peer's training, so its delay is no round trip.
+        if not request.filled and not request.is_state:
             self._pace.answered(peer, now - request.turn)
         self._pace.measured(peer, filled - request.offset, now - request.turn)
         self._pace.received(peer, nbytes, now - max(request.heard, request.turn), request.allowed, now)
@@ -259,7 +265,7 @@ class Downloads:
     def _ask(self, name: bytes, source: Source) -> SendRound:
         search, (peer, slot, digest, _) = self._searches[name], source
         pause = STATE_PAUSE_S if name == STATE else min(max(UPDATE_PAUSE_S, 2 * self._pace.delay_s), STATE_PAUSE_S)
-        request = search.asked[peer] = _Request(source, self._offset(digest, peer), self._now, pause)
+        request = search.asked[peer] = _Request(source, self._offset(digest, peer), self._now, pause, name == STATE)
         search.turns[peer] += 1
         return SendRound(RoundMessage(slot, Fetch(digest, request.offset)), (peer,))
 

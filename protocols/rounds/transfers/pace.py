@@ -59,9 +59,13 @@ class DownloadSpeeds:
         """Returns a timeout of `least_s` seconds, or a longer one if the peers answer slowly, as on a busy machine.
 
         The round trip that counts is the (f+1)-th longest. An honest peer has taken as long, so the others cannot
-        stretch the timeout.
+        stretch the timeout beyond what the slowest honest peer needs.
         """
         return max(least_s, ROUND_TRIPS * (self._usual(self._delays.values(), largest=True) or 0.0))
+
+    def usual_timeout(self, least_s: float) -> float:
+        """Returns a timeout like `timeout`, but by `delay_s`, so that slow peers do not lengthen it."""
+        return max(least_s, ROUND_TRIPS * self.delay_s)
 
     def is_busy(self, now: float) -> bool:
         """Returns whether bytes arrive about as fast as the member's link can take them,

@@ -58,6 +58,10 @@ class _ProposalDue(RoundTimer):
 class _FloodOver(RoundTimer):
     """The victim has had the time to answer."""
 
+    @property
+    def ends_with_round(self) -> bool:
+        return False
+
 
 class Delays:
     """Filters the effects of one node. `attacks` has the parameter of each of its attacks, or 0."""

@@ -14,7 +14,7 @@ from p2pnode.arrays.vectors import WireVector
 from p2pnode.network.peer_scores import PeerScores
 from p2pnode.node.assembly import bans_max
 from p2pnode.node.core import NodeCore
-from p2pnode.node.events import Action, VectorSend
+from p2pnode.node.events import Action, Event, TimerExpired, VectorSend
 from p2pnode.node.rounds.learning import LearningReplica
 from p2pnode.node.rounds.masked.member import scheme_of
 from p2pnode.node.rounds.masked.updates import MaskedUpdates, masked_updates
@@ -39,6 +39,7 @@ from p2pnode.protocols.rounds.effects import (
     MaskJob,
     RoundJob,
     RoundReceived,
+    RoundTimer,
     SendRound,
     SendState,
     SendUpdate,
@@ -286,6 +287,14 @@ class RoundNetwork(PacedNetwork):
         else:
             replica.restore(_copied(disk.checkpoint[1]))
         return replica
+
+    def _expire(self, process: Process, epoch: int, event: Event) -> None:
+        """Drops the timers that a real node has cancelled."""
+        match event:
+            case TimerExpired(RoundTimer() as timer) if process.epoch == epoch and timer.ends_with_round:
+                if timer.slot < process.rounds.position:
+                    return
+        super()._expire(process, epoch, event)
 
     # Actions.
 

@@ -7,6 +7,7 @@ import signal
 import pytest
 import uvloop
 
+from p2pnode.errors import ConfigError
 from p2pnode.node.runtime.build import build_node
 from p2pnode.node.runtime.recording import replay
 from p2pnode.testbed.attacks.byzantine_node import byzantine
@@ -51,6 +52,17 @@ def test_changed_decision_is_reported_with_its_line(tmp_path):
     line, recorded, found = replay(file).difference
     assert line == number + 1
     assert json.loads(recorded) != json.loads(found)
+
+
+def test_rounds_that_an_earlier_release_recorded_replay_only_while_they_agree(tmp_path):
+    _, (home,) = found_network(tmp_path, 1, recipe={"name": "consensus"}, steps=2, record=True, shutdown_grace_s=0.1)
+    uvloop.run(build_node(home, LogBook()).run())
+    [file] = home.recordings.iterdir()
+    file.write_text(earlier := file.read_text().replace("p2pnode recording 3", "p2pnode recording 2"))
+    assert replay(file).difference is None
+    file.write_text(earlier.replace('"MakeUpdate"', '"SendState"', 1))
+    with pytest.raises(ConfigError, match="an earlier release has recorded it"):
+        replay(file)
 
 
 @pytest.mark.parametrize("text", ["", "{}\n", '["p2pnode recording 1"]\n', "nonsense\n"])
