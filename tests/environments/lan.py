@@ -162,7 +162,10 @@ class Machine:
             self._stop_engine()
 
     def _stop_engine(self):
-        self._service.kill()
+        # Besides the service, the monitor of each `exec` would stay for five minutes.
+        for pid in run_tool(["ip", "netns", "pids", self.namespace]).split():
+            with suppress(ProcessLookupError):
+                os.kill(int(pid), signal.SIGKILL)
         self._service.wait()
         mounts = [line.split()[1] for line in Path("/proc/mounts").read_text().splitlines()]
         for mount in sorted((one for one in mounts if Path(one).is_relative_to(self.folder)), reverse=True):
