@@ -91,6 +91,7 @@ from p2pnode.protocols.rounds.transfers import sources
 from p2pnode.protocols.rounds.transfers.budget import RETRY_EVERY
 from p2pnode.protocols.rounds.transfers.downloads import STATE, Downloads, Source
 from p2pnode.protocols.rounds.transfers.holdings import Holdings
+from p2pnode.protocols.rounds.transfers.pace import ROUND_TRIPS
 from p2pnode.protocols.rounds.transfers.retention import Retention
 from p2pnode.protocols.rounds.transfers.serving import Held, Serving
 from p2pnode.protocols.rounds.unmasking import Unmasking
@@ -370,7 +371,7 @@ class Rounds:
         self._waits.enter(slot)
         self.unmasking.enter(slot)
         self._patience.enter(now)
-        self._echoes = EchoBatches(self.plan, self.attendance, self._waits)
+        self._echoes = EchoBatches(self.plan, self.attendance, self._waits, self.downloads.round_trip_s)
         self._serial += 1
         self._vouch = RoundMessage(slot, Vouch(ready.digest, self._serial))
         self.vouches.note(self.party.me, slot, ready.digest)
@@ -484,7 +485,7 @@ class Rounds:
         current, lock = self._current, self._current.ballots.votes.lock
         if len(current.ballots.lists) >= self.party.committee.gather_quorum and not current.ballots.timed:
             current.ballots.timeout_s = self.downloads.timeout(BALLOT_S)
-            self._ballot_s = self.downloads.usual_timeout(BALLOT_S)
+            self._ballot_s = max(BALLOT_S, ROUND_TRIPS * self.downloads.round_trip_s)
         effects = current.ballots.proceed(self._leaders.able(current, self.attendance))
         if (decision := current.ballots.decision) is not None and lock is not None and lock.ballot == decision.ballot:
             # The peers have this member's commit, and usually decide by themselves. So only those that are still in

@@ -17,14 +17,17 @@ from p2pnode.protocols.rounds.timing.patience import Attendance
 from p2pnode.protocols.rounds.timing.waits import Waits
 
 HOLD_SHARE = 0.25
-"""The length of each of the two waits, as a share of `Plan.patience_s`. The grace is more than twice as long."""
+"""The least length of each of the two waits, as a share of `Plan.patience_s`. The grace is more than twice as long."""
+
+HOLD_ROUND_TRIPS = 2
+"""A wait is longer by so many usual round trips, which matters on a busy machine. The grace grows by more."""
 
 
 class EchoBatches:
-    """The timing of one member's echoes in one round."""
+    """The timing of one member's echoes in one round. `round_trip_s` is the usual delay of the prompt peers."""
 
-    def __init__(self, plan: Plan, attendance: Attendance, waits: Waits) -> None:
-        self._seconds = HOLD_SHARE * plan.patience_s
+    def __init__(self, plan: Plan, attendance: Attendance, waits: Waits, round_trip_s: float = 0.0) -> None:
+        self._seconds = min(HOLD_SHARE * plan.patience_s + HOLD_ROUND_TRIPS * round_trip_s, plan.patience_s)
         self._attendance = attendance
         self._waits = waits
         self._has_quorum = False

@@ -120,6 +120,11 @@ class Downloads:
         """Returns the peer and the requested data of every open request."""
         return [request.source for search in self._searches.values() for request in search.asked.values()]
 
+    @property
+    def round_trip_s(self) -> float:
+        """Returns the seconds until the prompt peers begin to answer. Slow or Byzantine peers do not lengthen them."""
+        return self._pace.delay_s
+
     def updates_are_coming(self, now: float) -> bool:
         """Returns whether some peer that was asked for a missing update is still sending fast enough."""
         return any(
@@ -132,10 +137,6 @@ class Downloads:
     def timeout(self, least_s: float) -> float:
         """Returns a timeout that fits the peers' answers to this member's requests; see `DownloadSpeeds.timeout`."""
         return self._pace.timeout(least_s)
-
-    def usual_timeout(self, least_s: float) -> float:
-        """Returns a timeout that fits the prompt peers' answers; see `DownloadSpeeds.usual_timeout`."""
-        return self._pace.usual_timeout(least_s)
 
     def wants(self, digest: Digest) -> bool:
         """Returns whether a partial transfer of this digest is worth keeping, because a download may still need it."""

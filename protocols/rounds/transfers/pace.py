@@ -63,10 +63,6 @@ class DownloadSpeeds:
         """
         return max(least_s, ROUND_TRIPS * (self._usual(self._delays.values(), largest=True) or 0.0))
 
-    def usual_timeout(self, least_s: float) -> float:
-        """Returns a timeout like `timeout`, but by `delay_s`, so that slow peers do not lengthen it."""
-        return max(least_s, ROUND_TRIPS * self.delay_s)
-
     def is_busy(self, now: float) -> bool:
         """Returns whether bytes arrive about as fast as the member's link can take them,
         at half its best rate or more.

@@ -60,7 +60,7 @@ def test_rounds_that_an_earlier_release_recorded_replay_only_while_they_agree(tm
     [file] = home.recordings.iterdir()
     file.write_text(earlier := file.read_text().replace("p2pnode recording 3", "p2pnode recording 2"))
     assert replay(file).difference is None
-    file.write_text(earlier.replace('"MakeUpdate"', '"SendState"', 1))
+    file.write_text(earlier.replace('"InspectState"', '"Hurry"', 1))
     with pytest.raises(ConfigError, match="an earlier release has recorded it"):
         replay(file)
 
