@@ -97,7 +97,7 @@ def describe_work(status: ProgressJson) -> str | None:
         begun = f", gradients: {status['gradients']}" if status["gradients"] else ""
         return f"computes for {seconds:.0f} s{begun}" + (f"; held up by {place}" if place else "")
     if place:
-        return f"held up by {place}"
+        return f"is held up by {place}"
     done, whole = incoming(status)
     return f"receives vectors, {done / whole:.0%} of {whole / 2**20:.1f} MiB" if whole else None
 

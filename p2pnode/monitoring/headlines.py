@@ -15,6 +15,9 @@ from p2pnode.outputs.status import ProofJson, StatusJson
 STALL_S = 10.0
 """A shorter wait or silence is no headline."""
 
+UNMEASURED_STALL_S = 300.0
+"""The same bound for the first gradient and the last evaluation, which may be far longer than any step."""
+
 _NAMES_MAX = 12
 
 
@@ -37,6 +40,7 @@ class Observation:
         proofs: the proofs that it holds.
         finished: whether it has its result.
         failure: the cause and the remedy if that result is a failure.
+        has_left: whether its process has ended or has stored a result, so that it owes no answer.
     """
 
     name: str
@@ -45,17 +49,22 @@ class Observation:
     proofs: Sequence[ProofJson] = ()
     finished: bool = False
     failure: str | None = None
+    has_left: bool = False
 
     @classmethod
-    def of(cls, status: StatusJson, silent_s: float = 0.0, home: Home | None = None) -> Self:
-        """Returns what a status says. With `home`, the proofs get its paths: a node in a container has other ones."""
+    def of(cls, status: StatusJson, silent_s: float = 0.0, home: Home | None = None, *, ended: bool = False) -> Self:
+        """Returns what a status says. With `home`, the proofs get its paths: a node in a container has other ones.
+
+        `ended` says that the node's process is known to have ended.
+        """
         proofs = status.get("proofs", [])  # an earlier release lists none
         if home is not None:
             proofs = [
                 {**one, "file": str(home.proof(one["accused"])), "check": home.proof_command(one["accused"])}
                 for one in proofs
             ]
-        return cls(status["name"], status, silent_s, proofs, status.get("finished", False))
+        finished, has_left = status.get("finished", False), ended or (home is not None and home.result.exists())
+        return cls(status["name"], status, silent_s, proofs, finished, status.get("failure"), has_left)
 
 
 def headlines(nodes: Sequence[Observation]) -> list[HeadlineJson]:
@@ -90,10 +99,14 @@ def _failure(nodes: Sequence[Observation]) -> str:
 
 
 def _silence(nodes: Sequence[Observation]) -> str:
-    ages = [node.silent_s for node in nodes if node.status is not None]
-    if not ages or min(ages) < STALL_S or any(node.finished for node in nodes):
+    """Describes the unfinished nodes if none of them answers. Once a node has finished, the others may leave."""
+    is_ending = any(node.finished for node in nodes)
+    due = [node for node in nodes if node.status and not (node.finished or (is_ending and node.has_left))]
+    if not due or (age := min(node.silent_s for node in due)) < STALL_S:
         return ""
-    return f"No node has answered for {min(ages):.0f} s."
+    if not is_ending:
+        return f"No node has answered for {age:.0f} s."
+    return f"{due[0].name} has not finished, and has not answered for {age:.0f} s.{_likewise(due[1:])}"
 
 
 def _stall(nodes: Sequence[Observation]) -> str:
@@ -115,8 +128,9 @@ def _stall(nodes: Sequence[Observation]) -> str:
 
 
 def _hangs(status: StatusJson) -> bool:
-    """The last evaluation may be far longer than any step."""
-    is_long = status["phase"] != "evaluating" and status.get("phase_seconds", 0) >= STALL_S
+    is_first = status.get("computing_seconds") is not None and status["gradients"] <= 1
+    bound = UNMEASURED_STALL_S if is_first or status["phase"] == "evaluating" else STALL_S
+    is_long = status.get("phase_seconds", 0) >= bound
     return is_long and status.get("hangs", False) and describe_work(status) is not None
 
 

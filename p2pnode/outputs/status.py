@@ -229,6 +229,8 @@ class NodeStateJson(PositionJson):
     """The share of the time that has gone to local steps, since the first step after that start."""
     finished: bool
     """Whether the node has its result."""
+    failure: str | None
+    """The cause and the remedy if that result is a failure, or if the script failed afterwards; otherwise null."""
 
 
 class WorkJson(TypedDict):

@@ -25,7 +25,9 @@ def test_finished_node_stays_until_sigterm_and_is_ready_unless_it_failed(tmp_pat
             while node.poll() is None and not (home.admin.exists() and home.admin.read_text()):
                 time.sleep(0.01)
             assert query_node(home, "/readyz", 60)["ready"] == (code == 0)
-            assert query_node(home, "/status", 60)["phase"] == "finished"
+            status = query_node(home, "/status?headlines", 60)
+            assert status["phase"] == "finished"
+            assert [one["kind"] for one in status["headlines"]] == ["failed" if code else "finished"]
         finally:
             node.terminate()
     assert node.returncode == code
@@ -33,7 +35,7 @@ def test_finished_node_stays_until_sigterm_and_is_ready_unless_it_failed(tmp_pat
 
 
 SCRIPT = """
-import torch, p2pnode
+import os, torch, p2pnode
 model = torch.nn.Linear(3, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 with p2pnode.attach(model, optimizer) as network:
@@ -41,6 +43,7 @@ with p2pnode.attach(model, optimizer) as network:
         optimizer.zero_grad()
         model(torch.rand(8, 3)).square().mean().backward()
         optimizer.step()
+raise SystemExit(3 if os.environ["P2PNODE_HOME"].endswith("a") else 0)
 """
 
 
@@ -62,9 +65,11 @@ def test_home_starts_its_script_from_any_folder_and_keeps_its_dashboard(tmp_path
         while node.code is None and not (a.admin.exists() and a.admin.read_text()):
             time.sleep(0.01)
         assert a.admin.read_text() == f"{admin}\n"
-        assert query_node(a, "/status", 60)["phase"] == "finished"
+        status = query_node(a, "/status?headlines", 60)
+        assert status["phase"] == "finished"
+        assert [(one["kind"], one["text"][-12:]) for one in status["headlines"]] == [("failed", "exit code 3.")]
         assert [one["step"] for one in query_node(a, "/history?since=1", 60)["steps"]] == [1, 2]
         node.kill(signal.SIGTERM)
-        node.ends()
+        node.ends(3)
     assert "this node is Byzantine" in b.log.read_text()
     assert "Byzantine" not in a.log.read_text()

@@ -166,10 +166,11 @@ def run_script(home: Home, command: Sequence[str], wishes: Wishes) -> int:
 
 
 async def _stay(home: Home, config: NodeConfig, page: Path, failure: str | None, script: _Script) -> None:
-    """Serves the last page of the script's node until a signal comes. `failure` makes the node not ready."""
+    """Serves the last page of the script's node until a signal comes. `failure` is that of the script."""
     from p2pnode.monitoring.home_server import HomeServer
 
     last, stopped = json.loads(page.read_bytes()), asyncio.Event()
+    failure = last["status"]["failure"] = last["status"].get("failure") or failure  # The node knows the cause.
     for number in _SIGNALS:
         if signal.getsignal(number) != signal.SIG_IGN:
             asyncio.get_running_loop().add_signal_handler(number, stopped.set)

@@ -66,7 +66,7 @@ class AnsweredRowJson(TypedDict):
     loss: float | None
     accuracy: float | None
     phase: str
-    """As in the status. A node that has ended with a result is `finished` or `failed`."""
+    """As in the status. A node that has its result is `finished` or `failed`."""
     phase_seconds: float
     steps_per_second: float | None
     """The recent speed, by the node's own clock."""
@@ -180,7 +180,7 @@ class Watched:
             return self._finished.observation
         if self._status is None:
             return Observation(self.home.path.name)
-        return Observation.of(self._status, now - self._answered, self.home)
+        return Observation.of(self._status, now - self._answered, self.home, ended=not self._running)
 
     def row(self, now: float) -> RowJson:
         """Returns the node's row for the table."""
@@ -198,7 +198,7 @@ class Watched:
             "steps": status["steps"],
             "loss": status["loss"],
             "accuracy": status["accuracy"],
-            "phase": status["phase"],
+            "phase": "failed" if status.get("failure") else status["phase"],
             "phase_seconds": status["phase_seconds"],
             "steps_per_second": self._rate(),
             "waiting_for": [] if waiting is None else waiting["missing"],
@@ -267,7 +267,7 @@ def show(homes: Sequence[Home], console: Console, every_s: float, *, once: bool,
 
     Raises:
         P2PNodeError: if they are printed once, and no node answers or has finished.
-        typer.Exit: if `once` finds only finished nodes. Scripts wait for the end of a run by this exit code.
+        typer.Exit: if they are printed once, and only finished nodes are found. Scripts wait for the end by this code.
     """
     updates = watch(homes, every_s)
     if once or not (as_json or console.is_terminal):
@@ -276,7 +276,7 @@ def show(homes: Sequence[Home], console: Console, every_s: float, *, once: bool,
         if all(row["silent"] is None for row in overview.rows):
             raise P2PNodeError("no node answers", remedy="start one with `p2pnode run HOME`", code="node.not-running")
         _print(overview, console, as_json=as_json)
-        if once and overview.is_over:
+        if not any(row["running"] and row["silent"] is not None for row in overview.rows):
             raise typer.Exit(EXIT_FAILED)
         return
     with suppress(KeyboardInterrupt):
@@ -343,7 +343,7 @@ def table(rows: list[RowJson], proven: Collection[str] = (), left_out: int = 0) 
 def _phase(row: AnsweredRowJson) -> Text:
     if row["phase"] == "finished":
         return Text("finished")
-    if not row["running"]:
+    if row["phase"] == "failed" or not row["running"]:
         return Text("failed" if row["phase"] == "failed" else "not running", "bold red")
     if row["silent"] > 2 * _TIMEOUT_S:
         return Text(f"no answer for {row['silent']:.0f} s", "bold red")

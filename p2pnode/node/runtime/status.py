@@ -295,7 +295,11 @@ class NodeStatus:
             "phases": self._phases.seconds(),
             "computing_share": self._computing_share,
             "finished": self._core.done,
+            "failure": self._failure() if self._core.done else None,
         }
+
+    def _failure(self) -> str | None:
+        return self._worker.work.failure or (None if (final := self._worker.final) is None else final.failure)
 
     def scores(self) -> ScoresJson | None:
         """Of the common model, if there is one. Thread-safe."""
@@ -321,7 +325,7 @@ class NodeStatus:
             discarded=self._worker.work.discarded,
             seen=tally.seen,
             missed=self._worker.work.missed,
-            failure=self._worker.work.failure or (None if final is None else final.failure),
+            failure=self._failure(),
             certified=None if final is None else final.certified,
             scores=self.scores(),
             verdicts=tuple(self._worker.verdicts),

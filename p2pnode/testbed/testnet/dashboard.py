@@ -103,7 +103,7 @@ def headlines_of(nodes: Sequence[NodeView]) -> list[HeadlineJson]:
 def _observation(node: NodeView) -> Observation:
     if node.latest is None or not node.honest:
         return Observation(node.name)
-    seen = Observation.of(node.latest, time.monotonic() - node.heard_at, node.home)
+    seen = Observation.of(node.latest, time.monotonic() - node.heard_at, node.home, ended=node.over)
     return seen if node.result is None else replace(seen, finished=True, failure=node.result.get("failure"))
 
 

@@ -54,11 +54,36 @@ def test_wait_within_the_measured_deadline_is_no_stall():
     assert texts(Observation.of(waiting("node0", 30, deadline=60))) == {}
 
 
-@pytest.mark.parametrize(("phase", "hangs", "is_named"), [("training", 1, 1), ("training", 0, 0), ("evaluating", 1, 0)])
-def test_own_code_that_hangs_is_a_stall(phase, hangs, is_named):
-    work = {"phase": phase, "hangs": hangs, "computing_seconds": 30, "gradients": 0, "held_up_by": "the data loader"}
-    text = "At step 3, node0 computes for 30 s; held up by the data loader."
-    assert texts(Observation.of(waiting("node0", 30) | work)) == ({"stalled": text} if is_named else {})
+@pytest.mark.parametrize(
+    ("phase", "gradients", "seconds", "hangs", "is_named"),
+    [
+        ("training", 9, 30, True, True),
+        ("training", 9, 30, False, False),
+        ("training", 1, 30, True, False),
+        ("training", 1, 3600, True, True),
+        ("evaluating", 9, 30, True, False),
+        ("evaluating", 9, 3600, True, True),
+    ],
+)
+def test_own_code_that_hangs_is_a_stall(phase, gradients, seconds, hangs, is_named):
+    work = {"phase": phase, "hangs": hangs, "computing_seconds": seconds, "gradients": gradients, "held_up_by": "it"}
+    text = f"At step 3, node0 computes for {seconds} s, gradients: {gradients}; held up by it."
+    assert texts(Observation.of(waiting("node0", seconds) | work)) == ({"stalled": text} if is_named else {})
+
+
+def test_write_that_hangs_is_a_stall():
+    work = {"phase": "aggregating", "hangs": True, "computing_seconds": None, "held_up_by": "a write"}
+    assert texts(Observation.of(waiting("node0", 30) | work)) == {"stalled": "At step 3, node0 is held up by a write."}
+
+
+def test_finished_node_hides_no_silent_one_unless_that_has_left(tmp_path):
+    done, home = Observation("a", finished=True), Home(tmp_path)
+    b, c = (Observation.of(waiting(name, 0.1), 600, home) for name in "bc")
+    assert texts(done, b, c)["stalled"] == "b has not finished, and has not answered for 600 s. Likewise c."
+    assert [*texts(done, Observation.of(b.status, 600, home, ended=True))] == ["finished"]
+    assert [*texts(Observation.of(b.status, 600, home, ended=True))] == ["stalled"]
+    home.result.touch()
+    assert [*texts(done, Observation.of(b.status, 600, home))] == ["finished"]
 
 
 def test_old_status_keeps_its_proof_but_not_its_stall():

@@ -87,6 +87,11 @@ def test_row_shows_position_and_missing_peers(tmp_path):
         assert word in shown, word
 
 
+def test_node_that_stays_after_a_failure_is_failed(tmp_path):
+    status = STATUS | {"phase": "finished", "finished": True, "failure": "it diverged"}
+    assert "│failed" in text(rows_of(tmp_path, status, status))
+
+
 def test_peer_that_is_only_awaited_is_not_named(tmp_path):
     healthy = MISSING | {"peer": "node1", "missing_part": "confirmation", "late": False}
     status = STATUS | {"waiting": {"missing": [healthy, MISSING | {"connected": False}]}}
@@ -147,7 +152,7 @@ def test_result_of_an_earlier_run_or_a_damaged_one_finishes_nothing(tmp_path):
 def test_status_and_top_say_that_a_node_has_finished_and_keep_their_exit_codes(call, tmp_path):
     genesis, [home] = found_network(tmp_path, 1)
     finish(home, genesis)
-    for code, words in ((1, ["status"]), (1, ["top", "--once"]), (0, ["top"])):
+    for code, words in ((1, ["status"]), (1, ["top", "--once"]), (1, ["top"])):
         found, out, _ = call(*words, home.path)
         assert (found, out.splitlines()[0]) == (code, "finished      node0 has finished its run.")
         assert "0.5000" in out
