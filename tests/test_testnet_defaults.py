@@ -117,10 +117,11 @@ def test_large_testnet_says_which_defaults_it_has_changed(prepared, capsys):
     )
 
 
-@pytest.mark.parametrize(("nodes", "steps"), [(32, 200), (33, 60)])
-def test_only_a_large_testnet_takes_fewer_steps(prepared, nodes, steps):
-    training = prepared(nodes=nodes).genesis.training
-    assert (training.steps, training.local_batch) == (steps, 32)
+@pytest.mark.parametrize(("nodes", "options", "steps"), [(44, {}, 200), (45, {}, 60), (45, {"local_batch": 8}, 200)])
+def test_only_a_testnet_that_lowers_the_batch_takes_fewer_steps(prepared, nodes, options, steps):
+    net = prepared(nodes=nodes, **options)
+    is_lowered = NodeConfig.load(net.nodes[0].home.config).local_batch is not None
+    assert (net.genesis.training.steps, is_lowered) == (steps, steps < 200)
 
 
 @pytest.mark.parametrize(("options", "adapts"), [({}, True), ({"stall": 60}, False)])

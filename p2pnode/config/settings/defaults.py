@@ -25,8 +25,8 @@ _CALIBRATE = "adjust them to a site's patients by `p2pnode predict --calibrate T
 
 _SKEWED_ALPHA = 0.5
 
-LARGE_TESTNET = 32
-"""A testnet of more nodes than this is large."""
+LARGE_TESTNET = 44
+"""Among more nodes than this, the 1,437 samples of `digits` do not give each node the task's batch of 32."""
 
 _DIGITS_STEPS, _DIGITS_GRADIENTS = 20, 60
 """The fewest steps and gradients of a node with which a large testnet learns `digits`, to an accuracy of about 0.96."""
@@ -93,8 +93,11 @@ def note_weights_of_newton(c: Choices, tell: Tell) -> None:
 
 
 def steps(c: Choices, tell: Tell) -> int | None:
-    """A large testnet of `digits` takes fewer steps than the task, because their cost grows with n² or faster."""
-    is_large = c.facts.colocated and (c.facts.members or 0) > LARGE_TESTNET
+    """A large testnet of `digits` takes fewer steps than the task, because their cost grows with n² or faster.
+
+    That holds only if the testnet also lowers the batch. Earlier releases ran all others, whose results must stay.
+    """
+    is_large = c.facts.colocated and (c.facts.members or 0) > LARGE_TESTNET and not (c.local_batch or c.pad_batch)
     # Slices need a step for each of them, and the schedule of a private run follows its budget.
     if not (is_large and c.facts.source == "task" and c.task == "digits") or c.slices or c.privacy:
         return None
