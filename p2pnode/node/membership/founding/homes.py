@@ -3,8 +3,8 @@
 import fcntl
 import json
 import os
-import re
 import shutil
+import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -266,7 +266,12 @@ class Applicant:
         self.configure(settings)
 
     def configure(self, settings: Mapping[str, object]) -> None:
-        """Change these entries of the home's `node.toml`."""
+        """Change these entries of the home's `node.toml`.
+
+        Raises:
+            ConfigError: if its owner has made the file invalid meanwhile. It then stays as it is.
+        """
+        NodeConfig.load(self.home.config)
         _write(self.home.config, _edited(read_text(self.home.config, SETTINGS_BYTES_MAX, "make it readable"), settings))
 
     def has(self, genesis: Genesis) -> bool:
@@ -328,10 +333,15 @@ def _digest(invitation: Invitation) -> str:
 
 
 def _edited(text: str, settings: Mapping[str, object]) -> str:
-    """A `node.toml` with these entries, and without those that are None. Other lines and comments stay."""
-    replaced = re.compile(rf"""\s*["']?({"|".join(settings) or "(?!)"})["']?\s*=""")
-    kept = "".join(f"{line}\n" for line in text.split("\n") if line and not replaced.match(line))
-    return kept + toml_entries(settings)
+    """Returns a valid `node.toml` with these entries, and without those that are None. Other lines stay."""
+    kept, entry = "", ""
+    for line in text.removesuffix("\n").split("\n"):
+        entry += f"{line}\n"
+        with suppress(tomllib.TOMLDecodeError):  # The value goes on in the next line.
+            kept, entry = kept + entry * settings.keys().isdisjoint(tomllib.loads(entry)), ""
+    edited = kept + entry + toml_entries(settings)
+    tomllib.loads(edited)  # A home must never get a file that does not parse.
+    return edited
 
 
 def _write_record(path: Path, record: Settings, version: int = FOUNDING.version) -> None:

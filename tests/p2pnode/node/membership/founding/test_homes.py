@@ -1,8 +1,11 @@
-"""From which genesis a home follows a running network that an inviter describes."""
+"""From which genesis a home follows a running network, and how its settings are edited."""
+
+import itertools
 
 import pytest
 
 from p2pnode.config.changes import ChangeDocument, next_genesis
+from p2pnode.errors import ConfigError
 from p2pnode.node.membership.founding.homes import Applicant
 from tests.loopback import found_network
 from tests.raising import raises
@@ -19,3 +22,21 @@ def test_home_that_has_not_begun_its_run_follows_it_from_its_own_genesis(tmp_pat
     genesis, (home, *_) = found_network(tmp_path, 3)
     claimed = next_genesis(genesis, ChangeDocument(network=genesis.network.hex(), remove=("node0",)), 1)
     assert Applicant(home, "node0", pytest.fail).trusted(claimed) == genesis
+
+
+def test_edit_replaces_whole_values_and_keeps_all_other_text(tmp_path):
+    _, (home,) = found_network(tmp_path, 1)
+    applicant, head = Applicant(home, "node0", pytest.fail), '# mine\n\nname = "node0"\r\n'
+    entries = {
+        "script": '"script" = [\n  "python", # ]\n\n  "train.py",\n]\n',
+        "script_dir": "script_dir = '''\n/a\n\ndata_dir = 1\n'''\n",
+        "data_dir": 'data_dir = """/b\\\n  /c"""\n',
+    }
+    for order in itertools.permutations(entries):
+        home.config.write_text(head + "".join(map(entries.get, order)))
+        applicant.configure({order[1]: None, "threads": 2})
+        assert home.config.read_text() == f'# mine\n\nname = "node0"\n{entries[order[0]]}{entries[order[2]]}threads = 2\n'
+    home.config.write_text(broken := head + "script = [\n")
+    with pytest.raises(ConfigError, match=r"node\.toml"):
+        applicant.configure({"script": None})
+    assert home.config.read_bytes() == broken.encode()
