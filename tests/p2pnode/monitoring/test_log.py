@@ -7,6 +7,7 @@ import pytest
 
 from p2pnode.errors import DiskError
 from p2pnode.monitoring.log import open_log, read_log
+from p2pnode.system.network_name import network_name
 
 
 def test_events_are_appended_as_json_lines_with_the_nodes_position(tmp_path):
@@ -23,6 +24,12 @@ def test_events_are_appended_as_json_lines_with_the_nodes_position(tmp_path):
     ]
     assert lines[0]["peer"] == "é\n"
     assert lines[0]["timestamp"].endswith("Z")
+
+
+def test_people_read_the_networks_name_and_the_file_keeps_its_hash(tmp_path, capsys):
+    open_log(tmp_path / "log", "a", "people").info("run opened", network="ab" * 32)
+    assert f"network={network_name('ab' * 32)}" in capsys.readouterr().err
+    assert json.loads(*read_log(tmp_path / "log"))["network"] == "ab" * 32
 
 
 def test_warning_has_code_and_remedy_and_the_terminal_shows_the_remedy_once(tmp_path, capsys):
