@@ -222,7 +222,8 @@ def _try_task(order: TaskToLoad) -> LoadReport:
 def count_samples(order: TaskToLoad) -> list[int]:
     """Returns each node's number of training samples, where no server loads the task. It is empty if that fails."""
     try:
-        return _count(_build(order), order["split"])
+        with redirect_stdout(sys.stderr):  # The task may print, and standard output is for the summary.
+            return _count(_build(order), order["split"])
     except Exception:  # torch or the data may be in the containers only, and the nodes report all other errors
         return []
 
