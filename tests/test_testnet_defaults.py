@@ -105,12 +105,11 @@ def test_chosen_batch_that_does_not_fit_is_refused_before_a_node_starts(prepared
         prepared(nodes=5, local_batch=300)
 
 
-@pytest.mark.usefixtures("modules_as_before")
-def test_task_that_prints_while_its_samples_are_counted_spoils_no_json(prepared, tmp_path, capsys):
-    (tmp_path / "loud.py").write_text(OWN.format(200).replace(", data,", ', lambda _: print("loads") or data,'))
-    order = prepared(nodes=2, byzantine=0, task=f"{tmp_path}/loud.py:task", data_dir=tmp_path)._task_to_load()
+def test_task_that_prints_while_its_samples_are_counted_spoils_no_json(prepared, monkeypatch, capsys):
+    order, build = prepared(nodes=5)._task_to_load(), fork_server._build
+    monkeypatch.setattr(fork_server, "_build", lambda order: print("loads") or build(order))
     capsys.readouterr()
-    assert len(fork_server.count_samples(order)) == 2
+    assert len(fork_server.count_samples(order)) == 5
     assert capsys.readouterr() == ("", "loads\n")
 
 

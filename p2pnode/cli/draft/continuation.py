@@ -145,7 +145,7 @@ def draft_next(
         ConfigError: as `draft`; or if the home has no model that this experiment can continue.
     """
     if not continued:
-        if chosen.start is None and same_task:
+        if chosen.start is None and same_task and not script:
             chosen |= {"start": _inherited_start(home, present, chosen.task)}
         return chosen, draft(chosen)
     model, file = _to_continue(home, chosen, script), folder / "certified.safetensors"

@@ -68,6 +68,7 @@ def draft_network(
     spent: float = 0.0,
     parameters: int | None = None,
     near: Path | None = None,
+    script_dir: str | None = None,
     tell: Tell = lambda note: print_findings([note]),
 ) -> Draft:
     """Draft the network of a script, a task or tables, and print what its owner should know.
@@ -77,6 +78,7 @@ def draft_network(
         sites, spent: as in `Facts`. A trial has its own number of sites.
         parameters: the size of a model that a forecast takes in place of the built-in task's.
         near: where the initial weights will go. Until then they wait on that disk.
+        script_dir: the folder in which the script starts; by default the present one.
         tell: takes each note on the settings.
 
     Raises:
@@ -92,7 +94,7 @@ def draft_network(
     if script:
         scripts.refuse_with_script({"table": data.table})
         facts = replace(facts, source="script", loop=True)
-        spec, found = scripts.script_spec(script, with_facts(chosen, facts), trial, near)
+        spec, found = scripts.script_spec(script, with_facts(chosen, facts), trial, near, script_dir)
     if data.table or is_of_tables(schema) or start_file.is_of_tables_only(chosen, schema):
         facts = facts if script else replace(facts, source="table")
         of_tables = with_facts(chosen, facts)

@@ -41,9 +41,11 @@ class Trial:
 
 
 def script_spec(
-    command: Sequence[str], chosen: Choices, trial: Trial | None, near: Path | None = None
+    command: Sequence[str], chosen: Choices, trial: Trial | None, near: Path | None = None, cwd: str | None = None
 ) -> tuple["TaskSpec", Description]:
     """Run a script until it attaches, and describe it as a task. Its initial weights will go `near` this path.
+
+    The script starts in the folder `cwd`, by default in the present one.
 
     Raises:
         ConfigError: if the script fails or does not attach.
@@ -56,7 +58,9 @@ def script_spec(
     variables[environment.PUBLIC] = "1" * chosen.public_weights
     print_status("[bold]starting[/]", f"{shlex.join(command)}, once, to find its model")
     with reminding(lambda seconds: print_status("[bold]starting[/]", f"for {seconds} s")):
-        found, start = describe(command, variables, 0 if trial is None else trial.timed, near, _announce_second_run)
+        found, start = describe(
+            command, variables, 0 if trial is None else trial.timed, near, _announce_second_run, cwd
+        )
     if chosen.alpha is not None and not found.sharded:
         print_status(
             "[yellow]note[/]",

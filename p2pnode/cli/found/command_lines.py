@@ -1,6 +1,7 @@
 """Spells the commands that `invite` and `join` print for people to paste."""
 
 import os
+import re
 import shlex
 from collections.abc import Iterator
 from pathlib import Path
@@ -33,7 +34,7 @@ def join_line(invitation: Invitation, terms: Terms, config: NodeConfig, address:
     """
     words = [invitation.text, *_options(invitation.site, terms, config, address)]
     if config.script or needs_code(terms.draft, config):
-        words += ["--", *(config.script or _ANY_SCRIPT)]
+        words += ["--", *(_script(config) or _ANY_SCRIPT)]
     return f"{os.environ.get(JOIN) or 'p2pnode join'} {shlex.join(words)}"
 
 
@@ -58,6 +59,12 @@ def _options(site: str, terms: Terms, config: NodeConfig, address: str | None) -
             yield from (flag, _from_here(value))
     if terms.has_large_start:
         yield "--large-start"
+
+
+def _script(config: NodeConfig) -> list[str]:
+    """Returns the words of the script, in which a dot stands for its folder. That is another one at each site."""
+    folder = re.compile(rf"(^|=){re.escape(config.script_dir or str(Path.cwd()))}(?=/|$)")
+    return [folder.sub(r"\1.", word) for word in config.script]
 
 
 def _from_here(path: str) -> str:

@@ -35,7 +35,7 @@ from p2pnode.node.membership.founding.past import common_past, forgotten
 from p2pnode.node.membership.founding.roll import Memory
 from p2pnode.node.membership.founding.terms import Terms, changes, file_digest
 from p2pnode.node.membership.network_creation import toml_entries
-from p2pnode.node.task_code import needs_code
+from p2pnode.node.task_code import needs_code, script_folder
 from p2pnode.storage.start_file import write_parts
 from p2pnode.training.tasks import registry
 
@@ -102,8 +102,11 @@ def settings_for(draft: Genesis, site: JoiningSite, home: Home, script: Sequence
     if script:
         scripts.refuse_with_script({"table": site.table, "task": site.task})
     unused: tuple[str, ...] = () if draft.training.is_of_tables else _OF_TABLES
-    if script or not draft.training.has_coded_model or draft.training.task in registry.known():
+    is_built_in = not draft.training.has_coded_model or draft.training.task in registry.known()
+    if script or is_built_in:
         unused += ("task",)
+    if site.task or site.table or is_built_in:
+        unused += ("script", "script_dir")
     if draft.vectors == "plain":
         unused += ("relay", "relay_certificate", "relay_key")
     given = site.settings(home)
@@ -113,27 +116,28 @@ def settings_for(draft: Genesis, site: JoiningSite, home: Home, script: Sequence
             remedy="leave it out",
             code="option.not-applicable",
         )
-    return dict.fromkeys(unused) | given | script_settings(script)
+    return dict.fromkeys(unused) | given | (script_settings(script) if script else {})
 
 
 def script_settings(script: Sequence[str]) -> dict[str, object]:
-    """The entries of `node.toml` by which `p2pnode run` starts this script. Without one, they remove an earlier one."""
-    return {"script": list(script) or None, "script_dir": str(Path.cwd()) if script else None}
+    """The entries of `node.toml` by which `p2pnode run` starts this script."""
+    return {"script": list(script), "script_dir": str(Path.cwd())}
 
 
-def check_site(applicant: Applicant, draft: Genesis, config: NodeConfig, script: Sequence[str]) -> None:
+def check_site(applicant: Applicant, draft: Genesis, config: NodeConfig) -> None:
     """Check this site's data and model against the staged offer, as its node will at the start.
 
     Raises:
         ConfigError: with what does not fit.
     """
     offer, home = applicant.offer, applicant.home.path.absolute()
-    if script:
+    if config.script and config.task is None:
+        folder = script_folder(applicant.home, config)
         with disk_errors(offer.config):
             offer.config.write_text(toml_entries(config.model_dump(exclude_unset=True)), encoding="utf-8")
-        print_status("[bold]starting[/]", f"{shlex.join(script)}, once, to check its model and data")
+        print_status("[bold]starting[/]", f"{shlex.join(config.script)}, once, to check its model and data")
         with reminding(lambda seconds: print_status("[bold]starting[/]", f"for {seconds} s")):
-            check_script(script, offer)
+            check_script(config.script, offer, folder)
         print_status("[green]fits[/]", "the script's model, and the data that it shows the node")
         return
     if draft.training.is_of_tables:
@@ -167,11 +171,11 @@ def check_site(applicant: Applicant, draft: Genesis, config: NodeConfig, script:
         print_status("[yellow]note[/]", note)
 
 
-def check_own(applicant: Applicant, draft: Genesis, config: NodeConfig, script: Sequence[str], plan: DataPlan) -> None:
+def check_own(applicant: Applicant, draft: Genesis, config: NodeConfig, plan: DataPlan) -> None:
     """As `check_site`, for the founder, unless making the draft has checked all."""
-    is_checked = (plan.sites and draft.training.privacy is None) or (script and plan.schema is None)
+    is_checked = (plan.sites and draft.training.privacy is None) or (config.script and plan.schema is None)
     if not is_checked:
-        check_site(applicant, draft, config, script)
+        check_site(applicant, draft, config)
 
 
 def repeats(earlier: Genesis, draft: Genesis, chosen: Choices) -> bool:
@@ -255,9 +259,7 @@ def compare_past(
     return forgotten(applicant.home, applicant.name, founder.name, past)
 
 
-def fetch_and_check(
-    applicant: Applicant, guest: "Guest", terms: Terms, config: NodeConfig, script: Sequence[str], patience_s: float
-) -> None:
+def fetch_and_check(applicant: Applicant, guest: "Guest", terms: Terms, config: NodeConfig, patience_s: float) -> None:
     """As a guest: stage the offer with its initial weights, and check this site against it."""
     applicant.stage(terms.draft)
     if terms.start_bytes:
@@ -266,7 +268,7 @@ def fetch_and_check(
             task = bar.add_task("", total=terms.start_bytes)
             file = applicant.offer.start
             asyncio.run(guest.fetch_start(terms, file, patience_s, lambda done: bar.update(task, completed=done)))
-    check_site(applicant, terms.draft, config, script)
+    check_site(applicant, terms.draft, config)
 
 
 def accept(applicant: Applicant, guest: "Guest", terms: Terms, card: Member | None, *known: Member) -> Genesis:

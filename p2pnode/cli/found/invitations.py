@@ -142,7 +142,7 @@ def invite(
         notes = admit(place, config, _founded(applicant, draft, chosen, renewed) or draft)
         notes = [_with_other_ways(note) for note in notes]
         terms = founding.stage_terms(applicant, Terms(draft), spec, chosen)
-        founding.check_own(applicant, terms.draft, config, script, plan)
+        founding.check_own(applicant, terms.draft, config, plan)
         node.enrol(applicant, card, settings)
         print_offer(terms.draft, config, [("terms", terms.short_digest)])
         print_findings(notes)
@@ -232,7 +232,7 @@ def join(
         rows += _rows_of_return(terms, ticket.site, applicant.home)
         if terms.running is not None:
             applicant.trusted(terms.running)
-        check_site = partial(founding.fetch_and_check, applicant, guest, terms, config, script, patience)
+        check_site = partial(founding.fetch_and_check, applicant, guest, terms, config, patience)
         kept = (
             f"{_STILL_VALID}. If the network must change, tell {founder.name}, who repeats its command with other "
             "options" + " or an edited --schema" * (terms.running is None)
@@ -289,7 +289,7 @@ def _amended(
     offered, before = Genesis.load(applicant.offer.genesis), applicant.config(application.settings)
     settings = application.settings | founding.settings_for(offered, site, applicant.home, script)
     if (config := applicant.config(settings)) != before:
-        founding.check_site(applicant, offered, config, script)
+        founding.check_site(applicant, offered, config)
     settings |= node.settings if node.listen else {}
     settings |= consent.lasting_policy(offered, config, ask=False)
     return application.model_copy(update={"settings": settings})

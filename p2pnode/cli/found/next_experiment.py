@@ -36,6 +36,7 @@ from p2pnode.node.membership.founding.homes import Applicant
 from p2pnode.node.membership.founding.past import unused_seed
 from p2pnode.node.membership.founding.regrouping import with_known_cards
 from p2pnode.node.membership.founding.terms import changes
+from p2pnode.node.task_code import needs_code, script_folder
 from p2pnode.sitedata.schema_file import schema_text
 from p2pnode.training.tasks import registry
 
@@ -66,8 +67,9 @@ def propose(
     """Propose the next experiment, as any member can, and wait until every other site has approved it.
 
     Options that you leave out stay as they are in the present experiment; --no-OPTION drops one, such as
-    --no-secure-aggregation or --no-clip. With a script, or another task, model, recipe or --privacy, the steps, batch
-    and rates take their defaults again. With masks, each run gets a new seed. Each home keeps its earlier runs.
+    --no-secure-aggregation or --no-clip. So does the home's script. If you name a script, or another task, model,
+    recipe or --privacy, the steps, batch and rates take their defaults again. With masks, each run gets a new seed.
+    Each home keeps its earlier runs.
 
     --add prints an invitation for `p2pnode join`, also for a member that has lost its home. --leave-one-out alone
     adds its runs to a finished one.
@@ -103,16 +105,30 @@ def propose(
         chosen = inheritance.without_wishes(present, chosen)
     if chosen.secure_aggregation and "seed" not in given:  # other batches and weights, where the seed draws them
         chosen |= {"seed": unused_seed(applicant.home, present.seed)}
+    command, script_dir = script, None
+    if same_task and config.script and needs_code(present, config):
+        command, script_dir = tuple(config.script), script_folder(applicant.home, config)
+        if keeps and "steps" not in given | dropped:  # The script's wishes follow from the number of rounds.
+            chosen |= {"steps": present.training.steps}
     with applicant.held(), TemporaryDirectory(dir=applicant.home.founding) as folder:
         if same_task:
             chosen, data = _present_task(applicant.home, present, config, chosen, data, Path(folder), dropped)
-        chosen, data = _with_own_data(applicant.home, config, script, chosen, data)
+        chosen, data = _with_own_data(applicant.home, config, command, chosen, data)
         sites = 0 if keeps else len({one.name for one in present.members} - regrouping.lost) + len(regrouping.add)
         spent = (present.training.privacy or 0.0) if applicant.home.privacy.exists() else 0.0
         f = present.f if f is None else f
-        make = partial(draft_network, f=f, data=data, script=script, sites=sites, spent=spent, near=Path(folder))
+        make = partial(
+            draft_network,
+            f=f,
+            data=data,
+            script=command,
+            sites=sites,
+            spent=spent,
+            near=Path(folder),
+            script_dir=script_dir,
+        )
         chosen, drafted = continuation.draft_next(
-            applicant.home, present, chosen, script, Path(folder), make, continued=continued, same_task=same_task
+            applicant.home, present, chosen, command, Path(folder), make, continued=continued, same_task=same_task
         )
         spec, plan, values = drafted.spec, drafted.plan, drafted.values
         if keeps:
@@ -129,7 +145,7 @@ def propose(
         notes = [*notes, *continuation.repetition_notes(applicant.home, terms)]
         if (memory := seating.memory(terms)).final is None:
             _require_new(applicant, terms.draft, moves=bool(regrouping.relays))
-        founding.check_own(applicant, terms.draft, applicant.config(settings), script, plan)
+        founding.check_own(applicant, terms.draft, applicant.config(settings), plan)
         rows = [*labelled("changes", _changes(present, terms.draft)), ("terms", terms.short_digest)]
         print_offer(terms.draft, applicant.config(settings), [*member_rows(seating.before, terms), *rows])
         print_findings(notes)
@@ -196,7 +212,7 @@ def approve(
         changed = applicant.config(settings)
         rows = [("from", member.name), *member_rows(present.members, terms)]
         rows += labelled("changes", _changes(present, terms.draft) or ["none"] * (len(rows) == 1))
-        check_site = partial(founding.fetch_and_check, applicant, guest, terms, changed, script, patience)
+        check_site = partial(founding.fetch_and_check, applicant, guest, terms, changed, patience)
         told = founding.compare_past(applicant, guest, terms, member, patience)
         notes = consent.review(applicant.home, changed, terms, rows, check_site, "The home stays as it is", told)
         settings |= consent.lasting_policy(terms.draft, changed, ask=False)
@@ -232,7 +248,7 @@ def _present_task(
         if ("standardize" in dropped or is_private) and schema.statistics == "agreed":
             schema = schema.model_copy(update={"statistics": None})
         (folder / "schema.toml").write_text(schema_text(schema), encoding="utf-8")
-    if training.is_of_tables:
+    if training.is_of_tables or (config.script and needs_code(genesis, config)):
         return chosen, data
     if config.task is None and training.task not in registry.known():
         raise ConfigError(

@@ -21,7 +21,7 @@ from p2pnode.network.diagnosis.survey import survey
 from p2pnode.network.listener import listen
 from p2pnode.node import admission
 from p2pnode.node.runtime.task_setup import require_trainable, site_task
-from p2pnode.node.task_code import is_name_of_script, needs_code
+from p2pnode.node.task_code import is_name_of_script, needs_code, script_folder, starts_script
 from p2pnode.protocols.header import NETWORK_BYTES
 from p2pnode.storage.checkpoint import load_checkpoint
 from p2pnode.storage.homes.run_changes import require_resumable
@@ -111,6 +111,8 @@ class _Examination:
     def _check_task(self, genesis: Genesis, config: NodeConfig) -> int | None:
         """The number of exchanged parameters."""
         model = genesis.training.model
+        if starts_script(genesis, config):
+            self._try("task", lambda: script_folder(self._home, config), lambda at: f"the script starts in {at or '.'}")
         if model is not None and needs_code(genesis, config):
             code = "p2pnode.fit brings the code, or `p2pnode run --task`"
             if config.script or is_name_of_script(genesis.training.task):

@@ -13,9 +13,10 @@ from p2pnode.cli.repeats import CommaList
 from p2pnode.cli.script_words import TakesScript, script_of
 from p2pnode.config.identity.passphrase import passphrase_prompt
 from p2pnode.config.settings import check
-from p2pnode.config.site.home import Home
+from p2pnode.config.site.home import Home, load_genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.monitoring.levels import LEVELS, Console
+from p2pnode.node.task_code import script_folder, starts_script
 
 LOG_FORMATS = ("text", "json")
 
@@ -79,11 +80,12 @@ def run_home(
     config, liars = NodeConfig.load(Home(home).config), tuple(filter(None, names(accomplices)))
     if admin is not None:
         check(NodeConfig, config.model_dump(exclude_unset=True) | {"admin": admin}, "--admin")
-    if (script := script_of(context)) or (config.script and task is None and config.task is None):
+    script = script_of(context)
+    if script or (config.script and task is None and starts_script(load_genesis(Home(home), config), config)):
         from p2pnode.cli.operate.script_runs import Wishes, refuse_options, run_script
 
         refuse_options(context)
-        wishes = Wishes(None if script else config.script_dir, attacks, liars, admin, stay)
+        wishes = Wishes(None if script else script_folder(Home(home), config), attacks, liars, admin, stay)
         raise typer.Exit(run_script(Home(home), script or config.script, wishes))
     from p2pnode.node.runtime.process import run_node
 

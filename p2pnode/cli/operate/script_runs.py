@@ -98,7 +98,8 @@ class _Script:
         except OSError as error:
             raise ConfigError(
                 f"{shlex.join(self._command)}{f', in {self._folder}' if self._folder else ''}: {error.strerror}",
-                remedy="end the command with `-- python SCRIPT`",
+                remedy="end the command with `-- python SCRIPT`"
+                + ", or correct script and script_dir in the home's node.toml" * bool(self._folder),
                 code="script.cannot-start",
             ) from error
         if self.stopped:

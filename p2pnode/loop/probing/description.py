@@ -88,6 +88,7 @@ def describe(
     steps: int = 0,
     near: Path | None = None,
     before_second_run: Callable[[], None] = lambda: None,
+    cwd: str | None = None,
 ) -> tuple[Description, StartFile]:
     """Runs a training script up to its call of `attach`, and returns its description and the file of its initial
     weights.
@@ -101,34 +102,35 @@ def describe(
         steps: The script takes this many optimizer steps first, so that their time can be measured.
         near: The file of initial weights will later be moved to this place.
         before_second_run: It is called before the script runs for the second time, if it does.
+        cwd: The script starts in this folder, by default in the present one.
 
     Raises:
         ConfigError: `attach` refuses the script, or the command fails, or it ends without attaching.
     """
     with scratch_folder(near) as folder:
         home, variables = Home(Path(folder)), {**variables, environment.PROBE: str(steps)}
-        found = _described(command, variables, home)
+        found = _described(command, variables, home, cwd)
         if found.unexplained:
             before_second_run()
             (home.path / FIRST_RUN).write_text(json.dumps(found.unexplained), encoding="utf-8")
-            found = _described(command, variables, home)
+            found = _described(command, variables, home, cwd)
         return found, StartFile(home.start)
 
 
-def _described(command: Sequence[str], variables: Mapping[str, str], home: Home) -> Description:
-    _ask(command, variables, home)
+def _described(command: Sequence[str], variables: Mapping[str, str], home: Home, cwd: str | None) -> Description:
+    _ask(command, variables, home, cwd)
     return Description(**json.loads((home.path / FILE).read_bytes()))
 
 
-def check_script(command: Sequence[str], offer: Home) -> None:
+def check_script(command: Sequence[str], offer: Home, cwd: str | None = None) -> None:
     """Runs a training script up to its call of `attach`, where it checks its model and data against an offered network.
 
-    `offer` is a temporary home that holds the genesis of that network.
+    `offer` is a temporary home that holds the genesis of that network. `cwd` is as in `describe`.
 
     Raises:
         ConfigError: The model or the data do not fit the network, or the command fails, or it ends without attaching.
     """
-    _ask(command, {environment.PROBE: "0"}, offer)
+    _ask(command, {environment.PROBE: "0"}, offer, cwd)
 
 
 def write_refusal(home: Home, error: P2PNodeError) -> None:
@@ -139,7 +141,7 @@ def write_refusal(home: Home, error: P2PNodeError) -> None:
     (home.path / REFUSAL).write_text(json.dumps(encodable), encoding="utf-8")
 
 
-def _ask(command: Sequence[str], variables: Mapping[str, str], home: Home) -> None:
+def _ask(command: Sequence[str], variables: Mapping[str, str], home: Home, cwd: str | None) -> None:
     """Runs a script until it has written its description into the folder `home`.
 
     Raises:
@@ -148,7 +150,7 @@ def _ask(command: Sequence[str], variables: Mapping[str, str], home: Home) -> No
     answer, refusal = home.path / FILE, home.path / REFUSAL
     for file in (answer, refusal):
         file.unlink(missing_ok=True)
-    code = _run(command, {**variables, environment.HOME: str(home.path.absolute())}, home)
+    code = _run(command, {**variables, environment.HOME: str(home.path.absolute())}, home, cwd)
     if refusal.exists():
         fields = json.loads(refusal.read_bytes())
         raise ConfigError(fields["text"], remedy=fields["remedy"], code=fields["code"])
@@ -170,7 +172,7 @@ def _failure(command: Sequence[str], code: int, output: Path) -> ConfigError:
     )
 
 
-def _run(command: Sequence[str], variables: Mapping[str, str], home: Home) -> int:
+def _run(command: Sequence[str], variables: Mapping[str, str], home: Home, cwd: str | None) -> int:
     """Runs a script with its output going to a file in `home`, and returns its exit code.
 
     If the script has written its description but does not exit, it is terminated, and the result is 0.
@@ -178,7 +180,7 @@ def _run(command: Sequence[str], variables: Mapping[str, str], home: Home) -> in
     with home.output.open("wb") as file:
         try:
             process = subprocess.Popen(
-                command, env={**os.environ, **variables}, stdin=subprocess.DEVNULL, stdout=file, stderr=file
+                command, cwd=cwd, env={**os.environ, **variables}, stdin=subprocess.DEVNULL, stdout=file, stderr=file
             )
         except OSError as error:
             raise ConfigError(
