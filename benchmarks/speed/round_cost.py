@@ -34,7 +34,7 @@ LOCAL_STEPS = 16
 
 _VERIFY = "p2pnode.config.identity.keys.crypto_sign_open"
 
-_BATCH_MAX = 16
+_DIGITS_BATCH = 16
 """Each of 64 members has so many samples of `digits`."""
 
 
@@ -74,7 +74,7 @@ def _measure(n: int, rounds: int, data_dir: Path | None) -> Row:
     network = Network("consensus", n, (n - 1) // 3, local_steps=LOCAL_STEPS)
     values = settings_of(network, data_dir, (rounds + 2) * LOCAL_STEPS)
     if data_dir is None:
-        values["training"]["local_batch"] = _BATCH_MAX
+        values["training"]["local_batch"] = _DIGITS_BATCH
     build(values["training"]["task"], data_dir)  # All nodes then share the data.
     settings = {"threads": 1} | ({} if data_dir is None else {"data_dir": str(data_dir)})
     specs = [MemberSpec(f"node{index}", f"{HOST}:{port}", settings) for index, port in enumerate(free_ports(n))]
