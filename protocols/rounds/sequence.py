@@ -105,7 +105,7 @@ STUCK_S = 5.0
 UNDECIDED_SHARE = 0.25
 """The share of a ballot's usual time after which a member that has committed sends the decision to peers still there.
 
-A peer needs it only if it lacks a quorum's commits, as when a link is down. The wait must not make a leader look slow.
+A peer needs it only if it lacks a quorum's commits, as when a link is down.
 """
 
 

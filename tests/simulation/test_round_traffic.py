@@ -118,3 +118,26 @@ class SlowLeaders(Sites):
 
 def test_leaders_that_stretch_the_timeout_and_use_it_are_passed_over():
     assert sum(seconds > 6 for seconds in run((1,) * 7, 16, kind=SlowLeaders).seconds) <= 2
+
+
+class Distant(Sites):
+    """Honest member 4 is far away. The last two do not echo member 3, and 6 keeps its own messages from member 4."""
+
+    def _perform(self, process, action):
+        body = action.message.body if isinstance(action, SendRound) else None
+        if process.member < 4 and isinstance(action, SendUpdate) and action.to == 4:
+            self._at_time(self.now + 1, super()._perform, process, action)
+        elif process.member == 6 and isinstance(body, Proposal | Certificate):
+            super()._perform(process, SendRound(action.message, tuple(peer for peer in action.to if peer != 4)))
+        elif not (process.member > 4 and isinstance(body, Echo) and body.origin == 3):
+            super()._perform(process, action)
+
+
+def test_distant_member_holds_its_last_echoes_no_longer_than_a_near_one():
+    assert max(run((0.1,) * 7, 4, kind=Distant).seconds) < 0.1 + 1 + 1.25 + 0.2
+
+
+def test_leader_is_not_charged_for_a_decision_that_comes_late(monkeypatch):
+    monkeypatch.setattr(Counting, "lost", Commit)
+    monkeypatch.setattr(Budget, "charge", lambda *_: pytest.fail("an honest member is charged"))
+    run((0.1,) * 4, 4, message_s=0.14, kind=Counting)

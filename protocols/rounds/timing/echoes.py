@@ -16,18 +16,19 @@ from p2pnode.protocols.rounds.round import Round
 from p2pnode.protocols.rounds.timing.patience import Attendance
 from p2pnode.protocols.rounds.timing.waits import Waits
 
-HOLD_SHARE = 0.25
-"""The least length of each of the two waits, as a share of `Plan.patience_s`. The grace is more than twice as long."""
+HOLD_SHARE, HOLD_MAX_S = 0.25, 1.25
+"""The length of the last wait: its share of `Plan.patience_s`, and its most seconds. The grace is twice as long."""
 
-HOLD_ROUND_TRIPS = 2
-"""A wait is longer by so many usual round trips, which matters on a busy machine. The grace grows by more."""
+FIRST_ROUND_TRIPS = 2
+"""The first wait is longer by so many round trips, for the sake of a busy machine. It ends when the last one begins."""
 
 
 class EchoBatches:
     """The timing of one member's echoes in one round. `round_trip_s` is the usual delay of the prompt peers."""
 
     def __init__(self, plan: Plan, attendance: Attendance, waits: Waits, round_trip_s: float = 0.0) -> None:
-        self._seconds = min(HOLD_SHARE * plan.patience_s + HOLD_ROUND_TRIPS * round_trip_s, plan.patience_s)
+        last_s = min(HOLD_SHARE * plan.patience_s, HOLD_MAX_S)
+        self._seconds = {Wait.FIRST_ECHOES: last_s + FIRST_ROUND_TRIPS * round_trip_s, Wait.LATER_ECHOES: last_s}
         self._attendance = attendance
         self._waits = waits
         self._has_quorum = False
@@ -38,7 +39,8 @@ class EchoBatches:
         is_later = len(here) >= committee.gather_quorum - committee.f
         if not (waiting or is_later):
             return 0
-        has_waited = self._waits.is_over(Wait.LATER_ECHOES if is_later else Wait.FIRST_ECHOES, self._seconds)
+        wait = Wait.LATER_ECHOES if is_later else Wait.FIRST_ECHOES
+        has_waited = self._waits.is_over(wait, self._seconds[wait])
         had_quorum, self._has_quorum = self._has_quorum, len(here) >= committee.gather_quorum
         if not waiting or has_waited or current.listed or self._has_quorum != had_quorum:
             return waiting

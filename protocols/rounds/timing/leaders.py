@@ -52,10 +52,12 @@ class Leaders:
 
         Call it whenever the ballots have proceeded. `usual_s` is the time that a ballot may usually take.
         """
+        # Once a quorum has prepared its offer, the leader has done its part.
+        is_open = not ballots.done and (ballots.votes.lock is None or ballots.votes.lock.ballot != ballots.ballot)
         if self._running is not None:
             watched, ballot, leader, since = self._running
-            if watched is ballots and ballot == ballots.ballot and not ballots.done:
+            if watched is ballots and ballot == ballots.ballot and is_open:
                 return
             if watched is ballots and (share := (now - since) / usual_s) > FREE_SHARE:
                 self.budget.charge(leader, min(1.0, share))
-        self._running = (ballots, ballots.ballot, ballots.leader, now) if ballots.timed and not ballots.done else None
+        self._running = (ballots, ballots.ballot, ballots.leader, now) if ballots.timed and is_open else None

@@ -5,8 +5,8 @@ first n−f updates took, which is what a slow site needs if it cuts its trainin
 charged to the late member's budget. A member that arrives within the grace pays nothing. So no others can spend its
 budget, and its update counts whatever they do with theirs.
 
-The unit of a budget is half the patience. In R rounds, f members together cost at most R graces and 2.5·f + R/8 such
-units.
+The unit of a budget is half the patience. In R rounds, f members together cost at most R graces, R waits of echoes (see
+`p2pnode.protocols.rounds.timing.echoes`) and 2.5·f + R/8 such units.
 """
 
 from collections import Counter, deque
