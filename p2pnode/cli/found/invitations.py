@@ -199,7 +199,7 @@ def join(
         print_status("[yellow]note[/]", "this home has joined by this invitation already, and keeps its network")
         if script and list(script) != config.script and genesis.training.has_coded_model:
             with applicant.held():
-                applicant.configure(founding.script_settings(script))
+                applicant.configure({"task": None, **founding.script_settings(script)})
         if consent.policy:
             with applicant.held():
                 admit(applicant.home, config, genesis)
@@ -226,7 +226,9 @@ def join(
         )
     card = applicant.card(node.address, tuple(dict.fromkeys([*options.relay_urls(node.relay), *inherited])))
     with applicant.held():
-        settings = founding.settings_for(terms.draft, site, applicant.home, script) | node.settings
+        # The script of the home's present network must not start for another one, unless its owner names it again.
+        settings: dict[str, object] = {"script": None, "script_dir": None}
+        settings |= founding.settings_for(terms.draft, site, applicant.home, script) | node.settings
         config = applicant.config(settings)
         rows = [("from", f"{founder.name}, {founder.where}"), ("you", f"{card.name}, {card.where}"), *replaced]
         rows += _rows_of_return(terms, ticket.site, applicant.home)
