@@ -113,6 +113,11 @@ class Committee:
         """Returns n−f, the most values that a member can wait for while f members are silent. Its own value counts."""
         return self.n - self.f
 
+    @property
+    def honest_in_gather(self) -> int:
+        """Returns n−2f, the fewest honest members among any n−f. Their values reach every honest member."""
+        return self.gather_quorum - self.f
+
     def banned_max(self, quorum: int) -> int:
         """Returns how many peers a node may ban at a time, if the largest quorum that it waits for is `quorum`.
 

@@ -29,6 +29,7 @@ BLOCKING = {
     "monitoring.log:_File._ends_complete": ("It looks for half a line.", CACHE),
     "monitoring.log:_Tee._write": ("It prints the line.", "`system.streams` queues it, within 0.1 s per other writer."),
     "monitoring.dashboard:plotly_file": ("The dashboard's page asks for its library.", INSTALLED),
+    "monitoring.headlines:Observation.of": ("A testnet asks whether a silent node has left a result.", CACHE),
     "node.runtime.status:NodeStatus._disk": ("The status has the free bytes.", CACHE),
     "node.runtime.recording:_write": ("A recording has the core's inputs in their order.", CACHE),
     "storage.proposals:approved": ("Each second, the node looks for the owner's approvals.", CACHE),

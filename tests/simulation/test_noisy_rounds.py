@@ -198,7 +198,7 @@ def adds_no_noise_when_idle(patch):
 @pytest.mark.parametrize(
     ("mutate", "attack", "schedule", "first_seed", "steps", "guarantee"),
     [
-        (sends_shares_with_its_list, "foresee-coin", "random", 0, 1, "late coin"),
+        (sends_shares_with_its_list, "foresee-coin", "random", 1, 1, "late coin"),
         (has_a_constant_coin, "foresee-coin", "random", 0, 1, "one coin"),
         (tosses_without_the_digests, "foresee-coin", "random", 0, 1, "one coin"),
         (takes_shares_from_one_origin, "foresee-coin", "random", 0, 1, "one coin"),

@@ -36,7 +36,7 @@ class EchoBatches:
     def due(self, current: Round) -> int:
         """Returns how many of the round's updates that wait for their echo the member must echo now."""
         waiting, here, committee = len(current.unechoed), current.here, current.party.committee
-        is_later = len(here) >= committee.gather_quorum - committee.f
+        is_later = len(here) >= committee.honest_in_gather
         if not (waiting or is_later):
             return 0
         wait = Wait.LATER_ECHOES if is_later else Wait.FIRST_ECHOES

@@ -41,6 +41,7 @@ def send(sender, receiver, seed):
 @on_both_loops
 async def test_members_without_addresses_exchange_messages_vectors_and_requests(tmp_path, monkeypatch):
     linger_for_ever(monkeypatch)
+    monkeypatch.setattr("p2pnode.network.channels._PROGRESS_EVERY_S", 0)
     async with relaying() as relay:
         a, b, c = members = members_behind(tmp_path, 3, relay)
         async with running(a, b):

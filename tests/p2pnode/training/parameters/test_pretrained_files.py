@@ -229,7 +229,7 @@ def test_model_that_took_only_its_configuration_from_a_folder_travels(tmp_path):
 def test_second_run_finds_the_random_part_of_a_large_base_without_files(way, runs, tmp_path, monkeypatch):
     models = []
 
-    def run_in_this_process(command, variables, home):
+    def run_in_this_process(command, variables, home, cwd):
         models.append(model := classifier(way))
         with monkeypatch.context() as patch, suppress(SystemExit):
             for name, value in variables.items():
