@@ -30,6 +30,8 @@ _LENGTH = struct.Struct(">I")
 _VECTOR_HEAD = struct.Struct(f">QBHQQ{DIGEST_BYTES}s")
 """Step, exchange, sub-round, length, offset, digest."""
 
+VECTOR_HEAD_BYTES = _VECTOR_HEAD.size
+
 _COMPRESSED = 1 << 63
 """Added to the offset of a vector that comes in frames."""
 
@@ -306,7 +308,7 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
         """Those of the vector that is being received, if it is compressed."""
         self._writable = True
         self._write_scheduled = False
-        self._head = bytearray(_VECTOR_HEAD.size)
+        self._head = bytearray(VECTOR_HEAD_BYTES)
         self._pending: tuple[Slot, Digest, int, int] | None = None
         """Slot, digest, length and offset of the vector that is being received."""
         self._incoming: IncomingVector | None = None

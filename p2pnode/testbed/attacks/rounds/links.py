@@ -4,6 +4,7 @@ import asyncio
 from typing import Any, cast
 
 from p2pnode.errors import LinkError
+from p2pnode.network.channels import VECTOR_HEAD_BYTES
 from p2pnode.node.events import Action
 from p2pnode.node.runtime.driver import Driver, DriverContext
 from p2pnode.testbed.attacks.rounds.delays import HangUp, Throttle
@@ -24,7 +25,7 @@ class SlowTransport:
         return getattr(self._transport, name)
 
     def throttle(self, bytes_per_s: float) -> None:
-        """Send all that is held. Of what follows, send the first write at once, and the others at this rate."""
+        """Send all that is held. Of what follows, send a vector's head at once, and the rest at this rate."""
         self._head_due = True
         if self._tick is not None:
             self._tick.cancel()
@@ -36,7 +37,7 @@ class SlowTransport:
         self._held += data
         if self._head_due:
             self._head_due = False
-            self._release(len(self._held))
+            self._release(VECTOR_HEAD_BYTES)
 
     def _drip(self, each: float, credit: float) -> None:
         if not self._transport.is_closing():
