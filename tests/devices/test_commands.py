@@ -66,8 +66,9 @@ def test_testnet_keeps_to_the_named_devices(call, in_folder):
 def test_task_that_fails_on_the_only_gpu_is_shown_on_the_cpu(call, in_folder, monkeypatch):
     preload = testnet.Testnet._preload
 
-    async def with_one_gpu(net, reports):
-        return (await preload(net, reports))[:1]
+    async def with_one_gpu(*arguments):
+        gpus, samples = await preload(*arguments)
+        return gpus[:1], samples
 
     monkeypatch.setattr(testnet.Testnet, "_preload", with_one_gpu)
     code, out, err = call("testnet", *SMALL, "--task", "for_the_cpu.py:task")
