@@ -79,7 +79,7 @@ def lowers_f_without_a_proof(patch):
     [
         (accepts_stops_that_lie_far_apart, any_change, "late change", 8),
         (plans_the_next_network_as_a_new_run, any_change, "no refusal", 30),
-        (lowers_f_without_a_proof, lower_f_under_shared_noise, "bound", 14),
+        (lowers_f_without_a_proof, lower_f_under_shared_noise, "bound", 428),
         (lowers_f_without_a_proof, lower_f_under_shared_noise, "one coin", 144),
     ],
     ids=lambda value: getattr(value, "__name__", ""),
