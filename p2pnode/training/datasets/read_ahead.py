@@ -235,8 +235,20 @@ class ReadAhead:
         if t != self._next:
             self._keys.first = t
             self._batches = iter(() if self._loader is None else self._loader)
+            _stop_watching(self._batches)
         self._recent = dict([*self._recent.items(), (t, next(self._batches))][-_RECENT:])
         self._next = t + 1
+
+
+def _stop_watching(batches: Iterator[Any]) -> None:
+    """Takes the workers of an iterator from the list of torch's SIGCHLD handler.
+
+    Any `DataLoader` of the user's installs that handler. It raises the death of a listed worker in the main thread,
+    wherever that thread is, and so would end the node. The iterator notices dead workers by itself.
+    """
+    if getattr(batches, "_worker_pids_set", False):
+        torch._C._remove_worker_pids(id(batches))
+        batches._worker_pids_set = False  # type: ignore[attr-defined]
 
 
 def _settings(data: object) -> dict[str, object]:

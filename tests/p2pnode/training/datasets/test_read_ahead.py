@@ -77,6 +77,23 @@ def test_node_takes_over_from_failed_workers_and_raises_the_data_sets_own_error(
         broken.step(0)
 
 
+def test_a_killed_worker_raises_nothing_in_the_main_thread(tmp_path, monkeypatch, request):
+    monkeypatch.setattr(torch.utils.data._utils, "MP_STATUS_CHECK_INTERVAL", 0.05)
+    list(DataLoader(range(1), num_workers=1, multiprocessing_context="fork"))  # installs torch's handler of SIGCHLD
+    alone, ahead = (trainer_with(tmp_path, opened=True, in_workers=True) for _ in range(2))
+    before = set(multiprocessing.active_children())
+    ahead.start_workers()
+    request.addfinalizer(ahead.close)
+    ahead.minibatch(0)
+    for worker in set(multiprocessing.active_children()) - before:
+        worker.kill()
+        os.waitid(os.P_PID, worker.pid, os.WEXITED | os.WNOWAIT)
+        signal.raise_signal(signal.SIGCHLD)
+    for t in range(1, 9):
+        torch.testing.assert_close(ahead.minibatch(t), alone.minibatch(t), rtol=0, atol=0)
+    assert "workers of its DataLoader failed" in ahead.notices.texts[0]
+
+
 def test_node_takes_over_if_shared_memory_is_full(tmp_path, monkeypatch):
     def refuse(_):
         raise RuntimeError("unable to allocate shared memory(shm): No space left on device (28)")
