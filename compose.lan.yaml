@@ -1,4 +1,4 @@
-# One machine's node of a network on a LAN; docs/how-to/lan.md is its manual. One machine founds the network:
+# One machine's node of a network on a LAN; docs/start/lan.md is its manual. One machine founds the network:
 #   docker compose -f compose.lan.yaml run --rm node invite /home/node --name a --address HOST:PORT --site b=HOST:PORT
 # Each other machine pastes the line that this prints for it. Then every machine starts its node:
 #   docker compose -f compose.lan.yaml up --detach

@@ -1,6 +1,6 @@
 # The site that `scripts/docs` builds. Add each new page to `nav`.
 site_name: p2pnode
-site_description: A peer-to-peer learning node
+site_description: Decentralized federated learning for PyTorch, with Byzantine fault tolerance
 docs_dir: docs
 site_dir: site
 use_directory_urls: false # the files open without a server
@@ -27,67 +27,76 @@ hooks: [scripts/pages.py]
 
 nav:
   - Overview: index.md
-  - Tutorials:
-      - tutorials/first-network.md
-      - tutorials/own-loop.md
-      - tutorials/hospitals.md
-      - tutorials/consortium.md
-  - How to:
-      - how-to/install.md
-      - how-to/attack.md
-      - how-to/own-rule.md
-      - how-to/taggants.md
-      - how-to/own-model.md
-      - how-to/survival-and-counts.md
-      - how-to/pictures.md
-      - how-to/unequal-sites.md
-      - how-to/speed.md
-      - how-to/large-models.md
-      - how-to/scores.md
-      - how-to/leave-one-out.md
-      - how-to/use-elsewhere.md
-      - how-to/privacy.md
-      - how-to/runs.md
-      - how-to/membership.md
-      - how-to/ports.md
-      - how-to/lan.md
-      - how-to/five-machines.md
-      - how-to/operations.md
-      - how-to/monitoring.md
+  - manual.md
+  - Start:
+      - start/install.md
+      - start/first-network.md
+      - start/lan.md
+      - start/how-it-works.md
+  - Attack:
+      - attack/attackers.md
+      - attack/experiments.md
+      - attack/own-attack.md
+  - Train:
+      - train/own-script.md
+      - train/own-task.md
+      - train/tables.md
+      - train/unequal-sites.md
+      - train/gpus.md
+      - train/use-the-model.md
+  - Operate:
+      - operate/found.md
+      - operate/relays.md
+      - operate/members.md
+      - operate/monitor.md
+      - operate/maintain.md
+  - Protect:
+      - protect/privacy.md
+      - protect/leave-one-out.md
+      - protect/data-protection.md
+  - limits.md
   - Reference:
       - reference/glossary.md
       - reference/commands.md
       - reference/python.md
+      - reference/keys.md
+      - reference/findings.md
+      - reference/files.md
+      - reference/recipes.md
+      - reference/guarantees.md
       - reference/attach.md
       - reference/fit.md
       - reference/data.md
-      - reference/results.md
-      - reference/membership.md
+      - reference/survival-and-counts.md
       - reference/privacy.md
-      - reference/recipes.md
-      - reference/guarantees.md
-      - reference/rules.md
-      - reference/testbed.md
+      - reference/results.md
+      - reference/exports.md
+      - reference/sets.md
+      - reference/taggants.md
+      - reference/founding.md
+      - reference/relays.md
+      - reference/runs.md
+      - reference/membership.md
+      - reference/node.md
+      - reference/alerts.md
+      - reference/cost.md
       - reference/platforms.md
-      - reference/releases.md
-      - reference/files.md
-      - reference/findings.md
-      - reference/secure-aggregation.md
-      - reference/shared-noise.md
-      - reference/wire.md
-      - benchmarks.md
-  - Explanation:
-      - explanation/architecture.md
-      - explanation/protocols.md
-      - explanation/waiting.md
-      - explanation/proofs.md
-      - explanation/estimates.md
-      - explanation/threat-model.md
-      - explanation/data-protection.md
-      - explanation/limits.md
-      - explanation/cost.md
-      - explanation/comparison.md
+      - reference/testbed.md
+      - reference/comparison.md
+  - Specification:
+      - specification/architecture.md
+      - specification/threat-model.md
+      - specification/protocols.md
+      - specification/proofs.md
+      - specification/wire.md
+      - specification/updates.md
+      - specification/error-bounds.md
+      - specification/estimates.md
+      - specification/secure-aggregation.md
+      - specification/shared-noise.md
   - Project:
+      - benchmarks.md
+      - upgrade.md
       - changelog.md
       - contributing.md
 

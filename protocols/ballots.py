@@ -14,7 +14,7 @@ Guarantees, for n ≥ 3f+1 over authenticated links:
 
 * agreement: no two honest members decide differently, under any schedule. Two quorums share an honest member, which
   prepares one change a ballot. Once a quorum has committed, no later ballot prepares another change. The induction is
-  in `docs/explanation/proofs.md`;
+  in `docs/specification/proofs.md`;
 * progress: a ballot decides if its leader is honest, and messages take less than a twelfth of its time. Ballots grow
   without a ceiling, so any bound on the delay will do.
 

@@ -53,7 +53,7 @@ def f_after_expulsion(f: int, expelled: int) -> int:
     """Returns the lowest f that is as safe as the present one, after `expelled` proven Byzantine members are removed.
 
     Each of them was one of the f. The removal of any other member earns nothing, because that member may be honest.
-    Source: docs/explanation/proofs.md, "A change keeps the budget and the noise".
+    Source: docs/specification/proofs.md, "A change keeps the budget and the noise".
     """
     return f - expelled
 
@@ -284,7 +284,7 @@ def masking(collusion: int) -> tuple[Bound, Bound]:
     They make a `Committee.masked_echo_quorum` if n ≥ 2f+2t+1. f+1 of them vouch for each piece of the sum's mask if
     n ≥ 3f+t: t lack it, and f−1 may have skipped the round by fetching a state, before the others can fetch it too.
     """
-    source = "proof in docs/reference/secure-aggregation.md"
+    source = "proof in docs/specification/secure-aggregation.md"
     echoes, pieces = _masking_terms(collusion)
     return Bound(*echoes, source), Bound(*pieces, source)
 
@@ -314,7 +314,7 @@ def proof_degree(collusion: int) -> int:
     """Returns 2t, the degree of the polynomial that proves the length of a masked update.
 
     The polynomial is the squared length of a vector whose entries are polynomials of degree t.
-    Source: docs/reference/secure-aggregation.md.
+    Source: docs/specification/secure-aggregation.md.
     """
     return 2 * collusion
 
@@ -336,7 +336,7 @@ def masked_sum_min(f: int, collusion: int) -> int:
     """Returns max(t+2, f+1), the fewest masked updates whose sum the members may open.
 
     Colluders can subtract their own t updates, so two others must remain to hide each other. One of f+1 updates is
-    honest. Source: docs/reference/secure-aggregation.md.
+    honest. Source: docs/specification/secure-aggregation.md.
     """
     return max(collusion + 2, one_honest_quorum(f))
 
@@ -353,7 +353,7 @@ def hidden_shares(n: int, f: int, collusion: int) -> int:
     """Returns n−2f−t, the number of shares of noise in every opened sum that are honest and unknown to the colluders.
 
     Among the n−f shares in a sum, f may be Byzantine, and t are the colluders' own.
-    Source: docs/reference/shared-noise.md.
+    Source: docs/specification/shared-noise.md.
     """
     return noisy_sum_min(n, f) - f - collusion
 

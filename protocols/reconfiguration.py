@@ -27,7 +27,7 @@ a vote.
 A decision takes five message delays after the last approval. The first ballot costs at most 5(n−1) messages of each
 member and n−1 offers. Each further ballot costs 3(n−1) messages of each member and n−1 offers.
 
-The stops are this project's own design. `docs/explanation/proofs.md` has the proofs.
+The stops are this project's own design. `docs/specification/proofs.md` has the proofs.
 """
 
 from collections import Counter

@@ -43,11 +43,11 @@ FILES: dict[str, tuple[str, dict[str, type[Settings]]]] = {
         },
     ),
     "Perturbations": (
-        "The file of `p2pnode testnet --perturb FILE` ([how](../how-to/attack.md#inject-faults)).",
+        "The file of `p2pnode testnet --perturb FILE` ([how](../attack/attackers.md#inject-faults)).",
         {"": Perturbations, "perturbation": Perturbation},
     ),
     "Experiments": (
-        "The file of `p2pnode experiment FILE` ([how](../how-to/attack.md#run-a-grid-of-experiments)).",
+        "The file of `p2pnode experiment FILE` ([how](../attack/experiments.md#run-a-grid-of-experiments)).",
         {"": ExperimentFile, "base, grid, also, reference": TrialSettings, "options": Options, "plot": Plot},
     ),
 }
@@ -113,13 +113,13 @@ def _blocks() -> Iterator[str]:
     files = dict(_files(Home))
     yield "In a node's home:"
     yield _list((name, text) for name, text in files.items() if not text.endswith(_OF_A_RUN))
-    yield "Each [run](../how-to/runs.md) has its own of these. They move to its folder when another run begins:"
+    yield "Each [run](runs.md) has its own of these. They move to its folder when another run begins:"
     yield _list((name, text.removesuffix(_OF_A_RUN)) for name, text in files.items() if text.endswith(_OF_A_RUN))
     yield "In the folder of a network, beside the homes:"
     yield _list(_files(NetworkFolder))
     yield "## Metrics"
     yield (
-        "A node's admin address serves them at `/metrics` ([how](../how-to/monitoring.md#prometheus)), "
+        "A node's admin address serves them at `/metrics` ([how](../operate/monitor.md#get-alerts-from-prometheus)), "
         "each with its meaning as `HELP`."
     )
     yield "\n".join(f"- {one}" for one in _metrics())

@@ -14,8 +14,8 @@ _HEAD = """\
 The table is for each [recipe](recipes.md) with its defaults and eight members, or 1,000 for `circles`.
 `p2pnode plan` prints the claims for your size and options. `scripts/docs reference` writes this page from the code.
 
-A **proven** claim has [a proof here](../explanation/proofs.md), or an argument in the code or in the cited paper, given
-what is **assumed**. No node can check the assumptions. For a claim that is **only measured**, this project has no
+A **proven** claim has [a proof here](../specification/proofs.md), or an argument in the code or in the cited paper,
+given what is **assumed**. No node can check the assumptions. For a claim that is **only measured**, this project has no
 proof, but [runs of some settings](../benchmarks.md). Every recipe but `dsgd` assumes at most f faults.
 
 | recipe | proven | also assumed | only measured |

@@ -1,6 +1,6 @@
-"""Writes the tables of keys at the end of docs/reference/results.md, from the types in `p2pnode.outputs`.
+"""Writes docs/reference/keys.md from the types in `p2pnode.outputs`.
 
-That package's docstring says where a key's meaning stands. The text before the tables is written by hand.
+That package's docstring says where a key's meaning stands.
 """
 
 import ast
@@ -21,7 +21,7 @@ from p2pnode.outputs.result import ResultJson
 from p2pnode.outputs.status import StatusJson
 from p2pnode.outputs.summary import SummaryJson
 
-PAGE = Path(__file__).parents[1] / "docs" / "reference" / "results.md"
+PAGE = Path(__file__).parents[1] / "docs" / "reference" / "keys.md"
 
 OUTPUTS: dict[type, str] = {
     StatusJson: "`/status` and `p2pnode status --json`",
@@ -33,11 +33,12 @@ OUTPUTS: dict[type, str] = {
 }
 """Each type that p2pnode hands out → where it appears."""
 
-_HEAD = """## Keys
+_HEAD = """# Keys of JSON
 
-`scripts/docs reference` writes the rest of this page from the types in `p2pnode/outputs/`. A key that is marked as
-optional may be absent. Output of earlier releases lacks the newer keys, and a renamed key also appears under its
-former name, such as `aggregated` under `mixed` and `included` under `kept`."""
+This page lists every key of a status, a result, a summary and a report. `scripts/docs reference` writes it from the
+types in `p2pnode/outputs/`. A key that is marked as optional may be absent. Output of earlier releases lacks the newer
+keys, and a renamed key also appears under its former name, such as `aggregated` under `mixed` and `included` under
+`kept`."""
 
 _SIMPLE = {str: "text", int: "integer", float: "number", bool: "boolean", NoneType: "null", object: "any value"}
 
@@ -47,8 +48,7 @@ _ARGUMENT = re.compile(r"^    ([\w, ]+): (.*(?:\n {8}.*)*)", re.MULTILINE)
 
 def page() -> str:
     """Return the whole page as it must be committed."""
-    by_hand = PAGE.read_text(encoding="utf-8").partition("\n## Keys\n")[0].rstrip()
-    return "\n\n".join([by_hand, _HEAD, *_sections()]) + "\n"
+    return "\n\n".join([_HEAD, *_sections()]) + "\n"
 
 
 def meanings(kind: type) -> dict[str, str]:
@@ -76,10 +76,10 @@ def listed() -> list[type]:
 def _sections() -> Iterator[str]:
     for kind in listed():
         if kind in OUTPUTS:
-            yield f"### {kind.__name__}"
+            yield f"## {kind.__name__}"
             yield f"{_summary(kind)} You find it in {OUTPUTS[kind]}."
         else:
-            yield f"#### {kind.__name__}"
+            yield f"### {kind.__name__}"
             yield _summary(kind)
         yield _table(kind)
 

@@ -13,12 +13,12 @@ _HEAD = """\
 # Python API
 
 This page lists the whole public API. **A name that it does not list is internal**, and may change in any release; see
-[what the version promises](releases.md#what-the-version-promises). The package `p2pnode` itself has the main names, and
-[further ones](#further-names) follow at the end. An unusable value raises `ConfigError`, or `ValueError` in `goodhart`;
-a wrong type may raise `TypeError`.
+[what the version promises](../upgrade.md#what-the-version-promises). The package `p2pnode` itself has the main names,
+and [further ones](#further-names) follow at the end. An unusable value raises `ConfigError`, or `ValueError` in
+`goodhart`; a wrong type may raise `TypeError`.
 
 `scripts/docs reference` writes this page from the code. Other pages show [`attach` and the callbacks for Trainer and
-Lightning](../tutorials/own-loop.md), and [`fit` and `task`](../how-to/own-model.md)."""
+Lightning](../train/own-script.md), and [`fit` and `task`](../train/own-task.md)."""
 
 _WITH_ERRORS = (p2pnode.attach, p2pnode.fit)
 """A caller handles the exceptions of these. The others raise only for a wrong argument, which the message names."""

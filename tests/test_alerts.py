@@ -82,14 +82,14 @@ def test_alerts_read_existing_series_and_have_a_severity_and_a_runbook():
     names, labels = names_and_labels()
     assert names >= SERIES
     rules = re.split(r"- alert: ", RULES.read_text())[1:]
-    runbook = (ROOT / "docs" / "how-to" / "monitoring.md").read_text()
+    runbook = (ROOT / "docs" / "reference" / "alerts.md").read_text()
     for rule in rules:
         name = rule.split()[0]
         assert re.search(r"severity: (critical|warning|info)}", rule), name
-        assert f"runbook: docs/how-to/monitoring.md#{name.lower()}\n" in rule, name
-        assert f"\n### {name}\n" in runbook, name
+        assert f"runbook: docs/reference/alerts.md#{name.lower()}\n" in rule, name
+        assert f"\n## {name}\n" in runbook, name
         assert set(re.findall(r"\$labels\.(\w+)", rule)) <= labels, name
-    assert set(re.findall(r"\n### (P2PNode\w+)", runbook)) == {rule.split()[0] for rule in rules}
+    assert set(re.findall(r"\n## (P2PNode\w+)", runbook)) == {rule.split()[0] for rule in rules}
 
 
 @pytest.mark.parametrize("seconds", [5, 60, 120])

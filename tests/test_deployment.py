@@ -67,7 +67,7 @@ def test_each_node_has_shared_memory_for_the_workers_of_its_loader():
     for container in POD["containers"]:
         (name,) = (mount["name"] for mount in container["volumeMounts"] if mount["mountPath"] == "/dev/shm")
         assert volumes[name]["emptyDir"] == {"medium": "Memory", "sizeLimit": "1Gi"}
-    for text in (DOCKERFILE, (ROOT / "docs/how-to/operations.md").read_text()):
+    for text in (DOCKERFILE, (ROOT / "docs/reference/platforms.md").read_text()):
         assert {"--shm-size 1g" in line for line in re.findall("docker run .*", text)} == {True}
 
 

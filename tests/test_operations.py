@@ -13,7 +13,7 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import EXIT_FAILED, EXIT_SETTINGS
 
 ROOT = Path(__file__).parents[1]
-PAGE = (ROOT / "docs" / "how-to" / "operations.md").read_text()
+PAGE = (ROOT / "docs" / "operate" / "maintain.md").read_text()
 SOURCES = "\n".join(file.read_text() for file in sorted((ROOT / "p2pnode").rglob("*.py")))
 SYSTEM_MESSAGES = {os.strerror(number) for number in (errno.ENOSPC, errno.EROFS, errno.EACCES)}
 

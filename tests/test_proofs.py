@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[1]
-PAGE = (ROOT / "docs" / "explanation" / "proofs.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs" / "specification" / "proofs.md").read_text(encoding="utf-8")
 
 LABEL = r"[A-Z][0-9]+"
 ROWS = re.findall(rf"^\| ({LABEL}) \|(.*)", PAGE, re.MULTILINE)

@@ -101,7 +101,7 @@ def _run(network: str, options: Sequence[str], seeds: Sequence[int]) -> Row:
 
 def _file(data_dir: Path, site: str) -> Path:
     if not (file := data_dir / f"processed.{site}.data").is_file():
-        raise ConfigError(f"{file}: no such file. Remedy: download it as in docs/tutorials/hospitals.md")
+        raise ConfigError(f"{file}: no such file. Remedy: download it as in docs/train/tables.md")
     return file
 
 

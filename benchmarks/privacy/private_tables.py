@@ -65,7 +65,7 @@ def private_tables(
     """Train on four hospitals' tables with and without privacy. The noise is secret, so no run repeats another."""
     files = sorted(data_dir.glob("*.csv")) if target else [data_dir / f"processed.{site}.data" for site in SITES]
     if not files or not all(file.is_file() for file in files):
-        raise ConfigError(f"{data_dir}: tables are missing. Remedy: download them as in docs/tutorials/hospitals.md")
+        raise ConfigError(f"{data_dir}: tables are missing. Remedy: download them as in docs/train/tables.md")
     layout, budgets = replace(Data(target=target) if target else HOSPITALS, model=model), [None, *(privacy or (1, 3))]
     runs = []
     for seed in tracked(range(first_split, first_split + splits), "split {}".format):

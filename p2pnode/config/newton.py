@@ -1,6 +1,6 @@
 """The sizes and limits of a network that fits a table's linear model by Newton's method.
 
-`docs/explanation/estimates.md` describes the method. These numbers are part of what such a genesis means.
+`docs/specification/estimates.md` describes the method. These numbers are part of what such a genesis means.
 """
 
 import math

@@ -1,4 +1,4 @@
-"""The settings of secure aggregation, which `docs/reference/secure-aggregation.md` specifies."""
+"""The settings of secure aggregation, which `docs/specification/secure-aggregation.md` specifies."""
 
 from math import comb
 

@@ -1,8 +1,8 @@
 """Computes the integer unit, the bounds and the noise level for shared noise, and refuses settings that are unsound.
 
 With shared noise, each member adds a share of the noise for differential privacy to its masked gradient, and only the
-sum is opened. `docs/reference/shared-noise.md` specifies the scheme and its symbols. The sizes have the same bits on
-every machine, because all members must check the same bounds.
+sum is opened. `docs/specification/shared-noise.md` specifies the scheme and its symbols. The sizes have the same bits
+on every machine, because all members must check the same bounds.
 """
 
 import math

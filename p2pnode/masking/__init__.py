@@ -1,6 +1,6 @@
 """Implements the arithmetic of secure aggregation, with which members add up their updates without reading them.
 
-`docs/reference/secure-aggregation.md` specifies the scheme. This package does no I/O and does not use torch.
+`docs/specification/secure-aggregation.md` specifies the scheme. This package does no I/O and does not use torch.
 
 Of n members, f may be Byzantine and t may pool what they know. The *origin*, the member that sends an update, rounds it
 to an integer vector x. For each set T of t members it derives a secret seed s_T, and from that a mask r_T. It sends y =
@@ -14,6 +14,6 @@ sum alone.
 - `seeds` wraps the cryptographic libraries, `proof` has the polynomials of the proofs, `votes` the vote on the updates'
   length, and `kernels` the compiled loops.
 
-With shared noise (`docs/reference/shared-noise.md`), x comes from `rounding.with_noise`, and opening the sum needs a
-common random value from `coin`.
+With shared noise (`docs/specification/shared-noise.md`), x comes from `rounding.with_noise`, and opening the sum needs
+a common random value from `coin`.
 """

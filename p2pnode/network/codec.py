@@ -483,7 +483,7 @@ _KINDS = {
 }
 """The table of all kinds of messages, by the tag that begins their encoding.
 
-`docs/reference/wire.md` describes them.
+`docs/specification/wire.md` describes them.
 """
 
 _BODIES = {

@@ -4,7 +4,7 @@ The code that builds this JSON and the code that reads it use the same types, so
 check a key in `get`, or a converted dataclass; `tests/p2pnode/test_outputs.py` and `tests/outputs.py` do that. The
 modules here import only the standard library, `p2pnode.findings` and each other.
 
-- The docstring below a key is its meaning. `scripts/docs reference` writes it into `docs/reference/results.md`.
+- The docstring below a key is its meaning. `scripts/docs reference` writes it into `docs/reference/keys.md`.
 - A key that is a keyword of Python cannot have a docstring, so it has its meaning in `Annotated`.
 - A type whose docstring is "`module.Class` as JSON." has the fields of that dataclass, whose "Args" describe them.
 - A type describes what this release writes. `NotRequired` marks a key that this release sometimes leaves out.

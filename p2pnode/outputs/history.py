@@ -105,7 +105,7 @@ class HistoryJson(RecordsJson, InsightJson):
     evidence: list[ProofJson]
     """The node's proofs of equivocation. `history.json` has them only after the node has stopped."""
     scores: NotRequired[ScoresJson | None]
-    """The sites' [scores](#scores) of the common model. `history.json` has them only after the node has stopped."""
+    """The sites' [scores](results.md#scores) of the common model. `history.json` has them once the node stops."""
 
 
 def as_history(content: Mapping[str, object]) -> HistoryJson:

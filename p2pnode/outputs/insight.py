@@ -53,9 +53,9 @@ class InsightJson(TypedDict):
     """What a node concludes from its latest steps."""
 
     goodhart: GoodhartJson
-    """[Whether a lower training loss still improves](#does-the-training-loss-still-help) the accuracy, or the test loss
-    of a task without one."""
+    """[Whether a lower training loss still improves](results.md#does-the-training-loss-still-help) the accuracy, or the
+    test loss of a task without one."""
     limits: list[LimitJson]
     """The error that no rule can avoid, for each exchange whose vectors the node has examined."""
     used_by_peers: UsedByPeersJson
-    """[Whether the peers use this site](#do-the-peers-use-this-site)."""
+    """[Whether the peers use this site](results.md#do-the-peers-use-this-site)."""

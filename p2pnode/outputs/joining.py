@@ -72,7 +72,7 @@ class AllRowsJson(TypedDict):
 
 
 class JoiningJson(TypedDict):
-    """[Whether it was worth joining](#was-it-worth-joining)."""
+    """[Whether it was worth joining](results.md#was-it-worth-joining)."""
 
     measure: str
     """The name of the main measure, such as `accuracy`."""

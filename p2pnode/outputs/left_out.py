@@ -33,7 +33,7 @@ class ValidationJson(TypedDict):
     samples: int | None
     """The number of scored samples; null if the site does not state it."""
     data: str | None
-    """[The rows that the site scored](#a-site-that-did-not-train-the-model), such as `all` or `test`."""
+    """[The rows that the site scored](sets.md#a-site-that-did-not-train-the-model), such as `all` or `test`."""
     held_out: bool
     """False if the site has scored its training data in place of test data."""
     metrics: dict[str, float | None]
@@ -81,7 +81,7 @@ class LeftOutSiteJson(RunStateJson):
 
 
 class LeftOutJson(TypedDict):
-    """[What the runs that each leave a site out say](#a-site-that-did-not-train-the-model) about each site."""
+    """[What the runs that each leave a site out say](sets.md#a-site-that-did-not-train-the-model) about each site."""
 
     f: int
     """The number of sites whose claims may be false."""

@@ -154,7 +154,7 @@ class SiteOutcomeJson(TypedDict):
     bytes_sent: int | None
     """The bytes that it sent."""
     scores: ScoresJson | None
-    """The sites' [scores](#scores) of the common model."""
+    """The sites' [scores](results.md#scores) of the common model."""
 
 
 class SiteJson(SiteSettingJson, SiteOutcomeJson):
@@ -163,7 +163,7 @@ class SiteJson(SiteSettingJson, SiteOutcomeJson):
     members: list[MemberJson]
     """The present members, and then those that left during the run."""
     contributions: ContributionsJson | None
-    """[Whose data the model has](#whose-data-a-model-has); null if the home has no such counts."""
+    """[Whose data the model has](exports.md#whose-data-a-model-has); null if the home has no such counts."""
     curves: CurvesJson | None
     """The site's learning curves; null without a history."""
     warnings: list[WarningJson]

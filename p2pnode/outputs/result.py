@@ -19,7 +19,7 @@ class PrivacyJson(TypedDict):
     budget: float
     """The ε that the node may reach."""
     rests_on_shared_noise: NotRequired[bool]
-    """True if ε holds only under the [assumption of shared noise](shared-noise.md)."""
+    """True if ε holds only under the [assumption of shared noise](../specification/shared-noise.md)."""
 
 
 class SamplesJson(TypedDict):
@@ -34,7 +34,10 @@ class SamplesJson(TypedDict):
 
 
 class LoweredJson(TypedDict):
-    """How the [rule's memory](rules.md#the-rule-with-a-memory) has lowered a member's weight. It proves no attack."""
+    """How the [rule's memory](../specification/updates.md#the-rule-with-a-memory) has lowered a member's weight.
+
+    It proves no attack.
+    """
 
     member: str
     """The member's name."""
@@ -52,7 +55,7 @@ class VerdictJson(TypedDict):
     """A problem of the exported model."""
 
     kind: str
-    """One of the [verdicts](#verdicts), such as `no better`."""
+    """One of the [verdicts](results.md#verdicts), such as `no better`."""
     text: str
     """The figures, the likely cause and the remedy."""
 
@@ -112,7 +115,7 @@ class ResultJson(TypedDict):
     computing_share: float | None
     """The share of the time that went to local steps, between the first and the last step after the latest start."""
     used_by_peers: UsedByPeersJson
-    """[Whether the peers used this site](#do-the-peers-use-this-site)."""
+    """[Whether the peers used this site](results.md#do-the-peers-use-this-site)."""
     metrics: dict[str, float | None]
     """The final model's metrics on the whole test set, by name."""
     samples: SamplesJson | None
@@ -120,15 +123,17 @@ class ResultJson(TypedDict):
     data_notes: list[str]
     """The node's warnings about its data."""
     comparison: ComparisonJson | None
-    """[The final model beside one that the site trained alone](#was-it-worth-joining); null unless `compare` is on."""
+    """[The final model beside one that the site trained alone](results.md#was-it-worth-joining); null unless `compare` is
+    on."""
     calibration: CalibrationJson | None
     """The calibration of the final model on this site's test rows; null unless the site has a table."""
     roc: list[RocJson]
-    """Its [ROC curves](#sensitivity-and-specificity) on these rows. Only a table with up to ten classes has any."""
+    """Its [ROC curves](results.md#sensitivity-and-specificity) on these rows. Only a table with up to ten classes has
+    any."""
     version: str
     """The version of p2pnode that has finished the run."""
     scores: ScoresJson | None
-    """The sites' [scores](#scores) of the common model; null if the recipe has no such model."""
+    """The sites' [scores](results.md#scores) of the common model; null if the recipe has no such model."""
     verdicts: list[VerdictJson]
     """The problems that these scores show."""
     findings: list[FindingJson]

@@ -20,7 +20,7 @@ class ValidationScoreJson(ScoreJson):
     """A site's score of a model that it did not train."""
 
     data: str | None
-    """[The rows that the site scored](#a-site-that-did-not-train-the-model), such as `all` or `test`."""
+    """[The rows that the site scored](sets.md#a-site-that-did-not-train-the-model), such as `all` or `test`."""
 
 
 class RoundScoresJson(TypedDict):
@@ -33,7 +33,7 @@ class RoundScoresJson(TypedDict):
     sites: dict[str, ScoreJson]
     """The score that each site claims, by its name."""
     all: ScoreJson | None
-    """The [mean](#scores) of these claims."""
+    """The [mean](results.md#scores) of these claims."""
 
 
 class BestRoundJson(TypedDict):
@@ -69,7 +69,7 @@ class ScoresJson(TypedDict):
     """The scores of the exported model, on all held-out data, with pooled BatchNorm statistics. They have no claim of a
     site that the run leaves out."""
     best: BestRoundJson | None
-    """[The best round](#the-best-round); null without `--keep-best`."""
+    """[The best round](../specification/updates.md#the-best-round); null without `--keep-best`."""
     stopped_after: int | None
     """The round whose score stopped the training."""
     left_out: NotRequired[LeftOutScoresJson]

@@ -23,7 +23,7 @@ class LastMessageJson(TypedDict):
     """The latest message of a peer."""
 
     what: str
-    """The [kind of the message](wire.md), or `vector` for a complete vector."""
+    """The [kind of the message](../specification/wire.md), or `vector` for a complete vector."""
     step: NotRequired[int]
     """The step that the message is about."""
     exchange: NotRequired[int]
@@ -42,7 +42,7 @@ class MissingPeerJson(TypedDict):
     connected: bool
     """Whether the node has a link to it."""
     missing_part: str
-    """[What the node lacks](#what-a-node-waits-for) from it."""
+    """[What the node lacks](results.md#what-a-node-waits-for) from it."""
     late: bool
     """Whether it is past its deadline."""
     last_message: LastMessageJson | None
@@ -59,7 +59,7 @@ class WaitingJson(TypedDict):
     deadline: float
     """The seconds after which a missing peer is reported as late."""
     begins_in: float | None
-    """The seconds that are left while the node [waits for a late site](../how-to/runs.md#wait-for-a-late-site); null in
+    """The seconds that are left while the node [waits for a late site](runs.md#wait-for-a-late-site); null in
     every other wait."""
     missing: list[MissingPeerJson]
     """The peers for which it waits."""
@@ -119,7 +119,7 @@ class LinkJson(TypedDict):
     peer: str
     """The member's name."""
     wire_version: int | None
-    """The version of the [wire format](wire.md); null if no link is up."""
+    """The version of the [wire format](../specification/wire.md); null if no link is up."""
     obstacle: str | None
     """Why the last attempt to open a link failed; null if a link is up, or none was tried."""
     relay: str | None
@@ -161,7 +161,8 @@ class PositionJson(SlotJson):
     waiting: WaitingJson | None
     """The details of this wait; null if it waits for no peer."""
     late: list[LatePeerJson]
-    """The peers that are [late](#what-a-node-waits-for) and not banned, even if the node no longer waits for them."""
+    """The peers that are [late](results.md#what-a-node-waits-for) and not banned, even if the node no longer waits
+    for them."""
 
 
 class NodeStateJson(PositionJson):
@@ -192,7 +193,7 @@ class NodeStateJson(PositionJson):
     loss: float | None
     """The test loss of that evaluation."""
     scores: ScoresJson | None
-    """The sites' [scores](#scores) of the common model; null if the recipe has no such model."""
+    """The sites' [scores](results.md#scores) of the common model; null if the recipe has no such model."""
     privacy: PrivacyJson | None
     """The privacy that the node has spent; null without differential privacy."""
     faults: list[FaultJson]

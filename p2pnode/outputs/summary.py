@@ -211,7 +211,7 @@ class SummaryJson(TypedDict):
     collusion: int
     """The number t of colluding members from which secure aggregation hides an update; 0 without it."""
     shared_noise: NotRequired[bool]
-    """True if the network has [shared noise](shared-noise.md)."""
+    """True if the network has [shared noise](../specification/shared-noise.md)."""
     exchanges: list[RecipeExchangeJson]
     """The exchanges of each step."""
     task: str
@@ -244,7 +244,7 @@ class SummaryJson(TypedDict):
     """The largest distance between the final models of two honest nodes, relative to the norm of one of them; null if
     it is not finite."""
     scores: ScoresJson | None
-    """The sites' [scores](#scores) of the common model, from the first honest node's result."""
+    """The sites' [scores](results.md#scores) of the common model, from the first honest node's result."""
     data_notes: dict[str, list[str]]
     """The honest nodes' warnings about their data, except those that the testnet printed at its start."""
     honest: list[HonestNodeJson]

@@ -54,7 +54,7 @@ def refuse_pictures(path: Path, cause: str) -> None:
     else:
         return
     remedy = (
-        "to train on pictures, save the short task in docs/how-to/pictures.md as pictures.py, and name your "
+        "to train on pictures, copy pictures.py from the folder examples of p2pnode's repository, and name your "
         f"classes in it. Then name the data by --task pictures.py:task --data-dir {folder}"
     )
     raise Refusal(Finding("command.pictures", "bad", f"{path}: {what}, but {cause}", remedy))

@@ -5,7 +5,7 @@ A member *vouches* for a state by announcing its round and the state's digest. I
 Guarantees, for n ≥ 3f+1 over authenticated links:
 
 * one history: honest members apply the same updates to the same state in each round, under any schedule and crashes.
-  `docs/explanation/proofs.md` has the proof;
+  `docs/specification/proofs.md` has the proof;
 * inclusion: at least n−f updates count, among them each that f+1 honest members listed;
 * progress: rounds complete once n−f honest members run, and the delay between them has a bound.
 

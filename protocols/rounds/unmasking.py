@@ -1,4 +1,4 @@
-"""Opens the sum of the masked updates that a round has chosen. `docs/reference/secure-aggregation.md` has the scheme.
+"""Opens the sum of the masked updates that a round chose. `docs/specification/secure-aggregation.md` has the scheme.
 
 An update has a mask for each set of t members, whose seed all other members get. A *piece* is the sum of one set's
 masks over the chosen updates. A member computes the pieces of the sets without it, and fetches the others.

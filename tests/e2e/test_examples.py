@@ -63,10 +63,10 @@ def code_of(text):
 @pytest.mark.parametrize(
     ("page", "file"),
     [
-        ("pictures", "pictures.py"),
-        ("own-rule", "own_attack.py"),
-        ("own-rule", "own_rule/middle/__init__.py"),
-        ("own-rule", "own_rule/middle/kernel.py"),
+        ("experiments", "sweep.py"),
+        ("own-attack", "own_attack.py"),
+        ("own-attack", "own_rule/middle/kernel.py"),
+        ("recipes", "own_rule/middle/__init__.py"),
     ],
 )
 def test_the_documentation_shows_the_code_of_the_example(page, file):

@@ -13,7 +13,7 @@ import pytest
 from p2pnode.testbed.testnet.netns import NetnsProvider
 from tests.machines import needs_hosts
 
-GUIDE = Path(__file__).parents[2] / "docs" / "how-to" / "five-machines.md"
+GUIDE = Path(__file__).parents[2] / "docs" / "reference" / "founding.md"
 PATIENCE_S = 120
 NAMES = "abc"
 

@@ -16,7 +16,7 @@ from tests.e2e.test_tutorials import commands, form
 from tests.nat import Nat, needs_nat
 from tests.test_docs import ROOT
 
-PAGE = ROOT / "docs" / "how-to" / "membership.md"
+PAGE = ROOT / "docs" / "operate" / "members.md"
 
 SITES = {name: number for number, name in enumerate(("north", "south", "east", "west", "city", "lake", "hill"), 1)}
 

@@ -79,6 +79,6 @@ def test_readme_runs_as_written(tmp_path, warm):
     follow("README.md", tmp_path)
 
 
-@pytest.mark.parametrize("page", ["docs/tutorials/first-network.md", "docs/how-to/own-model.md"])
+@pytest.mark.parametrize("page", ["docs/start/first-network.md", "docs/train/own-task.md"])
 def test_page_runs_as_written(page, tmp_path, warm):
     follow(page, tmp_path)

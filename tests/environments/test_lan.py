@@ -1,4 +1,4 @@
-"""The commands of `docs/how-to/lan.md` work as they stand, on five machines of a LAN. `.ci/containers` runs this test.
+"""The commands of `docs/start/lan.md` work as they stand, on five machines of a LAN. `.ci/containers` runs this test.
 
 `P2PNODE_LINK_CUT_S=60 .ci/containers -k lan -s` cuts the link for a minute, and shows what the machines print.
 """
@@ -13,7 +13,7 @@ from tests.environments.images import ROOT
 from tests.environments.lan import lan, wait_until
 from tests.test_docs import tokens
 
-PAGE = ROOT / "docs/how-to/lan.md"
+PAGE = ROOT / "docs/start/lan.md"
 INVITE, ATTACK, UP, WATCH, TAKE, DOWN = (one.content for one in tokens(PAGE) if one.info == "sh")
 (JOIN,) = (one.content for one in tokens(PAGE) if one.info == "console")
 (OPEN_DASHBOARD,) = re.findall(r"`(ADMIN=\S+)`", PAGE.read_text())

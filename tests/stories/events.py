@@ -20,7 +20,7 @@ _RESTORABLE = re.compile(
     r"genesis\.json|node\.toml|start\.safetensors|privacy\.json|evidence/.*|"
     r"runs/\d+/(genesis\.json|node\.toml|model\..*|data\.json|result\.json|checkpoint\..*|changes/.*)"
 )
-"""What docs/how-to/operations.md allows to restore, whichever run is the present one."""
+"""What docs/operate/maintain.md allows to restore, whichever run is the present one."""
 
 
 def found(world):
@@ -413,7 +413,7 @@ def _await_nodes(world, jobs, steps):
 
 
 def _copy_genesis(world, site):
-    """As docs/how-to/runs.md says, after a backup has brought back an earlier one."""
+    """As docs/reference/runs.md says, after a backup has brought back an earlier one."""
     world.tell(f"{site.name} copies the genesis")
     text = re.sub(r'ws://[^"]+', world.url, world.genesis.text)
     site.write({"genesis.json": text.encode(), **world.weights})

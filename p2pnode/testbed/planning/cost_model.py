@@ -1,7 +1,7 @@
 """Forecasts the cost of a network: tolerated Byzantine nodes, bytes, memory, and seconds per step.
 
 `p2pnode.testbed.planning.calibration` measures the processor time of each part of a step. The formulas are those of
-docs/explanation/cost.md, for a network without faults.
+docs/reference/cost.md, for a network without faults.
 """
 
 import re

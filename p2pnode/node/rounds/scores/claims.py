@@ -26,7 +26,7 @@ WORST = 2**30
 """The `change` from any loss to one that is not finite."""
 
 Data: TypeAlias = Literal["all", "part", "test", "common", "personal", "script"]
-"""The data on which a site scores the model that left it out; `docs/reference/results.md` explains each name."""
+"""The data on which a site scores the model that left it out; `docs/reference/sets.md` explains each name."""
 
 _DATA: tuple[Data | None, ...] = (None, *get_args(Data))
 """A trailer has the position in this tuple."""

@@ -1,7 +1,7 @@
 """Fits the linear model of a table by Newton's method, and computes a study's estimates from the sites' sums.
 
-`docs/explanation/estimates.md` describes both results. Each has two halves. A site computes sums over its own rows, in
-any way that it likes. All members then take the same step from everybody's sums, and must get the same bits.
+`docs/specification/estimates.md` describes both results. Each has two halves. A site computes sums over its own rows,
+in any way that it likes. All members then take the same step from everybody's sums, and must get the same bits.
 
 | result | at each site | at all members |
 | --- | --- | --- |

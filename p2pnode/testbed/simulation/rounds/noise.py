@@ -1,6 +1,6 @@
 """Checks the guarantees of shared noise, beside those of its masks.
 
-The bounds, the coin and the turns are written from `docs/reference/shared-noise.md`, without the nodes' code for them.
+The bounds, the coin and the turns are written from `docs/specification/shared-noise.md`, without the nodes' code.
 """
 
 import math
