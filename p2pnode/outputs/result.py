@@ -34,10 +34,7 @@ class SamplesJson(TypedDict):
 
 
 class LoweredJson(TypedDict):
-    """How the [rule's memory](../specification/updates.md#the-rule-with-a-memory) has lowered a member's weight.
-
-    It proves no attack.
-    """
+    """How the rule's memory has lowered a member's weight. That proves no attack."""
 
     member: str
     """The member's name."""
@@ -123,8 +120,7 @@ class ResultJson(TypedDict):
     data_notes: list[str]
     """The node's warnings about its data."""
     comparison: ComparisonJson | None
-    """[The final model beside one that the site trained alone](results.md#was-it-worth-joining); null unless `compare` is
-    on."""
+    """[The model beside one that the site trained alone](results.md#was-it-worth-joining); null without `compare`."""
     calibration: CalibrationJson | None
     """The calibration of the final model on this site's test rows; null unless the site has a table."""
     roc: list[RocJson]
