@@ -1,4 +1,4 @@
-"""The commands of the README and of two pages run as written, and print the lines that the pages show.
+"""The commands of the README and of some pages run as written, and print the lines that the pages show.
 
 `test_machines`, `test_consortium` and `test_second_year` run the pages that need several machines.
 """
@@ -79,6 +79,6 @@ def test_readme_runs_as_written(tmp_path, warm):
     follow("README.md", tmp_path)
 
 
-@pytest.mark.parametrize("page", ["docs/start/first-network.md", "docs/train/own-task.md"])
+@pytest.mark.parametrize("page", ["docs/start/first-network.md", "docs/attack/own-attack.md", "docs/train/own-task.md"])
 def test_page_runs_as_written(page, tmp_path, warm):
     follow(page, tmp_path)
