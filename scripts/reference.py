@@ -13,16 +13,16 @@ from typing import Any
 import typer
 
 from p2pnode.cli import app
-from p2pnode.config.data_schema import Column, DataSchema
-from p2pnode.config.genesis import Genesis, Member, ModelFingerprint, PreviousEpoch, RecipeSettings, Training
+from p2pnode.config.data_schema import Column, DataSchema, Scaling
+from p2pnode.config.genesis import Genesis, LeftOut, Member, ModelFingerprint, PreviousEpoch, RecipeSettings, Training
 from p2pnode.config.settings import Settings, documented
 from p2pnode.config.site.home import Home, NetworkFolder
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.monitoring.metrics import families
 from p2pnode.node.runtime.event_loop import PHASES
-from p2pnode.testbed.experiments.grid import ExperimentFile, Options, Plot, TrialSettings
+from p2pnode.testbed.experiments.grid import ExperimentFile, Options, Plot, SearchSettings, TrialSettings
 from p2pnode.testbed.testnet.perturbations import Perturbation, Perturbations
-from scripts import reference_guarantees, reference_outputs, reference_python
+from scripts import reference_findings, reference_guarantees, reference_outputs, reference_python
 
 ROOT = Path(__file__).parents[1]
 PAGE = ROOT / "docs" / "reference" / "commands.md"
@@ -38,7 +38,9 @@ FILES: dict[str, tuple[str, dict[str, type[Settings]]]] = {
             "training.data": DataSchema,
             "training.data.columns": Column,
             "training.model": ModelFingerprint,
+            "training.model.scaling": Scaling,
             "previous": PreviousEpoch,
+            "left_out": LeftOut,
             "members": Member,
         },
     ),
@@ -48,7 +50,13 @@ FILES: dict[str, tuple[str, dict[str, type[Settings]]]] = {
     ),
     "Experiments": (
         "The file of `p2pnode experiment FILE` ([how](../attack/experiments.md#run-a-grid-of-experiments)).",
-        {"": ExperimentFile, "base, grid, also, reference": TrialSettings, "options": Options, "plot": Plot},
+        {
+            "": ExperimentFile,
+            "base, grid, also, reference": TrialSettings,
+            "options": Options,
+            "plot": Plot,
+            "search": SearchSettings,
+        },
     ),
 }
 """Title → what the file is for, and its tables by name. The outermost table has no name."""
@@ -294,6 +302,7 @@ PAGES = {
     PAGE: page,
     PAGE.with_name("guarantees.md"): reference_guarantees.page,
     PAGE.with_name("python.md"): reference_python.page,
+    reference_findings.PAGE: reference_findings.page,
     reference_outputs.PAGE: reference_outputs.page,
 }
 

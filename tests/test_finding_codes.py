@@ -7,6 +7,7 @@ from typing import get_args, get_type_hints
 
 from p2pnode.monitoring.log import code_of
 from p2pnode.node.rounds.scores.verdicts import ModelVerdict
+from scripts import reference_findings
 
 ROOT = Path(__file__).parents[1]
 
@@ -47,8 +48,7 @@ def test_reference_lists_every_code_and_no_other():
     for path in {path.resolve() for folder in ("p2pnode", "protocols") for path in (ROOT / folder).rglob("*.py")}:
         calls = (node for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))) if isinstance(node, ast.Call))
         codes.update(code for call in calls for code in codes_of(call, path.stem))
-    page = (ROOT / "docs" / "reference" / "findings.md").read_text(encoding="utf-8")
-    cells = re.findall(r"^\| ([^|]+) \|", page[page.index("\n## ") :], re.MULTILINE)
-    listed = set(re.findall("`([^`]+)`", " ".join(cells)))
+    listed = reference_findings.codes()
     groups = {code: f"{code.partition('.')[0]}.*" for code in codes}
-    assert listed == {group if group in listed else code for code, group in groups.items()}
+    expected = {group if group in listed else code for code, group in groups.items()}
+    assert sorted(listed) == sorted(expected), "Remedy: give each code one row in scripts/reference_findings.py"

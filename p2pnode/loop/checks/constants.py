@@ -1,4 +1,4 @@
-"""Reports buffers and frozen parameters that training changes, since no round exchanges them."""
+"""Reports that training changes a buffer or a frozen parameter, which the members do not exchange."""
 
 from p2pnode.findings import Finding
 from p2pnode.loop.checks.check import Check

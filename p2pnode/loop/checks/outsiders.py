@@ -1,4 +1,4 @@
-"""Reports parameters that a loop trains together with the attached model, but keeps outside it.
+"""Reports that the script trains parameters outside the model, which the members do not get.
 
 Examples are the class centres of a margin loss, a separate head, and a GAN's critic. They share a backward pass with
 the model. An unrelated model in the same script does not.

@@ -1,4 +1,4 @@
-"""Reports a script that trains a new model instead of the attached one, as a framework's `fit` may."""
+"""Reports that the script trains a new model, as a framework's `fit` may, which the members do not get."""
 
 import gc
 

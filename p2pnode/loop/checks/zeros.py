@@ -1,4 +1,4 @@
-"""Reports weights that a script sets to zero, as in pruning, and that a round does not keep at zero."""
+"""Reports that the common model lacks the zeros that the script has set, as by pruning."""
 
 from collections.abc import Sequence
 

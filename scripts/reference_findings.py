@@ -1,0 +1,352 @@
+"""Writes the tables of codes in docs/reference/findings.md. The text before them is written by hand.
+
+Each code of a finding has its meaning in `_BLOCKS`, so no node loads these words. If the docstring of a check or the
+fixed text of a finding already says it, the row takes it from there. `tests/test_finding_codes.py` fails if the source
+has a code that no row has, or the other way round.
+"""
+
+import re
+from pathlib import Path
+from types import ModuleType
+
+from p2pnode.findings import Finding
+from p2pnode.integrations import options
+from p2pnode.loop.checks import constants, outsiders, replaced, zeros
+
+PAGE = Path(__file__).parents[1] / "docs" / "reference" / "findings.md"
+
+Row = tuple[str, ...]
+"""One or more codes, and then their meaning. `group.*` stands for all codes of that group."""
+
+
+def page() -> str:
+    """Return the whole page as it must be committed."""
+    by_hand = PAGE.read_text(encoding="utf-8").partition(f"\n{_BLOCKS[0]}\n")[0].rstrip()
+    return "\n\n".join([by_hand, *(block if isinstance(block, str) else _table(block) for block in _BLOCKS)]) + "\n"
+
+
+def codes() -> list[str]:
+    """Return the codes that have a meaning, in the order of the page."""
+    return [code for block in _BLOCKS if isinstance(block, list) for row in block for code in row[:-1]]
+
+
+def _table(rows: list[Row]) -> str:
+    lines = (f"| {', '.join(f'`{code}`' for code in named)} | {meaning} |" for *named, meaning in rows)
+    return "\n".join(["| code | meaning |", "| --- | --- |", *lines])
+
+
+def _check(code: str, module: ModuleType) -> Row:
+    """Return the row of a check, whose module's docstring begins with "Reports that"."""
+    summary = " ".join((module.__doc__ or "").partition("\n\n")[0].split())
+    return code, summary.removeprefix("Reports that ").removesuffix(".")
+
+
+def _of_option(finding: Finding) -> Row:
+    """Return the row of a warning whose fixed text follows the name of a trainer's option."""
+    return finding.code, re.sub(r"^it ", "the option ", finding.text)
+
+
+_BLOCKS: list[str | list[Row]] = [
+    "## Commands",
+    [
+        ("command.usage", "an unknown option, or a missing or malformed argument. Exit code 2"),
+        ("command.repeated", "a note: an option that takes one value was given several, and the last one counts"),
+        ("command.several-values", "`--target` names more than one column. Exit code 2"),
+        (
+            "command.pictures",
+            "a table or the data folder of a built-in task is a picture or a folder of pictures, which needs [a short "
+            "task](../train/own-task.md#train-on-a-folder-of-pictures). Exit code 2",
+        ),
+        ("command.refused", "another wrong setting or file. Exit code 2"),
+        ("command.failed", "the command began, and could not finish. Exit code 1"),
+    ],
+    "## Creating a network",
+    [
+        (
+            "conflict.*",
+            "an option needs or excludes something. The code has the option and the cause: "
+            "`conflict.secure-aggregation.members`",
+        ),
+        ("unsupported.*", "this command cannot honour the option in the code"),
+        ("default.*", "the command chose a default for your model or data"),
+        ("shared.*", "the members learn something about each other's labels"),
+        ("recipe.*", "the recipe rests on an assumption, or its rule is no defence"),
+        (
+            "privacy.shared-noise",
+            "privacy.helps-attackers",
+            "ε [rests on the other members](../protect/privacy.md#share-the-noise); the [noise helps an "
+            "attacker](../protect/privacy.md#noise-helps-an-attacker). Sites see these before they agree, too",
+        ),
+    ],
+    "## Entering a network",
+    [
+        (
+            "policy.*",
+            "weaker.*",
+            "the network violates [this site's policy](membership.md#limit-what-your-site-agrees-to), or protects it "
+            "less than its present one",
+        ),
+        (
+            "privacy.dropped",
+            "privacy.too-late",
+            "privacy.spent",
+            "the network does not fit the home's [earlier runs](../protect/privacy.md#hide-single-samples): it adds "
+            "no noise, they added none, or the budget is spent",
+        ),
+        (
+            "privacy.lower-f",
+            "members with an earlier release have [lowered f under shared "
+            "noise](membership.md#what-a-change-may-weaken)",
+        ),
+        (
+            "privacy.schema",
+            "privacy.unscaled",
+            "a [private schema](privacy.md#private-tables) has values from the founder's tables, or lacks a scale",
+        ),
+        ("privacy.new-key", "privacy.forgotten", "a home does not count all earlier steps of its site"),
+        ("privacy.scores-kept", "the node [shares no scores](privacy.md#test-rows)"),
+        (
+            "start.certified",
+            "start.chosen",
+            "the initial weights are a certified model of this home; under masks, the proposer chose them",
+        ),
+        ("masks.same-start", "the [sums of two runs](../limits.md#secure-aggregation) may reveal an update"),
+        (
+            "leave-one-out.other-main-run",
+            "the network [leaves a site out](../protect/leave-one-out.md), but does not begin the set of a run of "
+            "this home",
+        ),
+        ("members.few-digits", "`members approve` got fewer than 32 digits, and had no terminal to ask"),
+        ("settings.local-steps", "`local_steps` in `node.toml` does not fit the network"),
+    ],
+    "## Checks of `doctor`",
+    [
+        ("home", "key", "settings", "genesis", "member", "the home's files, and that the genesis has its key"),
+        ("journal", "history", "run", "checkpoint", "what the node has signed, spent and saved"),
+        ("task", "data", "that the model trains on the site's data"),
+        ("device", "disk", "memory", "limits", "ports", "the machine"),
+        ("address", "relay", "peer", "peers", "pairs", "quorum", "which members reach each other"),
+        ("versions", "system", "with `--device`: the software of this machine"),
+        ("torch", "fit", "attach", "speed", "with `--device`: [training on the GPU](platforms.md#check-your-gpu)"),
+    ],
+    "## The result of a run",
+    "These hold only if the result has them: later steps may overturn those in the log.",
+    [
+        (
+            "verdict.no-better",
+            "verdict.worse-than-earlier",
+            "verdict.worse-than-local",
+            "verdict.not-checked",
+            "verdict.not-chosen",
+            "[the model is bad](results.md#verdicts), or may be",
+        ),
+        (
+            "usage.shut-out",
+            "usage.trimmed-away",
+            "[the peers hardly use this site](results.md#do-the-peers-use-this-site)",
+        ),
+    ],
+    "## Warnings of a run",
+    [
+        (
+            "run.failed",
+            "run.refused",
+            "run.halted",
+            "the run failed, or the node could not train. As a `note`, `run.failed` refers to an earlier start",
+        ),
+        (
+            "run.not-as-set-up",
+            "run.batch-size",
+            "run.changes-dropped",
+            "run.changes-undone",
+            "run.sites-differ",
+            "the node treats your model, script or loader otherwise than you may expect",
+        ),
+        (
+            "leave-one-out.runs-follow",
+            "a script was started directly, so [no command starts it again](sets.md#scripts) for the runs without "
+            "each site",
+        ),
+        (
+            "run.left-the-gpu",
+            "your code fails on the GPU that the node found, so it [trains on the CPU](../train/gpus.md#use-a-gpu)",
+        ),
+        ("run.data", "run.statistics-differ", "this site's data are doubtful, or unlike the others'"),
+        (
+            "run.weak-rule",
+            "run.weak-secrecy",
+            "run.weights-slow-learning",
+            "run.weight-capped",
+            "the network's settings tolerate, hide or learn less than they could",
+        ),
+        (
+            "run.update-discarded",
+            "run.aggregate-discarded",
+            "run.model-unchanged",
+            "run.small-updates-discarded",
+            "run.vector-saturated",
+            "a step had no usable update, or its format lost numbers",
+        ),
+        (
+            "run.result",
+            "run.not-measured",
+            "run.model-not-certified",
+            "the result comes with advice, or lacks an evaluation or a certificate",
+        ),
+        (
+            "run.no-progress",
+            "run.waits-for-member",
+            "run.waits-for-start",
+            "run.peer-rarely-counts",
+            "run.member-never-counted",
+            "peers are away or slow",
+        ),
+        (
+            "run.fewer-local-steps",
+            "run.rounds-missed",
+            "run.left-behind",
+            "run.skip-postponed",
+            "run.model-may-be-stale",
+            "run.model-is-stale",
+            "run.state-fetched",
+            "run.states-differ",
+            "this site is slow, was away, or needs its peers' state",
+        ),
+        ("run.fault", "run.banned", "run.no-proof-of-a-change", "a peer broke the protocol"),
+        ("run.key-in-use", "another process signs with this node's key"),
+        (
+            "run.no-link-yet",
+            "run.not-at-the-relay",
+            "run.connection-refused",
+            "run.handshake-failed",
+            "run.too-many-connections",
+            "run.cannot-accept",
+            "a connection failed, or the node dropped it",
+        ),
+        (
+            "run.file-unusable",
+            "run.evidence-discarded",
+            "run.peer-scores-discarded",
+            "run.votes-lost",
+            "run.files-kept",
+            "the node goes on without a file that is damaged, lost or of another run",
+        ),
+        (
+            "run.disk-refuses",
+            "run.last-model-not-saved",
+            "run.nothing-more-for-tensorboard",
+            "a write failed, or the disk cannot take a temporary file",
+        ),
+        (
+            "run.still-stopping",
+            "run.stop-forced",
+            "a computation delays the node's stop, or [is given up](node.md#stopping)",
+        ),
+        (
+            "run.output-not-read",
+            "the terminal was paused or a pipe was not read, so [lines may be missing there](node.md#output)",
+        ),
+        ("run.this-node-is-byzantine", "run.data-poisoned", "the node attacks or has poisoned data, for a test"),
+    ],
+    "## Warnings of `attach` and its callbacks",
+    "Earlier releases gave all of these the code `run.not-as-set-up`, which is now their `former_code` in the log, "
+    "`result.json` and `result.findings`. Their `event` in the log is still `not as set up`. This finds them in the "
+    "JSON of every release with codes:",
+    "```python\n"
+    'common = [one for one in findings if "run.not-as-set-up" in (one["code"], one.get("former_code"))]\n'
+    "```",
+    "Your script's own `network.warn(text)` keeps the earlier code.",
+    [
+        ("attach.weights-replaced", "the network's initial weights replace weights that seem trained"),
+        ("attach.constants-differ", "a buffer or another constant of the model differs from the founder's"),
+        _check("attach.constant-changes", constants),
+        ("attach.rounded-to-float32", "each round rounds the model's float64 parameters"),
+        _check("attach.zeros-not-kept", zeros),
+        ("attach.stale-copy", "a copy of the model keeps its weights, while the model takes the network's"),
+        _check("attach.other-model-trains", replaced),
+        _check("attach.parameters-outside-model", outsiders),
+        (
+            "attach.optimizer-keeps-weights",
+            "the optimizer has a copy of the weights, which the peers' updates do not reach",
+        ),
+        (
+            "attach.late-changes-replaced",
+            "the final model replaces what the script changed after its last counted step",
+        ),
+        ("attach.already-finished", "the network had finished before the script started"),
+        (
+            "attach.too-few-rounds",
+            "attach.steps-undone",
+            "attach.trainer-stopped",
+            "the network ends before the script: this is foreseen at the start, later steps are undone, or Lightning "
+            "is asked to stop",
+        ),
+        ("attach.schedule-cut-short", "this slow site took less than 90% of its planned steps"),
+        ("attach.loop-ended-early", "the script ended before the network, and its node stays without updates"),
+        ("attach.loop-idle", "the node has counted no optimizer step for 60 seconds"),
+        ("attach.optimizer-not-resumed", "the model resumes in a later round, but optimizer and schedule may not"),
+        ("attach.site-removed", "the members removed this site during the run"),
+        ("attach.validates-own-weights", "a validation gets this site's own weights, and not the common model"),
+        ("attach.common-model-changed", "the script wrote to the weights while the model had the common ones"),
+        (
+            "attach.common-model-not-kept",
+            "attach.common-model-not-yet-kept",
+            "with `show_common=False`, `common_model()` has this site's own weights: of a sharded model, or until the "
+            "next round",
+        ),
+        (
+            "attach.evaluation-failed",
+            "attach.initial-loss-not-finite",
+            "the evaluation for a score raised an exception, or the initial model's loss is not finite",
+        ),
+        ("attach.score-too-late", "with `--overlap`, a score came after its round's update had left"),
+        ("attach.metrics-not-of-final-model", "the script reported metrics after it had changed the final model"),
+        (
+            "attach.held-out-data-seen",
+            "the finished network's model has probably trained on the script's held-out data",
+        ),
+        (
+            "attach.best-not-kept",
+            "attach.no-early-stopping",
+            "the script keeps its best model or stops early, but the network does not",
+        ),
+        (
+            "attach.scaler-unused",
+            "attach.balanced-loss-unused",
+            "the loop ignores `network.scaler`, or the loss from `p2pnode.balance`",
+        ),
+        (
+            "attach.class-shares-unknown",
+            "attach.class-counts-limited",
+            "the network does not know the shares of the classes, or counts other ones than the sites report",
+        ),
+        (
+            "attach.samples-unknown",
+            "the network weights sites by their samples, and the script has not given their number",
+        ),
+        (
+            "attach.settings-unused",
+            "attach.cannot-compare",
+            "attach.no-overlap",
+            "a training setting or `compare` in `node.toml` has no effect on your loop, or `--overlap` has none on a "
+            "sharded model",
+        ),
+    ],
+    "The callbacks also give these warnings. All but the last begin with the trainer's option.",
+    [
+        _of_option(options.RESUMES),
+        _of_option(options.STEPS),
+        _of_option(options.SHRINKS),
+        _of_option(options.STOPS_ALONE),
+        ("attach.stopping-option-ignored", "the network stops early by its own rule, which ignores the option"),
+        ("attach.schedule-follows-common-model", "a schedule that waits for a plateau sees the last round's model"),
+        ("attach.best-not-saved", "the checkpoint callback has not saved the network's best model"),
+        (
+            "attach.metric-not-scored",
+            "attach.judged-by-other-metric",
+            "the network has no score for the monitored metric, or judges by another",
+        ),
+        ("attach.validation-without-loss", "the validation has no loss, so the network judges by the monitored metric"),
+    ],
+]
+"""The headings, paragraphs and tables of the page."""
