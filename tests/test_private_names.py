@@ -196,6 +196,17 @@ def test_iterator_of_a_loader_lists_its_worker_processes():
     assert [worker.is_alive() for worker in batches._workers] == [True]
 
 
+@asserts("_worker_pids_set", "_remove_worker_pids")
+def test_iterator_of_a_loader_lists_its_workers_for_the_handler_of_sigchld():
+    batches = iter(DataLoader(range(2), num_workers=1, multiprocessing_context="fork"))
+    assert batches._worker_pids_set
+    torch._C._remove_worker_pids(id(batches))
+    batches._worker_pids_set = False
+    with pytest.raises(ValueError, match="Cannot find worker information"):
+        torch._C._remove_worker_pids(id(batches))
+    assert len(list(batches)) == 2
+
+
 @asserts("_inst", "_rand")
 def test_global_generators():
     assert random.random.__self__ is random._inst
