@@ -104,8 +104,7 @@ class Applicant:
 
     def config(self, settings: Mapping[str, object]) -> NodeConfig:
         """The home's settings after these changes, in which None removes one. Nothing is written."""
-        values = {key: value for key, value in {**self.stored, **settings}.items() if value is not None}
-        return check(NodeConfig, values, "settings")
+        return _changed(self.stored, settings, "settings")
 
     @contextmanager
     def held(self) -> Iterator[None]:
@@ -194,8 +193,13 @@ class Applicant:
         self.key.save(home.key, passphrase)
 
     def install(self, genesis: Genesis, settings: Mapping[str, object]) -> None:
-        """Make this the home's network, with the offer's initial weights. The home keeps its earlier runs."""
+        """Make this the home's network, with the offer's initial weights. The home keeps its earlier runs.
+
+        Raises:
+            ConfigError: as `configure`. The home then stays in its present network.
+        """
         home = self.home
+        self._configured(settings)
         if not self.has(genesis):
             replace_genesis(home, genesis, self.offer.start if self.offer.start.exists() else None)
         self._keep_card(Genesis.load(home.genesis))
@@ -259,6 +263,7 @@ class Applicant:
 
     def follow(self, trusted: Genesis, decisions: Sequence[Decision], settings: Mapping[str, object]) -> None:
         """As `install`, for the network to which these decisions lead. The home keeps them."""
+        self._configured(settings)
         replace_genesis(self.home, trusted, self.offer.start if self.offer.start.exists() else None)
         for decision in decisions:
             trusted = enter(self.home, trusted, decision)
@@ -269,10 +274,15 @@ class Applicant:
         """Change these entries of the home's `node.toml`.
 
         Raises:
-            ConfigError: if its owner has made the file invalid meanwhile. It then stays as it is.
+            ConfigError: if its owner has made the file invalid meanwhile, or unfit for these entries. It then stays.
         """
-        NodeConfig.load(self.home.config)
-        _write(self.home.config, _edited(read_text(self.home.config, SETTINGS_BYTES_MAX, "make it readable"), settings))
+        _write(self.home.config, self._configured(settings))
+
+    def _configured(self, settings: Mapping[str, object]) -> str:
+        """Returns the text of the home's `node.toml` with these entries. It must be valid with and without them."""
+        file = self.home.config
+        _changed(NodeConfig.load(file).model_dump(exclude_unset=True), settings, file)
+        return _edited(read_text(file, SETTINGS_BYTES_MAX, "make it readable"), settings)
 
     def has(self, genesis: Genesis) -> bool:
         """Whether the home is in this network, or in one that continues it."""
@@ -330,6 +340,10 @@ class Applicant:
 
 def _digest(invitation: Invitation) -> str:
     return blake3.blake3(invitation.founder + invitation.secret).hexdigest()
+
+
+def _changed(stored: Mapping[str, object], settings: Mapping[str, object], source: str | Path) -> NodeConfig:
+    return check(NodeConfig, {key: value for key, value in {**stored, **settings}.items() if value is not None}, source)
 
 
 def _edited(text: str, settings: Mapping[str, object]) -> str:

@@ -1,6 +1,7 @@
 """From which genesis a home follows a running network, and how its settings are edited."""
 
 import itertools
+from functools import partial
 
 import pytest
 
@@ -40,3 +41,17 @@ def test_edit_replaces_whole_values_and_keeps_all_other_text(tmp_path):
     with pytest.raises(ConfigError, match=r"node\.toml"):
         applicant.configure({"script": None})
     assert home.config.read_bytes() == broken.encode()
+
+
+@pytest.mark.parametrize("line", ["threads = -1", "script = [", 'relay = true\nrelay_certificate = "a.pem"'])
+@pytest.mark.parametrize("way", ["install", "follow"])
+def test_home_stays_in_its_network_if_its_settings_have_become_invalid(tmp_path, way, line):
+    """The owner edits the file while the command waits. The last edit is invalid only without `relay`."""
+    genesis, (home,) = found_network(tmp_path, 1)
+    applicant, other = Applicant(home, "node0", pytest.fail), genesis.model_copy(update={"seed": 5})
+    home.config.write_text(f"{home.config.read_text()}{line}\n")
+    before = {file: file.read_bytes() for file in home.path.rglob("*") if file.is_file()}
+    enter = applicant.install if way == "install" else partial(applicant.follow, decisions=[])
+    with pytest.raises(ConfigError, match=r"node\.toml"):
+        enter(other, settings={"relay": None})
+    assert {file: file.read_bytes() for file in home.path.rglob("*") if file.is_file()} == before
