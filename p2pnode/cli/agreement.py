@@ -1,6 +1,7 @@
 """Shows what a site's owner agrees to: the network, and all that leaves the site."""
 
 import json
+import shlex
 import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
@@ -17,7 +18,7 @@ from p2pnode.config.site.home import START
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding
-from p2pnode.node.task_code import is_name_of_script
+from p2pnode.node.task_code import is_name_of_script, needs_code, starts_script
 from p2pnode.sitedata.schema_file import outcome_words
 from p2pnode.system.network_name import network_name
 
@@ -43,9 +44,22 @@ def print_genesis(genesis: Genesis, file: Path, config: NodeConfig | None = None
 
 
 def print_offer(draft: Genesis, config: NodeConfig, first: Sequence[Row] = ()) -> None:
-    """Print the terms of a network whose members are not all known, to standard error."""
-    text = f"\n{as_text([*first, *_terms(draft, config)])}\n\n{_leaving(draft, config)}\n"
+    """Print the terms of a network whose members are not all known, and this site's code, to standard error."""
+    text = f"\n{as_text([*first, *_code(draft, config), *_terms(draft, config)])}\n\n{_leaving(draft, config)}\n"
     people.print(text, highlight=False, soft_wrap=True)
+
+
+def print_code(genesis: Genesis, config: NodeConfig, before: NodeConfig) -> None:
+    """Prints which code trains at this site, for a repeated command that shows no offer."""
+    if rows := [*forgotten_script(before, config), *_code(genesis, config)]:
+        people.print(as_text(rows), highlight=False, soft_wrap=True)
+
+
+def forgotten_script(before: NodeConfig, config: NodeConfig) -> list[Row]:
+    """Returns the row that names the home's script so far, if the new settings drop or replace it."""
+    if not before.script or _script(before) == _script(config):
+        return []
+    return [("forgets", f"this home's script so far: {_script(before)}")]
 
 
 def print_joined(
@@ -130,6 +144,19 @@ def _addresses(genesis: Genesis) -> list[Row]:
     return labelled("sites", [f"{member.name:{width}}  {member.where}" for member in genesis.members])
 
 
+def _code(genesis: Genesis, config: NodeConfig) -> list[Row]:
+    """Names the owner's code that `p2pnode run` will train. A built-in task has no such row."""
+    if starts_script(genesis, config):
+        return [("code", f"your script: {_script(config)}")]
+    if config.task is not None:
+        return [("code", f"your task: {config.task}")]
+    return [("code", "none yet; you name your script or task when you start the node")] * needs_code(genesis, config)
+
+
+def _script(config: NodeConfig) -> str:
+    return shlex.join(config.script) + (f", in {config.script_dir}" if config.script_dir else "")
+
+
 def _terms(genesis: Genesis, config: NodeConfig | None) -> Iterator[Row]:
     training, recipe = genesis.training, genesis.resolved_recipe
     yield "members", f"{', '.join(member.name for member in genesis.members)}; f = {genesis.f}, {recipe.name}"
@@ -173,7 +200,7 @@ def _optimizer(training: Training, config: NodeConfig | None) -> list[Row]:
     if not training.has_coded_model:
         return [("lr", _rate(training))]
     has_script, has_task = (False, False) if config is None else (bool(config.script), config.task is not None)
-    if has_script or (is_name_of_script(training.task) and not has_task):
+    if not has_task and (has_script or is_name_of_script(training.task)):
         return [("method", "the script's own optimizer, learning rate and batches")]
     return _wrapped("lr", f"unless the task has its own optimizer: {_rate(training)}")
 

@@ -12,7 +12,7 @@ from rich.progress import BarColumn, DownloadColumn, Progress, TimeRemainingColu
 
 from p2pnode.aggregation.registry import find, own_rule_file
 from p2pnode.cli import options
-from p2pnode.cli.agreement import print_joined
+from p2pnode.cli.agreement import Row, forgotten_script, print_joined
 from p2pnode.cli.console import people, print_status
 from p2pnode.cli.draft import continuation, scripts
 from p2pnode.cli.draft.data_options import DataPlan, Decimal, Encoding
@@ -35,7 +35,7 @@ from p2pnode.node.membership.founding.past import common_past, forgotten
 from p2pnode.node.membership.founding.roll import Memory
 from p2pnode.node.membership.founding.terms import Terms, changes, file_digest
 from p2pnode.node.membership.network_creation import toml_entries
-from p2pnode.node.task_code import needs_code, script_folder
+from p2pnode.node.task_code import needs_code, script_folder, starts_script
 from p2pnode.storage.start_file import write_parts
 from p2pnode.training.tasks import registry
 
@@ -97,31 +97,61 @@ def load_rule(applicant: Applicant, site: JoiningSite) -> None:
         find(rule)
 
 
-def settings_for(draft: Genesis, site: JoiningSite, home: Home, script: Sequence[str]) -> dict[str, object]:
-    """The changes to `node.toml` for this network: what the options give, and None for what it cannot use."""
+def settings_for(
+    draft: Genesis, site: JoiningSite, home: Home, script: Sequence[str], after: Genesis | None = None
+) -> dict[str, object]:
+    """The changes to `node.toml` for this network: what the options give, and None for what it cannot use.
+
+    Args:
+        after: the network that this one follows or repeats. Only then may the home keep a script that its owner does
+            not name again. A script must not start for a network of strangers just because the home remembers it.
+
+    Raises:
+        ConfigError: if the network cannot use an option, or the script.
+    """
     if script:
         scripts.refuse_with_script({"table": site.table, "task": site.task})
-    unused: tuple[str, ...] = () if draft.training.is_of_tables else _OF_TABLES
-    is_built_in = not draft.training.has_coded_model or draft.training.task in registry.known()
-    if script or is_built_in:
+    training = draft.training
+    unused: tuple[str, ...] = () if training.is_of_tables else _OF_TABLES
+    is_built_in = not training.has_coded_model or training.task in registry.known()
+    if is_built_in:
         unused += ("task",)
-    if site.task or site.table or is_built_in:
+    # A script can train a built-in task that has initial weights. It yields to another built-in task.
+    follows = after is not None and (not is_built_in or training.task == after.training.task)
+    if site.task or site.table or not (follows and training.has_coded_model):
         unused += ("script", "script_dir")
     if draft.vectors == "plain":
         unused += ("relay", "relay_certificate", "relay_key")
     given = site.settings(home)
     if misplaced := [key for key in _OF_TABLES if key in unused and key in given]:
         raise ConfigError(
-            f"--{misplaced[0].replace('_', '-')}: the network trains {draft.training.task}, not on tables",
+            f"--{misplaced[0].replace('_', '-')}: the network trains {training.task}, not on tables",
             remedy="leave it out",
             code="option.not-applicable",
         )
-    return dict.fromkeys(unused) | given | (script_settings(script) if script else {})
+    return dict.fromkeys(unused) | given | script_settings(draft, script)
 
 
-def script_settings(script: Sequence[str]) -> dict[str, object]:
-    """The entries of `node.toml` by which `p2pnode run` starts this script."""
-    return {"script": list(script), "script_dir": str(Path.cwd())}
+def script_settings(draft: Genesis, script: Sequence[str]) -> dict[str, object]:
+    """Returns the changes to `node.toml` by which `p2pnode run` starts this script. Without a script, there are none.
+
+    Raises:
+        ConfigError: if no script can train this network.
+    """
+    if not script:
+        return {}
+    if not draft.training.has_coded_model:
+        raise ConfigError(
+            f"-- {shlex.join(script)}: this network is of the built-in task {draft.training.task}",
+            remedy="leave the script out",
+            code="attach.built-in-task",
+        )
+    return {"task": None, "script": list(script), "script_dir": str(Path.cwd())}
+
+
+def lost_script(applicant: Applicant, config: NodeConfig) -> list[Row]:
+    """Returns the row of an offer that names the home's present script, if these new settings drop or replace it."""
+    return forgotten_script(applicant.config({}), config) if applicant.stored.get("script") else []
 
 
 def check_site(applicant: Applicant, draft: Genesis, config: NodeConfig) -> None:
@@ -131,7 +161,7 @@ def check_site(applicant: Applicant, draft: Genesis, config: NodeConfig) -> None
         ConfigError: with what does not fit.
     """
     offer, home = applicant.offer, applicant.home.path.absolute()
-    if config.script and config.task is None:
+    if starts_script(draft, config):
         folder = script_folder(applicant.home, config)
         with disk_errors(offer.config):
             offer.config.write_text(toml_entries(config.model_dump(exclude_unset=True)), encoding="utf-8")
@@ -173,7 +203,8 @@ def check_site(applicant: Applicant, draft: Genesis, config: NodeConfig) -> None
 
 def check_own(applicant: Applicant, draft: Genesis, config: NodeConfig, plan: DataPlan) -> None:
     """As `check_site`, for the founder, unless making the draft has checked all."""
-    is_checked = (plan.sites and draft.training.privacy is None) or (config.script and plan.schema is None)
+    is_of_script = config.script and needs_code(draft, config)  # The draft of a built-in task has not run the script.
+    is_checked = (plan.sites and draft.training.privacy is None) or (is_of_script and plan.schema is None)
     if not is_checked:
         check_site(applicant, draft, config)
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from p2pnode.cli import options
-from p2pnode.cli.agreement import Row, note_f, print_offer
+from p2pnode.cli.agreement import Row, note_f, print_code, print_offer
 from p2pnode.cli.console import print_findings, print_status
 from p2pnode.cli.draft.data_options import Data
 from p2pnode.cli.draft.drafting import draft_network
@@ -144,7 +144,7 @@ def invite(
         terms = founding.stage_terms(applicant, Terms(draft), spec, chosen)
         founding.check_own(applicant, terms.draft, config, plan)
         node.enrol(applicant, card, settings)
-        print_offer(terms.draft, config, [("terms", terms.short_digest)])
+        print_offer(terms.draft, config, [*founding.lost_script(applicant, config), ("terms", terms.short_digest)])
         print_findings(notes)
         note_f(draft)
         if own_relay in relays:
@@ -197,9 +197,11 @@ def join(
             )
         consent.require_named(receipt.terms)
         print_status("[yellow]note[/]", "this home has joined by this invitation already, and keeps its network")
-        if script and list(script) != config.script and genesis.training.has_coded_model:
+        named = founding.script_settings(genesis, script)
+        if (changed := applicant.config(named)) != config:
             with applicant.held():
-                applicant.configure({"task": None, **founding.script_settings(script)})
+                applicant.configure(named)
+        print_code(genesis, changed, config)
         if consent.policy:
             with applicant.held():
                 admit(applicant.home, config, genesis)
@@ -226,12 +228,10 @@ def join(
         )
     card = applicant.card(node.address, tuple(dict.fromkeys([*options.relay_urls(node.relay), *inherited])))
     with applicant.held():
-        # The script of the home's present network must not start for another one, unless its owner names it again.
-        settings: dict[str, object] = {"script": None, "script_dir": None}
-        settings |= founding.settings_for(terms.draft, site, applicant.home, script) | node.settings
+        settings = founding.settings_for(terms.draft, site, applicant.home, script) | node.settings
         config = applicant.config(settings)
         rows = [("from", f"{founder.name}, {founder.where}"), ("you", f"{card.name}, {card.where}"), *replaced]
-        rows += _rows_of_return(terms, ticket.site, applicant.home)
+        rows += [*_rows_of_return(terms, ticket.site, applicant.home), *founding.lost_script(applicant, config)]
         if terms.running is not None:
             applicant.trusted(terms.running)
         check_site = partial(founding.fetch_and_check, applicant, guest, terms, config, patience)
@@ -289,9 +289,10 @@ def _amended(
 ) -> Application:
     """With the settings of a repeated command. The site's card has gone to the members, and stays."""
     offered, before = Genesis.load(applicant.offer.genesis), applicant.config(application.settings)
-    settings = application.settings | founding.settings_for(offered, site, applicant.home, script)
+    settings = application.settings | founding.settings_for(offered, site, applicant.home, script, after=offered)
     if (config := applicant.config(settings)) != before:
         founding.check_site(applicant, offered, config)
+    print_code(offered, config, before)
     settings |= node.settings if node.listen else {}
     settings |= consent.lasting_policy(offered, config, ask=False)
     return application.model_copy(update={"settings": settings})

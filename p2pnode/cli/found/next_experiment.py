@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from p2pnode.cli import options
-from p2pnode.cli.agreement import labelled, note_f, print_offer
+from p2pnode.cli.agreement import forgotten_script, labelled, note_f, print_offer
 from p2pnode.cli.console import print_findings, print_status
 from p2pnode.cli.draft import continuation, inheritance
 from p2pnode.cli.draft.data_options import Data
@@ -131,6 +131,8 @@ def propose(
             applicant.home, present, chosen, command, Path(folder), make, continued=continued, same_task=same_task
         )
         spec, plan, values = drafted.spec, drafted.plan, drafted.values
+        if command and not script:  # Other sites may train this task by `--task`, which must have the task's name.
+            values["training"]["task"] = present.training.task
         if keeps:
             values["training"] |= {key: one for key, one in _schedule(present).items() if key not in given | dropped}
         repeats = partial(founding.repeats, present, chosen=chosen)
@@ -138,16 +140,17 @@ def propose(
         draft, card = seating.draft, seating.card
         inheritance.require_dropped(present, draft, dropped)
         site = JoiningSite.of_founder(draft, chosen, spec, plan)
-        settings = founding.settings_for(draft, site, applicant.home, script)
-        notes = admit(applicant.home, applicant.config(settings), draft)
+        settings = founding.settings_for(draft, site, applicant.home, script, after=present)
+        changed = applicant.config(settings)
+        notes = admit(applicant.home, changed, draft)
         inheritance.note_shares(present, draft, given, script=bool(script))
         terms = founding.stage_terms(applicant, seating.terms, spec, chosen)
         notes = [*notes, *continuation.repetition_notes(applicant.home, terms)]
         if (memory := seating.memory(terms)).final is None:
             _require_new(applicant, terms.draft, moves=bool(regrouping.relays))
-        founding.check_own(applicant, terms.draft, applicant.config(settings), plan)
-        rows = [*labelled("changes", _changes(present, terms.draft)), ("terms", terms.short_digest)]
-        print_offer(terms.draft, applicant.config(settings), [*member_rows(seating.before, terms), *rows])
+        founding.check_own(applicant, terms.draft, changed, plan)
+        rows = [*member_rows(seating.before, terms), *labelled("changes", _changes(present, terms.draft))]
+        print_offer(terms.draft, changed, [*rows, *forgotten_script(config, changed), ("terms", terms.short_digest)])
         print_findings(notes)
         note_f(draft)
         if seating.is_repeated and regrouping.add:
@@ -208,10 +211,11 @@ def approve(
         member, guest, terms = asyncio.run(search(large_start=consent.large_start))
         as_known = partial(with_known_cards, present.members, terms, needed=(config.name, member.name))
         as_known(terms.draft)
-        settings = founding.settings_for(terms.draft, site, applicant.home, script)
+        settings = founding.settings_for(terms.draft, site, applicant.home, script, after=present)
         changed = applicant.config(settings)
         rows = [("from", member.name), *member_rows(present.members, terms)]
         rows += labelled("changes", _changes(present, terms.draft) or ["none"] * (len(rows) == 1))
+        rows += forgotten_script(config, changed)
         check_site = partial(founding.fetch_and_check, applicant, guest, terms, changed, patience)
         told = founding.compare_past(applicant, guest, terms, member, patience)
         notes = consent.review(applicant.home, changed, terms, rows, check_site, "The home stays as it is", told)
