@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from p2pnode.cli import options, rendering
-from p2pnode.cli.console import answer, people, print_result
+from p2pnode.cli.console import answer, people, print_findings, print_result
 from p2pnode.cli.draft.data_options import refuse_unread_pictures
 from p2pnode.cli.draft.drafting import data_folder, draft_network
 from p2pnode.cli.flags import Only, flatten_options
@@ -22,6 +22,7 @@ from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.protocols.committee import MEMBERS_MAX
 from p2pnode.protocols.committee import Committee as Members
 from p2pnode.testbed.attacks.registry import setting_of
+from p2pnode.testbed.batches import batch_note
 from p2pnode.testbed.simulation.schedules import SCHEDULES, TIMELY_SCHEDULE
 
 if TYPE_CHECKING:
@@ -213,6 +214,7 @@ def _sweep(committee: SimulatedNodes, chosen: Choices, runs: Runs) -> "Sweep":
         sizes if runs.parameters is None else (runs.parameters,),
         changes,
         keep_best=chosen.keep_best,
+        fits_batch="local_batch" not in settings,
     )
 
 
@@ -231,6 +233,8 @@ def _simulate(sweep: "Sweep", seeds: range, *, show: bool, as_json: bool) -> Non
     with rendering.Bar(people, len(seeds) * each, quiet=as_json, unit=unit) as bar:
         stepped = None if sweep.train is None else bar.advance
         tally = run_all(sweep, seeds, lambda so_far: bar.show(so_far.runs * each, len(so_far.broken)), stepped)
+    if sweep.train is not None and tally.smaller_batches:
+        print_findings([batch_note(sweep.train.local_batch, tally.smaller_batches, sweep.nodes)])
     result = summary(sweep, tally, began)
     print_result(result, rendering.simulation, as_json=as_json)
     lines = rendering.violations(result)

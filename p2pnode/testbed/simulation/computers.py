@@ -90,6 +90,7 @@ class NodeComputers:
                 scenario.exchanging.f,
                 self._aggregator,
                 machine,
+                fits_batch=scenario.fits_batch,
             )
         self._trainers: dict[PeerId, SimulatedTrainer] = {}
 

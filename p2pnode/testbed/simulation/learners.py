@@ -14,6 +14,7 @@ from p2pnode.arrays.vectors import Vector, WireVector
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
 from p2pnode.testbed.attacks.label_flipping import attackers_task
+from p2pnode.testbed.batches import smaller_batches
 from p2pnode.training.batched_gradients import BatchedGradients
 from p2pnode.training.differential_privacy.private_gradients import seeded_sums
 from p2pnode.training.local_step import LocalStep, Mixer, aggregate_received, median_of_peers
@@ -138,15 +139,30 @@ class RandomLearner:
 
 
 class SharedTraining:
-    """Trains the models of all nodes of a run. It computes all requested gradients as soon as the first is needed."""
+    """Trains the models of all nodes of a run. It computes all requested gradients as soon as the first is needed.
+
+    Args:
+        fits_batch: as in `Scenario`.
+
+    Attributes:
+        smaller_batches: the batch of each node that has fewer samples than the settings' batch, by the node's name.
+    """
 
     def __init__(
-        self, settings: Training, recipe: Recipe, seed: int, nodes: int, f: int, aggregate: Mixer, config: ComputeConfig
+        self,
+        settings: Training,
+        recipe: Recipe,
+        seed: int,
+        nodes: int,
+        f: int,
+        aggregate: Mixer,
+        config: ComputeConfig,
+        *,
+        fits_batch: bool = False,
     ) -> None:
         self._settings = settings
         self._recipe = recipe
         self._seed = seed
-        self._nodes = nodes
         self._f = f
         self._aggregate = aggregate
         self._device = config.device
@@ -154,14 +170,19 @@ class SharedTraining:
         self._requested: dict[Trainer, int] = {}
         self._at: dict[Trainer, torch.Tensor] = {}
         self.cohort = BatchedGradients(self._task, config.device, config.workers, trainer_class(recipe))
+        self._parts = [self._task.part(node, nodes, seed, settings.alpha) for node in range(nodes)]
+        samples = {f"node{node}": len(part) for node, part in enumerate(self._parts)}
+        self.smaller_batches = smaller_batches(settings.local_batch, samples, is_default=fits_batch)
 
     def trainer(self, node: int, attacks: Collection[str] = ()) -> Trainer:
         """A node's trainer, as in a real node. Attacks may poison its data, and drop its noise."""
-        indices = self._task.part(node, self._nodes, self._seed, self._settings.alpha)
+        indices, settings = self._parts[node], self._settings
+        if batch := self.smaller_batches.get(f"node{node}"):
+            settings = settings.model_copy(update={"local_batch": batch})
         task = attackers_task(self._task, attacks)
-        private = seeded_sums(self._settings, self._recipe, len(indices), self._seed, node)
+        private = seeded_sums(settings, self._recipe, len(indices), self._seed, node)
         make = trainer_class(self._recipe)
-        return make(task, indices, self._seed, node, self._settings, self._recipe, self._device, private=private)
+        return make(task, indices, self._seed, node, settings, self._recipe, self._device, private=private)
 
     def learner(self, node: int, attacks: Collection[str] = ()) -> "SimulatedTrainer":
         steps = self._settings.steps

@@ -53,6 +53,7 @@ class Scenario:
             unless it comes at the end of the run.
         keep_best: as in a genesis, with `train`.
         weighs: whether the sites weigh their updates by gradient sizes, if their task has an optimizer of its own.
+        fits_batch: whether the batch of `train` is a default, so that a node with fewer samples takes them all.
     """
 
     nodes: int
@@ -72,6 +73,7 @@ class Scenario:
     change: str | None = None
     keep_best: bool = False
     weighs: bool = False
+    fits_batch: bool = False
 
     @property
     def committee(self) -> Committee:
@@ -135,7 +137,7 @@ class Scenario:
         arguments += ["--change", self.change] if self.change else []
         arguments += ["--schedule", self.schedule, "--steps", self.steps, "--seeds", 1, "--first-seed", seed]
         arguments += ["--beyond-the-bound"] if self.beyond_the_bound else []
-        arguments += ["--train", *_options(self.train)] if self.train else []
+        arguments += ["--train", *_options(self.train, fits_batch=self.fits_batch)] if self.train else []
         arguments += ["--keep-best"] if self.keep_best else []
         arguments += ["--real-signatures"] if self.real_signatures else []
         return shlex.join(map(str, arguments))
@@ -154,8 +156,10 @@ def training_settings(task: str, recipe: str, steps: int, **chosen: float | None
     return check(Training, {"task": defaults.name, **values}, "training")
 
 
-def _options(train: Training) -> list[str]:
+def _options(train: Training, *, fits_batch: bool) -> list[str]:
     chosen = train.model_dump(exclude={"steps", "task", "balance_floor"}, exclude_none=True)
+    if fits_batch:  # A batch that the command states would not shrink.
+        del chosen["local_batch"]
     flags = ["--balance"] if chosen.pop("balance", False) else []
     return flags + [word for name, value in chosen.items() for word in (f"--{name.replace('_', '-')}", str(value))]
 

@@ -184,6 +184,7 @@ class Sweep:
     parameters: tuple[int, ...] = (0,)
     changes: tuple[str, ...] = ()
     keep_best: bool = False
+    fits_batch: bool = False
 
     def scenario(self, seed: int) -> Scenario:
         in_turn = self.attacks if self.byzantine else ((),)
@@ -199,6 +200,7 @@ class Sweep:
             parameters=parameters,
             keep_best=self.keep_best,
             weighs=self.weighs,
+            fits_batch=self.fits_batch,
             change=random.choice(self.changes) if self.changes else None,
         )
 
@@ -435,6 +437,7 @@ class SweepTotals:
         convicted: number of runs in which an honest node holds a proof of equivocation.
         digests: hash of each run's trace, in order of seeds.
         excused: number of runs that ended when they broke a guarantee which their change had given up.
+        smaller_batches: as in `SharedTraining`, of the first run that has any.
     """
 
     runs: int = 0
@@ -450,6 +453,7 @@ class SweepTotals:
     digests: bytes = b""
     backdoor_rates: list[float] = field(default_factory=list)
     excused: int = 0
+    smaller_batches: dict[str, int] = field(default_factory=dict)
 
     def add(self, other: "SweepTotals") -> None:
         self.runs += other.runs
@@ -465,6 +469,7 @@ class SweepTotals:
         self.digests += other.digests
         self.backdoor_rates += other.backdoor_rates
         self.excused += other.excused
+        self.smaller_batches = self.smaller_batches or other.smaller_batches
 
     @property
     def accuracy_min(self) -> float | None:
@@ -511,7 +516,7 @@ def run_one(sweep: Sweep, seed: int, workers: int = 1, adopted: CommittedModel |
         network.run()
     except Violation as violation:
         broken = [FailedRun(seed, str(violation), scenario.command(seed))]
-    cost = network.quiet_cost
+    cost, training = network.quiet_cost, network.computers.training
     return SweepTotals(
         1,
         broken,
@@ -526,6 +531,7 @@ def run_one(sweep: Sweep, seed: int, workers: int = 1, adopted: CommittedModel |
         network.digest,
         network.computers.backdoor_rates(scenario.attacks),
         int(_unpromised(network) is not None),
+        {} if training is None else training.smaller_batches,
     )
 
 

@@ -108,6 +108,7 @@ class Trial:
             beyond_the_bound=self.beyond_the_bound,
             options=tuple(sorted(self.options.items())),
             keep_best=bool(self.keep_best),
+            fits_batch=self.local_batch is None,
         ).checked()
 
 

@@ -38,7 +38,6 @@ from p2pnode.config.site.home import Home, NetworkFolder
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.config.site.threads import threads_for
 from p2pnode.errors import EXIT_GOOD, ConfigError
-from p2pnode.findings import Finding
 from p2pnode.loop.probing.script_output import last_lines
 from p2pnode.monitoring.headlines import one_proof_each
 from p2pnode.network.relay.service import save_url
@@ -53,6 +52,7 @@ from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.start_file import StartFile
 from p2pnode.system.json_text import dump_json
 from p2pnode.testbed.attacks.registry import FALSE_ALARMS, PoisonTarget, backdoor_among, parse, poison_attack
+from p2pnode.testbed.batches import batch_note, smaller_batches
 from p2pnode.testbed.testnet.fork_server import LoadOrder, LoadReport, NodeReport, TaskToLoad, count_samples
 from p2pnode.testbed.testnet.placement import CPU, present_gpus
 from p2pnode.testbed.testnet.processes import ProcessProvider
@@ -314,34 +314,16 @@ class Testnet:
         """
         assert self.genesis is not None
         batch, plan = self.genesis.training.local_batch, self.plan
-        small = [
-            (node, count)
+        counts = {
+            node.name: count
             for node, count in zip(self.nodes, samples, strict=False)
-            if count < batch and NodeConfig.load(node.home.config).local_batch is None
-        ]
-        if not small:
-            return
-        poorest, least = min(small, key=lambda pair: pair[1])
-        if not least:
-            raise ConfigError(
-                f"--nodes {plan.nodes}: the split of {sum(samples)} training samples leaves none for {poorest.name}",
-                remedy="choose fewer nodes, or a larger --alpha",
-                code="data.fewer-samples-than-nodes",
-            )
-        if not plan.fits_batch:
-            raise ConfigError(
-                f"--local-batch {batch}: {poorest.name} has only {least} training samples",
-                remedy=f"choose {least} or fewer, or leave it out",
-                code="data.fewer-samples-than-batch",
-            )
-        for node, count in small:
-            _add_settings(node.home, local_batch=count)
-        most = max(count for _, count in small)
-        text = (
-            f"{len(small)} of the {plan.nodes} nodes have fewer samples than the task's batch of {batch}, so each of "
-            f"them takes all its {least}{f' to {most}' * (most > least)} in every step"
-        )
-        plan.tell(Finding("default.batch", "note", text))
+            if count >= batch or NodeConfig.load(node.home.config).local_batch is None
+        }
+        if smaller := smaller_batches(batch, counts, is_default=plan.fits_batch):
+            for node in self.nodes:
+                if node.name in smaller:
+                    _add_settings(node.home, local_batch=smaller[node.name])
+            plan.tell(batch_note(batch, smaller, plan.nodes))
 
     # Processes.
 

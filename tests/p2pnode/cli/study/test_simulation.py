@@ -1,6 +1,7 @@
 import json
 import os
 import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -9,6 +10,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+
+from tests.own_code import modules_as_before  # noqa: F401  a fixture
 
 BROKEN = ("--recipe", "reliable", "--nodes", 4, "--byzantine", 2, "--f", 1, "--beyond-the-bound")
 """With two silent nodes of four, no broadcast is delivered."""
@@ -38,6 +41,28 @@ def test_simulation_prints_a_reproducible_json_summary(call):
     assert again | {"wall_seconds": 0} == result | {"wall_seconds": 0}
     other = call("simulate", "--seeds", 5, "--first-seed", 1, "--recipe", "trimmed", "--nodes", 5, "--json")[1]
     assert json.loads(other)["trace_digest"] != result["trace_digest"]
+
+
+SMALL_SHARES = """
+import torch, p2pnode
+data = torch.linspace(-1, 1, 44).reshape(22, 2), torch.arange(22) % 2
+task = p2pnode.task(torch.nn.Linear(2, 2), data, torch.nn.functional.cross_entropy, local_batch=6)
+"""
+
+
+@pytest.mark.usefixtures("modules_as_before")
+def test_default_batch_shrinks_to_a_nodes_share_also_in_the_replay_and_a_chosen_one_is_refused(
+    call, rejected, tmp_path
+):
+    (tmp_path / "small.py").write_text(SMALL_SHARES)
+    options = "simulate", "--train", f"--task={tmp_path}/small.py:task", "--seeds=1", "--attack=silent", "--json"
+    options += "--recipe=consensus", "--byzantine=2", "--f=1", "--beyond-the-bound"
+    code, out, err = call(*options)
+    assert "4 of the 4 nodes have fewer samples than the task's batch of 6, so each of them takes all its 5 " in err
+    (broken,) = json.loads(out)["broken"]
+    again = call(*shlex.split(broken["replay"])[1:], "--json")[1]
+    assert (code, json.loads(again)["trace_digest"]) == (1, json.loads(out)["trace_digest"])
+    assert re.search(r"--local-batch 6: node\d has only 5 .* 5 or fewer", rejected(*options, "--local-batch=6"))
 
 
 def test_members_change_under_consensus(call):

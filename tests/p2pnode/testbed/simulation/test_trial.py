@@ -17,10 +17,12 @@ from p2pnode.testbed.simulation import trial as trying
 from p2pnode.testbed.simulation.learners import ComputeConfig
 from p2pnode.testbed.simulation.network import SimulatedNetwork
 from p2pnode.testbed.simulation.trial import Trial, perform
+from p2pnode.training.tasks.registry import TASKS
 from p2pnode.training.tasks.user_task import built_own
 from p2pnode.training.trainer import Trainer
 from tests.loopback import LogBook, found_network
 from tests.own_code import modules_as_before, written  # noqa: F401  one is a fixture
+from tests.raising import raises
 
 NODES, STEPS = 6, 8
 MONNA = Trial("digits", "monna", NODES, 1, 1, ("sign-flip",), steps=STEPS, evaluate_every=3, evaluate_samples=100)
@@ -151,6 +153,15 @@ def test_invalid_trial_is_rejected(wrong, wanted):
     with pytest.raises(ConfigError) as refused:
         perform(replace(MONNA, **wrong))
     assert wanted in str(refused.value)
+
+
+def test_default_batch_gives_the_outcome_of_a_chosen_one_that_is_a_nodes_share(monkeypatch):
+    """Three nodes have 479 samples each."""
+    monkeypatch.setitem(TASKS, "digits", replace(TASKS["digits"], local_batch=500))
+    trial = Trial("digits", "dsgd", 3, 0, 0, steps=2)
+    assert without_time(perform(trial)) == without_time(perform(replace(trial, local_batch=479)))
+    with raises("data.fewer-samples-than-batch", match="node0 has only 479"):
+        perform(replace(trial, local_batch=500))
 
 
 # Real nodes.
