@@ -169,7 +169,7 @@ _BLOCKS: list[str | list[Row]] = [
         ),
         (
             "run.left-the-gpu",
-            "your code fails on the GPU that the node found, so it [trains on the CPU](../train/gpus.md#use-a-gpu)",
+            "your code fails on the GPU that the node found, so it [trains on the CPU](fit.md#on-a-gpu)",
         ),
         ("run.data", "run.statistics-differ", "this site's data are doubtful, or unlike the others'"),
         (
