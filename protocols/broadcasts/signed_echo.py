@@ -185,8 +185,10 @@ class SignedEchoBroadcast(Broadcast):
         The origin is asked last, because it is already sending the vector.
         """
         assert self.certificate is not None
+        if delivered := self._deliver():
+            return delivered
         signers = (*(member for member, _ in self.certificate.echoes), self.origin)
-        return self._deliver() or self._fetch(tuple(member for member in signers if member != self.party.me))
+        return self._fetch(tuple(member for member in signers if member != self.party.me))
 
     def _fetch(self, holders: tuple[PeerId, ...]) -> list[Effect]:
         assert self.certificate is not None

@@ -17,7 +17,7 @@ from p2pnode.protocols.effects import Certificate, ReportFault
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import Digest, PeerId, Signature, SigningRequest, Slot
 from p2pnode.protocols.protocol import Context
-from p2pnode.protocols.rounds.effects import After, Keep, RoundEffect, RoundTimer, SendRound
+from p2pnode.protocols.rounds.effects import After, Keep, RoundEffect, RoundTimer, SendRound, Wait
 from p2pnode.protocols.rounds.messages import (
     Body,
     Choice,
@@ -31,12 +31,18 @@ from p2pnode.protocols.rounds.messages import (
     listing,
     round_name,
 )
-from p2pnode.protocols.votes import Renewal, commit, prepare
+from p2pnode.protocols.votes import Decision, Renewal, commit, prepare
 
 BALLOT_S = 2.0
 """The least timeout, in seconds, of each of a round's first f+1 ballots that run. A leader that stalls costs this time.
 
 One of those leaders is honest. So if they all fail, messages are slow, and each further timeout grows by the first one.
+"""
+
+UNDECIDED_SHARE = 0.25
+"""The share of a ballot's usual time after which a member that has committed sends the decision to peers still there.
+
+A peer needs it only if it lacks a quorum's commits, as when a link is down.
 """
 
 _CHECKED_BALLOTS = 1024
@@ -132,11 +138,11 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
         said: list[Body] = [*own, *self._said()]
         return [*(self._send(message, peer) for message in said), *self._ask(peer)]
 
-    def proceed(self, able: Collection[PeerId]) -> list[RoundEffect]:
+    def proceed(self, able: Collection[PeerId], usual_s: float = BALLOT_S) -> list[RoundEffect]:
         """Applies all voting rules, and returns the effects. A request to store changed votes comes first.
 
         `able` has the members that are expected to lead promptly. If one of the first f leaders is not among them, this
-        member wishes for the next ballot at once, without waiting for a timeout.
+        member wishes for the next ballot at once, without waiting for a timeout. `usual_s` is a ballot's usual time.
         """
         out: list[RoundEffect] = []
         if not self.done:
@@ -156,9 +162,21 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
             ]
         # The votes must be on disk before any of them leaves. Otherwise a crash could make the member forget its lock.
         if self.votes is not self._stored and self.votes != self._stored:
+            if self.decision is not None:
+                out = [self._tell(self.decision, usual_s)]
             self._stored = self.votes
-            out = [Keep(self.slot, self.votes), *(out if self.decision is None else [self._send(self.decision)])]
+            out.insert(0, Keep(self.slot, self.votes))
         return out
+
+    def _tell(self, decision: Decision[Choice], usual_s: float) -> RoundEffect:
+        """Returns the effect that sends a new decision, or a timer at whose end the caller must send it.
+
+        Peers that already have this member's commit usually decide by themselves. So only those that are still in the
+        round after a while get the decision, which has the signatures of a whole quorum.
+        """
+        if self._stored.lock is None or self._stored.lock.ballot != decision.ballot:
+            return self._send(decision)
+        return After(RoundTimer(self.slot, Wait.UNDECIDED), UNDECIDED_SHARE * usual_s)
 
     def _take_list(self, sender: PeerId, listed: Listing) -> bool:
         if self.lists.get(sender) == listed:

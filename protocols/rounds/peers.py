@@ -77,6 +77,10 @@ class Vouches:
         states = (state for state, _ in Counter(self.states(slot).values()).most_common())
         return next((state for state in states if self.handover.has_honest(self.holders(slot, state))), None)
 
+    def have_left(self, slot: Slot) -> bool:
+        """Returns whether the `frontier` is beyond this round. It is cheaper to ask than the frontier itself."""
+        return self.handover.has_honest([peer for peer, at in (self.at | self._left_at).items() if at > slot])
+
     @property
     def frontier(self) -> Slot:
         """Returns the latest round that so many peers have reached that one of them must be honest, or `Slot(-1)`."""

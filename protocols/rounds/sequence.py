@@ -91,7 +91,6 @@ from p2pnode.protocols.rounds.transfers import sources
 from p2pnode.protocols.rounds.transfers.budget import RETRY_EVERY
 from p2pnode.protocols.rounds.transfers.downloads import STATE, Downloads, Source
 from p2pnode.protocols.rounds.transfers.holdings import Holdings
-from p2pnode.protocols.rounds.transfers.pace import ROUND_TRIPS
 from p2pnode.protocols.rounds.transfers.retention import Retention
 from p2pnode.protocols.rounds.transfers.serving import Held, Serving
 from p2pnode.protocols.rounds.unmasking import Unmasking
@@ -101,12 +100,6 @@ START_PATIENCES = 4
 
 STUCK_S = 5.0
 """The seconds after which a member stops waiting for peers that have left its round, or its network."""
-
-UNDECIDED_SHARE = 0.25
-"""The share of a ballot's usual time after which a member that has committed sends the decision to peers still there.
-
-A peer needs it only if it lacks a quorum's commits, as when a link is down.
-"""
 
 
 class Rounds:
@@ -317,15 +310,14 @@ class Rounds:
         """
         if slot == self.plan.final:
             self._emit(self.sealing.retransmit(peer))
-        elif slot in self._disk.votes and (decision := self._disk.votes[slot].decision) is not None:
+        elif (decision := self._disk.decision(slot)) is not None:
             self._out += [SendRound(RoundMessage(slot, decision), (peer,)), *self.unmasking.retransmit(peer, slot)]
         elif self.round is not None and slot == self.round.slot:
             self._emit(self.round.retransmit(peer))
 
     def _tell_decision(self, slot: Slot) -> None:
         """Sends the decision of a round, if this member has it, to the peers that are still in that round."""
-        decision = self._disk.votes[slot].decision if slot in self._disk.votes else None
-        if decision is not None and (peers := self.vouches.present(slot)):
+        if (decision := self._disk.decision(slot)) is not None and (peers := self.vouches.present(slot)):
             self._out.append(SendRound(RoundMessage(slot, decision), peers))
 
     def _find(self, peer: PeerId, slot: Slot, digest: Digest) -> Held | None:
@@ -442,7 +434,7 @@ class Rounds:
         if current.ballots.base != self.state:
             current.ballots.base = self.state if self.confirmed else None
         self._emit(current.check_updates())
-        if not (current.proposed or self.training or self.at_end or self.vouches.frontier > slot or self._holds(now)):
+        if not (current.proposed or self.training or self.at_end or self.vouches.have_left(slot) or self._holds(now)):
             if (own := self._disk.own_update(slot, self.state)) is None:
                 self._train(Signal.BEGIN)
                 self._out.append(MakeUpdate(slot, self.state))
@@ -482,17 +474,11 @@ class Rounds:
         return Cause.LISTED if current.listed else None
 
     def _vote(self, now: float) -> Cause | None:
-        current, lock = self._current, self._current.ballots.votes.lock
+        current = self._current
         if len(current.ballots.lists) >= self.party.committee.gather_quorum and not current.ballots.timed:
             current.ballots.timeout_s = self.downloads.timeout(BALLOT_S)
-            self._ballot_s = max(BALLOT_S, ROUND_TRIPS * self.downloads.round_trip_s)
-        effects = current.ballots.proceed(self._leaders.able(current, self.attendance))
-        if (decision := current.ballots.decision) is not None and lock is not None and lock.ballot == decision.ballot:
-            # The peers have this member's commit, and usually decide by themselves. So only those that are still in
-            # this round after a while get the decision, which has the signatures of a whole quorum.
-            effects = [one for one in effects if not isinstance(one, SendRound)]
-            effects.append(After(RoundTimer(current.slot, Wait.UNDECIDED), UNDECIDED_SHARE * self._ballot_s))
-        self._emit(effects)
+            self._ballot_s = self.downloads.timeout(BALLOT_S, of_prompt_peers=True)
+        self._emit(current.ballots.proceed(self._leaders.able(current, self.attendance), self._ballot_s))
         self._leaders.watch(current.ballots, now, self._ballot_s)
         return None if current.choice is None else Cause.DECIDED
 

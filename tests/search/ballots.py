@@ -22,7 +22,7 @@ from p2pnode.protocols.effects import Certificate, ReportFault
 from p2pnode.protocols.header import Slot
 from p2pnode.protocols.rounds import choosing
 from p2pnode.protocols.rounds.choosing import BALLOT_S, RoundBallots
-from p2pnode.protocols.rounds.effects import After, Keep, SendRound
+from p2pnode.protocols.rounds.effects import After, Keep, RoundTimer, SendRound, Wait
 from p2pnode.protocols.rounds.messages import Choice, Listing, Missing, UnionOffer, listing, round_name
 from p2pnode.protocols.votes import commit, prepare
 from tests.ideal import JUNK, NETWORK, certificate, digest, party, sign, signed
@@ -184,6 +184,8 @@ class RoundSearch(BallotSearch):
             match effect:
                 case SendRound(message, receivers):
                     effects.sent.append((message.body, receivers))
+                case After(RoundTimer(_, Wait.UNDECIDED)):  # the caller then sends the stored decision
+                    effects.sent.append((effects.record.decision, None))
                 case After(timer, seconds):
                     effects.timers.append(StartTimer(timer.what, seconds))
                 case ReportFault(peer):

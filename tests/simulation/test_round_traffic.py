@@ -7,13 +7,12 @@ import pytest
 
 from p2pnode.protocols.effects import Certificate, Echo, Proposal
 from p2pnode.protocols.header import BATCH_MAX
-from p2pnode.protocols.rounds.choosing import BALLOT_S
+from p2pnode.protocols.rounds.choosing import BALLOT_S, UNDECIDED_SHARE
 from p2pnode.protocols.rounds.effects import SendRound, SendUpdate
 from p2pnode.protocols.rounds.messages import UnionOffer
 from p2pnode.protocols.rounds.round import Round
-from p2pnode.protocols.rounds.sequence import UNDECIDED_SHARE
 from p2pnode.protocols.rounds.transfers.budget import Budget
-from p2pnode.protocols.votes import Commit, Decision
+from p2pnode.protocols.votes import Commit, Decision, Prepare
 from tests.simulation.sites import Sites, run
 
 
@@ -141,3 +140,24 @@ def test_leader_is_not_charged_for_a_decision_that_comes_late(monkeypatch):
     monkeypatch.setattr(Counting, "lost", Commit)
     monkeypatch.setattr(Budget, "charge", lambda *_: pytest.fail("an honest member is charged"))
     run((0.1,) * 4, 4, message_s=0.14, kind=Counting)
+
+
+class LocksOne(Sites):
+    """Member 3 offers to two honest members, sends its prepare to one of them after `late_s`, and never commits."""
+
+    late_s = 0.0
+
+    def _perform(self, process, action):
+        body = action.message.body if process.member == 3 and isinstance(action, SendRound) else None
+        if isinstance(body, UnionOffer):
+            super()._perform(process, SendRound(action.message, (0, 1)))
+        elif isinstance(body, Prepare):
+            self._at_time(self.now + self.late_s, super()._perform, process, SendRound(action.message, (0,)))
+        elif not isinstance(body, Commit | Decision):
+            super()._perform(process, action)
+
+
+@pytest.mark.parametrize(("late_s", "stalls"), [(0.0, 0), (1.9, 1)])
+def test_leader_that_lets_one_member_lock_stalls_no_round_for_free(monkeypatch, late_s, stalls):
+    monkeypatch.setattr(LocksOne, "late_s", late_s)
+    assert sum(seconds > 0.5 for seconds in run((0.1,) * 4, 8, kind=LocksOne).seconds) == stalls

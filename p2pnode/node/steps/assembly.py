@@ -13,7 +13,7 @@ from p2pnode.node.steps.stale_model import ModelAge
 from p2pnode.node.steps.step_engine import EventHandler, StepEngine
 from p2pnode.node.steps.step_protocol import StepProtocol
 from p2pnode.protocols.evidence import EvidencePool
-from p2pnode.protocols.header import SigningRequest
+from p2pnode.protocols.header import SignBatch
 from p2pnode.protocols.protocol import Context
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import VectorStore
@@ -26,7 +26,7 @@ def assemble_steps(
     vectors: VectorStore,
     partials: PartialTransfers[Any],
     scores: PeerScores,
-    sign_batch: Callable[[list[SigningRequest]], None] | None,
+    sign_batch: SignBatch | None,
     tamper: Callable[[StepProtocol, VectorStore, Genesis], EventHandler] | None,
     round_engine: Callable[[EvidencePool], RoundEngine],
 ) -> tuple[Engine, StepEngine, RoundEngine | None]:

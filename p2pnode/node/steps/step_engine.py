@@ -68,7 +68,7 @@ from p2pnode.protocols.effects import (
     SendVector,
 )
 from p2pnode.protocols.faults import Fault
-from p2pnode.protocols.header import Digest, Header, PeerId, SigningRequest, Slot
+from p2pnode.protocols.header import Digest, Header, PeerId, SignBatch, Slot
 from p2pnode.protocols.rounds.effects import RoundReceived
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import Admission, VectorStore
@@ -109,7 +109,7 @@ class StepEngine:
         vectors: VectorStore,
         partials: PartialTransfers[Any],
         banned: Callable[[float], Collection[PeerId]],
-        sign_batch: Callable[[list[SigningRequest]], None] | None = None,
+        sign_batch: SignBatch | None = None,
         handler: EventHandler | None = None,
         stragglers_every_s: float = STRAGGLERS_EVERY_S,
     ) -> None:

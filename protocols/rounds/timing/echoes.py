@@ -35,6 +35,8 @@ class EchoBatches:
 
     def due(self, current: Round) -> int:
         """Returns how many of the round's updates that wait for their echo the member must echo now."""
+        if self._has_quorum and not current.unechoed:
+            return 0
         waiting, here, committee = len(current.unechoed), current.here, current.party.committee
         is_later = len(here) >= committee.honest_in_gather
         if not (waiting or is_later):

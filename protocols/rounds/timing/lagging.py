@@ -34,7 +34,7 @@ class Lagging:
 
         Once the member has given a round up, it stays so. Otherwise a peer could end the transfer of the state.
         """
-        if self._vouches.frontier <= position:
+        if not self._vouches.have_left(position):
             return False
         if self._given_up != position and self._is_hopeless(position, now):
             self._given_up = position

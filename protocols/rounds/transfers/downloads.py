@@ -134,9 +134,9 @@ class Downloads:
             if name != STATE
         )
 
-    def timeout(self, least_s: float) -> float:
+    def timeout(self, least_s: float, *, of_prompt_peers: bool = False) -> float:
         """Returns a timeout that fits the peers' answers to this member's requests; see `DownloadSpeeds.timeout`."""
-        return self._pace.timeout(least_s)
+        return self._pace.timeout(least_s, of_prompt_peers=of_prompt_peers)
 
     def wants(self, digest: Digest) -> bool:
         """Returns whether a partial transfer of this digest is worth keeping, because a download may still need it."""

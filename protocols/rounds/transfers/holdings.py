@@ -5,6 +5,7 @@ from p2pnode.protocols.header import Digest, Slot
 from p2pnode.protocols.rounds.effects import Kept, UpdateKept
 from p2pnode.protocols.rounds.messages import Choice
 from p2pnode.protocols.rounds.transfers.serving import Held
+from p2pnode.protocols.votes import Decision
 
 
 class Holdings:
@@ -42,6 +43,9 @@ class Holdings:
     def own_update(self, slot: Slot, base: Digest) -> Digest | None:
         """Returns the digest of the member's own update in this round if it was computed from `base`, or else None."""
         return self.own[slot] if slot in self.own and self.bases[slot][self.own[slot]] == base else None
+
+    def decision(self, slot: Slot) -> Decision[Choice] | None:
+        return self.votes[slot].decision if slot in self.votes else None
 
     def has_all(self, slot: Slot, choice: Choice) -> bool:
         """Returns whether the disk holds a valid copy of every update that the round has decided on."""

@@ -55,13 +55,14 @@ class DownloadSpeeds:
         """
         return self._usual(self._delays.values(), largest=False) or 0.0
 
-    def timeout(self, least_s: float) -> float:
+    def timeout(self, least_s: float, *, of_prompt_peers: bool = False) -> float:
         """Returns a timeout of `least_s` seconds, or a longer one if the peers answer slowly, as on a busy machine.
 
         The round trip that counts is the (f+1)-th longest. An honest peer has taken as long, so the others cannot
-        stretch the timeout beyond what the slowest honest peer needs.
+        stretch the timeout beyond what the slowest honest peer needs. With `of_prompt_peers`, it is the (f+1)-th
+        shortest, which slow peers do not lengthen.
         """
-        return max(least_s, ROUND_TRIPS * (self._usual(self._delays.values(), largest=True) or 0.0))
+        return max(least_s, ROUND_TRIPS * (self._usual(self._delays.values(), largest=not of_prompt_peers) or 0.0))
 
     def is_busy(self, now: float) -> bool:
         """Returns whether bytes arrive about as fast as the member's link can take them,

@@ -12,6 +12,8 @@ def test_one_member_neither_vouches_for_a_state_nor_moves_the_frontier():
     for serial in range(3):
         vouches.take(3, Slot(9), Vouch(B, serial))
     assert (vouches.vouched(Slot(9)), vouches.frontier) == (None, Slot(-1))
+    assert not vouches.have_left(Slot(0))
     for peer in (1, 2):
         vouches.take(peer, Slot(9), Vouch(A, 0))
     assert (vouches.vouched(Slot(9)), vouches.frontier) == (A, Slot(9))
+    assert [vouches.have_left(Slot(step)) for step in (8, 9)] == [True, False]
