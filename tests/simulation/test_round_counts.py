@@ -23,8 +23,7 @@ class Counted(Sites):
 
     def _core(self, member, disk, length):
         keys = [NodeKey.of_seed(bytes([one]) * 32) for one in self._members]
-        verifier = SignatureVerifier([key.public_key for key in keys])
-        verifier._verify = self._counting("checked", verifier._verify)
+        verifier = SignatureVerifier([key.public_key for key in keys], partial(self._counting, "checked"))
         sign, batched = self._counting("signed", keys[member].sign), {}
         disk.sign_anything = lambda statement: batched.get(statement) or sign(statement)
 

@@ -9,7 +9,6 @@ statements of the batch, so a node needs to verify the Ed25519 signature only on
 """
 
 from collections.abc import Callable, Sequence
-from itertools import pairwise
 
 import blake3
 
@@ -71,8 +70,7 @@ def batch_hashes(signature: Signature) -> frozenset[bytes]:
     """
     each = [signature[begin : begin + HASH_BYTES] for begin in range(SIGNATURE_BYTES, len(signature), HASH_BYTES)]
     # The strict order gives each set of statements exactly one encoding.
-    increasing = all(one < other for one, other in pairwise(each))
-    return frozenset(each if len(signature) in LENGTHS and increasing else ())
+    return frozenset(each if len(signature) in LENGTHS and each == sorted(set(each)) else ())
 
 
 def statement_hash(statement: bytes) -> bytes:

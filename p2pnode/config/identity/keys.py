@@ -291,13 +291,17 @@ class SignatureVerifier:
 
     Args:
         public_keys: the 32-byte public key of each member, in the order of the members' indices.
+        timed: wraps the Ed25519 check, so that the caller can measure its time.
     """
 
-    def __init__(self, public_keys: Sequence[bytes]) -> None:
+    def __init__(self, public_keys: Sequence[bytes], timed: Callable[[Verify], Verify] = lambda check: check) -> None:
         # `VerifyKey` raises for a key of a wrong length.
         self._keys = [bytes(VerifyKey(key)) for key in public_keys]
         # All statements of a batch share one signature, so the cache saves all verifications but the first.
         self._covered = lru_cache(_BATCHES_CACHED)(self._verify_batch)
+        self._hash = lru_cache(1)(statement_hash)  # All echoes of a certificate sign one statement.
+        self._lengths = LENGTHS if enabled_for(len(self._keys)) else ()
+        self._check = timed(self._verify)
 
     def __call__(self, member: PeerId, statement: bytes, signature: Signature, /) -> bool:
         """Return whether `signature` is a valid signature of `member` on `statement`.
@@ -308,14 +312,13 @@ class SignatureVerifier:
         if not 0 <= member < len(self._keys):
             return False
         if len(signature) == SIGNATURE_BYTES:
-            return self._verify(member, statement, signature)
-        is_batch = len(signature) in LENGTHS and enabled_for(len(self._keys))
-        return is_batch and statement_hash(statement) in self._covered(member, signature)
+            return self._check(member, statement, signature)
+        return len(signature) in self._lengths and self._hash(statement) in self._covered(member, signature)
 
     def _verify_batch(self, member: PeerId, signature: Signature) -> frozenset[bytes]:
         """Return the hashes of the statements that a member's batch signature covers, or none if it is invalid."""
         hashes, signed = batch_hashes(signature), DOMAIN + signature[SIGNATURE_BYTES:]
-        return hashes if hashes and self._verify(member, signed, signature[:SIGNATURE_BYTES]) else frozenset()
+        return hashes if hashes and self._check(member, signed, signature[:SIGNATURE_BYTES]) else frozenset()
 
     def _verify(self, member: PeerId, statement: bytes, signature: Signature) -> bool:
         try:
@@ -349,7 +352,8 @@ class VerificationCache:
         """Return whether `signature` is valid for `member` and `statement`. Verify it only if it is not cached."""
         if (signed := (member, statement, signature)) in self._valid:
             return True
-        if is_valid := self._verify(*signed):
+        # `SignatureVerifier` remembers a batch signature once, for all its statements.
+        if (is_valid := self._verify(member, statement, signature)) and len(signature) == SIGNATURE_BYTES:
             self.remember((signed,))
         return is_valid
 

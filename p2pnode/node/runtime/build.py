@@ -44,7 +44,7 @@ from p2pnode.node.runtime.startup.preparation import (
 )
 from p2pnode.node.runtime.startup.stores import Stores, open_stores
 from p2pnode.node.runtime.worker import OnStep, WorkerContext
-from p2pnode.protocols.header import SigningRequest
+from p2pnode.protocols.header import SignBatch, SigningRequest
 from p2pnode.storage.checkpoint import Outbox
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.signer import DurableSigner
@@ -196,9 +196,8 @@ def _assemble(
 ) -> _Decisions:
     """Builds the node's core, which goes on where the worker has resumed."""
     home, genesis, config, work = member.home, member.genesis, member.config, resumed.rounds
-    ring = SignatureVerifier([bytes.fromhex(one.public_key) for one in genesis.members])
-    keys = VerificationCache(ring, _CACHED_SIGNATURES_MAX)
-    verify, signer = timed(keys, phases), TimedSigner(stores.signer, phases)
+    ring = SignatureVerifier([bytes.fromhex(one.public_key) for one in genesis.members], partial(timed, phases=phases))
+    verify, signer = VerificationCache(ring, _CACHED_SIGNATURES_MAX), TimedSigner(stores.signer, phases)
     faults = FaultLog(home, genesis, config, verify, member.log)
     start = _core_start(member, stores, resumed, vectors, faults)
     if any((recovered := counts(stores.kept)).values()):
@@ -213,7 +212,7 @@ def _assemble(
         from p2pnode.node.runtime.recording import record
 
         record(engines.core, vectors, signer, start, genesis, home.new_recording())
-    return _Decisions(engines, keys, faults)
+    return _Decisions(engines, verify, faults)
 
 
 def _core_start(
@@ -248,7 +247,7 @@ def _grace_s(member: AdmittedMember) -> float:
     return config.shutdown_grace_s
 
 
-def _batch_signing(signer: DurableSigner, phases: PhaseTimer) -> Callable[[list[SigningRequest]], None]:
+def _batch_signing(signer: DurableSigner, phases: PhaseTimer) -> SignBatch:
     def sign(requests: list[SigningRequest]) -> None:
         with phases.during("signatures"):
             signer.sign_batch(requests)

@@ -395,6 +395,16 @@ def test_only_remembered_valid_signatures_are_not_verified_again():
     assert len(calls) == 6
 
 
+def test_batch_signature_is_checked_once_and_takes_no_room_from_plain_ones():
+    checks = []
+    verifier = SignatureVerifier([KEY.public_key], lambda check: lambda *one: checks.append(one) or check(*one))
+    cache = VerificationCache(verifier, 1)
+    plain = (0, b"plain", KEY.sign(b"plain"))
+    asked = [plain, (0, b"one", BATCH), (0, b"two", BATCH), (0, b"plain", BATCH), plain]
+    assert [cache(*signed) for signed in asked] == [True, True, True, False, True]
+    assert len(checks) == 2
+
+
 def test_full_cache_forgets_the_oldest_signatures():
     _, cache = counting_cache(most=3)
     signed = [(member, b"other", SIGNATURE) for member in range(5)]
