@@ -1,7 +1,7 @@
 """Encodes messages as canonical msgpack, and decodes them with a bound on every length.
 
 A message is an array `[tag, field, …]`. A signed header within it is one flat array of the header's fields and the
-signature. Decoding checks the type and bounds of each field. It then encodes the message again and rejects bytes that
+signature. Decoding checks the type and bounds of each field. It then packs the fields again and rejects bytes that
 differ, so a message has exactly one encoding. Decoding verifies no signature: the protocols do that.
 
 The module also encodes the evidence and the votes that a node keeps on disk.
@@ -189,9 +189,10 @@ def decode(data: bytes) -> WireMessage:
     """
     if len(data) > MESSAGE_BYTES_MAX:
         raise Malformed(f"a message of {len(data)} bytes; the maximum is {MESSAGE_BYTES_MAX}")
-    message: WireMessage = _message(_unpack(data), _KINDS)
-    # msgpack can write one value in several ways, so only this comparison makes the encoding unique.
-    if encode(message) != data:
+    message: WireMessage = _message(fields := _unpack(data), _KINDS)
+    # msgpack can write one value in several ways, so only this comparison makes the encoding unique. No reader changes
+    # a value, so these are the bytes that `encode` would return.
+    if msgpack.packb(fields) != data:
         raise NonCanonical(f"a second encoding of a {type(message).__name__}")
     return message
 
@@ -412,11 +413,13 @@ def _each(item: _Reader) -> _Reader:
 
 
 def _table(*columns: _Reader) -> _Reader:
-    """Returns a function that checks an array of rows. Each reader gets one column, as an array."""
+    """Returns a function that checks an array of rows, and returns it. Each reader checks one column, as an array."""
 
     def read(value: Any) -> tuple[tuple[Any, ...], ...]:  # noqa: ANN401
         rows = _sized(value, tuple, {len(columns)})
-        return tuple(zip(*map(call, columns, zip(*rows, strict=True)), strict=True))
+        for check, column in zip(columns, zip(*rows, strict=True), strict=False):  # An empty array has no columns.
+            check(column)
+        return rows
 
     return read
 
@@ -467,7 +470,7 @@ _KINDS = {
     9: _Kind(Ready, "ready", (_slot, _member, _digest)),
     10: _Kind(WitnessReport, "witness report", (_slot, _members)),
     11: _Kind(Evidence, "evidence", (_signed, _signed)),
-    12: _Kind(Have, "have", (_table(_each(_slot), _digests), _table(_digests, _each(_nbytes)))),
+    12: _Kind(Have, "have", (_each(_record(lambda *row: row, _slot, _digest)), _table(_digests, _each(_nbytes)))),
     13: _Kind(Approval, "approval", (_document, _signature)),
     14: _Kind(Stop, "stop", (_step, _signature, _carried)),
     15: _Kind(Wish, "wish", (_ballot,)),

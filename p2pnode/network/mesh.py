@@ -19,7 +19,7 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, LinkError
 from p2pnode.monitoring.log import Log
 from p2pnode.network.channels import IncomingVector
-from p2pnode.network.codec import ADDED_IN, Heartbeat, WireMessage, encode
+from p2pnode.network.codec import ADDED_IN, Heartbeat, WireMessage, added_in, encode
 from p2pnode.network.dialer import Dialer
 from p2pnode.network.discovery import Discovery
 from p2pnode.network.health import stalls
@@ -150,23 +150,24 @@ class Mesh:
 
     def link(self, peer: PeerId) -> Link | None:
         """The link to a member, if it is up."""
-        return next(iter(self._open_links(peer)), None)
+        link = self._links.get(peer)
+        return link if link is not None and link.up else None
 
     def unlinked(self, peer: PeerId) -> frozenset[PeerId]:
         """The members to which a peer has no link, by its last heartbeat; none where no link to it is up."""
-        return next((link.unlinked for link in self._open_links(peer)), frozenset())
+        return link.unlinked if (link := self.link(peer)) else frozenset()
 
     def relay(self, peer: PeerId) -> str | None:
         """The relay that carries the link to a member, without its token; None for a direct link, or none."""
-        return next((str(link.relay) for link in self._open_links(peer) if link.relay), None)
+        return str(link.relay) if (link := self.link(peer)) and link.relay else None
 
     def wire_version(self, peer: PeerId) -> int | None:
         """The wire version of the link to a member; None where no link is up."""
-        return next((link.version for link in self._open_links(peer)), None)
+        return link.version if (link := self.link(peer)) else None
 
     def receiving(self, peer: PeerId) -> tuple[int, int] | None:
         """The bytes so far and in all of the vector that a member is sending; None if it sends none."""
-        return next((link.vectors.receiving for link in self._open_links(peer)), None)
+        return link.vectors.receiving if (link := self.link(peer)) else None
 
     def reach(self, kind: type[WireMessage]) -> int:
         """Number of members with a link that carries this kind of message."""
@@ -174,7 +175,7 @@ class Mesh:
 
     def obstacle(self, peer: PeerId) -> str | None:
         """Why the last attempt to open a link to a member failed; None where a link is up, or none was tried."""
-        return None if self._open_links(peer) else self._obstacles.get(peer)
+        return None if self.link(peer) else self._obstacles.get(peer)
 
     @property
     def bytes_sent(self) -> int:
@@ -201,10 +202,10 @@ class Mesh:
 
     def broadcast(self, message: WireMessage, to: Collection[PeerId] | None = None) -> None:
         """Send a message to these members, or to all for None, where connected by a link that carries its kind."""
-        data = encode(message)
+        data, version = encode(message), added_in(message)
         for peer in self._links if to is None else to:
             link = self._links.get(peer)
-            if link is not None and link.up and link.carries(message):
+            if link is not None and link.up and link.version >= version:
                 link.control.send(data)
 
     def stream(self, to: PeerId | None, slot: Slot, digest: Digest, vector: WireVector, offset: int = 0) -> None:
