@@ -26,26 +26,21 @@ def test_unreachable_cluster_is_reported(tmp_path, ray, monkeypatch):
         next(on_ray(experiment(tmp_path).trials, learned))
 
 
-def test_all_trials_run_and_report_progress(tmp_path, ray):
-    trials = experiment(tmp_path, FEW).trials
-    events = list(on_ray(trials, learned, 2))
+def test_trials_report_progress_and_failed_ones_affect_no_other(tmp_path, ray):
+    """One cluster serves both checks, since each new one must load torch."""
+    trials = experiment(tmp_path, FEW.replace('"alie"', '"random", "ipm"')).trials
+    events, errors = list(on_ray(trials, dying, 2)), {}
     for index, trial in enumerate(trials):
-        own = [event for event in events if event.index == index]
-        assert isinstance(own[0], TrialStarted)
-        assert own[-1] == TrialFinished(index, learned(trial), None)
-        assert own[1:-1] == [TrialProgress(index, 1, 20)]
-    assert not ray.is_initialized()
-
-
-def test_failed_trials_affect_no_other_trial(tmp_path, ray):
-    trials = experiment(tmp_path, FEW.replace("alie", "random")).trials
-    errors = {
-        trials[event.index].attack: event.error for event in on_ray(trials, dying, 2) if type(event) is TrialFinished
-    }
-    assert len(errors) == 3
-    assert errors[()] is None
+        first, *progress, last = (event for event in events if event.index == index)
+        assert (type(first), type(last)) == (TrialStarted, TrialFinished)
+        if last.error is None:
+            assert (progress, last.outcome) == ([TrialProgress(index, 1, 20)], learned(trial))
+        errors[trial.attack] = last.error
+    assert len(errors) == 4
+    assert errors[()] is errors["ipm",] is None
     assert errors["sign-flip",].startswith("ValueError: lost the way")
     assert errors["random",].startswith("the worker died")
+    assert not ray.is_initialized()
 
 
 def test_trial_on_a_gpu_is_refused_by_a_cluster_without_one(tmp_path, ray, monkeypatch):

@@ -25,9 +25,8 @@ def test_missing_ray_is_reported_with_a_remedy(tmp_path, monkeypatch):
 
 
 @needs_hosts
-@pytest.mark.parametrize("chosen", ["all_trials", "not all_trials"])
-def test_trials_run_on_a_cluster_without_a_network(chosen):
+def test_trials_run_on_a_cluster_without_a_network():
     """Ray listens on all interfaces, and looks for cloud services. So it gets a namespace with loopback alone."""
     pytest.importorskip("ray")
     isolated = ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "-"]
-    subprocess.run([*isolated, sys.executable, "-m", "pytest", "-n0", "tests/ray_cluster.py", "-k", chosen], check=True)
+    subprocess.run([*isolated, sys.executable, "-m", "pytest", "-n0", "tests/ray_cluster.py"], check=True)
