@@ -36,6 +36,13 @@ def browser(tmp_path_factory):
         yield address
 
 
+@pytest.fixture
+def without_plots(monkeypatch, tmp_path):
+    """Loading Plotly and drawing take most of a test's time. Tests that read no plot get an empty script instead."""
+    (empty := tmp_path / "empty.js").touch()
+    monkeypatch.setattr(page_module, "plotly_file", lambda: empty)
+
+
 class Node:
     """A node's answers: node3 is late, node4 banned, node5 silent, and node6 has equivocated."""
 
@@ -188,7 +195,7 @@ def test_page_shows_the_status_and_follows_it(browser):
 CLOCK = r"\d\d:\d\d:\d\d"
 
 
-def test_late_peer_is_shown_and_read_out_once(browser):
+def test_late_peer_is_shown_and_read_out_once(browser, without_plots):
     async def work(page, server, node):
         words = await page.text("#late")
         late = rf"… node3 is late since {CLOCK}, for \d+\.\d s: slot 29\.0\.0 is missing, expected within 0\.5 s\. "
@@ -238,7 +245,7 @@ async def answering(views):
 PATIENT = "AbortSignal.timeout = () => new AbortController().signal;"
 
 
-def test_hanging_node_does_not_delay_the_page(browser, tmp_path, monkeypatch):
+def test_hanging_node_does_not_delay_the_page(browser, tmp_path, monkeypatch, without_plots):
     """A suspended process accepts connections but never answers."""
     monkeypatch.setattr(dashboard, "_NODE_TIMEOUT_S", 1e6)
 
@@ -321,7 +328,7 @@ def test_controls_change_the_view(browser):
     looking(browser, work, Node(recipe="jungle-rb", steps=80))
 
 
-def test_answer_that_arrives_after_a_pause_does_not_hide_it(browser):
+def test_answer_that_arrives_after_a_pause_does_not_hide_it(browser, without_plots):
     async def work(page, server, node):
         await page.js(
             "{ const ask = fetch, wait = setTimeout; window.fetch = (...given) => {"
