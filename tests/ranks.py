@@ -7,23 +7,32 @@ import traceback
 import uuid
 from contextlib import contextmanager
 from functools import cache
-from multiprocessing import forkserver
+from multiprocessing import forkserver, resource_tracker
 from unittest.mock import patch
 
 import torch
 from torch import distributed
 
 from tests.loopback import PATIENCE_S
+from tests.startup import warm_start
 
 _FORKS = multiprocessing.get_context("forkserver")
 
 _PRELOADED = ("tests.sharded_loops", "p2pnode.loop.attachment", "torch._dynamo")
+
+_WARM = (
+    {warm_start.WANTED: warm_start.fingerprint()} if warm_start.SERVER in os.environ and sys.platform == "linux" else {}
+)
+"""Under pytest, these variables let the server start with torch loaded, as the fixture `warm` does."""
 
 
 @cache
 def _server(imports):
     server = forkserver.ForkServer()  # not that of the simulations
     server.set_forkserver_preload([__name__, *_PRELOADED, *imports, "tests.startup.last_import"])
+    resource_tracker.ensure_running()  # The server would start it, and it needs no torch.
+    with patch.dict(os.environ, _WARM):
+        server.ensure_running()
     return server
 
 

@@ -22,7 +22,7 @@ def script_of(*actions):
     return Script(0, 20, 4, (Part("part", actions=tuple(made)),))
 
 
-def test_sample_of_scripts_trains_as_without_attach(in_memory):
+def test_sample_of_scripts_trains_as_without_attach(in_memory, warm):
     words = [sys.executable, "-m", "tests.oracle", "--scripts=25", "--seed=0", "--no-shrink"]
     done = subprocess.run(words, cwd=Path(__file__).parents[2], capture_output=True, encoding="utf-8", check=False)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -78,7 +78,9 @@ def stand_in(imitated_gpus):
     for number in _PASSED_ON:
         signal.signal(number, pass_on)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, _PASSED_ON)
-    if (code := fork.next_number()) < 0:
+    # A fork server outlives the tests. At its own end, the warm server kills such a fork without a report.
+    code = fork.next_number() if fork.connection.recv(1, socket.MSG_PEEK) else -signal.SIGKILL
+    if code < 0:
         with suppress(OSError):  # SIGKILL has no handler
             signal.signal(-code, signal.SIG_DFL)
         os.kill(os.getpid(), -code)

@@ -6,6 +6,8 @@ import pytest
 from p2pnode.testbed.experiments import engine
 from tests import trials
 
+pytestmark = pytest.mark.usefixtures("warm")
+
 
 @pytest.fixture
 def learned(monkeypatch):

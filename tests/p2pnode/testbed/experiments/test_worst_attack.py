@@ -15,6 +15,8 @@ from p2pnode.testbed.simulation.trial import Outcome
 from tests.raising import raises
 from tests.trials import experiment
 
+pytestmark = pytest.mark.usefixtures("warm")
+
 FILE = """
 name = "x"
 [base]

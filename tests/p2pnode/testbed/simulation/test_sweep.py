@@ -99,7 +99,7 @@ def test_sweep_adds_up_all_runs_and_reports_progress():
     assert told == [1, 2, 3, 4, 5]
 
 
-def test_worker_processes_give_the_same_results_in_order(monkeypatch):
+def test_worker_processes_give_the_same_results_in_order(monkeypatch, warm):
     seeds, told = range(40, 51), []
     here = SweepTotals()
     for seed in seeds:
