@@ -37,10 +37,17 @@ _SHOWN_APART |= {"leave_one_out", "left_out", "newton"}
 def print_genesis(genesis: Genesis, file: Path, config: NodeConfig | None = None, *, as_json: bool) -> None:
     """Print all that a genesis says."""
     rows = [("name", network_name(genesis.network)), ("hash", genesis.network.hex()), ("genesis", str(file))]
+    if genesis.previous is not None:  # The sites have compared the name with which the run began.
+        rows.insert(1, ("began", began_as(genesis)))
     members, *rest = _terms(genesis, config)
     text = f"{as_text([*rows, members, *_addresses(genesis), *rest])}\n\n{_leaving(genesis, config)}"
     print_result(facts(genesis, file, config), lambda _: text, as_json=as_json)
     note_loopback(genesis)
+
+
+def began_as(genesis: Genesis) -> str:
+    """Returns the words that name the first network of a run whose members have decided a change."""
+    return f"as network {network_name(genesis.first_network)}, which its members have changed since"
 
 
 def print_offer(draft: Genesis, config: NodeConfig, first: Sequence[Row] = ()) -> None:

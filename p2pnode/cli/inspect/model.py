@@ -7,6 +7,7 @@ from typing import Annotated
 import typer
 
 from p2pnode.cli import rendering
+from p2pnode.cli.agreement import began_as
 from p2pnode.cli.console import print_result, print_status
 from p2pnode.cli.inspect.runs import EndStep, RunNumber, chosen_run, refuse_choice
 from p2pnode.cli.options import AsJson, DataDir, HomeFolder, UserCode
@@ -199,7 +200,7 @@ def verify_model(
         f"signed   by {len(found.signers)} of {found.members} members: {', '.join(found.signers)}"
     )
     if found.main_network is None and network.previous is not None:
-        text += f"\nbegan    as network {network_name(network.first_network)}, which its members have changed since"
+        text += f"\nbegan    {began_as(network)}"
     if found.part:
         text += f"\npart     only the submodule {found.part} of the signed model"
     if found.adapter:

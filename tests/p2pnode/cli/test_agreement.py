@@ -5,7 +5,7 @@ from functools import reduce
 import pytest
 from pydantic import BaseModel
 
-from p2pnode.cli.agreement import print_offer
+from p2pnode.cli.agreement import print_genesis, print_offer
 from p2pnode.cli.console import people
 from p2pnode.config.genesis import PreviousEpoch
 from p2pnode.config.leave_one_out import without
@@ -14,6 +14,7 @@ from p2pnode.config.settings.table import SETTINGS
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.node.membership.network_creation import MemberSpec, build_genesis
+from p2pnode.system.network_name import network_name
 
 TRAINING = {"steps": 50, "local_batch": 4, "momentum": 0.0, "lr": 0.1}
 COLUMNS = [{"name": "age"}, {"name": "sex", "categories": ["f", "m"]}]
@@ -90,6 +91,11 @@ def test_every_field_is_shown_or_harmless():
     assert {("training", "data", "columns", 0, "missing"), ("recipe", "overlap"), ("previous", "steps")} <= FIELDS
     shown = {path for genesis in NETWORKS for path in leaves(genesis) if is_shown(genesis, path)}
     assert FIELDS - shown == set(), "show these in the consent, or annotate them as Harmless"
+
+
+def test_changed_network_shows_the_name_that_the_sites_have_compared(capsys, tmp_path):
+    print_genesis(NETWORKS[0], tmp_path, as_json=False)
+    assert f"began    as network {network_name(EARLIER.first)}," in capsys.readouterr().out
 
 
 def test_value_that_singles_out_a_patient_is_named():
