@@ -116,8 +116,11 @@ def settings_for(
     is_built_in = not training.has_coded_model or training.task in registry.known()
     if is_built_in:
         unused += ("task",)
-    # A script can train a built-in task that has initial weights. It yields to another built-in task.
-    follows = after is not None and (not is_built_in or training.task == after.training.task)
+    # A script can train a built-in task that has initial weights. It yields to another built-in task, and the task
+    # does without it once its folder is gone.
+    follows = after is not None and (
+        not is_built_in or (training.task == after.training.task and not script_is_gone(home))
+    )
     if site.task or site.table or not (follows and training.has_coded_model):
         unused += ("script", "script_dir")
     if draft.vectors == "plain":
@@ -147,6 +150,12 @@ def script_settings(draft: Genesis, script: Sequence[str]) -> dict[str, object]:
             code="attach.built-in-task",
         )
     return {"task": None, "script": list(script), "script_dir": str(Path.cwd())}
+
+
+def script_is_gone(home: Home) -> bool:
+    """Returns whether the home remembers a script whose folder no longer exists."""
+    folder = NodeConfig.load(home.config).script_dir if home.config.exists() else None
+    return folder is not None and not Path(folder).is_dir()
 
 
 def lost_script(applicant: Applicant, config: NodeConfig) -> list[Row]:

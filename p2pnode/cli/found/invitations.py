@@ -198,6 +198,8 @@ def join(
         consent.require_named(receipt.terms)
         print_status("[yellow]note[/]", "this home has joined by this invitation already, and keeps its network")
         named = founding.script_settings(genesis, script)
+        if list(script) == config.script and not founding.script_is_gone(applicant.home):
+            named.pop("script_dir", None)  # The command may be repeated in any folder, and the script stays in its own.
         if (changed := applicant.config(named)) != config:
             with applicant.held():
                 applicant.configure(named)

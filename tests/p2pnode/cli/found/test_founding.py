@@ -129,6 +129,15 @@ def test_script_stays_only_for_a_following_network_that_it_can_train(after, draf
     assert (config.script, config.script_dir) == ((REMEMBERING.script, "/code") if keeps else ([], None))
 
 
+def test_built_in_task_does_without_a_script_whose_folder_is_gone(tmp_path):
+    home, folder = Home(tmp_path), tmp_path / "code"
+    home.config.write_text(f'name = "a"\nlisten = "a:7000"\nscript = ["train"]\nscript_dir = "{folder}"\n')
+    assert settings_for(STARTED, JoiningSite(), home, (), STARTED)["script"] is None
+    assert "script" not in settings_for(OF_SCRIPT, JoiningSite(), home, (), OF_SCRIPT)
+    folder.mkdir()
+    assert "script" not in settings_for(STARTED, JoiningSite(), home, (), STARTED)
+
+
 def test_offer_names_the_code_that_will_train_and_the_script_that_goes(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with_task = NodeConfig(name="a", listen="a:7000", task="old:task")
@@ -169,19 +178,23 @@ with p2pnode.attach(model, torch.optim.SGD(model.parameters(), lr=0.1)):
 
 def test_script_of_a_built_in_task_lasts_until_the_home_joins_another_network(tmp_path, forks, warm):
     save_file(digits_network().state_dict(), tmp_path / "start.safetensors")
-    (moved := tmp_path / "moved").mkdir()
-    for folder in (tmp_path, moved):
-        (folder / "train.py").write_text(DIGITS)
+    (before := tmp_path / "before").mkdir()
+    (before / "train.py").write_text(DIGITS)
+    moved = tmp_path / "moved"
     script, home = (sys.executable, "train.py"), Home(tmp_path / "b")
     first, second = (f"--address=127.0.0.1:{port}" for port in free_ports(2))
     invite = "--site=b", first, "--recipe=consensus", "--start=start.safetensors"
     join = "--yes", f"--home={home.path}", second
     code = f"your script: {shlex.join(script)}, in {moved}\n"
 
-    with forks.within(tmp_path) as start, forks.within(moved) as elsewhere:
+    with forks.within(tmp_path) as start:
         text = invitations(founder := start("invite", "a", *invite))["b"]
-        short_names(start("join", text, *join, "--", *script), founder)
-        assert code in elsewhere("join", text, *join, "--", *script).ends().err
+        with forks.within(before) as beside_script:
+            short_names(beside_script("join", text, *join, "--", *script), founder)
+        start("join", text, *join, "--", *script).ends()
+        assert NodeConfig.load(home.config).script_dir == str(before)
+        with forks.within(before.rename(moved)) as beside_script:
+            assert code in beside_script("join", text, *join, "--", *script).ends().err
 
         for seed, (proposer, approver) in enumerate(("ab", "ba"), 1):
             commands = {
