@@ -5,6 +5,7 @@ import re
 import shlex
 import shutil
 import sys
+from pathlib import Path
 
 import pytest
 from safetensors.torch import save_file
@@ -106,7 +107,7 @@ OLD = "python old.py '--tag=[a b]', in /code"
 
 def entered(draft, after, script=(), task=None, before=REMEMBERING):
     """Returns the settings of a home in a new network."""
-    changes = settings_for(draft, JoiningSite(task=task), Home("a"), script, after)
+    changes = settings_for(draft, JoiningSite(task=task), Home(Path("a")), script, after)
     values = before.model_dump(exclude_unset=True) | changes
     return NodeConfig(**{key: value for key, value in values.items() if value is not None})
 
