@@ -19,6 +19,7 @@ import traceback
 from contextlib import ExitStack, contextmanager, suppress
 from importlib import import_module
 from importlib.util import find_spec
+from itertools import islice
 from pathlib import Path
 from unittest.mock import patch
 from urllib.error import HTTPError
@@ -28,6 +29,9 @@ from typer.main import get_command
 
 HERE = Path(__file__).parent
 PATIENCE_S = 90.0
+
+PORTS = iter(range(9200 + os.getpid() % 7 * 100, 10_000))
+"""The tests and testnets that run meanwhile take other ports."""
 
 SLOW_IMPORTS = ("torch", "matplotlib.figure", "p2pnode.cli", "p2pnode.node.runtime.process", "p2pnode.node.process")
 
@@ -168,8 +172,14 @@ def watch(state, home, port):
 
 
 def free_ports(count):
-    with ExitStack() as stack:
-        return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
+    """Ports below the kernel's own range, in which any outgoing connection could take one before its node starts."""
+    return list(islice(filter(is_free, PORTS), count))
+
+
+def is_free(port):
+    with suppress(OSError), socket.create_server(("127.0.0.1", port)):
+        return True
+    return False
 
 
 def network(kind, recipe, options=""):
