@@ -74,6 +74,7 @@ def listed() -> list[type]:
 
 
 def _sections() -> Iterator[str]:
+    first_in: dict[str, type] = {}
     for kind in listed():
         if kind in OUTPUTS:
             yield f"## {kind.__name__}"
@@ -81,7 +82,7 @@ def _sections() -> Iterator[str]:
         else:
             yield f"### {kind.__name__}"
             yield _summary(kind)
-        yield _table(kind)
+        yield from _table(kind, first_in)
 
 
 def _parts(kind: object, shown: set[type]) -> Iterator[type]:
@@ -99,13 +100,17 @@ def _summary(kind: type) -> str:
     return _prose((inspect.getdoc(described_by(kind)) or "").partition("\n\nArgs:")[0])
 
 
-def _table(kind: type) -> str:
+def _table(kind: type, first_in: dict[str, type]) -> Iterator[str]:
+    """Yield the keys of a type. `first_in` has the type under which each row stands, and later ones refer to it."""
     described, optional = meanings(kind), vars(kind)["__optional_keys__"]
-    rows = [
-        f"| `{key}` | {_words(hint)}{', optional' * (key in optional)} | {described[key]} |"
-        for key, hint in get_type_hints(kind).items()
-    ]
-    return "\n".join(["| key | type | meaning |", "| --- | --- | --- |", *rows])
+    keys: dict[type, dict[str, str]] = {kind: {}}
+    for key, hint in get_type_hints(kind).items():
+        row = f"| `{key}` | {_words(hint)}{', optional' * (key in optional)} | {described[key]} |"
+        keys.setdefault(first_in.setdefault(row, kind), {})[f"`{key}`"] = row
+    if rows := keys.pop(kind).values():
+        yield "\n".join(["| key | type | meaning |", "| --- | --- | --- |", *rows])
+    for earlier, repeated in keys.items():
+        yield f"As in {_words(earlier)}: {', '.join(repeated)}."
 
 
 def _words(hint: object) -> str:

@@ -13,4 +13,8 @@ Beside the checks of every simulation, a run fails:
 * with shared noise, if a node sends shares of the coin before the decision is on its disk, or its shares or coin are
   not those of the decided updates. Also if it names its pieces to a peer that has not had its shares; or if an honest
   payload repeats a share of noise, or the honest shares are too small or too large.
+
+For each attacker, the time bound of a whole run allows 1.25 times the patience. So a run needs about ten rounds before
+it can exceed this bound. Each link has its own bandwidth, and a slow member does not shorten its training. With shared
+noise, the runs draw up to 10⁶ parameters.
 """

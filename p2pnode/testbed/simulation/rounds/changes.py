@@ -6,6 +6,20 @@ state. A member that has finished stays until the change is decided.
 
 On top of its schedule, a run has faults that aim at the move: one member is cut off until the first has left, or
 gets no votes on the change, and others lose power. Liars lie in the change, ignore some peers, and claim to have left.
+Their lies are silence, an early or a late step, a false proof, and the accusation of an honest member.
+
+About half of the runs are private, where the change allows it. Each honest member then keeps a real ledger: it must
+accept the next network, and all sums that it sends must stay within its budget.
+
+A run is excused in two cases:
+
+* More Byzantine members stay than a lower f tolerates, without shared noise. From the decision on, the members may then
+  stall or end with different models. In the next network, only each site's budget and the secrecy of its seeds hold.
+* So few members stay that a Byzantine one is needed to hand over the model. The members may then stall, from the old
+  network's last state until all honest members of the next one have it.
+
+Even in a run that stalls, every honest member must decide the change. Only a removed member may miss the decision, once
+another member has left for the next network.
 """
 
 from collections.abc import Callable, Sequence
