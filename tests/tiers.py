@@ -86,6 +86,7 @@ def pytest_addoption(parser):
 
 
 def pytest_configure(config):
+    config.addinivalue_line("markers", "long: `scripts/test --long` runs this test, and `scripts/test` does not")
     if config.getoption("quick") and config.getoption("long"):
         raise pytest.UsageError("--quick and --long exclude each other. To run all tests, name the folder `tests`.")
     config.stash[_RECORDED] = durations.load(config.getoption("tiers_from"))
