@@ -1,4 +1,8 @@
-"""Runs a rule: checks the inputs, leaves out rows that are not finite, and applies the rule to the others."""
+"""Runs an aggregation rule: checks its input vectors, drops those that are not finite, and aggregates the others.
+
+The input vectors are called rows. `aggregate_with_info` finds the rule in `registry`, which names its function in
+`rules`. That function uses the compiled `kernels` where they fit, and torch otherwise.
+"""
 
 from __future__ import annotations
 
@@ -20,12 +24,12 @@ Vector = TypeVar("Vector", "Tensor", "NDArray[Any]")
 
 
 class AggregationResult(NamedTuple, Generic[Vector]):
-    """The aggregate, and which rows contribute to it.
+    """The result of a rule: the aggregate, and the input rows that contribute to it.
 
     Args:
-        vector: (d,), the aggregate: finite, of the rows' dtype and device, sharing no memory with them.
-        kept: rows that contribute to it, ascending. Rules that act on each coordinate keep all finite rows.
-        dropped: rows left out because they were not finite, ascending.
+        vector: The finite aggregate, of shape (d,). It has the rows' dtype and device, and shares no memory with them.
+        kept: The ascending indices of the rows that contribute. A coordinate-wise rule keeps all finite rows.
+        dropped: The ascending indices of the rows that were left out because they have NaN or infinity.
     """
 
     vector: Vector
@@ -42,26 +46,25 @@ def aggregate_with_info(
     centre: Vector | None = None,
     seed: int = 0,
 ) -> AggregationResult[Vector]:
-    """Aggregate `vectors` by a rule, and report which rows contributed.
+    """Aggregates `vectors` by a rule, and reports which rows contributed.
 
-    A row that is not finite is certainly Byzantine. The rule runs on the others, with f lowered by one for each.
-    Sums have at least float32 precision.
+    A row that is not finite is certainly Byzantine. The rule runs on the others, with f lowered by one for each. Sums
+    have at least float32 precision.
 
     Args:
-        name: of the rule, as for `find`.
-        vectors: (n, d) as one tensor, or n tensors of (d,); floating, never modified. At least n − f must be honest.
-            Or numpy arrays, of which the result is one, too.
-        f: number of rows that may be Byzantine, ≥ 0.
-        own: the member's own row, by index or by value. Rules that do not need it ignore it.
-        centre: (d,), the model at the start of the round. Rules that do not need it ignore it.
-        seed: determines the random buckets of bucketing.
+        name: The name of the rule, as `find` takes it.
+        vectors: One floating-point tensor of shape (n, d), or n tensors of shape (d,). They are never modified, and at
+            least n − f must be honest. If they are NumPy arrays, so is the result.
+        f: The number of rows that may be Byzantine.
+        own: The member's own row, by index or by value. Rules that do not need it ignore it.
+        centre: The model at the start of the round, of shape (d,). Rules that do not need it ignore it.
+        seed: The seed from which bucketing draws its buckets.
 
     Raises:
-        ConfigError: unknown rule; f < 0; too few rows or too much work for the rule; own row missing or not among the
-            rows; centre missing.
-        ShapeMismatch: not (n, d), not floating, or `own` or `centre` of another length, dtype or device.
-        NonFinite: more than f rows, the own row or the centre are not finite; or the rows to average are so far apart
-            that their mean overflows.
+        ConfigError: The rule is unknown, f is negative, or the rule cannot take this number of rows. Or the rule needs
+            `own` or `centre`, and it is missing.
+        ShapeMismatch: The vectors have another shape or no floating-point dtype, or another argument does not fit them.
+        NonFinite: More than f rows, the own row or the centre are not finite, or the aggregate overflows.
     """
     from numpy import ndarray
     from torch import from_numpy
@@ -102,14 +105,17 @@ def aggregate(
     centre: Vector | None = None,
     seed: int = 0,
 ) -> Vector:
-    """The vector of `aggregate_with_info`."""
+    """Returns the aggregate of `vectors` by a rule. `aggregate_with_info` describes the arguments and errors."""
     return aggregate_with_info(name, vectors, f=f, own=own, centre=centre, seed=seed).vector
 
 
 def _if_all_finite(
     rule: Rule, vectors: Rows, f: int, own: int | Tensor | None, centre: Tensor | None, seed: int
 ) -> AggregationResult[Tensor] | None:
-    """The result by compiled kernels, which detect rows that are not finite. None if there are any."""
+    """Aggregates by compiled kernels, which notice NaN and infinity themselves and so save a pass over the rows.
+
+    Returns None if no kernel takes these rows, or if a row is not finite.
+    """
     from p2pnode.aggregation.kernels.dispatch import serves_cpu  # needs torch
     from p2pnode.aggregation.kernels.interface import NonFiniteInput
 
@@ -125,6 +131,7 @@ def _if_all_finite(
 def _applied(
     rule: Rule, vectors: Rows, f: int, own: int | None, centre: Tensor | None, seed: int, *, finite: bool = False
 ) -> tuple[Tensor, tuple[int, ...]]:
+    """Returns the aggregate and the kept rows. It checks the aggregate, unless that is known to be `finite`."""
     from p2pnode.aggregation.rules.points import WeightedPoints  # needs torch
 
     vector, kept = rule.apply(WeightedPoints(vectors), {"f": f, "own": own, "centre": centre, "seed": seed})
@@ -134,9 +141,10 @@ def _applied(
 
 
 def _checked(rule: Rule, vectors: Rows, f: int) -> Tensor | list[Tensor]:
-    """The vectors without gradient history, as one tensor unless compiled kernels take them separately.
+    """Checks the number and shapes of the vectors, and returns them without their gradient history.
 
-    Their rows are contiguous, as sums round by the order in memory: equal vectors give the same result in any layout.
+    Separate vectors are stacked, unless compiled kernels take them as they are. Each row is made contiguous, because
+    the rounding of a sum depends on the order in memory.
     """
     from torch import Tensor
 
@@ -165,6 +173,7 @@ def _check_floating(tensor: Tensor, dimensions: int, shape: str) -> None:
 def _not_finite(vectors: Tensor | list[Tensor]) -> list[int]:
     # NaN and infinity survive every sum, and a sum costs a twentieth of an element-wise test. Since sums of finite
     # numbers may overflow too, the elements of suspicious rows are tested.
+    """Returns the indices of the rows that have NaN or infinity."""
     sums = [row.sum().item() for row in vectors] if isinstance(vectors, list) else vectors.sum(dim=1).tolist()
     return [
         row for row, total in enumerate(sums) if not math.isfinite(total) and not bool(vectors[row].isfinite().all())
@@ -172,6 +181,7 @@ def _not_finite(vectors: Tensor | list[Tensor]) -> list[int]:
 
 
 def _centre(rule: Rule, vectors: Rows, centre: Tensor | None) -> Tensor | None:
+    """Returns the checked centre, or None if the rule runs without one."""
     if "centre" not in rule.arguments:
         return None
     if centre is None:
@@ -189,7 +199,7 @@ def _centre(rule: Rule, vectors: Rows, centre: Tensor | None) -> Tensor | None:
 
 
 def _own(rule: Rule, vectors: Rows, finite: list[int], own: int | Tensor | None) -> int | None:
-    """The index of the own row among the finite rows."""
+    """Returns the index of the member's own row among the finite rows, or None if the rule does not need it."""
     if not rule.wants_own:
         return None
     if own is None:
@@ -208,7 +218,7 @@ def _own(rule: Rule, vectors: Rows, finite: list[int], own: int | Tensor | None)
 
 
 def _alike(what: str, vectors: Rows, vector: Tensor) -> Tensor:
-    """The vector without gradient history, if its shape, dtype and device are those of the rows."""
+    """Checks that a vector has the rows' shape, dtype and device, and returns it without its gradient history."""
     row = vectors[0]
     if (vector.shape, vector.dtype, vector.device) != (row.shape, row.dtype, row.device):
         raise ShapeMismatch(

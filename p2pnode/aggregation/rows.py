@@ -1,4 +1,4 @@
-"""The vectors a rule takes: one (n, d) tensor, or n separate (d,) tensors."""
+"""Defines the input of an aggregation rule: n vectors, called rows, in one (n, d) tensor or in n (d,) tensors."""
 
 from collections.abc import Sequence
 from typing import TypeAlias
@@ -7,14 +7,17 @@ import torch
 from torch import Tensor
 
 Rows: TypeAlias = Tensor | Sequence[Tensor]
-"""n ≥ 1 vectors of one dtype on one device. Received vectors stay separate: stacking them would double the memory."""
+"""The type of n ≥ 1 vectors that have one dtype and are on one device.
+
+A node keeps received vectors separate, because stacking them would double their memory.
+"""
 
 
 def each(rows: Rows) -> list[Tensor]:
-    """The rows as a list, without copies."""
+    """Returns the rows as a list, without copying their values."""
     return list(rows.unbind(0)) if isinstance(rows, Tensor) else list(rows)
 
 
 def stack_rows(rows: Rows, block: slice = slice(None)) -> Tensor:
-    """(n, length of the block): these coordinates of all rows. A view if the rows are one tensor."""
+    """Returns the coordinates `block` of all rows as one matrix. It is a view if the rows are already one tensor."""
     return rows[:, block] if isinstance(rows, Tensor) else torch.stack([row[block] for row in rows])

@@ -1,6 +1,10 @@
-"""A node's local work in a step: gradients, descent and aggregation. Non-finite results are replaced by harmless ones.
+"""Does a node's arithmetic in a step of an asynchronous recipe. Real and simulated nodes both run this code.
 
-Real and simulated nodes both run this code.
+In a step of `trimmed`, `LocalStep.train` returns the model after the node's own update, which the node broadcasts.
+`mix` then aggregates the models that the node has gathered, once in each sub-round. `adopt` makes the last aggregate
+the node's model. Recipes that exchange gradients also call `differentiate` and `descend`.
+
+A result with NaN or infinity is reported and replaced by a harmless one, so that an honest node never sends it.
 """
 
 from collections.abc import Callable, Sequence
@@ -21,22 +25,24 @@ from p2pnode.training.stepped_learner import SteppedLearner
 from p2pnode.training.trainer import Trainer
 
 Warn: TypeAlias = Callable[[str, int, str], None]
-"""Reports discarded values: (what was discarded, step, reason)."""
+"""The type of a function that reports discarded values. It takes their name, the step and the reason."""
 
 Mixer: TypeAlias = Callable[
     [str, Sequence[WireVector], int, int | None, Tensor | None, Callable[[str], None], int],
     tuple[Vector, tuple[int, ...]],
 ]
-"""`aggregate_received`, or an equivalent."""
+"""The type of `aggregate_received`. The simulator wraps that function, so that its nodes share equal aggregates."""
 
 
 class LocalStep:
-    """Computes what a recipe needs from one node between its messages.
+    """Computes the vectors that one node proposes, and aggregates those that it gathers.
 
-    Vectors are new, float32, and as long as those that the nodes exchange: (d,), or (⌈d/r⌉,) with r slices.
+    Each method returns a new float32 vector. For a model of d parameters in r slices, an exchanged one has ⌈d/r⌉
+    values.
 
     Args:
-        steps: of the whole run.
+        f: The number of gathered vectors that may be Byzantine.
+        steps: The number of steps of the whole run.
     """
 
     def __init__(
@@ -45,18 +51,18 @@ class LocalStep:
         self.trainer = trainer
         self._gradient_steps = recipe.gradient_steps(steps)
         self._updated: Vector | None = None
-        """With several slices, the whole model after the node's own update, until `adopt`."""
+        """With several slices, this holds the whole model after the node's own update, until `adopt`."""
         self._mixer = mixer
         self._recipe = recipe
         self._f = f
         self._warn = warn
         self._next_step = 0
-        """The step after the last adopted one. In any other, the model may be stale."""
+        """This is the step after the last adopted one. In any other step, the model may be stale."""
         self._resynchronised_step = -1
         self._checks_rounding = recipe.wire_dtype != "float32"
 
     def train(self, step: int) -> Vector:
-        """The vector of the step's first exchange."""
+        """Begins a step, and returns the vector that the node proposes in the step's first exchange."""
         match self._recipe.exchanges[0].what:
             case "parameters":
                 return _array(self.trainer.vector)
@@ -66,7 +72,10 @@ class LocalStep:
                 return self._sliced(step, self._checked(step, self._finite(step, lambda: self._update(step))))
 
     def adopt(self, step: int, outcome: Vector) -> Vector:
-        """End the step. Returns the node's next model: the outcome, or its own update with the outcome in its slice."""
+        """Ends a step with the outcome of its last exchange, and returns the node's next model.
+
+        With several slices, the outcome replaces only the step's slice. The rest keeps the node's own update.
+        """
         model, self._next_step = outcome, step + 1
         if self._recipe.slices > 1:
             # A Byzantine node may not have trained.
@@ -77,20 +86,20 @@ class LocalStep:
         return model
 
     def prefetch_gradient(self, step: int, announced: WireVector) -> None:
-        """Compute the gradient of this step's batch at the model announced in the previous step."""
+        """Computes this step's gradient early, at the model that the node announced in the previous step."""
         self._with_gradients.prefetch_gradient(step, self._announced_model(announced))
 
     def differentiate(self, step: int, model: Vector) -> Vector:
-        """The gradient at an agreed model."""
+        """Returns the node's gradient, or its momentum, at a model on which the members have agreed."""
         return self._direction(step, torch.from_numpy(model))
 
     def descend(self, step: int, direction: Vector) -> Vector:
-        """The model after a step along an agreed direction."""
+        """Returns the node's model after one step along a direction on which the members have agreed."""
         model = self._finite(step, lambda: self._with_gradients.descend(step, torch.from_numpy(direction)))
         return self._checked(step, model) if self._recipe.exchanges[-1].what == "model" else model
 
     def resynchronise(self, step: int, exchange: int, rows: Sequence[WireVector]) -> Vector:
-        """The proposal of a node whose model is stale; see `median_of_peers`."""
+        """Returns the median of the peers' vectors, which a node proposes if its own model is stale."""
         self._resynchronised_step, self._updated = step, None
         own = self._exchanged_model(step).numpy()
         if self._recipe.exchanges[exchange].what == "gradient":
@@ -100,9 +109,10 @@ class LocalStep:
     def mix(
         self, step: int, exchange: int, rows: Sequence[WireVector], own: int | None
     ) -> tuple[Vector, tuple[int, ...]]:
-        """The aggregate of an exchange, and the indices of the rows in it; see `aggregate_received`.
+        """Returns the aggregate of the gathered vectors `rows`, and the indices of those that contribute to it.
 
-        Parts of a vector that the trainer cuts are aggregated apart: else a long one would hide lies in a short one.
+        `own` is the index of the node's own vector. If the trainer cuts a vector into parts, each is aggregated
+        separately. Otherwise, the distances in a long part would hide false values in a short one.
         """
         rule = self._recipe.exchanges[exchange].rule
         centre = None if own is None else self._centre(step, exchange, rows[own])
@@ -124,7 +134,10 @@ class LocalStep:
         return self.trainer
 
     def _centre(self, step: int, exchange: int, proposal: WireVector) -> Tensor | None:
-        """Where the rule measures models from, if it does: the last model, or the node's proposal if that is stale."""
+        """Returns the point from which the exchange's rule measures models, or None if it needs none.
+
+        That point is the node's last model. If this model is stale, it is the node's proposal.
+        """
         rule, what = find(self._recipe.exchanges[exchange].rule), self._recipe.exchanges[exchange].what
         if what == "gradient" or not ("centre" in rule.arguments or measures_lengths(rule)):
             return None
@@ -137,7 +150,10 @@ class LocalStep:
         return model[self._recipe.slice_at(step, len(model))]
 
     def _checked(self, step: int, updated: Vector) -> Vector:
-        """The updated model. Warns once if the wire rounds the update away; it looks in steps 0, 1, 2, 4, 8, …"""
+        """Returns the updated model, and warns once if the wire dtype rounds the update away.
+
+        To save time, it checks only the steps 0, 1, 2, 4, 8 and so on.
+        """
         if self._checks_rounding and step.bit_count() <= 1:
             harm = rounding_harm(_array(self.trainer.vector), updated, self._recipe.dtype)
             if harm is not None:
@@ -146,21 +162,21 @@ class LocalStep:
         return updated
 
     def _update(self, step: int) -> Tensor:
-        """The model after the node's own update: θ itself in the last steps, which take no gradient."""
+        """Returns the model after the node's own update. In the last pass over several slices, there is no update."""
         if step < self._gradient_steps:
             return self.trainer.step(step)
         self.trainer.abandon_step()
         return self.trainer.vector
 
     def _sliced(self, step: int, model: Vector) -> Vector:
-        """The slice of a model that the step exchanges. It is a copy, because `adopt` changes the model."""
+        """Returns the slice of a model that the step exchanges, as a copy, because `adopt` changes the model."""
         if self._recipe.slices == 1:
             return model
         self._updated = model
         return model[self._recipe.slice_at(step, len(model))].copy()
 
     def _announced_model(self, announced: WireVector) -> Tensor:
-        """The model of which the node just announced all or a slice."""
+        """Returns the whole model that the node has just announced, even if it sent only a slice of it."""
         return torch.from_numpy(from_wire(announced) if self._updated is None else self._updated.copy())
 
     def _direction(self, step: int, at: Tensor | None) -> Vector:
@@ -169,7 +185,7 @@ class LocalStep:
     def _finite(
         self, step: int, compute: Callable[[], Tensor], fallback: Callable[[Tensor], Tensor] = lambda model: model
     ) -> Vector:
-        """The computed vector, or a fallback from the model if it is not finite."""
+        """Returns the result of `compute`. If that is not finite, it warns and returns `fallback` of the model."""
         try:
             return _array(compute())
         except NonFinite as error:
@@ -186,16 +202,16 @@ def aggregate_received(
     warn: Callable[[str], None],
     seed: int = 0,
 ) -> tuple[Vector, tuple[int, ...]]:
-    """Aggregate by a rule, and return the indices of the rows that have a part in it. Falls back to the node's own
-    vector if the aggregate is not finite.
+    """Returns the aggregate of received vectors by a rule, and the indices of those that contribute to it.
+
+    If the aggregate is not finite, it returns the node's own vector instead.
 
     Args:
-        rows: the announced vectors, (d,) each. float32 is read in place, other dtypes are widened.
-        own: index of the node's own row. None if a crash lost it: then the median is used, as the rule may need that
-            row.
-        centre: the model at the start of the round, for rules that need it. Rules that measure lengths get the
-            differences from it.
-        warn: called with the reason for a fallback.
+        rows: The vectors in their wire dtype. Those in float32 are read in place, and others are converted.
+        own: The index of the node's own row, or None if a crash has lost it. The median then replaces the rule, which
+            may need that row.
+        centre: The model at the start of the step. A rule that measures lengths gets the rows' differences from it.
+        warn: It is called with the reason if the node falls back to its own vector.
     """
     rule = "median" if own is None else rule
     used = usable_rows(find(rule), len(rows), f, own or 0, seed)
@@ -213,7 +229,10 @@ def aggregate_received(
 
 
 def median_of_peers(rows: Sequence[WireVector], f: int, own: Vector) -> Vector:
-    """The median of peers' vectors, filled up to 2f+1 with the node's own, so that f of them cannot decide it."""
+    """Returns the median of the peers' vectors.
+
+    If there are fewer than 2f+1, copies of the node's own vector fill them up, so that f peers cannot decide it.
+    """
     vectors = [*map(from_wire, rows), *[own] * (honest_majority_quorum(f) - len(rows))]
     return _array(aggregate_with_info("median", [torch.from_numpy(vector) for vector in vectors], f=f).vector)
 

@@ -1,10 +1,11 @@
-"""Rules of `coordinate` on the CPU: the code of `llvm`, compiled once for each n, run by threads.
+"""Runs the coordinate-wise rules on the CPU, in several threads, by the kernels that `llvm` compiles.
 
-All functions take vectors that pass `dispatch.serves_cpu`, and return (d,) of the same dtype. Those that sort raise
+The rules take vectors that pass `dispatch.serves_cpu`, and return a result of the same dtype. Those that sort raise
 `NonFiniteInput` if a vector that contributes has NaN or infinity.
 
-Threads take shares of the coordinates one by one. A coordinate's result does not depend on its share, so any number of
-threads gives the same bits. Concurrent callers do not interfere. A fork is as safe as for torch itself.
+The coordinates are divided into shares, which the threads take one by one. A coordinate's result does not depend on its
+share, so any number of threads gives the same bits. Concurrent callers do not interfere with each other, and a fork is
+as safe as it is for torch itself.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -20,34 +21,37 @@ from p2pnode.aggregation.rows import Rows, each
 FORMATS = {torch.float32: llvm.FLOAT32, torch.bfloat16: llvm.BFLOAT16}
 
 SHARES_PER_THREAD = 4
-"""More than one share per thread, so that a core that is busy elsewhere delays the result less."""
+"""Each thread gets several shares, so that a core that is busy elsewhere delays the result less."""
 
 ALONE = 1 << 22
-"""Up to this many numbers, a new thread saves nothing: it takes 0.4 ms to start and end. Measured at n = 10, 26."""
+"""Up to this many numbers, a new thread saves less than the 0.4 ms that it costs, as measured with 10 and 26 rows."""
 
 POOLED_MIN = 1 << 16
-"""Coordinates from which the running threads of torch help, as they do with its own operations."""
+"""From this many coordinates on, torch's running threads share the work, as they do in torch's own operations."""
 
 
 def mean_of_ranks(vectors: Rows, first: int, stop: int, weights: Weights | None = None) -> Tensor:
-    """Per coordinate the mean of the sorted values first, …, stop − 1; the same bits for any order of the rows."""
+    """Returns, for each coordinate, the mean of the values at the positions first, …, stop − 1 in ascending order.
+
+    The order of the rows does not change a bit of the result.
+    """
     return _of_points(vectors, weights, llvm.mean_of_ranks(first, stop))
 
 
 def mean_around_ranks(vectors: Rows, first: int, stop: int, keep: int, weights: Weights | None = None) -> Tensor:
-    """Per coordinate the mean of the `keep` values nearest to the mean of the sorted values first, …, stop − 1."""
+    """Returns, for each coordinate, the mean of the `keep` values that are nearest to `mean_of_ranks`."""
     return _of_points(vectors, weights, llvm.mean_around_ranks(first, stop, keep))
 
 
 def mean(vectors: Rows) -> Tensor:
-    """The mean. Does not check for NaN and infinity, which show in the result."""
+    """Returns the plain mean of the vectors. It does not look for NaN and infinity, which show in the result."""
     out = empty(1, vectors[0])
     _run(llvm.kernel(FORMATS[out.dtype], len(vectors), 1, llvm.mean_of_all), each(vectors), out)
     return out[0]
 
 
 def combine_rows(vectors: Rows, weights: Weights) -> Tensor:
-    """(m, d): Σⱼ wᵢⱼ·vⱼ as row i, summed in float64, of finite vectors."""
+    """Returns m weighted sums of finite vectors as an (m, d) tensor. Row i is Σⱼ wᵢⱼ·vⱼ, summed in float64."""
     out = empty(len(weights), vectors[0])
     n, m = len(vectors), len(weights)
     _run(llvm.kernel(FORMATS[out.dtype], n, m, llvm.unchanged, points=m), each(vectors), out, weights)
@@ -55,9 +59,9 @@ def combine_rows(vectors: Rows, weights: Weights) -> Tensor:
 
 
 def empty(m: int, like: Tensor) -> Tensor:
-    """(m, d) of the dtype of `like`, (d,), in large memory pages if possible.
+    """Returns m uninitialised rows with the length and dtype of the vector `like`, in large memory pages if possible.
 
-    NumPy requests large pages, torch does not. First access to pages of 4 KiB can take longer than the rule itself.
+    NumPy requests large pages, and torch does not. The first access to small pages can take longer than the rule.
     """
     raw = np.empty((m, len(like)), dtype=f"u{like.itemsize}")
     new: Tensor = torch.from_numpy(raw).view(like.dtype)
@@ -65,9 +69,9 @@ def empty(m: int, like: Tensor) -> Tensor:
 
 
 def spread(work: Callable[[int, int], None], rows: int, d: int, share: int) -> None:
-    """Call work(start, stop) for consecutive shares of d coordinates, in as many threads as torch may use.
+    """Calls work(start, stop) for each `share` consecutive coordinates of d, in as many threads as torch may use.
 
-    `rows`, the number of rows read, decides whether more than one thread is worth starting.
+    `rows` is the number of rows that the work reads. It decides whether a second thread is worth starting.
     """
     shares = [(start, min(start + share, d)) for start in range(0, d, share)]
 
@@ -80,7 +84,7 @@ def spread(work: Callable[[int, int], None], rows: int, d: int, share: int) -> N
 
 
 def _of_points(vectors: Rows, weights: Weights | None, mean: llvm.Mean) -> Tensor:
-    """The mean of the rows, or of their weighted sums."""
+    """Applies the rule `mean` to the rows, or to their weighted sums if `weights` is given, and returns the result."""
     rows, out = each(vectors), empty(1, vectors[0])
     if weights is not None and (chosen := _rows_chosen(weights)) is not None:
         rows, weights = [rows[row] for row in chosen], None
@@ -92,7 +96,7 @@ def _of_points(vectors: Rows, weights: Weights | None, mean: llvm.Mean) -> Tenso
 
 
 def _rows_chosen(weights: Weights) -> list[int] | None:
-    """The row that each weighted sum equals, if each is a single row."""
+    """Returns the row that each weighted sum selects, or None unless every sum is just one of the rows."""
     if not (np.isin(weights, (0, 1)).all() and (weights.sum(axis=1) == 1).all()):
         return None
     rows: list[int] = weights.argmax(axis=1).tolist()
@@ -100,7 +104,10 @@ def _rows_chosen(weights: Weights) -> list[int] | None:
 
 
 def _run(kernel: llvm.Kernel, rows: Sequence[Tensor], outs: Tensor, weights: Weights | None = None) -> None:
-    """Compute all coordinates, of which there are enough to fill a register. The last register takes some again."""
+    """Runs a kernel on all coordinates of the rows, which must fill at least one vector register.
+
+    If some coordinates are left over at the end, the last register overlaps the one before it.
+    """
     found: list[bool] = []
     d, lanes = len(rows[0]), llvm.widest(FORMATS[rows[0].dtype]).lanes
     whole = d - d % lanes
@@ -114,5 +121,5 @@ def _run(kernel: llvm.Kernel, rows: Sequence[Tensor], outs: Tensor, weights: Wei
 
 
 def addresses(rows: Iterable[Tensor]) -> list[int]:
-    """The memory addresses of the rows."""
+    """Returns the memory address of each row's first value."""
     return [row.data_ptr() for row in rows]

@@ -1,4 +1,4 @@
-"""Chooses the kernels for given vectors: compiled for the CPU, compiled for CUDA, or none, which means torch."""
+"""Chooses the code that aggregates given vectors: compiled kernels for the CPU or for CUDA, or else plain torch."""
 
 from collections.abc import Sequence
 from typing import Protocol, cast
@@ -12,13 +12,13 @@ from p2pnode.aggregation.kernels.interface import Weights
 from p2pnode.aggregation.rows import Rows, each
 
 ROWS_MAX = 128
-"""Most rows for compiled CPU kernels. Their code grows as n·log²n; at 128 rows, compiling takes a second or two."""
+"""A CPU kernel takes at most this many rows. Its code grows as n·log²n, and needs a second or two to compile at 128."""
 
 GPU_ROWS_MAX = 64
-"""Most rows for Triton, which compiles them in some seconds, but needs minutes for 128."""
+"""A GPU kernel takes at most this many rows. Triton compiles it in some seconds, but would need minutes for 128."""
 
 NUMBERS_MIN = 1 << 16
-"""Fewest numbers for compiled CPU kernels. Compiling takes as long as a hundred calls with fewer."""
+"""A CPU kernel needs this many numbers in all rows together. For fewer, compiling costs as much as a hundred calls."""
 
 
 class Kernels(Protocol):
@@ -29,7 +29,7 @@ class Kernels(Protocol):
 
 
 def kernels(vectors: Rows) -> Kernels | None:
-    """The compiled kernels for these vectors, or None."""
+    """Returns the module whose compiled kernels take these vectors, or None if the caller must use torch."""
     if serves_cpu(vectors):
         from p2pnode.aggregation.kernels import cpu  # loads LLVM, which small vectors do not need
 
@@ -41,7 +41,7 @@ def kernels(vectors: Rows) -> Kernels | None:
 
 
 def serves_cpu(vectors: Rows) -> bool:
-    """Whether `cpu` and `cpu_distance` take these vectors: contiguous rows, and enough numbers to compile for."""
+    """Returns whether the CPU's kernels take these vectors, which must be contiguous and worth compiling for."""
     if len(vectors) * vectors[0].numel() < NUMBERS_MIN:
         return False
     rows = each(vectors)
@@ -49,4 +49,5 @@ def serves_cpu(vectors: Rows) -> bool:
 
 
 def _fit(rows: Sequence[Tensor]) -> bool:
+    """Returns whether kernels can be compiled for this number of rows and for their dtype."""
     return len(rows) <= ROWS_MAX and rows[0].dtype in (torch.float32, torch.bfloat16)
