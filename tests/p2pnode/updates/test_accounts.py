@@ -8,7 +8,7 @@ from p2pnode.config.recipe import build_recipe
 from p2pnode.errors import ConfigError
 from p2pnode.node.rounds.first_model import first_model
 from p2pnode.protocols.committee import Committee
-from p2pnode.updates.accounts import HEAVIEST_MAX, RECOVERY, STANDING_MIN, Accounts
+from p2pnode.updates.accounts import HEAVIEST_MAX, RECOVERY, STANDING_MIN, Accounts, _excess
 from p2pnode.updates.payload import Claim
 
 LENGTH = 4096
@@ -206,3 +206,16 @@ def test_unlike_sites_of_a_tiny_model_keep_their_weights(length, n, f):
 def test_recipes_without_a_common_model_refuse_the_rule():
     with pytest.raises(ConfigError, match="its memory needs a common model"):
         build_recipe("trimmed", Committee(5, 1), rule="clip+remembering-huber")
+
+
+@pytest.mark.parametrize("f", [1, 2, 3, 5])
+def test_no_accounts_of_its_colluders_excuse_an_attacker_or_accuse_a_member_amid_the_honest_ones(f):
+    """The limit is at most the largest honest account, plus the honest accounts' range and both rooms."""
+    random, own_room, shared_room = np.random.default_rng(f), 0.02, 0.03
+    for _ in range(200):
+        honest = np.sort(random.uniform(0, 0.2, random.integers(f + 2, 3 * f + 2)))
+        attacker = honest[-1] + np.ptp(honest) + own_room + shared_room + 1e-6
+        colluders = random.choice([-1, 1, attacker, random.uniform(-1, 1), *honest[[0, -1]]], f - 1)
+        excess = _excess(np.array([*honest, *colluders, attacker]), f, own_room, shared_room)
+        assert excess[-1] > 1
+        assert (excess[: len(honest) - f + 1] == 1).all()

@@ -3,6 +3,7 @@
 import base64
 import datetime
 import stat
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -413,3 +414,13 @@ def test_full_cache_forgets_the_oldest_signatures():
     assert [cache(*each) for each in signed] == [False, False, True, True, True]
     cache.remember(signed)
     assert len(cache._valid) == 3
+
+
+@pytest.mark.parametrize("most", [1, 10])
+def test_cache_answers_as_the_verifier_whatever_it_was_asked_before(most):
+    questions = list(product((0, 1), (b"statement", b"one", b"two", b""), (SIGNATURE, BATCH, BATCH[:64], BATCH[:-32])))
+    valid = {(1, b"statement", SIGNATURE), (1, b"one", BATCH), (1, b"two", BATCH)}
+    for earlier in questions:
+        _, cache = counting_cache(most)
+        for signed in questions:
+            assert (cache(*earlier), cache(*signed)) == (earlier in valid, signed in valid)

@@ -170,3 +170,18 @@ def test_liar_that_feigns_an_overshoot_has_each_step_cut_only_once():
     rounds = PlainRounds(logistic_rows([500] * 5, [0.5, -0.5, 0, 1] * 3), 1).run(lie)
     assert rounds.rounds / 2 <= rounds.fit.steps < rounds.rounds
     assert rounds.errors_from(4) < 1
+
+
+@pytest.mark.parametrize("f", [1, 2, 3])
+def test_no_statements_of_f_liars_choose_the_sum_or_its_tolerance(f):
+    """A liar that could widen the tolerance would end the fit wherever it likes."""
+    section, random = PlainRounds(logistic_rows([30], [1, 0]), f).section, np.random.default_rng(f)
+    for _ in range(40):
+        n = random.integers(2 * f + 1, 3 * f + 2)
+        statements = random.uniform(-1, 1, (n, section.format.length))
+        statements[random.choice(n, f, replace=False)] *= 10 ** random.uniform(0, 12, (f, 1))
+        updates = {member: section._encode(statement, Claim()) for member, statement in enumerate(statements)}
+        summed, tolerance = section._aggregate(updates)
+        assert np.abs(summed).max() < 20 * n
+        assert abs(summed[-1]) <= n, "the shortfall lies among the honest ones"
+        assert 0 < tolerance < 1e-4 * n
