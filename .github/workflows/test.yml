@@ -1,10 +1,9 @@
-# Runs the checks that every change must pass. A hosted runner is not root, so the tests of network namespaces and
+# Runs the linters and both tiers of the tests. A hosted runner is not root, so the tests of network namespaces and
 # mounts are skipped here, as are those whose tools it lacks. `.ci/run` runs these too, and checks this file.
 name: test
 
 on:
   push:
-    branches: [main]
   pull_request:
 
 permissions:
@@ -17,7 +16,7 @@ concurrency:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 30
+    timeout-minutes: 60
     env:
       PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu # torch without NVIDIA's libraries
     steps:
@@ -30,3 +29,4 @@ jobs:
           cache: pip
           cache-dependency-path: constraints.txt
       - run: scripts/test
+      - run: scripts/test --long

@@ -145,6 +145,20 @@ def test_testnet_survives_and_proves_the_default_attack(tmp_path, call, warm):
     assert 0 < attacker["aggregated"] < 40, "its vectors count until its ban"
 
 
+def test_testnet_of_consensus_certifies_one_model_under_attack(tmp_path, call, warm):
+    """Each update of the attacker would ruin a plain mean."""
+    out, attack = tmp_path / "net", "foe=100"
+    with running_testnet(out, "--recipe", "consensus", "--nodes", 4, "--attack", attack, "--steps", 20) as process:
+        summary = summary_of(process, out)
+    assert not summary["failures"]
+    assert [(node["steps"], node["certified"], node["exit"]) for node in summary["honest"]] == [(20, True, 0)] * 3
+    assert summary["attackers"][0]["aggregated"] > 0
+    assert summary["accuracy_min"] >= 0.85
+    assert summary["disagreement"] == 0
+    assert call("export", out / "node0", tmp_path / "model.safetensors")[0] == 0
+    assert call("verify-model", tmp_path / "model.safetensors", "--genesis", out / "genesis.json")[0] == 0
+
+
 def test_proven_equivocator_is_expelled_and_the_others_learn_on(tmp_path, warm):
     out = tmp_path / "net"
     with running_testnet(out, "--nodes", 5, "--attack", "equivocate", "--expel", "--steps", 60) as process:
