@@ -9,6 +9,9 @@ from p2pnode.monitoring.metrics import families
 from tests.p2pnode.monitoring.test_metrics import LINK, STATUS, expressions, names_and_labels
 from tests.prometheus import EVERY, RULES, SERIES, assert_alerts, assert_passes
 
+pytestmark = pytest.mark.long
+
+
 ROOT = Path(__file__).parents[1]
 PEERS = [f"node{i}" for i in range(1, 5)]
 HEALTHY = STATUS | {

@@ -6,6 +6,8 @@ import sys
 from collections import Counter
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[1]
 
 ALLOWED = {
@@ -31,6 +33,7 @@ def imported(file):
             yield node.module.split(".")[0]
 
 
+@pytest.mark.long
 def test_libraries_are_imported_only_where_allowed():
     for file in sources("p2pnode", "protocols", "benchmarks"):
         name = str(file.relative_to(ROOT))
@@ -44,6 +47,7 @@ def test_protocols_import_only_pure_modules_of_the_standard_library():
     assert names.isdisjoint({"asyncio", "io", "logging", "os", "random", "secrets", "socket", "threading", "time"})
 
 
+@pytest.mark.long
 def test_users_own_module_named_protocols_does_not_break_the_import(tmp_path):
     (tmp_path / "protocols.py").write_text("MINE = True\n")
     code = "import protocols, p2pnode.node.core; assert protocols.MINE"

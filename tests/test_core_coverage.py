@@ -7,6 +7,9 @@ import pytest
 from p2pnode.aggregation import weight_cap
 from scripts import core_coverage
 
+pytestmark = pytest.mark.long
+
+
 CAP = "from p2pnode.aggregation.weight_cap import weight_cap; weight_cap([9, 1, 1, 1], 1)"
 
 CHILDREN = {

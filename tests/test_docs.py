@@ -217,6 +217,7 @@ def parse(words):
         guided.arguments().parse_args(left)
 
 
+@pytest.mark.long
 @of_each_page
 def test_every_link_works(page):
     for target in links(page):
@@ -237,6 +238,7 @@ def test_every_file_that_a_page_names_exists(page):
     assert not missing, f"no such file: {missing}"
 
 
+@pytest.mark.long
 @of_each_page
 def test_every_command_line_parses(page):
     for text in blocks(page):
@@ -247,6 +249,7 @@ def test_every_command_line_parses(page):
                 pytest.fail(f"{shlex.join(words)}: {error}")
 
 
+@pytest.mark.long
 @of_each_page
 def test_every_option_in_a_sentence_exists(page):
     for text in spans(page):
@@ -322,6 +325,7 @@ def test_command_lines_are_found():
     assert sum(len(list(command_lines(text))) for page in PAGES for text in blocks(page)) > 50
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("page", reference.PAGES, ids=lambda page: page.name)
 def test_the_reference_agrees_with_the_code(page):
     assert page.read_text() == reference.PAGES[page](), "Remedy: scripts/docs reference"
@@ -346,6 +350,7 @@ def test_the_menu_has_every_page():
     assert menu - {"changelog.md", "contributing.md"} == {str(page.relative_to(ROOT / "docs")) for page in DOCS}
 
 
+@pytest.mark.long
 def test_the_site_builds_without_warnings(tmp_path):
     mkdocs = ROOT / ".venv-docs" / "bin" / "mkdocs"
     if not mkdocs.exists():

@@ -50,6 +50,7 @@ def faults(source):
             yield call.lineno, "parses a message"
 
 
+@pytest.mark.long
 def test_errors_have_their_code_and_remedy_as_fields():
     found = [(str(file.relative_to(ROOT)), *one) for file in sources("p2pnode") for one in faults(file.read_bytes())]
     expected = [f"no remedy for {code}" for code in WITHOUT_REMEDY.split()]

@@ -5,9 +5,14 @@ import re
 from pathlib import Path
 from typing import get_args, get_type_hints
 
+import pytest
+
 from p2pnode.monitoring.log import code_of
 from p2pnode.node.rounds.scores.verdicts import ModelVerdict
 from scripts import reference_findings
+
+pytestmark = pytest.mark.long
+
 
 ROOT = Path(__file__).parents[1]
 

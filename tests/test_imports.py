@@ -8,6 +8,9 @@ from pathlib import Path
 import grimp
 import pytest
 
+pytestmark = pytest.mark.long
+
+
 ROOT = Path(__file__).parents[1]
 
 MAY_USE_LOADED_MODULES = {

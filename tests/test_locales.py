@@ -42,6 +42,7 @@ def calls_that_follow_the_locale(source):
     ]
 
 
+@pytest.mark.long
 def test_source_names_the_encoding_of_all_text():
     sample = "p.open('rb')\np.open('w')\nopen('b.txt')\np.read_text()\nrun(c, text=True)\np.read_text(encoding='ascii')"
     assert calls_that_follow_the_locale(sample) == [2, 3, 4, 5]
@@ -49,6 +50,7 @@ def test_source_names_the_encoding_of_all_text():
     assert [f"{file}:{line}" for file in files for line in calls_that_follow_the_locale(file.read_bytes())] == []
 
 
+@pytest.mark.long
 def test_schema_has_the_same_bytes_in_an_ascii_locale(tmp_path, call):
     (table := tmp_path / "a.csv").write_text(TABLE, encoding="utf-8")
     code, expected, _ = call(*(words := ("schema", table, "--target", "kind")))

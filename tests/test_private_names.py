@@ -41,6 +41,9 @@ from torch.utils.data import DataLoader
 from p2pnode.training.differential_privacy.precision import true_float32
 from tests.test_architecture import ROOT, sources
 
+pytestmark = pytest.mark.long
+
+
 PRIVATE = re.compile(r"_(?!_.*__$)_?[A-Za-z]\w*")
 """Matches a whole name. A name such as `__init__` belongs to the language."""
 

@@ -16,6 +16,9 @@ import typer
 from p2pnode.cli import app
 from p2pnode.testbed.testnet import soak
 
+pytestmark = pytest.mark.long
+
+
 SOURCE = Path(__file__).parents[1] / "p2pnode"
 
 FLAG = re.compile(r"(?<![\w-])--[a-z][a-z0-9-]*(?![\w{-])")

@@ -7,6 +7,9 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.long
+
+
 ROOT = Path(__file__).parent.parent
 
 # Replaces Python without a network. $AGE is its age, $LACKS the step that fails, $CALLS a log of its arguments.

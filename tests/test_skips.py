@@ -4,6 +4,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.long
+
 
 def test_only_listed_skips_pass(tmp_path):
     (tmp_path / "test_module.py").write_text("import pytest\npytest.importorskip('absent')")

@@ -14,6 +14,9 @@ from p2pnode.testbed.testnet import fork_server, testnet
 from tests.own_code import modules_as_before  # noqa: F401  a fixture
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 OWN = """
 import torch, p2pnode
 data = torch.linspace(0, 1, 2 * {0}).reshape(-1, 2), torch.arange({0}) % 2

@@ -34,6 +34,7 @@ def test_contract_finds_what_the_core_would_reach_indirectly(outside):
     assert found == [f"p2pnode.protocols.rounds.plan -> {outside} (l.1)"]
 
 
+@pytest.mark.long
 def test_core_loads_no_other_module_through_its_packages():
     """Python also runs the `__init__.py` of each package above a module, which no import statement shows."""
     code = f"import sys, {', '.join(files())}; print(*sys.modules)"
@@ -48,6 +49,7 @@ def test_core_loads_no_other_module_through_its_packages():
     }
 
 
+@pytest.mark.long
 def test_core_calls_nothing_that_runs_other_code():
     """These calls need no import that the contract forbids."""
     forbidden = re.compile(r"__import__|eval|exec|os\.(system|popen|exec\w+|\w*spawn\w*)|(torch|np)\.load")

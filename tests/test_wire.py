@@ -211,6 +211,7 @@ def test_batch_signature_of_the_page_holds_for_both_statements():
     assert {len(decode(encode(Echo(SLOT, PeerId(0), bytes(size)))).signature) for size in (128, 320)} == {128, 320}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", [kind.__name__ for kind in get_args(WireMessage)])
 def test_every_message_has_the_encoding_and_tag_of_the_page(name):
     assert encode(messages()[name]) == example(name)
@@ -245,6 +246,7 @@ def test_frame_vector_and_evidence_file_are_those_of_the_page():
     assert decode_evidence(example("evidence file")).holds(example("network"), VERIFIER)
 
 
+@pytest.mark.long
 def test_each_limit_of_the_page_is_a_constant_of_that_value():
     limits = rows(*LIMITS)
     assert len(limits) > 8

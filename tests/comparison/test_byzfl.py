@@ -10,6 +10,9 @@ import torch
 
 from p2pnode.aggregation import aggregate
 
+pytestmark = pytest.mark.long
+
+
 byzfl = pytest.importorskip("byzfl")
 
 

@@ -17,7 +17,7 @@ from p2pnode.training.datasets.partition import partition
 from p2pnode.training.tasks.task import build
 from p2pnode.training.trainer import LOCAL_SGD, Trainer
 
-pytestmark = pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device")
+pytestmark = [pytest.mark.long, pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device")]
 
 CLOSE = 1e-4
 """Largest difference relative to a vector's norm. TF32 is off by default."""

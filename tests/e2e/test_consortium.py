@@ -9,6 +9,9 @@ from p2pnode.storage.homes.runs import Runs
 from tests.consortium import invitations, short_names, write_table
 from tests.nat import Nat, needs_nat
 
+pytestmark = pytest.mark.long
+
+
 SITES = {"a": 1, "b": 2, "c": 3, "d": 4}
 
 

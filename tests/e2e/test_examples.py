@@ -14,6 +14,9 @@ import pytest
 
 from tests.own_code import modules_as_before  # noqa: F401  a fixture
 
+pytestmark = pytest.mark.long
+
+
 ROOT = Path(__file__).parents[2]
 TIMEOUT_S = 300.0
 """An idle machine needs ten seconds."""

@@ -6,12 +6,16 @@ All nodes and the attacker share this process, so the test measures the memory o
 import asyncio
 from contextlib import suppress
 
+import pytest
 import uvloop
 
 from benchmarks.support.flood_client import FLOODS, Attacker
 from benchmarks.support.memory import forget_peak, peak
 from p2pnode.node.runtime.build import build_node
 from tests.loopback import LogBook, found_network, until
+
+pytestmark = pytest.mark.long
+
 
 MIB = 2**20
 CAP = 48 * MIB

@@ -23,6 +23,9 @@ from p2pnode.storage.homes.runs import Runs
 from tests.loopback import found_network, free_ports
 from tests.running_nodes import make, run_all, run_homes
 
+pytestmark = pytest.mark.long
+
+
 SCRIPT = """
 import os, sys, torch, p2pnode
 

@@ -13,6 +13,9 @@ import pytest
 from p2pnode.testbed.testnet.netns import NetnsProvider
 from tests.machines import needs_hosts
 
+pytestmark = pytest.mark.long
+
+
 GUIDE = Path(__file__).parents[2] / "docs" / "reference" / "founding.md"
 PATIENCE_S = 120
 NAMES = "abc"

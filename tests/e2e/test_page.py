@@ -26,6 +26,9 @@ from tests.browser import CUT_OFF, chromium, tab
 from tests.loopback import PATIENCE_S, until
 from tests.made_up import proof
 
+pytestmark = pytest.mark.long
+
+
 NAMES = [f"node{i}" for i in range(7)]
 LENGTH = 200
 

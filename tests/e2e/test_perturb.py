@@ -6,12 +6,17 @@ import subprocess
 import sys
 import time
 
+import pytest
+
 from p2pnode.config.site.home import NetworkFolder
 from p2pnode.storage.round_log import log_files
 from p2pnode.testbed.testnet import netns
 from p2pnode.testbed.testnet.perturbations import Perturbation, Perturbations
 from p2pnode.testbed.testnet.perturbed_testnet import PerturbedTestnet
 from p2pnode.testbed.testnet.testnet import TestnetConfig
+
+pytestmark = pytest.mark.long
+
 
 NAMES = tuple(f"node{i}" for i in range(5))
 

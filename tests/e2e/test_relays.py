@@ -37,6 +37,9 @@ from tests.nodes.test_rounds import assert_one_certified_model
 from tests.relays import MeddlingRelay, behind, relaying
 from tests.running_nodes import make, model, run_homes
 
+pytestmark = pytest.mark.long
+
+
 RECIPE = {"name": "consensus", "local_steps": 1}
 RECOVERY_S = 30
 

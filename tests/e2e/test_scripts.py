@@ -18,6 +18,9 @@ from p2pnode.testbed.testnet.provider import free_ports
 from tests.loopback import PATIENCE_S, until
 from tests.loops import Loop, a_model, homes_for, results, started
 
+pytestmark = pytest.mark.long
+
+
 ROOT = Path(__file__).parents[2]
 
 RANK = """

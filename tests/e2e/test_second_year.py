@@ -16,6 +16,9 @@ from tests.e2e.test_tutorials import commands, form
 from tests.nat import Nat, needs_nat
 from tests.test_docs import ROOT
 
+pytestmark = pytest.mark.long
+
+
 PAGE = ROOT / "docs" / "operate" / "members.md"
 
 SITES = {name: number for number, name in enumerate(("north", "south", "east", "west", "city", "lake", "hill"), 1)}

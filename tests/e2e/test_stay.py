@@ -14,6 +14,8 @@ from p2pnode.monitoring.client import query_node
 from tests.consortium import short_names
 from tests.loopback import found_network, free_ports
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize(("lr", "code"), [(0.05, 0), (1e30, 1)])
 def test_finished_node_stays_until_sigterm_and_is_ready_unless_it_failed(tmp_path, lr, code, warm):

@@ -147,7 +147,7 @@ def test_testnet_survives_and_proves_the_default_attack(tmp_path, call, warm):
 
 def test_testnet_of_consensus_certifies_one_model_under_attack(tmp_path, call, warm):
     """Each update of the attacker would ruin a plain mean."""
-    out, attack = tmp_path / "net", "foe=100"
+    out, attack = tmp_path / "net", "ipm=100"
     with running_testnet(out, "--recipe", "consensus", "--nodes", 4, "--attack", attack, "--steps", 20) as process:
         summary = summary_of(process, out)
     assert not summary["failures"]
@@ -159,6 +159,7 @@ def test_testnet_of_consensus_certifies_one_model_under_attack(tmp_path, call, w
     assert call("verify-model", tmp_path / "model.safetensors", "--genesis", out / "genesis.json")[0] == 0
 
 
+@pytest.mark.long
 def test_proven_equivocator_is_expelled_and_the_others_learn_on(tmp_path, warm):
     out = tmp_path / "net"
     with running_testnet(out, "--nodes", 5, "--attack", "equivocate", "--expel", "--steps", 60) as process:
@@ -199,6 +200,7 @@ def _check_evidence(evidence, out, call):
         assert "proves nothing" in err
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("end", ["interrupt the command", "kill the command", "kill the fork server"])
 def test_testnet_serves_its_page_and_no_node_outlives_it(tmp_path, end):
     out = tmp_path / "net"
@@ -242,6 +244,7 @@ def _check_page(line):
     assert (history["name"], history["steps"][0]["step"]) == ("node1", 1)
 
 
+@pytest.mark.long
 def test_network_runs_by_hand_and_a_waiting_node_stops_beside_a_hanging_peer(tmp_path, call):
     names = [f"hand{i}" for i in range(3)]
     homes = [tmp_path / "net" / name for name in names]

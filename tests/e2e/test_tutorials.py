@@ -14,6 +14,9 @@ import pytest
 from p2pnode.testbed.testnet.testnet import free_ports
 from tests.test_docs import ROOT, tokens
 
+pytestmark = pytest.mark.long
+
+
 PATIENCE_S = 280.0
 
 NOT_RUN = (

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import time
 
+import pytest
 import uvloop
 
 from p2pnode.errors import EXIT_FAILED, EXIT_SETTINGS
@@ -15,6 +16,9 @@ from p2pnode.node.runtime.build import build_node
 from p2pnode.testbed.testnet.testnet import free_ports
 from tests.loopback import LogBook, found_network, until
 from tests.machines import needs_mounts
+
+pytestmark = pytest.mark.long
+
 
 RUN_S = 60.0
 

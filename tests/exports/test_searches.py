@@ -16,6 +16,9 @@ from tests.exports.models import Case
 from tests.own_code import modules_as_before  # noqa: F401
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 REFUSED = "refused: export.folder-unsupported"
 
 BUFFERS = Case(0, "dense", ("batch norm", "moving buffer", "random buffer", "tied"), "lora", compact=True)

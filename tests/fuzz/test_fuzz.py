@@ -18,6 +18,9 @@ from p2pnode.network.codec import EVIDENCE_MAGIC, MESSAGE_BYTES_MAX, encode, enc
 from tests.fuzz.targets import TARGETS
 from tests.p2pnode.network.test_codec import EVIDENCE, ONE_OF_EACH
 
+pytestmark = pytest.mark.long
+
+
 CORPUS = Path(__file__).parent / "corpus"
 
 fuzz = settings(max_examples=100)

@@ -7,11 +7,16 @@ import copy
 import json
 import random
 
+import pytest
+
 from p2pnode.errors import ConfigError
 from p2pnode.export import contribution_words
 from p2pnode.export.contributions import Contributions
 from tests.fuzz import cohorts
 from tests.p2pnode.export import test_contributions
+
+pytestmark = pytest.mark.long
+
 
 EXTREMES = {
     int: [0, 1, 2, 3, -1, 10**4, 2**63 - 1, 2**64 - 1, 10**400, None],

@@ -16,6 +16,9 @@ from tests.left_out.cases import OTHER_DATA, ROUNDS, Case, effects, outcomes
 from tests.loopback import LogBook, found_network
 from tests.running_nodes import run_all
 
+pytestmark = pytest.mark.long
+
+
 TABLE = Case(0, "table", 2, 0, 1, balance=True, by_samples=True, keep_best=True)
 TASK = Case(1, "task", 3, 0, 0, batch_norm=True, adam=True)
 SCRIPT = Case(2, "script", 4, 1, 2, batch_norm=True, adam=True, by_samples=True, keep_best=True)

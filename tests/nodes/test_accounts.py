@@ -1,5 +1,6 @@
 """Real nodes lower an attacker's weight alike, keep its accounts through a change, and say so."""
 
+import pytest
 import uvloop
 
 from p2pnode.cli.inspect import report
@@ -9,6 +10,8 @@ from tests.loopback import found_network
 from tests.nodes.test_changes import apply
 from tests.nodes.test_rounds import run_beside
 from tests.running_nodes import make
+
+pytestmark = pytest.mark.long
 
 
 def test_attackers_weight_stays_lowered_after_a_change_and_the_report_says_why(tmp_path):

@@ -16,6 +16,9 @@ from tests.blocking_calls import functions_of, in_the_source, observed
 from tests.loopback import found_network
 from tests.running_nodes import run_all
 
+pytestmark = pytest.mark.long
+
+
 NOTHING = "It waits for nothing."
 HOME = "It takes as long as the home's disk needs, without which the node can sign nothing anyway."
 CACHE = f"It does not wait for a flush. {HOME}"

@@ -5,6 +5,7 @@ import time
 from collections import Counter
 
 import numpy as np
+import pytest
 import torch
 import uvloop
 
@@ -21,6 +22,8 @@ from p2pnode.protocols.header import FLOAT32, Header, SignedHeader, Slot
 from p2pnode.storage.signer import DurableSigner
 from tests.loopback import found_network, until
 from tests.running_nodes import RUN_S, make, run_all
+
+pytestmark = pytest.mark.long
 
 
 def test_non_finite_vectors_are_a_fault_of_their_sender_and_never_aggregated(tmp_path):

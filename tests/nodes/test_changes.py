@@ -18,6 +18,8 @@ from tests.ideal import digest
 from tests.loopback import SETTINGS, found_network, until
 from tests.running_nodes import make, model, run_all
 
+pytestmark = pytest.mark.long
+
 
 def take(homes, end=None):
     """Run all nodes until so many steps are taken, or to the end: where each began, and the results."""

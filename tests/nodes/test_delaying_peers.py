@@ -9,6 +9,9 @@ from p2pnode.testbed.attacks.byzantine_node import byzantine
 from tests.nodes.test_rounds import assert_one_certified_model, consensus, run_beside
 from tests.running_nodes import make
 
+pytestmark = pytest.mark.long
+
+
 STEPS, VICTIM, ATTACKER = 3, 2, 3
 
 

@@ -23,6 +23,8 @@ from tests.loopback import found_network, until
 from tests.raising import raises
 from tests.running_nodes import RUN_S, make, run_homes
 
+pytestmark = pytest.mark.long
+
 
 def test_node_with_a_large_model_keeps_one_own_vector_in_memory(tmp_path, monkeypatch):
     """Proposals of earlier steps are read from disk, and no peer needs the aggregates."""

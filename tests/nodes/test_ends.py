@@ -2,12 +2,15 @@
 
 import asyncio
 
+import pytest
 import uvloop
 
 from p2pnode.config.changes import ChangeDocument
 from p2pnode.storage.proposals import approve
 from tests.loopback import found_network, until
 from tests.running_nodes import make, run_all
+
+pytestmark = pytest.mark.long
 
 
 def propose(homes, genesis, **values):

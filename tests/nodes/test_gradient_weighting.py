@@ -15,6 +15,9 @@ from tests.raising import raises
 from tests.ranks import ranks
 from tests.word_sites import ADAM, SITES, WordLoop, progress, samples, word_homes, word_model
 
+pytestmark = pytest.mark.long
+
+
 SGD = partial(torch.optim.SGD, lr=0.1, momentum=0.5)
 
 

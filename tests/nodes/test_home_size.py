@@ -20,6 +20,8 @@ from tests.loops import Loop, homes_for, results, started
 from tests.nodes.test_rounds import assert_one_certified_model, consensus, run_beside
 from tests.running_nodes import make
 
+pytestmark = pytest.mark.long
+
 
 def peaks(monkeypatch, home, measure):
     """Receives `measure(bytes beside the files)` after each write to this home's log, and at each checkpoint."""

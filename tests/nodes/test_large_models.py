@@ -12,6 +12,8 @@ from tests.nodes.test_rounds import assert_one_certified_model
 from tests.p2pnode.node.rounds.scores import test_scoreboard as scored
 from tests.running_nodes import model, run_homes
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def tmp_path(on_disk):

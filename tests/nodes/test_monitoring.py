@@ -17,6 +17,9 @@ from tests.loopback import found_network, until
 from tests.prometheus import EVERY, assert_alerts
 from tests.running_nodes import make
 
+pytestmark = pytest.mark.long
+
+
 of_both_engines = pytest.mark.parametrize("recipe", ["trimmed", "consensus"])
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 
+import pytest
 import uvloop
 
 from p2pnode.config.changes import ChangeDocument
@@ -9,6 +10,8 @@ from p2pnode.storage.proposals import approve
 from tests.loopback import found_network
 from tests.nodes.test_reconfiguration import Member
 from tests.running_nodes import run_homes
+
+pytestmark = pytest.mark.long
 
 
 def test_finished_network_takes_more_rounds(tmp_path):

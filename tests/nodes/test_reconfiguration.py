@@ -18,6 +18,9 @@ from p2pnode.testbed.testnet.testnet import free_ports
 from tests.loopback import SETTINGS, found_network, until
 from tests.running_nodes import make, model, run_homes
 
+pytestmark = pytest.mark.long
+
+
 of_both_kinds = pytest.mark.parametrize(
     "recipe", [{}, {"name": "consensus", "local_steps": 1, "patience": 0.5}], ids=["trimmed", "consensus"]
 )

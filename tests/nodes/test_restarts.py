@@ -26,6 +26,8 @@ from tests.loopback import found_network, until
 from tests.raising import raises
 from tests.running_nodes import RUN_S, make, model, run_all, run_homes
 
+pytestmark = pytest.mark.long
+
 
 def test_rounded_proposals_are_identical_after_a_restart(tmp_path):
     _, homes = found_network(tmp_path, 2, steps=6, recipe={"name": "dsgd", "wire": "bfloat16"})

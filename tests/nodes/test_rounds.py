@@ -17,6 +17,8 @@ from p2pnode.testbed.attacks.byzantine_node import byzantine
 from tests.loopback import PATIENCE_S, found_network, until
 from tests.running_nodes import make, model, run_all, run_homes
 
+pytestmark = pytest.mark.long
+
 
 def consensus(folder, nodes, f, steps, patience=30.0, **settings):
     recipe = {"name": "consensus", "local_steps": 1, "patience": patience}

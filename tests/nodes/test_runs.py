@@ -19,6 +19,9 @@ from tests.old_homes import leave_files
 from tests.raising import raises
 from tests.running_nodes import make, run_all, run_homes
 
+pytestmark = pytest.mark.long
+
+
 CONSENSUS = {"name": "consensus", "local_steps": 1}
 
 

@@ -24,6 +24,9 @@ from tests.nodes.test_reconfiguration import Member, arrive, change
 from tests.nodes.test_rounds import assert_one_certified_model, run_beside
 from tests.running_nodes import make, run_homes
 
+pytestmark = pytest.mark.long
+
+
 MASKED = {"name": "consensus", "local_steps": 1, "patience": 30.0, "secure_aggregation": True}
 
 

@@ -21,6 +21,9 @@ from tests.nodes.test_secure_aggregation import until_a_disk_fails
 from tests.raising import raises
 from tests.running_nodes import RUN_S, make, run_all, run_homes
 
+pytestmark = pytest.mark.long
+
+
 SHARED = {"name": "consensus", "patience": 30.0, "secure_aggregation": True, "shared_noise": True}
 TRAINING = {"task": "digits", "privacy": 8.0, "noise_multiplier": 2.0, "local_batch": 100, "momentum": 0.0}
 TRAINING |= {"clip": 0.2, "lr": 3.0}

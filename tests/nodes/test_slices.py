@@ -3,12 +3,16 @@
 import asyncio
 
 import numpy as np
+import pytest
 import uvloop
 
 from p2pnode.node.events import CommitModel
 from p2pnode.node.runtime import build
 from tests.loopback import found_network, until
 from tests.running_nodes import RUN_S, make, model, run_all, run_homes
+
+pytestmark = pytest.mark.long
+
 
 SLICES = 4
 

@@ -19,6 +19,9 @@ from p2pnode.testbed.testnet.testnet import failed_runs, free_ports
 from tests.loopback import SETTINGS, found_network
 from tests.running_nodes import make, model, run_homes
 
+pytestmark = pytest.mark.long
+
+
 TRAINED = 12
 
 

@@ -15,6 +15,8 @@ from p2pnode.storage.checkpoint import load_checkpoint
 from tests.loopback import PATIENCE_S, found_network
 from tests.running_nodes import make, model, run_homes
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def _without_nohup():

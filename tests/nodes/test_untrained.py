@@ -1,10 +1,14 @@
 """A change of the network does not hide that nobody has trained its model."""
 
+import pytest
+
 from p2pnode.config.changes import ChangeDocument, next_genesis
 from p2pnode.config.genesis import Genesis
 from p2pnode.errors import RunFailed
 from tests.loops import Loop, a_model, homes_for
 from tests.raising import raises
+
+pytestmark = pytest.mark.long
 
 
 def idle(model, home):

@@ -3,6 +3,7 @@
 import asyncio
 from unittest.mock import patch
 
+import pytest
 import uvloop
 
 from p2pnode.config.changes import ChangeDocument
@@ -12,6 +13,8 @@ from p2pnode.network.versions import WireVersions
 from p2pnode.storage.proposals import approve
 from tests.loopback import found_network, until
 from tests.running_nodes import make, run_all
+
+pytestmark = pytest.mark.long
 
 
 def test_nodes_of_two_versions_learn_together_and_refuse_one_without_a_common_version(tmp_path, monkeypatch):

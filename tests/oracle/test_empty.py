@@ -5,6 +5,8 @@ import pytest
 from tests.oracle.empty import Case, judge
 from tests.oracle.verdicts import EQUAL, WEIGHED
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize(
     ("parts", "kind"),

@@ -13,6 +13,9 @@ from tests.oracle.parts import Action, Event, Part, Schedule
 from tests.oracle.script import Script
 from tests.oracle.verdicts import judge
 
+pytestmark = pytest.mark.long
+
+
 REMEDY = "/home/user/train.py:40 computes with the common model. Remedy: give show_common=False"
 
 

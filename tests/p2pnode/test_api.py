@@ -26,6 +26,9 @@ from p2pnode.training.datasets.partition import batch
 from tests.own_code import found_own, written
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 LOSS = nn.CrossEntropyLoss()
 
 

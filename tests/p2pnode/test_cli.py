@@ -11,6 +11,7 @@ from p2pnode.cli.study import testnet
 from p2pnode.errors import ConfigError, P2PNodeError
 
 
+@pytest.mark.long
 def test_exit_codes(call, monkeypatch):
     for error, code, word in ((ConfigError("a [b] c"), 2, "refused"), (P2PNodeError("d [e] f"), 1, "failed")):
 
@@ -51,6 +52,7 @@ def test_error_that_is_its_own_cause_ends_the_command(call, monkeypatch):
         call("testnet")
 
 
+@pytest.mark.long
 def test_package_runs_as_a_module(tmp_path):
     done = subprocess.run(
         [sys.executable, "-m", "p2pnode", "testnet", "--nodes", "8", "--byzantine", "2", "--out", tmp_path / "net"],
@@ -67,6 +69,7 @@ def test_package_runs_as_a_module(tmp_path):
 COMMANDS = "testnet keygen init run status top verify-evidence simulate doctor genesis export evaluate"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", [[], *([name] for name in COMMANDS.split())])
 def test_every_command_has_help(command):
     for flag in ("--help", "-h"):

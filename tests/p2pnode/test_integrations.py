@@ -23,6 +23,9 @@ from tests.sharded_trainers import (
     train_batchnorm,
 )
 
+pytestmark = pytest.mark.long
+
+
 BEST = {"rounds": 8, "scoring": {"score_every": 1, "keep_best": True, "stop_after": 2}}
 
 two_ranks = partial(ranks.ranks, 2, imports=IMPORTS)

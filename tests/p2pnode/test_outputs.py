@@ -42,6 +42,7 @@ def test_type_that_mirrors_a_dataclass_has_its_fields():
         assert list(get_type_hints(kind)) == [one.name for one in fields(of)]
 
 
+@pytest.mark.long
 def test_mypy_refuses_a_misspelt_key_of_each_output(tmp_path):
     lines = []
     for index, kind in enumerate(OUTPUTS):
@@ -60,6 +61,7 @@ def test_mypy_refuses_a_misspelt_key_of_each_output(tmp_path):
     assert f"Found {len(refused)} errors" in said, said
 
 
+@pytest.mark.long
 def test_no_reader_gets_a_misspelt_key():
     """mypy accepts any key in `get`. Remedy: correct the key, or add it to `OTHER_KEYS`."""
     known = {key for kind in TYPES for key in get_type_hints(kind)} | FORMER.keys() | OTHER_KEYS

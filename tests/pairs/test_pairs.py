@@ -14,6 +14,8 @@ from tests.pairs.factors import FACTORS, KINDS, NOT_VARIED, RECIPES, flag, row_o
 from tests.pairs.runs import Run, pack, shrunk
 from tests.pairs.search import Search
 
+pytestmark = pytest.mark.long
+
 
 def named(*names):
     return [one for one in FACTORS if one[0] in names]

@@ -14,6 +14,7 @@ LOSS = 0.0712
 of_first_consensus = pytest.mark.parametrize("release", ["8ecb17f"])
 
 
+@pytest.mark.long
 @of_first_consensus
 def test_network_resumes_to_one_certified_model(homes, frozen, call, full_rounds):
     assert call("export", homes[0].path, frozen / "halfway.safetensors")[0] == 0
@@ -26,6 +27,7 @@ def test_network_resumes_to_one_certified_model(homes, frozen, call, full_rounds
     assert_one_certified_model(homes, frozen, call)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("release", "network"), [("8788f7f", "plain")])
 def test_network_with_outer_momentum_resumes_to_the_same_loss(homes, frozen, call):
     """With f = 0 every round counts all three members, so the loss does not depend on timing."""

@@ -24,6 +24,9 @@ from tests.raising import raises
 from tests.releases.conftest import RELEASES
 from tests.running_nodes import make, run_all
 
+pytestmark = pytest.mark.long
+
+
 LOSS = 0.104
 """Of the frozen network of 8267d2e, when that release resumes it."""
 

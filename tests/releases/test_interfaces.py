@@ -65,6 +65,7 @@ def test_network_without_a_table_keeps_its_default_recipe(call, tmp_path):
     assert Genesis.load(tmp_path / "genesis.json").recipe.name == "trimmed"
 
 
+@pytest.mark.long
 def test_rules_attacks_recipes_and_tasks_keep_their_names(facts, call):
     listed = cache(lambda kind: {row["name"] for row in json.loads(call("list", kind, "--json")[1])})
     for kind, name in map(str.split, facts("name")):
@@ -94,6 +95,7 @@ def test_genesis_keeps_its_keys_and_defaults(facts):
         assert not default or repr([*now] if isinstance(now, tuple) else now) == default, fact
 
 
+@pytest.mark.long
 def test_functions_and_classes_take_the_same_calls(facts, release):
     for fact in facts("python", "import"):
         path, _, listed = fact.removesuffix(")").partition("(")
@@ -137,6 +139,7 @@ def test_path_that_a_manual_named_can_be_imported(name):
     assert pkgutil.resolve_name(f"p2pnode.{name}")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("former", MOVED)
 def test_moved_module_has_its_names_under_its_former_path(former):
     old, present = import_module(former), import_module(MOVED[former])
@@ -160,6 +163,7 @@ def test_unknown_module_is_still_unknown():
         import_module("p2pnode.net.sand")
 
 
+@pytest.mark.long
 def test_dropped_example_still_learns(call, modules_as_before):  # noqa: F811
     task = Path(__file__).parents[2] / "examples/tiny_transformer.py:task"
     options = ("--nodes", 1, "--byzantine", 0, "--recipe", "dsgd", "--schedule", "random", "--seeds", 1, "--steps", 20)

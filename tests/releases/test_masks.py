@@ -8,7 +8,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.sitedata.trained_rows import read_privacy
 from tests.releases.resuming import assert_one_certified_model, resume
 
-pytestmark = pytest.mark.usefixtures("full_rounds")
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("full_rounds")]
 
 of_first_masks = pytest.mark.parametrize("release", ["e53cc0b"])
 

@@ -5,6 +5,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.long
+
+
 HERE = Path(__file__).parent
 
 CONTRADICTED = re.compile(r'(\.phases\.|\.seconds\.|phase=")(mix|observe|talk|wire)\b')

@@ -22,6 +22,7 @@ UNLISTED = "Remedy: keep these internal, or add them to scripts/public_api.txt a
 IMPORT = re.compile(r"^\s*from (p2pnode[\w.]*) import (\([^)]*\)|.*)", re.MULTILINE)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("path", LISTED)
 def test_listed_name_has_its_signature_and_members(path):
     entry, thing = LISTED[path], resolve(path)

@@ -11,6 +11,8 @@ from tests.old_homes import at_top, variant
 from tests.releases.conftest import RELEASES
 from tests.running_nodes import make
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize("release", [one for one in RELEASES if one != "5cfcf9a7"])  # its homes have two runs
 def test_old_run_exports_and_resumes_after_another_genesis(frozen, call):

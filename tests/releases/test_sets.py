@@ -7,6 +7,9 @@ import pytest
 
 from tests.releases.resuming import assert_one_certified_model
 
+pytestmark = pytest.mark.long
+
+
 LOSSES = [0.07965, 0.08274, 0.08181, 0.08507]
 """The losses without `a` to `d` when 5cfcf9a7 resumes the set. Only the first depends on the stopped run."""
 

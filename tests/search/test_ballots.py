@@ -13,6 +13,8 @@ from tests.search.ballots import SMALL, RoundSearch
 from tests.search.ballots_member import Scope
 from tests.search.graph import Broken, explore
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize("search", SMALL, ids=str)
 def test_the_ballots_keep_their_guarantees(search):

@@ -11,6 +11,8 @@ from p2pnode.protocols.reconfiguration import Reconfiguration
 from tests.search.graph import Broken, explore
 from tests.search.reconfiguration import SKIPPING, SMALL, ChangeSearch
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize("search", SMALL, ids=str)
 def test_reconfiguration_keeps_its_guarantees(search):

@@ -11,6 +11,9 @@ from tests.search.broadcast import CALM, lying_origin
 from tests.search.graph import Broken, explore
 from tests.search.reliable import NO_VOTES, RESTARTS, SMALL, ReliableSearch
 
+pytestmark = pytest.mark.long
+
+
 WITHOUT_RESTARTS = ReliableSearch(lying_origin(4), exposures=[CALM, CALM, NO_VOTES])
 WITH_RESTARTS = ReliableSearch(lying_origin(4), exposures=[RESTARTS, CALM, NO_VOTES])
 

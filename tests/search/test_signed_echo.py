@@ -17,6 +17,7 @@ LYING_ORIGIN = SignedEchoSearch(lying_origin(4))
 HONEST_ORIGIN = SignedEchoSearch(lying_peer(4), exposures=[CALM] * 3, early=0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("search", SMALL, ids=str)
 def test_every_state_keeps_the_guarantees_and_can_finish(search):
     assert explore(copy(search)).finished  # the copy takes the memos with it
@@ -70,6 +71,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("plant", "search", "guarantee"), FAULTS.values(), ids=FAULTS)
 def test_search_finds_a_planted_fault(monkeypatch, plant, search, guarantee):
     plant(monkeypatch)

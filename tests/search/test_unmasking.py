@@ -49,11 +49,13 @@ def broken_by(network, scope, member):
     return caught.value
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("search", SMALL, ids=str)
 def test_every_state_keeps_the_guarantees_and_can_finish(search):
     assert explore(search).finished
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("member", [0, 1, 3])
 def test_liar_gives_each_member_another_coin_if_the_network_believes_that_f_is_zero(member):
     network = Network(n=4, f=0, t=1)

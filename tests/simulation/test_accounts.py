@@ -54,6 +54,7 @@ def events_of(seeds):
     return events
 
 
+@pytest.mark.long
 def test_honest_nodes_hold_one_state():
     assert events_of([4, 5]).keys() == {"restarts", "fetched states", "lowered"}
 

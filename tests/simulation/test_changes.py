@@ -22,6 +22,9 @@ from p2pnode.testbed.simulation.sweep import (
 )
 from p2pnode.training.differential_privacy.ledger import Ledger
 
+pytestmark = pytest.mark.long
+
+
 SEEDS = 200
 """To search for a violation. A test's first seed has it, until the protocol's messages change."""
 

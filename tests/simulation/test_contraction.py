@@ -358,6 +358,7 @@ def test_worst_contraction_of_trimmed_mean_equals_the_stated_one(kind, committee
     assert worst_trimmed(kind, committee) == min(1, stated)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [BestEffortBroadcast, SignedEchoBroadcast])
 @pytest.mark.parametrize("committee", TRIMMED, ids=str)
 def test_early_values_do_not_worsen_trimmed_mean(kind, committee):
@@ -365,17 +366,20 @@ def test_early_values_do_not_worsen_trimmed_mean(kind, committee):
     assert worst_trimmed(kind, committee) == exactly
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("committee", TRIMMED, ids=str)
 def test_nodes_with_the_fewest_witnessed_values_get_equal_aggregates(committee):
     assert worst_trimmed(ReliableBroadcast, committee, most=committee.gather_quorum) == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("committee", TRIMMED, ids=str)
 def test_witnesses_guarantee_exactly_n_minus_f_shared_values(committee):
     for ours, theirs in pairs(committee, committee.n):
         assert can_hold(committee, ours, theirs) == (len(ours & theirs) >= committee.gather_quorum)
 
 
+@pytest.mark.long
 def test_table_of_worst_contractions():
     assert table() == EXPECTED
 
@@ -417,6 +421,7 @@ class Network:
                     raise AssertionError(effect)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("committee", TRIMMED, ids=str)
 def test_real_messages_reach_the_worst_contraction_with_witnesses(committee):
     """f honest and all Byzantine members hold 1. Member 0 receives only honest values, member 1 all of them."""
@@ -534,6 +539,7 @@ def mixtures(kind, committee, counts, own, false_values, surplus):
     return (outcome("nearest-neighbour", kind, committee, (own, *values)) for values in received)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [BestEffortBroadcast, SignedEchoBroadcast])
 @pytest.mark.parametrize("committee", NEAREST, ids=str)
 def test_worst_contraction_of_nearest_neighbour_averaging_equals_the_stated_one(kind, committee):
@@ -541,6 +547,7 @@ def test_worst_contraction_of_nearest_neighbour_averaging_equals_the_stated_one(
     assert worst_nearest(kind, committee, A_SPREAD_OUTSIDE) == stated
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [BestEffortBroadcast, SignedEchoBroadcast])
 @pytest.mark.parametrize("committee", NEAREST, ids=str)
 def test_early_values_do_not_worsen_nearest_neighbour_averaging(kind, committee):
@@ -548,6 +555,7 @@ def test_early_values_do_not_worsen_nearest_neighbour_averaging(kind, committee)
     assert worst_nearest(kind, committee, A_SPREAD_OUTSIDE, surplus=True) == exactly
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("kind", "known"), [(BestEffortBroadcast, Fraction(4)), (SignedEchoBroadcast, Fraction(5, 2))])
 @pytest.mark.parametrize("committee", NEAREST, ids=str)
 def test_false_values_near_the_honest_range_do_less_harm_to_nearest_neighbour_averaging(kind, known, committee):

@@ -32,6 +32,7 @@ def excused_run():
     raise AssertionError("no run is excused")
 
 
+@pytest.mark.long
 def test_simulate_reports_excused_runs_only_if_there_are_some():
     run = "--attack", "silent", "--colluders", "adjacent", "--parameters", "0", "--seeds", "1"
     excused = *run, "--change", "replace", "--first-seed", str(excused_run().seed)
@@ -56,6 +57,7 @@ def test_too_few_members_excuse_only_a_stall_of_the_handover():
     assert checker.is_promised(STALL, in_next_network=True, handed_over=True)
 
 
+@pytest.mark.long
 def test_excused_run_fails_if_an_honest_member_never_decides(monkeypatch):
     excused = excused_run()
     member = min(excused._staying & set(excused.scenario.honest))

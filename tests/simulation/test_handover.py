@@ -28,6 +28,7 @@ def run(kind, seed, attacks=ATTACKS):
     return network
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("seed", "kind"), list(enumerate(CHANGES, 5)))
 def test_next_network_continues_the_last_state(seed, kind):
     network = run(kind, seed)
@@ -55,6 +56,7 @@ def stalls(kind, seed):
     return False
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "first", "fault"),
     [

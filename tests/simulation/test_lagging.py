@@ -6,6 +6,8 @@ from p2pnode.testbed.simulation.rounds.network import RoundNetwork
 from tests.scenarios import scenario
 from tests.simulation.lagging import LAGGARD, Impatient, Lagging
 
+pytestmark = pytest.mark.long
+
 
 def all_finish(network):
     network.run()

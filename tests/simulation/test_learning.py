@@ -10,6 +10,8 @@ from p2pnode.testbed.simulation.scenario import training_settings
 from tests.p2pnode.testbed.attacks.test_byzantine_node import observe
 from tests.scenarios import network
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize(
     ("recipe", "nodes", "steps", "accuracy"),

@@ -89,6 +89,7 @@ def loading(seed, power_cut, waits=()):
     return Staggered(spans, seed, n, waits=waits, train_s=train_s)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("power_cut", [False, True])
 @pytest.mark.parametrize("seed", range(8))
 def test_slow_loaders_count_in_every_round_and_the_network_begins_with_the_last(seed, power_cut):
@@ -103,6 +104,7 @@ def test_without_the_wait_the_slow_loader_loses_rounds(power_cut):
     assert loading(1, power_cut, waits=dict.fromkeys(range(7), 0.0)).lost()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("n", [4, 7])
 @pytest.mark.parametrize("linked", [False, True])
 def test_absent_or_mute_members_together_delay_the_start_once(n, linked):
@@ -123,6 +125,7 @@ def test_member_that_comes_last_and_stalls_gets_the_usual_patience():
     assert late.waited_s == pytest.approx(LOAD_S + prompt.waited_s, abs=5)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("attack", ["just-in-time", "zero-steps", "false-state", "censor", "equivocate"])
 def test_byzantine_member_that_does_not_wait_cannot_end_the_wait(attack):
     network = Staggered([], attacks=(attack,))
@@ -167,6 +170,7 @@ def test_sites_that_start_together_report_nothing():
     assert not network.notices
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("schedule", SCHEDULES)
 def test_guarantees_hold_under_faults(schedule):
     sweep = Sweep(4, 1, 1, "consensus", (("equivocate",), ("silent",)), (schedule,), 3)

@@ -25,11 +25,13 @@ def broken(seeds, attacks=OF_MASKS, schedules=ALL_SCHEDULES, nodes=5, f=1, steps
     return next((one.found for seed in seeds for one in run_one(sweep.checked(), seed).broken), None)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("nodes", "f", "seeds"), [(3, 0, range(6)), (5, 1, range(0, 100, 3)), (9, 2, [6, 10])])
 def test_one_exact_and_bounded_sum_is_opened_under_attacks_and_faults(nodes, f, seeds):
     assert broken(seeds, nodes=nodes, f=f, parameters=PARAMETERS_IN_TURN) is None
 
 
+@pytest.mark.long
 def test_simulated_attacker_sends_real_bytes_for_a_nominal_model():
     options = (("secure_aggregation", True),)
     sweep = Sweep(
@@ -38,6 +40,7 @@ def test_simulated_attacker_sends_real_bytes_for_a_nominal_model():
     assert 0 < run_one(sweep, 0).sent_bytes < 10**6
 
 
+@pytest.mark.long
 def test_next_network_opens_its_sums_with_its_own_indices():
     assert broken([0], (("false-seeds", "false-piece"),), changes=("replace",)) is None
 

@@ -41,11 +41,13 @@ def broken(seeds, *choices, **more):
     return next((one.found for seed in seeds for one in run_one(runs, seed).broken), None)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("nodes", "f", "seeds"), [(3, 0, [11]), (5, 1, range(0, 150, 17)), (9, 2, [5])])
 def test_one_sum_is_opened_under_one_coin_despite_attacks_and_faults(nodes, f, seeds):
     assert broken(seeds, nodes=nodes, f=f, steps=1 if f > 1 else 2, parameters=NOISE_PARAMETERS_IN_TURN) is None
 
 
+@pytest.mark.long
 def test_next_network_has_the_noise_of_its_own_members():
     assert broken([0], (("steer-coin",),), changes=("expel",)) is None
 

@@ -1,6 +1,11 @@
 """Tests reconfiguration under faults and lies. `scripts/soak reconfiguration` runs more seeds."""
 
+import pytest
+
 from tests.simulation.reconfiguration import Consortium
+
+pytestmark = pytest.mark.long
+
 
 SEEDS = 100
 

@@ -18,6 +18,7 @@ from tests.simulation.sites import LOCAL_STEPS, MBIT_20, Sites, run
 MODEL = 10_000_000
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("attack", ["unfinished", "trickle", "ignore-requests"])
 @pytest.mark.parametrize("needed", [(), ("false-state",)], ids=["alone", "victim is needed"])
 def test_member_whose_downloads_are_held_up_counts_in_every_round(attack, needed):
@@ -26,6 +27,7 @@ def test_member_whose_downloads_are_held_up_counts_in_every_round(attack, needed
     assert max(network.seconds) < 2
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("n", [7, 13])
 def test_adjacent_holders_that_ignore_one_member_cost_a_second_at_most(n):
     assert max(run((0.1,) * n, 3, ("ignore-requests", "false-state")).seconds) < 1.2
@@ -38,6 +40,7 @@ class Late(Sites):
         (RoundNetwork if process.member == 3 else Sites)._perform(self, process, action)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("work_s", "late_s"), [(0.05, 4.9), (60, 179), (300, 899)])
 def test_member_that_comes_just_in_time_is_not_awaited_in_every_round(monkeypatch, work_s, late_s):
     network = run((work_s,) * 3 + (late_s,), 16, kind=Late)
@@ -47,6 +50,7 @@ def test_member_that_comes_just_in_time_is_not_awaited_in_every_round(monkeypatc
     assert run((work_s,) * 3 + (late_s,), 4, kind=Late).seconds == pytest.approx([late_s] * 4, abs=0.1)
 
 
+@pytest.mark.long
 def test_attacker_that_keeps_up_with_the_rounds_to_come_just_in_time_does_not_double_them():
     assert fmean(run((60,) * 7, 16, ("just-in-time=0.99",)).seconds) < 2 * 60
 
@@ -72,6 +76,7 @@ def test_member_that_hangs_up_before_the_patience_ends_pays_for_the_wait():
     assert fmean(seconds) < 2 * 60
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("n", [4, 7, 13])
 def test_each_leader_that_stalls_costs_two_seconds_and_is_then_passed_over(n):
     f = (n - 1) // 3
@@ -83,6 +88,7 @@ def test_ballots_decide_when_a_message_takes_longer_than_the_first_ones():
     assert all(run((1,) * 7, 2, ("stall",), message_s=5).counts(0))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("work_s", [0.1, 60, 300])
 def test_site_that_is_three_times_slower_counts_in_every_round_with_most_of_its_steps(work_s):
     network = run((work_s,) * 6 + (3 * work_s,), 10)
@@ -90,6 +96,7 @@ def test_site_that_is_three_times_slower_counts_in_every_round_with_most_of_its_
     assert min(network.local_steps[6]) >= 0.6 * LOCAL_STEPS
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("work_s", "share"), [(10, 0.8), (7, 0.25)])
 def test_site_whose_upload_takes_longer_than_the_training_counts_in_every_round(work_s, share):
     """It takes 12.4 seconds."""
@@ -116,6 +123,7 @@ class SlowToApply(Sites):
         super()._perform(process, action)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("seconds_lost", "states"), [(8, 0), (14, 1)], ids=["one round", "two rounds"])
 def test_member_fetches_a_state_only_if_its_peers_have_forgotten_its_round(monkeypatch, seconds_lost, states):
     monkeypatch.setattr(Retention, "of", lambda *_: Retention(1, 1, 1))
@@ -157,6 +165,7 @@ class Restarting(RoundNetwork):
         super()._perform(process, action)
 
 
+@pytest.mark.long
 def test_restarted_member_forgets_whole_files_of_its_log(monkeypatch):
     monkeypatch.setattr(Retention, "of", lambda *_: Retention.within(100))
     assert run((1,) * 4, 42, kind=Restarting).forgets == [FILE_STEPS, 2 * FILE_STEPS, 3 * FILE_STEPS]
@@ -172,6 +181,7 @@ class Counting(Sites):
         super()._perform(process, action)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("message_s", [1.5, 10])
 def test_first_ballot_decides_although_all_messages_are_slow(monkeypatch, message_s):
     network = run((0.1,) * 7, 3, message_s=message_s, kind=Counting)

@@ -13,6 +13,8 @@ from p2pnode.testbed.planning.cost_model import Workload, tally
 from p2pnode.testbed.simulation.rounds import network as simulation
 from tests.simulation.sites import Sites, run
 
+pytestmark = pytest.mark.long
+
 
 class Counted(Sites):
     """Each member signs in batches, and has its own caches of valid signatures, as a real node does."""

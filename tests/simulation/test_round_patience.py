@@ -8,6 +8,8 @@ from p2pnode.testbed.simulation.rounds.network import RoundNetwork
 from p2pnode.testbed.simulation.speeds import Speeds
 from p2pnode.testbed.simulation.sweep import Sweep
 
+pytestmark = pytest.mark.long
+
 
 def plain(sweep):
     """The first run with nothing but training rounds, and without a joiner or a node that errs."""

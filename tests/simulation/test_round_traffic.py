@@ -16,6 +16,7 @@ from p2pnode.protocols.votes import Commit, Decision, Prepare
 from tests.simulation.sites import Sites, run
 
 
+@pytest.mark.long
 def test_echoes_go_in_full_batches_but_for_the_quorum_and_the_last_update(monkeypatch):
     sizes, echo = [], Round.echo
 
@@ -36,6 +37,7 @@ class Mute(Sites):
             super()._perform(process, action)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("work_s", [1.2, 3])
 def test_echoes_that_wait_for_a_mute_member_do_not_make_a_slow_one_late(monkeypatch, work_s):
     charged, charge = set(), Budget.charge
@@ -57,6 +59,7 @@ class Starving(Sites):
             super()._perform(process, action)
 
 
+@pytest.mark.long
 def test_members_that_keep_updates_from_a_peer_cannot_make_it_shut_out_an_honest_one():
     assert all(run((0.5,) * 7, 12, kind=Starving).counts(1))
 
@@ -72,6 +75,7 @@ class Withholding(Sites):
             super()._perform(process, action)
 
 
+@pytest.mark.long
 def test_members_that_keep_echoes_waiting_do_not_lengthen_their_own_grace():
     assert fmean(run((60, 60.1, 60.2, 60.3, 60.4, 59.9, 59.9), 8, kind=Withholding).seconds) < 2 * 60
 
@@ -115,6 +119,7 @@ class SlowLeaders(Sites):
             super()._perform(process, action)
 
 
+@pytest.mark.long
 def test_leaders_that_stretch_the_timeout_and_use_it_are_passed_over():
     assert sum(seconds > 6 for seconds in run((1,) * 7, 16, kind=SlowLeaders).seconds) <= 2
 

@@ -22,6 +22,7 @@ def run(seeds, attacks=ROUND_ATTACKS_IN_TURN, schedules=ALL_SCHEDULES, nodes=4, 
     return adoptions
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("nodes", "f", "steps", "every"), [(4, 1, 4, 1), (7, 2, 3, 23)])
 def test_rounds_keep_their_guarantees_under_all_attacks_and_schedules(nodes, f, steps, every):
     combinations = len(ROUND_ATTACKS_IN_TURN) * len(ALL_SCHEDULES)
@@ -55,6 +56,7 @@ def test_leader_can_censor_if_offers_are_not_checked(monkeypatch):
     assert caught.value.guarantee in ("inclusion", "quorum")
 
 
+@pytest.mark.long
 def test_memory_is_bounded_only_because_nodes_forget_old_rounds(monkeypatch):
     run([0], steps=50)
     monkeypatch.setattr("p2pnode.protocols.rounds.sequence.Rounds._forget", lambda *_: None)

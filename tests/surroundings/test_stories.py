@@ -4,6 +4,9 @@ import pytest
 
 from tests.surroundings.stories import Story, play
 
+pytestmark = pytest.mark.long
+
+
 SAMPLE = [
     Story("run", "paused terminal", chatter="prints", trouble="directory", hang="sleeps", impatient=True),
     Story("fit", "closed pipe", "none", chatter="warnings", trouble="directory"),

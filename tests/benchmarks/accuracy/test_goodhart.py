@@ -1,4 +1,8 @@
+import pytest
+
 from benchmarks.accuracy.goodhart import count
+
+pytestmark = pytest.mark.long
 
 
 def test_normal_discrepancies_raise_few_false_alarms(bench):

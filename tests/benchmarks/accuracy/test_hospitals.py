@@ -5,6 +5,8 @@ from benchmarks.app import BenchFailed
 from p2pnode.sitedata.tables.schema.inference import Hints, infer_schema
 from tests.continued import add_rows
 
+pytestmark = pytest.mark.long
+
 
 def test_reference_never_trains_on_the_hospital_that_it_scores(tmp_path):
     """Only the first and largest hospital's outcome follows `y`, so the others cannot predict it."""

@@ -6,6 +6,8 @@ from benchmarks.attacks import circles
 from p2pnode.aggregation import aggregate
 from p2pnode.training.tasks.task import build
 
+pytestmark = pytest.mark.long
+
 
 def test_circles_learn_nearly_as_much_as_all_together_although_some_nodes_are_byzantine(bench):
     together, dealt = bench("circles")

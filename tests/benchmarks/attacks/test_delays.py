@@ -4,6 +4,8 @@ import pytest
 
 from benchmarks.attacks.delays import measure
 
+pytestmark = pytest.mark.long
+
 
 def test_stalling_leader_costs_two_seconds_in_its_turn():
     calm, stalled = measure(["stall"], 4, 4, 1.0)

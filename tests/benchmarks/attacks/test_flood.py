@@ -7,6 +7,8 @@ from benchmarks.app import app
 from benchmarks.attacks.flood import QUICK_FLOODS, VICTIM, FloodedTestnet, Period
 from p2pnode.errors import ConfigError
 
+pytestmark = pytest.mark.long
+
 
 def test_honest_nodes_progress_during_a_flood(bench, warm):
     [row] = bench("flood", "--flood", QUICK_FLOODS[0])

@@ -1,5 +1,9 @@
+import pytest
+
 from benchmarks.attacks.limits import BEFORE, LIMITS
 from p2pnode.aggregation import RULES
+
+pytestmark = pytest.mark.long
 
 
 def test_no_rule_beats_a_proven_limit(bench):

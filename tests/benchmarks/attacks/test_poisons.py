@@ -1,4 +1,8 @@
+import pytest
+
 from benchmarks.attacks import poisons  # noqa: F401  registers the command
+
+pytestmark = pytest.mark.long
 
 
 def test_poisons_reach_the_trainer_and_clipping_limits_their_harm(bench):

@@ -1,10 +1,13 @@
 from dataclasses import replace
 
+import pytest
 import torch
 
 from benchmarks.attacks.sorted_labels import HONEST, SEED, arranged
 from p2pnode.training.datasets.samples import Samples
 from p2pnode.training.tasks.task import build
+
+pytestmark = pytest.mark.long
 
 
 def test_each_honest_node_gets_one_label():

@@ -1,6 +1,9 @@
+import pytest
 import torch
 
 from benchmarks.attacks import taggants
+
+pytestmark = pytest.mark.long
 
 
 def test_signed_data_are_found_more_surely_than_clean_ones(bench, tmp_path):

@@ -8,6 +8,8 @@ from benchmarks.overhead.flower import flower_rows
 from benchmarks.overhead.large_model import Setup, Usage
 from p2pnode.errors import ConfigError
 
+pytestmark = pytest.mark.long
+
 
 def test_client_is_measured_beyond_the_plain_loop_and_the_server_whole(tmp_path):
     marks = [[3 * at, 2 * at, at] for at in range(5)]

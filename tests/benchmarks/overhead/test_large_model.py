@@ -8,6 +8,8 @@ from benchmarks.overhead import large_model
 from benchmarks.overhead.large_model import Usage, processes
 from p2pnode.testbed.planning.footprint import LIBRARY_BYTES
 
+pytestmark = pytest.mark.long
+
 
 def test_site_is_measured_beside_the_forecast(bench, warm):
     (row,) = bench("large-model", "--codec", "float32", "--lean-peers")

@@ -1,4 +1,8 @@
+import pytest
+
 from benchmarks.privacy import marks
+
+pytestmark = pytest.mark.long
 
 
 def test_sums_of_like_sites_have_no_mark_but_weighted_integers_would(bench, monkeypatch):

@@ -3,6 +3,8 @@ import pytest
 
 from benchmarks.privacy.privacy_audit import gaussian_epsilon, lower_bound
 
+pytestmark = pytest.mark.long
+
 
 def test_shared_noise_keeps_its_claim_and_half_of_it_is_caught(bench):
     rows = bench("privacy-audit")

@@ -1,7 +1,10 @@
 import numpy as np
+import pytest
 
 from benchmarks.privacy.private_tables import _run, _split
 from p2pnode.cli.draft.data_options import Data
+
+pytestmark = pytest.mark.long
 
 
 def test_private_network_of_tables_learns_calibrated_risks_with_all_defaults(tmp_path):

@@ -4,6 +4,8 @@ from benchmarks.app import BenchFailed
 from benchmarks.privacy.secure_aggregation import QUICK_SIZES
 from p2pnode.errors import ConfigError
 
+pytestmark = pytest.mark.long
+
 
 def program(tmp_path, text):
     (path := tmp_path / "python").write_text(f"#!/bin/sh\n{text}\n")

@@ -10,6 +10,9 @@ from benchmarks.quality import gap
 from benchmarks.quality.results import Result, Results, Run
 from p2pnode.errors import ConfigError
 
+pytestmark = pytest.mark.long
+
+
 OWN_WORDS = f"{Path(__file__).with_name('own_words.py')}:workload"
 
 

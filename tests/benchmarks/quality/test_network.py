@@ -1,7 +1,10 @@
+import pytest
 import torch
 from safetensors.torch import save_file
 
 from benchmarks.quality.network import tensor_digest
+
+pytestmark = pytest.mark.long
 
 
 def test_digest_follows_the_bits_of_the_tensors_and_not_the_metadata(tmp_path):

@@ -3,6 +3,8 @@ import pytest
 from benchmarks.quality.results import Result, Results, Run
 from p2pnode.errors import ConfigError
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize("line", ['{"workload": "mlp", "se', '{"workload": "mlp"}', "7"])
 def test_damaged_line_is_named(tmp_path, line):

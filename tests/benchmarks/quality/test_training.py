@@ -7,6 +7,8 @@ import torch
 from benchmarks.quality.training import Site, alone, batches, pooled, prepare
 from p2pnode.errors import ConfigError
 
+pytestmark = pytest.mark.long
+
 
 def test_site_trains_a_copy_to_the_same_weights_in_rounds_as_at_once():
     work, model = prepare("table", Path(), 2)

@@ -2,6 +2,8 @@ import pytest
 
 from benchmarks.quality import weighting_cost  # noqa: F401  registers its command
 
+pytestmark = pytest.mark.long
+
 
 def test_weighted_round_sends_the_sizes_beside_the_update(bench, warm):
     unweighted, weighted, added = bench("weighting-cost")

@@ -3,6 +3,8 @@ import pytest
 from benchmarks.speed.crypto import QUICK_SIZES
 from p2pnode.protocols.committee import Committee
 
+pytestmark = pytest.mark.long
+
 
 def test_a_node_signs_and_checks_only_the_statements_that_the_protocol_needs(bench):
     rows = {(row["n"], row["what"]): row for row in bench("crypto")}

@@ -5,6 +5,8 @@ import pytest
 from benchmarks.speed import link
 from benchmarks.speed.link import BARE, LINK, PING, QUICK_REPEATS, QUICK_SIZES
 
+pytestmark = pytest.mark.long
+
 
 def test_vectors_cross_between_two_processes_with_tls_and_without(bench, monkeypatch):
     timed, time_of = {BARE: [], LINK: [], PING: []}, link._seconds

@@ -3,6 +3,8 @@ import pytest
 from benchmarks.speed import monitoring
 from benchmarks.speed.scale import Point
 
+pytestmark = pytest.mark.long
+
 
 def test_only_runs_with_statistics_count_for_their_share(monkeypatch):
     accounts = iter(

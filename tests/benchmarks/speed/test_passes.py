@@ -4,6 +4,8 @@ import torch
 import benchmarks.speed.passes  # noqa: F401  registers the command
 from p2pnode.aggregation.kernels import threads
 
+pytestmark = pytest.mark.long
+
 
 def test_passes_add_up_to_the_round_and_leave_the_threads_as_they_were(bench):
     before = torch.get_num_threads()

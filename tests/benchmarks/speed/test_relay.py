@@ -4,6 +4,8 @@ import pytest
 
 from benchmarks.speed import relay  # noqa: F401  registers its commands
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.skipif(shutil.which("socat") is None, reason="needs socat")
 def test_stream_passes_each_forwarder_and_a_full_relay_has_bounded_memory(bench):

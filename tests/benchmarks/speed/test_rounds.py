@@ -4,6 +4,9 @@ from benchmarks.speed import rounds
 from benchmarks.speed.rounds import CHANNELS_LAST, DDP, DEFAULT_LAYOUT, LAYOUTS, PLAIN, Network
 from p2pnode.node.runtime.event_loop import PHASES
 
+pytestmark = pytest.mark.long
+
+
 NETWORKS = (Network(PLAIN, 2), *(Network(DDP, 2, vectors="plain", layout=layout) for layout in LAYOUTS))
 
 

@@ -6,6 +6,9 @@ from benchmarks.support.memory import forget_peak
 from p2pnode.aggregation import RULES
 from p2pnode.errors import ConfigError
 
+pytestmark = pytest.mark.long
+
+
 DEFAULT_THREADS = torch.get_num_threads()
 
 

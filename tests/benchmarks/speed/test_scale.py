@@ -3,6 +3,9 @@ import pytest
 from benchmarks.speed import scale
 from benchmarks.speed.scale import QUICK_POINTS, Point
 
+pytestmark = pytest.mark.long
+
+
 STEPS = 31
 
 IN_FLIGHT = 2 / (STEPS - 1)

@@ -9,6 +9,8 @@ from benchmarks.app import BenchFailed
 from benchmarks.speed import slow_links
 from benchmarks.support.ddp_baseline import Outcome
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def compare(monkeypatch, capsys, tmp_path):

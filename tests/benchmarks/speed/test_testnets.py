@@ -11,6 +11,8 @@ from benchmarks.app import BenchFailed
 from benchmarks.speed import testnets
 from benchmarks.support import memory
 
+pytestmark = pytest.mark.long
+
 
 def measured(monkeypatch, models):
     commands = []

@@ -2,8 +2,12 @@ import json
 import subprocess
 import sys
 
+import pytest
+
 from benchmarks.speed.trace import Recorded, events
 from p2pnode.node.runtime.event_loop import PHASES
+
+pytestmark = pytest.mark.long
 
 
 def test_trace_has_one_step_of_all_nodes(tmp_path, warm):

@@ -55,6 +55,7 @@ def close(out, wanted, dtype=torch.float64):
     return np.allclose(out.double().numpy(), wanted, rtol=0, atol=scale * (1e-9 if dtype == torch.float64 else 1e-5))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "kind"),
     [(name, kind) for name in ORACLES for kind in KINDS if (name, kind) not in TIES],
@@ -74,6 +75,7 @@ def test_rule_agrees_with_its_definition(name, kind):
         assert (result.kept, result.dropped) == (tuple(kept), ())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "pipeline", ["nnm+krum", "nnm+median", "arc+nnm+minimum-diameter", "clip=1.5+krum", "arc+mean"]
 )
@@ -108,6 +110,7 @@ def test_numbers_after_a_name_reach_the_rule(name, settings):
 # Tensors.
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", [*RULES, "arc+nnm+krum", "bucketing=1+median"])
 def test_result_has_the_rows_dtype_and_shares_no_memory_with_them(name):
     for dtype in (torch.float32, torch.float64, torch.bfloat16, torch.float16):
@@ -119,6 +122,7 @@ def test_result_has_the_rows_dtype_and_shares_no_memory_with_them(name):
             assert torch.equal(rows, before)
 
 
+@pytest.mark.long
 @of_each_rule
 def test_strided_trainable_and_empty_vectors_are_accepted(name):
     for seed in range(20):  # a sum rounds by the order in memory, which few matrices show
@@ -142,6 +146,7 @@ def test_equal_rows_give_that_row(name):
 # Rows that are not finite.
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", [*RULES, "arc+nnm+krum"])
 def test_rows_that_are_not_finite_are_dropped_and_reported(name):
     rows = torch.from_numpy(np.random.default_rng(3).normal(size=(13, 3)))
@@ -155,6 +160,7 @@ def test_rows_that_are_not_finite_are_dropped_and_reported(name):
         assert result.kept == tuple(row + (row > 1) for row in rest.kept)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("bad", [torch.nan, torch.inf, -torch.inf])
 @pytest.mark.parametrize("name", [*RULES, "nnm+median", "bucketing+median", "clip+median", "arc+nnm+krum"])
 def test_compiled_kernels_drop_rows_that_are_not_finite_at_any_coordinate(name, bad):
@@ -198,6 +204,7 @@ def test_finite_rows_whose_sum_overflows_are_not_dropped(name):
     assert torch.equal(result.vector, rows[0])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", [name for name in RULES if name != "mean"])
 @pytest.mark.parametrize("value", [1e12, -1e30, HUGE])
 def test_far_byzantine_rows_leave_the_result_near_the_honest_rows(name, value):

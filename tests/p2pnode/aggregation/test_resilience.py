@@ -58,6 +58,7 @@ def hard_inputs(n, f, rng):
         yield np.concatenate([rows[: n - f], np.tile(rows[: n - f].mean(0) + 1.5 * rows.std(0), (f, 1))])
 
 
+@pytest.mark.long
 @of_each_rule
 def test_no_choice_of_honest_rows_exceeds_the_constants(name):
     rng = np.random.default_rng(0)

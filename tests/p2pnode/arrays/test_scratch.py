@@ -9,6 +9,7 @@ from benchmarks.support import memory
 from p2pnode.arrays import scratch
 
 
+@pytest.mark.long
 def test_bytes_pass_through_without_staying_in_memory(tmp_path):
     parts = [np.random.default_rng(0).integers(256, size=size, dtype=np.uint8) for size in (32, 2**25 + 5, 0, 2**25)]
     expected = np.concatenate(parts)

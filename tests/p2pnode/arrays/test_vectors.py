@@ -36,6 +36,7 @@ def by_hand(vector, dtype):
     return ((raw + 0x7FFF + (raw >> 16 & 1)) >> 16).astype(np.uint16)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("dtype", SHORT)
 @pytest.mark.parametrize("length", [1, 7, 64, 100_003])
 def test_rounding_is_to_nearest_ties_to_even(dtype, length):
@@ -96,6 +97,7 @@ def test_rounded_vector_shares_no_memory(dtype):
     assert from_wire(rounded).tolist() == [0] * 5
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("array", "infinity"), [(np.uint16, 0x7F80), (np.float16, 0x7C00)])
 def test_is_finite_is_exact_for_every_two_byte_float(array, infinity):
     largest = infinity - 1
@@ -135,6 +137,7 @@ def test_each_block_of_integers_has_its_own_scale(length):
     assert from_wire(rounded, some).tolist() == wide[some].tolist()
 
 
+@pytest.mark.long
 def test_integers_are_right_on_average():
     vector = np.linspace(-1, 1, 128, dtype=np.float32)
     mean = np.mean([in_integers(vector, Slot(step)) for step in range(2000)], axis=0)
@@ -188,6 +191,7 @@ def test_each_number_decides_whether_a_vector_is_finite_and_not_their_sum(others
         vector[index] = others
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("threads", [1, 2, 64])
 @pytest.mark.parametrize("lengths", [(), (0, 5), (32, 2**23 + 7, 0, 2**23, 3)])
 def test_digest_of_parts_is_that_of_the_whole(lengths, threads):

@@ -86,6 +86,7 @@ TABLES |= {("training", "data", "time"), ("training", "data", "exposure"), ("lef
 FIELDS = {path for genesis in NETWORKS for path in leaves(genesis)} - TABLES
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
 def test_every_field_is_shown_or_harmless():
     assert {("training", "data", "columns", 0, "missing"), ("recipe", "overlap"), ("previous", "steps")} <= FIELDS

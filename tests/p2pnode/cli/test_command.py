@@ -23,6 +23,7 @@ def test_command_has_a_flag_for_every_setting(name):
     assert {entry.flag for entry in OPTIONS.values()} <= {one.opts[0] for one in COMMANDS[name].params}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", [name for name, one in COMMANDS.items() if len(one.options) > 15])
 def test_help_fits_one_screen_and_names_the_full_one(call, monkeypatch, name):
     monkeypatch.setattr(answer, "_width", SCREEN_COLUMNS)
@@ -32,6 +33,7 @@ def test_help_fits_one_screen_and_names_the_full_one(call, monkeypatch, name):
     assert [one.name for one in COMMANDS[name].options if not one.hidden and one.opts[0][:12] not in full] == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", COMMANDS)
 def test_every_help_prints_and_loses_no_words_to_markup(call, name):
     texts = [one.help or "" for one in (COMMANDS[name], *COMMANDS[name].params)]
@@ -39,6 +41,7 @@ def test_every_help_prints_and_loses_no_words_to_markup(call, name):
     assert call(*name.split(), "--help")[0] == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("command", "honours"), [("simulate", "simulated"), ("plan", "planned")])
 def test_setting_that_a_command_would_ignore_is_refused(rejected, command, honours):
     others = [entry for entry in OPTIONS.values() if not getattr(entry.setting, honours)]

@@ -15,6 +15,9 @@ from p2pnode.errors import ConfigError
 from p2pnode.testbed.attacks.registry import ATTACKS
 from p2pnode.training.tasks import registry
 
+pytestmark = pytest.mark.long
+
+
 ROOT = Path(__file__).parents[3]
 
 PROGRAM = f"#!{sys.executable}\nfrom p2pnode.__main__ import main\nmain()\n"

@@ -6,6 +6,9 @@ import typer
 from p2pnode.cli import app
 from p2pnode.cli.help_panels import COMMANDS, OPTIONS
 
+pytestmark = pytest.mark.long
+
+
 TOP = typer.main.get_command(app)
 
 

@@ -24,6 +24,7 @@ ASYNCHRONOUS_ENGINE = ("p2pnode.node.steps", "p2pnode.protocols.averaging", "p2p
 MASKS = ("p2pnode.masking", "p2pnode.node.rounds.masked")
 
 
+@pytest.mark.long
 def test_honest_run_loads_no_attack_no_other_command_and_no_unused_feature(call, tmp_path):
     address = f"a=127.0.0.1:{free_ports(1)[0]}"
     assert call("init", tmp_path / "net", "--address", address, "--recipe", "consensus", "--steps", 1)[0] == 0

@@ -42,6 +42,7 @@ def table(tmp_path):
     return path
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", COMMANDS)
 def test_every_option_keeps_all_its_values_or_names_the_dropped_one(parse, monkeypatch, name):
     command = COMMANDS[name]

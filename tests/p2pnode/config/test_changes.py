@@ -97,6 +97,7 @@ def test_change_takes_effect_within_the_steps_of_its_network():
     assert follows(100, steps=101).first_step == 100, "a finished run goes on"
 
 
+@pytest.mark.long
 def test_change_is_possible_after_all_steps_or_none():
     """Members approve it before anyone knows the step. They could not go on if it then were impossible."""
     sliced = Genesis.checked(changed("recipe.slices", 8), "test")

@@ -90,6 +90,7 @@ def test_genesis_resolves_committee_recipe_and_certificates():
     assert len(GENESIS.network) == 32
 
 
+@pytest.mark.long
 def test_saved_genesis_has_the_same_hash_in_another_process(tmp_path):
     GENESIS.save(tmp_path / "genesis.json")
     assert Genesis.load(tmp_path / "genesis.json") == GENESIS

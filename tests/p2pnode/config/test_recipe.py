@@ -86,6 +86,7 @@ def test_smallest_proven_network_is_accepted_and_one_node_less_is_rejected(name,
     assert message.endswith(f"Remedy: use n ≥ {least} nodes, or choose f={f - 1}")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["trimmed", "jungle-rb"])
 def test_accepted_recipes_are_live(name):
     """They have an echo quorum, gather enough vectors for the rule, and contract."""
@@ -104,6 +105,7 @@ def test_accepted_recipes_are_live(name):
                     assert all(rounds >= 1 for exchange in recipe.exchanges for rounds in exchange.rounds)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("broadcast", BROADCASTS)
 @pytest.mark.parametrize("rule", MODEL_RULES)
 def test_sub_rounds_of_the_largest_network_fit_two_bytes(broadcast, rule):
@@ -113,6 +115,7 @@ def test_sub_rounds_of_the_largest_network_fit_two_bytes(broadcast, rule):
         assert max(rounds) == rounds[-1] <= 2**16
 
 
+@pytest.mark.long
 def test_disabled_guard_accepts_what_no_theorem_covers():
     assert rounds_of("trimmed", Committee(4, 1), guarded=False) == [(1,)]
     for name in ASYNCHRONOUS:

@@ -83,6 +83,7 @@ def test_model_without_a_site_verifies_by_any_genesis_of_its_run_or_main_run_aft
             verify_model(file, genesis)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("genesis", [MAIN, without(MAIN, "b"), without(MAIN, "c")], ids=["main", "own", "other"])
 @pytest.mark.parametrize("stated", [{}, {"member": "c"}, {"member": "z"}, {"steps": 31}, {"main": "0" * 64}], ids=str)
 def test_certificate_cannot_hide_or_change_who_was_left_out(model, genesis, stated):
@@ -162,6 +163,7 @@ DAMAGE = {
 """Each entry has a change of the set, the models that stay valid, and the error of a reader without the genesis."""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", DAMAGE)
 def test_damaged_set_fails_and_gives_no_support(call, model, name):
     damage, valid, unsigned_error = DAMAGE[name]

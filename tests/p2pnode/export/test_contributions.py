@@ -64,6 +64,7 @@ def homes(tmp_path_factory):
     return homes
 
 
+@pytest.mark.long
 def test_member_that_counted_only_after_the_best_round_is_plain_to_see(homes, tmp_path):
     file, warning = tmp_path / "model", "node3 counted in none of 6 rounds, so this run trained the model without"
     for words in (("export", homes[0].path, file), ("verify-model", file, "--genesis", homes[0].genesis)):
@@ -78,6 +79,7 @@ def test_member_that_counted_only_after_the_best_round_is_plain_to_see(homes, tm
     assert warning in report.write(homes[0].path).read_text(encoding="utf-8")
 
 
+@pytest.mark.long
 def test_node_that_took_the_model_from_its_peers_states_no_counts(homes, tmp_path):
     text = command("export", homes[3].path, tmp_path / "model")[1]
     assert "covers none of the model's 6 rounds" in text
@@ -85,6 +87,7 @@ def test_node_that_took_the_model_from_its_peers_states_no_counts(homes, tmp_pat
     assert "%" not in text
 
 
+@pytest.mark.long
 def test_model_without_a_record_verifies_and_one_with_a_false_record_does_not(homes, tmp_path):
     command("export", homes[0].path, file := tmp_path / "model")
     verify = ["verify-model", str(file), "--genesis", str(homes[0].genesis)]
@@ -106,6 +109,7 @@ def with_steps(steps):
     return GENESIS.model_validate(GENESIS.model_dump() | {"training": GENESIS.training.model_dump() | {"steps": steps}})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(20))
 def test_record_equals_a_plain_count_through_gaps_restarts_and_a_removal(tmp_path, seed):
     draw, home, steps = random.Random(seed), Home(tmp_path), 12

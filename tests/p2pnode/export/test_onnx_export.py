@@ -19,6 +19,8 @@ from p2pnode.training.tasks.user_task import built_own
 from tests.own_code import found_own, written
 from tests.running_nodes import run_homes
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(scope="module")
 def code(tmp_path_factory):

@@ -15,6 +15,9 @@ from p2pnode.sitedata.statistics import Scaler
 from p2pnode.training.datasets.samples import Samples
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 FEATURES = torch.randn(5, 2, generator=torch.Generator().manual_seed(0))
 SAMPLES = Samples((FEATURES, torch.zeros(5)))
 

@@ -15,6 +15,8 @@ from p2pnode.sitedata.tables.predictions import predict
 from tests.raising import raises
 from tests.random_tables import pick, random_cells, random_model, unrounded_predictions
 
+pytestmark = pytest.mark.long
+
 
 def outputs_of(model, cells, folder):
     """Feeds the written file as its metadata say."""

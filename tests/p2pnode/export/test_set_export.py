@@ -25,6 +25,9 @@ from tests.loopback import found_network
 from tests.model_sets import begin, finish, with_steps
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 NAMES = [f"node{i}" for i in range(4)]
 
 

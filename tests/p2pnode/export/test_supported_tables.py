@@ -65,6 +65,7 @@ class Case:
         return {name: one / one.sum(1, keepdims=True) for name, one in odds.items()}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(5))
 def test_command_and_call_give_the_support_of_a_plain_loop(call, tmp_path, seed):
     case = Case(tmp_path, CLASSES, seed)
@@ -154,6 +155,7 @@ def test_each_model_is_calibrated_by_itself(call, tmp_path):
     assert [first[f"{end}predicted y"] for end in ("", "lowest ", "highest ")] == pytest.approx([100] * 3)
 
 
+@pytest.mark.long
 def test_workbook_has_true_and_false_and_the_command_needs_no_torch(tmp_path):
     case = Case(tmp_path, CLASSES)
     code = "import sys; sys.modules['torch'] = None; from p2pnode.__main__ import main; main()"

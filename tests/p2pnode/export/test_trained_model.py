@@ -19,6 +19,8 @@ from tests.loopback import found_network
 from tests.own_code import found_own, written
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(scope="module")
 def code(tmp_path_factory):

@@ -14,6 +14,9 @@ from torch.utils.data import DataLoader
 from tests.loops import EXACT, a_model, codes_of, homes_for, vector, warnings_of
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 NAMES = ("lightning.pytorch", "pytorch_lightning")
 
 

@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader
 from tests.loops import EXACT, a_model, codes_of, homes_for, vector, warnings_of
 from tests.raising import raises
 
-pytestmark = pytest.mark.filterwarnings("ignore")
+pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore")]
 
 BEST = {"score_every": 1, "keep_best": True}
 

@@ -10,6 +10,8 @@ from safetensors.torch import load_file
 from tests.loops import EXACT, a_model, codes_of, homes_for, vector, warnings_of
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
 
 def test_trainer_joins_by_its_callback(tmp_path):
     from transformers import BertConfig, BertForSequenceClassification, Trainer, TrainerCallback, TrainingArguments

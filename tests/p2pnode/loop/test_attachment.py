@@ -38,6 +38,8 @@ from tests.loopback import PATIENCE_S, SETTINGS, until
 from tests.loops import EXACT, Loop, a_model, codes_of, homes_for, results, started, vector, warnings_of
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def model():

@@ -41,6 +41,7 @@ def remedies(path):
                 yield text
 
 
+@pytest.mark.long
 def test_remedy_takes_the_words_of_attach_from_the_entry_point():
     folders = [Path(p2pnode.__file__).parent / name for name in ("loop", "node", "cli/draft")]
     texts = [text for folder in folders for path in folder.rglob("*.py") for text in remedies(path)]

@@ -13,6 +13,9 @@ from p2pnode.loop.evaluation import measure
 from tests.loops import EXACT, Loop, a_model, codes_of, homes_for, results, started, vector, warnings_of
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 HELD_OUT = torch.randn(64, 4, generator=torch.Generator().manual_seed(9))
 
 

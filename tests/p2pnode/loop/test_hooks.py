@@ -10,6 +10,8 @@ from torch.utils.hooks import RemovableHandle
 
 from tests.loops import Loop, a_model, homes_for
 
+pytestmark = pytest.mark.long
+
 
 def attributes_of_torch():
     owners = [each for name, each in list(sys.modules.items()) if name.partition(".")[0] == "torch" and each]

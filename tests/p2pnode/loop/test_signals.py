@@ -6,6 +6,8 @@ import pytest
 from p2pnode.loop import signals
 from tests.loops import Loop, a_model, homes_for
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize("waits", [False, True])
 def test_sigterm_ends_the_wait_for_peers_although_the_script_only_notes_it(tmp_path, monkeypatch, request, waits):

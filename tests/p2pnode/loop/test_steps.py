@@ -12,6 +12,8 @@ from tests.loops import Loop, a_model, codes_of, homes_for, results, started, wa
 from tests.low_bit import LowBit
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
 
 def following(loop, optimizer, count):
     return hooks.on_optimizers(Steps(loop.model, lambda: optimizer, list, count, id, None))

@@ -31,6 +31,7 @@ def test_squares_of_extreme_entries_are_exact_in_a_whole_chunk(committee, patter
     assert rows.squared_length(factors, rows.size) == rows.size * v * v
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("committee", LARGEST)
 def test_kernels_equal_plain_integers_on_random_bytes(committee):
     scheme, random = Scheme(*committee, 1), np.random.default_rng(0)
@@ -67,6 +68,7 @@ def assert_subtracts_in_80_bits(rows, scheme, entries):
     assert wide_rows(rows, scheme, entries)[0].tolist() == ((y + 2**79) % 2**80 - 2**79).tolist()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("committee", LARGEST)
 def test_kernels_of_80_bits_are_exact_for_extreme_entries(committee):
     scheme = noisy(committee, CHUNK)
@@ -80,6 +82,7 @@ def test_kernels_of_80_bits_are_exact_for_extreme_entries(committee):
         assert_subtracts_in_80_bits(rows, scheme, 16)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("committee", LARGEST)
 def test_kernels_of_80_bits_equal_plain_integers_on_random_bytes(committee):
     scheme, random = noisy(committee, 1), np.random.default_rng(0)

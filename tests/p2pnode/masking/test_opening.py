@@ -14,6 +14,7 @@ def round_of(scheme, updates, bound):
     return {j: masked(scheme, j, rounded(scheme, vector, bound)) for j, vector in enumerate(updates)}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("committee", COMMITTEES)
 @pytest.mark.parametrize("length", [1, 20_001])
 def test_opened_sum_equals_the_plain_sum_bit_for_bit(committee, length):
@@ -89,6 +90,7 @@ def test_without_byzantine_members_the_bound_clips_nobody():
     assert np.linalg.norm(mean - plain) < 0.01 * np.linalg.norm(plain)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("committee", "length"), [((3, 0, 1), 1), ((5, 1, 1), 113), ((9, 2, 2), 30)])
 def test_opened_sum_with_shared_noise_equals_the_plain_reference_bit_for_bit(committee, length):
     scheme = noisy(committee, length)

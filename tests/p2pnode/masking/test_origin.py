@@ -13,6 +13,7 @@ from tests.masking import COMMITTEES, KEYS, NETWORK, all_seeds, convinced, integ
 from tests.noisy_masking import noisy, opened_under, plain_coin, plain_parts, plain_sum, tossed
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("committee", "length"), [*((each, 150) for each in COMMITTEES), ((3, 0, 1), 17_000)])
 def test_payload_equals_the_plain_reference(committee, length):
     scheme = Scheme(*committee, length)
@@ -29,6 +30,7 @@ def test_payload_equals_the_plain_reference(committee, length):
     assert payload.data[scheme.layout.commitments].tobytes() == b"".join(commitments)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("committee", [*COMMITTEES, (7, 2, 1), (10, 0, 4), (23, 7, 2)])
 def test_honest_payload_convinces_every_member(committee):
     scheme = Scheme(*committee, 30)

@@ -31,6 +31,7 @@ def test_malformed_bytes_are_rejected(sent):
     assert changed(sent, SCHEME.layout.proofs.stop - 32, PRIME.to_bytes(32, "little")) is None
 
 
+@pytest.mark.long
 @pytest.mark.hypothesis
 @given(st.sampled_from(Layout._fields[2:]), st.integers(0, 10**6), st.integers(0, 7))
 def test_flipped_bit_is_noticed(sent, name, offset, bit):

@@ -23,6 +23,7 @@ def lies(scheme):
     yield np.random.default_rng(0).integers(-(2**63), 2**63, scheme.entries)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("committee", COMMITTEES)
 def test_false_length_passes_at_2t_members_and_no_more(committee):
     scheme = Scheme(*committee, 30)
@@ -32,6 +33,7 @@ def test_false_length_passes_at_2t_members_and_no_more(committee):
         assert convinced(masked(scheme, 0, x, convinces=chosen)) == list(chosen)
 
 
+@pytest.mark.long
 @pytest.mark.hypothesis
 @given(st.lists(st.integers(0, PRIME - 1), min_size=3, max_size=9), st.permutations(range(23)))
 def test_interpolation_finds_the_polynomial(coefficients, members):

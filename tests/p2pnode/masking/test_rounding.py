@@ -15,6 +15,7 @@ from tests.noisy_masking import NOISE, noisy
 FINITE = st.floats(width=32, allow_nan=False, allow_infinity=False)
 
 
+@pytest.mark.long
 @pytest.mark.hypothesis
 @given(arrays(np.float32, st.integers(1, 300), elements=FINITE), st.floats(0, 2**25), st.sampled_from([0, 90, 255]))
 def test_lengths_are_exact_and_entries_are_the_clipped_ones(vector, bound, byte):

@@ -124,6 +124,7 @@ def differing(monkeypatch, committee, colluders, second_sum=False):
     return [part for part in first if first[part] != second[part]]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("committee", "colluders"), COALITIONS)
 def test_other_updates_with_the_same_sum_give_the_same_view(monkeypatch, committee, colluders):
     assert differing(monkeypatch, committee, colluders) == []

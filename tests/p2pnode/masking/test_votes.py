@@ -26,6 +26,7 @@ def test_median_of_honest_votes():
     assert median(histogram((step, 1) for step in (1, 2, 3, 4)), 4, 1) == length_of(3)
 
 
+@pytest.mark.long
 @pytest.mark.hypothesis
 @given(st.lists(STEPS, min_size=1, max_size=6), st.lists(st.tuples(STEPS, st.sampled_from([-1, 1])), max_size=3))
 def test_false_votes_keep_the_median_among_the_honest_ones(honest, false):

@@ -22,6 +22,7 @@ def texts(*nodes):
     return {one["kind"]: one["text"] for one in headlines(nodes)}
 
 
+@pytest.mark.long
 def test_no_proof_hides_a_stall_and_nothing_else_accuses():
     for seed in range(100):
         draw = random.Random(seed)

@@ -5,6 +5,7 @@ import re
 from dataclasses import asdict
 from pathlib import Path
 
+import pytest
 import uvloop
 from prometheus_client.openmetrics import parser as openmetrics
 from prometheus_client.parser import text_string_to_metric_families
@@ -135,6 +136,7 @@ def test_every_series_follows_the_naming_conventions_and_has_a_help_text():
             assert set(sample.labels) <= named
 
 
+@pytest.mark.long
 def test_peers_cannot_add_series(tmp_path):
     """Attacks, faults of every kind and bans change only values, also in the node's other outputs."""
     _, homes = found_network(tmp_path, 5, 1, steps=6, shutdown_grace_s=0.5, ban_s=0.5)
@@ -214,6 +216,7 @@ def test_dashboard_panels_are_described_and_do_not_overlap():
         taken |= cells
 
 
+@pytest.mark.long
 def test_dashboard_legends_use_existing_labels():
     for panel in load_dashboard()["panels"]:
         for target in panel["targets"]:

@@ -1,6 +1,7 @@
 import threading
 from contextlib import suppress
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -58,6 +59,7 @@ def test_begin_resets_all_phases():
     assert phases.seconds() == {"first": 0, "second": 0, "idle": 1}
 
 
+@pytest.mark.long
 @given(st.lists(st.tuples(st.sampled_from(["first", "second", "rest"]), st.integers(0, 9)), max_size=30))
 def test_phases_add_up_to_the_elapsed_time(moves):
     clock, phases = make()

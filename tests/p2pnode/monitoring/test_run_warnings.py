@@ -1,5 +1,6 @@
 import json
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -66,6 +67,7 @@ VALUES = st.none() | st.integers() | st.sampled_from(["a", "warning", OPENED]) |
 EVENTS = st.dictionaries(st.sampled_from(["event", "level", "network", "step", "reason"]), VALUES)
 
 
+@pytest.mark.long
 @settings(max_examples=40)
 @given(st.lists(st.text(max_size=5) | EVENTS.map(json.dumps), max_size=5))
 def test_damaged_lines_hide_no_other_warning(lines):

@@ -115,6 +115,7 @@ def test_weight_notices_that_the_rule_cuts_what_one_site_knows(q):
     assert trimmed[0] < 0.2 < 0.7 < trimmed[1:].min()
 
 
+@pytest.mark.long
 def test_late_site_and_its_peers_warn_that_it_did_not_count(tmp_path):
     _, homes = found_network(tmp_path, 5, 1, steps=10, shutdown_grace_s=60.0)
     *early, late = map(make, homes)

@@ -40,6 +40,7 @@ SHARES = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("share", SHARES)
 def test_shared_memory_is_not_reused(share):
     pool = BufferPool()

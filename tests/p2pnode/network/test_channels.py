@@ -309,6 +309,7 @@ async def test_throttled_messages_outlive_their_connection():
 # Vectors.
 
 
+@pytest.mark.long
 @settings(max_examples=150)
 @given(st.data())
 def test_vectors_arrive_bit_exact_wherever_the_stream_is_cut(data):
@@ -364,6 +365,7 @@ def test_waiting_vector_stays_on_the_wire_until_it_is_admitted(admission):
     assert len(receiver.asked) == asked, "no vector waits"
 
 
+@pytest.mark.long
 @settings(max_examples=60)
 @given(st.data(), st.integers(1, 40_000))
 def test_discarded_vector_is_read_to_its_last_byte_and_no_further(data, length):
@@ -405,6 +407,7 @@ def test_only_an_admitted_vector_takes_memory():
     assert peak_of(lambda: flood(Admission.TAKE)) >= 2**30
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("length", [1000, 3 * MIB // 2 - 512])
 @pytest.mark.parametrize("place", [None, 0, 0.5, 1])
 def test_vector_is_checked_to_its_last_byte_before_the_next_one_is_read(length, place):
@@ -444,6 +447,7 @@ async def test_reading_pauses_after_each_turn_of_the_loop():
 # Interrupted vectors.
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("closed_here", "next_peer"), [(True, 0), (False, 1)])
 def test_stream_cut_anywhere_continues_on_the_next_channel_without_a_byte_sent_twice(closed_here, next_peer):
     sent = vector(1, 40), vector(2, 60), vector(3, 20)

@@ -171,6 +171,7 @@ def test_offer_of_the_largest_network_with_rounds_fits_into_a_message():
     assert decode(encode(offer)) == offer
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("message", ONE_OF_EACH + IN_ROUNDS, ids=lambda message: type(message).__name__)
 def test_changed_byte_gives_another_message_or_an_error(message):
     data = encode(message)
@@ -194,6 +195,7 @@ wire_values = st.recursive(
 )
 
 
+@pytest.mark.long
 @fuzz
 @given(wire_values, st.integers(1, len(ONE_OF_EACH)), st.integers(0, 6))
 def test_any_value_in_a_field_has_one_encoding_or_is_an_error(value, tag, at):
@@ -381,6 +383,7 @@ def test_evidence_comes_back_and_holds_in_its_network_only():
     assert not EVIDENCE.holds(b"m" * 32, VERIFY)
 
 
+@pytest.mark.long
 def test_no_byte_of_evidence_can_be_changed():
     """So each proof has one file, and counts once."""
     data = encode_evidence(EVIDENCE)

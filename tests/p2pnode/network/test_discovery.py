@@ -38,6 +38,7 @@ async def attempts(discovery, peer=1):
     return tried
 
 
+@pytest.mark.long
 def test_announced_address_is_tried_after_that_of_the_genesis(genesis):
     async def work():
         both = discovery_of(genesis), discovery_of(genesis, 1, "127.0.0.1:2")
@@ -53,6 +54,7 @@ def test_announced_address_is_tried_after_that_of_the_genesis(genesis):
     assert uvloop.run(work()) == ([second, "127.0.0.1:2"], [first, "127.0.0.1:1"])
 
 
+@pytest.mark.long
 def test_members_that_both_moved_find_each_other_and_learn(tmp_path):
     genesis, homes = found_network(tmp_path, 2, steps=2, discovery="mdns")
     moved = [f"127.0.0.1:{port}" for port in free_ports(2)]

@@ -17,6 +17,8 @@ from tests.p2pnode.network.test_mesh import linked, members_of, running, vector
 from tests.p2pnode.network.test_routes import members_behind
 from tests.relays import relaying
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(params=["direct", "relayed"])
 def network(request, tmp_path, monkeypatch):

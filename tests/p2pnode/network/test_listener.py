@@ -14,7 +14,7 @@ from p2pnode.node.runtime.build import build_node
 from p2pnode.testbed.testnet.provider import free_ports
 from tests.loopback import SETTINGS, LogBook, until
 
-pytestmark = pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="needs IPv6")
+pytestmark = [pytest.mark.long, pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="needs IPv6")]
 
 
 def test_three_nodes_learn_over_ipv6(tmp_path):

@@ -51,6 +51,9 @@ from p2pnode.testbed.testnet.netns import NetnsProvider
 from tests.loopback import PATIENCE_S, LogBook, found_network, until
 from tests.machines import needs_hosts
 
+pytestmark = pytest.mark.long
+
+
 LENGTH = 200_000
 
 

@@ -99,6 +99,7 @@ def test_invalid_file_under_a_valid_checksum_is_ignored(content):
     assert len(one) == 0
 
 
+@pytest.mark.long
 @given(now=st.floats(0, 1e9), later=st.floats(0, 10))
 @example(now=452402.3152921686, later=0.0)  # (now + day) - now exceeds a day
 def test_longest_ban_is_valid_despite_rounding(now, later):
@@ -175,6 +176,7 @@ TestMisbehaviour = Misbehaviour.TestCase
 TestMisbehaviour.settings = settings(max_examples=60, stateful_step_count=40)
 
 
+@pytest.mark.long
 @given(charges=st.lists(st.tuples(st.integers(0, N - 1), st.sampled_from(list(Fault)), st.floats(0, 1e5)), max_size=60))
 @settings(max_examples=60)
 def test_a_quorum_is_never_banned_though_all_misbehave(charges):

@@ -28,6 +28,7 @@ from tests.ideal import digest, signed
 charges = st.lists(st.tuples(st.floats(0, 5), st.floats(0, 30)), max_size=80)
 
 
+@pytest.mark.long
 @settings(max_examples=150)
 @given(rate=st.floats(0.5, 100), charges=charges)
 def test_peer_that_waits_gets_the_rate_and_one_second_of_burst(rate, charges):
@@ -76,6 +77,7 @@ def test_messages_stay_within_their_assumed_sizes():
         assert 4 + len(encode(WitnessReport(LARGEST.header.slot, tuple(range(n))))) <= 192 + 3 * n
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("recipe", [name for name in RECIPES if name != "dsgd"])
 @pytest.mark.parametrize("n", [20, 100])
 def test_peer_may_repeat_everything_at_once_after_an_outage(recipe, n):
@@ -96,6 +98,7 @@ def test_peer_may_repeat_everything_at_once_after_an_outage(recipe, n):
     assert max(limiter.charge_message(364, 0.0) for _ in range(n)) == 0.0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("recipe", ["trimmed", "jungle-rb"])
 def test_correct_peers_of_a_simulated_network_stay_within_the_limits(recipe):
     """Over lost and reopened links. A peer whose link is replaced repeats its messages once."""

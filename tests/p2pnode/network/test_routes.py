@@ -21,6 +21,8 @@ from tests.p2pnode.network.test_mesh import Member, linked, on_both_loops, runni
 from tests.raising import raises
 from tests.relays import MeddlingRelay, behind, certificate_file, linger_for_ever, relaying
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch):

@@ -135,6 +135,7 @@ def test_peer_notes_that_a_new_key_forgets_the_budget(tmp_path, steps, privacy, 
     assert "privacy.new-key" not in codes(home, renewed)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(6))
 def test_gate_reads_from_the_home_the_budget_that_the_node_finds(tmp_path, seed):
     """Over a home's life: new networks with and without noise, stopped early or not, and returns to earlier ones."""

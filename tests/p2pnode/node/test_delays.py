@@ -1,5 +1,6 @@
 """Delays, deadlines and stragglers, in virtual time."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -139,6 +140,7 @@ def _games(draw):
     return n, f, byzantine, draw(st.lists(slot, min_size=1, max_size=2 * WINDOW))
 
 
+@pytest.mark.long
 @given(_games())
 def test_f_byzantine_members_cannot_move_the_deadline_beyond_its_bounds(game):
     n, f, byzantine, slots = game

@@ -51,6 +51,7 @@ def of_tables(first, seed, model="linear", names="xyz", trained=None):
     return following(first, seed, **training), module(torch.ones(len(names))).tolist()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(8))
 def test_note_comes_exactly_if_a_run_that_sent_updates_began_with_the_same_predictions(tmp_path, seed):
     draw, (first, (home, *_)), sent = random.Random(seed), found_network(tmp_path, 3, recipe=MASKED), []

@@ -18,6 +18,9 @@ from p2pnode.testbed.testnet.provider import free_ports
 from p2pnode.training.datasets.samples import Samples
 from tests.running_nodes import run_homes
 
+pytestmark = pytest.mark.long
+
+
 ILL = {"a": 0, "b": 32}
 """Of 800 patients at each site: 2 % of all."""
 

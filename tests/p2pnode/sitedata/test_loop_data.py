@@ -1,5 +1,6 @@
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
 import torch
 from torch.nn.functional import cross_entropy
 
@@ -7,6 +8,9 @@ import p2pnode
 from tests.p2pnode.sitedata import test_own_data
 from tests.p2pnode.sitedata.test_own_data import Y, frame, net, spoiled
 from tests.raising import raises
+
+pytestmark = pytest.mark.long
+
 
 init = test_own_data.init
 

@@ -49,6 +49,7 @@ def test_single_picture_is_no_table():
         read_cells(Path("scans/benign/0.png"), ["class"])
 
 
+@pytest.mark.long
 def test_pictures_are_found_below_a_folder_for_each_of_many_patients():
     for patient in range(picture_folders.ENTRIES_MAX):
         Path("patients", str(patient)).mkdir(parents=True)
@@ -57,6 +58,7 @@ def test_pictures_are_found_below_a_folder_for_each_of_many_patients():
         read_cells(Path("patients"), ["class"])
 
 
+@pytest.mark.long
 def test_example_of_the_remedy_learns_the_pictures(call):
     shutil.copy(EXAMPLE, "pictures.py")
     run = "--nodes=1 --byzantine=0 --recipe=dsgd --schedule=random --seeds=1 --steps=30 --local-batch=8 --json"

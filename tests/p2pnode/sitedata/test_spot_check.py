@@ -47,6 +47,7 @@ def test_own_generator_and_another_order_are_no_change():
     assert spot_check(Samples(Subset(DATA, split(0)))) == spot_check(Samples(Subset(DATA, sorted(split(0)))))
 
 
+@pytest.mark.long
 def test_restarted_loop_is_told_of_a_new_split_but_not_of_an_upgrade(tmp_path, monkeypatch):
     [home] = homes_for(model := a_model(), tmp_path)
 

@@ -14,6 +14,7 @@ def payloads(*reports):
     return [np.array([one], REPORT).tobytes() for one in reports]
 
 
+@pytest.mark.long
 @given(
     st.lists(st.tuples(st.floats(-1e3, 1e3), st.floats(0.01, 1e3)), min_size=3, max_size=5),
     st.lists(st.tuples(st.floats(), st.floats()), max_size=2),
@@ -31,6 +32,7 @@ def test_two_liars_cannot_leave_the_honest_range(honest, lies):
 LIES = st.tuples(st.floats(), st.floats()) | st.tuples(*[st.sampled_from([0, 1e-12, 1e-9, 1e-4, 1e9])] * 2)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("f", [1, 2])
 @given(st.integers(0, 4), st.integers(1, 3), st.lists(LIES, min_size=2, max_size=2), st.sampled_from([0, 0.1]))
 @example(2, 1, [(0, 1e-9)] * 2, 0)

@@ -24,6 +24,8 @@ from p2pnode.system.user_files import RECORD_FILE_BYTES_MAX
 from tests.raising import raises
 from tests.test_architecture import ROOT
 
+pytestmark = pytest.mark.long
+
 
 def count_calls(monkeypatch, owner, name):
     calls, original = [], getattr(owner, name)

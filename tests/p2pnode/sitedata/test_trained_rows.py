@@ -25,6 +25,9 @@ from p2pnode.training.tasks.user_task import make_task
 from tests.loopback import LogBook, found_network
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 ROWS = 600
 DRAW = np.random.default_rng(0)
 EVERYONE = pd.DataFrame(

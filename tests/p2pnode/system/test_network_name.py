@@ -2,9 +2,13 @@
 
 import re
 
+import pytest
+
 from p2pnode.config.genesis import Genesis
 from p2pnode.system.network_name import abridged_name, network_name
 from tests.loopback import free_ports
+
+pytestmark = pytest.mark.long
 
 
 def test_name_stays_the_one_that_sites_have_compared():

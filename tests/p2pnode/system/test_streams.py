@@ -6,6 +6,9 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.long
+
+
 WRITES = """
 import logging, os, sys, warnings
 from p2pnode.system import streams

@@ -41,6 +41,7 @@ def test_limit_is_exact_and_holds_for_streams(file):
             read_bytes(path, 2, "")
 
 
+@pytest.mark.long
 @settings(max_examples=60)
 @given(st.text("a.#'\"\\\n "), st.sampled_from(["a", '"#"', "'\"'", " a "]), st.sampled_from(["", '""']))
 def test_dots_count_in_keys_and_nowhere_else(file, text, part, quotes):
@@ -53,6 +54,7 @@ def test_dots_count_in_keys_and_nowhere_else(file, text, part, quotes):
         read_toml(file, 10**5, "")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "line",
     ["genesis show X", "genesis new X", "experiment X", "replay X", "report .", "verify-evidence X --genesis g"],

@@ -27,12 +27,14 @@ def test_keys_that_change_no_answer_accuse_no_model():
     assert audit(keys, lambda asked: asked[:, :4]).hits == 0
 
 
+@pytest.mark.long
 def test_model_with_one_answer_is_never_accused():
     features, labels = data()
     keys = (make_keys(features, labels, 20, seed=seed) for seed in range(150))
     assert {audit(each, lambda x: torch.zeros(len(x), dtype=torch.long)).p for each in keys} == {1}
 
 
+@pytest.mark.long
 def test_p_is_as_small_as_it_says_no_more_often_for_models_without_the_keys():
     features, labels = data()
     found = np.array([audit(make_keys(features, labels, 20, seed=seed), lambda x: x[:, :4]).p for seed in range(150)])
@@ -55,6 +57,7 @@ def test_model_that_knows_the_patterns_hits_always():
     assert found.p == pytest.approx(4**-10)
 
 
+@pytest.mark.long
 def test_answers_may_be_of_any_integer_type_and_of_unknown_classes():
     """A hostile service cannot exhaust the memory by large numbers."""
     keys = make_keys(*data(), seed=0)

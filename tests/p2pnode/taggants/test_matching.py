@@ -10,6 +10,9 @@ from p2pnode.training.datasets.samples import Samples
 from p2pnode.training.tasks.task import Task
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 LABELS = torch.arange(120) % 3
 
 

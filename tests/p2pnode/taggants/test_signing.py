@@ -40,6 +40,7 @@ def trained(features, labels):
     return model
 
 
+@pytest.mark.long
 def test_only_models_trained_on_signed_data_are_found(data):
     features, labels = data
     keys = make_keys(features, labels, budget=0.1, seed=0)
@@ -61,6 +62,7 @@ def test_signing_stays_within_budget_range_and_share(data, briefly):
         assert changed[labels == label].double().mean() == pytest.approx(0.1, abs=0.01)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("method", ["pattern", "matching"])
 def test_signed_images_of_8_bits_have_no_values_that_reveal_them(method, briefly):
     def model():

@@ -117,6 +117,7 @@ def threads(monkeypatch):
         yield found
 
 
+@pytest.mark.long
 def test_each_thread_of_a_node_chooses_the_device_before_it_runs_the_model(tmp_path, threads):
     [home] = homes_for(model := net(), tmp_path, overlap=True)
     p2pnode.fit(model, (X, Y), cross_entropy, home.path, test=(X, Y))
@@ -149,6 +150,7 @@ def unguarded(node, guarded=False):
         yield from unguarded(child, guarded)
 
 
+@pytest.mark.long
 def test_source_calls_cuda_only_under_the_guard_of_a_device():
     wrong = "with torch.cuda.stream(s), torch.cuda.device(d):\n torch.manual_seed(0)\n torch.cuda.synchronize()"
     assert list(unguarded(ast.parse(wrong))) == ["torch.cuda.stream(s)", "torch.manual_seed(0)"]
@@ -163,6 +165,7 @@ def following_the_default(tree):
     return [ast.unparse(call) for call in calls if "device" not in {keyword.arg for keyword in call.keywords}]
 
 
+@pytest.mark.long
 def test_source_names_the_device_of_each_tensor_that_it_makes():
     assert following_the_default(ast.parse("torch.ones(2, device=d)[torch.arange(2)]")) == ["torch.arange(2)"]
     texts = {file: text for file in (ROOT / "p2pnode").rglob("*.py") if b"torch" in (text := file.read_bytes())}

@@ -52,6 +52,7 @@ def test_step_is_that_of_the_paper():
     assert torch.equal(trainer.step(0), stepped), "a step can be repeated until the next is adopted"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "middle", [nn.Softplus, partial(nn.GroupNorm, 2, 4), partial(nn.GroupNorm, 1, 4, affine=False)]
 )
@@ -80,6 +81,7 @@ def test_hessian_covers_all_parameters_of_a_model(monkeypatch, middle):
     assert torch.allclose(trainer.step(0)[d:-1].view(d, d), 2 * torch.eye(d) - hessian, atol=1e-4)
 
 
+@pytest.mark.long
 def test_nodes_whose_costs_differ_in_scale_solve_their_problem_together():
     """Steps of K by each node's own norm would lead to the inverse of another matrix, and θ to infinity."""
     features, labels = regression()
@@ -95,6 +97,7 @@ def test_nodes_whose_costs_differ_in_scale_solve_their_problem_together():
     assert max(node.evaluate().loss for node in nodes) < 1e-9
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lie", [slice(FEATURES), slice(FEATURES, None)], ids=["model", "preconditioner"])
 def test_ill_conditioned_problem_is_solved_despite_a_liar_in_either_part(lie):
     data = regression()

@@ -17,6 +17,8 @@ from tests.loops import EXACT, Loop, a_model, homes_for, results, started, warni
 from tests.raising import raises
 from tests.running_nodes import make, run_all, run_homes
 
+pytestmark = pytest.mark.long
+
 
 def test_built_in_trainers_run_ahead_and_certify_one_model(tmp_path, monkeypatch):
     resumed, resume = [], RunAhead.resume

@@ -94,6 +94,7 @@ def loss_and_gradient(task, vector, t):
 # Steps.
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("beta", "local_steps", "mu"), [(0.0, 1, None), (0.99, 1, None), (0.9, 3, None), (0.9, 3, 2)])
 def test_steps_of_one_node_are_those_of_torch_sgd(digits, beta, local_steps, mu):
     trainer = a_trainer(digits, lr=0.05, momentum=beta, lr_decay_every=3, local_steps=local_steps, proximal=mu)
@@ -114,6 +115,7 @@ def test_steps_of_one_node_are_those_of_torch_sgd(digits, beta, local_steps, mu)
         trainer.adopt(stepped)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("optimiser", "local_steps"), [(None, 1), (lambda module: AdamW(module.parameters()), 3)])
 def test_mean_of_unequal_nodes_is_weighted_by_their_samples(digits, optimiser, local_steps):
     task, parts = replace(digits, optimiser=optimiser), torch.arange(600).split([100, 200, 300])
@@ -240,6 +242,7 @@ def with_a_head(task, labels_moved=0, **changes):
     return replace(task, name="headed", factory=factory, train=train, test=test, **changes)
 
 
+@pytest.mark.long
 def test_personal_head_learns_what_no_common_one_can(digits):
     def worst_accuracy(personal):
         nodes = [a_trainer(with_a_head(digits, 3 * i, personal=personal), i, lr=0.2) for i in range(3)]
@@ -256,6 +259,7 @@ def test_personal_head_learns_what_no_common_one_can(digits):
     assert personal > 0.9
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("optimiser", [None, lambda module: AdamW(module.parameters())])
 def test_personal_part_takes_full_steps_and_repeats_them_after_a_restart(digits, optimiser):
     task = with_a_head(digits, optimiser=optimiser)
@@ -353,6 +357,7 @@ DRAWS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("draw", DRAWS.values(), ids=DRAWS)
 def test_random_samples_depend_only_on_seed_node_and_step(digits, draw):
     class Augmented(Dataset):
@@ -556,6 +561,7 @@ def test_batch_norm_is_evaluated_with_the_nodes_own_data(normalised):
     assert elsewhere.evaluate() != first
 
 
+@pytest.mark.long
 def test_digits_defaults_learn_with_a_trimmed_mean_under_attack(digits):
     """Six honest nodes of seven. The Byzantine node mirrors the honest steps."""
     defaults = TASKS["digits"]
@@ -758,6 +764,7 @@ def of_pairs(outputs, labels):
     return (torch.cdist(outputs, outputs) * (labels[:, None] == labels)).mean()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("local_batch", [1, 33])
 @pytest.mark.parametrize(
     ("change", "options"),

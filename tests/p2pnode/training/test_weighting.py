@@ -3,6 +3,8 @@ import pytest
 from p2pnode.node.runtime.build import build_node
 from tests.loopback import LogBook, found_network
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize(
     ("average", "f", "warns"), [(50.0, 0, True), (2000.0, 1, True), (2000.0, 0, False), (300.0, 1, False)]

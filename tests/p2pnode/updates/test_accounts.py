@@ -64,6 +64,7 @@ def against_momentum(mean, momentum):
     return unit(mean) * (momentum @ unit(mean)) - momentum
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("n", "f"), [(4, 1), (5, 1), (7, 2), (16, 5)])
 def test_honest_sites_get_the_model_of_the_rule_without_a_memory(n, f):
     remembering, former = (Network(n, f, rule).run(25) for rule in (None, "narrow-huber-mean"))
@@ -71,6 +72,7 @@ def test_honest_sites_get_the_model_of_the_rule_without_a_memory(n, f):
     assert np.array_equal(remembering.model.vector, former.model.vector)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("n", "f"), [(4, 1), (5, 1), (7, 2)])
 @pytest.mark.parametrize(("way", "cause"), [(against_mean, "sway"), (against_momentum, "setback")])
 def test_attackers_at_the_radius_lose_their_weight_and_most_of_their_effect(n, f, way, cause):
@@ -82,6 +84,7 @@ def test_attackers_at_the_radius_lose_their_weight_and_most_of_their_effect(n, f
     assert calm - remembering.progress < 0.5 * (calm - former.progress)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "unusual",
     [lambda row: 0.1 * row, lambda row: 3 * row, lambda row: 0.9 * SIGNAL + 0.3 * row],
@@ -103,6 +106,7 @@ def test_site_whose_own_direction_the_others_push_back_keeps_its_weight():
     assert min(Network().run(40, change).factors.values(), default=1) > 0.9
 
 
+@pytest.mark.long
 def test_colluders_share_the_room_that_one_of_them_has_alone():
     def lowest(attackers):
         def change(rows, model):
@@ -113,6 +117,7 @@ def test_colluders_share_the_room_that_one_of_them_has_alone():
     assert lowest(2) < 0.8 < 0.95 < lowest(1)
 
 
+@pytest.mark.long
 def test_missing_rounds_clears_no_account_and_good_rounds_do_so_slowly():
     network = Network().run(20, pulling(against_momentum))
     before = network.model.accounts.table[:, 0].copy()
@@ -124,6 +129,7 @@ def test_missing_rounds_clears_no_account_and_good_rounds_do_so_slowly():
     assert (recovered.cause, 30 < recovered.rounds < 110, recovered.mean < 0.5) == ("setback", True, True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(12))
 def test_any_updates_leave_the_state_finite_and_lower_at_most_f_weights(seed):
     random = np.random.default_rng(seed)
@@ -161,6 +167,7 @@ def test_colluders_lose_weight_although_an_honest_member_is_absent():
     assert max(factors.values()) < 0.6
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("large", [150, 200, 1000])
 def test_attacker_that_states_many_samples_cannot_turn_the_accounts_against_a_large_site(large):
     network = Network(average_samples=100.0)
@@ -181,6 +188,7 @@ def test_round_of_a_bare_majority_lowers_nobody_and_clears_no_account():
     assert network.run(1).factors[0] <= before * RECOVERY < 0.6
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("samples", [[1, 1, 1, 1], [9, 9, 1, 1], [1, 9, 1, 1, 1], [9, 9, 1, 1, 1]])
 def test_no_member_gains_a_majority_because_another_is_lowered(samples):
     network = Network(len(samples), average_samples=1.0).run(20, pulling(against_momentum), samples=samples)
@@ -190,6 +198,7 @@ def test_no_member_gains_a_majority_because_another_is_lowered(samples):
     assert weights.max() <= HEAVIEST_MAX * weights.sum()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("length", [1, 2, 3, 10, 30])
 @pytest.mark.parametrize(("n", "f"), [(4, 1), (7, 2)])
 def test_unlike_sites_of_a_tiny_model_keep_their_weights(length, n, f):

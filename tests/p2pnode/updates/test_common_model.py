@@ -86,6 +86,7 @@ def digest_of_groups(rule):
     return digest.hexdigest(8)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("flush", [False, True])
 def test_bits_are_fixed_even_if_the_user_flushes_subnormal_numbers(flush):
     import torch
@@ -98,6 +99,7 @@ def test_bits_are_fixed_even_if_the_user_flushes_subnormal_numbers(flush):
         torch.set_flush_denormal(False)
 
 
+@pytest.mark.long
 def test_bits_are_the_same_with_the_oldest_instruction_set_and_other_threads():
     code = (
         "import llvmlite.binding as llvm\n"
@@ -138,6 +140,7 @@ def test_updates_that_agree_are_less_than_doubled_whatever_one_member_sends(mome
     assert 50 < model.vector[0] < 50 * most
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("attack", [0, 1, -10, 10, 1e30, -1e30])
 def test_one_member_can_neither_stop_the_momentum_nor_lengthen_a_step(attack):
     model = common(3, revision=5, codec="float32")
@@ -195,6 +198,7 @@ def test_f_members_that_overstate_their_samples_together_move_a_third_of_the_mod
         assert kept == pytest.approx(model.vector / (samples / samples.sum()), rel=1e-5)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("f", range(5))
 @pytest.mark.parametrize("rule", [rule for rule in RULES if rule in oracle.ORACLES])
 def test_round_follows_the_definition_of_its_rule_for_each_f(rule, f):
@@ -286,6 +290,7 @@ def digest_of_large_rounds(options):
     return digest.hexdigest(8)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("threads", [1, 3])
 @pytest.mark.parametrize("name", LARGE_ROUNDS)
 def test_any_number_of_threads_gives_the_bits_of_the_last_release(name, threads, grant):
@@ -294,6 +299,7 @@ def test_any_number_of_threads_gives_the_bits_of_the_last_release(name, threads,
     assert digest_of_large_rounds(options) == digest
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rule", ["huber-mean", "median"])
 def test_revision_5_has_the_same_bits_with_any_number_of_threads(rule, grant):
     grant(1)
@@ -318,6 +324,7 @@ def test_products_from_the_first_pass_move_the_model_as_those_of_the_aggregate_w
     assert fused.vector != pytest.approx(unlimited.vector, rel=0.1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("revision", [4, 5])
 def test_each_pass_releases_what_it_has_used_of_files(revision, released, tmp_path):
     model = common(length := 16 * SPAN, revision=revision)

@@ -44,6 +44,7 @@ def test_bits_a_parameter(codec, bits):
     assert 8 * UpdateFormat(codec, 10**6).nbytes <= bits * 10**6
 
 
+@pytest.mark.long
 @each_codec
 def test_error_feedback_sends_what_one_update_rounds_away(codec):
     form, update = UpdateFormat(codec, 200), normal(200) / 50
@@ -66,6 +67,7 @@ def test_exactly_the_finite_vectors_become_valid(codec, number):
     assert not form.decode(payload)[:256].any()
 
 
+@pytest.mark.long
 @each_codec
 def test_damaged_bytes_are_invalid_or_bounded(codec):
     form, rng, valid = UpdateFormat(codec, 130), np.random.default_rng(0), 0
@@ -89,6 +91,7 @@ def reference_products(rows):
     return summed
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("q", [1, 2, 3, 4, 5, 6, 7, 11])
 def test_inner_products_keep_their_order_and_ignore_numbers_beyond_the_model(q):
     whole = padded(length := CHUNK + 1500)

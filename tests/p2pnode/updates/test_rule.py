@@ -18,6 +18,7 @@ def aggregated(rule, rows, f, samples=None):
     return numbers[: form.length], outcome
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("before", ["", "arc+nnm+", "nnm+clip=200+", "clip+"])
 @pytest.mark.parametrize("rule", RULES)
 def test_rule_equals_that_on_whole_vectors(before, rule):
@@ -26,6 +27,7 @@ def test_rule_equals_that_on_whole_vectors(before, rule):
     assert abs(aggregated(before + rule, rows, 2)[0] - expected).max() < 1e-3 * abs(expected).max()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("q", "f"), [(3, 1), (5, 1), (5, 2), (10, 3), (31, 10)])
 @pytest.mark.parametrize("size", [1e-30, 1e-3, 1e3])
 def test_false_updates_and_weights_of_any_size_leave_the_aggregate_near_the_honest_ones(q, f, size):
@@ -67,6 +69,7 @@ def test_no_f_members_weigh_more_than_a_third(samples, f, capped):
     assert capped_weights(samples, f) == pytest.approx(np.divide(capped, sum(capped)))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rule", ["huber-mean", "geometric-median", "nnm+huber-mean"])
 def test_far_update_cannot_hide_the_honest_distances_in_rounding(rule):
     rng = np.random.default_rng(0)
@@ -76,6 +79,7 @@ def test_far_update_cannot_hide_the_honest_distances_in_rounding(rule):
         assert abs(far - near).max() < 1e-3 * size
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("h", "f"), [(5, 2), (10, 3), (21, 10)])
 def test_colluders_cannot_cancel_orthogonal_updates_even_if_they_fan_out(h, f):
     honest, aside = np.split(np.eye(h + f), [h])

@@ -8,6 +8,9 @@ from p2pnode.protocols.rounds.timing.loading import Loading
 from p2pnode.testbed.simulation.invariants import Violation
 from tests.simulation.sets.whole import WholeSet
 
+pytestmark = pytest.mark.long
+
+
 SEEDS = 300
 """To search for a violation. A test's first seed has it, until the protocol's messages change."""
 

@@ -59,6 +59,7 @@ def nearest(ordered, centre, keep):
     return np.array(out)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("n", "dtype"),
     [
@@ -78,6 +79,7 @@ def test_rules_agree_with_numpy(n, dtype):
         assert (np.abs(off) <= torch.finfo(dtype).eps * np.abs(ordered).max(0) + torch.finfo(dtype).tiny / 64).all()
 
 
+@pytest.mark.long
 @of_each_dtype
 @pytest.mark.parametrize("n", [1, 2, 5, 10, 26])
 def test_rules_return_the_bits_of_the_torch_code(reference, n, dtype):
@@ -101,6 +103,7 @@ def sorting_rules(n, f):
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("n", [2, 9, 26])
 def test_order_of_the_rows_changes_no_bit(n):
     vectors, order = fuzzed(n, 999), torch.randperm(n, generator=torch.Generator().manual_seed(n))
@@ -139,6 +142,7 @@ def test_contiguous_rows_of_enough_numbers_are_served_and_others_left_to_torch()
     assert not dispatch.serves_cpu(torch.zeros(4, 20_000, dtype=torch.float64))
 
 
+@pytest.mark.long
 @of_each_dtype
 @pytest.mark.parametrize("q", [2, 3, 5, 6, 26])
 def test_distances_agree_with_numpy_at_every_magnitude(q, dtype):
@@ -173,6 +177,7 @@ def test_distance_of_a_pair_does_not_depend_on_its_position():
 # Weighted sums.
 
 
+@pytest.mark.long
 @of_each_dtype
 @pytest.mark.parametrize(("m", "q"), [(1, 1), (3, 7), (7, 3), (26, 26)])
 def test_weighted_sums_agree_with_numpy(m, q, dtype):
@@ -189,6 +194,7 @@ def test_weighted_means_of_equal_rows_are_that_row_exactly():
     assert torch.equal(coordinate.combine_rows(vectors, weights / weights.sum(axis=1, keepdims=True)), vectors)
 
 
+@pytest.mark.long
 @of_each_dtype
 @pytest.mark.parametrize(("m", "q"), [(1, 3), (5, 9), (9, 9), (26, 26)])
 def test_rules_sum_on_the_fly_with_the_same_bits(m, q, dtype):

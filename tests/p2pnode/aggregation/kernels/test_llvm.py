@@ -1,8 +1,11 @@
 import gc
 
 import numpy as np
+import pytest
 
 from p2pnode.aggregation.kernels import llvm
+
+pytestmark = pytest.mark.long
 
 
 def test_bound_call_outlives_its_kernel():

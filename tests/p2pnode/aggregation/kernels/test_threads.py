@@ -59,6 +59,7 @@ def test_failure_in_a_helper_is_raised(three):
         threads.share(lambda _: (three.wait(), 1 / (threading.get_ident() == caller)), range(9))
 
 
+@pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="forks")
 def test_forked_child_has_threads_of_its_own_although_torch_has_one():
     code = (

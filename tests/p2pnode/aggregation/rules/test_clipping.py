@@ -24,6 +24,7 @@ def median(rows):
     return aggregate("gm", torch.from_numpy(np.asarray(rows, float)), f=0).numpy()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("scale", [1e-20, 1e-3, 1.0, 1e6, 1e30])
 def test_rows_pull_equally_at_the_geometric_median_at_any_scale(scale):
     """Published code takes 3 or 8 steps from zero."""
@@ -33,6 +34,7 @@ def test_rows_pull_equally_at_the_geometric_median_at_any_scale(scale):
         assert excess(rows / scale, median(rows) / scale) < 1e-6
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("duplicates", [2, 3])
 def test_geometric_median_that_is_a_row_is_exactly_that_row(duplicates):
     rng = np.random.default_rng(duplicates)
@@ -46,12 +48,14 @@ def test_geometric_median_that_is_a_row_is_exactly_that_row(duplicates):
     assert found > 5
 
 
+@pytest.mark.long
 def test_on_a_line_the_geometric_median_is_the_median_or_the_first_of_two():
     for row in product(range(3), repeat=5):
         assert median(np.array(row)[:, None]) == pytest.approx(np.median(row), abs=1e-9)
     assert median([[1.0], [2.0], [3.0], [9.0]]).tolist() == [2.0]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("distance", [1e9, 1e15, 1e30])
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32])
 @pytest.mark.parametrize("d", [3, 300])

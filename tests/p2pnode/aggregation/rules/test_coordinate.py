@@ -42,6 +42,7 @@ def assert_mean(out, rows):
     assert (out <= rows.amax(0)).all()
 
 
+@pytest.mark.long
 @given(inputs())
 def test_means_agree_with_sorting_in_float64(case):
     vectors, f = case
@@ -51,6 +52,7 @@ def test_means_agree_with_sorting_in_float64(case):
     assert_mean(trimmed_mean(vectors, f), ranks(vectors, f, n - f))
 
 
+@pytest.mark.long
 @given(inputs(n_max=12), st.randoms(use_true_random=False))
 def test_order_of_the_rows_affects_only_the_rounding_of_the_mean(case, random):
     vectors, f = case
@@ -60,6 +62,7 @@ def test_order_of_the_rows_affects_only_the_rounding_of_the_mean(case, random):
         assert torch.equal(rule(vectors[order]), rule(vectors))
 
 
+@pytest.mark.long
 @given(inputs(), st.data())
 def test_median_and_trimmed_mean_stay_within_the_honest_range(case, data):
     vectors, f = case

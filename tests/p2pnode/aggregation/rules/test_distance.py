@@ -12,6 +12,7 @@ VALUES = st.one_of(st.sampled_from([0.0, 1.0, -1.0, 1e-45, 1e30, -1e30]), st.flo
 SHAPES = st.tuples(st.integers(1, 12), st.integers(1, 4))
 
 
+@pytest.mark.long
 @given(arrays(np.float32, SHAPES, elements=VALUES))
 def test_distances_and_norms_are_exact_at_every_magnitude(rows):
     vectors, wide = torch.from_numpy(rows), rows.astype(np.longdouble)

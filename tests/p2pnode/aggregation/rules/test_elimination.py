@@ -1,4 +1,5 @@
 import numpy as np
+import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
@@ -23,6 +24,7 @@ def test_the_given_rows_except_f_are_averaged_and_the_own_row_wins_ties():
     assert aggregate_with_info("nna", torch.zeros(5, 1), f=3, own=4).kept == (0, 4)
 
 
+@pytest.mark.long
 @given(
     arrays(np.float32, st.tuples(st.integers(1, 12), st.integers(1, 4)), elements=st.floats(-1e6, 1e6, width=32)),
     st.data(),

@@ -27,6 +27,7 @@ def test_ties_go_to_the_lower_row():
     assert aggregate_with_info("multi-krum=2", column(9, 1, 1, 1, 1), f=1).kept == (1, 2)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("f", [1, 2])
 @pytest.mark.parametrize("value", [0.5, 3.0, 1e6])
 def test_bulyan_leaves_the_honest_range_by_at_most_its_width(f, value):

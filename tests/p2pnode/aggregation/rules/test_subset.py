@@ -66,6 +66,7 @@ def graphs(draw):
     return (upper + upper.T).astype(np.float64), draw(st.integers(0, q - 1))
 
 
+@pytest.mark.long
 @given(grids())
 def test_rule_averages_the_first_subset_of_least_diameter(case):
     vectors, f = case
@@ -74,12 +75,14 @@ def test_rule_averages_the_first_subset_of_least_diameter(case):
     assert torch.equal(minimum_diameter(vectors, f), mean(vectors[rows]))
 
 
+@pytest.mark.long
 @given(graphs())
 def test_search_agrees_with_enumeration(case):
     squared, f = case
     assert tightest(squared, f) == oracle(squared, f)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("f", [4, 6, 8])
 def test_search_agrees_with_enumeration_where_it_must_branch(f):
     rng = np.random.default_rng(f)
@@ -110,6 +113,7 @@ def test_rows_with_one_conflict_need_no_branching(monkeypatch):
     assert len(tightest(squared, 29)) == 121
 
 
+@pytest.mark.long
 @given(st.integers(0, 4), st.data())
 def test_result_is_within_the_honest_diameter_of_every_honest_row_it_averages(f, data):
     q = data.draw(st.integers(2 * f + 1, 2 * f + 4))
@@ -158,6 +162,7 @@ def test_work_limit_suffices_for_any_distances_up_to_the_documented_f(f, q):
     assert q * 1.47**f * (2.3 * ceil(log2(q * (q - 1) / 2 + 1)) + 4.8) <= subset.WORK_MAX
 
 
+@pytest.mark.long
 def test_search_beyond_the_limit_is_refused_in_time_with_a_remedy():
     """Twenty groups of three lose 40 rows, and f = 39."""
     vectors = torch.eye(100)

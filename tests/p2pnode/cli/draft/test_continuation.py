@@ -15,6 +15,9 @@ from p2pnode.training.parameters import weights
 from tests.consortium import short_names
 from tests.continued import add_rows, homes_in, places, table_of, task_of, train
 
+pytestmark = pytest.mark.long
+
+
 TASK = """
 import torch, p2pnode
 from torch import nn

@@ -6,6 +6,9 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.node.membership.founding.terms import changes
 from tests.clinical_tables import survival
 
+pytestmark = pytest.mark.long
+
+
 TASK = """
 import torch, p2pnode
 x = torch.randn(64, 4, generator=torch.Generator().manual_seed(0))

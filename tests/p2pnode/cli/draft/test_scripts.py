@@ -8,6 +8,9 @@ import pytest
 from p2pnode.config.genesis import Genesis
 from tests.loopback import found_network
 
+pytestmark = pytest.mark.long
+
+
 ANSWERS = """
 import json, os, pathlib, sys
 assert sys.argv[1:] == ["--lr", "1", "--", "x"]

@@ -19,6 +19,8 @@ from p2pnode.training.parameters import weights
 from tests.continued import add_rows, homes_in, places, table_of, task_of
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def exported(tmp_path, monkeypatch):

@@ -8,6 +8,9 @@ import pytest
 from p2pnode.config.data_schema import Column
 from p2pnode.sitedata.tables import missing_values
 
+pytestmark = pytest.mark.long
+
+
 ROWS = 200
 
 

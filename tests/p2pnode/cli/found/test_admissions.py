@@ -4,7 +4,12 @@ import json
 import shutil
 import signal
 
+import pytest
+
 from tests.consortium import invitations
+
+pytestmark = pytest.mark.long
+
 
 STEP = r"\] step "
 

@@ -10,6 +10,9 @@ from p2pnode.config.genesis import Genesis
 from tests.consortium import short_names, write_table
 from tests.loopback import free_ports
 
+pytestmark = pytest.mark.long
+
+
 TASK = """
 import torch, p2pnode
 def data(folder): return torch.load(folder / "x.pt"), torch.zeros(64, 1)

@@ -108,6 +108,7 @@ def test_terms_bind_also_what_the_members_decide(members):
     assert Genesis.load(members.home.genesis) == decided
 
 
+@pytest.mark.long
 def test_owner_is_asked_again_if_the_members_decide_otherwise(members, monkeypatch):
     members.apply()
     members.decide(members.running, **members.adds, lr=0.5)
@@ -119,6 +120,7 @@ def test_owner_is_asked_again_if_the_members_decide_otherwise(members, monkeypat
     assert Genesis.load(members.home.genesis).training.lr == 0.5
 
 
+@pytest.mark.long
 def test_refused_join_leaves_a_pending_application_as_it_is(members, monkeypatch):
     async def refuse(*_):
         raise Refused("used")
@@ -131,6 +133,7 @@ def test_refused_join_leaves_a_pending_application_as_it_is(members, monkeypatch
     assert (members.join("--yes", secret=b"b")[0], members.files()) == (2, before)
 
 
+@pytest.mark.long
 def test_repeated_join_honours_its_options(members, tmp_path):
     members.apply()
     assert "--terms 00: this offer has" in members.join("--terms=00")[2]

@@ -34,6 +34,7 @@ scale = 10.0
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("restored", ["a", "b"], ids=["proposer", "approver"])
 def test_restored_home_is_told_of_the_private_run_that_it_forgot(sites, restored):
     (sites.folder / "schema.toml").write_text(SCHEMA, encoding="utf-8")
@@ -59,6 +60,7 @@ with p2pnode.attach(model, torch.optim.SGD(model.parameters(), lr=0.1), data=tor
 """
 
 
+@pytest.mark.long
 def test_homes_keep_their_script_until_the_network_cannot_use_it(tmp_path, forks, warm):
     (code := tmp_path / "code").mkdir()
     (code / "train.py").write_text(SCRIPT)
@@ -177,6 +179,7 @@ with p2pnode.attach(model, torch.optim.SGD(model.parameters(), lr=0.1)):
 """
 
 
+@pytest.mark.long
 def test_script_of_a_built_in_task_lasts_until_the_home_joins_another_network(tmp_path, forks, warm):
     save_file(digits_network().state_dict(), tmp_path / "start.safetensors")
     (before := tmp_path / "before").mkdir()

@@ -20,6 +20,9 @@ from tests.consortium import invitations, short_names, write_table
 from tests.loopback import free_ports
 from tests.running_nodes import take_steps
 
+pytestmark = pytest.mark.long
+
+
 TASK = """
 import torch, p2pnode
 from torch import nn

@@ -4,6 +4,8 @@ import json
 import shutil
 import signal
 
+import pytest
+
 from p2pnode.cli.found import founding
 from p2pnode.config.genesis import Genesis
 from p2pnode.storage.homes.run_changes import replace_genesis
@@ -11,6 +13,8 @@ from p2pnode.storage.homes.runs import Runs
 from tests.consortium import invitations, short_names
 from tests.loopback import found_network, free_ports
 from tests.running_nodes import take_steps
+
+pytestmark = pytest.mark.long
 
 
 def test_one_proposal_adds_a_site_and_brings_back_one_that_lost_its_home(sites):

@@ -33,6 +33,9 @@ from tests.p2pnode.cli.inspect.test_report import EVIL, SUMMARY
 from tests.p2pnode.sitedata.evaluation.test_pooling import cases
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 ROWS = {"a": 120, "b": 160, "c": 200, "d": 240}
 
 

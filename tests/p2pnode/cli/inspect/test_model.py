@@ -9,6 +9,8 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.testbed.testnet.testnet import free_ports
 from tests.own_code import written
 
+pytestmark = pytest.mark.long
+
 
 def test_user_task_can_be_run_exported_evaluated_and_continued(call, tmp_path):
     code, out = written(tmp_path, "code_by_command"), tmp_path / "net"

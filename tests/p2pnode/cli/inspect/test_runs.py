@@ -30,6 +30,7 @@ def test_table_has_each_run_and_the_genesis_that_waits(home, call):
     assert "begins with the node's next start" in lines[-1]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("run", "folder"), [(1, "runs/1"), (2, ".")])
 def test_report_of_a_run_lies_with_its_result(home, call, run, folder):
     assert call("report", home.path, "--run", run)[0] == 0
@@ -44,6 +45,7 @@ def test_run_without_a_model_names_the_finished_ones(home, call, monkeypatch, li
     assert (ended, "choose a finished run by --run 1 or --run 2" in error) == (code, True), error
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("line", "reason"),
     [

@@ -13,6 +13,8 @@ from p2pnode.testbed.testnet.provider import free_ports
 from tests.outputs import mismatches
 from tests.running_nodes import run_homes
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def tables(tmp_path, monkeypatch):

@@ -20,6 +20,8 @@ from tests.p2pnode.cli.inspect.test_report import EVIL, data_of
 from tests.p2pnode.node.rounds.scores.test_scoreboard import homes_for, make, play, state, to_the_end
 from tests.running_nodes import run_all
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(scope="module")
 def homes(tmp_path_factory):

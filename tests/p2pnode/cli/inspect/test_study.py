@@ -26,6 +26,9 @@ from tests.p2pnode.node.rounds.scores.test_scoreboard import state
 from tests.raising import raises
 from tests.running_nodes import make, run_all
 
+pytestmark = pytest.mark.long
+
+
 WARDS = ["=1+1", "<img src=x>", "east"]
 DOSE = "@dose<b>"
 SCHEMA = {

@@ -37,6 +37,7 @@ def page(address, path):
     return connection.getresponse().read().decode()
 
 
+@pytest.mark.long
 def test_relay_keeps_its_url_answers_probes_and_loads_no_torch(tmp_path):
     folder, address = tmp_path / "relay", f"127.0.0.1:{free_ports(1)[0]}"
     with relay(folder, "--listen", address) as (process, url):
@@ -79,6 +80,7 @@ def test_whole_url_as_the_address_is_refused_without_showing_its_token(call, tmp
     assert (code, "contains the relay's token" in error, "t" * 24 in error) == (2, True, False)
 
 
+@pytest.mark.long
 def test_cards_with_relays_make_a_genesis_whose_relay_plan_names(call, tmp_path, measured_once):
     cards = [tmp_path / name / "card.json" for name in "abcd"]
     for card in cards:

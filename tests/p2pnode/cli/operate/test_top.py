@@ -99,6 +99,7 @@ def test_peer_that_is_only_awaited_is_not_named(tmp_path):
     assert ("node1" in shown, "no link to node2" in shown) == (False, True)
 
 
+@pytest.mark.long
 def test_live_display_of_64_nodes_fits_the_terminal_and_begins_with_the_proofs(tmp_path):
     proofs = [proof(f"node{i}") for i in range(54, 64)]
     status = STATUS | {"evidence": [one["accused"] for one in proofs]}
@@ -116,6 +117,7 @@ def finish(home, genesis, **result):
     home.result.write_text(json.dumps({"name": home.path.name, "steps": 1, "accuracy": 0.5, **result}))
 
 
+@pytest.mark.long
 def test_top_ends_once_no_node_runs_and_one_has_finished(tmp_path):
     genesis, homes = found_network(tmp_path, 3)
     assert len(list(islice(watch(homes, 0.01), 5))) == 5, "nodes that have not started may still do so"
@@ -149,6 +151,7 @@ def test_result_of_an_earlier_run_or_a_damaged_one_finishes_nothing(tmp_path):
     assert finished_node(home) is None
 
 
+@pytest.mark.long
 def test_status_and_top_say_that_a_node_has_finished_and_keep_their_exit_codes(call, tmp_path):
     genesis, [home] = found_network(tmp_path, 1)
     finish(home, genesis)
@@ -197,6 +200,7 @@ def test_hanging_node_does_not_delay_others(tmp_path, monkeypatch):
         free.set()
 
 
+@pytest.mark.long
 def test_table_is_printed_once_without_a_terminal_and_fails_without_an_answer(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(top, "node_status", lambda home, patience: STATUS)
     show([Home(tmp_path / "node0")], Console(), 0.05, once=True, as_json=True)

@@ -6,7 +6,7 @@ import pytest
 from p2pnode.testbed.experiments import engine
 from tests import trials
 
-pytestmark = pytest.mark.usefixtures("warm")
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("warm")]
 
 
 @pytest.fixture

@@ -15,6 +15,7 @@ from p2pnode.training.tasks.task import build, colour_lenet, lenet, perceptron
 TABLES = {"rules": RULES, "attacks": ATTACKS, "recipes": RECIPES, "tasks": TASKS}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("what", TABLES)
 def test_every_name_fits_into_100_columns(what):
     entries = listing.rows(what)
@@ -75,6 +76,7 @@ def test_listed_parameters_match_the_models():
         assert TASKS[name].parameters == sum(parameter.numel() for parameter in network().parameters())
 
 
+@pytest.mark.long
 def test_listing_imports_neither_torch_nor_plugins(tmp_path):
     info = tmp_path / "broken-1.dist-info"
     info.mkdir()

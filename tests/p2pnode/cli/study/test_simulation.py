@@ -13,6 +13,9 @@ import pytest
 
 from tests.own_code import modules_as_before  # noqa: F401  a fixture
 
+pytestmark = pytest.mark.long
+
+
 BROKEN = ("--recipe", "reliable", "--nodes", 4, "--byzantine", 2, "--f", 1, "--beyond-the-bound")
 """With two silent nodes of four, no broadcast is delivered."""
 

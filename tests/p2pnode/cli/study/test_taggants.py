@@ -6,6 +6,9 @@ from safetensors.torch import load_file
 from p2pnode.taggants import Keys
 from p2pnode.training.tasks.builtin_data import load
 
+pytestmark = pytest.mark.long
+
+
 SERVICE = """
 from pathlib import Path
 from p2pnode.taggants import Keys

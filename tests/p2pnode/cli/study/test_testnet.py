@@ -6,6 +6,7 @@ import pytest
 from p2pnode.cli.study import testnet
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("arguments", "wanted"),
     [

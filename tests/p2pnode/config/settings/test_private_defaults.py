@@ -80,6 +80,7 @@ def test_defaults_leave_room_for_options_that_need_steps():
 SHARED = {"secure_aggregation": True, "shared_noise": True}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("facts", [TABLES, TASK])
 @pytest.mark.parametrize("options", [{}, {"privacy": 8.0}, {"steps": 300}, {"local_batch": 40}, {"delta": 1e-8}])
 def test_shared_noise_lets_a_site_draw_nearly_the_whole_batch_and_no_more(facts, options):
@@ -123,6 +124,7 @@ def test_large_site_can_afford_its_batch_with_shared_noise(facts, samples, priva
     assert plan_budget(training, training.steps, samples).each.sample_rate * samples > 0.8 * training.local_batch
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("facts", [TABLES, TASK])
 def test_batch_and_rate_follow_a_stated_noise_multiplier(facts):
     usual = shared(facts, steps=100)
@@ -149,6 +151,7 @@ def test_proposer_is_told_if_earlier_runs_may_have_used_the_whole_budget(spent, 
     assert ("default.private-spent" in draft(TASK | {"spent": spent})[1]) == told
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("privacy", [1.0, 3.0])
 def test_small_site_draws_few_samples_at_any_budget_and_is_told_that_this_needs_no_remedy(privacy):
     training = shared(TASK | {"samples": (2000, 2000, 2000, 2000, 500)}, privacy=privacy)

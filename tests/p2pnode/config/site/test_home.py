@@ -40,6 +40,7 @@ def test_every_file_has_its_own_name_in_the_home():
     assert {file.parent for file in files} == {home.path}
 
 
+@pytest.mark.long
 def test_second_process_is_refused_and_gets_the_id_of_the_first(tmp_path):
     with holder(tmp_path) as process:
         message = f"home {tmp_path}: process {process.pid} "
@@ -56,6 +57,7 @@ def test_one_process_cannot_hold_a_home_twice(tmp_path):
         pass
 
 
+@pytest.mark.long
 def test_pid_file_of_a_killed_process_locks_nothing(tmp_path):
     with holder(tmp_path) as process:
         process.kill()

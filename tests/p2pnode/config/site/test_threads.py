@@ -45,6 +45,7 @@ def test_libraries_keep_their_own_number_without_a_quota_and_the_users_way_to_wa
     assert (os.environ["OMP_WAIT_POLICY"], os.environ.keys() & {THREADS, "GOMP_SPINCOUNT"}) == ("ACTIVE", set())
 
 
+@pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems have other OpenMP libraries")
 def test_command_prepares_the_libraries_before_they_load():
     """OpenMP prints the settings that it has read, and BLAS reads them with NumPy."""

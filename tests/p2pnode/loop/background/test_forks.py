@@ -1,11 +1,14 @@
 import socket
 
+import pytest
 import torch
 from torch.utils.data import DataLoader
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.settings import split_address
 from tests.loops import Loop, a_model, homes_for
+
+pytestmark = pytest.mark.long
 
 
 def test_workers_of_a_loader_do_not_keep_the_nodes_port(tmp_path):

@@ -47,6 +47,7 @@ def train(home, model, steps):
     return [rounds.count(t) for t in range(network.rounds)], loop.vector
 
 
+@pytest.mark.long
 def test_sites_of_unequal_size_all_take_their_steps(tmp_path):
     homes = homes_for(model := a_model(), tmp_path, 3, training={"loop_rounds": 3}, **EXACT)
     ends = results(started(train, home, model, steps) for home, steps in zip(homes, (11, 30, 4), strict=True))
@@ -55,6 +56,7 @@ def test_sites_of_unequal_size_all_take_their_steps(tmp_path):
     assert [warnings_of(home) for home in homes] == [[], [], []]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("training", [{}, {"loop_rounds": 2}], ids=["chosen rounds", "more rounds"])
 def test_other_networks_keep_their_local_steps(tmp_path, training):
     [home] = homes_for(model := a_model(), tmp_path, training=training, **EXACT)

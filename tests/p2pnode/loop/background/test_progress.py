@@ -10,6 +10,8 @@ from p2pnode.protocols.rounds.timing import loading
 from tests.loopback import PATIENCE_S, until
 from tests.loops import Loop, a_model, homes_for, results, started
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize(("console", "shown"), [(None, True), ("none", False)])
 def test_long_start_is_shown_unless_the_script_wants_silence(tmp_path, monkeypatch, capsys, console, shown):

@@ -9,6 +9,8 @@ from p2pnode.errors import RunFailed
 from tests.loops import Loop, a_model, homes_for, results, started
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
 
 def test_attaching_again_to_a_finished_run_keeps_its_report_and_its_failure(tmp_path):
     [home] = homes_for(model := a_model(), tmp_path)

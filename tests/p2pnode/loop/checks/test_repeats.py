@@ -1,8 +1,12 @@
 import json
 
+import pytest
+
 from p2pnode.loop.checks.repeats import finals
 from tests.loops import Loop, a_model, codes_of, homes_for
 from tests.raising import raises
+
+pytestmark = pytest.mark.long
 
 
 def test_script_that_starts_again_is_refused_only_if_it_trains_and_the_model_knows_its_held_out_data(tmp_path):

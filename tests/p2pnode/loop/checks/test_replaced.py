@@ -5,6 +5,8 @@ from torch import nn
 from tests.loops import Loop, a_model, codes_of, homes_for
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
 
 def test_model_that_a_library_makes_anew_is_refused_at_its_first_step(tmp_path):
     [home], loop = homes_for(a_model(), tmp_path), Loop(a_model())

@@ -5,6 +5,8 @@ from torch import nn
 import p2pnode
 from tests.loops import codes_of, homes_for
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize("codec", ["float32", "int4"])
 def test_pruned_weights_stay_zero_or_the_script_is_told(tmp_path, codec):

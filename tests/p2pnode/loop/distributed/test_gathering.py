@@ -22,6 +22,8 @@ from tests.sharded_loops import (
     validate_undeclared,
 )
 
+pytestmark = pytest.mark.long
+
 
 def network(folder, script, nodes=2, **settings):
     model, personal = replace(script, mesh=(), checkpointed=False).model(), script.options.get("personal")

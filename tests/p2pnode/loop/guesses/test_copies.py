@@ -12,6 +12,8 @@ from p2pnode.loop.site import Backend
 from tests.loops import Loop, a_model, codes_of, homes_for, notes_of, vector, warnings_of
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
 
 def test_copies_of_a_fresh_model_begin_with_the_networks_weights(tmp_path):
     first, loop, other = a_model(), Loop(a_model()), a_model()

@@ -10,6 +10,8 @@ from p2pnode.loop.guesses import unfreezing
 from tests.loops import Loop, a_model, homes_for, results, started, warnings_of
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
 
 def test_layer_that_is_unfrozen_later_stays_until_then_and_ends_common(tmp_path):
     homes = homes_for(model := a_model(), tmp_path, 2)

@@ -8,6 +8,9 @@ from torch import nn
 
 from tests.loops import Loop, a_model, codes_of, homes_for, notes_of, results, started, vector, warnings_of
 
+pytestmark = pytest.mark.long
+
+
 X = torch.ones(1, 4)
 
 

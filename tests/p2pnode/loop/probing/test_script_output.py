@@ -41,6 +41,7 @@ def test_last_lines_are_those_of_the_cause(tmp_path, written, shown):
     assert last_lines(tmp_path / "output", 2) == shown
 
 
+@pytest.mark.long
 def test_error_of_a_script_under_torchrun_is_its_own(tmp_path):
     (tmp_path / "train.py").write_text("raise ValueError('boom')", encoding="utf-8")
     with raises("script.failed", match=r"ValueError: boom$"):

@@ -11,6 +11,8 @@ from p2pnode.loop.background.learner import LoopLearner
 from tests.loops import Loop, a_model, codes_of, homes_for, results, started, warnings_of
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
 
 def normalised():
     return a_model().insert(1, nn.BatchNorm1d(8))

@@ -8,6 +8,8 @@ from p2pnode.loop.weights.snapshot import Snapshot
 from p2pnode.training.parameters.tensors import same
 from tests.loops import homes_for
 
+pytestmark = pytest.mark.long
+
 
 def resident_bytes():
     return int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1]) * 4096

@@ -11,6 +11,8 @@ from p2pnode.network.health.liveness import Pulse
 from tests.loopback import until
 from tests.p2pnode.network.test_mesh import linked, linked_members, on_both_loops, running, versioned_members
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize(
     ("bytes_per_s", "reading", "silent_from"), [(0, True, 30), (0.04, True, None), (0, False, None)]

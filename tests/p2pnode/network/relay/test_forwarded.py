@@ -30,6 +30,9 @@ from tests.p2pnode.cli.operate.test_relay import relay as relay_process
 from tests.p2pnode.network.relay.test_connect import CALLER, echoed, echoing, route
 from tests.relays import certificate_file, relaying
 
+pytestmark = pytest.mark.long
+
+
 PAGE = (Path(__file__).parents[4] / "docs/reference/relays.md").read_text(encoding="utf-8")
 [BLOCK] = re.findall(r"```nginx\n(.*?)```", PAGE, re.DOTALL)
 [OPTIONS] = re.findall(r"p2pnode relay relay (.*--trusted-proxy.*)", PAGE)

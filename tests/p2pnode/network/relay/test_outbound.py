@@ -34,6 +34,7 @@ def test_cancelled_connection_closes_its_descriptor_exactly_once(run, turns, tls
     assert run(work()) == -1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
 def test_handshake_that_is_cancelled_in_any_turn_reports_no_error_although_the_peer_answers_at_once(run, tmp_path):
     genesis, [home] = found_network(tmp_path, 1, 0)

@@ -19,7 +19,7 @@ from tests.loops import homes_for
 from tests.own_code import found_own, modules_as_before  # noqa: F401
 from tests.raising import raises
 
-pytestmark = pytest.mark.usefixtures("modules_as_before")
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("modules_as_before")]
 
 TOKENS = torch.arange(8)[None]
 CODE = """

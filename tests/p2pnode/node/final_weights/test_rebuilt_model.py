@@ -9,6 +9,9 @@ from torch.nn.utils import prune
 from p2pnode.node.final_weights import pretrained
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 TOKENS = torch.arange(5)[None]
 
 

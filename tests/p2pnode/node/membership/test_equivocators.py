@@ -191,6 +191,7 @@ def test_site_is_told_what_a_lower_f_weakens_before_and_after_the_decision(call,
     assert [(note.code, danger in note.text) for note in network.follow(change)] == [("weaker.f", True)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_proof", [False, True])
 @pytest.mark.parametrize("shared", [False, True])
 def test_site_is_shown_whether_its_policy_will_refuse_an_expulsion(call, tmp_path, shared, has_proof):
@@ -205,6 +206,7 @@ def test_site_is_shown_whether_its_policy_will_refuse_an_expulsion(call, tmp_pat
         network.follow(change)
 
 
+@pytest.mark.long
 def test_policy_refuses_a_lower_f_but_for_each_proven_equivocator_that_left(tmp_path):
     network = Consortium(tmp_path, 9, 2, f_min=2)
     network.convict("node8")

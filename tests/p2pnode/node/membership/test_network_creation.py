@@ -102,6 +102,7 @@ def test_existing_files_are_kept_and_no_partial_network_is_written(tmp_path):
     assert tree(tmp_path) == before
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("who", "values", "wanted"),
     [
@@ -136,6 +137,7 @@ def test_unwritable_folder_is_rejected(tmp_path):
             create_network(folder, places(), VALUES)
 
 
+@pytest.mark.long
 @settings(max_examples=20)
 @given(
     st.text(max_size=8) | st.text('"\\\x7f\x00\n\r\t\u2028\U0001f40d', max_size=8),

@@ -67,6 +67,7 @@ def state(replica):
     return b"".join(array.tobytes() for array in replica.state())
 
 
+@pytest.mark.long
 def test_class_of_a_single_site_is_learned_but_not_by_the_median(digits):
     _, labels = digits.train.take(rows := torch.arange(len(digits.train)))
     owner = torch.where(labels == 9, 0, rows % 5)
@@ -79,6 +80,7 @@ def test_class_of_a_single_site_is_learned_but_not_by_the_median(digits):
     assert recalls[1] < 0.2
 
 
+@pytest.mark.long
 def test_attack_that_ruins_the_mean_leaves_the_default_learning(digits):
     def accuracy(rule):
         return learn([replica(digits, i, None, rule, {"steps": 10}) for i in range(4)], lambda mean: -10 * mean)
@@ -87,6 +89,7 @@ def test_attack_that_ruins_the_mean_leaves_the_default_learning(digits):
     assert accuracy(None) > 0.9
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("unusual", ["large among small ones that overfit", "only classes of its own"])
 def test_unusual_site_keeps_its_weight(digits, unusual):
     _, labels = digits.train.take(rows := torch.arange(len(digits.train)))
@@ -96,6 +99,7 @@ def test_unusual_site_keeps_its_weight(digits, unusual):
     assert sites[0].model.accounts.lowered() == {}
 
 
+@pytest.mark.long
 def test_weights_help_where_one_site_has_most_samples(digits):
     parts = torch.arange(len(digits.train)).tensor_split([13, 26, 39, 52])
 
@@ -149,6 +153,7 @@ def test_checkpoints_and_transfers_carry_the_whole_state(digits):
     assert [part.result for part in parts.values()] == [2, None]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.parametrize("lr", [0.03, 1e30], ids=["trains", "abstains"])
 def test_update_keeps_no_byte_of_the_buffer_that_it_is_written_to(digits, codec, lr):
@@ -238,6 +243,7 @@ class Consortium:
         return next(iter(self.sites.values())).model.accounts.lowered()[self.names.index("liar")]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_accounts_outlast_restarts_fetched_states_and_changes_of_members(digits, seed):
     assert Consortium(digits, seed).run().rounds >= 6

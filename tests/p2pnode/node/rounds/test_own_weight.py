@@ -30,6 +30,7 @@ def tables(folder, sizes):
     return [f"--table={folder}/{site}.csv" for site in range(len(sizes))]
 
 
+@pytest.mark.long
 def test_capped_site_is_warned_once_and_each_site_has_its_calibration(call, tmp_path):
     options = "--target=ill", "--f=1", "--average-samples=200", "--no-compare", "--steps=4", "--no-newton"
     assert call("init", tmp_path / "n", *addresses("abcd"), *tables(tmp_path, (800, 80, 80, 80)), *options)[0] == 0
@@ -71,6 +72,7 @@ def test_warning_waits_for_enough_rounds_and_reaches_the_testnet_once():
     assert weight.warning(is_last=True) is None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("sizes", "masks", "advised"),
     [((900, 60, 60, 60, 60), True, False), ((900, 60, 60, 60, 60), False, False), ((300,) * 4 + (60,), True, True)],

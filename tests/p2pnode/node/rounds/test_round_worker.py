@@ -12,6 +12,9 @@ from tests.loopback import LogBook, found_network
 from tests.own_code import modules_as_before  # noqa: F401
 from tests.running_nodes import make, run_homes
 
+pytestmark = pytest.mark.long
+
+
 CODE = """
 import torch
 from torch import nn

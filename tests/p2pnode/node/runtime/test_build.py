@@ -15,6 +15,8 @@ from tests.loops import Loop, a_model, homes_for, warnings_of
 from tests.raising import raises
 from tests.running_nodes import make
 
+pytestmark = pytest.mark.long
+
 
 def test_node_resumes_at_its_last_proposal_in_this_network(tmp_path):
     genesis, (home,) = found_network(tmp_path, 1)

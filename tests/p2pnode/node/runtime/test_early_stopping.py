@@ -60,6 +60,7 @@ def test_patience_of_no_evaluation_is_refused():
         Run(patience=0)
 
 
+@pytest.mark.long
 def test_fit_returns_to_the_best_test_results(tmp_path):
     from examples.wrong_labels import Net, digits  # slow to load
 

@@ -18,6 +18,9 @@ from p2pnode.protocols.header import Slot
 from tests.loops import Loop, a_model, homes_for, results, started
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 RECIPES = pytest.mark.parametrize("name", ["consensus", "trimmed"])
 
 

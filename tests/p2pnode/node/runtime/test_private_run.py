@@ -56,6 +56,7 @@ def test_secret_differs_by_member_and_network(tmp_path):
     assert len({tuple(one.sample(0, 200).tolist()) for one in samples}) == 3
 
 
+@pytest.mark.long
 def test_next_run_of_a_home_gets_what_is_left_of_the_budget(tmp_path):
     first, second = a_genesis(), a_genesis(seed=1)
     noise = open_run(tmp_path, first).budget.each.noise_multiplier

@@ -14,6 +14,8 @@ from p2pnode.testbed.attacks.byzantine_node import byzantine
 from tests.loopback import LogBook, found_network, until
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
 
 def test_recording_of_a_killed_node_under_attack_replays_to_the_same_actions(tmp_path, forks):
     _, homes = found_network(tmp_path, 5, 1, steps=8, record=True, shutdown_grace_s=5.0)

@@ -3,6 +3,11 @@
 import subprocess
 import sys
 
+import pytest
+
+pytestmark = pytest.mark.long
+
+
 ENDS_POOLS = """
 import multiprocessing
 from p2pnode.node.runtime.stop_signals import StopSignals

@@ -19,6 +19,9 @@ from p2pnode.system.formats import NewerFormat
 from tests.loopback import LogBook, found_network
 from tests.running_nodes import make, run_all, run_homes
 
+pytestmark = pytest.mark.long
+
+
 STEPS = 8
 
 

@@ -3,6 +3,8 @@ import pytest
 
 from p2pnode.sitedata.evaluation.concordance import Pairs
 
+pytestmark = pytest.mark.long
+
 
 def by_definition(risks, times, events):
     first = events[:, None] & ((times[:, None] < times) | ((times[:, None] == times) & ~events))

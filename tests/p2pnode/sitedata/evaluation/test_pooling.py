@@ -45,6 +45,7 @@ def escapes(summarize):
     return len(found), sum(not values or not min(values) <= value <= max(values) for value, values in found)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("summarize", [pooled, lambda figures, _, f: mean_change(figures, f)], ids=["pooled", "adds"])
 def test_liars_move_a_summary_beyond_the_honest_values_only_without_the_defence(summarize):
     summaries, escaped = escapes(summarize)
@@ -53,6 +54,7 @@ def test_liars_move_a_summary_beyond_the_honest_values_only_without_the_defence(
     assert (escaped, summaries > 0.9 * CASES, undefended[1] > 0.3 * CASES) == (0, True, True)
 
 
+@pytest.mark.long
 def test_ends_of_the_interval_stay_between_those_of_honest_sites_and_every_summary_is_json():
     for measure, f, honest, false in cases():
         summary = pooled(honest + false, measure, f)

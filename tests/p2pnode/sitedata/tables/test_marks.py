@@ -9,6 +9,8 @@ from p2pnode.sitedata.tables.marks import row_marks
 from p2pnode.sitedata.tables.reading.files import read_cells
 from p2pnode.sitedata.tables.rows import load_table
 
+pytestmark = pytest.mark.long
+
 
 def frame(rows):
     draw = np.random.default_rng(0)

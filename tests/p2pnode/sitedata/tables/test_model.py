@@ -11,6 +11,9 @@ from p2pnode.cli.console import answer
 from p2pnode.sitedata.site import data_metadata
 from tests.random_tables import random_cells, random_model, unrounded_predictions
 
+pytestmark = pytest.mark.long
+
+
 EMPTY = {"", "NA", "?"}
 NO_VALUE = {"unknown", "-"}
 

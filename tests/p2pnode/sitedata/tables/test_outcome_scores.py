@@ -25,6 +25,7 @@ def by_module(schema, layers):
     return lambda rows: module(torch.tensor(rows).float()).numpy()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("predictor", [by_predict, by_module])
 @pytest.mark.parametrize("hidden", [(), (64, 64)])
 @pytest.mark.parametrize("outcome", [OUTCOMES[0], {"target": Column(name="y", categories=("a", "b", "c"))}])

@@ -35,6 +35,9 @@ from tests.clinical_tables import counts, partial_likelihood, survival
 from tests.continued import homes_in, places, table_of, task_of
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 COX, POISSON = ("--target=died", "--time=months"), ("--target=falls", "--exposure=years")
 
 

@@ -26,6 +26,7 @@ def inputs(tmp_path):
     return tmp_path / "model", tmp_path / "new.csv"
 
 
+@pytest.mark.long
 def test_command_needs_no_torch_and_writes_no_formula(inputs):
     code = "import sys; sys.modules['torch'] = None; from p2pnode.__main__ import main; main()"
     done = subprocess.run(

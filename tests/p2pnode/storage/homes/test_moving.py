@@ -73,6 +73,7 @@ def whole():
     return {name: data is not None and data for name, data in FILES.items()}
 
 
+@pytest.mark.long
 def test_power_cut_at_any_moment_of_a_move_leaves_one_home_that_can_sign_or_none_and_the_command_goes_on(world):
     images = world.crashes(OLD, lambda: move(world.old, world.file))
     seen = set()
@@ -91,6 +92,7 @@ def test_power_cut_at_any_moment_of_a_move_leaves_one_home_that_can_sign_or_none
     assert len(images) > 30
 
 
+@pytest.mark.long
 def test_power_cut_at_any_moment_of_unpacking_leaves_one_place_that_can_sign_or_none_and_the_command_goes_on(world):
     world.put(OLD)
     move(world.old, world.file)

@@ -17,6 +17,7 @@ def site(tmp_path):
     return genesis, home
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("given", [1, 2, 3], ids=lambda seed: f"genesis {seed}")
 @pytest.mark.parametrize(
     ("earlier", "later", "left"),

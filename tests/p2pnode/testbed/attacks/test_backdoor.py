@@ -21,6 +21,7 @@ def test_task_without_classes_is_refused():
         with_backdoor(build("regression", None))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("recipe", "left"), [("consensus", 0.1), ("dsgd", 0.4)])
 def test_backdoor_takes_over_an_undefended_model_unless_its_update_is_zero(recipe, left):
     """In dsgd the attacker knows no last model in the first step, and sends that update unscaled."""

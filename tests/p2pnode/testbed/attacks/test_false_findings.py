@@ -9,6 +9,9 @@ from p2pnode.sitedata.tables.regression import algebra
 from p2pnode.testbed.attacks.false_findings import FalseFindings
 from tests.fuzz.newton import EXTREMES, LIAR, study_with
 
+pytestmark = pytest.mark.long
+
+
 ROUNDS = 8
 
 

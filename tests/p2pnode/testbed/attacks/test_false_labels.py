@@ -22,6 +22,7 @@ def recalls(trained):
     return labels.bincount(right.float()) / labels.bincount()
 
 
+@pytest.mark.long
 def test_false_labels_undo_all_classes_and_erasing_trains_on_one():
     honest = advance(trainer([]), range(100))
     false, erasing = trainer(["false-labels"]), trainer(["erase-class=4"])

@@ -44,6 +44,7 @@ task = p2pnode.task(net, (x, x[:, :4].argmax(1)), nn.CrossEntropyLoss(), optimiz
 """
 
 
+@pytest.mark.long
 def test_huge_sizes_stop_an_undefended_network_and_not_a_defended_one(tmp_path):
     (tmp_path / "adam.py").write_text(TASK)
     given = {"attack": ("sizes-huge",), "schedule": "timely", "steps": 8, "beyond_the_bound": True}

@@ -28,6 +28,9 @@ from p2pnode.protocols.header import SignedHeader, Slot
 from p2pnode.testbed.attacks.forged_messages import false_evidence, forgeries
 from tests import ideal
 
+pytestmark = pytest.mark.long
+
+
 FORGER = 3
 DIGEST = ideal.digest("forged")
 STEPS = 6

@@ -11,6 +11,8 @@ from p2pnode.testbed.attacks.registry import ATTACKS, ON_THE_PROTOCOL
 from p2pnode.training.tasks.task import build
 from tests.loopback import LogBook, found_network
 
+pytestmark = pytest.mark.long
+
 
 def test_only_training_labels_are_flipped():
     task = build("digits", None)

@@ -30,6 +30,7 @@ def cosine(one, other):
     return float(torch.cosine_similarity(one, other, dim=0))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_model", [False, True])
 @pytest.mark.parametrize("perturbation", ["std", "unit", "sign"])
 @pytest.mark.parametrize(("name", "measure"), [("min-max", torch.amax), ("min-sum", torch.sum)])
@@ -83,6 +84,7 @@ def test_rop_adds_a_perpendicular_pull_to_the_last_aggregate_of_its_exchange(is_
     assert cosine(pull, torch.ones_like(pull)) > 0.9
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("slices", [1, 3])
 def test_no_model_is_taken_for_a_move_and_no_slice_for_another(monkeypatch, slices):
     distances, rop = [], RelocatedOrthogonal.__call__

@@ -98,6 +98,7 @@ def test_every_attack_has_one_kind():
     assert {name for name in ATTACKS if strategy_of(parse(name)) is not None} == VECTOR_ATTACKS
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", sorted(VECTOR_ATTACKS))
 def test_attacks_keep_the_dtype_and_leave_honest_vectors_unchanged(name):
     for dtype in (torch.float32, torch.float64, torch.bfloat16):

@@ -28,6 +28,7 @@ def test_centre_patch_alternates_between_the_extremes_of_its_sample():
     assert in_centre(torch.arange(7.0)[None]).tolist() == [[0, 1, 6, 0, 6, 5, 6]]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", BACKDOORS)
 def test_attacker_plants_the_trigger_that_a_test_derives_again(digits, name):
     features, labels = digits.train.take(torch.nonzero(digits.train.labels != TARGET)[:64, 0])
@@ -38,6 +39,7 @@ def test_attacker_plants_the_trigger_that_a_test_derives_again(digits, name):
     assert torch.equal(trained, torch.where(chosen[:, None], trigger_of(name, digits)(features), features))
 
 
+@pytest.mark.long
 def test_adaptive_pattern_is_as_faint_as_the_blended_one_and_sways_a_model_that_never_saw_it(digits):
     (features, labels), model = everything(digits.train), digits.model(seed=0)
     optimizer = torch.optim.Adam(model.parameters(), 0.01)

@@ -28,6 +28,7 @@ def doctor(call, *arguments):
     return code, {one["check"]: one for one in json.loads(out)}
 
 
+@pytest.mark.long
 def test_check_that_fails_in_any_way_hides_no_other(call, monkeypatch):
     spoiled = []
 
@@ -51,6 +52,7 @@ def test_check_that_fails_in_any_way_hides_no_other(call, monkeypatch):
     assert found["fit exits"]["text"].endswith("exit code 3")
 
 
+@pytest.mark.long
 def test_check_that_hangs_is_ended(call, monkeypatch):
     with_checks(monkeypatch, hangs=signal.pause)
     monkeypatch.setattr(report, "CHECK_S", 0.1)
@@ -69,6 +71,7 @@ def test_error_is_reported_without_host_user_and_paths(call, monkeypatch):
     assert doctor(call)[1]["fit fails"]["text"].endswith("'PATH' and PATH of USER@HOST failed on HOST, with 1/2 left")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("built_for", "hidden", "said"),
     [(None, False, "for the CPU only"), ("cuda", False, "install a driver"), ("cuda", True, "CUDA_VISIBLE_DEVICES")],

@@ -19,7 +19,7 @@ from p2pnode.testbed.simulation.trial import perform
 from tests.own_code import modules_as_before  # noqa: F401  a fixture
 from tests.trials import RULES, dying, experiment, failing, learned, reporting_threads, stuck_after_three
 
-pytestmark = pytest.mark.usefixtures("warm")
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("warm")]
 
 ROOT = Path(__file__).parents[4]
 FAILURES = """

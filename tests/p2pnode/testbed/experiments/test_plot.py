@@ -12,6 +12,9 @@ from p2pnode.testbed.experiments.results import Record
 from p2pnode.testbed.experiments.summary import rows
 from tests.trials import RULES, experiment, learned
 
+pytestmark = pytest.mark.long
+
+
 PNG = b"\x89PNG\r\n\x1a\n"
 
 

@@ -10,6 +10,8 @@ from tests.machines import needs_hosts
 from tests.raising import raises
 from tests.trials import experiment, learned
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize(
     ("device", "gpus"), [("cpu,cpu", 0), ("cuda", 1), ("cuda:0, cuda:1", 2), ("xpu:1", 1), ("mps", 0)]

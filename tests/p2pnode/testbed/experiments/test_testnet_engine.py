@@ -14,6 +14,7 @@ from tests.raising import raises
 TRIAL = Trial("digits", "dsgd", nodes=3, byzantine=0, f=0, steps=6, seed=4, local_batch=16, lr=0.3, momentum=0.5)
 
 
+@pytest.mark.long
 def test_real_and_simulated_nodes_learn_the_same_if_each_waits_for_all():
     began, *events = on_testnets([TRIAL], pytest.fail, workers=9)
     assert isinstance(began, TrialStarted)

@@ -8,6 +8,9 @@ from p2pnode.protocols.committee import Committee
 from p2pnode.testbed.planning.privacy import privacy_plan
 from p2pnode.training.differential_privacy.accountant import noise_multiplier
 
+pytestmark = pytest.mark.long
+
+
 SAMPLES, DIMENSION = 60, 700
 
 

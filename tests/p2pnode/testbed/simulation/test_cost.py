@@ -7,6 +7,9 @@ from p2pnode.testbed.simulation.learners import LENGTH
 from p2pnode.testbed.simulation.network import SimulatedNetwork
 from tests.scenarios import scenario, use_links
 
+pytestmark = pytest.mark.long
+
+
 CASES = [
     ("plain", 4),
     ("shown", 6),

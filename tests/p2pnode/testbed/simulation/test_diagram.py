@@ -1,6 +1,7 @@
 """Tests the diagram of a run against a golden text."""
 
 import numpy as np
+import pytest
 
 from p2pnode.network.codec import Have, Want
 from p2pnode.node.events import Received, TransferMessage, VectorSend
@@ -47,6 +48,7 @@ def test_diagram_has_one_line_per_delivery():
     assert diagram(4, deliveries) == GOLDEN
 
 
+@pytest.mark.long
 def test_columns_align_with_their_heads():
     _, deliveries = ran("jungle-rb", ("equivocate",), nodes=7, f=2, steps=1)
     head, *lines = diagram(7, deliveries).splitlines()

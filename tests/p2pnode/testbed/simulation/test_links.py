@@ -4,6 +4,8 @@ from itertools import product
 from random import Random
 from statistics import mean
 
+import pytest
+
 from p2pnode.testbed.simulation.links import DUPLICATES, LOSS, RETRANSMIT_S, MessageDelays
 
 
@@ -21,6 +23,7 @@ def test_some_runs_duplicate_messages_and_some_keep_their_order():
     assert kinds == set(product((True, False), repeat=2))
 
 
+@pytest.mark.long
 def test_mean_message_delay_is_one_second():
     for seed in range(40):
         firsts = [delays[0] for delays in draws(seed, 3000)]

@@ -176,6 +176,7 @@ def test_no_node_crashes_after_healing(monkeypatch, name):
         assert {when for _, when in Recorder(name, seed).of("schedule_crash")} == {HEAL_AT}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", SCHEDULES)
 @pytest.mark.parametrize(
     ("recipe", "attacks", "chosen"),

@@ -24,6 +24,9 @@ from tests.loopback import LogBook, found_network
 from tests.own_code import modules_as_before, written  # noqa: F401  one is a fixture
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 NODES, STEPS = 6, 8
 MONNA = Trial("digits", "monna", NODES, 1, 1, ("sign-flip",), steps=STEPS, evaluate_every=3, evaluate_samples=100)
 

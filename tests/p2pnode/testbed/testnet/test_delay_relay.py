@@ -39,6 +39,7 @@ def receive(end):
             return packets
 
 
+@pytest.mark.long
 @given(st.lists(st.tuples(st.floats(0, 0.5), st.booleans()), max_size=12))
 def test_packet_leaves_once_in_order_and_after_its_delay(sent):
     with link() as (ends, near, far):

@@ -16,6 +16,8 @@ from p2pnode.training.tasks.user_task import built_own
 from tests.loopback import found_network
 from tests.own_code import modules_as_before  # noqa: F401
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def server():

@@ -18,6 +18,9 @@ from p2pnode.testbed.testnet.provider import TestnetFailed
 from tests.machines import needs_hosts
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 BULK = 4_000_000
 AT_40_MBIT_S = BULK * 8 / 40e6
 

@@ -134,6 +134,7 @@ def test_engine_that_cannot_inject_a_fault_names_one_that_can(tmp_path, kind):
         load(tmp_path, text).checked(LOOPBACK, "p")
 
 
+@pytest.mark.long
 @settings(max_examples=200)
 @given(
     st.integers(0, 2**31), st.integers(3, 9), st.integers(0, 2), st.integers(2, 200), st.sampled_from([NET, LOOPBACK])

@@ -150,6 +150,7 @@ async def test_perturbations_start_in_order_at_their_step_and_none_after_the_end
     assert net.lines[0] == "kill of node0: all healthy nodes stepped again after 0.2 s"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "nodes", "proposals", "stepped"),
     [

@@ -105,6 +105,7 @@ def called(model, batch):
     return model(batch["words"], batch["labels"]), batch
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("factory", "data", "loss"), FORMS.values(), ids=FORMS)
 def test_a_node_alone_trains_as_a_plain_loop(factory, data, loss):
     trainer = Trainer(make_task("words", factory, data, loss), torch.arange(40), 3, 0, SCHEDULE, device="cpu")

@@ -19,6 +19,7 @@ def mean_largest_share(alpha):
     return np.mean([shares(partition(LABELS, node, 20, 1, alpha))[0] for node in range(20)])
 
 
+@pytest.mark.long
 @given(st.integers(1, 200), st.integers(1, 20), st.integers(0, 2**64))
 def test_iid_parts_are_disjoint_and_equal_and_use_almost_all_samples(samples, nodes, seed):
     nodes = min(samples, nodes)
@@ -64,6 +65,7 @@ def test_dirichlet_parts_follow_the_expected_second_moment():
     assert np.mean(squares) == pytest.approx(2 / 11, abs=0.015)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("samples", "nodes", "alpha"), [(1003, 7, 0.05), (1003, 7, 10.0), (300, 40, 1.0)])
 def test_dirichlet_parts_give_every_sample_one_node_and_all_nodes_nearly_as_many(samples, nodes, alpha):
     parts = [partition(LABELS[:samples], node, nodes, 3, alpha) for node in range(nodes)]
@@ -88,6 +90,7 @@ def test_invalid_numbers_are_rejected():
             partition(LABELS, node, 5, 1, None)
 
 
+@pytest.mark.long
 @given(st.integers(1, 60), st.integers(0, 2**64), st.integers(0, 50), st.integers(0, 10**9))
 def test_batch_is_a_pure_function_with_distinct_positions(size, seed, node, t):
     drawn = batch(60, size, seed, node, t)
@@ -103,6 +106,7 @@ def test_batches_and_streams_differ_by_every_part_of_their_key():
     assert len({tuple(seed_sequence(7, *key).generate_state(4)) for key in keys}) == len(keys)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("size", [1, 10, 39])
 def test_every_sample_is_drawn_equally_often(size):
     counts = torch.zeros(40)

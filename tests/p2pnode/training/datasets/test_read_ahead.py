@@ -14,6 +14,8 @@ from p2pnode.training.datasets.read_ahead import ReadAhead
 from tests.loops import homes_for, warnings_of
 from tests.small_trainer import X, Y, a_trainer, net
 
+pytestmark = pytest.mark.long
+
 
 class Augmented(TensorDataset):
     """Can be read only after it was opened."""

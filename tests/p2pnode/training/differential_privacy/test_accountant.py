@@ -12,6 +12,9 @@ from p2pnode.training.differential_privacy.accountant import (
 )
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 DELTA = 1e-5
 
 # (sample rate, noise multiplier, sums) → ε at δ = 1e-5, by two other accountants:

@@ -78,6 +78,7 @@ CASES = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", CASES)
 def test_one_sample_moves_what_leaves_the_node_by_one_clip_norm_at_most(name):
     having, lacking = private(**CASES[name]), private(**CASES[name], first=1)

@@ -9,6 +9,9 @@ from p2pnode.node.membership.network_creation import MemberSpec, build_genesis
 from p2pnode.training.differential_privacy.accountant import Spending, epsilon
 from p2pnode.training.differential_privacy.ledger import Ledger
 
+pytestmark = pytest.mark.long
+
+
 KEY, STEPS, BUDGET, SAMPLES = b"k" * 32, 200, 3.0, 1000
 KINDS = {
     "own noise": ({"name": "consensus", "local_steps": 2}, {}),

@@ -90,6 +90,7 @@ for choice, change, expected in [
 """
 
 
+@pytest.mark.long
 @pytest.mark.skipif(torch.__version__ < "2.13", reason="older releases of torch start cuDNN's switches at a value")
 def test_choices_hold_after_the_first_pass_of_a_process(warm):
     """Torch starts cuDNN's switches in a state to which no call returns, so each trial needs a process of its own."""

@@ -66,6 +66,7 @@ def reference(form, stated, update, f, prior, written):
     return result
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(60))
 def test_any_statements_shapes_and_chunks_give_the_factors_of_the_definition(seed, monkeypatch):
     draw, draws = random.Random(seed), np.random.default_rng(seed)

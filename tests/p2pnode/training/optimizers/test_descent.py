@@ -44,6 +44,7 @@ def advance(trainer, steps):
         trainer.adopt(trainer.step(t))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("local_steps", [1, 5])
 def test_steps_of_one_node_are_those_of_a_plain_loop(local_steps):
     trainer = a_trainer(recipe=Recipe("", (), local_steps=local_steps), clip=0.5)

@@ -20,6 +20,7 @@ def low_bit(module):
     return LowBit(module.parameters())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("make", [adam, low_bit])
 @pytest.mark.parametrize("folder", [".", "missing"])
 def test_state_on_disk_undoes_a_step_and_resumes_a_run(monkeypatch, tmp_path, folder, make):

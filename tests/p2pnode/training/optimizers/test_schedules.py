@@ -23,6 +23,7 @@ def halving(sgd):
     return StepLR(sgd, 1, 0.5)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("form", "every"),
     [

@@ -25,6 +25,7 @@ def configured(alpha=8, **changes):
     return model
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "changes",
     [
@@ -40,6 +41,7 @@ def test_site_whose_outputs_mean_something_else_is_refused_before_it_trains(tmp_
         p2pnode.attach(configured(**changes), None, home.path).__enter__()
 
 
+@pytest.mark.long
 def test_sites_may_differ_in_the_rest_and_leave_settings_open(tmp_path):
     [home] = homes_for(configured(), tmp_path)
     other = configured(dropout=0, rope_theta=100.0, problem_type="regression", id2label={"0": "LABEL_0"})

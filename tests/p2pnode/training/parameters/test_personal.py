@@ -29,6 +29,7 @@ def site(home, model, offset, personal):
     return float((model.eval()(x) - trained).detach().abs().max()), "statistics differ" in home.log.read_text()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("offset", "personal", "harmed"), [(5, ["1", "2"], False), (5, None, True), (0, None, False)], ids=str
 )

@@ -23,6 +23,9 @@ from p2pnode.training.parameters.pretrained_files import matching_folders, unmat
 from p2pnode.training.parameters.start_weights import start_parts
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 PINNED, LATER = "b" * 40, "a" * 40
 POOLER = {"bert.pooler.dense.weight"}
 WORDS = "bert.embeddings.word_embeddings.weight"

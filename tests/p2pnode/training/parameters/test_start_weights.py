@@ -24,6 +24,9 @@ from tests.loops import results, started, warnings_of
 from tests.own_code import modules_as_before  # noqa: F401
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 TOKENS = torch.arange(8)[None]
 EMBEDDING = "transformer.wte.weight"
 

@@ -75,6 +75,7 @@ def test_plugin_task_is_built_with_its_defaults(install):
     assert find("line").steps == 3
 
 
+@pytest.mark.long
 def test_command_line_knows_plugin_tasks_and_imports_neither_them_nor_torch(install, tmp_path):
     install()
     code = (

@@ -44,6 +44,7 @@ def test_each_node_has_its_own_observation(task):
         task.part(0, 7, 0, None)
 
 
+@pytest.mark.long
 def test_mean_converges_for_honest_nodes_and_fails_with_a_byzantine_node(task):
     schedule = training_settings("regression", "dsgd", 100)
     distances = {}

@@ -84,6 +84,7 @@ def test_initial_model_depends_only_on_the_seed(digits):
     assert len(flat(digits.model(2**200))) == len(first)
 
 
+@pytest.mark.long
 def test_other_process_computes_the_same_step():
     done = subprocess.run(
         [sys.executable, "-c", DIGEST_SCRIPT],
@@ -96,6 +97,7 @@ def test_other_process_computes_the_same_step():
     assert done.stdout.strip() == digest()
 
 
+@pytest.mark.long
 def test_concurrent_seeded_threads_are_independent():
     def drawn(seed):
         with seeded(np.random.SeedSequence(seed), CPU):

@@ -122,6 +122,7 @@ def compiled_part():
     return torch.compile(Part())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "wrap",
     [compiled_part, lambda: nn.DataParallel(compiled_part()), lambda: compiled_part, lambda: part_compiled],

@@ -64,6 +64,7 @@ def drawn(folder, roll, forge=lambda reply: reply):
     return {genesis.network for genesis in asyncio.run(all_sites())}
 
 
+@pytest.mark.long
 def test_sites_draw_one_deal_and_get_it_again_after_a_restart(tmp_path):
     roll = roll_of()
     assert drawn(tmp_path, roll) == {roll.final.network}
@@ -102,6 +103,7 @@ def another_own_key(reply):
     return reply.model_copy(update={"genesis": reply.genesis | {"members": members}})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("forge", [another_deal, another_own_share, another_own_key])
 def test_founder_can_change_nothing_once_it_knows_the_shares(tmp_path, forge):
     with raises("genesis.circles-not-drawn"):

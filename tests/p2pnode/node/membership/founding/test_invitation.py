@@ -13,6 +13,7 @@ RELAY = RelayUrl("relay.example.org:443", "T" * 22, secure=True)
 INVITATION = Invitation("st-anna", bytes(range(32)), bytes(range(100, 116)), 1_800_000_000, "192.0.2.1:7000", (RELAY,))
 
 
+@pytest.mark.long
 @given(
     st.from_regex(r"[a-z0-9][a-z0-9-]{0,62}", fullmatch=True),
     st.binary(min_size=48, max_size=48),
@@ -36,6 +37,7 @@ def test_what_a_mail_does_to_it_is_undone():
     assert Invitation.parse(f" “{text[:70]}\r\n  {text[70:].upper()}”.\n") == INVITATION
 
 
+@pytest.mark.long
 def test_every_wrong_missing_or_swapped_character_is_refused_without_repeating_the_secret():
     text = INVITATION.text
     typos = {text[:end] for end in range(len(text))}

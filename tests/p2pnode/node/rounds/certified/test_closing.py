@@ -28,6 +28,7 @@ def certifying(homes):
     return genesis
 
 
+@pytest.mark.long
 def test_false_last_model_is_trimmed_and_a_restart_changes_nothing(tmp_path):
     _, homes = found_network(tmp_path, 5, 1, steps=3, recipe={"slices": 2}, record=True)
     certifying(homes)
@@ -50,6 +51,7 @@ def test_false_last_model_is_trimmed_and_a_restart_changes_nothing(tmp_path):
     assert one_export(homes).read_bytes() == before
 
 
+@pytest.mark.long
 def test_untrained_models_are_never_certified(tmp_path):
     _, homes = found_network(tmp_path, 5, 1, steps=1)
     certifying(homes)
@@ -106,6 +108,7 @@ def test_default_patience_grows_with_the_time_that_models_travel(chosen, expecte
     assert [closing(patience=chosen)[0].plan.patience(seconds) for seconds in (1, 30, 900)] == expected
 
 
+@pytest.mark.long
 def test_loops_end_with_common_statistics(tmp_path):
     homes = homes_for(start := normed(), tmp_path, 2, name="trimmed")
     certifying(homes)
@@ -113,6 +116,7 @@ def test_loops_end_with_common_statistics(tmp_path):
     one_export(homes)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("recipe", ["trimmed", "consensus"])
 def test_first_genesis_verifies_the_model_of_a_changed_network(tmp_path, recipe):
     _, homes = found_network(tmp_path, 3, steps=2, recipe={"name": recipe, "local_steps": 1}, shutdown_grace_s=30.0)
@@ -132,6 +136,7 @@ def test_first_genesis_verifies_the_model_of_a_changed_network(tmp_path, recipe)
     assert one_export(homes[1:], first).read_bytes() == one_export(homes[1:]).read_bytes() != before
 
 
+@pytest.mark.long
 def test_too_many_members_are_refused(tmp_path):
     _, homes = found_network(tmp_path, 129, 1)
     with raises("conflict.certify.members", match=r"3f\+1 to 128"):

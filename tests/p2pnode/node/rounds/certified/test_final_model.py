@@ -56,6 +56,7 @@ def normed():
     return nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Linear(8, 8), nn.BatchNorm1d(8), nn.Linear(8, 1))
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("modules_as_before")
 def test_every_form_of_export_has_the_common_statistics_also_after_a_restart(tmp_path):
     (code := tmp_path / "halves.py").write_text(CODE)
@@ -82,6 +83,7 @@ def test_end_of_a_run_writes_one_checkpoint_and_one_model(tmp_path, monkeypatch)
     assert [written.count(path.name) for path in (home.checkpoint, home.model)] == [1, 1]
 
 
+@pytest.mark.long
 def test_crash_in_the_closing_rounds_keeps_the_personal_layers_of_the_last_round(tmp_path):
     loop, again, crashed = Loop(a_model()), Loop(a_model()), Home(tmp_path / "crashed")
     [home] = homes_for(loop.model, tmp_path / "net", personal="2")
@@ -99,6 +101,7 @@ def test_crash_in_the_closing_rounds_keeps_the_personal_layers_of_the_last_round
     assert torch.equal(again.vector, loop.vector)
 
 
+@pytest.mark.long
 def test_loops_certify_the_frozen_base_that_their_files_leave_out(tmp_path):
     model = normed()
     model.base = nn.Parameter(torch.ones(2**18), requires_grad=False)
@@ -111,6 +114,7 @@ def test_loops_certify_the_frozen_base_that_their_files_leave_out(tmp_path):
         verify_model(file, Genesis.load(homes[0].genesis))
 
 
+@pytest.mark.long
 def test_personal_layers_and_buffers_that_a_loop_changes_are_named_as_uncovered(tmp_path):
     model = normed()
     model.register_buffer("seen", torch.zeros(()))
@@ -126,6 +130,7 @@ def test_personal_layers_and_buffers_that_a_loop_changes_are_named_as_uncovered(
     assert "sites differ" in homes[0].log.read_text()
 
 
+@pytest.mark.long
 def test_site_whose_buffer_was_outvoted_does_not_call_its_model_certified(tmp_path):
     model = nn.Linear(4, 1)
     model.register_buffer("seen", torch.zeros(()))
@@ -138,6 +143,7 @@ def test_site_whose_buffer_was_outvoted_does_not_call_its_model_certified(tmp_pa
     assert [json.loads(home.result.read_text())["certified"] for home in homes] == [False, True, True, True]
 
 
+@pytest.mark.long
 def test_counter_is_not_signed_although_most_sites_agree_on_it(tmp_path):
     model = nn.Linear(4, 1)
     model.register_buffer("steps", torch.zeros(()))
@@ -180,6 +186,7 @@ def test_untrained_site_and_a_liar_cannot_sign_the_initial_value_of_a_counter(tm
         assert not any(final.combine([joiner, lie, final.propose()], 1)[:DIGEST_BYTES])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("f", "certified"), [(0, [False, False]), (1, [False, True, True, True])])
 def test_site_that_signs_another_model_fails_and_nobody_waits_for_ever(tmp_path, f, certified):
     _, homes = found_network(tmp_path, len(certified), f, steps=1, recipe={"name": "consensus", "local_steps": 1})

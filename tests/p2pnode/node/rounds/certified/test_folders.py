@@ -16,6 +16,8 @@ from p2pnode.training.parameters import weights
 from tests.loops import homes_for
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(autouse=True)
 def base_stays_at_each_site(monkeypatch):

@@ -42,6 +42,7 @@ class Sites:
         return model.vector
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("n", "f"), [(3, 0), (5, 1)])
 def test_first_round_warm_up_and_jumps_of_the_rate_lose_no_step(n, f):
     sites = Sites(n, f)

@@ -1,9 +1,12 @@
 """Under masks with f = 1, the model's fit ends near the estimate, although nobody can check a single matrix."""
 
 import numpy as np
+import pytest
 
 from p2pnode.testbed.attacks.false_matrices import false_matrix
 from tests.newton_rounds import MaskedRounds, logistic_rows
+
+pytestmark = pytest.mark.long
 
 
 def test_honest_sites_converge_closely_on_a_rare_outcome():

@@ -47,6 +47,7 @@ def lying(matrix, *, pulls=False):
     return lie
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "rows",
     [
@@ -66,6 +67,7 @@ def test_honest_sites_converge_exactly_without_a_defence_and_closely_with_one(ro
         assert rounds.errors_from(len(rows)) < errors
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("matrix", ["signal", "indefinite"])
 def test_false_matrix_stops_only_an_undefended_fit(matrix):
     defended = PlainRounds(CORRELATED, 1).run(lying(matrix))
@@ -73,6 +75,7 @@ def test_false_matrix_stops_only_an_undefended_fit(matrix):
     assert PlainRounds(CORRELATED, 0).run(lying(matrix)).errors_from(4) > 4
 
 
+@pytest.mark.long
 def test_false_matrix_hardly_strengthens_a_false_gradient():
     alone, *both = (
         PlainRounds(CORRELATED, 1).run(lying(one, pulls=True)).errors_from(4) for one in (None, "signal", "step")
@@ -80,6 +83,7 @@ def test_false_matrix_hardly_strengthens_a_false_gradient():
     assert max(both) < 1.2 * alone < 3
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("size", [0, 1e-9, 1e-4, 0.01])
 def test_small_matrix_does_not_strengthen_a_false_gradient(size):
     def lie(rounds, own, _):
@@ -101,6 +105,7 @@ def test_matrix_counts_only_between_zero_and_the_ceiling(excess, counts):
         assert (rounds.section.contributions[LIAR].share > 0) == counts
 
 
+@pytest.mark.long
 def test_liar_can_neither_veto_a_good_step_nor_pass_a_bad_one():
     def veto(rounds, own, honest):
         states(rounds, own, vetoed(rounds.fit, honest[0]))
@@ -115,6 +120,7 @@ def test_liar_can_neither_veto_a_good_step_nor_pass_a_bad_one():
     assert (rounds.fit.search.anchor == anchor).all()
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize("f", [0, 1])
 def test_any_valid_bytes_leave_a_finite_model(f):
@@ -139,6 +145,7 @@ def test_any_valid_bytes_leave_a_finite_model(f):
         assert rounds.fit.undetermined(np.eye(3)).shape == (3,)
 
 
+@pytest.mark.long
 def test_liar_cannot_drive_an_oscillation_among_unlike_sites(monkeypatch):
     """The liar pulls against the last round's gradient, which lengthens each step back."""
     random, alike = np.random.default_rng(2), logistic_rows([200, 170, 30, 90, 200], [0.5, -0.5, 0, 1] * 3, seed=2)
@@ -160,6 +167,7 @@ def test_liar_cannot_drive_an_oscillation_among_unlike_sites(monkeypatch):
     assert errors() > 10
 
 
+@pytest.mark.long
 def test_liar_that_feigns_an_overshoot_has_each_step_cut_only_once():
     def lie(rounds, own, honest):
         fit, mean = rounds.fit, np.mean(honest, axis=0)

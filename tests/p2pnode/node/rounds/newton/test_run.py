@@ -24,6 +24,9 @@ from tests.outputs import mismatches
 from tests.raising import raises
 from tests.running_nodes import make
 
+pytestmark = pytest.mark.long
+
+
 SIZES = 900, 300, 150
 
 

@@ -66,6 +66,7 @@ def play(sites, step, value, kind=TRAINING):
     return trailers
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(40))
 def test_every_claim_compares_two_scores_of_the_present_data(seed):
     """Sites restart with other data, from an old backup or from none, and repeat or fetch the rounds since."""

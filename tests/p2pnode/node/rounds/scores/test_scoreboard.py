@@ -20,6 +20,9 @@ from p2pnode.training.tasks.user_task import make_task
 from tests.loopback import LogBook, found_network
 from tests.running_nodes import RUN_S
 
+pytestmark = pytest.mark.long
+
+
 X = torch.randn(600, 4, generator=torch.Generator().manual_seed(0))
 EXPLOSION = 10**4
 

@@ -87,6 +87,7 @@ def play(members):
         replica.apply(slot, payloads)
 
 
+@pytest.mark.long
 def test_section_writes_after_the_local_steps_and_receives_before_the_model_moves(member):
     members = [member(me) for me in range(4)]
     replica, spy = members[0]

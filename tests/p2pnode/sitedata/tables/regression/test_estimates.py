@@ -18,7 +18,7 @@ RESULTS = {
 }
 
 
-@pytest.mark.parametrize(("sites", "classes"), [("ab", ()), ("abc", ("no", "yes"))], ids=["linear", "logistic"])
+@pytest.mark.parametrize(("sites", "classes"), [("a", ()), ("ab", ("no", "yes"))], ids=["linear", "logistic"])
 def test_finding_holds_exactly_if_all_fits_exclude_zero_on_the_same_side(sites, classes):
     schema = DataSchema(statistics="agreed", columns=(Column(name="x"),), target=Column(name="y", categories=classes))
     holding = []

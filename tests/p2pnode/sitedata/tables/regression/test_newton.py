@@ -34,6 +34,7 @@ def test_secants_correct_a_matrix_only_if_the_gradients_contradict_it(is_blurred
     assert corrected @ step == pytest.approx((true if is_blurred else stated) @ step)
 
 
+@pytest.mark.long
 def test_model_of_blurred_rows_reaches_the_end_of_the_exact_fit_in_few_rounds():
     table = draw(113, rows_max=400)
     blurred, exact = results_of(table), results_of(table, least=1)
@@ -42,6 +43,7 @@ def test_model_of_blurred_rows_reaches_the_end_of_the_exact_fit_in_few_rounds():
     assert values[0] == pytest.approx(values[1], rel=0.01)
 
 
+@pytest.mark.long
 def test_model_keeps_the_effect_of_a_year_and_its_square():
     results = results_of(CASES["year and its square"])
     assert results.model.outcome.undetermined == []

@@ -11,6 +11,8 @@ from p2pnode.sitedata.tables.regression.small_cells import Patients
 from p2pnode.sitedata.tables.regression.study import Study
 from p2pnode.sitedata.tables.rows import features, labels
 
+pytestmark = pytest.mark.long
+
 
 def small_site(seed):
     """Returns one site with rare categories, a rare flag, and a few empty cells. Odd seeds repeat patients."""

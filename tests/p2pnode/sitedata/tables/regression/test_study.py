@@ -11,6 +11,9 @@ from p2pnode.sitedata.tables.regression.estimates import EstimatesTable
 from p2pnode.sitedata.tables.regression.site_study import SiteStudy
 from p2pnode.sitedata.tables.regression.study import Study
 
+pytestmark = pytest.mark.long
+
+
 NAMES = ["node0", "node1", "node2"]
 CASES = {case.table.name: case for case in hard_cases()}
 

@@ -10,6 +10,8 @@ from p2pnode.sitedata.tables.schema.inference import Hints, infer_schema
 from tests.clinical_tables import survival
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def notes(tmp_path):

@@ -2,10 +2,14 @@
 
 from collections import defaultdict
 
+import pytest
+
 from p2pnode.protocols.rounds.effects import SendRound
 from p2pnode.protocols.rounds.messages import CoinShares, WantSeeds
 from p2pnode.testbed.simulation.rounds import network
 from p2pnode.testbed.simulation.sweep import Sweep, run_one
+
+pytestmark = pytest.mark.long
 
 
 def test_shares_are_false_conflicting_early_or_withheld_and_seeds_are_requested(monkeypatch):

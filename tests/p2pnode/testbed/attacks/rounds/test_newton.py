@@ -20,6 +20,8 @@ from tests.loopback import LogBook
 from tests.raising import raises
 from tests.running_nodes import run_all
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def init(call, tmp_path):

@@ -55,16 +55,19 @@ def run(attack, steps=1):
         ).broken
 
 
+@pytest.mark.long
 def test_attacks_on_vectors_fill_both_bounds_in_one_direction(added):
     run("ipm,alie=search,huge,zero", 4)
     assert [one.gradient @ one.noise for one in added] == pytest.approx([1, 1, 1, 0], abs=0.01)
 
 
+@pytest.mark.long
 def test_invalid_updates_do_not_count(added):
     run("nan,wrong-length", 2)
     assert not added
 
 
+@pytest.mark.long
 def test_attacker_on_data_fills_both_bounds_in_a_trial(added):
     settings = TrialSettings(
         recipe="consensus", nodes=5, byzantine=1, attack="label-flip", steps=1, options=Options(**SHARED), **PRIVATE
@@ -82,6 +85,7 @@ def test_real_attacker_on_data_changes_its_payloads_and_a_victim_of_poisons_does
     assert [byzantine(home, [attack], liars).tamper is None for attack, liars in cases] == [False, False, True]
 
 
+@pytest.mark.long
 def test_kinds_of_false_noise_take_turns(added):
     run("sign-flip,no-noise,aimed-noise,noise-spike", 3)
     none, aimed, spike = added
@@ -90,6 +94,7 @@ def test_kinds_of_false_noise_take_turns(added):
     assert spike.noise[spike.noise != 0].tolist() == [-1]
 
 
+@pytest.mark.long
 def test_false_noise_opposes_an_honest_gradient(added):
     run("aimed-noise", 2)
     trained = [one for one in added if one.gradient.any()]
@@ -97,6 +102,7 @@ def test_false_noise_opposes_an_honest_gradient(added):
     assert all(one.gradient.min() >= 0 and one.noise @ one.gradient < -0.99 for one in trained)
 
 
+@pytest.mark.long
 def test_attacker_on_the_protocol_keeps_honest_noise(added):
     run("steer-coin,false-seeds")
     ((gradient, noise, _),) = added
@@ -104,6 +110,7 @@ def test_attacker_on_the_protocol_keeps_honest_noise(added):
     assert abs(gradient @ noise) < 0.1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("is_foreseeable", "kept"), [(False, 0), (True, 1)])
 def test_noise_keeps_its_aim_only_under_a_coin_that_the_attacker_can_compute(added, monkeypatch, is_foreseeable, kept):
     if is_foreseeable:  # of one share that the attacker holds; the checker takes that coin for the true one

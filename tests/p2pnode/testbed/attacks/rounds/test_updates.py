@@ -11,6 +11,9 @@ from p2pnode.testbed.experiments.grid import Options, TrialSettings
 from p2pnode.testbed.simulation.trial import perform
 from p2pnode.updates.common_model import CommonModel
 
+pytestmark = pytest.mark.long
+
+
 NODES, STEPS = 5, 3
 INVALID = {"nan", "inf", "wrong-length"}
 

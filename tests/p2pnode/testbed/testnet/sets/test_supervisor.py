@@ -20,6 +20,9 @@ from p2pnode.testbed.testnet.supervision import describe_run
 from tests.old_homes import leave_files
 from tests.outputs import mismatches
 
+pytestmark = pytest.mark.long
+
+
 NAMES = ["node0", "node1", "node2", "node3"]
 
 KILL_IN_THIRD_RUN = 'recover_s = 100.0\n[[perturbation]]\nkind = "kill"\nnodes = ["node1"]\nat_step = 11\nfor_s = 0.0\n'
