@@ -95,6 +95,11 @@ class Circle(Committee):
         return self.deal.neighbours(origin)
 
 
+def circle_of(member: PeerId, members: Committee, size: Committee | None, seed: bytes, number: int) -> Committee:
+    """Returns a member's circle of this size in the deal of this seed and number, or all members if `size` is None."""
+    return members if size is None else Circle(size.n, size.f, member, deal(seed, number, members.n, size.n - 1))
+
+
 def tolerated(s: int) -> int:
     """Returns b, the largest number of Byzantine or silent members that a circle of s neighbours tolerates.
 

@@ -1,10 +1,14 @@
 """Which libraries each part may import. `.importlinter` keeps the layers, and the core free of I/O."""
 
 import ast
+import re
 import subprocess
 import sys
-from collections import Counter
+from collections import ChainMap, Counter
+from importlib import import_module
+from operator import attrgetter
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -59,6 +63,22 @@ def test_torch_load_reads_only_optimisers_and_only_data():
     calls = [(file.name, line) for file in sources("p2pnode") for line in file.open() if "torch.load" in line]
     assert [name for name, line in calls if "weights_only=True" in line] == ["rollback.py"]
     assert len(calls) == 1
+
+
+def test_tour_of_a_step_uses_the_names_of_the_code():
+    names = re.findall(r"`([\w.]+)`", import_module("p2pnode.node.steps").__doc__)
+    modules = [name for name in names if name.islower() and "." in name]
+    defined = SimpleNamespace(**ChainMap(*(vars(import_module(f"p2pnode.{module}")) for module in modules)))
+    in_code = set(names) - {*modules, "trimmed", "p2pnode"}
+    assert len(in_code) > 20
+    assert all(map(callable, attrgetter(*in_code)(defined)))
+
+
+def test_ordinary_step_stands_in_the_order_of_its_outline():
+    sequence = import_module("p2pnode.protocols.steps.sequence")
+    outline = re.findall(r"(?m)^\s+(_\w+)  ", sequence.__doc__)
+    assert outline
+    assert [name for name in vars(sequence.StepProtocol) if name in outline] == outline
 
 
 def test_no_folder_has_more_than_twenty_modules():

@@ -37,7 +37,8 @@ def test_contract_finds_what_the_core_would_reach_indirectly(outside):
 @pytest.mark.long
 def test_core_loads_no_other_module_through_its_packages():
     """Python also runs the `__init__.py` of each package above a module, which no import statement shows."""
-    code = f"import sys, {', '.join(files())}; print(*sys.modules)"
+    importable = [name for name in files() if not name.endswith(".triton")]  # torch's CPU build has no Triton
+    code = f"import sys, {', '.join(importable)}; print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-c", code], text=True, cwd=ROOT).split()
     packages = {name[:end] for name in files() for end, character in enumerate(name) if character == "."}
     others = {name for name in loaded if name.startswith("p2pnode")} - files().keys() - packages

@@ -40,7 +40,6 @@ from p2pnode.node.events import (
     VectorReceived,
 )
 from p2pnode.node.events import StepEvent as Event
-from p2pnode.node.steps.step_protocol import StepProtocol
 from p2pnode.protocols.effects import (
     AcceptVector,
     Aggregate,
@@ -59,6 +58,7 @@ from p2pnode.protocols.effects import (
 )
 from p2pnode.protocols.header import FLOAT32, Digest, PeerId, Slot
 from p2pnode.protocols.protocol import Context
+from p2pnode.protocols.steps.sequence import StepProtocol
 from p2pnode.storage.vector_store import Admission
 from p2pnode.testbed.attacks.forged_messages import UnrestrictedSigner
 
@@ -149,7 +149,7 @@ class Peer:
         context = Context(me, genesis.committee, genesis.network, FLOAT32, network.length, signer, lambda *_: True)
         self._network = network
         self._me = me
-        self._node = StepProtocol(context, genesis.resolved_recipe, genesis.training.steps, _RETAINED_STEPS)
+        self._node = StepProtocol(context, genesis.resolved_recipe.step_plan(genesis.training.steps), _RETAINED_STEPS)
         self.mesh = Mesh(me, home, genesis, NodeConfig.load(home.config), self, open_log(home.log, home.path.name))
         self._greeted = False
         self._proposals_seen = 0

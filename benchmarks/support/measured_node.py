@@ -32,9 +32,9 @@ from p2pnode.node.events import CommitModel, NodeEffect, Received
 from p2pnode.node.events import StepEvent as Event
 from p2pnode.node.runtime.build import build_node
 from p2pnode.node.runtime.event_loop import NodeRuntime
-from p2pnode.node.steps.step_protocol import StepProtocol
 from p2pnode.protocols.effects import Evidence, Hello, Send, SendAll
 from p2pnode.protocols.header import PeerId, Signature, Signer, SigningRequest
+from p2pnode.protocols.steps.sequence import StepProtocol
 from p2pnode.storage.vector_store import VectorStore
 from p2pnode.training.local_step import aggregate_received
 from p2pnode.training.tasks.task import Task, build
@@ -60,7 +60,7 @@ class Meter:
             self._count["checked"] += 1
             return verify(member, statement, signature)
 
-        node.party = replace(node.party, signer=_CountedSigner(node.party.signer, self._count), verify=counted)
+        node.progress.party = replace(node.party, signer=_CountedSigner(node.party.signer, self._count), verify=counted)
         self._node = node
         return self
 

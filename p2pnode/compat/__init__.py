@@ -44,9 +44,13 @@ EXPORTS = {
         "KNOCKS_SAVED_PER_MEMBER": "p2pnode.network.rate_limits:CONNECTION_BURST_PER_MEMBER",
     },
     "p2pnode.node": {
-        "DEFERRED_MAX": "p2pnode.node.steps.step_protocol:DEFERRED_MAX",
+        "DEFERRED_MAX": "p2pnode.protocols.steps.deferred:DEFERRED_MAX",
         "RETAINED_STEPS_MAX": "p2pnode.config.recipe:RETAINED_STEPS_MAX",
         "RETAINED_STEPS_MIN": "p2pnode.config.recipe:RETAINED_STEPS_MIN",
+    },
+    "p2pnode.node.steps.meeting": {
+        "next_step_with_circle": "p2pnode.protocols.steps.circles:next_step_with_circle",
+        "whole_steps": "p2pnode.protocols.steps.catching_up:whole_steps",
     },
     "p2pnode.training.optimisers": {"OwnOptimiser": "p2pnode.training.optimizers.own_optimiser:OwnOptimiser"},
     "p2pnode.training.preconditioning": {"trainer_class": "p2pnode.training.trainer_class:trainer_class"},

@@ -12,6 +12,13 @@ _BELOW_P2PNODE = {
     "net.conduct": "network.peer_scores",
     "node.peers_ahead": "node.whereabouts",
     "node.process": "node.runtime.process",
+    "node.steps.echo_batching": "protocols.steps.echo_batching",
+    "node.steps.meeting": "protocols.steps.meeting",
+    "node.steps.patience": "protocols.steps.patience",
+    "node.steps.reserved_steps": "protocols.steps.reserved_steps",
+    "node.steps.skipping": "protocols.steps.skipping",
+    "node.steps.stale_model": "protocols.steps.stale_model",
+    "node.steps.step_protocol": "compat.step_protocol",
     "process": "node.runtime.process",
     # The modules of 0.3 that moved into subpackages.
     "aggregation.clipping": "aggregation.rules.clipping",

@@ -17,7 +17,6 @@ from p2pnode.config.consensus import (
     resolve_consensus,
     resolve_patience,
 )
-from p2pnode.config.identity import batch_signatures
 from p2pnode.config.recipe_templates import (
     BROADCASTS,
     MODEL_RECIPES,
@@ -28,25 +27,25 @@ from p2pnode.config.recipe_templates import (
     Placement,
     Staleness,
     Wait,
-    What,
     Wire,
 )
 from p2pnode.config.secure_aggregation import MASKED_RULE, resolve_collusion
 from p2pnode.config.settings import require_known
 from p2pnode.config.settings.table import choose, require_compatible, require_limits
 from p2pnode.errors import ConfigError
-from p2pnode.protocols.circle import Circle, deal
+from p2pnode.protocols.circle import circle_of
 from p2pnode.protocols.committee import (
     PLAIN_BROADCAST,
     RELIABLE_BROADCAST,
     SIGNED_ECHO_BROADCAST,
     Bound,
     Committee,
-    halvings_for_step,
     masking,
     sub_rounds,
 )
 from p2pnode.protocols.header import PeerId
+from p2pnode.protocols.steps.plan import Exchange as Exchange
+from p2pnode.protocols.steps.plan import StepPlan
 
 RETAINED_STEPS_MIN = 3
 """Past steps that a node always answers for. With fewer, one lost link and one Byzantine node can leave an honest node
@@ -69,42 +68,6 @@ PRECONDITIONED_MAX = 2000
 
 PRECISION_MAX = 63
 """Largest N of AVG_N. float32 cannot resolve a smaller diameter."""
-
-
-@dataclass(frozen=True, slots=True)
-class Exchange:
-    """One exchange of a step: an averaging agreement.
-
-    Args:
-        what: "model": the model after the local steps. "parameters": the model before them; the node then takes its
-            gradient at the outcome. "gradient": the gradient, or the worker's momentum; the node then steps along the
-            outcome.
-        broadcast: a key of `BROADCASTS`.
-        rule: full name of the aggregation rule.
-        rounds: sub-rounds: rounds[N−1] for AVG_N, the last for any higher N.
-        stragglers_allowed: members that the node does not wait for; None for f.
-    """
-
-    what: What
-    broadcast: str
-    rule: str
-    rounds: tuple[int, ...]
-    stragglers_allowed: int | None = None
-
-    def sub_rounds(self, step: int) -> int:
-        """Sub-rounds at a step, which counts from 0."""
-        rounds = self.rounds
-        return rounds[0] if len(rounds) == 1 else rounds[min(halvings_for_step(step), len(rounds)) - 1]
-
-    def quorum(self, committee: Committee) -> int:
-        """Vectors that a node waits for, its own included."""
-        return committee.gather_quorum if self.stragglers_allowed is None else committee.n - self.stragglers_allowed
-
-    def echo_batch_size(self, committee: Committee) -> int:
-        """Echoes that leave together: one for each peer that the slot waits for. 0 where each leaves alone."""
-        if self.broadcast not in ("signed-echo", "direct-echo") or not batch_signatures.enabled_for(committee.n):
-            return 0
-        return min(committee.gather_quorum, self.quorum(committee)) - 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -252,14 +215,24 @@ class Recipe:
 
     def circle_of(self, member: PeerId, members: Committee, network: bytes, step: int) -> Committee:
         """The members that exchange vectors with this one in a step, itself included: all, or its circle."""
-        if self.circle is None:
-            return members
-        dealt = deal(network, step // self.slices, members.n, self.circle.n - 1)
-        return Circle(self.circle.n, self.circle.f, member, dealt)
+        return circle_of(member, members, self.circle, network, step // self.slices)
 
     def slots(self, step: int) -> int:
         """Slots of a step."""
         return sum(exchange.sub_rounds(step) for exchange in self.exchanges)
+
+    def step_plan(self, steps: int) -> StepPlan:
+        """Returns the plain values that the engine of an asynchronous recipe needs for a run of so many steps."""
+        return StepPlan(
+            steps=steps,
+            exchanges=self.exchanges,
+            slices=self.slices,
+            last_pass=self.last_pass(steps),
+            total=self.total,
+            circle=self.circle,
+            patience_s=self.patience_s,
+            prefetch_until=self.gradient_steps(steps) if self.staleness else 0,
+        )
 
 
 def build_recipe(

@@ -3,15 +3,10 @@
 from dataclasses import dataclass
 from typing import Literal
 
-from p2pnode.protocols.broadcasts.best_effort import BestEffortBroadcast
-from p2pnode.protocols.broadcasts.broadcast import Broadcast
-from p2pnode.protocols.broadcasts.direct_echo import DirectEchoBroadcast
-from p2pnode.protocols.broadcasts.reliable import ReliableBroadcast
-from p2pnode.protocols.broadcasts.shown import ShownBroadcast
-from p2pnode.protocols.broadcasts.signed_echo import SignedEchoBroadcast
+from p2pnode.protocols.broadcasts.kinds import BROADCASTS as BROADCASTS
 from p2pnode.protocols.header import BFLOAT16, FLOAT16, FLOAT32, INT8
+from p2pnode.protocols.steps.plan import What as What
 
-What = Literal["model", "parameters", "gradient"]
 Placement = Literal["worker", "update"]
 Wait = Literal["quorum", "all"]
 Wire = Literal["float32", "bfloat16", "float16", "int8"]
@@ -19,14 +14,6 @@ Staleness = Literal[0, 1]
 
 WIRES: dict[str, int] = {"float32": FLOAT32, "bfloat16": BFLOAT16, "float16": FLOAT16, "int8": INT8}
 """Dtype of proposed vectors → wire code."""
-
-BROADCASTS: dict[str, type[Broadcast]] = {
-    "plain": BestEffortBroadcast,
-    "shown": ShownBroadcast,
-    "signed-echo": SignedEchoBroadcast,
-    "direct-echo": DirectEchoBroadcast,
-    "reliable": ReliableBroadcast,
-}
 
 SLICES_MAX = 64
 """Slices of a model at most."""

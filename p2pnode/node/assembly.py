@@ -25,7 +25,7 @@ from p2pnode.storage.vector_store import VectorStore
 
 if TYPE_CHECKING:
     from p2pnode.node.steps.step_engine import EventHandler, StepEngine
-    from p2pnode.node.steps.step_protocol import StepProtocol
+    from p2pnode.protocols.steps.sequence import StepProtocol
 
 ByzantineWrapper: TypeAlias = Callable[["StepProtocol", VectorStore, Genesis], "EventHandler"]
 """A function that makes a Byzantine node of an honest one, by wrapping the protocol of its steps."""

@@ -102,7 +102,7 @@ class DelayEstimator:
 
     Args:
         me: the member that measures.
-        committee: the members that exchange vectors. The method `deal` replaces them.
+        committee: the members that exchange vectors. The method `set_members` replaces them.
     """
 
     def __init__(self, me: PeerId, committee: Committee) -> None:
@@ -115,9 +115,9 @@ class DelayEstimator:
         self._oldest_missing: dict[PeerId, tuple[Slot, float]] = {}
         self._delays: dict[_Kind, dict[PeerId, deque[float]]] = {}
         self._deadlines: dict[_Kind, float] = {}
-        self.deal(committee)
+        self.set_members(committee)
 
-    def deal(self, committee: Committee) -> None:
+    def set_members(self, committee: Committee) -> None:
         """Sets the members with which the node exchanges vectors from now on, and stops waiting for all others."""
         others = committee.receivers(self._me)
         if others != self._others:

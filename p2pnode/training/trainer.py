@@ -1,8 +1,8 @@
-"""Local training: from the agreed model to the node's next proposal.
+"""Trains a node's model on its own data: from the model that it last adopted to its next proposal.
 
-Recipes that exchange models call `step`. Recipes that agree on a direction first call its halves, `direction` and
-`descend`, as collaborative learning does (arXiv 2008.00742): it agrees on gradients (β = 0), steps along the result,
-and agrees on models.
+Recipes that exchange models, such as `trimmed`, call `step` and then `adopt`. Recipes that first agree on a direction
+call the two halves of `step`, which are `direction` and `descend`. Collaborative learning (arXiv 2008.00742) does so:
+it agrees on gradients (β = 0), steps along the result, and agrees on models.
 """
 
 from collections.abc import Callable, Iterator
@@ -300,7 +300,7 @@ class Trainer:
         return self._model.exchanged.to("cpu", copy=True)
 
     def step(self, t: int) -> Tensor:
-        """The model after `local_steps` steps of the optimiser, θ'. θ itself does not move.
+        """Returns θ', the model after `local_steps` steps of the optimizer. The node's model θ does not move.
 
         With `average_samples`, it is θ + w·(θ' − θ), where w is the number of this node's samples relative to the
         average, at most `WEIGHT_MAX`. So the mean of all nodes' vectors is that of their θ', weighted by samples, as in
@@ -435,9 +435,10 @@ class Trainer:
         self._note_own_write()
 
     def direction(self, t: int, at: Tensor | None = None) -> Tensor:
-        """The momentum m advanced by the gradient of batch t; the gradient itself for β = 0 or placement "update".
+        """Returns the momentum m, advanced by the gradient of batch t.
 
-        θ does not move. Repeatable until `adopt`, as `step` is.
+        With β = 0 or the placement "update", it returns the gradient itself. θ does not move, and the call may be
+        repeated until `adopt`.
 
         Args:
             at: (d,) float32, the model for the gradient. None: θ.
@@ -455,7 +456,7 @@ class Trainer:
         return to_host(direction) if is_gpu(direction.device) else direction.clone()
 
     def descend(self, t: int, direction: Tensor) -> Tensor:
-        """θ − γ_t·direction. For momentum placement "update", θ − γ_t·m with m advanced by the direction.
+        """Returns θ − γ_t·direction. With the placement "update", the direction advances m, which takes its place.
 
         Neither θ nor m moves until `adopt`. `descend(t, direction(t))` equals `step(t)`, on a CPU bit for bit.
 
@@ -475,7 +476,7 @@ class Trainer:
         return to_host(vector)
 
     def _stepped(self, t: int) -> Tensor:
-        """The whole model after the local steps of step t. It is the only new vector that they take."""
+        """Returns the whole model after the local steps of step t. They allocate no other vector."""
         model, steps = self._model, self._recipe.local_steps
         if self.built_in and steps == 1 and self._task.optimiser is None:  # then θ need not move at all
             vector = self._momentum.descend(model.vector, self._momentum.advance(self._gradient(t)), t)
@@ -491,7 +492,7 @@ class Trainer:
         return other
 
     def _advance(self, number: int, t: int, start: Tensor) -> None:
-        """Move the live model by one gradient step, for a step t that began at `start`.
+        """Moves the live model by one gradient step, within a step t that began at the model `start`.
 
         With `proximal`, the gradient is that of the loss + μ/2·‖θ − start‖². Source: FedProx (arXiv 1812.06127).
         """
@@ -509,7 +510,10 @@ class Trainer:
 
     @contextmanager
     def _new_step(self, *, resumed: bool = False) -> Iterator[None]:
-        """Abandon a step that was not adopted, unless it is `resumed`; and this one if its result is not finite."""
+        """Surrounds a step, and abandons it if its result is not finite.
+
+        It first abandons any earlier step that was not adopted, unless that step is being `resumed`.
+        """
         if not resumed:
             self.abandon_step()
         if not self.built_in:
@@ -522,7 +526,7 @@ class Trainer:
             raise
 
     def abandon_step(self) -> None:
-        """Return to the state at the last `adopt`."""
+        """Rolls the optimizer and the personal parameters back to their state at the last `adopt`."""
         self._optimiser.reset()
         self._next_personal = self._model.personal
 
@@ -532,7 +536,7 @@ class Trainer:
         return self._optimiser
 
     def adopt(self, vector: Tensor) -> None:
-        """End the step: θ ← vector, beside the node's own personal part, and keep the optimiser's new state.
+        """Ends the step: makes the vector the exchanged part of θ, and keeps the optimizer's new state.
 
         Steps that run ahead go on until `take_outcome`, and the vector must stay as it is until then.
 

@@ -20,9 +20,9 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from p2pnode.node.steps.meeting import RESERVED_STEPS_MAX
-from p2pnode.node.steps.reserved_steps import ReservedSteps
 from p2pnode.protocols.header import Signature, SigningRequest
+from p2pnode.protocols.steps.meeting import RESERVED_STEPS_MAX
+from p2pnode.protocols.steps.reserved_steps import ReservedSteps
 from p2pnode.storage import recent_signatures
 from p2pnode.storage.signer import DurableSigner
 from tests.faults.disk import Disk, Machine

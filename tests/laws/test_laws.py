@@ -7,10 +7,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-import p2pnode.node.steps.step_protocol
+import p2pnode.protocols.steps.deferred
 from p2pnode.config.recipe import Exchange, Recipe
 from p2pnode.node.events import Received, Started, UpdateReady, VectorInvalid, VectorReceived
-from p2pnode.node.steps.step_protocol import StepProtocol
 from p2pnode.protocols.averaging import AveragingAgreement
 from p2pnode.protocols.broadcasts.best_effort import BestEffortBroadcast
 from p2pnode.protocols.broadcasts.broadcast import Broadcast
@@ -34,6 +33,8 @@ from p2pnode.protocols.faults import Equivocation
 from p2pnode.protocols.gather import Gather
 from p2pnode.protocols.header import SignedHeader, Slot
 from p2pnode.protocols.protocol import Context
+from p2pnode.protocols.steps.effects import Aggregated
+from p2pnode.protocols.steps.sequence import StepProtocol
 from tests.ideal import JUNK, Signer, certificate, digest, echo, party, proof, ready, report, sign, signed
 
 ME = 1
@@ -58,11 +59,13 @@ SUBJECTS = {
     "agreement over signed echo": lambda us: AveragingAgreement(us, Slot(0), SUB_ROUNDS, SignedEchoBroadcast),
     "agreement over reliable": lambda us: AveragingAgreement(us, Slot(0), SUB_ROUNDS, ReliableBroadcast),
     "node": lambda us: StepProtocol(
-        us, Recipe("", (Exchange("model", "signed-echo", "mean", (SUB_ROUNDS,)),)), steps=3
+        us, Recipe("", (Exchange("model", "signed-echo", "mean", (SUB_ROUNDS,)),)).step_plan(3)
     ),
-    "node over shown": lambda us: StepProtocol(us, Recipe("", (Exchange("model", "shown", "mean", (SUB_ROUNDS,)),)), 3),
+    "node over shown": lambda us: StepProtocol(
+        us, Recipe("", (Exchange("model", "shown", "mean", (SUB_ROUNDS,)),)).step_plan(3)
+    ),
     "node over reliable": lambda us: StepProtocol(
-        us, Recipe("", (Exchange("model", "reliable", "mean", (SUB_ROUNDS,)),)), 3
+        us, Recipe("", (Exchange("model", "reliable", "mean", (SUB_ROUNDS,)),)).step_plan(3)
     ),
 }
 FINITE = [name for name in SUBJECTS if "node" not in name and "shown" not in name]
@@ -107,7 +110,7 @@ class Subject:
             slot, self.mix = self.mix.gathered.slot, None
             mixture = digest("mixed", slot)
             if self.node:
-                return self.it.handle(p2pnode.node.steps.step_protocol.Aggregated(slot, mixture))
+                return self.it.handle(Aggregated(slot, mixture))
             return self.it.aggregated(mixture)
         if self.node and self.it.training:
             return self.it.handle(UpdateReady(self.it.position.step, OWN))
@@ -123,7 +126,10 @@ class Subject:
         return self.it.handle(sender, message) if not isinstance(message, Hello | Evidence) else []
 
     def arrive(self, named):
-        predicted, signer = self.it.pending_signatures(named), self.it.party.signer
+        predicted, signer = (
+            (self.it.agreements if self.node else self.it).pending_signatures(named),
+            self.it.party.signer,
+        )
         signer.asked.clear()
         effects = self.it.handle(VectorReceived(named)) if self.node else self.it.payload_received(named)
         assert signer.asked == predicted, "pending_signatures predicts all signatures"
@@ -220,7 +226,7 @@ def test_protocols_are_deterministic_total_and_idempotent(name, moves_taken):
 
 @every_subject
 def test_flood_leaves_memory_bounded(name, monkeypatch):
-    monkeypatch.setattr(p2pnode.node.steps.step_protocol, "DEFERRED_MAX", 16)
+    monkeypatch.setattr(p2pnode.protocols.steps.deferred, "DEFERRED_MAX", 16)
     subject, random, weights = Subject(name), Random(1), {}
     subject.take(("go",))
     subject.take(("go",))
@@ -244,7 +250,7 @@ def test_flood_leaves_memory_bounded(name, monkeypatch):
                 Evidence(proof(one, one)),
             ]
         )
-        if not (subject.node and subject.it.congested(sender)):
+        if not (subject.node and subject.it.deferred.congested(sender)):
             subject.take(("receive", sender, message))
         subject.take((random.choice(["arrive", "spoil"]), one.header.digest))
         if number % 1000 == 0:

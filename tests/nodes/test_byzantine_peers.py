@@ -78,7 +78,7 @@ def test_lost_links_cause_no_byte_to_be_sent_twice(tmp_path, monkeypatch):
         assert [result.steps for result in results] == [steps] * 3
         for driver in drivers:
             assert driver._log.of("fault") == []
-            vectors = 2 * steps * driver.core.engine.protocol.recipe.slots(steps)
+            vectors = 2 * steps * sum(one.sub_rounds(steps) for one in driver.core.engine.protocol.plan.exchanges)
             assert bodies[driver] == vectors * driver.core.engine.vectors.nbytes
             assert len(driver.mesh.partials) == 0
             assert sum(count for (where, _), count in cut.items() if where is driver) > middles[driver] > 0

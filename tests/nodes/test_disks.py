@@ -106,7 +106,9 @@ def test_no_signature_is_sent_before_it_or_its_step_is_on_disk(tmp_path, monkeyp
     monkeypatch.setattr(stores, "DurableSigner", WatchedSigner)
     monkeypatch.setattr(runtime, "Mesh", WatchedMesh)
     _, homes = found_network(tmp_path, 5, 1, steps=12)
-    monkeypatch.setattr("p2pnode.node.steps.reserved_steps.reserved_steps_max", lambda steps: 64)  # as in a long run
+    monkeypatch.setattr(
+        "p2pnode.protocols.steps.reserved_steps.reserved_steps_max", lambda steps: 64
+    )  # as in a long run
     uvloop.run(run_homes(homes))
     for watch in watches.values():
         assert watch.left["proposal"] >= 12

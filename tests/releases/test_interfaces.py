@@ -20,8 +20,11 @@ from p2pnode.aggregation.rule import Inputs
 from p2pnode.cli import app
 from p2pnode.compat.moved import MOVED
 from p2pnode.config.genesis import Genesis
+from p2pnode.config.recipe import build_recipe
 from p2pnode.config.settings import _inner, check
 from p2pnode.config.site.node_config import NodeConfig
+from p2pnode.protocols.committee import Committee
+from tests import ideal
 from tests.own_code import modules_as_before  # noqa: F401  a fixture
 from tests.raising import raises
 
@@ -156,6 +159,12 @@ def test_moved_name_is_still_in_its_former_module(module):
 def test_setting_an_attribute_under_a_former_path_takes_effect(monkeypatch):
     monkeypatch.setattr("p2pnode.training.transfers.CHUNK", 7)
     assert import_module("p2pnode.training.parameters.transfers").CHUNK == 7
+
+
+def test_step_protocol_takes_a_recipe_under_its_former_path():
+    former, recipe = import_module("p2pnode.node.steps.step_protocol"), build_recipe("trimmed", Committee(5, 1))
+    protocol = former.StepProtocol(ideal.party(n=5), recipe, 9, 3, first_step=2, said={})
+    assert (protocol.plan, protocol.position.step, protocol.progress.retained) == (recipe.step_plan(9), 2, 3)
 
 
 def test_unknown_module_is_still_unknown():

@@ -10,18 +10,17 @@ import pytest
 
 import p2pnode.aggregation.rules.coordinate
 import p2pnode.aggregation.rules.distance
-import p2pnode.node.steps.step_protocol
 import p2pnode.protocols.broadcasts.direct_echo
 import p2pnode.protocols.broadcasts.signed_echo
 import p2pnode.protocols.change
 import p2pnode.protocols.committee
+import p2pnode.protocols.steps.skipping
 import p2pnode.training.local_step
 from p2pnode.arrays.vectors import digest_of
 from p2pnode.config.recipe import Recipe, build_recipe
 from p2pnode.node.core import NodeCore
 from p2pnode.node.events import Leave, PruneVectors, Received, Stalled, Started, UpdateReady
 from p2pnode.node.steps.step_engine import StepEngine
-from p2pnode.node.steps.step_protocol import StepProtocol
 from p2pnode.protocols import effects
 from p2pnode.protocols.averaging import AveragingAgreement
 from p2pnode.protocols.broadcasts.best_effort import BestEffortBroadcast
@@ -35,6 +34,8 @@ from p2pnode.protocols.faults import Equivocation
 from p2pnode.protocols.gather import Gather
 from p2pnode.protocols.header import Header, Slot
 from p2pnode.protocols.reconfiguration import Reconfiguration
+from p2pnode.protocols.steps.plan import StepPlan
+from p2pnode.protocols.steps.sequence import StepProtocol
 from p2pnode.storage.vector_store import Admission, VectorStore
 from p2pnode.testbed.simulation.invariants import Violation
 from p2pnode.testbed.simulation.learners import RandomLearner
@@ -95,7 +96,7 @@ def reconfigured(seed):
 
 def echo_after_later_words(seed):
     """What a peer far ahead says of later slots comes before its echo, the last one that is needed."""
-    node = StepProtocol(party(), build_recipe("trimmed", Committee(5, 1)), steps=9)
+    node = StepProtocol(party(), build_recipe("trimmed", Committee(5, 1)).step_plan(9))
     node.handle(Started())
     own = signed(0, digest(0))
     node.handle(UpdateReady(0, digest(0)))
@@ -116,7 +117,7 @@ def equal_vectors_in_two_slots(seed):
 
 def liar_far_ahead(seed):
     """One liar claims to be far ahead, and to have forgotten what is here."""
-    node = StepProtocol(party(), build_recipe("trimmed", Committee(5, 1)), steps=9)
+    node = StepProtocol(party(), build_recipe("trimmed", Committee(5, 1)).step_plan(9))
     node.handle(Started())
     node.handle(Received(3, Hello(7)))
     node.handle(Received(3, Proposal(signed(3, digest("lie"), Slot(7)))))
@@ -125,7 +126,7 @@ def liar_far_ahead(seed):
 
 def step_after_a_long_wait(here, *words, step=0):
     """Where member 0 of five goes on, if the members `here` proposed in its step, and member 4 says these words."""
-    node = StepProtocol(party(n=5), build_recipe("trimmed", Committee(5, 1)), steps=99, first_step=step)
+    node = StepProtocol(party(n=5), build_recipe("trimmed", Committee(5, 1)).step_plan(99), first_step=step)
     node.handle(Started())
     node.handle(UpdateReady(step, digest(0)))
     for member in here:
@@ -146,7 +147,7 @@ def liar_beside_absent_members(seed):
 
 def left_behind():
     """Member 4, which was away while two others went on to step 5, and what it sends."""
-    back = StepProtocol(party(4, n=5), build_recipe("trimmed", Committee(5, 1)), steps=99)
+    back = StepProtocol(party(4, n=5), build_recipe("trimmed", Committee(5, 1)).step_plan(99))
     back.handle(Started())
     back.handle(Received(1, Hello(3)))
     heard = [Received(member, Proposal(signed(member, digest(member), Slot(5)))) for member in (1, 2)]
@@ -369,7 +370,7 @@ def takes_any_sub_round(patch):
 
 
 def takes_any_slot(patch):
-    patch.setattr(StepProtocol, "exists", lambda self, slot: True)
+    patch.setattr(StepPlan, "has", lambda self, slot: True)
 
 
 def a_sub_round_too_few(patch):
@@ -426,7 +427,9 @@ def _header(broadcast, digest) -> Header:
 
 
 def lets_go_of_others_bytes_at_once(patch):
-    patch.setattr(StepProtocol, "_release", lambda self, before: PruneVectors(before, Slot(self.oldest_retained_step)))
+    patch.setattr(
+        StepProtocol, "_prune", lambda self, before: PruneVectors(before, Slot(self.progress.oldest_retained_step))
+    )
 
 
 def throws_away_what_it_has(patch):
@@ -442,28 +445,28 @@ def throws_away_what_it_has(patch):
 
 
 def drops_words_about_later_slots(patch):
-    patch.setattr(StepProtocol, "_replay_deferred", lambda self: [])
+    patch.setattr(StepProtocol, "_take_deferred", lambda self: [])
 
 
 def talks_only_about_its_own_slot(patch):
-    speak = StepProtocol._deliver_message
+    speak = StepProtocol._pass_to_agreement
     patch.setattr(
         StepProtocol,
-        "_deliver_message",
+        "_pass_to_agreement",
         lambda self, sender, said: speak(self, sender, said) if said.slot >= self.position else [],
     )
 
 
 def what_waits_holds_up_the_rest(patch):
-    received = StepProtocol._received
+    received = StepProtocol._take_message
 
     def queue(self, sender, message):
-        if self.exists(message.slot) and self._deferred.get(sender):
-            self._deferred[sender].append(message)
+        if self.plan.has(message.slot) and self.deferred._messages.get(sender):
+            self.deferred.add(sender, message)
             return []
         return received(self, sender, message)
 
-    patch.setattr(StepProtocol, "_received", queue)
+    patch.setattr(StepProtocol, "_take_message", queue)
 
 
 def says_nothing_again(patch):
@@ -472,7 +475,7 @@ def says_nothing_again(patch):
 
 
 def restates_nothing(patch):
-    patch.setattr(StepProtocol, "_replay_own_proposals", lambda self: [])
+    patch.setattr(StepProtocol, "_repeat_earlier_proposals", lambda self: [])
 
 
 def skips_the_flush(patch):
@@ -515,11 +518,11 @@ def jumps_on_one_word(patch):
     catch_up = StepProtocol._catch_up
 
     def credulous(self):
-        held, self.party = self.party, replace(self.party, committee=Committee(self.party.committee.n, 0))
+        held, self.progress.party = self.party, replace(self.party, committee=Committee(self.party.committee.n, 0))
         try:
             return catch_up(self)
         finally:
-            self.party = held
+            self.progress.party = held
 
     patch.setattr(StepProtocol, "_catch_up", credulous)
 
@@ -576,8 +579,8 @@ def rounds_slices_down(patch):
 
 
 def stays_in_its_circle(patch):
-    patch.setattr(p2pnode.node.steps.step_protocol, "next_step_with_circle", lambda recipe, step, *rest: step)
-    patch.setattr(p2pnode.node.steps.step_protocol, "meeting_step", lambda earliest, steps: 0)
+    patch.setattr(p2pnode.protocols.steps.skipping, "next_step_with_circle", lambda recipe, step, *rest: step)
+    patch.setattr(p2pnode.protocols.steps.skipping, "meeting_step", lambda earliest, steps: 0)
 
 
 def learns_to_the_end(patch):

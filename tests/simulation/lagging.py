@@ -51,7 +51,7 @@ class Lagging(Impatient):
 
     def _core(self, member: PeerId, disk: Disk, length: int) -> NodeCore:
         core = super()._core(member, disk, length)
-        core.engine.protocol.retained = max(self.retained, core.engine.protocol.retained)
+        core.engine.protocol.progress.retained = max(self.retained, core.engine.protocol.progress.retained)
         return core
 
     def _plan_faults(self) -> None:

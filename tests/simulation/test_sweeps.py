@@ -2,7 +2,7 @@
 
 import pytest
 
-import p2pnode.node.steps.meeting
+import p2pnode.protocols.steps.meeting
 import p2pnode.testbed.simulation.network
 from p2pnode.config.recipe_templates import BROADCASTS
 from p2pnode.protocols.header import PeerId
@@ -93,7 +93,7 @@ def test_reliable_broadcast_with_33_silent_nodes_of_100():
     ids=lambda one: getattr(one, "recipe", ""),
 )
 def test_network_continues_after_power_cuts_of_one_several_or_all_nodes(monkeypatch, one, seeds):
-    monkeypatch.setattr(p2pnode.node.steps.meeting, "RESERVED_STEPS_MAX", 2)  # as 64 in a long run
+    monkeypatch.setattr(p2pnode.protocols.steps.meeting, "RESERVED_STEPS_MAX", 2)  # as 64 in a long run
     assert broken(one, seeds) == []
 
 

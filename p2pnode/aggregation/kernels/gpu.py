@@ -9,7 +9,6 @@ about a second up to n = 26, ten at n = 64 and minutes at n = 128.
 
 import warnings
 from functools import cache
-from importlib.util import find_spec
 
 import torch
 from torch import Tensor
@@ -29,7 +28,11 @@ enough reads in flight to keep the memory busy."""
 
 def available() -> bool:
     """Whether Triton is installed. Every CUDA build of torch includes it."""
-    return find_spec("triton") is not None
+    try:
+        import triton  # noqa: F401  The trusted core may not use importlib to look for it.
+    except ModuleNotFoundError as error:
+        return error.name != "triton"
+    return True
 
 
 @cache
@@ -39,9 +42,9 @@ def runs_on(device: torch.device) -> bool:
     It also needs a C compiler, Python's headers, a cache that it may write, and a GPU that it supports. Only a trial
     covers all of them.
     """
-    if not available():
-        return False
     try:
+        if not available():
+            return False
         mean_of_ranks(torch.zeros(1, 1, dtype=torch.float32, device=device), 0, 1)
     except Exception as error:  # each cause has another type
         warnings.warn(

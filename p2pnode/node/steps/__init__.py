@@ -1,1 +1,51 @@
-"""The asynchronous engine: each node goes on with the first n−f vectors of an exchange, and keeps its own model."""
+"""Runs `trimmed` and the other asynchronous recipes. This text follows one step from a gradient to the average.
+
+Each of the n members keeps its own model, and up to f of them are Byzantine. In a step, a member trains, broadcasts its
+model, gathers n−f models, and adopts their trimmed mean. Four objects share that work:
+
+    `StepProtocol`    decides what happens next. It knows a vector only by its digest.
+    `StepEngine`      adds the vectors, their transfers and the timers. Like the protocol, it does no I/O.
+    `StepDriver`      hands the engine's jobs to a thread, and posts their results as events.
+    `ComputeWorker`   runs the jobs in that thread, on the node's trainer.
+
+Each heading below names the modules of `p2pnode` that its paragraph passes through.
+
+**The gradient** (`protocols.steps.sequence`, `node.steps.step_engine`, `node.steps.step_driver`,
+`node.steps.step_worker`, `training.local_step`, `training.trainer`, `training.optimizers.descent`).
+`StepProtocol._begin_step` returns the job `ComputeUpdate`, which reaches `ComputeWorker.perform`. There
+`LocalStep.train` calls `Trainer.step`, which takes the gradient g of a batch of the node's own data.
+`PolyakMomentum.advance` computes the momentum m ← βm + (1−β)g, and `PolyakMomentum.descend` the model θ' = θ − γm. The
+node only proposes θ'. Its own model is still θ.
+
+**The proposal** (`node.steps.own_proposals`, `protocols.averaging`, `storage.signer`).
+`ProposalStore.prepare` hashes θ' and saves it, so that the node proposes the same vector after a crash. The event
+`UpdateReady` brings its digest to `StepProtocol._propose_update`, which calls `AveragingAgreement.start`. That has
+`DurableSigner.sign` sign a header with the digest and the *slot*, which names the step and the sub-round. The signer
+refuses a second header for a slot. The header goes to all peers as a `Proposal`, and the vector follows.
+
+**The signed echo** (`protocols.broadcasts.signed_echo`).
+A peer that has the header and a finite vector with that digest answers with a signed `Echo`. It does so only for the
+origin's first header of the slot (`SignedEchoBroadcast._may_echo`). Once more than (n+f)/2 members have signed,
+`SignedEchoBroadcast._certify` sends their signatures to all as a `Certificate`. A member uses a peer's vector only with
+its certificate, so no two honest members use different vectors of one origin.
+
+**The quorum** (`protocols.gather`, `protocols.steps.patience`).
+`Gather` runs one such broadcast for each member, and waits for n−f vectors, the node's own among them. It never
+goes on with fewer. It cannot insist on more, since f members may stay silent, but `Patience` may wait briefly for them.
+The protocol then returns the job `Aggregate`, and `StepEngine._compute` attaches the vectors.
+
+**The trimmed mean** (`aggregation.apply`, `aggregation.rules.coordinate`).
+`LocalStep.mix` passes the vectors to `aggregate_with_info`, which runs the network's rule. For each coordinate,
+`trimmed_mean` drops the f lowest and the f highest values, and averages the rest. So the result lies within the range
+of the honest values. The event `Aggregated` reports it. Honest members may have gathered different vectors, so their
+results differ, but by less than their proposals did. `AveragingAgreement.aggregated` proposes the result in a further
+sub-round, if the network needs one to halve that spread.
+
+**The next model.**
+After the last sub-round, `StepProtocol._end_step` returns the job `CommitModel`. `Trainer.adopt` makes the average the
+new θ, and keeps the new momentum, which the node never sends. The next step begins.
+
+Three modules have the departures from this path. `protocols.steps.catching_up` brings back a node that has restarted
+or fallen behind. `protocols.steps.skipping` leaves a step that a power cut has made impossible, and
+`protocols.steps.circles` limits the exchange to some neighbours in a large network.
+"""

@@ -9,12 +9,12 @@ from p2pnode.node.core_start import CoreStart
 from p2pnode.node.engine import Engine
 from p2pnode.node.rounds.certified.closing_engine import ClosingEngine
 from p2pnode.node.rounds.round_engine import RoundEngine
-from p2pnode.node.steps.stale_model import ModelAge
 from p2pnode.node.steps.step_engine import EventHandler, StepEngine
-from p2pnode.node.steps.step_protocol import StepProtocol
 from p2pnode.protocols.evidence import EvidencePool
 from p2pnode.protocols.header import SignBatch
 from p2pnode.protocols.protocol import Context
+from p2pnode.protocols.steps.sequence import StepProtocol
+from p2pnode.protocols.steps.stale_model import ModelAge
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import VectorStore
 
@@ -41,10 +41,10 @@ def assemble_steps(
     """
     recipe, age = genesis.resolved_recipe, None
     if start.model_step is not None and tamper is None:
-        age = ModelAge(recipe.slices, start.model_step, start.proposed, start.model_step == 0 < genesis.first_step)
-    protocol = StepProtocol(
-        party, recipe, genesis.training.steps, start.retained, start.first_step, start.proposed, start.proofs, age
-    )
+        joins = start.model_step == 0 and genesis.first_step > 0
+        age = ModelAge(recipe.slices, start.model_step, start.proposed, joins)
+    plan = recipe.step_plan(genesis.training.steps)
+    protocol = StepProtocol(party, plan, start.retained, start.first_step, start.proposed, start.proofs, age)
     handler = tamper(protocol, vectors, genesis) if tamper else None
     steps = StepEngine(protocol, vectors, partials, scores.all_banned, sign_batch, handler)
     if start.rounds is None:

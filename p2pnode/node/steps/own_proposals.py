@@ -14,16 +14,16 @@ from p2pnode.storage.vector_store import VectorStore
 
 
 class ProposalStore:
-    """The node's own vectors. The vector of a slot never changes, even after a crash.
+    """Keeps the vectors that the node proposes. The vector of a slot never changes, even after a crash.
 
     Args:
-        outbox: saves them to disk.
-        vectors: the vectors in memory.
-        is_reserved: as in `DurableSigner`. Vectors of reserved steps need not outlast a power cut, because the node
-            then says nothing more in these.
-        dtype: wire code of the type they are sent in.
-        phases: measures the phases `hash` and `journal`.
-        log: warns of values beyond the range of the type.
+        outbox: Saves the vectors to disk.
+        vectors: The store of the vectors in memory.
+        is_reserved: Returns whether the signer has reserved a step. The vectors of such a step need not outlast a power
+            cut, because the node then signs nothing more in it.
+        dtype: The wire code of the number type in which the vectors are sent.
+        phases: Measures the phases `hash` and `journal`.
+        log: Receives a warning if a value is beyond the range of that type.
     """
 
     def __init__(
@@ -43,7 +43,7 @@ class ProposalStore:
         self._log = log
 
     def recover(self) -> dict[Slot, Digest]:
-        """Load the saved proposals into memory; returns their digests by slot."""
+        """Loads the saved proposals into memory after a restart, and returns their digests by slot."""
         proposed = {}
         for slot, vector in self._outbox.kept().items():
             if self._vectors.fits(vector):
@@ -52,25 +52,25 @@ class ProposalStore:
         return proposed
 
     def prepare(self, slot: Slot | None, vector: Vector) -> tuple[Digest, WireVector | Vector]:
-        """Round and save the proposal of a slot.
+        """Rounds and saves the proposal of a slot, and returns its digest and the vector as it will be sent.
 
-        Returns the saved vector if there is one: after a crash, training again could give another. Without a slot, the
-        vector is not sent to any peer: it stays as it is and gets a random digest, because hashing can take as long as
-        aggregating.
+        If the slot already has a saved vector, it returns that one: after a crash, training again could give another.
+        If `slot` is None, no peer will get the vector. It then stays as it is and gets a random digest, because hashing
+        can take as long as aggregating.
         """
         if slot is None:
             return secrets.token_bytes(DIGEST_BYTES), np.ascontiguousarray(vector)
         with self._phases.during("journal"):
             saved = self._outbox.get(slot)
         if saved is not None and self._vectors.fits(saved):
-            return self._named(saved)
-        digest, rounded = self._named(self._rounded(slot, vector))
+            return self._with_digest(saved)
+        digest, rounded = self._with_digest(self._rounded(slot, vector))
         with self._phases.during("journal"):
             self._outbox.put(slot, rounded, digest, durable=not self._is_reserved(slot.step))
         return digest, rounded
 
     def flush(self) -> None:
-        """Make all proposals durable."""
+        """Makes all saved proposals durable, also those of reserved steps."""
         self._outbox.flush()
 
     def _rounded(self, slot: Slot, vector: Vector) -> WireVector:
@@ -80,7 +80,7 @@ class ProposalStore:
         with self._phases.during("hash"):
             return to_wire(vector, self._dtype, slot, saturated)
 
-    def _named(self, vector: WireVector) -> tuple[Digest, WireVector]:
+    def _with_digest(self, vector: WireVector) -> tuple[Digest, WireVector]:
         vector = np.ascontiguousarray(vector)
         with self._phases.during("hash"):
             return digest_of(vector), vector

@@ -8,22 +8,22 @@ from p2pnode.config.identity.keys import VerificationCache
 from p2pnode.config.site.cores import usable_cores
 from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.node.events import Received
-from p2pnode.node.steps.step_protocol import StepProtocol
 from p2pnode.protocols.effects import Certificate
+from p2pnode.protocols.steps.sequence import StepProtocol
 
 _AHEAD_MIN = 64
 """Fewer signatures than this are checked on the event loop, within 4 ms: waking the threads would not pay."""
 
 _CHECKERS = min(4, usable_cores())
-"""Threads that check signatures. libsodium runs in all of them at once."""
+"""The number of threads that check signatures. libsodium runs in all of them at once."""
 
 
 class ParallelVerifier:
-    """A pool of threads that check signatures.
+    """A pool of threads that check signatures. It only fills a cache: the protocol still verifies each certificate.
 
     Args:
-        keys: checks signatures, and remembers the valid ones.
-        phases: measures the phase `signatures`.
+        keys: Checks signatures, and remembers the valid ones.
+        phases: Measures the phase `signatures`.
     """
 
     def __init__(self, keys: VerificationCache, phases: PhaseTimer) -> None:
@@ -32,9 +32,9 @@ class ParallelVerifier:
         self._threads = ThreadPoolExecutor(_CHECKERS, thread_name_prefix="signatures")
 
     async def verify_ahead(self, events: Iterable[object], node: StepProtocol) -> None:
-        """Check the certificates among these events, so that the protocol finds the results in the cache.
+        """Checks the certificates among these events, so that the protocol finds the results in the cache.
 
-        Skips certificates that the protocol would ignore: a Byzantine node must not cause work with them.
+        It skips those that the protocol would ignore, so that a Byzantine node cannot cause work with them.
         """
         certificates = [
             event.message
@@ -53,13 +53,14 @@ class ParallelVerifier:
                 self._keys.remember(signed)
 
     def shut_down(self) -> None:
-        """Wait for running checks, and cancel the others."""
+        """Waits for the running checks, and cancels the others."""
         self._threads.shutdown(cancel_futures=True)
 
 
 def _awaits(node: StepProtocol, certificate: Certificate) -> bool:
+    """Returns whether the protocol would handle this certificate now, and not drop or defer it."""
     return (
-        node.oldest_retained_step <= certificate.slot.step
-        and certificate.slot <= node.lookahead_slot
+        node.progress.oldest_retained_step <= certificate.slot.step
+        and certificate.slot <= node.progress.lookahead_slot
         and len(certificate.echoes) <= node.party.committee.n
     )

@@ -8,11 +8,11 @@ from p2pnode.arrays.vectors import Vector, WireVector
 from p2pnode.config.identity.keys import VerificationCache
 from p2pnode.node.events import Action, CommitModel, Compute, Event, VectorStored
 from p2pnode.node.runtime.driver import Driver, DriverContext
-from p2pnode.node.steps.reserved_steps import ReservedSteps
 from p2pnode.node.steps.signature_checks import ParallelVerifier
 from p2pnode.node.steps.step_engine import StepEngine
 from p2pnode.node.steps.step_worker import Computed, ComputeWorker
 from p2pnode.protocols.header import Digest, PeerId
+from p2pnode.protocols.steps.reserved_steps import ReservedSteps
 
 
 class StepDriver(Driver):
@@ -26,8 +26,7 @@ class StepDriver(Driver):
         self._worker = worker
         self._context = context
         protocol = engine.protocol
-        last_pass = protocol.recipe.last_pass(protocol.steps)
-        self._reserved = ReservedSteps(protocol.position.step, last_pass, time.monotonic())
+        self._reserved = ReservedSteps(protocol.position.step, protocol.plan.last_pass, time.monotonic())
         self._reserving = False
         self._latest_model: tuple[int, Vector] | None = None
 
@@ -48,7 +47,7 @@ class StepDriver(Driver):
         context, protocol = self._context, self._engine.protocol
         if self._reserving or (until := self._reserved.next(protocol.position.step, time.monotonic())) is None:
             return
-        oldest, self._reserving = protocol.oldest_retained_step, True
+        oldest, self._reserving = protocol.progress.oldest_retained_step, True
 
         async def reserve() -> None:
             await context.threads.in_journal(lambda: context.signer.reserve_steps(until, oldest))

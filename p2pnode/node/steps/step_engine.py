@@ -1,11 +1,15 @@
-"""The `Engine` of the asynchronous recipes: it joins their protocol with its vectors, transfers and deadlines. Pure."""
+"""Implements the `Engine` of the asynchronous recipes, which connects the protocol of steps to a node's core.
+
+The protocol, `StepProtocol`, knows vectors only by their digests, and has no timers. The engine adds both: it finds the
+vectors in the node's store, requests missing ones, and sets the timers of echoes, patience and stragglers. It does no
+I/O, and reads no clock.
+"""
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Any, Protocol
 
 from p2pnode.arrays.vectors import Vector, WireVector
-from p2pnode.config.identity.batch_signatures import BATCH_MIN
-from p2pnode.config.recipe import Recipe
+from p2pnode.config.identity.batch_signatures import BATCH_MIN, enabled_for
 from p2pnode.network.codec import Have, Want
 from p2pnode.node.delays import Straggler
 from p2pnode.node.engine import Phase, Waiting
@@ -51,9 +55,6 @@ from p2pnode.node.events import (
     VectorReceived,
     VectorStored,
 )
-from p2pnode.node.steps.echo_batching import EchoBatcher
-from p2pnode.node.steps.patience import Patience
-from p2pnode.node.steps.step_protocol import StepProtocol
 from p2pnode.node.steps.stragglers import StragglerDetector
 from p2pnode.node.steps.transfers import VectorTransfers
 from p2pnode.protocols.effects import (
@@ -70,37 +71,40 @@ from p2pnode.protocols.effects import (
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import Digest, Header, PeerId, SignBatch, Slot
 from p2pnode.protocols.rounds.effects import RoundReceived
+from p2pnode.protocols.steps.echo_batching import EchoBatcher
+from p2pnode.protocols.steps.patience import Patience
+from p2pnode.protocols.steps.sequence import StepProtocol
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import Admission, VectorStore
 
 STRAGGLERS_EVERY_S = 0.2
-"""How often the node looks for stragglers: it reports one, and asks others for its vector, within a second."""
+"""The seconds between two checks for stragglers. The node thus asks others for a late vector within a second."""
 
 STALLED_LOOKS = 25
-"""A node that waited for a quorum during so many looks for stragglers, 5 s, may skip its step."""
+"""The number of checks for stragglers, 5 s in all, for which a node must lack a quorum before it may skip its step."""
 
 _BACKOFF_MAX = 8
 """A node waits at most this many usual delays before it asks the next holder. A third of them may be Byzantine."""
 
 
 class EventHandler(Protocol):
-    """A `StepProtocol`, or one that a Byzantine node tampers with."""
+    """The receiver of the protocol's events: a `StepProtocol`, or a Byzantine node's wrapper around one."""
 
     def handle(self, event: StepEvent) -> list[NodeEffect]: ...
 
 
 class StepEngine:
-    """One node's steps.
+    """Runs one node's `StepProtocol`, and turns its effects into the actions that the runtime performs.
 
     Args:
-        protocol: the node's part in the protocols.
-        vectors: the vectors that are here. The shell puts into it what arrives and what it computes.
-        partials: the vectors of which only the beginning is here.
-        banned: the peers that are banned at a time.
-        sign_batch: signs several echoes at once, so that the protocol finds them signed. None: the node signs each by
-            itself, and holds none back.
-        handler: takes the protocol's events in its place, in a Byzantine node.
-        stragglers_every_s: seconds between two looks for stragglers.
+        protocol: The node's part in the steps.
+        vectors: The store into which the runtime puts each vector that arrives, or that the node computes.
+        partials: The vectors of which only the beginning has arrived.
+        banned: Returns the peers that are banned at a given time.
+        sign_batch: Signs several echoes at once, so that the protocol finds them signed. With None, the node signs each
+            echo by itself, and holds none back.
+        handler: Takes the protocol's events in its place. Only a Byzantine node has one.
+        stragglers_every_s: The seconds between two checks for stragglers.
     """
 
     def __init__(
@@ -117,12 +121,14 @@ class StepEngine:
         self.vectors = vectors
         self.handler: EventHandler = handler or protocol
         self.stragglers = StragglerDetector(protocol, vectors, STALLED_LOOKS * stragglers_every_s)
-        self._recipe: Recipe = protocol.recipe
+        self._plan = protocol.plan
+        self._progress = protocol.progress
         self._banned = banned
         self._transfers = VectorTransfers(vectors, partials)
-        self._batcher = EchoBatcher(protocol.recipe if sign_batch else None, protocol.party.committee)
+        committee = protocol.party.committee
+        self._batcher = EchoBatcher(protocol.plan if sign_batch and enabled_for(committee.n) else None, committee)
         self._patience = Patience(protocol)
-        self._doubted_step = -1
+        self._postponed_in_step = -1
         self._change_decided = False
         self._peers_finished = False
         self._sign_batch = sign_batch
@@ -130,14 +136,17 @@ class StepEngine:
         self._connected: set[PeerId] = set()
         self._paused: set[PeerId] = set()
         self._senders: set[PeerId] = set()
-        """Of the messages in this batch."""
+        """The peers that have sent a message in the present batch of events."""
         self._actions: list[Action] = []
         self._follow_ups: list[Event] = []
         self._now = 0.0
-        vectors.set_window(protocol.position, Slot(protocol.oldest_retained_step), protocol.lookahead_slot)
+        vectors.set_window(protocol.position, Slot(self._progress.oldest_retained_step), self._progress.lookahead_slot)
 
     def arrange(self, events: Sequence[Event]) -> Iterator[Event]:
-        """Hold vectors back until their echoes can be signed together, and add those that turn out to be here."""
+        """Yields a batch's events, but holds vectors back until their echoes can be signed together.
+
+        If the protocol asks for a vector that the store already has, an event for that vector follows in this batch.
+        """
         self._follow_ups = [ready for event in events for ready in self._release_echoes(event)]
         while self._follow_ups:
             batch, self._follow_ups = self._follow_ups, []
@@ -147,27 +156,27 @@ class StepEngine:
     def take(self, event: Event, now: float) -> list[Action]:
         self._now = now
         self._take(event)
-        return self._ready()
+        return self._take_actions()
 
     def proceed(self, now: float) -> list[Action]:
         if (aggregate := self._patience.release()) is not None:
             self._compute(aggregate)
         self.stragglers.note(now)
-        if self.protocol.defers or self._paused:
+        if self.protocol.deferred or self._paused:
             self._apply_backpressure(self._senders)
         self._senders.clear()
         for peer, want in self._transfers.retry_skipped():
             self._actions.append(SendTransfer(peer, want))
-        return self._ready()
+        return self._take_actions()
 
     def admit(self, peer: PeerId, slot: Slot, digest: Digest, nbytes: int) -> Admission:
-        """A vector whose header is still on its way waits.
+        """Decides whether the node receives a vector now. A vector whose header is still on its way must wait.
 
-        So does a vector of a later slot, unless it blocks one that the node requested from this peer: then the node
-        drops it.
+        So must a vector of a later slot. But if it blocks the link for a vector that the node has requested, the node
+        discards it, and requests it again later.
         """
         admission = self.vectors.admit(peer, slot, digest, nbytes)
-        if admission is not Admission.WAIT or slot <= self.protocol.lookahead_slot:
+        if admission is not Admission.WAIT or slot <= self._progress.lookahead_slot:
             return admission
         return Admission.DISCARD if self._transfers.should_skip(peer, digest) else Admission.WAIT
 
@@ -181,17 +190,17 @@ class StepEngine:
 
     @property
     def present_step(self) -> int:
-        return self.protocol.present_step
+        return self.protocol.position.step
 
     @property
     def lag(self) -> int:
-        return self.protocol.lag
+        return self._progress.lag
 
     @property
     def phase(self) -> Phase:
         if self.protocol.finished:
             return "evaluating"
-        if self.protocol.training and self.protocol.resync_slot is None:
+        if self.protocol.training and self.protocol.resync.awaited_slot is None:
             return "training"
         return "waiting" if self.protocol.missing_peers or self._patience.awaited else "aggregating"
 
@@ -204,18 +213,18 @@ class StepEngine:
         protocol, slot = self.protocol, self.protocol.position
         if not (missing := protocol.missing_peers or self._patience.awaited):
             return None
-        needed = self._recipe.exchanges[slot.exchange].quorum(protocol.exchanging(slot.step))
+        needed = self._plan.exchanges[slot.exchange].quorum(self._progress.exchanging(slot.step))
         parts = {peer: self._missing_part(peer, slot) for peer in missing}
-        return Waiting(len(protocol.received_from(slot)), needed, self.stragglers.deadline(slot), parts)
+        return Waiting(len(protocol.agreements.received_from(slot)), needed, self.stragglers.deadline(slot), parts)
 
     def late(self, now: float) -> Sequence[Straggler]:
         return self.stragglers.late((), now)
 
     def received_from(self, slot: Slot) -> Collection[PeerId]:
-        return self.protocol.received_from(slot)
+        return self.protocol.agreements.received_from(slot)
 
     def has_finisher(self, done: Collection[PeerId]) -> bool:
-        return self.protocol.has_finisher(done)
+        return self._progress.has_finisher(done)
 
     @property
     def may_leave(self) -> bool:
@@ -226,19 +235,19 @@ class StepEngine:
         return None
 
     def _missing_part(self, peer: PeerId, slot: Slot) -> str:
-        """The missing part of a peer's vector: its header, its bytes, or the certificate."""
+        """Returns what the node lacks of a peer's proposal: its header, its bytes, or its certificate."""
         if self.vectors.awaited(peer, slot) is not None:
             return "bytes"
         return "confirmation" if self.vectors.announced(peer, slot) else "announcement"
 
-    def _ready(self) -> list[Action]:
+    def _take_actions(self) -> list[Action]:
         actions, self._actions = self._actions, []
         return actions
 
-    # Events.
+    # These methods turn the node's events into those of the protocol.
 
     def _release_echoes(self, event: Event) -> Sequence[Event]:
-        """The event, or the vectors whose echoes the node signs together because of it."""
+        """Returns the vectors that this event releases from the batcher, or the event itself if it is unrelated."""
         match event:
             case VectorStored(digest, True):
                 return self._vector_here(digest)
@@ -248,23 +257,25 @@ class StepEngine:
                 return (event,)
 
     def _vector_here(self, digest: Digest) -> list[VectorReceived]:
+        """Gives a vector to the batcher, sets the timer of each new batch, and returns the vectors that may pass."""
         ready, held = self._batcher.vector_received(digest)
         for slot in held:
             self._actions.append(SetTimer(FlushEchoes(slot), self.stragglers.deadline(slot)))
         return [VectorReceived(one) for one in ready]
 
     def _sign_echoes(self, events: Iterable[Event]) -> None:
+        """Signs in advance, with one signature, the echoes that the protocol will send for these events."""
         if self._sign_batch is None:
             return
         received = [event.digest for event in events if isinstance(event, VectorReceived)]
-        requests = [request for digest in received for request in self.protocol.pending_signatures(digest)]
+        requests = [request for digest in received for request in self.protocol.agreements.pending_signatures(digest)]
         if len(requests) >= BATCH_MIN:
             self._sign_batch(requests)
 
     def _take(self, event: Event) -> None:
         match event:
             case VectorReceived(digest) if not self.vectors.has(digest):
-                pass  # the node skipped steps in this batch, and pruned it; if another step needs it, it comes again
+                pass  # A jump in this batch has pruned the vector. It comes again if another step needs it.
             case Received(sender):
                 self._senders.add(sender)
                 self._run_protocol(event)
@@ -304,15 +315,16 @@ class StepEngine:
                 self._actions.append(ReportFault(sender, Fault.OUT_OF_TURN))
 
     def _take_transfer(self, peer: PeerId, message: Want | Have) -> None:
+        """Sends a peer the vectors that it requests, or that are missing from its list of those that it holds."""
         match message:
             case Want(slot):
                 self._actions += self._transfers.peer_wants(peer, message)
-                if slot.step < self.protocol.oldest_retained_step:  # it may be gone, so the peer has to catch up
-                    self._actions.append(Send(peer, Hello(self.protocol.oldest_retained_step)))
+                if slot.step < self._progress.oldest_retained_step:  # The vector may be gone, so the peer must jump.
+                    self._actions.append(Send(peer, Hello(self._progress.oldest_retained_step)))
             case Have():
                 self._actions += self._transfers.peer_has(peer, message)
-                if self._transfers.pruned(peer):  # it would wait for them forever, so it has to catch up
-                    self._actions.append(Send(peer, Hello(self.protocol.oldest_retained_step)))
+                if self._transfers.pruned(peer):  # The peer would wait for these vectors forever, so it must jump.
+                    self._actions.append(Send(peer, Hello(self._progress.oldest_retained_step)))
 
     def _expire(self, timer: Timer) -> None:
         match timer:
@@ -328,13 +340,13 @@ class StepEngine:
 
     @property
     def _before_last_pass(self) -> bool:
-        return self.protocol.position.step < self._recipe.last_pass(self.protocol.steps)
+        return self.protocol.position.step < self._plan.last_pass
 
     def _check_stragglers(self) -> None:
-        """Report each straggler once, and ask other peers for its missing vector. After a long wait, skip steps.
+        """Reports each new straggler, asks other peers for its vector, and acts if the node has long lacked a quorum.
 
-        Where it is decided that the network ends soon, the others may have left, and a removed member cannot follow. So
-        a long wait ends the network for this node.
+        After a decided change the others may have left, and a removed member cannot follow them. So a long wait then
+        ends the network for this node. If the peers have finished, the node skips to the last pass.
         """
         if self.protocol.finished:
             return
@@ -352,20 +364,20 @@ class StepEngine:
         self._actions.append(SetTimer(CheckStragglers(), self._stragglers_every_s))
 
     def _stalled(self) -> None:
-        """Give up the wait when its time has come. Until then, report once a step that a claim is not followed."""
-        step, target = self.protocol.position.step, self.protocol.skip_target
+        """Sends `Stalled` to the protocol once the wait is long enough. Until then, it warns of a postponed skip."""
+        step, target = self.protocol.position.step, self.protocol.skips.target
         seconds = self.stragglers.gives_up_in(self._connected, self._now)
         if not seconds:
-            if self.protocol.resync_slot is not None:
+            if self.protocol.resync.awaited_slot is not None:
                 reason = "too few peers sent their model, so the node may propose an old one. Remedy: start the others"
                 self._actions.append(Log("model may be stale", {"step": step, "reason": reason}, warning=True))
             self._run_protocol(Stalled())
-        elif target > step != self._doubted_step:
-            self._doubted_step = step
+        elif target > step and step != self._postponed_in_step:
+            self._postponed_in_step = step
             fields = {"to_step": target, "seconds": round(seconds), "remedy": "start the members that are missing"}
             self._actions.append(Log("skip postponed", fields, warning=True))
 
-    # Effects of the protocol.
+    # These methods turn the protocol's effects into the node's actions.
 
     def _run_protocol(self, event: StepEvent) -> None:
         for effect in self.handler.handle(event):
@@ -392,21 +404,21 @@ class StepEngine:
                     self._batcher.prioritize(header.digest)
                     self._request_later(header, holders)
             case PruneVectors(before, own):
-                self.vectors.set_window(before, own, self.protocol.lookahead_slot, self.protocol.position)
+                self.vectors.set_window(before, own, self._progress.lookahead_slot, self.protocol.position)
                 self._batcher.forget(own)
                 self._transfers.prune()
                 self._apply_backpressure(self._connected)
             case CatchUp(step):
                 self._actions.append(Log("left behind", {"step": step}, warning=True))
             case Aggregate(gathered) if self._patience.hold(effect):
-                self._actions.append(SetTimer(PatienceOver(gathered.slot), self._recipe.patience_s))
+                self._actions.append(SetTimer(PatienceOver(gathered.slot), self._plan.patience_s))
             case Deliver():
                 raise AssertionError(f"the protocol keeps {effect} to itself")
             case _:
                 self._compute(effect)
 
     def _compute(self, job: Job) -> None:
-        """Hand over the vectors with the job: the store may drop them before it begins."""
+        """Queues a job together with its input vectors, because the store may drop them before the job begins."""
         vectors: tuple[WireVector | Vector, ...] = ()
         match job:
             case Aggregate(gathered):
@@ -416,30 +428,29 @@ class StepEngine:
         self._actions.append(Compute(job, vectors))
 
     def _prefetch(self, step: int, digest: Digest) -> None:
-        """Where the recipe takes the next gradient at the proposed model, compute it while the peers are awaited."""
-        following, gradients = step + 1, self._recipe.gradient_steps(self.protocol.steps)
-        if self._recipe.staleness and step == self.protocol.position.step and following < gradients:
-            self._actions.append(Compute(PrefetchGradient(following), (_here(self.vectors.get(digest)),)))
+        """Asks for the next step's gradient at the model just proposed, if the network allows stale gradients."""
+        if step == self.protocol.position.step and step + 1 < self._plan.prefetch_until:
+            self._actions.append(Compute(PrefetchGradient(step + 1), (_here(self.vectors.get(digest)),)))
 
-    # Requests and back-pressure.
+    # These methods request missing vectors, and apply back-pressure.
 
     def _request_later(self, header: Header, holders: tuple[PeerId, ...], attempt: int = 0) -> None:
-        """Ask one holder after another, each after a longer pause, because the vector may still arrive unasked."""
+        """Sets the timer for asking the next holder. The pauses grow, because the vector may still arrive unasked."""
         if holders:
             pause = self.stragglers.deadline(header.slot) * min(2**attempt, _BACKOFF_MAX)
             self._actions.append(SetTimer(RequestVector(header, holders, attempt), pause))
 
     def _request(self, peer: PeerId, digest: Digest, offset: int | None = None) -> bool:
-        """Ask a peer for bytes now; whether they are still wanted."""
+        """Asks a peer for a vector if the node still needs it, and returns whether it does."""
         want = self._transfers.request(digest, peer, offset)
         if want is not None:
             self._actions.append(SendTransfer(peer, want))
         return want is not None
 
     def _apply_backpressure(self, peers: Collection[PeerId]) -> None:
-        """Stop reading a peer while too many of its messages wait for later slots."""
+        """Stops reading from each of these peers that has too many deferred messages, and resumes for the others."""
         for peer in sorted(peers):
-            congested = self.protocol.congested(peer)
+            congested = self.protocol.deferred.congested(peer)
             if congested != (peer in self._paused):
                 self._paused ^= {peer}
                 self._actions.append(PauseReading(peer, congested))

@@ -1,6 +1,7 @@
-"""Everything that a node computes: gradients, aggregates, evaluations and checkpoints, one job after another.
+"""Computes what the steps ask for: gradients, aggregates, evaluations and checkpoints, one job after another.
 
-A worker thread calls `ComputeWorker.perform`, so that the links are served meanwhile.
+A worker thread calls `ComputeWorker.perform`, so that the event loop serves the links meanwhile. `LocalStep` has the
+arithmetic. This module adds what only a real node needs: saved proposals, checkpoints, timings and the log.
 """
 
 from collections.abc import Callable
@@ -43,17 +44,21 @@ from p2pnode.training.weighting import weighting_harm
 __all__ = ["ComputeWorker", "Computed", "OnStep", "Step"]
 
 _CHECKED_STEP = 20
-"""By then, the optimizer's momentum moves the parameters that all sites train now and then."""
+"""The step in which the node checks whether the rule drops its changes of parameters that no other site trains.
+
+In earlier steps, the peers may have left a parameter unchanged merely because none of their batches has used it yet.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Computed:
-    """The result of a job.
+    """The vector that a job has computed.
 
     Args:
-        event: the event for the core.
-        into: the slot in which the vector will be proposed; None if it is proposed nowhere.
-        vector: (d,), as it will be proposed.
+        event: The event that reports the result to the node's core.
+        into: The slot in which the node will propose the vector, or None if no peer will get it.
+        digest: The name by which the event refers to the vector.
+        vector: The vector of shape (d,), rounded as it will be sent.
     """
 
     event: ComputeEvent
@@ -63,12 +68,12 @@ class Computed:
 
 
 class ComputeWorker(Worker):
-    """Runs the computations of an asynchronous recipe on the node's trainer.
+    """Runs the jobs of an asynchronous recipe on the node's trainer.
 
     Args:
-        trainer: trains the model.
-        proposals: rounds what is proposed, and makes it durable.
-        checkpoint: the state to resume from; None begins anew.
+        trainer: Holds the node's model, optimizer and data.
+        proposals: Rounds, hashes and saves each vector that the node will propose.
+        checkpoint: The state from which the trainer resumes, or None at the start of a run.
     """
 
     replica: ClosingReplica | None = None
@@ -100,7 +105,7 @@ class ComputeWorker(Worker):
                 self.replica.restore(checkpoint)
 
     def perform(self, action: Compute) -> Computed | None:
-        """Do one job; None if it has no result for the core."""
+        """Runs one job, and returns its result, or None if the node's core awaits none."""
         match action.job:
             case ComputeUpdate(step):
                 self._begin(step)
@@ -138,39 +143,42 @@ class ComputeWorker(Worker):
         return self.stepper.state(copied=False)["model"].numpy()
 
     def load_model(self, steps: int, vector: Vector) -> None:
-        """Make the outcome of the last of so many steps the trainer's model, or its slice of it."""
+        """Writes the result of a step into the trainer's model, which has then completed so many `steps`."""
         with self._phases.during("aggregation"):
             self._local.adopt(steps - 1, vector)
         self.model_step = steps
 
     def save_checkpoint(self) -> None:
-        """Keep the trainer's state on disk, unless this step's is there already: a large one takes seconds."""
+        """Saves the trainer's state, unless this step's is on disk already. A large one takes seconds."""
         if self.model_step != self.saved_step:
             self.save_with({})
 
     def save_with(self, more: dict[str, NDArray[Any]]) -> None:
-        """Write a checkpoint that holds these arrays, too."""
+        """Writes a checkpoint that holds these arrays beside the trainer's state."""
         tensors = {name: tensor.numpy() for name, tensor in self.stepper.state(copied=False).items()}
         self._write_checkpoint(Checkpoint(self.model_step, tensors | more))
 
     def end_with(self, model: Vector) -> None:
-        """Take the members' common model as the outcome of the last step."""
+        """Replaces the trainer's model by the common one that the members have computed after the last step."""
         self.stepper.restore(self.stepper.state() | {"model": torch.from_numpy(model)})
         self.model_step = self._steps
 
     def _begin(self, step: int) -> None:
+        """Records that a step begins. The run fails if the node has missed steps, and no exchange brings a model."""
         self.work.begin(step)
         if step > self.model_step and not self._recipe.exchanges_models:
             self.work.diverge()
             self._log.warning("model is stale", model_step=self.model_step, reason=self.work.failure)
 
     def _resynchronise(self, slot: Slot, rows: list[WireVector]) -> Vector:
+        """Returns the median of these peers' vectors, which the node proposes because its own model is stale."""
         self._begin(slot.step)
         self._log.info("resynchronises", step=slot.step, model_step=self.model_step, peers=len(rows))
         with self._phases.during("aggregation"):
             return self._local.resynchronise(slot.step, slot.exchange, rows)
 
     def _aggregate(self, gathered: Gathered, rows: list[WireVector]) -> Vector:
+        """Returns the aggregate of the gathered vectors by the network's rule, and records which members counted."""
         own = [index for index, (peer, _) in enumerate(gathered.values) if peer == self._me]
         with self._phases.during("aggregation"):
             vector, kept = self._local.mix(gathered.slot.step, gathered.slot.exchange, rows, own[0] if own else None)
@@ -183,7 +191,7 @@ class ComputeWorker(Worker):
         return vector
 
     def _check_own_changes(self, step: int, rows: list[WireVector], own: int, aggregate: Vector) -> None:
-        """Once in a run, for a user's model."""
+        """Warns if the rule drops the changes of parameters that only this site trains. It runs once in a run."""
         self._check_due = False
         names = {parameter: name for name, parameter in self.trainer.module.named_parameters()}
         sizes = {names[parameter]: parameter.numel() for parameter in self.trainer.exchanged}

@@ -1,4 +1,4 @@
-"""Decides which vectors go to which peer, in which order and from which byte. Pure: it sends nothing itself.
+"""Decides which vectors go to which peer, in which order and from which byte. It sends nothing itself.
 
 The node sends its vector to all peers as soon as it is proposed. On a new link it waits until the peer has sent `Have`,
 the list of vectors it holds, and until its own `Hello` is sent. Then it sends the retained vectors and newer ones in
@@ -20,21 +20,22 @@ from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import VectorStore
 
 SKIPPED_MAX = 256
-"""Skipped vectors remembered per peer, the latest, to be requested again."""
+"""The number of skipped vectors that the node remembers for each peer, in order to request them again."""
 
 
 @dataclass(slots=True)
 class _Link:
-    """The state of the link to a peer.
+    """What the node knows about its present link to one peer.
 
     Args:
-        hellos: Hello messages still to be sent. The one of an earlier link may be sent late, followed by its repeats.
-        peer_has: whether the peer has sent `Have`.
-        whole: vectors the peer holds, each with the last slot it holds them for.
-        parts: bytes the peer holds of incomplete vectors.
-        queue: vectors that wait for the peer's `Have`.
-        pruned: whether the node has pruned one of them in the meantime.
-        answered: requests that were answered; True if from the first byte.
+        hellos: The number of `Hello` messages that the node has yet to send. That of an earlier link may be sent late,
+            followed by its repeated proposals.
+        peer_has: Whether the peer has sent `Have`.
+        whole: The vectors that the peer holds, each with the last slot for which it holds it.
+        parts: The number of bytes that the peer holds of each incomplete vector.
+        queue: The headers of the vectors that wait for the peer's `Have`.
+        pruned: Whether the node has pruned one of those vectors in the meantime.
+        answered: The requests that the node has answered, each with True if it began at the first byte.
     """
 
     hellos: int
@@ -50,8 +51,8 @@ class VectorTransfers:
     """Decides which vectors one node sends and requests.
 
     Args:
-        vectors: complete vectors.
-        unfinished: partly received vectors.
+        vectors: The store of the complete vectors.
+        unfinished: The vectors of which only the beginning has arrived.
     """
 
     def __init__(self, vectors: VectorStore, unfinished: PartialTransfers[Any]) -> None:
@@ -62,7 +63,7 @@ class VectorTransfers:
         self._skipped: dict[PeerId, deque[Digest]] = {}
 
     def connected(self, peer: PeerId) -> Have:
-        """Start a new link; returns the first message to send on it."""
+        """Begins the record of a new link, and returns its first message, which lists the vectors that are here."""
         before = self._links.get(peer)
         self._requested.pop(peer, None)
         self._links[peer] = _Link(1 if before is None else before.hellos + 1)
@@ -71,11 +72,11 @@ class VectorTransfers:
         return Have(tuple(whole[-HELD_MAX:]), tuple(parts[-HELD_MAX:]))
 
     def hello_sent(self, peer: PeerId) -> None:
-        """Record that Hello was sent: the repeated proposals follow it."""
+        """Records that the node has sent `Hello` to this peer. Its repeated proposals follow that message."""
         self._links[peer].hellos -= 1
 
     def peer_has(self, peer: PeerId, holding: Have) -> list[VectorSend]:
-        """Record the vectors that the peer holds; returns those to send now."""
+        """Records which vectors the peer holds, and returns the transfers that have waited for that list."""
         link = self._links[peer]
         link.peer_has = True
         link.whole = {digest: slot for slot, digest in holding.whole}
@@ -84,16 +85,16 @@ class VectorTransfers:
         return [send for header in queue for send in self._to(peer, header)]
 
     def pruned(self, peer: PeerId) -> bool:
-        """Whether the peer got headers on this link whose vectors were pruned before its `Have` arrived."""
+        """Returns whether the peer got headers on this link whose vectors were pruned before its `Have` arrived."""
         return self._links[peer].pruned
 
     def stream(self, header: Header, to: PeerId | None) -> list[VectorSend]:
-        """What to send now of a proposed or repeated vector, to one peer or to all."""
+        """Returns the transfers of a proposed vector that can begin now, to the peer `to`, or to all if it is None."""
         peers = sorted(self._links) if to is None else [peer for peer in self._links if peer == to]
         return [send for peer in peers if not self._links[peer].hellos for send in self._to(peer, header)]
 
     def peer_wants(self, peer: PeerId, want: Want) -> list[VectorSend]:
-        """Answer a request. In each slot a peer gets a vector once from the first byte, and once from a later one."""
+        """Answers a request. In each slot a peer gets a vector once from the first byte, and once from a later one."""
         link, vector = self._links[peer], self._vectors.get(want.digest)
         requested = (want.digest, want.offset == 0)
         if vector is None or requested in link.answered:
@@ -102,7 +103,7 @@ class VectorTransfers:
         return [VectorSend(peer, want.slot, want.digest, vector, min(want.offset, vector.nbytes))]
 
     def request(self, digest: Digest, peer: PeerId, offset: int | None = None) -> Want | None:
-        """The request for a vector; None if it is no longer needed."""
+        """Returns the message that asks a peer for a vector, or None if the node no longer needs the vector."""
         slot = self._vectors.ask(digest, peer)
         if slot is None:
             return None
@@ -110,7 +111,7 @@ class VectorTransfers:
         return Want(slot, digest, self._unfinished.offset(digest, peer) if offset is None else offset)
 
     def should_skip(self, peer: PeerId, digest: Digest) -> bool:
-        """Whether to drop a vector that blocks the link, because a requested one comes behind it.
+        """Returns whether to drop a vector that blocks the link, because a requested one comes behind it.
 
         A dropped vector is remembered for `retry_skipped`.
         """
@@ -120,7 +121,7 @@ class VectorTransfers:
         return True
 
     def retry_skipped(self) -> list[tuple[PeerId, Want]]:
-        """Requests for skipped vectors whose slot has begun."""
+        """Returns a request, with the peer to send it to, for each skipped vector whose slot has now begun."""
         wants = []
         for peer, skipped in self._skipped.items():
             for digest in [digest for digest in skipped if self._vectors.wants(digest, peer)]:
@@ -131,7 +132,7 @@ class VectorTransfers:
         return wants
 
     def prune(self) -> None:
-        """Drop state for vectors that the store forgot."""
+        """Drops the state of all vectors that the store has forgotten."""
         self._unfinished.forget(self._vectors.wants)
         for peer, requested in self._requested.items():
             self._requested[peer] = {digest for digest in requested if self._vectors.wants(digest, peer)}
@@ -142,8 +143,9 @@ class VectorTransfers:
             link.queue = kept
 
     def _to(self, peer: PeerId, header: Header) -> list[VectorSend]:
+        """Returns the transfer of the bytes that the peer lacks of a vector, or queues it until the peer's `Have`."""
         link = self._links[peer]
-        if not self._vectors.has(header.digest):  # repeated after its slot was pruned
+        if not self._vectors.has(header.digest):  # The proposal is repeated after its vector was pruned.
             return []
         if not link.peer_has:
             link.queue.append(header)

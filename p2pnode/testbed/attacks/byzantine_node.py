@@ -41,8 +41,6 @@ from p2pnode.node.events import StepEvent as Event
 from p2pnode.node.rounds.payloads import RoundWork
 from p2pnode.node.runtime.driver import Driver, DriverContext
 from p2pnode.node.runtime.process import Byzantine
-from p2pnode.node.steps.meeting import RESERVED_STEPS_MAX
-from p2pnode.node.steps.step_protocol import StepProtocol
 from p2pnode.protocols.broadcasts.broadcast import Broadcast
 from p2pnode.protocols.broadcasts.signed_echo import SignedEchoBroadcast
 from p2pnode.protocols.effects import (
@@ -65,6 +63,8 @@ from p2pnode.protocols.effects import (
 )
 from p2pnode.protocols.header import Digest, Header, PeerId, SignedHeader, Slot
 from p2pnode.protocols.rounds.sequence import Rounds
+from p2pnode.protocols.steps.meeting import RESERVED_STEPS_MAX
+from p2pnode.protocols.steps.sequence import StepProtocol
 from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.vector_store import VectorStore
 from p2pnode.testbed.attacks.forecast import Forecast
@@ -136,7 +136,6 @@ class ByzantineNode:
         colluders: Collection[PeerId],
         seed: int,
     ) -> None:
-        require_rounds(attacks, node.recipe.name)
         self._node = node
         self._vectors = vectors
         self._sign = sign
@@ -145,7 +144,7 @@ class ByzantineNode:
         self._peers = [peer for peer in node.party.committee.members if peer != self._me]
         self._attacks = frozenset(parse(attack).name for attack in attacks)
         self._equivocates_from = _parameters(attacks).get("equivocate", inf)
-        self._slices = node.recipe.slices
+        self._slices = node.plan.slices
         # They take turns by step, and remember each slice apart. None stands for an attack on the training data.
         self._strategies = [_strategies(attacks) for _ in range(self._slices)]
         self._colluders = frozenset(colluders) | {self._me}
@@ -306,7 +305,7 @@ class ByzantineNode:
             return {}
         last = Slot(step - self._slices)
         honest = self._honest(last) if last in self._seen else self._earlier.kept(last)
-        return honest if self._node.recipe.exchanges[0].what == "gradient" else self._earlier.moved(honest)
+        return honest if self._node.plan.exchanges[0].what == "gradient" else self._earlier.moved(honest)
 
     def _ready_slots(self) -> list[Slot]:
         """Slots without a false proposal in which enough honest vectors have arrived to compute one."""
@@ -317,12 +316,12 @@ class ByzantineNode:
         ]
 
     def _enough(self, slot: Slot) -> int:
-        honest = self._node.exchanging(slot.step).n - len(self._colluders)
+        honest = self._node.progress.exchanging(slot.step).n - len(self._colluders)
         return honest if self._is_awaited(slot) else min(SEEN_MIN, honest)
 
     def _is_awaited(self, slot: Slot) -> bool:
         """Whether every member waits for the vectors of all others."""
-        exchanges, committee = self._node.recipe.exchanges, self._node.exchanging(slot.step)
+        exchanges, committee = self._node.plan.exchanges, self._node.progress.exchanging(slot.step)
         return slot.exchange < len(exchanges) and exchanges[slot.exchange].quorum(committee) == committee.n
 
     def _honest(self, slot: Slot) -> dict[PeerId, Vector]:
@@ -333,7 +332,10 @@ class ByzantineNode:
     def _attack(self, slot: Slot, honest: Mapping[PeerId, Vector]) -> list[NodeEffect]:
         """Propose the false vectors of this slot, computed from honest ones: of other members, or the node's own."""
         strategy, context, colludes = self._strategy(slot), self._context(slot, honest), self._colludes(slot)
-        to_each, peers = strategy is not None and strategy.to_each, self._node.exchanging(slot.step).receivers(self._me)
+        to_each, peers = (
+            strategy is not None and strategy.to_each,
+            self._node.progress.exchanging(slot.step).receivers(self._me),
+        )
         vector = strategy.compute(context) if strategy is not None else context.honest[0]
         proposals: list[tuple[torch.Tensor, Sequence[PeerId]]] = [(vector, peers)]
         if strategy is not None and to_each:  # one vector for each member whose own is known, and one for all others
@@ -351,7 +353,7 @@ class ByzantineNode:
         return [part for false, peers in proposals for part in self._propose(slot, false, peers)] + extra
 
     def _context(self, slot: Slot, honest: Mapping[PeerId, Vector]) -> AttackContext:
-        exchange, committee = self._node.recipe.exchanges[slot.exchange], self._node.exchanging(slot.step)
+        exchange, committee = self._node.plan.exchanges[slot.exchange], self._node.progress.exchanging(slot.step)
         centre = self._earlier.centre(slot.step) if exchange.what == "model" else None
         rows = torch.from_numpy(np.stack(list(honest.values())))
         return AttackContext(
@@ -366,14 +368,14 @@ class ByzantineNode:
             own=None if self._colludes(slot) else rows[0],
             centre=None if centre is None else torch.from_numpy(centre),
             rank=sum(one < self._me for one in self._colluders.intersection(committee.members)),
-            steps=self._node.steps,
+            steps=self._node.plan.steps,
             are_models=exchange.what == "model",
             slice_index=slot.step % self._slices,
         )
 
     def _few(self, slot: Slot) -> list[PeerId]:
         """Random honest peers for the second vector: as many as leave the first one its echo quorum."""
-        committee = self._node.exchanging(slot.step)
+        committee = self._node.progress.exchanging(slot.step)
         honest = [peer for peer in committee.receivers(self._me) if peer not in self._colluders]
         spare = max(1, committee.n - committee.echo_quorum)
         return self._random.sample(honest, min(spare, len(honest)))
@@ -393,7 +395,7 @@ class ByzantineNode:
         return [part for effect in proposal.broadcast.start(digest) for part in _restrict(effect, proposal)]
 
     def _broadcast(self, slot: Slot) -> type[Broadcast]:
-        return BROADCASTS[self._node.recipe.exchanges[slot.exchange].broadcast]
+        return BROADCASTS[self._node.plan.exchanges[slot.exchange].broadcast]
 
     def _continue_broadcasts(self, sender: PeerId, message: BroadcastMessage) -> list[NodeEffect]:
         """Pass each vote to the false proposal that it is for, and other messages to all of the slot."""
@@ -422,7 +424,7 @@ class ByzantineNode:
         echoed = self._echoed.setdefault(slot, set())
         if origin not in self._colluders or origin == self._me or signed.header in echoed:
             return []
-        if not self._node.exists(slot) or slot < Slot(self._node.oldest_retained_step):
+        if not self._node.plan.has(slot) or slot < Slot(self._node.progress.oldest_retained_step):
             return []
         echoed.add(signed.header)
         kind = self._broadcast(slot)
@@ -460,7 +462,7 @@ class ByzantineNode:
         self._forged_for = self._some(self._peers)
         out: list[NodeEffect] = [SendVector(header, peer) for peer in self._forged_for]
         for peer in self._peers:
-            messages = forgeries(self._party, mine, self._sign, self._random, self._node.recipe, self._node.steps)
+            messages = forgeries(self._party, mine, self._sign, self._random, self._node.plan)
             out += [Send(peer, message) for message in messages if self._random.random() < CHANCE]
             out.append(Send(peer, false_evidence(self._party, mine, self._sign, digest[peer % len(digest)])))
         return out
@@ -522,6 +524,7 @@ class _Tamper:
     ask: PassphrasePrompt
 
     def __call__(self, node: StepProtocol, vectors: VectorStore, genesis: Genesis) -> ByzantineNode:
+        require_rounds(self.attacks, genesis.resolved_recipe.name)
         return ByzantineNode(node, vectors, self._sign, self.attacks, self._colluders(genesis), genesis.seed)
 
     def corrupt(self, rounds: Rounds, work: RoundWork, genesis: Genesis) -> RoundAttacker:

@@ -3,7 +3,6 @@
 from collections.abc import Callable
 from random import Random
 
-from p2pnode.config.recipe import Recipe
 from p2pnode.protocols.effects import (
     Certificate,
     Echo,
@@ -18,6 +17,7 @@ from p2pnode.protocols.effects import (
 from p2pnode.protocols.faults import Equivocation
 from p2pnode.protocols.header import SIGNATURE_BYTES, PeerId, Signature, SignedHeader, SigningRequest, Slot
 from p2pnode.protocols.protocol import Context
+from p2pnode.protocols.steps.plan import StepPlan
 
 Sign = Callable[[bytes], Signature]
 """Signs a statement as one member."""
@@ -39,9 +39,7 @@ class UnrestrictedSigner:
         return None
 
 
-def forgeries(
-    party: Context, mine: SignedHeader, sign: Sign, random: Random, recipe: Recipe, steps: int
-) -> list[Message]:
+def forgeries(party: Context, mine: SignedHeader, sign: Sign, random: Random, plan: StepPlan) -> list[Message]:
     """Forged messages of every type. Some name a random victim, others a slot that does not exist.
 
     `mine` is the forger's own signed header, for a vector that it holds.
@@ -52,9 +50,9 @@ def forgeries(
     own = (me, echo_of(mine, sign).signature)
     others = tuple((member, junk) for member in committee.members[: committee.echo_quorum])
     stolen = SignedHeader(party.header(victim, slot, digest), junk)
-    exchange = recipe.exchanges[slot.exchange]
+    exchange = plan.exchanges[slot.exchange]
     beyond = Slot(slot.step, slot.exchange, exchange.sub_rounds(slot.step))
-    missing_slot = random.choice([beyond, Slot(slot.step, len(recipe.exchanges)), Slot(steps)])
+    missing_slot = random.choice([beyond, Slot(slot.step, len(plan.exchanges)), Slot(plan.steps)])
     return [
         Proposal(mine),
         Certificate(mine, ()),

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from decimal import Decimal
 
 from p2pnode.arrays.vectors import wire_bytes
-from p2pnode.config.identity.batch_signatures import HASH_BYTES, signatures
+from p2pnode.config.identity.batch_signatures import HASH_BYTES, enabled_for, signatures
 from p2pnode.config.recipe import Recipe, proven
 from p2pnode.errors import ConfigError
 from p2pnode.masking.scheme import Scheme
@@ -193,7 +193,7 @@ def tally(network: Workload) -> OperationCounts:
         rounds = exchange.sub_rounds(last)
         echoed = exchange.broadcast == "signed-echo"
         slots += rounds
-        together = exchange.echo_batch_size(network.committee) if echoed else 0
+        together = exchange.echo_batch_size(network.committee) if echoed and enabled_for(network.committee.n) else 0
         joint, alone = signatures(together), n - 1 - together if echoed else 0
         signed += rounds * (1 + joint + alone)
         checked += rounds * (n - 1) * (1 + (joint if together or not echoed else quorum - 1))

@@ -12,9 +12,9 @@ from p2pnode.arrays.vectors import Vector
 from p2pnode.config.recipe import contraction
 from p2pnode.config.recipe_templates import BROADCASTS
 from p2pnode.errors import P2PNodeError
-from p2pnode.node.steps.step_protocol import DEFERRED_MAX
 from p2pnode.protocols.effects import Certificate, Echo, Gathered, HeaderEcho, Message, Proposal, Ready, ReportFault
 from p2pnode.protocols.header import Digest, PeerId, Slot, Verify
+from p2pnode.protocols.steps.deferred import DEFERRED_MAX
 from p2pnode.testbed.simulation.process import Process
 from p2pnode.testbed.simulation.scenario import Scenario
 
@@ -279,7 +279,8 @@ class InvariantChecker:
 
     def bounded(self, process: Process) -> None:
         """Check that a node's memory use is within the bounds that its recipe, n and f allow."""
-        me, (agreements, deferred), held = process.member, process.steps.protocol.memory_use, len(process.steps.vectors)
+        me, protocol, held = process.member, process.steps.protocol, len(process.steps.vectors)
+        agreements, deferred = len(protocol.agreements), protocol.deferred.longest_queue
         if agreements > self._agreements_max:
             raise Violation("memory", f"{me} keeps {agreements} agreements")
         if deferred > DEFERRED_MAX:

@@ -40,10 +40,10 @@ from p2pnode.node.events import (
     VectorSend,
     VectorStored,
 )
-from p2pnode.node.steps.meeting import reserved_steps_max
 from p2pnode.node.steps.step_engine import STRAGGLERS_EVERY_S, StepEngine
 from p2pnode.protocols.effects import Evidence, Hello, Message, Proposal, ReportFault, Send, SendAll
 from p2pnode.protocols.header import Digest, PeerId
+from p2pnode.protocols.steps.meeting import reserved_steps_max
 from p2pnode.storage.vector_store import Admission
 from p2pnode.testbed.simulation.computers import CommittedModel, NodeComputers
 from p2pnode.testbed.simulation.cost import Cost, fault_free_cost

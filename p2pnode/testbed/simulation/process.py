@@ -10,16 +10,13 @@ from typing import Any, Protocol
 
 from p2pnode.arrays.vectors import Vector, WireVector
 from p2pnode.config.identity.keys import NodeKey, SignatureVerifier
-from p2pnode.config.recipe import Recipe
 from p2pnode.config.recipe_templates import BROADCASTS
 from p2pnode.network.peer_scores import PeerScores
 from p2pnode.node.assembly import bans_max
 from p2pnode.node.core import NodeCore
 from p2pnode.node.events import Event
 from p2pnode.node.rounds.round_engine import RoundEngine
-from p2pnode.node.steps.stale_model import ModelAge
 from p2pnode.node.steps.step_engine import StepEngine
-from p2pnode.node.steps.step_protocol import StepProtocol
 from p2pnode.protocols.effects import Deliver, Effect, Message, WitnessReport
 from p2pnode.protocols.errors import UsageError
 from p2pnode.protocols.faults import Equivocation, Fault
@@ -27,6 +24,11 @@ from p2pnode.protocols.header import Digest, Header, PeerId, Signature, SigningR
 from p2pnode.protocols.protocol import Context
 from p2pnode.protocols.protocol import Protocol as AnyProtocol
 from p2pnode.protocols.rounds.sequence import Rounds
+from p2pnode.protocols.steps.agreements import Agreements
+from p2pnode.protocols.steps.plan import StepPlan
+from p2pnode.protocols.steps.progress import Progress
+from p2pnode.protocols.steps.sequence import StepProtocol
+from p2pnode.protocols.steps.stale_model import ModelAge
 from p2pnode.storage.checkpoint import OUTBOX_STEPS
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import VectorStore
@@ -214,15 +216,16 @@ def build_core(
     """
     recipe, committee = scenario.recipe, scenario.committee
     context = Context(member, committee, network, recipe.dtype, length, disk, verify)
-    options: dict[str, Any] = {"steps": scenario.steps, "retained": recipe.retained_steps, "convicted": disk.evidence}
+    plan = recipe.step_plan(scenario.steps)
+    options: dict[str, Any] = {"retained": recipe.retained_steps, "convicted": disk.evidence}
     if scenario.alone:
         vectors: VectorStore = _BroadcastVectors(length, recipe.dtype)
-        protocol: StepProtocol = OneBroadcast(context, recipe, scenario.origin(seed), **options)
+        protocol: StepProtocol = OneBroadcast(context, plan, scenario.origin(seed), **options)
     else:
         vectors = VectorStore(length, recipe.dtype)
         proposed = {slot: digest for slot, (digest, _) in disk.outbox.items()}
         age = ModelAge(recipe.slices, disk.model_step, proposed) if member in scenario.honest else None
-        protocol = StepProtocol(context, recipe, first_step=disk.first_step, said=proposed, age=age, **options)
+        protocol = StepProtocol(context, plan, first_step=disk.first_step, proposed=proposed, age=age, **options)
     for slot, (digest, vector) in disk.outbox.items():
         vectors.put(slot, digest, vector)
     attacks = scenario.attacks_of(member)
@@ -274,24 +277,29 @@ def signatures(scenario: Scenario, random: Random) -> tuple[dict[PeerId, Sign], 
 class OneBroadcast(StepProtocol):
     """A node that runs a single broadcast."""
 
-    def __init__(self, party: Context, recipe: Recipe, origin: PeerId, **options: Any) -> None:  # noqa: ANN401
-        super().__init__(party, recipe, **options)
-        self._single = _Single(party, recipe, origin)
+    def __init__(self, party: Context, plan: StepPlan, origin: PeerId, **options: Any) -> None:  # noqa: ANN401
+        super().__init__(party, plan, **options)
+        self.agreements = _SingleAgreement(self.progress, _Single(party, plan, origin))
 
-    def _agreement(self, slot: Slot) -> Any:  # noqa: ANN401  behaves as an `AveragingAgreement`
-        self._agreements[0, 0] = self._single  # type: ignore[assignment]
+
+class _SingleAgreement(Agreements):
+    def __init__(self, progress: Progress, single: "_Single") -> None:
+        super().__init__(progress)
+        self._single = single
+
+    def _create(self, first: Slot) -> Any:  # noqa: ANN401  behaves as an `AveragingAgreement`
         return self._single
 
 
 class _Single(AnyProtocol[Digest, Message]):
     """Runs the broadcast in place of an agreement. Its result is the delivered digest."""
 
-    def __init__(self, party: Context, recipe: Recipe, origin: PeerId) -> None:
+    def __init__(self, party: Context, plan: StepPlan, origin: PeerId) -> None:
         super().__init__(party)
         self.slots = (Slot(0),)
         self.missing = (origin,)
         self.last_proposed_slot = None
-        self._broadcast = BROADCASTS[recipe.exchanges[0].broadcast](party, Slot(0), origin)
+        self._broadcast = BROADCASTS[plan.exchanges[0].broadcast](party, Slot(0), origin)
 
     @property
     def done(self) -> bool:

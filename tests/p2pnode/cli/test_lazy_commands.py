@@ -17,10 +17,15 @@ from p2pnode.testbed.testnet.provider import free_ports
 LIST_MODULES_AT_THE_END = "import sys\nfrom p2pnode.__main__ import main\ntry: main()\nfinally: print(*sys.modules)"
 
 
-LOADED_LINES_MAX = 53_650
+LOADED_LINES_MAX = 53_800
 """The most lines of p2pnode's source that an honest node of `consensus` may load."""
 
-ASYNCHRONOUS_ENGINE = ("p2pnode.node.steps", "p2pnode.protocols.averaging", "p2pnode.training.local_step")
+ASYNCHRONOUS_ENGINE = (
+    "p2pnode.protocols.steps.sequence",
+    "p2pnode.node.steps",
+    "p2pnode.protocols.averaging",
+    "p2pnode.training.local_step",
+)
 MASKS = ("p2pnode.masking", "p2pnode.node.rounds.masked")
 
 

@@ -36,15 +36,16 @@ from p2pnode.node.events import (
     VectorSend,
     VectorStored,
 )
-from p2pnode.node.steps.skipping import DOUBT_S
-from p2pnode.node.steps.stale_model import ModelAge
 from p2pnode.node.steps.step_engine import STALLED_LOOKS, STRAGGLERS_EVERY_S, StepEngine
-from p2pnode.node.steps.step_protocol import DEFERRED_MAX, StepProtocol
 from p2pnode.protocols.change import Change, Decision
 from p2pnode.protocols.effects import Echo, Evidence, Hello, Proposal, ReportFault, Send, SendAll
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import Slot
 from p2pnode.protocols.reconfiguration import Memory, Reconfiguration
+from p2pnode.protocols.steps.deferred import DEFERRED_MAX
+from p2pnode.protocols.steps.sequence import StepProtocol
+from p2pnode.protocols.steps.skipping import DOUBT_S
+from p2pnode.protocols.steps.stale_model import ModelAge
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import Admission, VectorStore
 from tests.ideal import FIRST, certificate, digest, echo, party, proof, signed
@@ -66,7 +67,7 @@ class Node:
 
     def __init__(self, n=5, f=1, steps=8, first_step=0, staleness=0, sign_batch=list, changes=None, **options):
         recipe = Recipe("test", (Exchange("model", "signed-echo", "median", (1,)),), staleness=staleness)
-        self.protocol = StepProtocol(party(n=n, f=f), recipe, steps, first_step=first_step)
+        self.protocol = StepProtocol(party(n=n, f=f), recipe.step_plan(steps), first_step=first_step)
         self.vectors = VectorStore(1)
         self.scores = PeerScores(n, f, BAN_S, 3600.0)
         partials = PartialTransfers()
@@ -111,7 +112,7 @@ def timers(actions, kind):
 
 def test_joiner_that_gets_no_model_from_its_peers_warns_before_it_trains_its_own():
     one = Node(first_step=4)
-    one.protocol.age = ModelAge(1, 0, joins=True)
+    one.protocol.resync.age = ModelAge(1, 0, joins=True)
     actions = one.handle(Started(), *map(Connected, one.peers))
     for _ in range(40):
         one.now += DOUBT_S
@@ -142,6 +143,13 @@ def test_echoes_are_held_back_until_enough_vectors_are_here_or_the_deadline_is_o
     assert echoes(node.bring(third)) == {1, 2, 3}
 
 
+@pytest.mark.parametrize(("members", "echoed"), [(256, set()), (257, {1})])
+def test_network_too_large_for_batch_signatures_holds_no_echo_back(members, echoed):
+    node = Node(n=members)
+    node.handle(Started(), Received(1, Proposal(of(1))))
+    assert echoes(node.bring(of(1))) == echoed
+
+
 def test_held_back_echoes_are_released_by_their_timer(node):
     """Otherwise the node could wait for vectors that need its own echoes."""
     one = of(1)
@@ -161,7 +169,7 @@ def test_certified_vector_is_not_held_back_nor_requested_if_it_is_here(node, fir
     else:
         assert timers(node.handle(certified), RequestVector)
         node.bring(one)
-    assert set(node.protocol.received_from(Slot(0))) == {0, 1}
+    assert set(node.protocol.agreements.received_from(Slot(0))) == {0, 1}
 
 
 def test_echoes_of_vectors_that_came_together_are_signed_together():
@@ -200,7 +208,7 @@ def test_dropped_vector_is_requested_when_its_slot_begins(node):
     later = of(2, Slot(2), number=9)
     node.handle(Received(1, certificate(of(1), [1, 2, 3, 4])), TimerExpired(RequestVector(of(1).header, (2,))))
     assert node.core.admit(2, Slot(2), later.header.digest, 4) is Admission.DISCARD
-    node.protocol.lookahead_slot = Slot(2)
+    node.protocol.progress.lookahead_slot = Slot(2)
     node.vectors.set_window(Slot(0), Slot(0), Slot(2))
     wanted = SendTransfer(2, Want(Slot(2), later.header.digest))
     assert wanted in node.handle(Received(2, Proposal(later)))
@@ -259,7 +267,7 @@ def test_vector_that_a_jump_pruned_is_not_taken_for_a_later_slot(node):
     certified = [Received(1, certificate(of(1, Slot(step), number=0), [1, 2, 3, 4])) for step in (1, 7)]
     node.handle(*certified, Received(2, Hello(7)), Received(3, Hello(7)))
     assert node.protocol.position == Slot(7)
-    assert set(node.protocol.received_from(Slot(7))) == set()
+    assert set(node.protocol.agreements.received_from(Slot(7))) == set()
 
 
 # Stragglers.
@@ -362,7 +370,7 @@ def test_peer_far_ahead_is_paused_until_the_node_has_caught_up(node):
     words = [Received(1, echo(1, of(0, Slot(3), number))) for number in range(DEFERRED_MAX)]
     assert node.handle(*words[:-1]) == []
     assert node.handle(words[-1]) == [PauseReading(1, True)]
-    node.protocol._deferred.clear()
+    node.protocol.deferred._messages.clear()
     assert PauseReading(1, False) in node.handle(Received(1, echo(1, of(0, Slot(3)))))
 
 

@@ -157,7 +157,7 @@ def test_members_of_an_earlier_circle_are_not_late_and_their_delays_are_replaced
     play(one, Slot(0), 0.0, {1: 0.0, 2: 0.0, 3: 0.0, 4: None})
     assert [late.peer for late in one.late(STEP_S)] == [4]
     dealt = Deal(b"", 0, 9, 4)
-    one.deal(Circle(5, 1, 0, dealt))
+    one.set_members(Circle(5, 1, 0, dealt))
     assert [late.peer for late in one.late(STEP_S)] == [4] * (4 in dealt.neighbours(0))
     for step in range(1, 3):
         play(one, Slot(step), step * STEP_S, dict.fromkeys(dealt.neighbours(0), 9.0))

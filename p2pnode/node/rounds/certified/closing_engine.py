@@ -102,7 +102,7 @@ class ClosingEngine:
 
     def _of_steps(self, actions: list[Action], now: float) -> list[Action]:
         """Begin the round where the steps finish, unless they end early for another network."""
-        reached_round = self.steps.protocol.end.step >= self.closing.rounds.plan.first.step
+        reached_round = self.steps.protocol.progress.end.step >= self.closing.rounds.plan.first.step
         if not (self.steps.finished and reached_round and _FINISH in actions):
             return actions
         self._present = self.closing

@@ -4,6 +4,7 @@ The interpreter rounds float32 to bfloat16 towards zero, unlike a device.
 """
 
 import sys
+from importlib.util import find_spec
 from itertools import pairwise
 from subprocess import CalledProcessError
 from unittest.mock import Mock
@@ -27,7 +28,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:overflow encountered:RuntimeWarn
 
 @pytest.fixture(scope="module")
 def device():
-    if not gpu.available():
+    if find_spec("triton") is None:  # Triton reads TRITON_INTERPRET when it is imported.
         pytest.skip("Triton is not installed")
     if torch.cuda.is_available():
         yield "cuda"

@@ -61,7 +61,7 @@ def test_node_announces_no_proposal_that_it_cannot_sign_again(tmp_path, monkeypa
     for step in (2, 3, 4):
         Outbox(home.outbox, genesis.network, steps=4).put(Slot(step), vector, digest_of(vector))
     resumed = make(home).core.engine.protocol
-    assert (resumed.position, resumed.oldest_retained_step) == (Slot(4), 3)
+    assert (resumed.position, resumed.progress.oldest_retained_step) == (Slot(4), 3)
 
 
 def set_name(home, genesis):
@@ -127,7 +127,7 @@ def test_node_starts_after_its_reserved_steps_when_the_power_was_cut(tmp_path, m
     monkeypatch.setattr(recent_signatures, "boot_id", lambda: b"the next run")
     after = make(home).core.engine.protocol
     assert after.position == Slot(7)
-    assert after.oldest_retained_step == 7, "its peers are told"
+    assert after.progress.oldest_retained_step == 7, "its peers are told"
 
 
 @pytest.mark.parametrize(("setting", "chosen", "expected"), [(0, 2, 2), (0, 9, 4), (3, 2, 3)])

@@ -170,9 +170,9 @@ def test_echoes_of_a_quorum_share_one_signature(tmp_path, echoed, monkeypatch):
             assert len(signatures[0]) == 64 + 32 * len(signatures)
     for driver in drivers:
         assert {slot.step for slot in driver.core.engine._batcher.known} <= set(
-            range(driver.core.engine.protocol.oldest_retained_step - 1, 12)
+            range(driver.core.engine.protocol.progress.oldest_retained_step - 1, 12)
         )
-        assert driver.core.engine.protocol.oldest_retained_step > 1
+        assert driver.core.engine.protocol.progress.oldest_retained_step > 1
 
 
 def test_non_finite_gradient_only_discards_its_update(tmp_path):

@@ -18,11 +18,11 @@ from p2pnode.node.events import Connected, Received, Started, UpdateReady, Vecto
 from p2pnode.node.runtime import status
 from p2pnode.node.runtime.status import NodeStatus
 from p2pnode.node.steps.step_engine import StepEngine
-from p2pnode.node.steps.step_protocol import StepProtocol
 from p2pnode.outputs.status import NodeStateJson
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.effects import HeaderEcho, Hello, Proposal
 from p2pnode.protocols.header import Slot
+from p2pnode.protocols.steps.sequence import StepProtocol
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import VectorStore
 from tests.ideal import certificate, digest, echo, party, signed
@@ -39,7 +39,7 @@ class Setting:
     def __init__(self, monkeypatch, home):
         self.now = 90.0
         monkeypatch.setattr(status, "time", SimpleNamespace(monotonic=lambda: self.now, time=lambda: self.now))
-        protocol = StepProtocol(party(), RECIPE, 2)
+        protocol = StepProtocol(party(), RECIPE.step_plan(2))
         partials, scores = PartialTransfers(), PeerScores(4, 1, 60.0, 60.0)
         engine = StepEngine(protocol, VectorStore(1), partials, scores.all_banned)
         self.core = NodeCore(protocol.party, engine, partials, scores, 0.0)
@@ -104,7 +104,7 @@ def test_age_of_a_phase_restarts_in_the_next_slot(setting):
     assert {key: report[key] for key in SLOT} == SLOT
     assert (report["phase"], report["phase_seconds"]) == ("waiting", 3.5)
     assert setting.at(105.0)["phase_seconds"] == 5.0
-    setting.core.engine.protocol.position = Slot(0, 0, 1)
+    setting.core.engine.protocol.progress.position = Slot(0, 0, 1)
     assert setting.at(110.0)["phase_seconds"] == 0.0
     assert setting.at(111.0)["phase_seconds"] == 1.0
 

@@ -21,8 +21,6 @@ from p2pnode.node.events import (
     VectorReceived,
 )
 from p2pnode.node.runtime.build import build_node
-from p2pnode.node.steps.meeting import RESERVED_STEPS_MAX
-from p2pnode.node.steps.step_protocol import StepProtocol
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.effects import (
     AcceptVector,
@@ -43,6 +41,8 @@ from p2pnode.protocols.effects import (
 )
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import PeerId, SigningRequest, Slot
+from p2pnode.protocols.steps.meeting import RESERVED_STEPS_MAX
+from p2pnode.protocols.steps.sequence import StepProtocol
 from p2pnode.storage.vector_store import VectorStore
 from p2pnode.testbed.attacks.byzantine_node import RECORDED_MAX, REPLAYED, ByzantineNode, byzantine
 from p2pnode.testbed.attacks.forged_messages import UnrestrictedSigner
@@ -75,7 +75,7 @@ class Attacker:
     def __init__(self, *attacks, seed=0, kind="signed-echo", what="model", colluders=(ME,), absent=None, slices=1):
         recipe = Recipe("test", (Exchange(what, kind, "trimmed-mean", (1,), absent),), slices=slices)
         self.vectors = VectorStore(1)
-        core = StepProtocol(ideal.party(ME, N, F), recipe, steps=9)
+        core = StepProtocol(ideal.party(ME, N, F), recipe.step_plan(9))
         self.node = ByzantineNode(core, self.vectors, sign, attacks, colluders, seed)
         self.first_effects = self.node.handle(Started())
 

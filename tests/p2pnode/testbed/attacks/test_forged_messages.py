@@ -9,7 +9,6 @@ from p2pnode.config.recipe import Exchange, Recipe
 from p2pnode.config.recipe_templates import BROADCASTS
 from p2pnode.network.codec import decode, encode
 from p2pnode.node.events import CommitModel, Received, Started, UpdateReady, VectorReceived
-from p2pnode.node.steps.step_protocol import StepProtocol
 from p2pnode.protocols.effects import (
     AcceptVector,
     Aggregate,
@@ -25,6 +24,7 @@ from p2pnode.protocols.effects import (
 )
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import SignedHeader, Slot
+from p2pnode.protocols.steps.sequence import StepProtocol
 from p2pnode.testbed.attacks.forged_messages import false_evidence, forgeries
 from tests import ideal
 
@@ -49,7 +49,7 @@ def own(party, slot):
 def forged(kind, seed, slot=ideal.FIRST, n=4, me=FORGER, f=None):
     party = ideal.party(me, n) if f is None else ideal.party(me, n, f)
     sign = lambda statement: ideal.sign(FORGER, statement)  # noqa: E731
-    messages = forgeries(party, own(party, slot), sign, Random(seed), recipe(kind), STEPS)
+    messages = forgeries(party, own(party, slot), sign, Random(seed), recipe(kind).step_plan(STEPS))
     Random(seed).shuffle(messages)
     return messages
 
@@ -58,7 +58,7 @@ class Honest:
     """An honest node, and its effects."""
 
     def __init__(self, kind, me, trained=True):
-        self.node = StepProtocol(ideal.party(me), recipe(kind), STEPS)
+        self.node = StepProtocol(ideal.party(me), recipe(kind).step_plan(STEPS))
         self.node.handle(Started())
         if trained:
             self.node.handle(UpdateReady(0, ideal.digest("honest", me)))
@@ -155,11 +155,11 @@ def test_every_message_type_is_forged_and_encodable(kind, slot):
 
 def test_forged_messages_use_other_names_and_missing_slots():
     origins, missing = set(), set()
-    node = StepProtocol(ideal.party(0), recipe("plain"), STEPS)
+    node = StepProtocol(ideal.party(0), recipe("plain").step_plan(STEPS))
     for seed in range(30):
         messages = forged("plain", seed)
         origins |= {one.origin for one in messages if isinstance(one, Proposal | HeaderEcho | Certificate | Echo)}
-        missing |= {one.slot for one in messages if not node.exists(one.slot)}
+        missing |= {one.slot for one in messages if not node.plan.has(one.slot)}
     assert origins == {0, 1, 2, FORGER}
     assert missing == {Slot(0, 0, 2), Slot(0, 2), Slot(STEPS)}
     alone = forged("reliable", 0, n=1, me=0, f=0)
@@ -175,5 +175,5 @@ def test_false_evidence_is_the_senders_fault(n, me, kinds):
     assert {message.proof.accused for message in evidence} == set(range(n))
     for message in evidence:
         assert decode(encode(message)) == message
-        honest = StepProtocol(ideal.party(0), recipe("plain"), STEPS)
+        honest = StepProtocol(ideal.party(0), recipe("plain").step_plan(STEPS))
         assert honest.handle(Received(FORGER, message)) == [ReportFault(FORGER, Fault.MALFORMED)]

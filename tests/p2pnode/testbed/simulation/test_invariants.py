@@ -6,10 +6,10 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from p2pnode.node.steps.step_protocol import DEFERRED_MAX
 from p2pnode.protocols.effects import Certificate, Gathered, HeaderEcho, Proposal, Ready, ReportFault
 from p2pnode.protocols.faults import Equivocation, Fault
 from p2pnode.protocols.header import PeerId, Slot
+from p2pnode.protocols.steps.deferred import DEFERRED_MAX
 from p2pnode.testbed.simulation.invariants import InvariantChecker, Violation, diameter
 from tests.ideal import JUNK, NETWORK, certificate, digest, echo, proof, signed, verify
 from tests.scenarios import scenario
@@ -392,7 +392,7 @@ def test_other_broadcasts_of_a_byzantine_origin_may_reach_some(kind):
 
 
 def keeping(agreements=0, deferred=0, vectors=0):
-    protocol = SimpleNamespace(memory_use=(agreements, deferred))
+    protocol = SimpleNamespace(agreements=range(agreements), deferred=SimpleNamespace(longest_queue=deferred))
     return SimpleNamespace(member=PeerId(0), steps=SimpleNamespace(protocol=protocol, vectors=range(vectors)))
 
 

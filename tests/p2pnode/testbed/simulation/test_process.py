@@ -122,7 +122,7 @@ def test_node_resumes_at_its_last_proposal_or_checkpoint(disk):
 
 
 def lone(me, kind="plain"):
-    node = OneBroadcast(party(me), one_broadcast(kind), PeerId(0), steps=1)
+    node = OneBroadcast(party(me), one_broadcast(kind).step_plan(1), PeerId(0))
     assert node.handle(Started()) == [ComputeUpdate(0)]
     return node
 
@@ -159,4 +159,4 @@ def test_messages_about_other_broadcasts_are_out_of_turn(word):
 def test_single_broadcast_has_no_values_to_replay():
     node = lone(0)
     with pytest.raises(UsageError, match="no step before"):
-        node._agreement(Slot(0)).replay((digest("v"),))
+        node.agreements.of(Slot(0)).replay((digest("v"),))

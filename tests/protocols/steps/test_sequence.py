@@ -4,9 +4,24 @@ from dataclasses import replace
 
 import pytest
 
-import p2pnode.node.steps.step_protocol
+import p2pnode.protocols.steps.deferred
 from p2pnode.config.recipe import Exchange, Recipe, build_recipe
-from p2pnode.node.events import (
+from p2pnode.protocols.committee import Committee
+from p2pnode.protocols.effects import (
+    AcceptVector,
+    Aggregate,
+    Evidence,
+    Hello,
+    Proposal,
+    ReportFault,
+    Send,
+    SendAll,
+    SendVector,
+    UncertifiedHeader,
+)
+from p2pnode.protocols.faults import Fault
+from p2pnode.protocols.header import Slot
+from p2pnode.protocols.steps.effects import (
     Aggregated,
     ApplyGradient,
     CatchUp,
@@ -26,23 +41,8 @@ from p2pnode.node.events import (
     VectorInvalid,
     VectorReceived,
 )
-from p2pnode.node.steps.meeting import RESERVED_STEPS_MAX
-from p2pnode.node.steps.step_protocol import StepProtocol
-from p2pnode.protocols.committee import Committee
-from p2pnode.protocols.effects import (
-    AcceptVector,
-    Aggregate,
-    Evidence,
-    Hello,
-    Proposal,
-    ReportFault,
-    Send,
-    SendAll,
-    SendVector,
-    UncertifiedHeader,
-)
-from p2pnode.protocols.faults import Fault
-from p2pnode.protocols.header import Slot
+from p2pnode.protocols.steps.meeting import RESERVED_STEPS_MAX
+from p2pnode.protocols.steps.sequence import StepProtocol
 from tests.ideal import certificate, digest, echo, party, proof, ready, report, signed
 
 
@@ -63,7 +63,7 @@ def recipe(*rounds, gradients=0, kind="signed-echo"):
 
 
 def node(steps=8, me=0, rounds=(1,), gradients=0, kind="signed-echo", **options):
-    started = StepProtocol(party(me), recipe(*rounds, gradients=gradients, kind=kind), steps, **options)
+    started = StepProtocol(party(me), recipe(*rounds, gradients=gradients, kind=kind).step_plan(steps), **options)
     started.handle(Started())
     return started
 
@@ -115,19 +115,19 @@ def test_message_with_more_signatures_than_members_is_malformed_and_not_kept(slo
     one = signed(3, digest("a"), slot)
     for word in (certificate(one, [0, 1, 2, 0, 1]), report(0, 1, 2, 3, 1023, slot=slot)):
         assert listener.handle(Received(3, word)) in ([ReportFault(3, Fault.MALFORMED)], [])
-    assert listener.memory_use[1] == 0
+    assert listener.deferred.longest_queue == 0
     listener.handle(Received(3, certificate(one, [0, 1, 2, 3])))
-    assert listener.memory_use[1] == (slot != Slot(0))
+    assert listener.deferred.longest_queue == (slot != Slot(0))
 
 
 def test_long_waiting_message_counts_as_several(monkeypatch):
-    monkeypatch.setattr(p2pnode.node.steps.step_protocol, "_PARTS_OF_ONE", 2)
+    monkeypatch.setattr(p2pnode.protocols.steps.deferred, "_ENTRIES_PER_MESSAGE", 2)
     listener = node()
     for step in (3, 4, 5):
         listener.handle(Received(3, certificate(signed(3, digest(step), Slot(step)), [0, 1, 2])))
-    assert listener.memory_use[1] == 3 * 2
-    monkeypatch.setattr(p2pnode.node.steps.step_protocol, "DEFERRED_MAX", 6)
-    assert listener.congested(3)
+    assert listener.deferred.longest_queue == 3 * 2
+    monkeypatch.setattr(p2pnode.protocols.steps.deferred, "DEFERRED_MAX", 6)
+    assert listener.deferred.congested(3)
 
 
 # Evidence.
@@ -163,18 +163,28 @@ def test_received_proof_is_forwarded_even_for_a_slot_that_does_not_exist():
 
 
 def test_step_trains_broadcasts_gathers_aggregates_and_commits():
-    walker = StepProtocol(party(0), recipe(1), steps=1)
+    walker = StepProtocol(party(0), recipe(1).step_plan(1))
     own, others = at(0, 0), [at(0, 1), at(0, 2)]
     assert walker.handle(Started()) == [ComputeUpdate(0)]
-    assert (walker.missing_peers, walker.has_proposed, set(walker.received_from(Slot(0)))) == ((), False, set())
+    assert (
+        walker.missing_peers,
+        walker.agreements.has_proposed(walker.position),
+        set(walker.agreements.received_from(Slot(0))),
+    ) == ((), False, set())
     assert walker.handle(UpdateReady(0, own.header.digest)) == [SendVector(own.header), SendAll(Proposal(own))]
-    assert (walker.missing_peers, walker.has_proposed, set(walker.received_from(Slot(0)))) == ((1, 2, 3), True, {0})
+    assert (
+        walker.missing_peers,
+        walker.agreements.has_proposed(walker.position),
+        set(walker.agreements.received_from(Slot(0))),
+    ) == ((1, 2, 3), True, {0})
     mix = deliver(walker, *others)[-1]
     assert isinstance(mix, Aggregate)
     assert [member for member, _ in mix.gathered.values] == [0, 1, 2]
-    assert (walker.missing_peers, set(walker.received_from(Slot(0)))) == ((), {0, 1, 2})
+    assert (walker.missing_peers, set(walker.agreements.received_from(Slot(0)))) == ((), {0, 1, 2})
     deliver(walker, at(0, 3))
-    assert set(walker.received_from(Slot(0))) == {0, 1, 2, 3}, "who comes when enough are here is not overlooked"
+    assert set(walker.agreements.received_from(Slot(0))) == {0, 1, 2, 3}, (
+        "who comes when enough are here is not overlooked"
+    )
     mixed = digest("mixed")
     assert walker.handle(Aggregated(Slot(0), mixed)) == [
         CommitModel(0, mixed),
@@ -201,10 +211,13 @@ def test_aggregate_is_proposed_in_the_next_sub_round():
     walker.handle(UpdateReady(0, digest(0, 0, 0)))
     deliver(walker, at(0, 1), at(0, 2))
     mixed = signed(0, digest("mixed"), Slot(0, 0, 1))
-    assert walker.has_proposed
+    assert walker.agreements.has_proposed(walker.position)
     out = walker.handle(Aggregated(Slot(0), digest("mixed")))
     assert out == [PruneVectors(Slot(0), Slot(0)), SendVector(mixed.header), SendAll(Proposal(mixed))]
-    assert (walker.has_proposed, set(walker.received_from(Slot(0, 0, 1)))) == (True, {0})
+    assert (walker.agreements.has_proposed(walker.position), set(walker.agreements.received_from(Slot(0, 0, 1)))) == (
+        True,
+        {0},
+    )
 
 
 def test_aggregated_gradient_is_applied_and_the_model_is_proposed_next():
@@ -235,7 +248,7 @@ def test_model_is_committed_after_a_final_gradient_exchange():
 
 def test_gradient_is_computed_at_the_aggregate_of_a_parameter_exchange():
     exchanges = [Exchange(what, "signed-echo", "median", (1,)) for what in ("parameters", "gradient")]
-    walker = StepProtocol(party(), Recipe("test", tuple(exchanges)), 2)
+    walker = StepProtocol(party(), Recipe("test", tuple(exchanges)).step_plan(2))
     assert walker.handle(Started()) == [ComputeUpdate(0)]
     walker.handle(UpdateReady(0, digest(0, 0, 0)))
     assert aggregate_of(deliver(walker, at(0, 1), at(0, 2))).into is None, "the outcome is not proposed as it is"
@@ -253,7 +266,9 @@ def test_gradient_is_computed_at_the_aggregate_of_a_parameter_exchange():
 
 @pytest.mark.parametrize(("absent", "needed"), [(0, 3), (1, 2), (2, 1), (None, 2)])
 def test_exchange_sets_the_number_of_awaited_vectors(absent, needed):
-    walker = StepProtocol(party(), Recipe("test", (Exchange("model", "signed-echo", "median", (1,), absent),)), 2)
+    walker = StepProtocol(
+        party(), Recipe("test", (Exchange("model", "signed-echo", "median", (1,), absent),)).step_plan(2)
+    )
     walker.handle(Started())
     walker.handle(UpdateReady(0, digest(0, 0, 0)))
     for heard, member in enumerate((1, 2, 3), start=1):
@@ -287,7 +302,7 @@ def test_aggregation_names_the_slot_that_will_propose_its_result(gradients, into
         mix = aggregate_of(deliver(walker, *(signed(member, digest(member, slot), slot) for member in (1, 2))))
         assert (mix.gathered.slot, mix.into) == (slot, wanted)
         walker.handle(Aggregated(slot, digest("mixed", slot)))
-        if walker.working:
+        if walker._between_exchanges:
             walker.handle(ModelReady(slot, digest("model", slot)))
     assert walker.position == Slot(1)
 
@@ -301,7 +316,7 @@ def test_sub_rounds_grow_with_the_step():
         if slot == Slot(slot.step):
             walker.handle(UpdateReady(slot.step, digest(0, slot)))
         deliver(walker, *(signed(member, digest(member, slot), slot) for member in (1, 2)))
-        horizons.append(walker.lookahead_slot)
+        horizons.append(walker.progress.lookahead_slot)
         walker.handle(Aggregated(slot, digest("mixed", slot)))
     # AVG_1 for steps 0 and 1, AVG_2 from step 2.
     assert passed == [
@@ -369,17 +384,17 @@ def test_waiting_message_is_handled_when_its_slot_begins():
 )
 def test_message_of_an_unknown_slot_is_reported_once(rounds, slot):
     listener = node(steps=8, rounds=rounds)
-    assert not listener.exists(slot)
+    assert not listener.plan.has(slot)
     stray = Received(2, Proposal(signed(2, digest("a"), slot)))
     assert listener.handle(stray) == [ReportFault(2, Fault.OUT_OF_TURN)]
     assert listener.handle(stray) == []
-    assert not listener.congested(2)
+    assert not listener.deferred.congested(2)
 
 
 @pytest.mark.parametrize("slot", [Slot(0), Slot(1), Slot(2, 0, 1), Slot(4, 0, 3), Slot(7, 0, 3), Slot(7, 1)])
 def test_later_sub_rounds_of_a_growing_exchange_are_valid_slots(slot):
     listener = node(steps=8, rounds=((1, 2, 4), 1))
-    assert listener.exists(slot)
+    assert listener.plan.has(slot)
     assert not any(
         isinstance(effect, ReportFault)
         for effect in listener.handle(Received(2, Proposal(signed(2, digest("a"), slot))))
@@ -387,15 +402,15 @@ def test_later_sub_rounds_of_a_growing_exchange_are_valid_slots(slot):
 
 
 def test_peer_is_congested_while_too_many_of_its_messages_wait(monkeypatch):
-    monkeypatch.setattr(p2pnode.node.steps.step_protocol, "DEFERRED_MAX", 2)
+    monkeypatch.setattr(p2pnode.protocols.steps.deferred, "DEFERRED_MAX", 2)
     slow = node()
     slow.handle(Received(1, Proposal(at(2, 1))))
-    assert not slow.congested(1)
+    assert not slow.deferred.congested(1)
     slow.handle(Received(1, Proposal(at(3, 1))))
-    assert slow.congested(1)
-    assert not slow.congested(2)
+    assert slow.deferred.congested(1)
+    assert not slow.deferred.congested(2)
     take_step(slow, 0)
-    assert not slow.congested(1)
+    assert not slow.deferred.congested(1)
 
 
 def test_memory_is_bounded_over_many_steps():
@@ -404,20 +419,20 @@ def test_memory_is_bounded_over_many_steps():
         out = take_step(walker, step)
         released = next(effect for effect in out if isinstance(effect, PruneVectors))
         assert released == PruneVectors(Slot(step), Slot(max(0, step - 2)))
-        assert walker.memory_use[0] <= 5
+        assert len(walker.agreements) <= 5
     assert out[-1] == Finish()
 
 
 def test_memory_use_counts_agreements_and_the_most_waiting_messages_of_a_peer():
     slow = node()
-    assert slow.memory_use == (0, 0)
+    assert (len(slow.agreements), slow.deferred.longest_queue) == (0, 0)
     slow.handle(UpdateReady(0, digest(0, 0, 0)))
-    assert slow.memory_use == (1, 0)
+    assert (len(slow.agreements), slow.deferred.longest_queue) == (1, 0)
     for step, peer in ((2, 1), (3, 2), (5, 1)):
         slow.handle(Received(peer, Proposal(at(step, peer))))
-    assert slow.memory_use == (1, 2)
+    assert (len(slow.agreements), slow.deferred.longest_queue) == (1, 2)
     slow.handle(Received(1, Proposal(at(1, 1))))
-    assert slow.memory_use == (2, 2)
+    assert (len(slow.agreements), slow.deferred.longest_queue) == (2, 2)
 
 
 def test_total_broadcast_retains_vectors_of_all_members():
@@ -501,7 +516,7 @@ def far_behind(*since, step=0):
 
     Peers say since when they retain steps, and that they are in step 10 or later.
     """
-    behind = StepProtocol(party(0), replace(recipe(1), slices=4), steps=12, first_step=step)
+    behind = StepProtocol(party(0), replace(recipe(1), slices=4).step_plan(12), first_step=step)
     behind.handle(Started())
     for peer, oldest in enumerate(since, 1):
         behind.handle(Received(peer, Hello(oldest)))
@@ -526,11 +541,11 @@ def test_f_peers_make_a_node_skip_no_step_of_the_last_pass():
 
 def test_lag_is_measured_by_f_plus_1_peers():
     one = node(steps=20)
-    assert one.lag == 0
+    assert one.progress.lag == 0
     one.handle(Received(1, Proposal(at(9, 1))))
-    assert one.lag == 0
+    assert one.progress.lag == 0
     one.handle(Received(2, Proposal(at(7, 2))))
-    assert one.lag == 7
+    assert one.progress.lag == 7
 
 
 def test_node_says_on_new_links_where_it_joined():
@@ -553,7 +568,7 @@ def test_results_requested_before_a_jump_are_ignored():
             ]
         assert ComputeUpdate(10) in leave_behind(behind)
         assert [behind.handle(event) for event in stale] == [[], [], []]
-        assert (behind.position, behind.training, behind.working) == (Slot(10), True, False)
+        assert (behind.position, behind.training, behind._between_exchanges) == (Slot(10), True, False)
         behind.handle(UpdateReady(10, digest(0, 10, 0)))
         assert aggregate_of(deliver(behind, at(10, 2), at(10, 3))).gathered.slot == Slot(10)
         assert behind.handle(Aggregated(Slot(0), digest("late"))) == []
@@ -575,7 +590,7 @@ def test_jump_forwards_uncertified_proposals_of_the_dropped_step():
     behind = node(steps=20)
     behind.handle(Received(3, Proposal(at(0, 3))))
     assert SendAll(UncertifiedHeader(at(0, 3))) in leave_behind(behind)
-    assert behind.memory_use[0] == 1
+    assert len(behind.agreements) == 1
 
 
 def test_f_peers_cannot_make_a_node_jump():
@@ -640,7 +655,7 @@ def test_no_step_is_skipped_without_a_quorum_to_meet():
 
 def test_members_of_earlier_steps_do_not_count():
     """Otherwise a Byzantine member could drive the most advanced node on, away from all that follow it."""
-    ahead = StepProtocol(party(0), recipe(1), steps=500, first_step=40)
+    ahead = StepProtocol(party(0), recipe(1).step_plan(500), first_step=40)
     ahead.handle(Started())
     ahead.handle(UpdateReady(40, digest("own")))
     for peer in (1, 2):
@@ -656,7 +671,7 @@ def test_waiting_in_vain_with_a_quorum_also_ends():
 
 def test_node_meets_the_member_that_skips_least():
     committee = party(0, n=7, f=2)
-    one = StepProtocol(committee, recipe(1), steps=500)
+    one = StepProtocol(committee, recipe(1).step_plan(500))
     one.handle(Started())
     one.handle(UpdateReady(0, digest(0, 0, 0)))
     for peer in (1, 2, 3):
@@ -683,10 +698,10 @@ def test_node_that_skips_in_vain_then_skips_to_a_common_step():
     for origin in (1, 2):
         one.handle(Received(origin, Proposal(at(5, origin))))
     one.handle(Received(2, Hello(6)))
-    assert one.skips == 1
+    assert one.skips.in_vain == 1
     assert skipped_to(one) == RESERVED_STEPS_MAX
     take_step(one, RESERVED_STEPS_MAX)
-    assert one.skips == 0
+    assert one.skips.in_vain == 0
 
 
 # Circles: the node exchanges vectors with eight of nineteen others.
@@ -694,9 +709,9 @@ def test_node_that_skips_in_vain_then_skips_to_a_common_step():
 
 def in_circle():
     """A node that has proposed in step 0, its neighbours, and the other members."""
-    one = StepProtocol(party(0, n=20), build_recipe("circles", Committee(20, 1), circle=8), steps=2000)
+    one = StepProtocol(party(0, n=20), build_recipe("circles", Committee(20, 1), circle=8).step_plan(2000))
     one.handle(Started())
-    neighbours = one.exchanging(0).receivers(0)
+    neighbours = one.progress.exchanging(0).receivers(0)
     return one, neighbours, [member for member in range(1, 20) if member not in neighbours]
 
 
@@ -749,16 +764,18 @@ def test_restarts_in_other_circles_make_no_node_jump():
 
 
 def test_node_resumes_at_its_first_step():
-    restarted = StepProtocol(party(0), recipe(1), steps=8, retained=3, first_step=5)
+    restarted = StepProtocol(party(0), recipe(1).step_plan(8), retained=3, first_step=5)
     assert restarted.handle(Started()) == [ComputeUpdate(5)]
     assert restarted.handle(Connected(1)) == [Send(1, Hello(5))]
     assert restarted.handle(Received(1, Proposal(at(4, 1)))) == []
-    assert StepProtocol(party(0), recipe(1), steps=8, first_step=8).handle(Started()) == [Finish()]
+    assert StepProtocol(party(0), recipe(1).step_plan(8), first_step=8).handle(Started()) == [Finish()]
 
 
 def restarted(said, rounds=(2,), first_step=5, retained=3):
     """A node restarted at this step with these proposals, and its first effects."""
-    protocol = StepProtocol(party(0), recipe(*rounds), steps=8, retained=retained, first_step=first_step, said=said)
+    protocol = StepProtocol(
+        party(0), recipe(*rounds).step_plan(8), retained=retained, first_step=first_step, proposed=said
+    )
     return protocol, protocol.handle(Started())
 
 

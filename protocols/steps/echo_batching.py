@@ -2,47 +2,48 @@
 
 A slot needs n−f vectors, so no peer needs the first echo before the last of these vectors arrives. The batcher holds
 vectors back until then, or until the usual delay is over. Later vectors, and certified ones, are delivered at once. For
-the protocol this is only a slower network: safety does not depend on it. Pure: the caller keeps the time.
+the protocol this is only a slower network: safety does not depend on it. The caller keeps the time.
 """
 
 from collections import Counter
 from collections.abc import Collection
 
-from p2pnode.config.recipe import Recipe
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import Digest, Header, Slot
+from p2pnode.protocols.steps.plan import StepPlan
 
 
 class EchoBatcher:
-    """Batches the vectors of one node.
+    """Holds back the vectors that one node has received, until their slot has enough for a batch of echoes.
 
     Args:
-        recipe: the exchanges of a step; None to hold nothing back.
-        committee: all members.
+        plan: The network's steps, or None if the node holds nothing back.
+        committee: All members of the network.
     """
 
-    def __init__(self, recipe: Recipe | None, committee: Committee) -> None:
+    def __init__(self, plan: StepPlan | None, committee: Committee) -> None:
         self._batch_sizes = {
             number: together
-            for number, exchange in enumerate(recipe.exchanges if recipe else ())
+            for number, exchange in enumerate(plan.exchanges if plan else ())
             if (together := exchange.echo_batch_size(committee))
         }
-        """Batch size in peers' vectors, by exchange that signs echoes together."""
+        """The number of peers' vectors that fill a batch, for each exchange whose echoes leave together."""
         self._expected: dict[Digest, list[Slot]] = {}
         self._arrived: Counter[Slot] = Counter()
         self._held: dict[Slot, list[Digest]] = {}
         self._urgent: set[Digest] = set()
 
     def expect(self, header: Header) -> None:
-        """The protocol waits for this vector. Several members may propose the same one."""
+        """Records that the protocol waits for this header's vector. Several members may propose the same vector."""
         if header.slot.exchange in self._batch_sizes:
             self._expected.setdefault(header.digest, []).append(header.slot)
 
     def vector_received(self, digest: Digest) -> tuple[list[Digest], list[Slot]]:
-        """A vector has arrived.
+        """Takes a vector that has arrived.
 
         Returns:
-            the vectors to deliver now, and the slots that began to hold vectors back.
+            The vectors to pass to the protocol now, and the slots that have just begun to hold vectors back. The caller
+            must `flush` each such slot after the usual delay.
         """
         slots = self._expected.pop(digest, [])
         urgent = digest in self._urgent or not slots
@@ -58,16 +59,16 @@ class EchoBatcher:
         return ready, [slot for slot in began if slot in self._held]
 
     def prioritize(self, digest: Digest) -> None:
-        """Deliver this vector as soon as it arrives: it is certified, so no peer needs the node's echo."""
+        """Lets this vector pass as soon as it arrives, because it is certified and no peer needs the node's echo."""
         if digest in self._expected:
             self._urgent.add(digest)
 
     def flush(self, slot: Slot) -> list[Digest]:
-        """Release the vectors held back in a slot."""
+        """Returns the vectors that are held back in a slot, and holds them no longer."""
         return list(dict.fromkeys(self._held.pop(slot, [])))
 
     def forget(self, before: Slot) -> None:
-        """Drop the state of slots before this one."""
+        """Drops the state of all slots before this one."""
         self._arrived = Counter({slot: count for slot, count in self._arrived.items() if slot >= before})
         self._held = {slot: digests for slot, digests in self._held.items() if slot >= before}
         self._expected = {
@@ -79,5 +80,5 @@ class EchoBatcher:
 
     @property
     def known(self) -> Collection[Slot]:
-        """Slots with any state."""
+        """Returns the slots for which the batcher keeps any state."""
         return {*self._arrived, *self._held, *(slot for slots in self._expected.values() for slot in slots)}

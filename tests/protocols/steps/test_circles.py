@@ -1,8 +1,8 @@
 """Where a node goes on after a long wait in its circle, with eight of nineteen others. One may be Byzantine."""
 
 from p2pnode.config.recipe import build_recipe
-from p2pnode.node.steps.meeting import next_step_with_circle
 from p2pnode.protocols.committee import Committee
+from p2pnode.protocols.steps.circles import next_step_with_circle
 
 ALL, NETWORK, SLICES = Committee(20, 1), b"n" * 32, 4
 RECIPE = build_recipe("circles", ALL, circle=8, slices=SLICES)
@@ -17,7 +17,7 @@ def neighbours(step):
 
 
 def goes_on_at(step, *, latest):
-    return next_step_with_circle(RECIPE, step, exchanging, dict.fromkeys(range(20), step) | latest)
+    return next_step_with_circle(RECIPE.step_plan(99), step, exchanging, dict.fromkeys(range(20), step) | latest)
 
 
 def test_node_goes_on_in_the_latest_circle_in_which_an_honest_member_speaks():

@@ -5,9 +5,9 @@ from dataclasses import replace
 import pytest
 
 from p2pnode.config.recipe import build_recipe
-from p2pnode.node.steps.echo_batching import EchoBatcher
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import FLOAT32, Header, Slot
+from p2pnode.protocols.steps.echo_batching import EchoBatcher
 
 FIRST = Slot(0)
 COMMITTEE = Committee(7, 1)
@@ -17,7 +17,7 @@ COMMITTEE = Committee(7, 1)
 def make_batcher(recipe="trimmed", committee=COMMITTEE, **changes):
     plan = build_recipe(recipe, committee)
     exchanges = tuple(replace(exchange, **changes) for exchange in plan.exchanges)
-    return EchoBatcher(replace(plan, exchanges=exchanges), committee)
+    return EchoBatcher(replace(plan, exchanges=exchanges).step_plan(9), committee)
 
 
 def header(origin, slot=FIRST, digest=None):
@@ -98,14 +98,6 @@ def test_unexpected_vector_is_delivered_at_once():
 def test_broadcasts_without_signed_echoes_hold_nothing_back(broadcast):
     batcher, digests = expecting(range(1, 7), broadcast=broadcast)
     assert [batcher.vector_received(digest) for digest in digests] == [([digest], []) for digest in digests]
-
-
-@pytest.mark.parametrize(("members", "held"), [(256, True), (257, False)])
-def test_networks_too_large_for_batch_signatures_hold_nothing_back(members, held):
-    batcher, digests = expecting(range(1, 3), committee=Committee(members, 1))
-    assert [batcher.vector_received(digest)[0] for digest in digests] == (
-        [[], []] if held else [[one] for one in digests]
-    )
 
 
 def test_batch_is_smaller_if_the_recipe_allows_stragglers():

@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from p2pnode.node.steps.skipping import SkipTimer
+from p2pnode.protocols.steps.skipping import SkipTimer
 from p2pnode.testbed.simulation import network as simulated
 from p2pnode.testbed.simulation.speeds import Speeds
 from p2pnode.testbed.simulation.sweep import run_one

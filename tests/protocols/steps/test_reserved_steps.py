@@ -1,7 +1,7 @@
 """Nodes reserve the steps of the next seconds, in time, and never the last one."""
 
-from p2pnode.node.steps.meeting import RESERVED_STEPS_MAX
-from p2pnode.node.steps.reserved_steps import RESERVED_S, ReservedSteps
+from p2pnode.protocols.steps.meeting import RESERVED_STEPS_MAX
+from p2pnode.protocols.steps.reserved_steps import RESERVED_S, ReservedSteps
 
 
 def reservations(seconds, steps=400):
