@@ -307,7 +307,7 @@ class Trainer:
         FedAvg (arXiv 1602.05629). No node has to believe how many samples another one has.
 
         The step counts once `adopt` ends it. Until then `state` is unchanged and the step may be repeated. Batch and
-        layer noise depend only on (seed, node, t), so a restarted node repeats the same vector.
+        dropout depend only on (seed, node, t), so a restarted node repeats the same vector.
 
         Raises:
             NonFinite: if the vector has NaN or infinity; the optimiser's state is unchanged.
@@ -458,7 +458,8 @@ class Trainer:
     def descend(self, t: int, direction: Tensor) -> Tensor:
         """Returns θ − γ_t·direction. With the placement "update", the direction advances m, which takes its place.
 
-        Neither θ nor m moves until `adopt`. `descend(t, direction(t))` equals `step(t)`, on a CPU bit for bit.
+        Neither θ nor m moves until `adopt`. With one local step and no weighting by samples,
+        `descend(t, direction(t))` equals `step(t)`, on a CPU bit for bit.
 
         Raises:
             ShapeMismatch: if the direction has another shape or dtype.
@@ -538,7 +539,8 @@ class Trainer:
     def adopt(self, vector: Tensor) -> None:
         """Ends the step: makes the vector the exchanged part of θ, and keeps the optimizer's new state.
 
-        Steps that run ahead go on until `take_outcome`, and the vector must stay as it is until then.
+        Only `consensus` with overlap has steps that run ahead. These go on until `take_outcome`, and the vector must
+        stay as it is until then.
 
         Raises:
             ShapeMismatch: if the vector has another shape or dtype; θ is unchanged.

@@ -65,9 +65,13 @@ class SignedEchoBroadcast(Broadcast):
 
     def _proposed(self, signed: SignedHeader) -> list[Effect]:
         self._held.add(signed.header.digest)
-        return self._certify() + self._refused()
+        return self._certify() + self._handle_early()
 
     def _refused(self) -> list[Effect]:
+        return self._handle_early()
+
+    def _handle_early(self) -> list[Effect]:
+        """Handles the messages that reached the origin before it started, even if its signer refused the proposal."""
         return [effect for (member, _), early in self._early.items() for effect in self.handle(member, early)]
 
     def handle(self, sender: PeerId, message: BroadcastMessage) -> list[Effect]:
@@ -132,7 +136,7 @@ class SignedEchoBroadcast(Broadcast):
         if self.signed is None or not self._may_echo(digest):
             return []
         self._my_echo = self.party.signer.sign(self.signed.header.echo())
-        if self._my_echo is None:  # The member echoed another header before a crash.
+        if self._my_echo is None:  # The member echoed another header before a crash, or may have before a power cut.
             return []
         return [Send(self.origin, Echo(self.slot, self.origin, self._my_echo))]
 

@@ -42,7 +42,7 @@ def catch_up_step(progress: Progress) -> int | None:
     Byzantine members alone can neither cause a jump, nor lead it beyond a step that an honest peer has reached. The
     jump leaves out no step of the last pass that the peers still retain.
     """
-    if not progress.step_is_deserted:
+    if not progress.any_peer_has_left:
         return None
     step = progress.position.step
     oldest_obtainable = progress.confirmed(progress.retained_since)  # At most f members have forgotten this step.

@@ -112,7 +112,7 @@ class Progress:
         return max(0, self.frontier - self.position.step)
 
     @property
-    def step_is_deserted(self) -> bool:
+    def any_peer_has_left(self) -> bool:
         """Returns whether any member of the node's present step claims that it does not answer for that step."""
         step = self.position.step
         if self._latest_retained_since <= step:  # This spares the loop below for nearly every message.

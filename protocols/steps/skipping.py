@@ -1,16 +1,17 @@
 """Decides whether a node that has long lacked a quorum skips steps, to which step, and after how long a wait.
 
-A node never aggregates fewer vectors than its quorum. If the missing members are merely down or silent, it stays in its
+A node never completes a slot without a quorum. If the missing members are merely down or silent, it stays in its
 slot, however long that takes. It skips only if peers claim to be in a later step.
 
 A member that lost power cannot sign in its reserved steps (`reserved_steps`), and announces that by `Hello`.
 If f others are silent, the network must skip these steps. But the same messages arrive if that member lies and an
 honest one is slow. No node can distinguish the two cases, so the wait depends on what a lie would cost:
 
-- A skip that a power cut explains takes seconds. All of these together cover at most an eighth of the run.
-- No power cut explains a skip in the first step, or of slow steps, which nobody reserves. It takes `DOUBT_S` a step.
-- Beyond the eighth, that time doubles with each step: eight steps need most of a day without a quorum.
-- The wait is `ACTIVE_FACTOR` times as long while a quorum of members that claim nothing is connected and keeps up.
+- If a power cut explains the claim, the node waits some seconds. It skips at most an eighth of the run's steps so.
+- No power cut explains a claim in the first step, or when steps are slow, because no steps are reserved then. The node
+  waits `DOUBT_S` for each step that it would skip.
+- Once the eighth is used up, that wait doubles with each further step: eight more steps need most of a day.
+- The wait is `ACTIVE_FACTOR` times as long while enough other peers are connected and keep up to complete the step.
 """
 
 from collections import deque
@@ -61,17 +62,17 @@ class Skips:
         """Returns the step in which the node would go on after a long wait. That is its own step if it would stay.
 
         Byzantine members may name a step in which they then do nothing. So after a skip in vain, and in circles, the
-        node goes to a meeting step. The honest nodes soon meet there, whatever the others name.
+        node goes to a fixed `meeting_step`. The honest nodes soon meet there, whatever the others name.
         """
         progress, plan, step = self.progress, self.progress.plan, self.progress.position.step
-        if progress.step_is_deserted and progress.lag > 1:
+        if progress.any_peer_has_left and progress.lag > 1:
             later = progress.frontier
         elif plan.circle is None:
             members, me = progress.party.committee, progress.party.me
             later = next_step_with_quorum(members, me, step, progress.latest_steps, progress.retained_since)
             if self.in_vain and self.unconfirmed_before(later):
                 later = meeting_step(later, plan.steps)
-        elif (later := self._later_circle) == step and progress.step_is_deserted:
+        elif (later := self._later_circle) == step and progress.any_peer_has_left:
             later = meeting_step(step + 1, plan.steps)
         return max(step, min(later, plan.last_pass, progress.end.step - 1))
 

@@ -491,7 +491,7 @@ def computes_again_what_it_proposed(patch):
 
 
 def forgets_what_it_is_told_before_its_start(patch):
-    patch.setattr(SignedEchoBroadcast, "_refused", lambda self: [])
+    patch.setattr(SignedEchoBroadcast, "_handle_early", lambda self: [])
 
 
 def keeps_the_certificate_of_another_to_itself(patch):

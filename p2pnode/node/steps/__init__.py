@@ -8,7 +8,8 @@ model, gathers n−f models, and adopts their trimmed mean. Four objects share t
     `StepDriver`      hands the engine's jobs to a thread, and posts their results as events.
     `ComputeWorker`   runs the jobs in that thread, on the node's trainer.
 
-Each heading below names the modules of `p2pnode` that its paragraph passes through.
+The text describes the default settings. Each heading names the modules of `p2pnode` that its paragraph passes through.
+Those of the protocols lie at the top of the repository.
 
 **The gradient** (`protocols.steps.sequence`, `node.steps.step_engine`, `node.steps.step_driver`,
 `node.steps.step_worker`, `training.local_step`, `training.trainer`, `training.optimizers.descent`).
@@ -20,32 +21,34 @@ node only proposes θ'. Its own model is still θ.
 **The proposal** (`node.steps.own_proposals`, `protocols.averaging`, `storage.signer`).
 `ProposalStore.prepare` hashes θ' and saves it, so that the node proposes the same vector after a crash. The event
 `UpdateReady` brings its digest to `StepProtocol._propose_update`, which calls `AveragingAgreement.start`. That has
-`DurableSigner.sign` sign a header with the digest and the *slot*, which names the step and the sub-round. The signer
-refuses a second header for a slot. The header goes to all peers as a `Proposal`, and the vector follows.
+`DurableSigner.sign` sign a header with the digest and the *slot*, which is the vector's place in the run. The signer
+refuses a second header for a slot. All peers get the header as a `Proposal`, and the vector by a separate transfer.
 
-**The signed echo** (`protocols.broadcasts.signed_echo`).
-A peer that has the header and a finite vector with that digest answers with a signed `Echo`. It does so only for the
-origin's first header of the slot (`SignedEchoBroadcast._may_echo`). Once more than (n+f)/2 members have signed,
+**The signed echo** (`protocols.broadcasts.signed_echo`, `storage.vector_store`).
+A peer answers with a signed `Echo` once it has the header, and `VectorStore.take` has found the vector finite. It
+echoes only the origin's first header of the slot (`SignedEchoBroadcast._may_echo`), and its signer keeps that promise
+across a crash. The origin verifies each echo (`SignedEchoBroadcast._echoed`). Once more than (n+f)/2 have signed,
 `SignedEchoBroadcast._certify` sends their signatures to all as a `Certificate`. A member uses a peer's vector only with
 its certificate, so no two honest members use different vectors of one origin.
 
 **The quorum** (`protocols.gather`, `protocols.steps.patience`).
-`Gather` runs one such broadcast for each member, and waits for n−f vectors, the node's own among them. It never
+`Gather` runs one such broadcast for each member, and waits for n−f vectors, counting the node's own. It never
 goes on with fewer. It cannot insist on more, since f members may stay silent, but `Patience` may wait briefly for them.
 The protocol then returns the job `Aggregate`, and `StepEngine._compute` attaches the vectors.
 
-**The trimmed mean** (`aggregation.apply`, `aggregation.rules.coordinate`).
-`LocalStep.mix` passes the vectors to `aggregate_with_info`, which runs the network's rule. For each coordinate,
+**The trimmed mean** (`training.local_step`, `aggregation.rules.coordinate`).
+`LocalStep.mix` passes the vectors to `aggregate_received`, which runs the network's rule. For each coordinate,
 `trimmed_mean` drops the f lowest and the f highest values, and averages the rest. So the result lies within the range
 of the honest values. The event `Aggregated` reports it. Honest members may have gathered different vectors, so their
-results differ, but by less than their proposals did. `AveragingAgreement.aggregated` proposes the result in a further
-sub-round, if the network needs one to halve that spread.
+results differ, but by less than their proposals did. A step repeats this *sub-round* of broadcast, quorum and trimmed
+mean as often as it takes to halve that spread, which depends only on n and f. `AveragingAgreement.aggregated` proposes
+each result in the next sub-round. With f = 1, one sub-round suffices.
 
 **The next model.**
 After the last sub-round, `StepProtocol._end_step` returns the job `CommitModel`. `Trainer.adopt` makes the average the
 new θ, and keeps the new momentum, which the node never sends. The next step begins.
 
-Three modules have the departures from this path. `protocols.steps.catching_up` brings back a node that has restarted
+The departures from this path live apart. `protocols.steps.catching_up` brings back a node that has restarted
 or fallen behind. `protocols.steps.skipping` leaves a step that a power cut has made impossible, and
 `protocols.steps.circles` limits the exchange to some neighbours in a large network.
 """

@@ -36,7 +36,7 @@ def resume_steps(context: WorkerContext, learner: Learner, stores: Stores, vecto
         assert engines.steps is not None
         return StepDriver(worker, engines.steps, keys, runtime)
 
-    if (closing := worker.replica) is None:
+    if (closing := worker.replica) is None:  # The network ends without a round that certifies one model.
         return Resumed(worker, first_step, None, [step_driver], proposed)
     rounds = RoundWork(closing, stores.round_log, genesis.network, member.home.path)
     return Resumed(worker, first_step, rounds, [driving(RoundDriver, rounds), step_driver], proposed)

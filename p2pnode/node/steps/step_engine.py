@@ -235,7 +235,7 @@ class StepEngine:
         return None
 
     def _missing_part(self, peer: PeerId, slot: Slot) -> str:
-        """Returns what the node lacks of a peer's proposal: its header, its bytes, or its certificate."""
+        """Returns the status page's word for what a peer's proposal lacks: its bytes, certificate or header."""
         if self.vectors.awaited(peer, slot) is not None:
             return "bytes"
         return "confirmation" if self.vectors.announced(peer, slot) else "announcement"
@@ -249,7 +249,7 @@ class StepEngine:
     def _release_echoes(self, event: Event) -> Sequence[Event]:
         """Returns the vectors that this event releases from the batcher, or the event itself if it is unrelated."""
         match event:
-            case VectorStored(digest, True):
+            case VectorStored(digest, finite=True):
                 return self._vector_here(digest)
             case TimerExpired(FlushEchoes(slot)):
                 return [VectorReceived(digest) for digest in self._batcher.flush(slot)]
@@ -285,7 +285,7 @@ class StepEngine:
                 self._take_transfer(sender, message)
             case TimerExpired(timer):
                 self._expire(timer)
-            case VectorStored(digest):
+            case VectorStored(digest, finite=False):
                 self._run_protocol(VectorInvalid(digest))
             case VectorIncomplete(sender, digest):
                 self._request(sender, digest, offset=0)

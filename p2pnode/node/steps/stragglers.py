@@ -120,7 +120,7 @@ class StragglerDetector:
                 others = [other for other in committee.receivers(peer) if other in connected]
                 # Prefer peers that are not late, and spread the requests over them.
                 others.sort(key=lambda other: (other in self._reported, (other - slot.step) % committee.n))
-                found.append((header, tuple(others[: committee.ready_amplification_quorum])))
+                found.append((header, tuple(others[: one_honest_quorum(committee.f)])))
         return found
 
     def _note(self, slots: int, now: float) -> None:
