@@ -41,7 +41,7 @@ _ON_THE_LOOP = ("p2pnode.node.", "p2pnode.network.", "p2pnode.monitoring.")
 _BEFORE_A_NODE = ("p2pnode.node.membership.founding", "p2pnode.node.membership.joining")
 """These have loops of their own, in commands that come before a node runs."""
 
-_CALLBACKS = re.compile(r"NodeRuntime\.(?!_flush|move_on|__init__).*|.*Driver\.(keep|perform|batch_ended|take_vector)")
+_CALLBACKS = re.compile(r"NodeRuntime\.(?!move_on|__init__).*|.*Driver\.(keep|perform|batch_ended|take_vector)")
 """The loop calls these functions, beside the coroutines and the methods of asyncio's protocols."""
 
 

@@ -88,13 +88,13 @@ def test_all_members_fail_at_once_without_a_checkpoint_and_no_round_changes(tmp_
         nodes, left = [make(home) for home in homes], [4 * flushes]
         for node in nodes:
 
-            def flush(flush=node._flush):
+            def flush(flush=node._drivers._flush):
                 left[0] -= 1
                 if left[0] < 0:
                     raise DiskError("no power")
                 flush()
 
-            node._flush = flush
+            node._drivers._flush = flush
         runs = [asyncio.create_task(node.run()) for node in nodes]
         await asyncio.wait(runs, return_when=asyncio.FIRST_COMPLETED)
         for node, run in zip(nodes, runs, strict=True):

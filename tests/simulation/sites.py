@@ -45,7 +45,7 @@ class Sites(RoundNetwork):
     def _local_step(self, process, job, done):
         if done == LOCAL_STEPS or (done and process in self._hurried):
             self.local_steps[process.member].append(done)
-            self._run_job(process, process.epoch, job, self._work[process.disk].job(job))
+            self.runtimes[process].perform(job)
         else:
             end = self.now + self.speeds.gradient_s[process.member] / LOCAL_STEPS
             process.busy_until = end + 1e-6

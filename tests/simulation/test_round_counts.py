@@ -6,18 +6,15 @@ from math import ceil
 
 import pytest
 
-from p2pnode.config.identity.batch_signatures import sign_batch
 from p2pnode.config.identity.keys import NodeKey, SignatureVerifier, VerificationCache
-from p2pnode.protocols.rounds.sequence import Rounds
 from p2pnode.testbed.planning.cost_model import Workload, tally
-from p2pnode.testbed.simulation.rounds import network as simulation
 from tests.simulation.sites import Sites, run
 
 pytestmark = pytest.mark.long
 
 
 class Counted(Sites):
-    """Each member signs in batches, and has its own caches of valid signatures, as a real node does."""
+    """Each member has real keys and its own caches of valid signatures, as a real node does."""
 
     def __init__(self, *arguments):
         super().__init__(*arguments)
@@ -26,16 +23,11 @@ class Counted(Sites):
     def _core(self, member, disk, length):
         keys = [NodeKey.of_seed(bytes([one]) * 32) for one in self._members]
         verifier = SignatureVerifier([key.public_key for key in keys], partial(self._counting, "checked"))
-        sign, batched = self._counting("signed", keys[member].sign), {}
-        disk.sign_anything = lambda statement: batched.get(statement) or sign(statement)
-
-        def sign_all(claims):
-            batched.update(sign_batch(sign, [claim.statement for claim in claims if disk.reserve(claim)]))
-
+        disk.sign_anything = self._counting("signed", keys[member].sign)
         self._verify = VerificationCache(verifier, 10**6)
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(simulation, "Rounds", partial(Rounds, sign_batch=sign_all))
-            return super()._core(member, disk, length)
+        core = super()._core(member, disk, length)
+        self._verify = SignatureVerifier([key.public_key for key in keys])  # The simulator's own checks do not count.
+        return core
 
     def _counting(self, name, work):
         return lambda *arguments: self.signatures.update([name]) or work(*arguments)

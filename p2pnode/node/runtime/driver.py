@@ -82,4 +82,53 @@ class Driver:
         """The node stops, and its threads have ended."""
 
 
+class Drivers:
+    """All drivers of one node, with the order in which they keep, flush and send. The simulator runs this too."""
+
+    def __init__(self, drivers: Sequence[Driver], context: DriverContext) -> None:
+        self.all = list(drivers)
+        self._signer = context.signer
+        self._threads = context.threads
+
+    async def run_batch(self, actions: Sequence[Action], perform_all: Callable[[], None]) -> None:
+        """Makes durable what the core has signed and voted in one batch, and only then calls `perform_all`.
+
+        So no peer ever holds a statement that the node could forget in a power cut.
+        """
+        for driver in self.all:
+            driver.keep(actions)
+        if self._signer.dirty or any(driver.dirty for driver in self.all):
+            await self._threads.write(self._flush)
+        perform_all()
+        for driver in self.all:
+            driver.batch_ended()
+
+    def _flush(self) -> None:
+        """Writes the votes before the signatures on them, so that a crash leaves no signature without its vote."""
+        for driver in self.all:
+            driver.flush()
+        self._signer.flush()
+
+    def perform(self, action: Action) -> None:
+        """Hands an action to the first driver that knows it."""
+        for driver in self.all:
+            if driver.perform(action):
+                return
+        raise AssertionError(action)
+
+    def receiving(self, peer: PeerId, digest: Digest, filled: int) -> None:
+        for driver in self.all:
+            driver.receiving(peer, digest, filled)
+
+    def take_vector(self, peer: PeerId, digest: Digest, vector: WireVector) -> None:
+        """Hands a complete vector to the first driver that awaits it."""
+        for driver in self.all:
+            if driver.take_vector(peer, digest, vector):
+                return
+
+    def save_last_state(self, *, finished: bool) -> None:
+        for driver in self.all:
+            driver.save_last_state(finished=finished)
+
+
 Shell = DriverContext  # Earlier releases used this name.

@@ -57,7 +57,7 @@ from p2pnode.node.events import Log as LogAction
 from p2pnode.node.membership.change_driver import ChangeDriver
 from p2pnode.node.membership.decisions import enter, load_decision, load_vouch
 from p2pnode.node.rounds.certified.final_model import Signed
-from p2pnode.node.runtime.driver import Driver, DriverContext
+from p2pnode.node.runtime.driver import Driver, DriverContext, Drivers
 from p2pnode.node.runtime.fault_log import FaultLog
 from p2pnode.node.runtime.startup.member import AdmittedMember
 from p2pnode.node.runtime.status import NodeStatus, Result
@@ -183,7 +183,7 @@ class NodeRuntime:
             self._stream,
         )
         self._changes = ChangeDriver(home, genesis, parts.stopped, context)
-        self._drivers = [*(make(context) for make in parts.drivers), self._changes]
+        self._drivers = Drivers([*(make(context) for make in parts.drivers), self._changes], context)
         self._inbox: list[Event] = []
         self._unread: defaultdict[PeerId, int] = defaultdict(int)
         self._paused: set[PeerId] = set()
@@ -305,14 +305,15 @@ class NodeRuntime:
         events, self._inbox = self._inbox, []
         full = [peer for peer, count in self._unread.items() if count >= _UNREAD_MAX]
         self._unread.clear()
-        for driver in self._drivers:
+        for driver in self._drivers.all:
             await driver.prepare(events)
         with self._phases.during("messages"), user_code_errors():  # a Byzantine node may run the user's attack
             actions = self.core.handle(events, time.monotonic())
-        for driver in self._drivers:
-            driver.keep(actions)
-        if self._signer.dirty or any(driver.dirty for driver in self._drivers):
-            await self._threads.write(self._flush)  # before any signature is sent
+        await self._drivers.run_batch(actions, partial(self._perform_all, actions, full))
+        self._usage.update(time.monotonic())
+
+    def _perform_all(self, actions: Sequence[Action], full: Sequence[PeerId]) -> None:
+        """Performs the actions of a batch, and reads again from the peers whose share of the inbox was `full`."""
         with self._phases.during("messages"):
             for action in actions:
                 self._perform(action)
@@ -321,18 +322,10 @@ class NodeRuntime:
             if self.core.engine.revision != self._offered:
                 self._offered = self.core.engine.revision
                 self.mesh.retry()
-        for driver in self._drivers:
-            driver.batch_ended()
-        self._usage.update(time.monotonic())
 
     def _send_usage(self, peer: PeerId, report: Usage) -> None:
         if not self._new_links[peer]:
             self.mesh.send(peer, report)
-
-    def _flush(self) -> None:
-        for driver in self._drivers:  # first what the signatures are about
-            driver.flush()
-        self._signer.flush()
 
     def _post(self, event: Event) -> None:
         self._inbox.append(event)
@@ -383,8 +376,7 @@ class NodeRuntime:
                     "every node.toml gives slow nodes more time",
                 )
             case _:
-                performed = any(driver.perform(action) for driver in self._drivers)
-                assert performed, action
+                self._drivers.perform(action)
 
     def _stream(self, sent: VectorSend) -> None:
         if not self._new_links[sent.to]:
@@ -468,14 +460,11 @@ class NodeRuntime:
         return self.core.admit(peer, slot, digest, nbytes)
 
     def receiving(self, peer: PeerId, digest: Digest, filled: int) -> None:
-        for driver in self._drivers:
-            driver.receiving(peer, digest, filled)
+        self._drivers.receiving(peer, digest, filled)
 
     def vector(self, peer: PeerId, digest: Digest, vector: WireVector) -> None:
         self._status.record_vector(peer)
-        for driver in self._drivers:
-            if driver.take_vector(peer, digest, vector):
-                break
+        self._drivers.take_vector(peer, digest, vector)
 
     def retransmission_needed(self, peer: PeerId, digest: Digest) -> None:
         self._post(VectorIncomplete(peer, digest))
@@ -536,7 +525,7 @@ class NodeRuntime:
             self._threads.close()
         self._watch_gradients(lambda: None)
         with self._activity.computing():  # steps that run ahead of their round may still be under way
-            for driver in self._drivers:
+            for driver in self._drivers.all:
                 driver.close()
         try:
             self._save_last_state()
@@ -561,7 +550,6 @@ class NodeRuntime:
 
     def _save_last_state(self) -> None:
         """Save the model of the last step, also after a failure: the user's code may have failed long after it."""
-        for driver in self._drivers:
-            driver.save_last_state(finished=self._result is not None)
+        self._drivers.save_last_state(finished=self._result is not None)
         if not self.faults.scores_saved:
             self.faults.save_scores_job()()

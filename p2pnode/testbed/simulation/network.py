@@ -42,9 +42,10 @@ from p2pnode.node.events import (
 )
 from p2pnode.node.steps.step_engine import STRAGGLERS_EVERY_S, StepEngine
 from p2pnode.protocols.effects import Evidence, Hello, Message, Proposal, ReportFault, Send, SendAll
-from p2pnode.protocols.header import Digest, PeerId
+from p2pnode.protocols.header import Digest, PeerId, Verify
 from p2pnode.protocols.steps.meeting import reserved_steps_max
 from p2pnode.storage.vector_store import Admission
+from p2pnode.testbed.attacks.forged_messages import Sign
 from p2pnode.testbed.simulation.computers import CommittedModel, NodeComputers
 from p2pnode.testbed.simulation.cost import Cost, fault_free_cost
 from p2pnode.testbed.simulation.invariants import InvariantChecker, Violation
@@ -126,8 +127,7 @@ class SimulatedNetwork:
         save_every = self.random.choice((1, 1, 2, 3))
         self._ban_s = self.random.choice((0.0, 5.0, 60.0))
         self._hold_echoes = self.random.random() < 0.5
-        self._signs, self._verify = signatures(scenario, self._stream("keys"))
-        self._network = scenario.network(seed)
+        self._network, self._signs, self._verify = self._identities()
         self.checks = InvariantChecker(scenario, self._network, self._verify)
         self._origin = scenario.origin(seed) if scenario.alone else None
         self.computers = NodeComputers(
@@ -291,6 +291,10 @@ class SimulatedNetwork:
 
     # Processes.
 
+    def _identities(self) -> tuple[bytes, dict[PeerId, Sign], Verify]:
+        """Returns the network's hash, the function by which each member signs, and the common verifier."""
+        return self.scenario.network(self.seed), *signatures(self.scenario, self._stream("keys"))
+
     def _populate(self) -> list[Process]:
         members = [*self._members, *self.scenario.twins]
         random, last_pass = self._stream("disks"), self.scenario.recipe.last_pass(self.scenario.steps)
@@ -382,9 +386,7 @@ class SimulatedNetwork:
         if until is not None and until < 0:
             self._stop(process)
             return
-        self._make_durable(process, actions)
-        for action in actions[:until]:
-            self._perform(process, action)
+        self._run_batch(process, actions)
         if until is not None:
             self._stop(process)
             return
@@ -393,8 +395,13 @@ class SimulatedNetwork:
 
     # Actions.
 
-    def _make_durable(self, process: Process, actions: Sequence[Action]) -> None:
+    def _run_batch(self, process: Process, actions: Sequence[Action]) -> None:
         process.disk.flush()
+        self._perform_all(process, actions)
+
+    def _perform_all(self, process: Process, actions: Sequence[Action]) -> None:
+        for action in actions[: process.crash_after]:
+            self._perform(process, action)
 
     def _perform(self, process: Process, action: Action) -> None:
         match action:

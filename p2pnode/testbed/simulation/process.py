@@ -268,7 +268,10 @@ def signatures(scenario: Scenario, random: Random) -> tuple[dict[PeerId, Sign], 
     members = scenario.committee.members
     if not scenario.real_signatures:
         ideal = IdealSignatures()
-        return {member: partial(ideal.sign, member) for member in members}, ideal.verify
+        # The real verifier takes a batch signature apart. Only its check of Ed25519 is replaced.
+        with_batches = SignatureVerifier([bytes(32)] * len(members), lambda _: ideal.verify)
+        signs: dict[PeerId, Sign] = {member: partial(ideal.sign, member) for member in members}
+        return signs, ideal.verify if scenario.recipe.consensus is None else with_batches
     keys = {member: NodeKey.of_seed(random.randbytes(32)) for member in members}
     verify = SignatureVerifier([key.public_key for key in keys.values()])
     return {member: key.sign for member, key in keys.items()}, verify

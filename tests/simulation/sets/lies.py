@@ -1,12 +1,17 @@
-"""Decides which members get which messages of a liar, and when. Each run of a set has its own draw."""
+"""Decides which members get which messages of a liar, and when. Each run of a set has its own draw.
 
+It also forges the decisions that liars offer.
+"""
+
+from dataclasses import replace
 from math import inf
 
-from p2pnode.network.codec import Done
-from p2pnode.protocols.change import Approval, Offer, Stop
+from p2pnode.config.changes import ChangeDocument
+from p2pnode.network.codec import Done, encode
+from p2pnode.protocols.change import Approval, Change, Offer, Stop
 from p2pnode.protocols.effects import Certificate, Echo, Proposal
 from p2pnode.protocols.rounds.messages import Begin, Listing, ModelCertificate, RoundMessage, Seal, UnionOffer, Vouch
-from p2pnode.protocols.votes import Commit, Decision, Prepare, Renewal, Wish
+from p2pnode.protocols.votes import Commit, Decision, Prepare, Renewal, Wish, commit
 
 _BALLOTS = (Wish, Renewal, Prepare, Commit, Decision)
 
@@ -21,6 +26,20 @@ FAMILIES = {
 def some_time(random):
     """Returns seconds that are short beside a round, or beside a node's waits of 900 s, or longer than several."""
     return random.choice((1, 30, 300, 900, 3000)) * random.uniform(0.5, 1.5)
+
+
+def forged_decision(random, run):
+    """Returns bytes that claim to end this network, and that the liars can make without an honest member's key."""
+    document = run.proposal or ChangeDocument(network=run.network.hex(), steps=1)
+    change = Change(document.encoded, random.randint(1, run.scenario.steps))
+    statement, liars = commit(run.network, 0, change.digest).statement, run.scenario.byzantine_members
+    signed = tuple((liar, run._signs[liar](statement)) for liar in sorted(liars))
+    forgeries = [Decision(0, change, signed), Done()]
+    forgeries += [Decision(0, change, tuple((member, one) for member in run._members)) for _, one in signed]
+    forgeries += [other.decision for other in run.whole.runs.values() if other is not run and other.decision]
+    if run.decision is not None and run.decision.change != change:
+        forgeries.append(replace(run.decision, change=change))
+    return encode(random.choice(forgeries))
 
 
 class Withholding:

@@ -3,28 +3,56 @@
 An honest member's process is alive only while its site is in this network. A liar is in all networks at once.
 """
 
+from asyncio import sleep
 from dataclasses import replace
 from functools import cache, partial
 from math import inf
 
 from p2pnode.config.changes import applies, can_change, succession
+from p2pnode.config.identity.keys import SignatureVerifier
 from p2pnode.config.leave_one_out import later_runs
 from p2pnode.config.site.node_config import START_WAIT_S
-from p2pnode.node.events import ChangeReceived, Compute, Finish, GiveUp, Leave, ResultReady
+from p2pnode.node.events import Compute, Connected, Finish, GiveUp, Leave
 from p2pnode.protocols.ballots import Votes
 from p2pnode.protocols.header import Slot
 from p2pnode.protocols.reconfiguration import Decided, Reconfiguration, Remember, SendChange
 from p2pnode.protocols.rounds.effects import Hurry, Keep, SendRound
 from p2pnode.protocols.rounds.messages import RoundMessage, Seal
 from p2pnode.protocols.rounds.plan import TRAINING
+from p2pnode.protocols.votes import verify_decision
 from p2pnode.testbed.attacks.rounds.changes import ChangeAttacker, Lies
 from p2pnode.testbed.simulation.invariants import Violation
 from p2pnode.testbed.simulation.links import SteadyDelays
+from p2pnode.testbed.simulation.rounds.consortium import key_of
 from p2pnode.testbed.simulation.rounds.network import RoundNetwork
+from p2pnode.testbed.simulation.rounds.runtime import SimulatedMesh
 from p2pnode.testbed.simulation.speeds import Speeds
 from tests.simulation.sets.lies import Withholding
 
 MESSAGE_S = 0.01
+
+
+class Mesh(SimulatedMesh):
+    """The links of one node, over which it also asks the members that are in other networks."""
+
+    def __init__(self, run, process):
+        super().__init__(partial(run._broadcast, process))
+        self._run, self.me = run, process.member
+
+    def reach(self, _kind):
+        return sum((self.me, peer) not in self._run._cut for peer in self._run.others(self.me))
+
+    async def ask_for_decision(self, peer, network=None):
+        asked = await self._dial(peer)
+        return asked and asked.decision_after(network or self._run.network, self._run.names[self.me])
+
+    async def ask_for_vouch(self, peer):
+        asked = await self._dial(peer)
+        return asked and asked.last_vouch(self._run.network)
+
+    async def _dial(self, peer):
+        await sleep(2 * MESSAGE_S)
+        return self._run.whole.answering(self._run.names[peer], self._run.names[self.me])
 
 
 class Run(RoundNetwork):
@@ -108,6 +136,15 @@ class Run(RoundNetwork):
 
     # The nodes.
 
+    def _identities(self):
+        """The drivers check a decision by the genesis, so the members sign with its real keys."""
+        keys = [key_of(name) for name in self.names]
+        verify = cache(SignatureVerifier([key.public_key for key in keys]))
+        return self.network, {member: key.sign for member, key in enumerate(keys)}, verify
+
+    def _mesh(self, process):
+        return Mesh(self, process)
+
     def _nominal_plan(self, member, plan):
         return replace(plan, first_wait_s=START_WAIT_S)
 
@@ -132,44 +169,50 @@ class Run(RoundNetwork):
     def _succession(self, change):
         return succession(self.genesis, change)
 
-    def _make_durable(self, process, actions):
-        for action in actions:
-            if isinstance(action, Remember):
-                process.disk.change_memory = action.memory
-        super()._make_durable(process, actions)
+    def _site(self, process):
+        return self.whole.sites.get(self.names[process.member])
 
     def _perform(self, process, action):
-        me, site = process.member, self.whole.sites.get(self.names[process.member])
+        site = self._site(process)
+        self._watch_action(process, action, site)
         match action:
-            case _ if not process.alive:
-                pass
-            case SendChange(message, to):
-                self._send(process, self.others(me) if to is None else (to,), message, ChangeReceived(me, message))
-            case Decided(decision):
-                self._decided(decision)
-                if site is not None:
-                    site.decided()
-            case Leave() | GiveUp() if site is None:
-                pass
+            case SendChange(message, to) if site is None:
+                self._broadcast(process, message, None if to is None else (to,))
+            case Remember() | Decided() | Leave() | GiveUp() if site is None:
+                pass  # A liar has no home, and stays for ever.
+            case SendChange() | Remember() | Decided():
+                self.runtimes[process].perform(action)
             case Leave():
-                site.leave()
+                site.node.leave()
             case GiveUp():
-                site.end()
-            case Compute(Finish()) if site is not None and site.follow_change():
+                site.node.stop()
+            case Compute(Finish()) if site is not None and site.node.changes.go_on():
                 pass
             case _:
-                self._watch_honest(process, action, site)
                 super()._perform(process, action)
 
-    def _decided(self, decision):
+    def _finish_job(self, process, epoch, action):
+        if (site := self._site(process)) is None:
+            super()._finish_job(process, epoch, action)
+        elif process.epoch == epoch:
+            site.node.conclude()
+
+    def decided(self, decision):
+        """Checks a decision on which a member acts."""
+        if not verify_decision(decision, self.network, self.genesis.committee, self._verify):
+            raise Violation("one history", "a member acts on a change that no quorum has decided")
         self.decision = self.decision or decision
         if decision.change != self.decision.change:
             raise Violation("one history", "two changes of one network are decided")
 
-    def _watch_honest(self, process, action, site):
+    def _watch_action(self, process, action, site):
         match action:
+            case Decided(decision):
+                self.decided(decision)
             case _ if site is None:
                 pass
+            case Remember() if site.stored_votes() != process.core.changes.memory:
+                raise Violation("durability", f"{site.name} acts on votes on a change that a power cut would lose")
             case Hurry() if process.rounds.training:
                 self.hurried.add(site.name)
             case SendRound(RoundMessage(_, Seal())):
@@ -177,10 +220,12 @@ class Run(RoundNetwork):
             case Keep(_, Votes(decision=decision)) if decision is not None and self.first_decided_at is None:
                 self.first_decided_at = self.now
 
-    def _enqueue(self, process, event):
-        super()._enqueue(process, event)
-        if isinstance(event, ResultReady) and (site := self.whole.sites.get(self.names[process.member])):
-            site.finished.add(self)
+    def _handle(self, process, epoch):
+        if process.epoch == epoch and (site := self._site(process)):
+            for event in process.inbox:
+                if isinstance(event, Connected):
+                    site.node.connected(event.peer)
+        super()._handle(process, epoch)
 
     def _send(self, process, to, message, event):
         if self.names[process.member] in self.whole.muted:

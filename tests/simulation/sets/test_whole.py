@@ -1,15 +1,14 @@
 """Whole sets keep the guarantees of one run, and the search finds what each rule between the runs prevents."""
 
+from collections import Counter
+
 import pytest
 
-from p2pnode.config import leave_one_out
+from p2pnode.node.membership import change_driver, set_driver
 from p2pnode.node.whereabouts import Whereabouts
 from p2pnode.protocols.rounds.timing.loading import Loading
 from p2pnode.testbed.simulation.invariants import Violation
 from tests.simulation.sets.whole import WholeSet
-
-pytestmark = pytest.mark.long
-
 
 SEEDS = 300
 """To search for a violation. A test's first seed has it, until the protocol's messages change."""
@@ -32,7 +31,7 @@ def never_returns_to_stuck_peers(patch):
 
 
 def follows_a_stop_after_the_last_step(patch):
-    patch.setattr(leave_one_out, "is_void", lambda *_: False)
+    patch.setattr(change_driver, "is_void", lambda *_: False)
 
 
 def begins_without_its_peers(patch):
@@ -44,6 +43,20 @@ def begins_without_its_peers(patch):
     patch.setattr(Loading, "_announce", begin_alone)
 
 
+def test_sets_keep_their_guarantees_against_forged_decisions_outages_and_late_changes():
+    events = Counter()
+    for whole in map(WholeSet, (7, 11, 33)):
+        whole.run()
+        events += whole.events
+    assert events.keys() >= {"forged decisions", "outages", "returns to stuck peers", "returns with a change"}
+
+
+def test_search_finds_a_driver_that_takes_a_decision_without_verifying_it(monkeypatch):
+    monkeypatch.setattr(set_driver, "successor", lambda *_: None)
+    assert any("no quorum has decided" in broken(seed) for seed in range(7, 27))
+
+
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("mutate", "found", "first"),
     [

@@ -1,24 +1,32 @@
 """Simulates a whole set: the main run, its changes, and the runs that each leave one site out. A seed determines all.
 
-The liars are in all runs at once. They withhold any messages from any members, name any network, and reveal a decision
-when they like. Proposals are open, and may lack only their approvals. In half of the seeds, honest sites also crash or
-lose their links, mostly at the end of a run.
+The liars are in all runs at once. They withhold any messages from any members, name any network, forge decisions,
+and reveal a true one when they like. Proposals are open, and may lack only their approvals. In half of the seeds,
+honest sites also crash or lose their links, mostly at the end of a run.
 """
 
+from asyncio import sleep
 from collections import Counter
+from functools import lru_cache
 from heapq import heappop, heappush
 from itertools import count
 from math import inf
+from pathlib import Path
 from random import Random
+from tempfile import TemporaryDirectory
+from unittest.mock import patch
 
 from p2pnode.config.changes import ChangeDocument, next_genesis
+from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.node_config import START_WAIT_S
+from p2pnode.network.codec import encode
 from p2pnode.node.events import OwnerApproves
+from p2pnode.storage.proposals import approve
 from p2pnode.testbed.simulation.invariants import Violation
 from p2pnode.testbed.simulation.rounds.consortium import Terms, first_genesis
 from p2pnode.testbed.simulation.schedules import TIMELY_SCHEDULE
 from p2pnode.testbed.simulation.sweep import Sweep
-from tests.simulation.sets.lies import some_time
+from tests.simulation.sets.lies import forged_decision, some_time
 from tests.simulation.sets.run import Run
 from tests.simulation.sets.sites import Site
 
@@ -33,30 +41,52 @@ QUIET_S = 10 * START_WAIT_S
 ENTRIES_MAX = 60
 """A site that enters more runs goes round in circles. Two sets of seven have 16."""
 
+FORGERIES = 200
+"""A liar that forges decisions offers at most so many."""
+
 ATTACKS = ((), (), (), ("stall",), ("equivocate",), ("censor",), ("just-in-time",), ("selective",), ("false-state",))
+
+_REMEMBERED_HASH = property(lru_cache(4096)(Genesis.network.fget))
+"""The homes of one set would compute the hashes of a few networks thousands of times."""
 
 
 class Liar:
     """What a Byzantine member says to the sites that ask it, outside the links of the runs."""
 
-    def __init__(self, whole):
-        self.left = {}
+    def __init__(self, whole, forging):
         self._whole = whole
         self._reveals_at = {name: whole.random.choice((inf, some_time(whole.random))) for name in whole.sites}
         self._names_networks = whole.random.random() < 0.5
         self._named = {}
-        self.asked_by = None
+        self._forging = forging
+        self._forgeries_left = forging.choice((0, 0, FORGERIES))
 
-    def decision_after(self, run):
-        return run.decision if self._whole.now >= self._reveals_at[self.asked_by] else None
+    def _reveals(self, run, asker):
+        return run.decision is not None and self._whole.now >= self._reveals_at[asker]
+
+    def decision_after(self, network, asker):
+        if (run := self._whole.runs.get(network)) is None:
+            return None
+        if self._reveals(run, asker):
+            return encode(run.decision)
+        if not self._forgeries_left or self._forging.random() < 0.5:
+            return None
+        self._forgeries_left -= 1
+        self._whole.events["forged decisions"] += 1
+        return forged_decision(self._forging, run)
+
+    def last_vouch(self, _network):
+        return None
 
     def network_for(self, site):
         """Returns the network that it names to this site, or None if it keeps to its link."""
-        random, self.asked_by = self._whole.random, site.name
-        if self.decision_after(site.main) is not None:
+        random = self._whole.random
+        if self._reveals(site.main, site.name):
             return self._whole.after(site.main).network
         if self._names_networks and (site not in self._named or random.random() < 0.01):
             self._named[site] = random.choice([None, site.main.network, *site.main.later])
+        if self._forgeries_left and self._forging.random() < 0.1:
+            return self._forging.randbytes(len(site.main.network))
         return self._named.get(site)
 
 
@@ -75,14 +105,14 @@ class WholeSet:
         self.train_s = random.choice((1.0, 10.0, 300.0))
         self.now, self.events = 0.0, Counter()
         self._heap, self._posted, self.runs, self._entries = [], count(), {}, 0
-        self._quiet_from = 0.0
+        self._quiet_from = self._moved_at = 0.0
         self._faults_left = random.choice((0, 0, 0, 2, 4, 8))
         self._is_timely = not self._faults_left
         self._cut_off, self.muted = Counter(), set()
         self.sites = {}
         self.first = self.run_of(genesis)
         self.sites = {name: Site(self, name, self.first) for name in names if name not in self.liars}
-        self._talkers = {name: Liar(self) for name in sorted(self.liars)}
+        self._talkers = {name: Liar(self, Random(f"forgeries {seed} {name}")) for name in sorted(self.liars)}
         self._propose(self.first)
 
     def _propose(self, run):
@@ -100,8 +130,7 @@ class WholeSet:
             self.at(late, run.post, name, OwnerApproves(run.proposal.encoded))
 
     def _approve(self, site, run):
-        site.approves.add(run)
-        site.tell_approval()
+        approve(site.home, run.proposal)
 
     # What the runs and the sites use.
 
@@ -134,7 +163,16 @@ class WholeSet:
     def can_reach(self, one, other):
         return not (self._cut_off[one] or self._cut_off[other])
 
+    def answering(self, name, asker):
+        """Returns the node or liar that answers if the site `asker` dials this member, or None."""
+        if not self.can_reach(name, asker):
+            return None
+        if name in self.liars:
+            return self._talkers[name]
+        return self.sites[name].node if asker in self.sites[name].run.names else None
+
     def progressed(self):
+        self._moved_at = self.now
         self._quiet_from, self._entries = max(self._quiet_from, self.now), self._entries + 1
         if self._entries > ENTRIES_MAX * len(self.sites):
             raise Violation("liveness", f"the sites go round in circles: {self._places()}")
@@ -169,15 +207,11 @@ class WholeSet:
     def _dial(self):
         for site in self.sites.values():
             for peer in self.sites.values():
-                if site is peer or not (site.is_alive and peer.is_alive and self.can_reach(site.name, peer.name)):
-                    continue
-                if site.run is peer.run:
-                    site.linked(peer.name)
-                elif site.name in peer.run.names:
-                    site.hear(peer.name, peer.run.network, peer)
+                if site.node and site.run is not peer.run and self.answering(peer.name, site.name):
+                    site.node.in_other_network(peer.name, peer.run.network)
             for name, liar in self._talkers.items():
-                if site.is_alive and self.can_reach(site.name, name) and (network := liar.network_for(site)):
-                    site.hear(name, network, liar)
+                if site.node and self.can_reach(site.name, name) and (network := liar.network_for(site)):
+                    site.node.in_other_network(name, network)
         self.at(self.now + DIAL_S, self._dial)
 
     def _run_until_quiet(self):
@@ -191,7 +225,21 @@ class WholeSet:
         As in a single run, a decision may come to light only after some sites have ended. Their owners then repeat the
         command.
         """
+        with (
+            TemporaryDirectory() as folder,
+            patch("p2pnode.system.files.flush", lambda *_, **__: None),  # No site crashes within a write to its home.
+            patch.object(Genesis, "network", _REMEMBERED_HASH),
+            patch("asyncio.sleep", self._pause),
+        ):
+            self._run_in(Path(folder))
+
+    def _pause(self, seconds):
+        """A node looks for its owner's files every second. Here it looks ever more rarely while no site moves."""
+        return sleep(max(seconds, (self.now - self._moved_at) / 4))
+
+    def _run_in(self, folder):
         for site in self.sites.values():
+            site.make_home(folder)
             site.start()
             if self._faults_left and self.random.random() < 0.2:
                 self._faults_left -= 1

@@ -2,6 +2,7 @@
 
 Beside the checks of every simulation, a run fails:
 
+* if a node acts on a vote or sends a signature that a power cut would lose, or writes these in an unsafe order;
 * if a peer makes a node read more than its budget allows;
 * in a timely network, if an honest member's update does not count. Also if a round takes longer than the sum of a calm
   round, the pauses for silent holders, one patience, and 2 s for each attacker; or the run exceeds its time bound;

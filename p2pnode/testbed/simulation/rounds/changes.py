@@ -211,7 +211,7 @@ class ChangingNetwork(AccountedNetwork):
         headers = (party.header(liar, self._plan.first, bytes([byte]) * DIGEST_BYTES) for byte in (0, 1))
         return Equivocation.of(*(SignedHeader(header, sign(header.proposal().statement)) for header in headers))
 
-    def _make_durable(self, process: Process, actions: Sequence[Action]) -> None:
+    def _run_batch(self, process: Process, actions: Sequence[Action]) -> None:
         assert isinstance(process.disk, RoundDisk)
         for action in actions:
             match action:
@@ -219,7 +219,7 @@ class ChangingNetwork(AccountedNetwork):
                     process.disk.change_memory = memory
                 case SendChange(Stop(step)) if process.member in self._honest:
                     self.change_checks.stopped(process.member, step)
-        super()._make_durable(process, actions)
+        super()._run_batch(process, actions)
 
     def _perform(self, process: Process, action: Action | LinkAction) -> None:
         me = process.member
@@ -259,7 +259,7 @@ class ChangingNetwork(AccountedNetwork):
         if process.left:
             return
         me, held, replica = process.member, process.core.engine.held, self._work[process.disk].replica
-        replica.save()
+        self.runtimes[process].drivers.save_last_state(finished=False)
         process.left = True
         self._stop(process)
         if me not in self._honest:

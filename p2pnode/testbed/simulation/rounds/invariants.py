@@ -3,10 +3,14 @@
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable
 
+import numpy as np
+
+from p2pnode.arrays.vectors import digest_of
+from p2pnode.network.codec import encode_kept
 from p2pnode.node.rounds.payloads import RoundWork
-from p2pnode.protocols.effects import Certificate, Echo, Proposal
+from p2pnode.protocols.effects import Certificate, Proposal
 from p2pnode.protocols.header import Digest, PeerId, Slot
-from p2pnode.protocols.rounds.effects import StateReady
+from p2pnode.protocols.rounds.effects import Keep, StateReady
 from p2pnode.protocols.rounds.messages import PREFIX_BYTES, Choice, Listing, ModelCertificate, RoundMessage, Seal
 from p2pnode.protocols.rounds.sequence import Rounds
 from p2pnode.protocols.votes import Commit, Prepare
@@ -37,8 +41,6 @@ class RoundChecker:
             case Proposal(signed):
                 self._once(signed.header.digest, "proposal", me, slot)
                 self._require_stored(me, slot, signed.header.digest)
-            case Echo(_, origin, signature):
-                self._once(signature, "echo", me, slot, origin)
             case Certificate(signed, echoes):
                 self._once(signed.header.digest, "certificate", signed.header.origin, slot)
                 for member, _ in echoes if slot not in self.choices else ():
@@ -51,6 +53,15 @@ class RoundChecker:
                 self._once(prepared.change.digest, "commit", me, slot, prepared.ballot)
             case Seal(model):
                 self._once(model, "seal", me)
+
+    def echoed(self, me: PeerId, slot: Slot, origin: PeerId, statement: bytes) -> None:
+        """Check that a node echoes one update of each origin. After a restart, it may sign that in another batch."""
+        self._once(statement, "echo", me, slot, origin)
+
+    def kept(self, me: PeerId, kept: Keep) -> None:
+        """Check that a power cut would no longer lose a record, now that the node acts on it."""
+        if (kept.slot, digest_of(np.frombuffer(encode_kept(kept.record), np.uint8))) not in self.logs[me].durable:
+            raise Violation("durability", f"{me} acts on votes that a power cut would lose in {kept.slot}")
 
     def lists(self, slot: Slot, certificates: Iterable[Certificate]) -> None:
         """Check that honest nodes hold certificates of only one update of each origin, even of a Byzantine one."""

@@ -1,11 +1,12 @@
 """The disk and the replica of a simulated node in rounds."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from hashlib import sha256
 from random import Random
 
 import numpy as np
 
+from p2pnode.config.identity.batch_signatures import sign_batch
 from p2pnode.masking.scheme import NoisyScheme
 from p2pnode.node.rounds.masked.updates import MaskedUpdates
 from p2pnode.node.rounds.replica import Payload
@@ -13,16 +14,28 @@ from p2pnode.protocols.header import STEP_MAX, Digest, PeerId, Signature, Signin
 from p2pnode.protocols.reconfiguration import Memory
 from p2pnode.protocols.rounds.plan import TRAINING, Plan
 from p2pnode.storage.round_log import Forgotten, Record
+from p2pnode.testbed.simulation.invariants import Violation
 from p2pnode.testbed.simulation.process import Disk
 from p2pnode.updates.payload import Claim, UpdateFormat
 
 STATE_BYTES = sha256().digest_size
 
 
+class PowerCut(Exception):
+    """Ends a batch between the flush of the log and that of the journal."""
+
+
 class SimulatedLog:
-    """A `RoundLog` in memory. A restart loses what was not flushed."""
+    """A `RoundLog` in memory. A restart loses what was not flushed.
+
+    Attributes:
+        has_dropped: tells whether a real log would have deleted a round for room.
+    """
 
     def __init__(self) -> None:
+        self.has_dropped: Callable[[Slot], bool] | None = None
+        self.forgotten = 0
+        self._released = Slot(0)
         self.durable: dict[tuple[Slot, Digest], Payload] = {}
         self._records: list[Record] = []
         self._unwritten: list[Record] = []
@@ -44,6 +57,8 @@ class SimulatedLog:
         self._unwritten = []
 
     def read(self, slot: Slot, digest: Digest) -> Payload:
+        if self.has_dropped is not None and self.has_dropped(slot):
+            raise Forgotten(slot)
         unwritten = [one.data for one in self._unwritten if (one.slot, one.digest) == (slot, digest)]
         if not unwritten and (slot, digest) not in self.durable:
             raise Forgotten(slot)
@@ -54,17 +69,29 @@ class SimulatedLog:
 
     def go_back_to(self, backup: "SimulatedLog") -> None:
         self.durable, self._records, self._unwritten = dict(backup.durable), list(backup._records), []
+        self.forgotten = backup.forgotten
+
+    def is_in_memory(self, slot: Slot, digest: Digest) -> bool:
+        return slot >= self._released
 
     def release(self, before: Slot) -> None:
-        """All is in memory anyway."""
+        self._released = before
 
     def forget(self, step: int) -> None:
+        self.forgotten = max(self.forgotten, step)
         self._records = [one for one in self._records if one.slot.step >= step]
         self.durable = {(one.slot, one.digest): one.data for one in self._records}
 
 
 class RoundDisk(Disk):
-    """A disk without reserved steps. Every crash loses all that was not flushed, as a power cut does."""
+    """A `DurableSigner` in memory, without reserved steps, and the other files of a node.
+
+    Every crash loses all that was not flushed, as a power cut does.
+
+    Attributes:
+        is_failing: whether the power fails before the next flush of the journal.
+        batched: the step of each statement that this process has signed with a batch signature, by its slot key.
+    """
 
     def __init__(self, sign: Callable[[bytes], Signature]) -> None:
         super().__init__(sign)
@@ -72,6 +99,17 @@ class RoundDisk(Disk):
         self.unsigned = 0
         """The first step without a signature."""
         self.change_memory: Memory | None = None
+        self.is_failing = False
+        self.batched: dict[str, int] = {}
+        self._ahead_of_time: dict[bytes, Signature] = {}
+
+    @property
+    def dirty(self) -> bool:
+        return bool(self._pending)
+
+    @property
+    def has_unflushed_batch(self) -> bool:
+        return not self._pending.keys().isdisjoint(self.batched)
 
     @property
     def signatures(self) -> int:
@@ -92,6 +130,15 @@ class RoundDisk(Disk):
         self.checkpoint, self.evidence = backup.checkpoint, dict(backup.evidence)
         self.change_memory = backup.change_memory
 
+    def sign(self, claim: SigningRequest) -> Signature | None:
+        return self._ahead_of_time.get(claim.statement) or super().sign(claim)
+
+    def sign_batch(self, claims: Iterable[SigningRequest]) -> None:
+        allowed = [claim for claim in claims if self.reserve(claim)]
+        self._ahead_of_time = sign_batch(self.sign_anything, [claim.statement for claim in allowed])
+        if len(allowed) > 1:
+            self.batched |= {claim.slot_key: claim.step for claim in allowed}
+
     def reserve(self, claim: SigningRequest) -> bool:
         if not claim.exclusive:
             return claim.step >= self._min_step
@@ -100,15 +147,23 @@ class RoundDisk(Disk):
         return super().reserve(claim)
 
     def flush(self) -> None:
-        self.log.flush()
+        if self.is_failing:
+            raise PowerCut
+        if self.dirty and self.log.dirty:
+            raise Violation("durability", "a signature reaches the disk before the records that it is about")
         super().flush()
 
     def cut_power(self) -> None:
-        self._pending = {}
+        self._pending, self._ahead_of_time, self.batched = {}, {}, {}
 
     def forget(self, step: int) -> None:
+        self.check_floor()
         self._min_step = max(self._min_step, step)
-        self.log.forget(step)
+
+    def check_floor(self) -> None:
+        """Checks that the log still has the votes of all rounds in which the journal lets the node sign."""
+        if self.log.forgotten > self._min_step:
+            raise Violation("durability", "a node deletes the votes of rounds in which it may still sign")
 
 
 class HashReplica:

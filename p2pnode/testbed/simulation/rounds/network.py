@@ -1,32 +1,35 @@
-"""Performs the actions of rounds in virtual time, on the links and with the faults of `SimulatedNetwork`.
+"""Runs the real cores and drivers of rounds in virtual time, on the links and with the faults of `SimulatedNetwork`.
 
 Without real models, the seed also decides whether there are opening and closing rounds, and whether one honest node
 starts without a state or once computes a wrong one. The protocol then sees the lengths of a nominal model.
 """
 
-from collections.abc import Callable, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import numpy as np
 
 from p2pnode.arrays.vectors import WireVector
+from p2pnode.config.identity import batch_signatures
 from p2pnode.network.peer_scores import PeerScores
 from p2pnode.node.assembly import bans_max
 from p2pnode.node.core import NodeCore
-from p2pnode.node.events import Action, Event, TimerExpired, VectorSend
+from p2pnode.node.events import Action, ChangeReceived, Event, SetTimer, VectorSend
 from p2pnode.node.rounds.learning import LearningReplica
 from p2pnode.node.rounds.masked.member import scheme_of
 from p2pnode.node.rounds.masked.updates import MaskedUpdates, masked_updates
 from p2pnode.node.rounds.masked.work import MaskedWork
-from p2pnode.node.rounds.payloads import Outcome, RoundWork, recover
+from p2pnode.node.rounds.payloads import RoundWork, recover
 from p2pnode.node.rounds.replica import Replica
 from p2pnode.node.rounds.replica_config import Features, ReplicaConfig, RoundTerms, SiteOptions
 from p2pnode.node.rounds.round_engine import RoundEngine
 from p2pnode.protocols.change import Change
 from p2pnode.protocols.effects import Echo
 from p2pnode.protocols.evidence import EvidencePool
-from p2pnode.protocols.header import Digest, Header, PeerId, Slot
+from p2pnode.protocols.header import DIGEST_BYTES, Digest, Header, PeerId, Slot
 from p2pnode.protocols.protocol import Context
 from p2pnode.protocols.reconfiguration import Reconfiguration
 from p2pnode.protocols.rounds.effects import (
@@ -46,7 +49,7 @@ from p2pnode.protocols.rounds.effects import (
     StateReady,
 )
 from p2pnode.protocols.rounds.handover import Succession
-from p2pnode.protocols.rounds.messages import BYTES, PREFIX_BYTES, Lacks, Listing, ModelCertificate, RoundMessage
+from p2pnode.protocols.rounds.messages import BYTES, PREFIX_BYTES, Listing, ModelCertificate, RoundMessage
 from p2pnode.protocols.rounds.plan import CLOSING, OPENING, TRAINING, Plan
 from p2pnode.protocols.rounds.sequence import Rounds
 from p2pnode.protocols.rounds.transfers.retention import log_room, with_room_for_masks
@@ -65,6 +68,7 @@ from p2pnode.testbed.simulation.rounds.invariants import RoundChecker
 from p2pnode.testbed.simulation.rounds.machine import STATE_BYTES, HashReplica, RoundDisk
 from p2pnode.testbed.simulation.rounds.masks import MaskChecker
 from p2pnode.testbed.simulation.rounds.noise import NoiseChecker
+from p2pnode.testbed.simulation.rounds.runtime import SimulatedMesh, SimulatedRuntime
 from p2pnode.testbed.simulation.rounds.timing import CostChecker
 from p2pnode.testbed.simulation.rounds.transfers import PacedNetwork
 from p2pnode.testbed.simulation.scenario import Scenario
@@ -88,7 +92,12 @@ HANDSHAKE_MESSAGES = 6
 
 
 class RoundNetwork(PacedNetwork):
-    """One run of a recipe whose steps are rounds. The arguments are those of `SimulatedNetwork`."""
+    """One run of a recipe whose steps are rounds. The arguments are those of `SimulatedNetwork`.
+
+    Attributes:
+        runtimes: the drivers of each process since its last start.
+        restarts: how often honest nodes restarted, and in which states. It shows what a search has reached.
+    """
 
     _first_step = 0
     _troubles: tuple[str, ...] = ("", "", "joins", "errs")
@@ -110,6 +119,8 @@ class RoundNetwork(PacedNetwork):
         self.scenario, self.seed = scenario, seed
         self.round_checks = RoundChecker(scenario)
         self.mask_checks: MaskChecker | None = None
+        self.runtimes: dict[Process, SimulatedRuntime] = {}
+        self.restarts = Counter[str]()
         self._masks_busy: dict[Process, float] = {}
         self._committed = committed
         self._work: dict[Disk, RoundWork] = {}
@@ -188,9 +199,37 @@ class RoundNetwork(PacedNetwork):
         process = Process(member, disk, learner, self._core(member, disk, learner.length))
         if member == self.scenario.restored:
             self.backups[disk] = Backups(disk, self._stream("backups"))
+        self._start_drivers(process)
         return process
 
+    def _start_drivers(self, process: Process) -> None:
+        assert isinstance(process.disk, RoundDisk)
+        post, stream = partial(self._post, process), partial(self._serve, process)
+        self.runtimes[process] = runtime = SimulatedRuntime(
+            process, self._work[process.disk], self._mesh(process), lambda: self.now, self._at_time, post, stream
+        )
+        # The checks and the attackers may still read what the node itself has dropped.
+        process.disk.log.has_dropped = lambda slot: (
+            isinstance(runtime.action, SendUpdate | MaskJob) and self._has_dropped(process, slot)
+        )
+
+    def _mesh(self, process: Process) -> SimulatedMesh:
+        return SimulatedMesh(partial(self._broadcast, process))
+
+    def _stop(self, process: Process) -> None:
+        self.runtimes[process].loop.close()
+        super()._stop(process)
+
+    def _revive(self, process: Process) -> None:
+        super()._revive(process)
+        self._start_drivers(process)
+
     def _restore(self, process: Process) -> None:
+        if process.member in self._honest and isinstance(disk := process.disk, RoundDisk):
+            self.restarts["all"] += 1
+            self.restarts["lost records"] += disk.log.dirty
+            self.restarts["lost a batch signature"] += disk.has_unflushed_batch
+            self.restarts["in a round with a batch signature"] += process.rounds.position.step in disk.batched.values()
         process.disk.cut_power()
         if isinstance(self.mask_checks, NoiseChecker):
             self.mask_checks.restarted(process.member)
@@ -228,7 +267,8 @@ class RoundNetwork(PacedNetwork):
         else:
             work = RoundWork(replica, disk.log, self._network)
         self._work[disk] = work
-        rounds = Rounds(party, plan, replica.position, kept, partials.offset)
+        sign_batch = disk.sign_batch if batch_signatures.enabled_for(committee.n) else None
+        rounds = Rounds(party, plan, replica.position, kept, partials.offset, sign_batch)
         scores = PeerScores(committee.n, bans_max(committee, recipe), self._ban_s, SCORE_HALF_LIFE_S)
         attacks = scenario.attacks_of(member)
         handler = None
@@ -288,25 +328,15 @@ class RoundNetwork(PacedNetwork):
             replica.restore(_copied(disk.checkpoint[1]))
         return replica
 
-    def _expire(self, process: Process, epoch: int, event: Event) -> None:
-        """Drops the timers that a real node has cancelled."""
-        match event:
-            case TimerExpired(RoundTimer() as timer) if process.epoch == epoch and timer.ends_with_round:
-                if timer.slot < process.rounds.position:
-                    return
-        super()._expire(process, epoch, event)
-
     # Actions.
 
-    def _make_durable(self, process: Process, actions: Sequence[Action]) -> None:
+    def _run_batch(self, process: Process, actions: Sequence[Action]) -> None:
+        assert isinstance(process.disk, RoundDisk)
         for action in actions:
             if isinstance(action, Keep):
-                self._work[process.disk].keep(action)
                 self._check_kept(process.member, action)
-        if process.crash_after == 0 and self._draws.random() < 0.5:  # between the two flushes
-            self._work[process.disk].log.flush()
-        elif self._work[process.disk].must_flush(actions):
-            process.disk.flush()
+        process.disk.is_failing = process.crash_after == 0 and self._draws.random() < 0.5
+        self.runtimes[process].run_batch(actions, partial(self._perform_all, process, actions))
 
     def _check_kept(self, me: PeerId, kept: Keep) -> None:
         if me not in self._honest:
@@ -319,47 +349,72 @@ class RoundNetwork(PacedNetwork):
             self.costs.decided(kept.slot, self.now)
 
     def _perform(self, process: Process, action: Action | LinkAction) -> None:
-        me, work = process.member, self._work[process.disk]
+        me, runtime = process.member, self.runtimes[process]
         match action:
-            case SendRound(message, to):
+            case SendRound() | SetTimer(RoundTimer()) | SendUpdate() | Hurry():
+                runtime.perform(action)
+            case Keep():
                 if me in self._honest:
-                    self._check_said(process, message, to or ())
-                self._send(process, to or (), message, RoundReceived(me, message))
-            case SendUpdate(to, slot, digest) if self._has_dropped(process, slot):
-                self._perform(process, SendRound(RoundMessage(slot, Lacks(digest)), (to,)))
-            case SendUpdate():
-                self._serve(process, action, work.sending(action))
+                    self.round_checks.kept(me, action)
+                runtime.perform(action)
+            case Forget() if isinstance(disk := process.disk, RoundDisk):
+                runtime.perform(action)
+                disk.check_floor()
             case Throttle(to):
                 self._throttles[process, to] = action
             case HangUp(peer):
                 self.sever(me, peer)
                 self._at_time(self.now + HANDSHAKE_MESSAGES * self.speeds.message_s, self.connect, me, peer)
-            case Hurry():
-                work.hurry()
-            case Forget(step) if isinstance(process.disk, RoundDisk):
-                process.disk.forget(step)
-                if isinstance(work, MaskedWork):
-                    work.forget(step)
             case _ if isinstance(action, MaskJob):
                 seconds = self._draws.expovariate(1 / COMPUTE_S) * self.speeds.message_s
                 done = self._masks_busy[process] = max(self.now, self._masks_busy.get(process, 0.0)) + seconds
-                self._at_time(done, self._run_mask_job, process, process.epoch, action)
+                runtime.perform(action, done)
             case _ if isinstance(action, RoundJob):
                 seconds = self._draws.expovariate(1 / COMPUTE_S) * self.speeds.message_s
                 seconds += self.speeds.gradient_s.get(me, 0.0) if isinstance(action, MakeUpdate) else 0.0
                 process.busy_until = max(self.now, process.busy_until) + seconds
-                self._at_time(process.busy_until, self._run_job, process, process.epoch, action, work.job(action))
+                runtime.perform(action, process.busy_until)
             case _:
                 super()._perform(process, action)
 
+    # What the drivers do.
+
+    def _broadcast(self, process: Process, message: Any, to: Collection[PeerId] | None) -> None:  # noqa: ANN401
+        me = process.member
+        peers = self.others(me) if to is None else tuple(to)
+        if me in self._honest and isinstance(process.disk, RoundDisk) and process.disk.dirty:
+            raise Violation("durability", f"{me} sends before its signatures are on its disk")
+        if not isinstance(message, RoundMessage):
+            self._send(process, peers, message, ChangeReceived(me, message))
+            return
+        if me in self._honest:
+            self._check_said(process, message, peers)
+        self._send(process, peers, message, RoundReceived(me, message))
+
+    def _post(self, process: Process, event: Event) -> None:
+        if isinstance(event, StateReady) and process.member in self._honest:
+            job = self.runtimes[process].action
+            assert isinstance(job, RoundJob)
+            self._check_state(process, job, event)
+        self._enqueue(process, event)
+
     def _check_said(self, process: Process, message: RoundMessage, to: tuple[PeerId, ...]) -> None:
         self.round_checks.said(process.member, message)
+        if isinstance(message.body, Echo):
+            self._check_echo(process, message.body)
         if isinstance(message.body, Listing) and (current := process.rounds.round) is not None:
             self.round_checks.lists(current.slot, current.certificates.values())
         if self.mask_checks is not None:
             self.mask_checks.said(process.member, message, to)
             if isinstance(echo := message.body, Echo) and echo.slot.exchange == TRAINING:
                 self.mask_checks.echoed(process.member, echo.slot, echo.origin, self._echoed(process.member, echo))
+
+    def _check_echo(self, process: Process, echo: Echo) -> None:
+        me, any_header = process.member, process.core.party.header(echo.origin, echo.slot, bytes(DIGEST_BYTES))
+        statement = process.disk.reserved(any_header.echo().slot_key)
+        if statement is None or not self._verify(me, statement, echo.signature):
+            raise Violation("consistency", f"{me} sends another echo than its journal has in {echo.slot}")
+        self.round_checks.echoed(me, echo.slot, echo.origin, statement)
 
     def _echoed(self, me: PeerId, echo: Echo) -> Digest:
         """Returns the update on a member's disk that its echo signs. An equivocator may have sent it several."""
@@ -369,27 +424,6 @@ class RoundNetwork(PacedNetwork):
                 if self._verify(me, header.echo().statement, echo.signature):
                     return digest
         raise Violation("availability", f"{me} echoes an update that is not on its disk in {echo.slot}")
-
-    def _run_job(self, process: Process, epoch: int, job: RoundJob, compute: Callable[[], Outcome]) -> None:
-        if process.epoch != epoch:
-            return
-        work = self._work[process.disk]
-        result = work.finished(compute())
-        if isinstance(result, VectorSend):
-            assert isinstance(job, SendState | SendUpdate)
-            self._serve(process, job, result)
-            return
-        if isinstance(result, StateReady) and process.member in self._honest:
-            self._check_state(process, job, result)
-        self._enqueue(process, result)
-
-    def _run_mask_job(self, process: Process, epoch: int, job: MaskJob) -> None:
-        work = self._work[process.disk]
-        assert isinstance(work, MaskedWork)
-        if process.epoch != epoch or self._has_dropped(process, job.slot):
-            return
-        if (event := work.computed(work.compute(job))) is not None:
-            self._enqueue(process, event)
 
     def _check_state(self, process: Process, job: RoundJob, ready: StateReady) -> None:
         me, checks, work = process.member, self.round_checks, self._work[process.disk]
@@ -417,16 +451,20 @@ class RoundNetwork(PacedNetwork):
         since = (data for (of, _), data in process.disk.log.durable.items() if of.step >= slot.step)
         return sum(map(self._nbytes, since)) > plan.log_bytes + plan.state_bytes
 
-    def _serve(self, process: Process, answer: SendUpdate | SendState, sent: VectorSend) -> None:
+    def _serve(self, process: Process, sent: VectorSend) -> None:
+        answer = self.runtimes[process].action
+        assert isinstance(answer, SendUpdate | SendState)
         if process.member in self._honest:
             self.costs.served(process.member, process.epoch, sent.to, self._nbytes(sent.vector), self.now)
             if self.mask_checks is not None and isinstance(answer, SendUpdate):
                 self.mask_checks.served(process.member, sent.to, sent.slot, sent.vector.view(np.uint8))
         self._transfer(process, replace(sent, offset=answer.offset), self._throttles.pop((process, sent.to), None))
 
+    def _receiving(self, process: Process, source: PeerId, digest: Digest, filled: int) -> None:
+        self.runtimes[process].drivers.receiving(source, digest, filled)
+
     def _store_vector(self, process: Process, source: PeerId, sent: VectorSend, vector: WireVector) -> None:
-        incoming = process.rounds.downloads.incoming[source]
-        self._enqueue(process, self._work[process.disk].arrived(incoming, vector))
+        self.runtimes[process].drivers.take_vector(source, sent.digest, vector)
 
 
 def network_class(scenario: Scenario) -> type[SimulatedNetwork]:

@@ -10,8 +10,7 @@ from math import ceil, inf
 
 from p2pnode.arrays.vectors import WireVector
 from p2pnode.node.events import VectorIncomplete, VectorSend
-from p2pnode.protocols.header import PeerId
-from p2pnode.protocols.rounds.effects import Receiving
+from p2pnode.protocols.header import Digest, PeerId
 from p2pnode.storage.vector_store import Admission
 from p2pnode.testbed.attacks.rounds.delays import Throttle
 from p2pnode.testbed.simulation.links import Beginning, VectorLink
@@ -115,7 +114,7 @@ class PacedNetwork(SimulatedNetwork):
         sent, vector, sent_at = link.queue[0]
         if parts > 1:
             body.filled, body.since = body.filled + (body.nbytes - body.filled) // parts, self.now
-            self._enqueue(process, Receiving(source, sent.digest, body.filled))
+            self._receiving(process, source, sent.digest, body.filled)
             left = parts - 1 if process.rounds.downloads.wants(sent.digest) else 1  # else reports change nothing
             each *= parts - left
             self.at(self.now + each, self._progress, process, source, link, body, left, each)
@@ -127,6 +126,10 @@ class PacedNetwork(SimulatedNetwork):
             process.core.partials.drop(sent.digest)
             self._store_vector(process, source, sent, vector)
         self._next_vector(process, source, link)
+
+    def _receiving(self, process: Process, source: PeerId, digest: Digest, filled: int) -> None:
+        """Reports to the node that so many bytes of a transfer have arrived."""
+        raise NotImplementedError
 
     def _cut_vector(self, process: Process, source: PeerId) -> None:
         link = process.incoming.pop(source, None)

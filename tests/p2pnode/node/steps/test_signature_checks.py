@@ -58,10 +58,9 @@ def test_only_valid_signatures_enter_the_cache(tmp_path, monkeypatch):
         return Certificate(SignedHeader(header, signatures[0]), tuple(enumerate(signatures[1:], start=1)))
 
     async def ahead(*certificates):
-        await driver._drivers[0].prepare([Received(1, each) for each in certificates])
-        return [
-            [driver._drivers[0]._verifier._keys.known(signed) for signed in each.signed_by()] for each in certificates
-        ]
+        steps = driver._drivers.all[0]
+        await steps.prepare([Received(1, each) for each in certificates])
+        return [[steps._verifier._keys.known(signed) for signed in each.signed_by()] for each in certificates]
 
     bad = [certificate(2, wrong) for wrong in range(4)]
     assert uvloop.run(ahead(certificate(1), *bad)) == [[True] * 4] + [[False] * 4] * 4
