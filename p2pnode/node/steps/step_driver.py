@@ -1,4 +1,8 @@
-"""Performs the steps of the asynchronous recipes."""
+"""Connects the pure engine of the asynchronous recipes to the node's worker thread and its journal of signatures.
+
+The engine knows vectors only by their digests. This driver puts each vector into the engine's store, whether the worker
+computed it or a peer sent it, and then reports its digest to the engine as an event.
+"""
 
 import time
 from collections.abc import Sequence
@@ -16,7 +20,14 @@ from p2pnode.protocols.steps.reserved_steps import ReservedSteps
 
 
 class StepDriver(Driver):
-    """Hands jobs to the worker and vectors to the store, and reserves steps with the signer."""
+    """The driver that runs the computations of a node's steps, and stores the vectors that its peers send.
+
+    Args:
+        worker: Computes gradients and aggregates, one job after another.
+        engine: The engine that asks for these jobs.
+        keys: The cache through which the engine verifies signatures.
+        context: The parts of the running node that a driver may use.
+    """
 
     def __init__(
         self, worker: ComputeWorker, engine: StepEngine, keys: VerificationCache, context: DriverContext
@@ -29,11 +40,14 @@ class StepDriver(Driver):
         self._reserved = ReservedSteps(protocol.position.step, protocol.plan.last_pass, time.monotonic())
         self._reserving = False
         self._latest_model: tuple[int, Vector] | None = None
+        """The number of completed steps and their outcome. The worker may not have loaded this model yet."""
 
     async def prepare(self, events: Sequence[Event]) -> None:
+        """Verifies the certificates among these events in other threads, so that the engine finds them in the cache."""
         await self._verifier.verify_ahead(events, self._engine.protocol)
 
     def perform(self, action: Action) -> bool:
+        """Queues a job for the worker's thread, and returns False if the action is no job."""
         if not isinstance(action, Compute):
             return False
         if isinstance(action.job, CommitModel):
@@ -43,7 +57,11 @@ class StepDriver(Driver):
         return True
 
     def batch_ended(self) -> None:
-        """Reserve further steps in time, so that no signature waits for the disk."""
+        """Records in the journal that the node may sign in its next steps, so that no signature waits for the disk.
+
+        `ReservedSteps` decides when, and for how many steps. Only one such write runs at a time. It also lets the
+        journal forget the steps that the engine no longer retains.
+        """
         context, protocol = self._context, self._engine.protocol
         if self._reserving or (until := self._reserved.next(protocol.position.step, time.monotonic())) is None:
             return
@@ -56,6 +74,7 @@ class StepDriver(Driver):
         context.threads.spawn(reserve())
 
     def take_vector(self, peer: PeerId, digest: Digest, vector: WireVector) -> bool:
+        """Stores a peer's vector unless it contains NaN or infinity, and reports the outcome to the engine."""
         context, vectors = self._context, self._engine.vectors
         finite = vectors.take(digest, vector.view(vectors.array))
         if not finite:
@@ -67,6 +86,10 @@ class StepDriver(Driver):
         self._verifier.shut_down()
 
     def save_last_state(self, *, finished: bool) -> None:
+        """Saves the latest model and the node's proposals for a restart. A finished node has saved its model already.
+
+        A stop drops the jobs that have not begun, so the worker may first have to load the outcome of the last step.
+        """
         if finished:
             return
         if self._latest_model is not None and self._latest_model[0] > self._worker.model_step:
@@ -75,6 +98,7 @@ class StepDriver(Driver):
         self._worker.proposals.flush()
 
     def _computed(self, computed: Computed | None) -> None:
+        """Stores the vector that a job has produced, if any, before the engine learns its digest."""
         if computed is not None:
             self._engine.vectors.keep_computed(computed.into, computed.digest, computed.vector)
             self._context.post(computed.event)
