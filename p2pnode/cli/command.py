@@ -7,7 +7,7 @@ from typing import Annotated, Any
 import typer
 from rich.table import Table
 from rich.text import Text
-from typer.core import TyperCommand
+from typer.core import TyperCommand, TyperGroup
 
 from p2pnode.cli.console import answer, print_findings
 from p2pnode.cli.repeats import resolve_repeats
@@ -20,12 +20,30 @@ OPTIONS_IN_ONE_PANEL = 15
 _ALL = "p2pnode.help-all"
 
 
+def _without_type_of_flags(parameters: list[Any]) -> list[Any]:
+    """Returns the parameters, `--help` among them. Typer would show `<bool>` after a flag, as if it took a value."""
+    for one in parameters:
+        if getattr(one, "is_flag", False):
+            one.metavar = ""
+    return parameters
+
+
+class Group(TyperGroup):
+    """A command that has other commands below it."""
+
+    def get_params(self, ctx: Any) -> list[Any]:  # noqa: ANN401
+        return _without_type_of_flags(super().get_params(ctx))
+
+
 class Command(TyperCommand):
     """A command whose `--help` shows the usual options, and `--help-all` the rest."""
 
     @property
     def options(self) -> list[Any]:
         return [one for one in self.params if one.param_type_name == "option"]
+
+    def get_params(self, ctx: Any) -> list[Any]:  # noqa: ANN401
+        return _without_type_of_flags(super().get_params(ctx))
 
     def drops(self, ctx: Any) -> Mapping[str, str]:  # noqa: ANN401  typer keeps this class private
         """As in `remedies_for`."""

@@ -7,7 +7,7 @@ import typer
 from typer.core import TyperCommand
 from typer.models import CommandInfo
 
-from p2pnode.cli.command import OPTIONS_IN_ONE_PANEL, Command
+from p2pnode.cli.command import OPTIONS_IN_ONE_PANEL, Command, Group
 from p2pnode.config.settings import table
 from p2pnode.config.settings.declaration import Panel
 
@@ -56,8 +56,12 @@ def registered_commands(app: typer.Typer) -> Iterator[CommandInfo]:
 
 
 def use_own_class(app: typer.Typer) -> None:
-    """Make each command a `Command`."""
-    for command in registered_commands(app):
+    """Make each command a `Command`, and each group a `Group`."""
+    for group in app.registered_groups:
+        group.cls = Group
+        if group.typer_instance is not None:
+            use_own_class(group.typer_instance)
+    for command in app.registered_commands:
         if command.cls in (None, TyperCommand):
             command.cls = Command
 

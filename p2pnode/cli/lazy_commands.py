@@ -9,9 +9,9 @@ from importlib import import_module
 from typing import Any
 
 import typer
-from typer.core import TyperGroup
 from typer.main import get_group
 
+from p2pnode.cli.command import Group
 from p2pnode.cli.completion import complete
 from p2pnode.cli.help_panels import arrange, in_help_order, use_own_class
 
@@ -104,7 +104,7 @@ class _Commands(MutableMapping[str, Any]):
         return len(self._commands)
 
 
-class LazyGroup(TyperGroup):
+class LazyGroup(Group):
     """The top command, `p2pnode`. It loads each command below it when that command is first needed."""
 
     def __init__(self, **settings: Any) -> None:  # noqa: ANN401

@@ -95,7 +95,8 @@ def describe_work(status: ProgressJson) -> str | None:
     place = status.get("held_up_by")
     if (seconds := status.get("computing_seconds")) is not None:
         begun = f", gradients: {status['gradients']}" if status["gradients"] else ""
-        return f"computes for {seconds:.0f} s{begun}" + (f"; held up by {place}" if place else "")
+        lasted = f" for {seconds:.0f} s" if seconds >= 1 else ""
+        return f"computes{lasted}{begun}" + (f"; held up by {place}" if place else "")
     if place:
         return f"is held up by {place}"
     done, whole = incoming(status)

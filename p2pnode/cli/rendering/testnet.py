@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from rich import box
 from rich.table import Table
 from rich.text import Text
 
@@ -34,7 +35,7 @@ def summary(result: SummaryJson, width: int) -> Table:
     """The honest nodes of a finished testnet, for a terminal of `width` columns."""
     byzantine = f"{result['byzantine']} Byzantine ({result['attack']})" if result["byzantine"] else "all honest"
     exchanges = "\n".join(
-        f"each {one['what']} travels by {one['broadcast']}, and the rule {one['rule']} combines them"
+        f"each {one['what']} travels by {one['broadcast']}, and {one['rule']} combines them"
         for one in result["exchanges"]
     )
     if t := result.get("collusion"):
@@ -47,14 +48,23 @@ def summary(result: SummaryJson, width: int) -> Table:
         "used: the share of the steps in which the peers used the node's update\n"
         "weight: how much of it their rule kept; 100% is an equal weight"
     )
-    table = Table(title=f"{title}\n{exchanges}", title_justify="left", caption=legend, caption_justify="left")
-    for name in ("node", "accuracy", "loss", "steps", "used", "weight", "MiB\nout", "MiB\nin", "MiB\npeak", "exit"):
-        table.add_column(name, justify="left" if name == "node" else "right")
+    table = Table(
+        title=f"{title}\n{exchanges}",
+        title_justify="left",
+        caption=legend,
+        caption_justify="left",
+        box=box.SIMPLE_HEAD,
+        show_edge=False,
+        pad_edge=False,
+    )
+    table.add_column("node", overflow="fold")  # A long name takes several lines, so that no figure is cut.
+    for name in ("accuracy", "loss", "steps", "used", "weight", "MiB\nout", "MiB\nin", "MiB\npeak", "exit"):
+        table.add_column(name, justify="right", no_wrap=True)
     for node in result["honest"]:
         table.add_row(
             node["name"],
             number(node["accuracy"], ".4f"),
-            number(node["loss"], ".4f"),
+            number(node["loss"], ".4f" if abs(node["loss"] or 0) < 1e4 else ".2e"),
             str(node["steps"]),
             used_by_peers(node.get("used_by_peers"), "{0}"),
             used_by_peers(node.get("used_by_peers"), "{1}"),
@@ -63,8 +73,9 @@ def summary(result: SummaryJson, width: int) -> Table:
             number(node["peak_rss_mib"], ".0f"),
             exit_code(node["exit"]),
         )
-    if not fits(table, width):
-        table.padding = (0, 0)
+    for padding in ((0, 0, 0, 1), (0, 0, 0, 0)):  # The box itself puts one space between two columns.
+        if not fits(table, width):
+            table.padding = padding
     return table
 
 

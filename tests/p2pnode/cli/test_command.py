@@ -10,6 +10,7 @@ from p2pnode.cli import app
 from p2pnode.cli.console import answer
 from p2pnode.config.settings.table import OPTIONS
 from scripts.reference import _walk
+from tests.test_remedies import commands
 
 COMMANDS = {name.removeprefix("p2pnode "): one for name, one in _walk("p2pnode", typer.main.get_command(app))}
 FOUNDING = ("init", "genesis new", "invite", "next propose", "testnet")
@@ -80,3 +81,11 @@ def test_full_disk_is_a_failure_with_a_remedy_wherever_it_strikes(call, tmp_path
         1,
         "failed scratch: No space left on device. Remedy: make room",
     )
+
+
+def test_no_help_shows_a_type_after_a_flag(call):
+    for name in commands().keys() - {"scripts/soak"}:
+        has_more = any("--help-all" in one.opts for one in commands()[name].params)
+        shown = call(*name.split(), "--help-all" if has_more else "--help")[1]
+        assert "--help" in shown
+        assert "<bool" not in shown, name

@@ -83,7 +83,7 @@ def test_summary_fits_narrow_terminals(width):
     with console.capture() as capture:
         console.print(rendering.summary(SUMMARY, width))
     (row,) = (line for line in capture.get().splitlines() if "node0" in line)
-    assert [cell.strip() for cell in row.strip("│ ").split("│")] == [
+    assert row.split() == [
         "node0", "0.9750", "0.0756", "200", "80%", "100%", "23.0", "22.0", "240", "0",
     ]  # fmt: skip
 
@@ -92,6 +92,14 @@ def printed(shown, width, **options):
     console = Console(width=width, file=StringIO())
     console.print(shown, **options)
     return console.file.getvalue()
+
+
+@pytest.mark.parametrize("name", ["node127", "university-hospital-" * 3])
+def test_summary_keeps_large_figures_whole_and_apart_at_80_columns(name):
+    large = {"name": name, "loss": 3e30, "steps": 100_000, "bytes_sent": 2**36, "bytes_received": 2**36, "exit": -9}
+    shown = printed(rendering.summary(SUMMARY | {"honest": [SUMMARY["honest"][0] | large]}, 80), 80)
+    assert "0.9750 3.00e+30 100000 80% 100% 65536.0 65536.0 240 signal 9" in " ".join(shown.split())
+    assert name in "".join(line.partition(" ")[0] for line in shown.splitlines())
 
 
 def test_summary_names_a_failure_first_and_then_every_proof_and_the_expelled_and_lowered_members():

@@ -277,6 +277,7 @@ def test_stall_names_the_nodes_that_block_others(tmp_path):
     [
         ({}, "starts"),
         ({"phase": "training", "gradients": 3, "computing_seconds": 9.0}, "computes for 9 s, gradients: 3"),
+        ({"phase": "training", "gradients": 3, "computing_seconds": 0.2}, "computes, gradients: 3"),
         ({"links": [{"receiving": [2**20, 2**22]}]}, "receives vectors, 25% of 4.0 MiB"),
     ],
 )
