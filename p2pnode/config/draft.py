@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from p2pnode.aggregation import registry as rules
+from p2pnode.config.alternatives import with_tried_recipes
 from p2pnode.config.recipe import require_own_steps, require_preconditioner
 from p2pnode.config.recipe_templates import RecipeTemplate
 from p2pnode.config.settings import private_defaults
@@ -11,7 +12,7 @@ from p2pnode.config.settings.declaration import Choices, Facts
 from p2pnode.config.settings.table import OPTIONS, SCHEDULE, prefers_rounds, require_compatible
 from p2pnode.config.site.disclosure import noise_notes
 from p2pnode.extensions.user_code import is_code_reference
-from p2pnode.findings import Finding
+from p2pnode.findings import Finding, Refusal
 
 Schedule = Callable[[RecipeTemplate, Mapping[str, Any]], Mapping[str, Any]]
 """The task's schedule for a recipe, with the chosen values in place of its defaults."""
@@ -26,7 +27,10 @@ def with_facts(chosen: Choices, facts: Facts) -> Choices:
     agrees = facts.source in ("script", "table") or (facts.schema is not None and facts.schema.statistics == "agreed")
     recipe = chosen.recipe or ("consensus" if agrees or prefers_rounds(chosen) else "trimmed")
     chosen |= {"recipe": recipe, "facts": facts}
-    require_compatible(chosen)
+    try:
+        require_compatible(chosen)
+    except Refusal as refusal:
+        raise with_tried_recipes(refusal, chosen) from None
     return chosen
 
 

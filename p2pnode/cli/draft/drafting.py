@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from p2pnode.cli.console import print_findings, print_status
 from p2pnode.cli.draft import scripts, start_file
 from p2pnode.cli.draft.data_options import Data, DataPlan, given_schema, plan_own_data, plan_tables
+from p2pnode.config.alternatives import require_enough_members
 from p2pnode.config.data_schema import DataSchema, is_of_tables
 from p2pnode.config.draft import genesis_values, with_facts
 from p2pnode.config.settings.declaration import Choices, Facts, Tell
@@ -65,6 +66,7 @@ def draft_network(
     trial: scripts.Trial | None = None,
     *,
     sites: int = 0,
+    founds: bool = False,
     spent: float = 0.0,
     parameters: int | None = None,
     near: Path | None = None,
@@ -76,6 +78,7 @@ def draft_network(
     Args:
         trial: how a testnet or a forecast runs the script; None for real sites.
         sites, spent: as in `Facts`. A trial has its own number of sites.
+        founds: whether these sites found the network, so that they must be enough for f, as those of a trial must.
         parameters: the size of a model that a forecast takes in place of the built-in task's.
         near: where the initial weights will go. Until then they wait on that disk.
         script_dir: the folder in which the script starts; by default the present one.
@@ -128,6 +131,8 @@ def draft_network(
     if chosen.privacy is not None and (sites := sites if trial is None else trial.nodes):
         facts = replace(facts, sites=sites, spent=spent, samples=_samples(chosen, plan, sites))
     values = _values(chosen, facts, spec, plan, tell)
+    if founds or trial is not None:
+        require_enough_members(with_facts(chosen, _of_spec(facts, spec)), sites if trial is None else trial.nodes, f)
     if spec is not None and (note := _public_note(spec, public=chosen.public_weights, travels=trial is None)):
         print_status("[yellow]note[/]", note)
     return Draft(values, spec, plan, found)

@@ -122,7 +122,7 @@ def new(
         raise ConfigError(
             f"{out} exists", remedy="choose another file; a genesis is never overwritten", code="file.exists"
         )
-    drafted = draft_network(chosen, f, data, script_of(context), sites=len(cards), near=out)
+    drafted = draft_network(chosen, f, data, script_of(context), sites=len(cards), founds=True, near=out)
     genesis = genesis_from_cards(cards, drafted.values)
     try:
         if drafted.spec is not None:
@@ -207,7 +207,7 @@ def init(
     if genesis_file.exists():
         raise ConfigError(f"{out} already has a genesis", remedy="choose another folder", code="genesis.exists")
     script = script_of(context)
-    drafted = draft_network(chosen, f, data, script, sites=len(address), near=out)
+    drafted = draft_network(chosen, f, data, script, sites=len(address), founds=True, near=out)
     spec, plan, values = drafted.spec, drafted.plan, drafted.values
     source, weights = (None, None) if spec is None else (spec.source, spec.start)
     settings = {"data_dir": data_folder(chosen.task, chosen.data_dir), "task": source, "compare": compare}

@@ -13,6 +13,7 @@ from p2pnode.cli.draft.drafting import data_folder, draft_network
 from p2pnode.cli.flags import Only, flatten_options
 from p2pnode.cli.options import names
 from p2pnode.cli.repeats import CommaList
+from p2pnode.config.alternatives import naming_alternatives
 from p2pnode.config.recipe_templates import BROADCASTS
 from p2pnode.config.secure_aggregation import resolve_collusion
 from p2pnode.config.settings.declaration import Choices
@@ -140,7 +141,9 @@ def simulate(
 
       p2pnode simulate --train --recipe monna --nodes 6 --attack alie --schedule random --seeds 1 --steps 200
     """
-    sweep = _sweep(committee, chosen, runs).checked()
+    sweep = _sweep(committee, chosen, runs)
+    with naming_alternatives(chosen | {"recipe": sweep.recipe}, sweep.nodes, sweep.f):
+        sweep = sweep.checked()
     _simulate(sweep, range(runs.first_seed, runs.first_seed + runs.seeds), show=show, as_json=as_json)
 
 

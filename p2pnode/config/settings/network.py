@@ -205,7 +205,7 @@ class NetworkFields(Growing):
             Panel.DEFENCE,
             example=True,
             needs=(
-                rounds("only there can a member vote without an effect on the model"),
+                rounds("a site that is left out must still vote on a common model, and nodes of {c.recipe} have none"),
                 Need(
                     "masks",
                     lambda c: not c.secure_aggregation,

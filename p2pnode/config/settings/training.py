@@ -461,7 +461,7 @@ class TrainingFields(Growing):
             idle=False,
             needs=(
                 Need("table", _may_be_linear_table, "only the linear model of a table has such a fit"),
-                rounds("its sums need members that agree on one common model"),
+                rounds("its sums need one common model, and nodes of {c.recipe} have none"),
                 Need(
                     "privacy",
                     lambda c: not c.privacy,
