@@ -12,8 +12,9 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.storage.homes.runs import Runs
 from tests.commands import PATIENCE_S
 from tests.consortium import Consortium, invitations, short_names, write_table
-from tests.e2e.test_tutorials import commands, form
+from tests.e2e.test_tutorials import commands
 from tests.nat import Nat, needs_nat
+from tests.quotations import form
 from tests.test_docs import ROOT
 
 pytestmark = pytest.mark.long

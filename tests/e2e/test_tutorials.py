@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from p2pnode.testbed.testnet.testnet import free_ports
+from tests.quotations import assert_quoted, form
 from tests.test_docs import ROOT, tokens
 
 pytestmark = pytest.mark.long
@@ -24,7 +25,8 @@ NOT_RUN = (
     ". .venv/bin/activate",  # PATH has the environment of the tests
 )
 
-_NUMBER = re.compile(r"(?<![a-z])\d[\d.]*(?:e[-+]\d+)?")
+PAGES = ("docs/start/first-network.md", "docs/attack/own-attack.md", "docs/train/own-task.md")
+
 _ACCURACY = re.compile(r"^accuracy +([\d.]+)", re.MULTILINE)
 
 
@@ -44,18 +46,13 @@ def commands(page):
     return found
 
 
-def form(text):
-    """A text without its numbers, and the widths of its columns."""
-    return re.sub(r"\s+|[━─]+", "", _NUMBER.sub("#", text))
-
-
 def follow(page, folder):
     steps = commands(ROOT / page)
     assert sum(len(shown) for _, shown in steps) >= 2
     (folder / "examples").symlink_to(ROOT / "examples")
     environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "COLUMNS": "200"}
     ports = dict(zip(("7001", "7002"), map(str, free_ports(2)), strict=True))
-    background = []
+    background, printed = [], ""
     try:
         for line, shown in steps:
             if line in NOT_RUN:
@@ -68,6 +65,7 @@ def follow(page, folder):
                 continue
             done = subprocess.run(**started, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
             output = done.stdout + done.stderr
+            printed += output
             assert done.returncode == 0, f"{line}\n{output}"
             assert [one for one in shown if form(one) not in form(output)] == [], f"{line}\n{output}"
             for promised in _ACCURACY.findall("\n".join(shown)):
@@ -76,12 +74,15 @@ def follow(page, folder):
     finally:
         for process in background:
             process.kill()
+    return printed
 
 
 def test_readme_runs_as_written(tmp_path, warm):
-    follow("README.md", tmp_path)
+    printed = follow("README.md", tmp_path)
+    assert_quoted("docs/attack/attackers.md", "false vectors", printed)
+    assert_quoted("docs/train/own-script.md", "own_loop.py", printed)
 
 
-@pytest.mark.parametrize("page", ["docs/start/first-network.md", "docs/attack/own-attack.md", "docs/train/own-task.md"])
+@pytest.mark.parametrize("page", PAGES)
 def test_page_runs_as_written(page, tmp_path, warm):
     follow(page, tmp_path)

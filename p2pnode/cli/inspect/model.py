@@ -18,7 +18,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.export import contribution_words, set_words
 from p2pnode.export.file_formats import ExportFormat, is_onnx, misleading_name, refuse_onnx
 from p2pnode.node.rounds.certified.unsigned_parts import remarks
-from p2pnode.outputs.export import CheckedSetJson, ModelJson, OnnxExportJson, UncheckedSetJson
+from p2pnode.outputs.export import CheckedSetJson, ExportJson, OnnxExportJson, UncheckedSetJson
 from p2pnode.system.json_text import finite
 from p2pnode.system.network_name import network_name
 
@@ -97,9 +97,11 @@ def _chosen_model(folder: Path, run: int | None, step: int | None) -> Home:
     return of_one_run(Home(folder), step)
 
 
-def _which_model(result: ModelJson) -> str:
+def _which_model(result: ExportJson | OnnxExportJson) -> str:
     if "best_round" in result:
         return f"{result['task']} of round {result['best_round']}, the best of {result['step']}"
+    if (record := result["contributions"]) is not None and record["rounds"] != result["step"]:
+        return f"{result['task']}, converged in round {record['rounds']} of {result['step']}"
     return f"{result['task']} after {result['step']} steps"
 
 
@@ -207,6 +209,8 @@ def verify_model(
         text += "\nadapter  its base model is not checked; an export to a file covers that, too"
     text += "".join(f"\n{remark.label:<8} {remark}" for remark in remarks([finite(asdict(found))]))
     trusted = f"\nkeys     those of {genesis}; if any was replaced since, check again with the newest genesis"
+    if record is not None and record["rounds"] != found.step:
+        text += f"\nmodel    of round {record['rounds']}, by its record; the run's later rounds are not in it"
     text += contribution_words.after_verification(record)
     text += set_words.after_verification(of_set) + trusted
     print_result(result, lambda _: text, as_json=as_json)

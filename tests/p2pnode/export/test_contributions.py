@@ -24,6 +24,7 @@ from p2pnode.system.formats import NewerFormat
 from tests.loopback import LogBook
 from tests.p2pnode.node.rounds.certified.test_certificate import GENESIS, MANIFEST
 from tests.p2pnode.node.rounds.scores.test_scoreboard import homes_for, make, play, state, to_the_end
+from tests.quotations import assert_quoted
 from tests.raising import raises
 
 DIGEST = MANIFEST.digest.hex()
@@ -77,6 +78,8 @@ def test_member_that_counted_only_after_the_best_round_is_plain_to_see(homes, tm
         assert [part["share"] for part in record["members"].values()] == [1, 1, 1, 0]
         assert (record["rarely_counted"], record["covered"], record["signed"]) == (["node3"], 6, False)
     assert warning in report.write(homes[0].path).read_text(encoding="utf-8")
+    names = r"\b(node\d|[a-d])\b|\S*/(?=model)|\.safetensors|table after 60 steps"
+    assert_quoted("docs/reference/exports.md", "counted in none", command("export", homes[0].path, file)[1], names)
 
 
 @pytest.mark.long

@@ -20,6 +20,7 @@ from p2pnode.sitedata.site import data_metadata
 from p2pnode.sitedata.statistics import Scaler
 from tests.model_sets import network, write_set
 from tests.p2pnode.export.test_prediction import assert_same, plain_support
+from tests.quotations import assert_quoted
 from tests.raising import raises
 
 MAIN = network(TABLE_TASK)
@@ -110,6 +111,8 @@ def test_incomplete_set_gives_the_plain_predictions_and_a_warning(call, tmp_path
     case = Case(tmp_path, CLASSES)
     whole = list(csv.reader(io.StringIO(call("predict", case.model, case.table)[1])))
     assert whole[0][-3:] == ["support", "alarm", "rests on"]
+    of_the_table = r"(?m)age,|(?<=predicted )\w+|(?<=probability of ).*(?=,support)|^\d.*"
+    assert_quoted("docs/protect/leave-one-out.md", "rests on", ",".join(whole[0]), of_the_table)
     for remove in (model_without(case.model, "d").unlink, lambda: shutil.rmtree(set_beside(case.model))):
         remove()
         code, out, err = call("predict", case.model, case.table)

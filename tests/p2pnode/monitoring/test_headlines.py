@@ -9,6 +9,7 @@ from p2pnode.config.site.home import Home
 from p2pnode.monitoring.headlines import STALL_S, Observation, headlines
 from tests.made_up import proof
 from tests.p2pnode.monitoring.test_metrics import STATUS
+from tests.quotations import assert_quoted
 
 
 def waiting(name, seconds, *, step=3, deadline=0.25, proofs=(), **missing):
@@ -70,6 +71,7 @@ def test_own_code_that_hangs_is_a_stall(phase, gradients, seconds, hangs, is_nam
     work = {"phase": phase, "hangs": hangs, "computing_seconds": seconds, "gradients": gradients, "held_up_by": "it"}
     text = f"At step 3, node0 computes for {seconds} s, gradients: {gradients}; held up by it."
     assert texts(Observation.of(waiting("node0", seconds) | work)) == ({"stalled": text} if is_named else {})
+    assert_quoted("docs/reference/node.md", "computes for", text, "(?<=held up by ).*")
 
 
 def test_write_that_hangs_is_a_stall():

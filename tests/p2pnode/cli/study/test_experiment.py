@@ -5,6 +5,7 @@ import pytest
 
 from p2pnode.testbed.experiments import engine
 from tests import trials
+from tests.quotations import assert_quoted
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("warm")]
 
@@ -22,6 +23,7 @@ def test_experiment_writes_plots_and_prints_a_table_or_json(call, learned, tmp_p
     assert code == 0, err
     for part in ("rules", "trimmed-mean", "sign-flip", "reference: recipe dsgd", "results.jsonl", "heatmap.png"):
         assert part in out
+    assert_quoted("docs/attack/experiments.md", "monna", out, r"recipe|trimmed|monna|dsgd|± [\d.]+")
     assert {path.name for path in (tmp_path / "runs" / "rules").iterdir()} == {
         "results.jsonl", "heatmap.png", "curves.png",
     }  # fmt: skip

@@ -9,6 +9,7 @@ from p2pnode.monitoring import activity
 from p2pnode.protocols.rounds.timing import loading
 from tests.loopback import PATIENCE_S, until
 from tests.loops import Loop, a_model, homes_for, results, started
+from tests.quotations import assert_quoted
 
 pytestmark = pytest.mark.long
 
@@ -44,3 +45,4 @@ def test_scripts_wait_for_a_site_that_loads_by_default_and_name_it(tmp_path, mon
     assert [end.result.aggregated["node3"] for end in ends] == [2] * 4
     said = [line for line in capfd.readouterr().err.splitlines() if "begins without it in 900 s" in line]
     assert sum("peer=node3" in line for line in said) == 3
+    assert_quoted("docs/reference/runs.md", "waits for start", "\n".join(said), r"(?<=peer=)\w+")

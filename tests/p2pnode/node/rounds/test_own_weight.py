@@ -18,6 +18,7 @@ from tests.loopback import LogBook
 from tests.p2pnode.cli.inspect.test_site_data import addresses
 from tests.p2pnode.node.rounds.certified.test_certificate import GENESIS
 from tests.p2pnode.node.rounds.masked.test_updates import UNIT, Sites
+from tests.quotations import assert_quoted
 from tests.running_nodes import run_all
 
 
@@ -49,6 +50,7 @@ def test_capped_site_is_warned_once_and_each_site_has_its_calibration(call, tmp_
     lines = unequal_sites.calibration_lines([asdict(result) for result in results])
     assert lines[1].endswith(f"a {mean['predicted']:.1%} predicted, {mean['observed']:.1%} observed: too high")
     assert "--calibrate" in lines[5]
+    assert_quoted("docs/train/unequal-sites.md", "calibration", "\n".join(lines), r"node\d")
 
 
 @pytest.mark.parametrize(("f", "kept"), [(1, 0.1), (0, 1.0)])

@@ -33,6 +33,7 @@ from p2pnode.testbed.attacks.label_flipping import flipped
 from p2pnode.updates.payload import Claim
 from tests.clinical_tables import counts, partial_likelihood, survival
 from tests.continued import homes_in, places, table_of, task_of
+from tests.quotations import assert_quoted
 from tests.raising import raises
 
 pytestmark = pytest.mark.long
@@ -301,6 +302,7 @@ def test_hazard_ratios_are_against_the_reference_patient_whatever_the_bias(call)
     model = schema_of(survival(), "died", time="months")[0], Scaler((60.0, 0.5), (10.0, 0.5)), 900.0
     found, said = predicted(call, *model, NEW.assign(months=[5, 1, 3], died=1))
     assert found["hazard ratio of died"].tolist() == [1, 2, 0.5]
+    assert_quoted("docs/reference/survival-and-counts.md", "row,hazard", found.to_csv(index=False), "cens|died")
     assert "C-index 0.667 on the 3 rows" in said
     assert "no level to adjust" in predicted(call, *model, survival(), "--calibrate=new.csv")[1]
     assert re.search(r"arm = b, against a +-0.693147 +0.5\n", call("coefficients", "model")[1])
@@ -311,6 +313,7 @@ def test_counts_are_rates_times_exposures_and_can_be_calibrated(call):
     found, _ = predicted(call, *model, NEW.assign(years=[1e7, 0, None]))
     assert found["predicted falls per unit of years"].tolist() == [6e-7, 12e-7, 3e-7]
     np.testing.assert_array_equal(found["predicted falls"], [6, 0, np.nan])
+    assert_quoted("docs/reference/survival-and-counts.md", "predicted falls", found.to_csv(index=False))
     assert list(predicted(call, *model, NEW)[0]) == ["row", "predicted falls per unit of years"]
     found, _ = predicted(call, *model, counts(), "--calibrate=new.csv")
     assert found["predicted falls"].sum() == pytest.approx(counts().falls.sum(), rel=1e-5)

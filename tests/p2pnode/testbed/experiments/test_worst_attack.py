@@ -9,9 +9,11 @@ from p2pnode.testbed.attacks.aiming.worst import LISTED
 from p2pnode.testbed.attacks.registry import parse
 from p2pnode.testbed.experiments import summary
 from p2pnode.testbed.experiments.engine import TrialFinished, run_trials
+from p2pnode.testbed.experiments.progress import worst_attacks
 from p2pnode.testbed.experiments.results import Store
 from p2pnode.testbed.experiments.worst_attack import WorstAttacks
 from p2pnode.testbed.simulation.trial import Outcome
+from tests.quotations import assert_quoted
 from tests.raising import raises
 from tests.trials import experiment
 
@@ -77,6 +79,8 @@ def test_search_beats_the_list_within_its_budget_and_is_measured_on_other_seeds(
     assert (rows[1].cell.label, rows[1].mean.mean) == ("attack worst,withhold", worst.value)
     assert sum(trial.seed == 7 for trial in ran) == found.tried <= len(LISTED) + 20
     assert sum(trial.seed != 7 for trial in ran) == 2 * (1 + len(found.finalists))
+    table_and_finds = r"(?m)^ \S.*|,withhold|, \d+|(?<=--attack ).*"
+    assert_quoted("docs/attack/experiments.md", "the worst of", "\n".join(worst_attacks([found])), table_and_finds)
 
 
 @pytest.mark.long

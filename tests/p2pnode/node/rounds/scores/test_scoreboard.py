@@ -9,6 +9,7 @@ import torch
 import uvloop
 from torch import nn
 
+from p2pnode.cli.scores import lines
 from p2pnode.config.changes import ChangeDocument
 from p2pnode.config.genesis import Genesis
 from p2pnode.node.rounds.certified.certificate import verify_model
@@ -18,6 +19,7 @@ from p2pnode.testbed.attacks.false_scores import with_false_scores
 from p2pnode.training.parameters import weights
 from p2pnode.training.tasks.user_task import make_task
 from tests.loopback import LogBook, found_network
+from tests.quotations import assert_quoted
 from tests.running_nodes import RUN_S
 
 pytestmark = pytest.mark.long
@@ -126,4 +128,6 @@ def test_network_stops_early_with_its_best_model_certified_and_can_go_on(tmp_pat
         approve(home, ChangeDocument(network=genesis.network.hex(), steps=genesis.training.steps + 1))
     again = uvloop.run(to_the_end(homes))
     assert {(result.scores["best"]["round"], result.loss) for result in again} == {(best, results[0].loss)}
+    shown = "\n".join(map(" ".join, lines(results[0].scores).items()))
+    assert_quoted("docs/train/use-the-model.md", "best round", shown, "(?m)^accuracy.*")
     assert {result.scores["stopped_after"] for result in again} == {None}

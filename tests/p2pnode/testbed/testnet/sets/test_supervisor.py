@@ -19,6 +19,7 @@ from p2pnode.testbed.testnet.sets.supervisor import SHORT_WAIT_S, SetSupervisor,
 from p2pnode.testbed.testnet.supervision import describe_run
 from tests.old_homes import leave_files
 from tests.outputs import mismatches
+from tests.quotations import assert_quoted
 
 pytestmark = pytest.mark.long
 
@@ -162,3 +163,4 @@ def test_set_under_attack_survives_a_kill_and_reports_its_alarms(call, warm, tmp
     shown = rendering.closing(summary, tmp_path).plain
     assert f"{found['alarms']['success_without_alarm']:.1%} without an alarm" in shown
     assert "leave one out complete and certified" in shown
+    assert_quoted("docs/protect/leave-one-out.md", "backdoor  ", shown, "; they name.*")
