@@ -238,7 +238,7 @@ class DataSchema(_Sparse):
             if lacking or not self.columns:
                 raise ValueError(f"centre and scale are missing for {', '.join(lacking) or 'all columns'}")
         elif any((one.centre, one.scale) != (None, None) for one in self.quantities):
-            raise ValueError('centre and scale need statistics = "schema"')
+            raise ValueError('`centre` and `scale` need statistics = "schema"')
         return self
 
     @property

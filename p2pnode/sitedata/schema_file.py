@@ -6,10 +6,12 @@ from pathlib import Path
 
 from p2pnode.config.data_schema import HIDDEN, Column, DataSchema
 from p2pnode.config.settings import check
+from p2pnode.config.settings.mistakes import keys_of
+from p2pnode.config.settings.toml_file import read_settings
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata.wording import listed
 from p2pnode.system.formats import Format
-from p2pnode.system.user_files import SETTINGS_BYTES_MAX, read_json, read_toml
+from p2pnode.system.user_files import SETTINGS_BYTES_MAX, read_json
 
 SCHEMA = Format("schema", 3)
 
@@ -35,8 +37,13 @@ def load_schema(path: Path) -> DataSchema:
     Raises:
         ConfigError: if the file is missing, has a mistake, or is too large for a genesis.
     """
-    read = read_json if path.suffix.lower() == ".json" else read_toml
-    values = read(path, SETTINGS_BYTES_MAX, "write one with `p2pnode schema`")
+    remedy = "write one with `p2pnode schema`"
+    if path.suffix.lower() == ".json":
+        return _checked(read_json(path, SETTINGS_BYTES_MAX, remedy), path)
+    return read_settings(path, remedy, lambda values: _checked(values, path), keys_of(DataSchema))
+
+
+def _checked(values: dict[str, object], path: Path) -> DataSchema:
     if values.get("version") in (2, 3) and values.get("model") == "mlp":
         values.setdefault("hidden", HIDDEN)
     schema = check(DataSchema, SCHEMA.content(values, path), path)
@@ -73,7 +80,7 @@ def schema_text(schema: DataSchema) -> str:
 
 
 def _entries(table: Mapping[str, object]) -> str:
-    """With = for :, the JSON of printable text is TOML."""
+    """Returns a line of TOML for each entry. JSON writes printable values as TOML does, but for `:` in place of `=`."""
     return "".join(f"{k} = {json.dumps(v, ensure_ascii=False, separators=(', ', ' = '))}\n" for k, v in table.items())
 
 

@@ -16,6 +16,9 @@ from typing import Any
 
 from p2pnode.errors import ConfigError
 
+Key = tuple[str | int, ...]
+"""A Key leads from the top of a file to a value, as `("columns", 1, "missing")` does."""
+
 SETTINGS_BYTES_MAX = 2**22
 """A TOML file of settings may have at most this many bytes. A site's policy may list all columns of a table twice."""
 
@@ -45,7 +48,7 @@ _MARKS = (
 )
 
 # This pattern matches a TOML string or comment. Closing quotes are optional, so that no character is scanned twice.
-_STRING_OR_COMMENT = re.compile(
+STRING_OR_COMMENT = re.compile(
     r"""
       "{3} (?: [^"\\] | \\. | "(?!"") )*+ "{0,5}
     | '{3} (?: [^'] | '(?!'{2}) )*+ '{0,5}
@@ -155,9 +158,13 @@ def read_toml(path: Path, limit: int, remedy: str) -> dict[str, Any]:
         ConfigError: if the file is too large, is not TOML, has a key of more than `KEY_PARTS_MAX` parts, or cannot be
             read. In the last case, the error gives `remedy` as its advice.
     """
-    text = read_text(path, limit, remedy)
+    return parse_toml(read_text(path, limit, remedy), path)
+
+
+def parse_toml(text: str, path: Path) -> dict[str, Any]:
+    """Returns the values in the text of a TOML file, and raises ConfigError as `read_toml` does."""
     # Strings and comments are masked first, because their dots are no parts of a key.
-    masked = _STRING_OR_COMMENT.sub("_", text)
+    masked = STRING_OR_COMMENT.sub("_", text)
     if _LONG_KEY.search(masked):
         raise ConfigError(
             f"{path}: a key has more than {KEY_PARTS_MAX} parts", remedy="mend that line", code="file.key-too-long"

@@ -21,7 +21,8 @@ from p2pnode.cli import app
 from p2pnode.compat.moved import MOVED
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.recipe import build_recipe
-from p2pnode.config.settings import _inner, check
+from p2pnode.config.settings import check
+from p2pnode.config.settings.mistakes import table_in
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.protocols.committee import Committee
 from tests import ideal
@@ -91,7 +92,7 @@ def test_genesis_keeps_its_keys_and_defaults(facts):
     for fact in facts("genesis"):
         path, _, default = fact.removesuffix(" (required)").partition(" = ")
         *tables, key = path.split(".")
-        field = reduce(lambda table, name: _inner(table.model_fields[name].annotation), tables, Genesis).model_fields[
+        field = reduce(lambda table, name: table_in(table.model_fields[name].annotation), tables, Genesis).model_fields[
             key
         ]
         now = field.get_default(call_default_factory=True)

@@ -428,7 +428,7 @@ def _perturbations(plan: "TestnetConfig", perturbing: Perturbing, engine: str) -
         return None
     net = topology(plan, one_of("engine", engine, ENGINES))
     if source != RANDOM:
-        return Perturbations.load(Path(perturb)).checked(net, perturb)
+        return Perturbations.load(Path(perturb), net)
     if counted and not (count.isdecimal() and int(count)):
         raise ConfigError(
             f"--perturb {perturb}: no number of faults",

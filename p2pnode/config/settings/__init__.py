@@ -6,7 +6,7 @@ The modules of this package declare the settings of a genesis; `table` is the pl
 
 import inspect
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from difflib import get_close_matches
 from ipaddress import IPv6Address, ip_address
@@ -16,21 +16,25 @@ from typing import Annotated, Any, TypeVar
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, field_validator
 from pydantic_core import ErrorDetails
 
+from p2pnode.config.settings.mistakes import (
+    MISTAKES_MAX,
+    InvalidSettings,
+    Mistake,
+    choices_of,
+    key_of,
+    keys_of,
+    reason_of,
+    table_in,
+)
+from p2pnode.config.settings.toml_file import read_settings
 from p2pnode.errors import ConfigError, with_remedy
 from p2pnode.system.formats import SETTINGS
-from p2pnode.system.user_files import SETTINGS_BYTES_MAX, read_toml
 from p2pnode.system.user_text import one_line
 
 _PORT_MAX = 2**16 - 1
 
-_MISTAKES_MAX = 10
-"""Mistakes that an error lists."""
-
 _SHOWN_MAX = 80
 """Characters of a key or value in an error."""
-
-_REASON_MAX = 500
-"""Characters of a reason in an error at most: libraries repeat the value in theirs."""
 
 
 def _is_valid(address: str) -> str:
@@ -100,40 +104,54 @@ def check(table: type[Table], values: Mapping[str, Any], source: str | Path, rem
         around = {detail["loc"][:depth] for detail in details for depth in range(len(detail["loc"]))}
         # A list whose items are wrong is not also too short.
         details = [one for one in details if one["type"] != "too_short" or one["loc"] not in around]
-        mistakes = [_explain(table, detail, source, remedy) for detail in details[:_MISTAKES_MAX]]
-        (text, first_remedy), *others = mistakes
+        mistakes = tuple(_explain(table, detail, values, remedy) for detail in details[:MISTAKES_MAX])
+        (text, first_remedy), *others = ((one_line(f"{source}: {one.text}"), one.remedy) for one in mistakes)
         lines = [first_remedy, *(with_remedy(*mistake) for mistake in others)]
-        if len(details) > len(mistakes):
-            lines.append(f"and {len(details) - len(mistakes):,} more")
-        raise ConfigError(text, remedy="\n".join(lines), code="settings.invalid") from error
+        if more := len(details) - len(mistakes):
+            lines.append(f"and {more:,} more")
+        invalid = InvalidSettings(text, remedy="\n".join(lines))
+        invalid.mistakes, invalid.more = mistakes, more
+        raise invalid from error
 
 
-def load(table: type[Table], path: Path, remedy: str, named: str | None = None) -> Table:
+def load(
+    table: type[Table],
+    path: Path,
+    remedy: str,
+    named: str | None = None,
+    checked: Callable[[Table], Table] = lambda loaded: loaded,
+) -> Table:
     """The values of a TOML file as a `table`.
 
     Args:
         remedy: for an error if the file cannot be read.
         named: the file's name in that error; None for its path.
+        checked: makes further checks, whose errors then quote their line, too.
 
     Raises:
         ConfigError: if the file cannot be read, or as `check`.
     """
+
+    def build(values: dict[str, Any]) -> Table:
+        content = values if "version" in table.model_fields else SETTINGS.content(values, path)
+        return checked(check(table, content, path))
+
     try:
-        values = read_toml(path, SETTINGS_BYTES_MAX, remedy)
+        return read_settings(path, remedy, build, keys_of(table))
     except ConfigError as error:
         if named is None or not isinstance(error.__cause__, OSError):
             raise
         raise error.reworded(f"{named}: {error.__cause__.strerror}") from error
-    return check(table, values if "version" in table.model_fields else SETTINGS.content(values, path), path)
 
 
-def _explain(table: type[Settings], detail: ErrorDetails, source: str | Path, remedy: str | None) -> tuple[str, str]:
-    """The cause and the remedy of one mistake, each on one line."""
-    where = ".".join(str(part)[:_SHOWN_MAX] for part in detail["loc"]) or "(all)"
-    reason = detail["msg"].removeprefix("Value error, ")
-    reason = reason[0].lower() + reason[1:_REASON_MAX]
-    value = "" if detail["type"] == "missing" or not detail["loc"] else f" = {_shown(detail['input'])}"
-    return one_line(f"{source}: {where}{value}: {reason}"), one_line(remedy or _remedy(table, detail))
+def _explain(table: type[Settings], detail: ErrorDetails, values: Mapping[str, Any], remedy: str | None) -> Mistake:
+    key, reason = key_of(detail, values), reason_of(detail)
+    where = ".".join(str(part)[:_SHOWN_MAX] for part in key)
+    if key and detail["type"] != "missing":
+        shown = _shown(detail["input"])
+        where += " = " + (shown.strip("'") if detail["type"] == "string_type" else shown)  # It lacks just the quotes.
+    text = f"{where}: {reason}" if key else reason
+    return Mistake(key, text, reason, one_line(remedy or _remedy(table, detail)), choices_of(detail, table))
 
 
 def _shown(value: object) -> str:
@@ -146,14 +164,14 @@ def _shown(value: object) -> str:
 def _remedy(table: type[Settings], detail: ErrorDetails) -> str:
     if detail["type"] == "extra_forbidden":
         return "remove it, or mend its spelling"
-    remedy = "correct the value"
+    remedy, verb = "correct the value", "add" if detail["type"] == "missing" else "correct"
     model: Any = table
     for part in detail["loc"]:
         fields = getattr(model, "model_fields", {})
         if part in fields:
             meaning = documented(model).get(str(part))
-            remedy = fields[part].description or (f"correct it ({meaning})" if meaning else "correct the value")
-            model = _inner(fields[part].annotation)
+            remedy = fields[part].description or (f"{verb} it ({meaning})" if meaning else f"{verb} the value")
+            model = table_in(fields[part].annotation)
     return remedy
 
 
@@ -169,12 +187,6 @@ def documented(table: type[Settings]) -> dict[str, str]:
 
 def harmless(table: type[Settings], key: str) -> bool:
     return any(isinstance(one, Harmless) for one in table.model_fields[key].metadata)
-
-
-def _inner(annotation: Any) -> Any:  # noqa: ANN401
-    """The model inside `X`, `X | None`, `tuple[X, ...]`."""
-    candidates = [annotation, *getattr(annotation, "__args__", ())]
-    return next((c for c in candidates if isinstance(c, type) and issubclass(c, BaseModel)), None)
 
 
 def require_known(what: str, name: str, table: Collection[str]) -> str:

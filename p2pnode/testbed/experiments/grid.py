@@ -33,15 +33,19 @@ from typing import Annotated, Any
 from pydantic import Field, create_model
 
 from p2pnode.aggregation import registry as rules
+from p2pnode.config.alternatives import naming_alternatives
 from p2pnode.config.recipe import Recipe, build_recipe
 from p2pnode.config.recipe_templates import BROADCASTS, RECIPES
-from p2pnode.config.settings import Settings, check, declaration, load
+from p2pnode.config.settings import Settings, check, declaration
+from p2pnode.config.settings.mistakes import keys_of, within
 from p2pnode.config.settings.remedies import with_keys
 from p2pnode.config.settings.table import OPTIONS, Entry, require_compatible
+from p2pnode.config.settings.toml_file import read_settings
 from p2pnode.errors import ConfigError
 from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.findings import Refusal
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
+from p2pnode.system.formats import SETTINGS
 from p2pnode.testbed.attacks.registry import (
     WORST,
     backdoor_among,
@@ -245,7 +249,8 @@ class TrialSettings(_Shared):
         _check_recipe(*choice, guarded=False).gradient_steps(steps)
         if not is_beyond:
             try:
-                _check_recipe(*choice, guarded=True)
+                with naming_alternatives(chosen, self.nodes, f, 'write {} = "{}"'):
+                    _check_recipe(*choice, guarded=True)
             except ConfigError as error:
                 raise error.reworded(error.text, f"{error.remedy}, {remedy}") from error
 
@@ -415,15 +420,13 @@ def read(file: Path, overrides: Mapping[str, object] | None = None) -> Experimen
     Raises:
         ConfigError: with file, key, value, reason and remedy.
     """
-    tables = load(ExperimentFile, file, "name an experiment file")
-    try:
+
+    def build(values: dict[str, Any]) -> Experiment:
+        tables = check(ExperimentFile, SETTINGS.content(values, file), file)
         return _Reader(file, tables, dict(overrides or {})).experiment()
-    except Refusal as refusal:
-        raise with_keys(refusal, file) from refusal
-    except ConfigError as error:
-        if error.text.startswith(str(file)):
-            raise
-        raise error.reworded(f"{file}: {error.text}") from error
+
+    keys = [*keys_of(ExperimentFile), *(("base", *key) for key in keys_of(TrialSettings))]
+    return read_settings(file, "name an experiment file", build, keys)
 
 
 def shown(value: object) -> str:
@@ -457,7 +460,7 @@ class _Reader:
             )
         grid = (dict(zip(self._grid, values, strict=True)) for values in product(*self._grid.values()))
         cells = [self._cell("grid", own) for own in grid]
-        cells += [self._cell("also", _flat(table)) for table in self._tables.also]
+        cells += [self._cell("also", _flat(table), index) for index, table in enumerate(self._tables.also)]
         if self._reference is not None:
             lists = (self._grid[key] for key in self._same)
             for values in product(*lists):
@@ -482,15 +485,15 @@ class _Reader:
                 code="experiment.search-shares-seed",
             )
 
-    def _cell(self, kind: str, own: Choices) -> Cell:
+    def _cell(self, kind: str, own: Choices, *index: int) -> Cell:
         settings = self._base | own
         seeds = [own[_SEED]] if _SEED in own else self._seeds
-        trials = {seed: self._trial(settings | {_SEED: seed}) for seed in seeds}
+        trials = {seed: self._trial(settings | {_SEED: seed}, (kind, *index)) for seed in seeds}
         baselines = {}
         if self._reference is not None:
             shared = {key: settings[key] for key in self._same if key in settings}
             reference = self._base | self._reference | shared
-            baselines = {seed: self._trial(reference | {_SEED: seed}) for seed in seeds}
+            baselines = {seed: self._trial(reference | {_SEED: seed}, ("reference",)) for seed in seeds}
         extra = {} if kind == "grid" else {key: shown(value) for key, value in own.items()}
         if kind != "grid":
             own = {key: _effective(key, next(iter(trials.values()))) for key in self._grid}
@@ -507,7 +510,7 @@ class _Reader:
         same = reference.pop("same", [])
         if not isinstance(same, list) or not all(isinstance(key, str) for key in same):
             raise ConfigError(
-                f"reference.same = {same!r}: no list of keys",
+                f"reference.same = {same!r}: it is no list of keys",
                 remedy="write for example same = ['alpha']",
                 code="experiment.same-not-a-list",
             )
@@ -534,13 +537,13 @@ class _Reader:
                 continue
             if name not in by_name:
                 raise ConfigError(
-                    f"plot.{axis} = {name!r}: no key of [grid]",
+                    f"plot.{axis} = {name!r}: it is no key of [grid]",
                     remedy=self._remedy,
                     code="experiment.not-a-grid-key",
                 )
             if by_name[name] in chosen.values():
                 raise ConfigError(
-                    f"plot.{axis} = {name!r}: the same as plot.rows",
+                    f"plot.{axis} = {name!r}: it is the same as plot.rows",
                     remedy="choose another key",
                     code="experiment.same-axes",
                 )
@@ -563,7 +566,15 @@ class _Reader:
         parts = [_SETTING[key].format(shown(value)) for key, value in values.items() if value != OMITTED]
         return ", ".join([*parts, f"{len(self._seeds)} seed{'s' if len(self._seeds) > 1 else ''}"])
 
-    def _trial(self, settings: Choices) -> Trial:
+    def _trial(self, settings: Choices, own_table: tuple[str | int, ...]) -> Trial:
+        tables = (own_table, ("base",), ("grid",))
+        with within(*tables, *((*table, _OPTIONS) for table in tables)):
+            try:
+                return self._checked(settings).trial()
+            except Refusal as refusal:
+                raise with_keys(refusal, self._file) from refusal
+
+    def _checked(self, settings: Choices) -> TrialSettings:
         table: dict[str, Any] = {_OPTIONS: {}}
         for key, value in settings.items():
             if value == OMITTED:
@@ -574,11 +585,11 @@ class _Reader:
                     remedy=f"remove it, or run `p2pnode testnet` with {OPTIONS[key].flag}",
                     code="experiment.setting-not-simulated",
                 )
-            if key.startswith(f"{_OPTIONS}."):
+            if key.startswith(f"{_OPTIONS}.") and isinstance(table[_OPTIONS], dict):
                 table[_OPTIONS][key.removeprefix(f"{_OPTIONS}.")] = value
             else:
                 table[key] = value
-        return check(TrialSettings, table, self._file).trial()
+        return check(TrialSettings, table, self._file)
 
 
 def _effective(key: str, trial: Trial) -> object:
@@ -606,7 +617,7 @@ def _lists(grid: Choices, base: Choices) -> dict[str, list[Any]]:
         where = f"grid.{key} = {values!r}"
         if not isinstance(values, list) or not values:
             raise ConfigError(
-                f"{where}: no list of values",
+                f"{where}: it is no list of values",
                 remedy="write a list, or move it to [base]",
                 code="experiment.values-not-a-list",
             )
@@ -616,7 +627,7 @@ def _lists(grid: Choices, base: Choices) -> dict[str, list[Any]]:
             )
         if key in base:
             raise ConfigError(
-                f"{where}: in [base] as well",
+                f"{where}: it is in [base] as well",
                 remedy="keep it in one of the two",
                 code="experiment.key-in-base-and-grid",
             )

@@ -412,8 +412,8 @@ def test_options_replace_the_defaults():
         ("ce", {"staleness": 1}, "takes 3 gradients a step"),
         ("trimmed", {"staleness": 1, "local_steps": 2}, "takes 2 gradients a step"),
         ("trimmed", {"staleness": 2}, "staleness = '2'"),
-        ("trimmed", {"slices": 0}, "slices = '0': input should be greater than or equal to 1"),
-        ("trimmed", {"slices": 65}, "slices = '65': input should be less than or equal to 64"),
+        ("trimmed", {"slices": 0}, "slices = '0': it must be at least 1"),
+        ("trimmed", {"slices": 65}, "slices = '65': it must be at most 64"),
     ],
 )
 def test_mistake_is_rejected_with_reason_and_remedy(name, options, reason):
@@ -448,8 +448,8 @@ def test_members_of_a_circle_change_with_each_pass_over_the_slices():
     ("name", "f", "options", "wanted"),
     [
         ("circles", 56, {}, "f = 56: circles of 64 among 1000 nodes tolerate f=55. Remedy: choose f=55, or a larger"),
-        ("circles", 1, {"circle": 9}, "settings: circle = '9': input should be a multiple of 2"),
-        ("circles", 1, {"circle": 6}, "settings: circle = '6': input should be greater than or equal to 8"),
+        ("circles", 1, {"circle": 9}, "settings: circle = '9': it must be a multiple of 2"),
+        ("circles", 1, {"circle": 6}, "settings: circle = '6': it must be at least 8"),
         ("trimmed", 1, {"circle": 8}, "circle = 8: its bound is for one exchange of models by trimmed-mean over a"),
         ("circles", 1, {"rule": "median"}, "circle = 64: its bound is for"),
         ("circles", 1, {"rounds": 2}, "circle = 64: its bound is for"),

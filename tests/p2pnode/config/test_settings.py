@@ -46,22 +46,22 @@ def test_checked_table_is_frozen():
     [
         (
             {"leaves": [{}, {"size": "4"}]},
-            "leaves.1.size = '4': input should be a valid integer. Remedy: choose a size",
+            "leaves.1.size = '4': it must be a whole number. Remedy: choose a size",
         ),
         ({"only": {"size": 3}}, "only.size = '3': odd sizes do not fit. Remedy: choose a size"),
         (
             {"leaves": [7]},
-            "leaves.0 = '7': input should be a valid dictionary or instance of Leaf. Remedy: list leaves",
+            "leaves.0 = '7': it must be a table of keys and values. Remedy: list leaves",
         ),
-        ({"only": {"bare": True}}, "only.bare = 'True': input should be a valid integer. Remedy: correct the value"),
-        ({"sise": 1}, "sise = '1': extra inputs are not permitted. Remedy: remove it, or mend its spelling"),
-        ({"only": {"x": 1}}, "only.x = '1': extra inputs are not permitted. Remedy: remove it, or mend its spelling"),
+        ({"only": {"bare": True}}, "only.bare = 'True': it must be a whole number. Remedy: correct the value"),
+        ({"sise": 1}, "sise = '1': there is no such setting. Remedy: remove it, or mend its spelling"),
+        ({"only": {"x": 1}}, "only.x = '1': there is no such setting. Remedy: remove it, or mend its spelling"),
         (
             {"word": "\ud800"},
             "word = '\\ud800': 'utf-8' codec can't encode character '\\ud800' in position 0: surrogates not allowed. "
             "Remedy: write a word",
         ),
-        ({"ratio": float("nan")}, "ratio = 'nan': input should be a finite number. Remedy: correct the value"),
+        ({"ratio": float("nan")}, "ratio = 'nan': it must be a finite number. Remedy: correct the value"),
     ],
 )
 def test_mistake_is_reported_with_source_key_value_reason_and_remedy(values, message):
@@ -80,7 +80,7 @@ def test_missing_key_is_named_without_a_value():
     class Needs(Settings):
         name: str = Field(description="write a name")
 
-    with raises("settings.invalid", match=r"^x: name: field required\. Remedy: write a name$"):
+    with raises("settings.invalid", match=r"^x: name: it is missing\. Remedy: write a name$"):
         check(Needs, {}, "x")
 
 
@@ -127,7 +127,7 @@ def test_error_has_the_first_cause_as_its_text_and_lists_the_other_mistakes_afte
     with pytest.raises(ConfigError) as caught:
         check(Tree, {"word": 1, "extra": 2}, "some.file")
     error = caught.value
-    assert (error.code, error.text) == ("settings.invalid", "some.file: word = '1': input should be a valid string")
+    assert (error.code, error.text) == ("settings.invalid", "some.file: word = 1: it must be text in quotes")
     first, second = error.remedy.splitlines()
     assert first == "write a word"
     assert second.startswith("some.file: extra = '2': ")

@@ -21,7 +21,7 @@ from p2pnode.cli.study import testnet
         (["--recipe", "ipg"], ["a pre-conditioner of 4,810 parameters", "the last layer alone"]),
         (["--recipe", "ipg", "--task", "regression", "--privacy", 4], ["would still show each sample"]),
         (["--wire", "float8"], ["recipe.wire = 'float8'", "choose one of float32, bfloat16, float16, int8"]),
-        (["--seed", -1], ["seed = '-1'", "greater than or equal to 0"]),
+        (["--seed", -1], ["seed = '-1'", "at least 0"]),
         (["--engine", "virtual"], ["--engine virtual", "choose one of processes, netns, containers"]),
         (["--link-mbit", 10], ["--link-mbit 10.0: not with --engine processes", "--engine netns"]),
         (["--link-delay", 20, "--engine", "containers"], ["--link-delay 20.0", "--engine netns"]),

@@ -41,27 +41,27 @@ def test_name_that_no_member_can_have_is_refused(tmp_path, name):
 @pytest.mark.parametrize("key", ["name", "listen"])
 def test_missing_key_without_a_default_is_named(tmp_path, key):
     text = "".join(line for line in LEAST.splitlines(keepends=True) if not line.startswith(key))
-    with raises("settings.invalid", match=rf"node\.toml: {key}: field required"):
+    with raises("settings.invalid", match=rf"node\.toml: the key `{key}` is missing"):
         load(tmp_path, text)
 
 
 @pytest.mark.parametrize(
     ("line", "wanted"),
     [
-        ("admin = 7000", "admin = '7000': input should be a valid string. Remedy: write it as host:port"),
-        ('device = "cuda:0,"', "device = 'cuda:0,': "),
+        ("admin = 7000", "`admin = 7000`: it must be text in quotes. Remedy: write it as host:port"),
+        ('device = "cuda:0,"', '`device = "cuda:0,"`: '),
         ('device = "cuda:x"', "Remedy: choose auto, cpu, a GPU such as cuda"),
         ('device = "cuda:١"', "device = "),
-        ("threads = -1", "threads = '-1': input should be greater than or equal to 0. Remedy: correct it (CPU threads"),
+        ("threads = -1", "`threads = -1`: it must be at least 0. Remedy: write at least 0 (CPU threads"),
         (
             "handshake_s = 0",
-            "handshake_s = '0': input should be greater than 0. Remedy: correct it (seconds after which",
+            "`handshake_s = 0`: it must be greater than 0. Remedy: write more than 0 (seconds after which",
         ),
-        ("control_backlog_bytes_max = 1048575", "greater than or equal to 1048576. Remedy: "),
-        ("threads = 0x" + "f" * 5000, "threads = a int too large to show: "),
+        ("control_backlog_bytes_max = 1048575", "at least 1048576. Remedy: "),
+        ("threads = 0x" + "f" * 5000, "`threads = …`: it must be at most"),
         ("threads = " + "9" * 5000, "not TOML (Exceeds the limit"),
         ("threads = " + "[" * 10_000, "not TOML (maximum recursion depth exceeded"),
-        ("threads = 1\nthreads = 2", "not TOML (Cannot overwrite a value"),
+        ("threads = 1\nthreads = 2", "`threads = 2`: the file has this key twice"),
     ],
 )
 def test_mistake_is_rejected_with_key_value_reason_and_remedy(tmp_path, line, wanted):

@@ -85,17 +85,17 @@ ALL = ", ".join(f'"{name}"' for name in NET.names)
 @pytest.mark.parametrize(
     ("text", "code", "named"),
     [
-        ("", "settings.invalid", r"p.toml: perturbation: .*\[\[perturbation\]\]"),
-        ("recover_s = 0\n" + table(KILL), "settings.invalid", "recover_s = '0': .*Remedy: .*seconds"),
+        ("", "settings.invalid", r"p.toml: the key `perturbation` .*\[\[perturbation\]\]"),
+        ("recover_s = 0\n" + table(KILL), "settings.invalid", "`recover_s = 0`: .*Remedy: .*seconds"),
         (table(KILL) + "[", "file.not-toml", "p.toml: "),
         (
             table(KILL, ("kill", "krill")),
             "settings.invalid",
-            "perturbation.0.kind = 'krill': .*Remedy: .*kill, restart",
+            '`kind = "krill"`: .*restart.*Remedy: .*"kill"',
         ),
-        (table(KILL + "\nforce = 3"), "settings.invalid", "perturbation.0.force = '3': "),
-        (table(KILL, ('["node0"]', "[]")), "settings.invalid", "perturbation.0.nodes.*Remedy: .*names"),
-        (table(KILL, ("10", "0")), "settings.invalid", "at_step = '0'.*Remedy: .*step"),
+        (table(KILL + "\nforce = 3"), "settings.invalid", "`force = 3`: "),
+        (table(KILL, ('["node0"]', "[]")), "settings.invalid", "line 3: `nodes.*Remedy: .*names"),
+        (table(KILL, ("10", "0")), "settings.invalid", "`at_step = 0`.*Remedy: .*step"),
         (table(KILL, ("node0", "node7")), "perturbation.unknown-node", "0.nodes: .*'node7'"),
         (table(KILL, ('"node0"', '"node0", "node0"')), "perturbation.repeated-node", None),
         (table(KILL + "\nat_s = 1"), "perturbation.needs-one-start", "at_step: "),

@@ -157,7 +157,7 @@ def test_no_long_text_in_an_offer_is_examined_or_repeated(tmp_path):
     for *path, last in texts_in(json.loads(text)):
         values = json.loads(text)
         reduce(getitem, path, values)[last] = f"a{' ' * 3000}b"
-        with raises("settings.invalid", match=r"at most|pattern|valid|input should be") as refusal:
+        with raises("settings.invalid", match=r"at most|wrong form|it must be") as refusal:
             offered(values)
         assert len(str(refusal.value)) < 1000, last
 
