@@ -6,6 +6,7 @@ The search finds underscore names in attributes, in imports, and in strings that
 
 import _thread
 import ast
+import asyncio
 import concurrent.futures.thread
 import ctypes
 import inspect
@@ -175,6 +176,16 @@ def test_documented_functions_of_the_interpreter():
     assert "without normal exit processing" in os._exit.__doc__
     assert sys._current_frames()[threading.get_ident()] is sys._getframe()
     assert sys._getframe().f_code is test_documented_functions_of_the_interpreter.__code__
+
+
+@asserts("_get_running_loop", "_set_running_loop")
+def test_asyncio_lets_another_loop_be_the_running_one():
+    assert asyncio._get_running_loop() is None
+    asyncio._set_running_loop(loop := asyncio.AbstractEventLoop())
+    try:
+        assert asyncio.get_running_loop() is loop
+    finally:
+        asyncio._set_running_loop(None)
 
 
 @asserts("_register_atexit")
