@@ -55,7 +55,7 @@ def test_quick_tier_has_the_tests_of_safety(tests):
 def test_quick_tier_has_tests_of_every_package():
     """The folders of `tests/p2pnode` mirror the packages."""
     folders = {file.parent for file in ROOT.glob("tests/p2pnode/**/test_*.py")} | {ROOT / "tests/benchmarks"}
-    folders -= {ROOT / "tests/p2pnode" / name for name in ("integrations", "node/final_weights")}  # need Transformers
+    folders.remove(ROOT / "tests/p2pnode/node/final_weights")  # all its tests load Transformers
     assert [folder for folder in folders if not any(map(quick_tests_in, folder.glob("test_*.py")))] == []
 
 

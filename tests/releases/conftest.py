@@ -6,7 +6,8 @@ a certified model of the penguins (Horst, Hill and Gorman's palmerpenguins, CC0)
 secure aggregation, on the task in its `tiny.py`: `masked` keeps the best round and balances, and `private` has ε = 8.
 8788f7f has two networks on the same task. `shared` has five members with shared noise at ε = 3, and `plain` has three
 members that use outer momentum. 5cfcf9a7 has `set`, four members with Adam, gradient weighting and `--leave-one-out`
-that stopped in their second run, and in `cox` a certified Cox model.
+that stopped in their second run, and in `cox` a certified Cox model. ec9eb0ee has `memory`, four members whose rule
+keeps accounts; `trimmed`, five members with that recipe's default rule; and in `study` a finished logistic regression.
 `COMMIT.txt` lists the commands, flags, names, settings, signatures and imports, with their defaults.
 `COMMIT.keys` lists what `survey.py` found in the release's output.
 """
@@ -35,7 +36,7 @@ def release(request):
 @pytest.fixture
 def network(release):
     """The network that a test uses if the release has several, and the test names none."""
-    return {"e53cc0b": "masked", "8788f7f": "plain", "5cfcf9a7": "set"}.get(release)
+    return {"e53cc0b": "masked", "8788f7f": "plain", "5cfcf9a7": "set", "ec9eb0ee": "memory"}.get(release)
 
 
 @pytest.fixture

@@ -1,11 +1,11 @@
-"""Resumes a frozen network of 40 rounds, and checks the model that its members export."""
+"""Resumes a frozen network of `consensus`, and checks the model that its members export."""
 
 import uvloop
 
 from tests.running_nodes import make, run_all
 
 
-def resume(homes):
+def resume(homes, rounds=40):
     """Runs the nodes from their saved rounds to the end, and returns their results. No file may be unusable."""
 
     async def work():
@@ -16,7 +16,7 @@ def resume(homes):
         return results
 
     results = uvloop.run(work())
-    assert [(result.steps, result.failure) for result in results] == [(40, None)] * len(homes)
+    assert [(result.steps, result.failure) for result in results] == [(rounds, None)] * len(homes)
     return results
 
 

@@ -79,6 +79,8 @@ OFFLINE = {
     "report of a set": "report s/node0",
     "export of a set": "export s/node0 s.safetensors",
     "verify-model of a set": "verify-model s.safetensors --genesis s/genesis.json",
+    "estimates": "estimates ec9eb0ee/study/node0",
+    "report of a study": "report ec9eb0ee/study/node0",
 }
 
 found = set()
@@ -249,7 +251,7 @@ def main():
     gc.freeze()
     gc.enable()
     os.chdir(sys.argv[1])
-    for release in ("ed30eb0", "8ecb17f", "5cfcf9a7"):
+    for release in ("ed30eb0", "8ecb17f", "5cfcf9a7", "ec9eb0ee"):
         shutil.unpack_archive(HERE / f"{release}.tar.gz")
     Path("e.toml").write_text(EXPERIMENT)
     Path("t.csv").write_text(TABLE)

@@ -2,6 +2,7 @@
 
 import json
 
+import pandas as pd
 import pytest
 import uvloop
 
@@ -54,3 +55,17 @@ def test_certified_cox_model_is_accepted_and_predicts_the_same(frozen, call, mon
         0,
         (folder / "predictions.csv").read_bytes().decode(),
     )
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("release", ["ec9eb0ee"])
+def test_network_whose_rule_keeps_accounts_resumes_to_the_same_loss(homes, frozen, call, full_rounds):
+    assert [result.loss for result in resume(homes, rounds=60)] == pytest.approx([0.07947] * 4, abs=1e-5)
+    assert_one_certified_model(homes, frozen, call)
+
+
+@pytest.mark.parametrize(("release", "network"), [("ec9eb0ee", "study")])
+def test_finished_study_gives_the_same_estimates(frozen, call):
+    assert call("estimates", frozen / "node0", "--csv", frozen / "now.csv")[0] == 0
+    then, now = (pd.read_csv(frozen / name) for name in ("estimates.csv", "now.csv"))
+    pd.testing.assert_frame_equal(now[then.columns], then, rtol=1e-10, atol=0)

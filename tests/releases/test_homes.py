@@ -30,7 +30,15 @@ pytestmark = pytest.mark.long
 LOSS = 0.104
 """Of the frozen network of 8267d2e, when that release resumes it."""
 
-STEP_SIZES = {"ed30eb0": 0.5, "8267d2e": 0.5, "8ecb17f": 0.5, "e53cc0b": 0.2, "8788f7f": 0.2, "5cfcf9a7": 0.1}
+STEP_SIZES = {
+    "ed30eb0": 0.5,
+    "8267d2e": 0.5,
+    "8ecb17f": 0.5,
+    "e53cc0b": 0.2,
+    "8788f7f": 0.2,
+    "5cfcf9a7": 0.1,
+    "ec9eb0ee": 0.1,
+}
 
 of_trimmed = pytest.mark.parametrize("release", ["ed30eb0", "8267d2e"])
 of_one_release = pytest.mark.parametrize("release", ["8267d2e"])
@@ -59,6 +67,26 @@ def test_genesis_keeps_hash_and_meaning_when_it_is_saved_again(frozen, release):
     genesis = Genesis.load(home.genesis)
     assert load_checkpoint(home.checkpoint, genesis.network) is not None
     assert genesis.training.step_size == pytest.approx(STEP_SIZES[release])
+
+
+@pytest.mark.parametrize(("release", "network"), [("ed30eb0", None), ("8267d2e", None), ("ec9eb0ee", "trimmed")])
+def test_genesis_of_trimmed_that_names_no_rule_keeps_the_trimmed_mean(frozen):
+    assert [one.rule for one in Genesis.load(frozen / "genesis.json").resolved_recipe.exchanges] == ["trimmed-mean"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("release", "network"), [("ec9eb0ee", "trimmed")])
+def test_network_of_trimmed_on_a_task_of_its_own_resumes_to_its_end(homes):
+    """The order of arrivals decides which four vectors a step takes, and so the last digits of the loss."""
+
+    async def work():
+        nodes = [make(home) for home in homes]
+        assert [node.worker.model_step for node in nodes] == pytest.approx([40] * 5, abs=2)
+        return nodes, await run_all(*nodes)
+
+    for node, result in zip(*uvloop.run(work()), strict=True):
+        assert "file unusable" not in dict(node._log.events)
+        assert (result.steps, result.failure, result.loss) == (200, None, pytest.approx(0.078, abs=0.005))
 
 
 @pytest.mark.parametrize(("release", "network"), [("8788f7f", "shared")])
