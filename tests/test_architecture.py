@@ -45,6 +45,7 @@ def test_libraries_are_imported_only_where_allowed():
             assert name.startswith(ALLOWED[library]), f"{name} imports {library}"
 
 
+@pytest.mark.long
 def test_protocols_import_only_pure_modules_of_the_standard_library():
     names = {name for file in sources("protocols") for name in imported(file)} - {"p2pnode"}
     assert names <= sys.stdlib_module_names

@@ -24,6 +24,9 @@ from p2pnode.errors import EXIT_SETTINGS
 from p2pnode.testbed.testnet.provider import free_ports
 from tests.machines import can_mount
 
+pytestmark = pytest.mark.long
+
+
 ROOT = Path(__file__).parents[1]
 SERVICES = yaml.safe_load((ROOT / "compose.yaml").read_text())["services"]
 DOCKERFILE = (ROOT / "Dockerfile").read_text().replace("\\\n", " ")
@@ -127,7 +130,6 @@ def test_no_shell_of_compose_is_the_first_process():
     assert {service["init"] for service in SERVICES.values()} == {True}
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(("gpus", "taken"), [(0, ""), (1, "00000"), (2, "01010"), (8, "01234")])
 def test_nodes_of_compose_take_the_gpus_in_turn(tmp_path, gpus, taken):
     listing = "".join(f"GPU {number}: a model\n" for number in range(gpus))
@@ -200,7 +202,6 @@ def test_libraries_of_the_relay_are_among_those_of_the_project():
     assert libraries_of_the_relay() < {canonicalize_name(Requirement(one).name) for one in declared}
 
 
-@pytest.mark.long
 def test_relay_serves_with_only_its_own_libraries(tmp_path):
     command = as_installed_for_a_relay("relay", tmp_path, "--listen", f"127.0.0.1:{free_ports(1)[0]}")
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as relay:
@@ -213,7 +214,6 @@ def test_relay_serves_with_only_its_own_libraries(tmp_path):
             relay.kill()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("name", ["plan", "simulate", "testnet"])
 def test_command_that_lacks_a_library_names_it_and_the_remedy(tmp_path, name):
     done = subprocess.run(as_installed_for_a_relay(name), cwd=tmp_path, capture_output=True, text=True, check=False)

@@ -225,11 +225,13 @@ def test_every_link_works(page):
         check_target(target, (page.parent / path).resolve() if path else page, anchor)
 
 
+@pytest.mark.long
 def test_every_page_that_the_source_names_exists():
     for source, text in sources().items():
         check_named_pages(source, text)
 
 
+@pytest.mark.long
 @of_each_page
 def test_every_file_that_a_page_names_exists(page):
     paths = {path.rstrip(".") for text in (*blocks(page), *spans(page)) for path in FILE.findall(text)}
@@ -259,6 +261,7 @@ def test_every_option_in_a_sentence_exists(page):
             assert command is None or not unknown, f"{text}: no such option: {unknown}"
 
 
+@pytest.mark.long
 @of_each_page
 def test_every_option_without_its_command_exists(page):
     named = {name for text in spans(page) if text.startswith("--") for name in re.findall(r"(?<!\S)--\w[\w-]*", text)}
@@ -266,6 +269,7 @@ def test_every_option_without_its_command_exists(page):
     assert not unknown, f"no such option: {sorted(unknown)}. Remedy: if it is another program's, name that before it"
 
 
+@pytest.mark.long
 @of_each_page
 def test_every_extra_exists(page):
     lists = re.findall(r"(?<![\w.])(?:\.|p2pnode)\[([\w, -]+)\]", "\n".join([*blocks(page), *spans(page)]))
@@ -273,6 +277,7 @@ def test_every_extra_exists(page):
     assert not unknown, f"no such extra: {sorted(unknown)}"
 
 
+@pytest.mark.long
 @of_each_page
 def test_every_block_of_python_or_toml_parses(page):
     """A fragment of Python may be indented, return outside a function, end with a colon, and have `…` for a gap."""
@@ -286,6 +291,7 @@ def test_every_block_of_python_or_toml_parses(page):
             pytest.fail(f"the block at line {token.map[0] + 1} does not parse: {error}")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("check", "text", "right", "wrong"),
     [
@@ -313,6 +319,7 @@ def test_a_planted_fault_is_found(check, text, right, wrong, tmp_path):
         check(page)
 
 
+@pytest.mark.long
 def test_every_example_in_the_help_parses():
     examples = [command.help.partition("\n\nExample")[2] for command in reference.all_commands().values()]
     lines = [words for text in examples for words in command_lines(text)]

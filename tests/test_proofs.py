@@ -2,6 +2,7 @@
 
 import ast
 import re
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -13,11 +14,13 @@ LABEL = r"[A-Z][0-9]+"
 ROWS = re.findall(rf"^\| ({LABEL}) \|(.*)", PAGE, re.MULTILINE)
 """The label of each quoted line, and the rest of its row."""
 
+parse_once = cache(ast.parse)
+
 
 def source_of(path, name):
     """Returns the text of a function in one line, without its lines of comments. A name with a dot is a method's."""
     text = (ROOT / path).read_text(encoding="utf-8")
-    node = ast.parse(text)
+    node = parse_once(text)
     for part in name.split("."):
         (node,) = (one for one in node.body if getattr(one, "name", None) == part)
     code = re.sub(r"^ *#.*", "", ast.get_source_segment(text, node), flags=re.MULTILINE)

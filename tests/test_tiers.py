@@ -36,11 +36,13 @@ NEVER_LONG = (
 """These files and functions below `tests/` guard the safety of a node. They run for each change, whatever they cost."""
 
 
-def quick_tests_in(file):
-    """Returns the names of the file's test functions of which no case is long."""
-    functions = [node for node in ast.parse(file.read_text("utf-8")).body if isinstance(node, ast.FunctionDef)]
-    unmarked = [one.name for one in functions if not any("mark.long" in ast.unparse(d) for d in one.decorator_list)]
-    return [] if is_long_file(file) else [name for name in unmarked if name.startswith("test_")]
+def functions_in(file):
+    """Returns for each test function of the file whether it is quick. It may have further cases that are long."""
+    return {
+        node.name: not is_long_file(file) and "pytest.mark.long" not in map(ast.unparse, node.decorator_list)
+        for node in ast.parse(file.read_text("utf-8")).body
+        if isinstance(node, ast.FunctionDef) and node.name.startswith("test_")
+    }
 
 
 @pytest.mark.parametrize("tests", NEVER_LONG)
@@ -49,14 +51,16 @@ def test_quick_tier_has_the_tests_of_safety(tests):
     files = list(ROOT.glob(f"tests/{pattern}"))
     assert files
     for file in files:
-        assert function in quick_tests_in(file) if function else "mark.long" not in file.read_text("utf-8"), file
+        is_quick = functions_in(file)
+        assert [name for name in ([function] if function else is_quick) if not is_quick[name]] == [], file
 
 
 def test_quick_tier_has_tests_of_every_package():
     """The folders of `tests/p2pnode` mirror the packages."""
     folders = {file.parent for file in ROOT.glob("tests/p2pnode/**/test_*.py")} | {ROOT / "tests/benchmarks"}
     folders.remove(ROOT / "tests/p2pnode/node/final_weights")  # all its tests load Transformers
-    assert [folder for folder in folders if not any(map(quick_tests_in, folder.glob("test_*.py")))] == []
+    for folder in folders:
+        assert any(any(functions_in(file).values()) for file in folder.glob("test_*.py")), folder
 
 
 def test_paths_that_start_first_exist():
@@ -93,7 +97,7 @@ def test_github_runs_both_tiers_for_every_push():
 
 
 LINTERS = ["lint-imports", "mypy", "ruff check", "ruff format --check"]
-QUICK = "python -m pytest --numprocesses=3"
+QUICK = "python -m pytest --numprocesses=2"
 
 
 @pytest.mark.parametrize(

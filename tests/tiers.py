@@ -26,10 +26,13 @@ STARTED_FIRST = (
     "tests/pairs/",
     "tests/simulation/",
     "tests/sabotage/",
+    "tests/laws/",
+    "tests/fuzz/",
+    "tests/p2pnode/network/",
 )
 """These paths have the longest files. They start in this order, so that no process is left to work alone at the end."""
 
-_MARKS_THE_FILE = re.compile(r"^pytestmark = \[?pytest\.mark\.long\b", re.MULTILINE)
+_MARKS_THE_FILE = re.compile(r"^pytestmark = .*pytest\.mark\.long\b", re.MULTILINE)
 
 
 @cache

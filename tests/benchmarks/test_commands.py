@@ -5,10 +5,14 @@ import pkgutil
 import re
 from pathlib import Path
 
+import pytest
 from typer.main import get_command
 
 from benchmarks.app import app
 from benchmarks.commands import MODULES, register_commands
+
+pytestmark = pytest.mark.long
+
 
 ROOT = Path(__file__).parents[2]
 SOURCES = {file: ast.parse(file.read_text()) for file in sorted((ROOT / "benchmarks").rglob("*.py"))}

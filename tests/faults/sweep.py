@@ -7,6 +7,7 @@ import errno
 import itertools
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator
+from functools import lru_cache
 
 from p2pnode.config.site.home import Home
 from p2pnode.errors import DiskError, JournalError
@@ -14,16 +15,21 @@ from tests.faults.disk import Disk, Files
 from tests.faults.life import Broken, Ledger, Life, Moment, World
 
 
-class Cases(set[str]):
+class Cases(set):
     """The cases that were tried."""
 
     def add_new(self, files: Files, ledger: Ledger) -> bool:
         """Whether the case is new."""
         # The library writes the entries of a safetensors file in no fixed order.
-        content = ((name, sorted(data) if data and ".safetensors" in name else data) for name, data in files.items())
+        content = ((name, _in_order(data) if data and ".safetensors" in name else data) for name, data in files.items())
         before = len(self)
-        self.add(repr((sorted(content), ledger.key())))
+        self.add((frozenset(content), repr(ledger.key())))
         return len(self) > before
+
+
+@lru_cache(256)
+def _in_order(data: bytes) -> bytes:
+    return bytes(sorted(data))
 
 
 def operations(world: World) -> list[str]:

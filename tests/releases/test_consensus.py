@@ -38,6 +38,7 @@ def test_network_with_outer_momentum_resumes_to_the_same_loss(homes, frozen, cal
     assert_one_certified_model(homes, frozen, call)
 
 
+@pytest.mark.long
 @of_first_consensus
 def test_certified_model_is_accepted_and_predicts_the_same(frozen, call, monkeypatch):
     monkeypatch.chdir(frozen / "finished")

@@ -858,7 +858,8 @@ def test_a_mutant_is_killed_by_its_scenario(name, monkeypatch):
 
 
 @pytest.mark.parametrize("name", {mutant.scenario: name for name, mutant in MUTANTS.items()}.values())
-def test_the_code_as_it_is_passes_the_scenario_of(name):
+@pytest.mark.parametrize("part", [slice(1), pytest.param(slice(1, 5), marks=pytest.mark.long)], ids=["first", "next"])
+def test_the_code_as_it_is_passes_the_scenario_of(name, part):
     mutant = MUTANTS[name]
-    for seed in range(mutant.first, min(mutant.first + 5, mutant.seeds)):
+    for seed in range(mutant.first, mutant.seeds)[part]:
         mutant.scenario(seed)

@@ -65,6 +65,7 @@ def test_liar_gives_each_member_another_coin_if_the_network_believes_that_f_is_z
     assert any("sends CoinShares" in move and "false" in move for move in broken.trace)
 
 
+@pytest.mark.long
 def test_search_finds_a_member_that_takes_a_share_from_one_peer(monkeypatch):
     monkeypatch.setattr(Committee, "ready_amplification_quorum", 1)
     assert broken_by(COIN, Scope.FALSE_VOTES, 0).guarantee == "one coin"
@@ -98,6 +99,7 @@ def test_search_finds_shares_that_a_restart_loses(monkeypatch):
     assert (broken.guarantee, broken.trace[-1]) == ("no veto", "the member restarts")
 
 
+@pytest.mark.long
 def test_search_finds_a_member_that_waits_for_shares_that_it_dropped_before_the_decision(monkeypatch):
     def drop_early(unmasking, sender, slot, message):
         return [] if unmasking._sum.tried is None else handle(unmasking, sender, slot, message)
@@ -107,6 +109,7 @@ def test_search_finds_a_member_that_waits_for_shares_that_it_dropped_before_the_
     assert broken_by(COIN, Scope(0), 0).guarantee == "progress"
 
 
+@pytest.mark.long
 def test_search_finds_a_victim_that_does_not_ask_again_on_a_new_link(monkeypatch):
     ask = Unmasking.ask
     monkeypatch.setattr(Unmasking, "ask", lambda unmasking, peers: ask(unmasking, peers) if len(peers) > 1 else [])

@@ -474,6 +474,7 @@ def test_equivocation_over_plain_broadcast_prevents_agreement():
         assert values == [0, 0, 1, 1]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("false_value", [-BIG, BIG])
 def test_signed_echo_halves_the_distance_in_every_sub_round(false_value):
     values = [0, 0, 1, 1]

@@ -118,6 +118,7 @@ def test_absent_or_mute_members_together_delay_the_start_once(n, linked):
     assert network.waited_s < START_WAIT_S + patiences + 15
 
 
+@pytest.mark.long
 def test_member_that_comes_last_and_stalls_gets_the_usual_patience():
     late, prompt = (Staggered([], attacks=("slow-drip",)) for _ in range(2))
     late.spans = [(one, 0, LOAD_S) for one in late.scenario.byzantine_members]

@@ -52,6 +52,7 @@ def test_next_network_has_the_noise_of_its_own_members():
     assert broken([0], (("steer-coin",),), changes=("expel",)) is None
 
 
+@pytest.mark.long
 def test_no_new_key_is_possible():
     of_the_schedule = ("fewer-steps", "batch", "rate")
     assert possible_changes(6, 1, 1, 1, shared_noise=True) == ("leave", "expel", "lower-f", "move", *of_the_schedule)
@@ -81,6 +82,7 @@ def test_cost_has_the_shares_of_each_pair_of_members():
     assert shared.messages - masked.messages == 5 * 4
 
 
+@pytest.mark.long
 def test_round_ends_although_all_shares_are_first_lost_with_their_links(monkeypatch):
     lost, perform = set(), RoundNetwork._perform
 
@@ -197,6 +199,7 @@ def adds_no_noise_when_idle(patch):
     patch.setattr(member, "with_noise", lambda scheme, update, z: with_noise(scheme, update, z * update.any()))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("mutate", "attack", "schedule", "first_seed", "steps", "guarantee"),
     [

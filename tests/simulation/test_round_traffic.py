@@ -95,6 +95,7 @@ class Counting(Sites):
         super()._perform(process, action)
 
 
+@pytest.mark.long
 def test_members_that_all_commit_send_no_decision():
     said = run((0.1,) * 7, 4, kind=Counting).said
     assert said[Commit] + said[Decision] == 4 * 7 * 6
@@ -137,6 +138,7 @@ class Distant(Sites):
             super()._perform(process, action)
 
 
+@pytest.mark.long
 def test_distant_member_holds_its_last_echoes_no_longer_than_a_near_one():
     assert max(run((0.1,) * 7, 4, kind=Distant).seconds) < 0.1 + 1 + 1.25 + 0.2
 
@@ -162,6 +164,7 @@ class LocksOne(Sites):
             super()._perform(process, action)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("late_s", "stalls"), [(0.0, 0), (1.9, 1)])
 def test_leader_that_lets_one_member_lock_stalls_no_round_for_free(monkeypatch, late_s, stalls):
     monkeypatch.setattr(LocksOne, "late_s", late_s)

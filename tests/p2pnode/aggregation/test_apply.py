@@ -135,6 +135,7 @@ def test_strided_trainable_and_empty_vectors_are_accepted(name):
     assert aggregate(name, empty, f=1, **given(empty)).shape == (0,)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", [*RULES, "nnm+krum"])
 def test_equal_rows_give_that_row(name):
     rounding = 1e-7 if name in ("mean-around-median", "phocas", "bulyan", "multi-bulyan") else 0
@@ -230,6 +231,7 @@ def test_float64_rows_beyond_the_largest_squared_distance_are_ordered_and_only_t
 # Refused inputs.
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "least"),
     [

@@ -56,6 +56,7 @@ def test_every_alias_names_one_part():
         assert all(find(alias.upper().replace("-", "_")) == rule for alias in rule.aliases)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "wanted"),
     [
@@ -120,6 +121,7 @@ def test_each_rule_has_the_bound_of_its_theorem(rule, broadcast, least_for_two, 
     assert (bound.least(0), bound.least(2), str(bound)) == (1, least_for_two, text)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "name", [*RULES, "nnm+trimmed-mean", "arc+nnm+nna", "bucketing=3+krum", "bucketing=5+bucketing=2+bulyan"]
 )

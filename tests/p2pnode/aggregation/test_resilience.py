@@ -71,6 +71,7 @@ def test_no_choice_of_honest_rows_exceeds_the_constants(name):
         assert (measured(name, rows, f) <= claimed(name, n, f, d) * (1 + 1e-6)).all(), (f, rows)
 
 
+@pytest.mark.long
 @of_each_rule
 def test_one_input_shows_the_least_possible_constants(name):
     """n−f zeros and f ones: if the zeros are honest only 0 is right, and if the ones are, 0 is f/(n−f) off."""

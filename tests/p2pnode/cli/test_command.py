@@ -57,6 +57,7 @@ def test_simulated_experiment_refuses_what_only_real_nodes_do(rejected, tmp_path
     assert not (tmp_path / "out").exists()
 
 
+@pytest.mark.long
 def test_remedy_names_only_what_this_command_offers(call, rejected, tmp_path):
     founded = rejected("init", tmp_path / "no", *PLACES[:4], "--f=1", "--secure-aggregation")
     assert "or leave --secure-aggregation out" in founded

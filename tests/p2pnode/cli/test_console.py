@@ -8,6 +8,8 @@ from p2pnode.cli.console import print_result
 from p2pnode.errors import DiskError
 from tests.loopback import found_network
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def home(tmp_path, monkeypatch):

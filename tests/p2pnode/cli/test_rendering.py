@@ -16,6 +16,9 @@ from p2pnode.testbed.testnet.testnet import NodeView, TestnetConfig
 from tests.made_up import proof
 from tests.p2pnode.monitoring import test_metrics as metrics
 
+pytestmark = pytest.mark.long
+
+
 ECHO = {"what": "header echo", "step": 3, "exchange": 0, "sub_round": 2, "seconds": 1.26}
 SLOT = {"step": 2, "exchange": 0, "sub_round": 1}
 

@@ -13,6 +13,9 @@ from p2pnode.cli.script_words import script_of
 from p2pnode.findings import Refusal
 from scripts.reference import all_commands
 
+pytestmark = pytest.mark.long
+
+
 COMMANDS = {name.removeprefix("p2pnode "): one for name, one in all_commands().items()}
 
 LISTS = {"--accomplices", "--attack", "--categories", "--class-shares", "--classes", "--columns", "--ignore", "--keep"}
@@ -42,7 +45,6 @@ def table(tmp_path):
     return path
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("name", COMMANDS)
 def test_every_option_keeps_all_its_values_or_names_the_dropped_one(parse, monkeypatch, name):
     command = COMMANDS[name]

@@ -12,6 +12,9 @@ from p2pnode.config.data_schema import Column, name_key, tidy, value_key
 from p2pnode.sitedata.tables.reading.files import read_cells
 from p2pnode.sitedata.tables.reading.values import Values
 
+pytestmark = pytest.mark.long
+
+
 DOCTOR, HOSPITALS = "👩\u200d⚕", "بیمارستان\u200cها"
 
 

@@ -150,6 +150,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("path", CHANGES)
 def test_hash_covers_every_other_field(path):
     assert network(changed(path, CHANGES[path])) != GENESIS.network
@@ -211,6 +212,7 @@ def error_of(tmp_path, values):
     return str(caught.value)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("path", "value", "wanted"),
     [

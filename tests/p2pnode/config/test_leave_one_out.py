@@ -11,6 +11,9 @@ from p2pnode.node.membership.owner import Owner
 from tests.loopback import LogBook, found_network
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 CONSENSUS = {"name": "consensus"}
 STOPS = {"keep_best": True, "stop_after": 2}
 

@@ -5,6 +5,9 @@ import pytest
 from p2pnode.config import private_schedule as formulas
 from p2pnode.training.differential_privacy.accountant import Spending, epsilon, noise_multiplier
 
+pytestmark = pytest.mark.long
+
+
 MODEL = formulas.Tolerance(weight_noise=0.1, stride=2.0, clip=1.0, gradients=200, batch=512)
 
 

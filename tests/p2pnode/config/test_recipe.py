@@ -44,6 +44,7 @@ def test_error_names_the_bound_and_the_remedies():
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "broadcast", "rule", "f", "least", "bound"),
     [
@@ -127,6 +128,7 @@ def test_disabled_guard_accepts_what_no_theorem_covers():
     assert "no such recipe" in error_of("trimed", Committee(4, 1), guarded=False)
 
 
+@pytest.mark.long
 def test_following_a_remedy_is_accepted():
     for n in range(1, 30):
         for f in range(1, n):
@@ -345,6 +347,7 @@ def test_only_a_single_exchange_of_models_may_be_sliced(name):
         assert "Remedy: choose --recipe trimmed, monna, ce or dsgd, or leave --slices out" in message
 
 
+@pytest.mark.long
 def test_any_r_steps_in_a_row_exchange_the_whole_model_in_equal_slices():
     for elements in range(1, 40):
         for slices in range(1, min(elements, SLICES_MAX) + 1):

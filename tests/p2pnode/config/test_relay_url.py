@@ -13,6 +13,9 @@ from p2pnode.network.routes import sole_relays
 from tests.loopback import found_network
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 TOKEN = "secret-secret-secret-123"
 ONE, TWO = f"ws://one.test:7443/{TOKEN}", f"wss://two.test:443/{TOKEN}"
 

@@ -18,6 +18,9 @@ from p2pnode.training.parameters import weights
 from tests.model_sets import network, with_steps, write_set, write_signed
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 MAIN = network()
 
 
@@ -83,7 +86,6 @@ def test_model_without_a_site_verifies_by_any_genesis_of_its_run_or_main_run_aft
             verify_model(file, genesis)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("genesis", [MAIN, without(MAIN, "b"), without(MAIN, "c")], ids=["main", "own", "other"])
 @pytest.mark.parametrize("stated", [{}, {"member": "c"}, {"member": "z"}, {"steps": 31}, {"main": "0" * 64}], ids=str)
 def test_certificate_cannot_hide_or_change_who_was_left_out(model, genesis, stated):
@@ -163,7 +165,6 @@ DAMAGE = {
 """Each entry has a change of the set, the models that stay valid, and the error of a reader without the genesis."""
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("name", DAMAGE)
 def test_damaged_set_fails_and_gives_no_support(call, model, name):
     damage, valid, unsigned_error = DAMAGE[name]

@@ -25,6 +25,9 @@ from p2pnode.training.tasks import task
 from tests.model_sets import network, write_set, write_signed
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 MAIN = network()
 X = 3 * torch.randn(40, 4, generator=torch.Generator().manual_seed(0))
 
@@ -62,7 +65,6 @@ def file(tmp_path):
     return tmp_path / "m.safetensors"
 
 
-@pytest.mark.long
 @given(st.integers(0, 2**32), st.integers(2, 6), st.integers(2, 5), st.sampled_from([0.1, 1.0, 10.0]))
 def test_support_and_range_are_those_of_a_plain_loop(seed, sites, classes, spread):
     random = np.random.default_rng(seed)
@@ -84,7 +86,6 @@ def test_model_that_answers_nan_supports_nothing(file):
     assert np.isnan(p2pnode.predict(file, X, net(), outputs="numbers").lowest).all()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "inputs", [X, X.double().numpy(), (X,), {"input": X}, list(X.split(7)), DataLoader(X, batch_size=9)], ids=type
 )
@@ -125,7 +126,6 @@ def test_autocast_of_the_caller_keeps_no_weights_of_the_former_model(file):
         assert_same(found, by_each(modules, lambda one: one(X).double().softmax(1)))
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("width", "outputs", "forward"),
     [
@@ -150,7 +150,6 @@ def test_numbers_get_the_range_of_the_models_without_a_site(file):
     )
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("arguments", "code"),
     [
@@ -226,7 +225,6 @@ def test_every_built_in_task_has_its_own_model(monkeypatch):
 LABELLED = set_metadata(without(MAIN, "b")) | {"network": "1" * 64}
 
 
-@pytest.mark.long
 @given(st.dictionaries(st.sampled_from(sorted(LABELLED)), st.none() | st.text("ab,z\n0", max_size=9)))
 def test_label_is_read_as_written_or_refused(changed):
     metadata = {name: value for name, value in (LABELLED | changed).items() if value is not None}

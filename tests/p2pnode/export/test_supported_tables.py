@@ -23,6 +23,9 @@ from tests.p2pnode.export.test_prediction import assert_same, plain_support
 from tests.quotations import assert_quoted
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 MAIN = network(TABLE_TASK)
 COLUMNS = (Column(name="u"), Column(name="v"))
 CLASSES = DataSchema(columns=COLUMNS, target=Column(name="y", categories=("no", "yes", "maybe")))
@@ -66,7 +69,6 @@ class Case:
         return {name: one / one.sum(1, keepdims=True) for name, one in odds.items()}
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("seed", range(5))
 def test_command_and_call_give_the_support_of_a_plain_loop(call, tmp_path, seed):
     case = Case(tmp_path, CLASSES, seed)
@@ -158,7 +160,6 @@ def test_each_model_is_calibrated_by_itself(call, tmp_path):
     assert [first[f"{end}predicted y"] for end in ("", "lowest ", "highest ")] == pytest.approx([100] * 3)
 
 
-@pytest.mark.long
 def test_workbook_has_true_and_false_and_the_command_needs_no_torch(tmp_path):
     case = Case(tmp_path, CLASSES)
     code = "import sys; sys.modules['torch'] = None; from p2pnode.__main__ import main; main()"

@@ -16,7 +16,7 @@ from p2pnode.extensions.user_code import (
 from tests.own_code import modules_as_before  # noqa: F401  a fixture
 from tests.raising import raises
 
-pytestmark = pytest.mark.usefixtures("modules_as_before")
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("modules_as_before")]
 
 
 def test_file_runs_once_and_can_import_its_neighbours(tmp_path):

@@ -8,10 +8,11 @@ import torch
 from safetensors.torch import load_file
 from torch.utils.data import DataLoader
 
+from p2pnode.integrations.options import BestModelOption, Run
 from tests.loops import EXACT, a_model, codes_of, homes_for, vector, warnings_of
 from tests.raising import raises
 
-pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore")]
+pytestmark = pytest.mark.filterwarnings("ignore")
 
 BEST = {"score_every": 1, "keep_best": True}
 
@@ -75,6 +76,7 @@ def fit(folder, module, *callbacks, **options):
     return module
 
 
+@pytest.mark.long
 def test_trainer_without_a_loss_keeps_the_best_model_by_its_metric(tmp_path):
     from transformers import Trainer
 
@@ -100,6 +102,7 @@ def test_trainer_without_a_loss_keeps_the_best_model_by_its_metric(tmp_path):
     assert "judges by -accuracy" in text
 
 
+@pytest.mark.long
 def test_lightning_without_a_loss_keeps_the_best_model_by_its_metric(tmp_path):
     from lightning.pytorch.callbacks import ModelCheckpoint
 
@@ -113,6 +116,7 @@ def test_lightning_without_a_loss_keeps_the_best_model_by_its_metric(tmp_path):
     torch.testing.assert_close(torch.load(keeper.best_model_path)["state_dict"], load_file(home.model), atol=0, rtol=0)
 
 
+@pytest.mark.long
 def test_options_of_trainer_that_the_network_does_not_honour_are_named_once(tmp_path):
     from transformers import EarlyStoppingCallback
 
@@ -136,6 +140,7 @@ def test_options_of_trainer_that_the_network_does_not_honour_are_named_once(tmp_
             callback.on_train_begin(trainer.args, trainer.state, trainer.control, model=model)
 
 
+@pytest.mark.long
 def test_options_of_lightning_that_the_network_does_not_honour_are_named_once(tmp_path):
     from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint, ModelPruning
     from lightning.pytorch.strategies import FSDPStrategy
@@ -156,6 +161,7 @@ def test_options_of_lightning_that_the_network_does_not_honour_are_named_once(tm
     ]
 
 
+@pytest.mark.long
 def test_only_site_without_the_common_view_trains_and_validates_as_the_plain_trainer(tmp_path):
     from p2pnode.integrations.transformers import P2PNodeCallback
 
@@ -168,6 +174,7 @@ def test_only_site_without_the_common_view_trains_and_validates_as_the_plain_tra
     assert warnings_of(home) == []
 
 
+@pytest.mark.long
 def test_only_site_without_the_common_view_trains_and_validates_as_plain_lightning(tmp_path):
     from p2pnode.integrations.lightning import P2PNodeCallback
 
@@ -175,3 +182,21 @@ def test_only_site_without_the_common_view_trains_and_validates_as_plain_lightni
     callback = P2PNodeCallback(home.path, show_common=False, evaluate=None)
     plain, attached = (fit(tmp_path, module, *callbacks, max_steps=8) for callbacks in ([], [callback]))
     torch.testing.assert_close((vector(attached), attached.losses), (vector(plain), plain.losses), atol=1e-5, rtol=0)
+
+
+KEEPS = BestModelOption("checkpoint", "accuracy", higher=True)
+STOPS = BestModelOption("early stopping", "loss", higher=False, patience=30)
+
+
+@pytest.mark.parametrize(
+    ("criteria", "given", "keep_best", "patience"),
+    [
+        ([KEEPS], {}, True, None),
+        ([STOPS, STOPS._replace(patience=20), STOPS._replace(patience=0)], {}, False, 20),
+        ([KEEPS._replace(asks=False), STOPS._replace(metric=None)], {}, False, None),
+        ([KEEPS, STOPS], {"keep_best": False, "patience": 50}, False, 50),
+    ],
+    ids=["best model", "shortest known patience", "criteria that cannot count", "the user's own options"],
+)
+def test_new_network_is_asked_to_follow_the_criteria(criteria, given, keep_best, patience):
+    assert Run(criteria, None, given).options == {"evaluate": None, "keep_best": keep_best, "patience": patience}

@@ -12,6 +12,9 @@ from p2pnode.loop import balancing
 from tests.loops import codes_of, homes_for, results, started, warnings_of
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 AGREED = {"balance": True, "class_shares": "agreed"}
 
 
@@ -37,7 +40,6 @@ def train(home, positives, *, balanced=True):
     return model(torch.ones(1)).sigmoid().item()
 
 
-@pytest.mark.long
 def test_unlike_sites_learn_the_risk_of_all(tmp_path):
     homes = homes_for(nn.Linear(1, 1), tmp_path, 3, rounds=8, training=AGREED, outer_momentum=0.0)
     risks = results([started(train, home, positives) for home, positives in zip(homes, (0, 2, 10), strict=True)])
@@ -113,7 +115,6 @@ def test_ranks_follow_the_shares_when_they_change_during_the_run(tmp_path, monke
     assert (sent[1], sent[-1]) == ([0.01, 2, 1], [0.01, 7, 3])
 
 
-@pytest.mark.long
 def test_call_inside_the_block_gets_the_networks_shares_or_is_refused(tmp_path):
     model, logits = nn.Linear(1, 1), torch.zeros(1, 2)
 

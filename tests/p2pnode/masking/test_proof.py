@@ -53,6 +53,7 @@ def noisy_lies(scheme):
     yield np.roll(honest, scheme.entries // 2)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("committee", COMMITTEES)
 def test_too_long_gradient_or_noise_passes_at_2t_members_and_no_more(committee):
     scheme = noisy(committee, 30)

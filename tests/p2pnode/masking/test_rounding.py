@@ -54,6 +54,7 @@ def test_non_finite_update_is_refused(number):
         rounded(Scheme(3, 0, 1, 2), np.array([1, number], np.float32), 1.0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("length", [1, 16, 100])
 def test_one_sample_moves_the_integers_by_k_at_most(length):
     """Sums inside and beyond G, and entries just below a whole unit, where rounding adds most."""

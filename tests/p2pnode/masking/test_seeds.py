@@ -135,6 +135,7 @@ def test_view_differs_without_rho(monkeypatch):
     assert differing(monkeypatch, (5, 1, 1), (4,)) == ["payloads"]
 
 
+@pytest.mark.long
 def test_view_differs_with_a_second_sum(monkeypatch):
     assert differing(monkeypatch, (5, 1, 1), (4,), second_sum=True) == ["pieces"]
 

@@ -22,6 +22,9 @@ from p2pnode.protocols.effects import Gathered
 from p2pnode.protocols.header import BFLOAT16, FLOAT32, INT8, Slot
 from tests.randomness import seed_global_randomness
 
+pytestmark = pytest.mark.long
+
+
 NAMES = [f"node{i}" for i in range(7)]
 
 
@@ -223,7 +226,6 @@ class Time:
         history._look = looking
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(("step_s", "every"), [(1.0, 1), (0.11, 1), (0.06, 2), (0.0105, 10)])
 @pytest.mark.parametrize("recipe", ["trimmed", "jungle-rb"])
 def test_looks_keep_to_their_share_of_the_time(recipe, step_s, every):
@@ -317,7 +319,6 @@ def evaluated(history, count, accuracy):
         history.record_evaluation(step + 1, 0.5 + step, accuracy(step / count))
 
 
-@pytest.mark.long
 def test_training_loss_is_compared_with_accuracy_or_else_with_test_loss():
     overfitted, unrated = a_history(), a_history()
     evaluated(overfitted, 60, lambda time: min(time, 1 - time))

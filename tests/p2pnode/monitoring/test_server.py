@@ -16,6 +16,8 @@ from p2pnode.monitoring.server import AdminServer
 from tests.loopback import PATIENCE_S
 from tests.p2pnode.monitoring.test_metrics import STATUS
 
+pytestmark = pytest.mark.long
+
 
 def status_command(tmp_path, *arguments, reason=None):
     """(exit code, output) of `p2pnode status` with a running server."""

@@ -8,6 +8,9 @@ from p2pnode.errors import DiskError
 from p2pnode.monitoring.tensorboard import Scalars, writing_metrics
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 STATUS = {"step": 3, "accuracy": None, "loss": None, "phases": {"gradient": 0.5, "idle": 300.25}}
 
 

@@ -19,6 +19,8 @@ from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import Admission
 from tests.p2pnode.network.test_channels import BACKLOG, HEAD_BYTES, FakeTransport, Receiver, framed, limited
 
+pytestmark = pytest.mark.long
+
 
 def update(length=3 * PIECE_BYTES + 7, levels=4, seed=0):
     return np.random.default_rng(seed).integers(levels, size=length, dtype=np.uint8)

@@ -11,8 +11,9 @@ from p2pnode.network.codec import Done
 from tests.loopback import until
 from tests.p2pnode.network.test_mesh import linked, linked_members, members_of, on_both_loops, running
 
+pytestmark = pytest.mark.long
 
-@pytest.mark.long
+
 @pytest.mark.parametrize(("closed", "vectors"), [(0, "tls"), (1, "plain"), (2, "tls")])
 def test_member_without_an_open_port_links_in_any_position(tmp_path, closed, vectors):
     async def work():

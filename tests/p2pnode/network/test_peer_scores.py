@@ -172,7 +172,7 @@ class Misbehaviour(RuleBasedStateMachine):
         assert len(self.scores) <= len(self.byzantine)
 
 
-TestMisbehaviour = Misbehaviour.TestCase
+TestMisbehaviour = pytest.mark.long(Misbehaviour.TestCase)
 TestMisbehaviour.settings = settings(max_examples=60, stateful_step_count=40)
 
 

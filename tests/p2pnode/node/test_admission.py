@@ -52,6 +52,7 @@ WAYS = {
 """`tests/p2pnode/cli/found/test_invitations.py` has `join` and `next approve`."""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("way", WAYS)
 def test_policy_closes_every_way_into_a_network_before_anything_changes(tmp_path, call, way):
     (home,) = homes_for(a_model(), tmp_path)
@@ -83,6 +84,7 @@ def test_doctor_reports_what_the_node_would_refuse(tmp_path, call):
     assert bad["message"] in call("run", home.path)[2]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("option", "reason"),
     [("--privacy=3 --delta=0.01", "it allows to publish one"), ("--local-batch=1000", "cannot be drawn")],
@@ -121,6 +123,7 @@ def test_node_logs_once_what_a_copied_genesis_weakens(tmp_path):
         assert [one["code"] for one in log.of("other terms")] == expected
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("steps", "privacy", "noted"), [(1, 3.0, True), (0, 3.0, False), (1, None, False)])
 def test_peer_notes_that_a_new_key_forgets_the_budget(tmp_path, steps, privacy, noted):
     plain, (home, _) = found_network(tmp_path / "old", 2)

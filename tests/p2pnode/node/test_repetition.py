@@ -89,6 +89,7 @@ def test_note_outlasts_the_deletion_of_the_run_and_names_no_seed_as_remedy(tmp_p
     assert not notes(home, following(first, 1, {"name": "consensus"}))
 
 
+@pytest.mark.long
 def test_noise_needs_no_note(tmp_path):
     first, (home, *_) = found_network(tmp_path, 3, recipe=MASKED)
     run(home, following(first, 1, privacy=3.0))

@@ -22,6 +22,9 @@ from p2pnode.training.tasks.user_task import make_task
 from tests.loopback import LogBook
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 X = torch.randn(120, 3, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] > 0).long()
 
@@ -174,7 +177,6 @@ def test_private_node_describes_nothing_that_depends_on_samples(init):
     assert checked(init("--privacy=3")[0], Folders("cat", "fox")).site.peers.own.document is None
 
 
-@pytest.mark.long
 def test_without_a_schema_peers_with_another_column_order_take_no_step(init, monkeypatch):
     monkeypatch.setattr("p2pnode.node.runtime.event_loop._STAY_AFTER_REFUSAL_S", 0.5)
     sites, steps = zip(init(), ("abc", "acb"), strict=True), []
@@ -186,7 +188,6 @@ def test_without_a_schema_peers_with_another_column_order_take_no_step(init, mon
     assert not steps
 
 
-@pytest.mark.long
 def test_sites_with_one_class_each_share_statistics_and_gain_by_joining(init):
     homes, raw = init("--standardize", "--steps=8"), 1000 + 50 * spoiled()
     homes[0].config.write_text(homes[0].config.read_text() + "compare = true\n")

@@ -28,6 +28,7 @@ def scans(tmp_path, monkeypatch):
             Image.fromarray(draws.normal(level, 20, (16, 16)).astype("uint8")).save(f"scans/{kind}/{number}.png")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "words",
     [

@@ -1,10 +1,13 @@
 """A user's text stays text in terminals and plots."""
 
+import pytest
 from matplotlib.figure import Figure
 from rich.table import Table
 
 from p2pnode.cli.console import answer
 from p2pnode.testbed.experiments import plot
+
+pytestmark = pytest.mark.long
 
 
 def test_console_obeys_no_markup_emoji_name_or_control_code(capsys):

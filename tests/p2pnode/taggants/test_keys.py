@@ -11,6 +11,9 @@ from p2pnode.taggants.keys import commitment
 from tests.raising import raises
 from tests.randomness import seed_global_randomness
 
+pytestmark = pytest.mark.long
+
+
 IMAGES, LABELS = torch.rand(100, 3, 7, 7), torch.arange(100) % 10
 
 

@@ -15,6 +15,9 @@ from p2pnode.training.trainer import Trainer
 from tests.raising import raises
 from tests.small_trainer import advance
 
+pytestmark = pytest.mark.long
+
+
 LABELS = torch.tensor([0] * 90 + [1] * 10)
 ONES = torch.ones(100, 1)
 
@@ -60,14 +63,12 @@ def risk(module):
     return float(logits.softmax(0)[1] if len(logits) > 1 else logits.sigmoid())
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("form", FORMS)
 def test_site_with_ten_percent_learns_the_networks_two_percent(form):
     trained = advance(trainer(*FORMS[form], lr_decay_every=10), range(80))
     assert risk(trained.module) == pytest.approx(0.02, rel=0.12)
 
 
-@pytest.mark.long
 def test_clipped_samples_are_balanced_too():
     trained = advance(trainer(*FORMS["logits"], lr_decay_every=10, clip_samples=100.0), range(60))
     assert risk(trained.module) == pytest.approx(0.02, rel=0.12)

@@ -12,6 +12,9 @@ from p2pnode.training.tasks.task import build, lenet
 from p2pnode.training.trainer import Trainer
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 SEED, NODES, BATCH = 3, 5, 16
 STEP = 7
 

@@ -143,6 +143,7 @@ def test_own_row_replaces_a_non_finite_aggregate():
     assert rows[3].tolist() == [2.0]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rule", ["mean", "median", "trimmed-mean", "nearest-neighbour", "nnm+trimmed-mean"])
 def test_aggregation_neither_changes_nor_keeps_its_inputs(rule):
     rows = [np.random.default_rng(seed).random(dispatch.NUMBERS_MIN, np.float32) for seed in range(6)]

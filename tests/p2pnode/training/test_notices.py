@@ -22,6 +22,9 @@ from tests.own_code import found_own
 from tests.raising import raises
 from tests.small_trainer import X, Y, a_trainer, advance, net
 
+pytestmark = pytest.mark.long
+
+
 DATA = TensorDataset(X, Y)
 
 
@@ -60,7 +63,6 @@ class Assigning(torch.optim.SGD):
             parameter.data = parameter.data - 0.1 * parameter.grad
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("optimiser", [None, lambda module: Assigning(module.parameters())])
 @pytest.mark.parametrize(
     "act",
@@ -149,7 +151,6 @@ def test_wrappers_and_autocast_around_fit_are_reported():
     assert "autocast = true" in autocast
 
 
-@pytest.mark.long
 def test_trained_weights_are_told_from_fresh_ones():
     torch.manual_seed(0)
     start = nn.Linear(40, 40).state_dict()
@@ -159,7 +160,6 @@ def test_trained_weights_are_told_from_fresh_ones():
         assert seem_trained(module, start)
 
 
-@pytest.mark.long
 def test_fit_says_that_it_replaces_loaded_weights_and_names_its_metrics(tmp_path, caplog):
     (home,) = found_own(tmp_path, 1, "tests.small_trainer:net", steps=2)[1]
     (module := net()).load_state_dict(net().state_dict())
@@ -191,7 +191,6 @@ def test_only_a_move_from_an_accelerator_is_reported():
     assert "on cuda:0, not on cuda:1" in text
 
 
-@pytest.mark.long
 def test_fit_prints_what_it_overrides_and_gives_the_threads_back(tmp_path, caplog, request):
     request.addfinalizer(partial(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, print)))
     request.addfinalizer(partial(torch.set_num_threads, torch.get_num_threads()))
@@ -208,7 +207,6 @@ def test_fit_prints_what_it_overrides_and_gives_the_threads_back(tmp_path, caplo
     assert "finished already" in caplog.text
 
 
-@pytest.mark.long
 def test_node_signs_the_common_model_though_on_step_writes_to_its_own(tmp_path, caplog):
     [home] = homes_for(module := net(), tmp_path)
     p2pnode.fit(module, DATA, cross_entropy, home.path, on_step=lambda _: module[0].weight.data.clamp_(-0.01, 0.01))

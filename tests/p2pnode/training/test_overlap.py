@@ -18,6 +18,9 @@ from p2pnode.training.tasks.task import build
 from p2pnode.training.trainer import Trainer
 from tests.loops import results, started, vector
 
+pytestmark = pytest.mark.long
+
+
 STEPS, AHEAD, ROUNDS = 4, 2, 3
 
 
@@ -70,7 +73,6 @@ def adam(model):
 PRIVATE = {"privacy": 8.0, "delta": 1e-5, "clip_samples": 1.0}
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("options", [{}, {"personal": "1"}, {"optimiser": adam}, {"proximal": 0.5}])
 def test_trainer_alone_learns_and_saves_the_same_with_overlap(digits, options):
     pairs = a_trainer(digits, **options), a_trainer(digits, 0, **options)
@@ -130,7 +132,6 @@ def test_steps_for_a_round_that_the_node_skips_are_dropped(digits):
     assert torch.equal(*updates)
 
 
-@pytest.mark.long
 def test_private_checkpoint_holds_no_gradient_that_a_restart_computes_again(digits):
     (trainer, gradients), (plain, _) = a_trainer(digits, **PRIVATE), a_trainer(digits, 0, **PRIVATE)
     theta = a_round(trainer, gradients, 0, start := trainer.vector)

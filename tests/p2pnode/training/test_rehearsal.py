@@ -15,6 +15,9 @@ from p2pnode.training.tasks.task import build
 from p2pnode.training.trainer import Trainer
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 SCHEDULE = Training(steps=1, local_batch=16, momentum=0.0, lr=0.1)
 
 

@@ -144,6 +144,7 @@ def test_nodes_share_the_initial_model_but_not_the_batches(digits):
     assert not torch.equal(first.step(0), second.step(0))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["digits", "noisy"])
 @pytest.mark.parametrize(("beta", "batch_grows"), [(0.0, True), (0.9, False)])
 def test_direction_and_descend_equal_a_step(name, beta, batch_grows, request):
@@ -390,6 +391,7 @@ def test_random_samples_depend_only_on_seed_node_and_step(digits, draw):
 # State.
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["digits", "noisy"])
 @pytest.mark.parametrize(
     ("half", "options"), [(Trainer.step, {}), (Trainer.direction, {"local_batch": 2, "batch_grows": True})]
@@ -548,6 +550,7 @@ def test_aborted_evaluation_returns_the_samples_so_far(digits, monkeypatch):
     assert partial.samples == 200
 
 
+@pytest.mark.long
 def test_batch_norm_is_evaluated_with_the_nodes_own_data(normalised):
     trainer, late = a_trainer(normalised), a_trainer(normalised)
     advance(trainer, range(30))

@@ -98,6 +98,7 @@ def test_unusual_honest_sites_keep_their_weights(n, f, unusual):
     assert min(Network(n, f).run(30, change).factors.values(), default=1) > 0.9
 
 
+@pytest.mark.long
 def test_site_whose_own_direction_the_others_push_back_keeps_its_weight():
     def change(rows, model):
         rows -= 0.2 * (model.vector @ ASIDE) * ASIDE
@@ -161,6 +162,7 @@ def test_accounts_follow_their_names_through_a_change_of_members():
     assert following.run(1).factors.keys() == {2}
 
 
+@pytest.mark.long
 def test_colluders_lose_weight_although_an_honest_member_is_absent():
     factors = Network(7, 2).run(20, pulling(against_mean, 2), absent=[6]).factors
     assert factors.keys() == {0, 1}

@@ -132,6 +132,7 @@ def test_updates_that_nearly_cancel_get_nesterovs_full_momentum():
     assert model.vector == pytest.approx(expected, rel=1e-5)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("momentum", "most"), [(0.9, 1.9), (0.99, 1.45)])
 def test_updates_that_agree_are_less_than_doubled_whatever_one_member_sends(momentum, most):
     model = common(3, momentum, codec="float32")
@@ -210,6 +211,7 @@ def test_round_follows_the_definition_of_its_rule_for_each_f(rule, f):
             assert one_round(name, f, rows, [Claim()] * q)[0].vector == pytest.approx(expected, abs=1e-4)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("f", range(5))
 def test_round_needs_an_honest_member_that_trained_and_an_honest_majority_of_inputs(f):
     for q in range(1, 3 * f + 3):

@@ -14,6 +14,7 @@ def normal(length, seed=0):
     return np.random.default_rng(seed).standard_normal(length, np.float32)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("codec", "error"), [("int4", 1 / 14), ("int8", 1 / 254), ("float32", 0)])
 @pytest.mark.parametrize("length", [1, 127, 128, 129, CHUNK + 300])
 def test_error_is_half_a_level_of_the_numbers_own_block(codec, error, length):
@@ -56,6 +57,7 @@ def test_error_feedback_sends_what_one_update_rounds_away(codec):
     assert abs(sent / 1000 - update).max() < 0.01
 
 
+@pytest.mark.long
 @each_codec
 @pytest.mark.parametrize("number", [np.nan, -np.nan, np.inf, -np.inf, 3.4e38, -3.4e38, 1e-45, 0.0])
 def test_exactly_the_finite_vectors_become_valid(codec, number):
@@ -103,6 +105,7 @@ def test_inner_products_keep_their_order_and_ignore_numbers_beyond_the_model(q):
     assert form.products(payloads).tobytes() == expected[:q, :q].tobytes()
 
 
+@pytest.mark.long
 def test_inner_products_do_not_depend_on_how_many_wait_to_be_added(grant, monkeypatch):
     form, vector = UpdateFormat("int4", 9 * SPAN + 5), normal(9 * SPAN + 5)
     payloads = [form.encode(np.roll(vector, shift) * np.exp(3 * vector), Claim()) for shift in range(3)]

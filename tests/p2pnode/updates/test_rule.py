@@ -49,6 +49,7 @@ def test_only_the_farthest_update_loses_weight():
     assert outcome.distances == pytest.approx(np.linalg.norm(rows - vector, axis=1))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rule", RULES)
 @pytest.mark.parametrize("number", [0.0, 0.25])
 def test_equal_updates_give_that_update(rule, number):
@@ -111,6 +112,7 @@ def test_far_updates_pull_no_harder_because_one_honest_update_is_long():
     assert aggregated("group-huber-mean", rows, 2)[0][-1] < 0.2 < 2 < aggregated("huber-mean", rows, 2)[0][-1]
 
 
+@pytest.mark.long
 def test_far_updates_cannot_hide_the_honest_groups_in_rounding():
     rng = np.random.default_rng(0)
     for size in np.logspace(-25, 0, 26):

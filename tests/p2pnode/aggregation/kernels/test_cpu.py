@@ -111,6 +111,7 @@ def test_order_of_the_rows_changes_no_bit(n):
         assert torch.equal(rule(vectors).view(torch.int32), rule(vectors[order]).view(torch.int32))
 
 
+@pytest.mark.long
 def test_width_of_the_registers_changes_no_bit(monkeypatch):
     vectors, results = fuzzed(9, 999), []
     for lanes in (8, 16):

@@ -74,6 +74,7 @@ def test_median_and_trimmed_mean_stay_within_the_honest_range(case, data):
         assert (out.numpy() <= honest.max(0)).all()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("extra", [-1, 0, 1])
 def test_blocks_cover_every_coordinate_once(monkeypatch, extra):
     monkeypatch.setattr(coordinate, "BLOCK_PER_THREAD", 64)

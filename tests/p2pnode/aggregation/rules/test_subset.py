@@ -142,6 +142,7 @@ def test_distances_have_more_precision_than_the_vectors(dtype):
     assert (out.dtype, out.tolist()) == (dtype, mean(vectors[2:]).tolist())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("size", [2, 3, 4, 5, 6])
 @pytest.mark.parametrize("f", [3, 7, 11, 15])
 def test_work_stays_within_its_documented_bound(monkeypatch, size, f):

@@ -6,6 +6,9 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.node.runtime.task_setup import build_trainer, site_task
 from p2pnode.sitedata.tables.schedule import without_noise
 
+pytestmark = pytest.mark.long
+
+
 PLACES = ["--address=a=127.0.0.1:7001", "--address=b=127.0.0.1:7002"]
 
 

@@ -22,6 +22,9 @@ from tests.commands import Keyboard
 from tests.loopback import found_network
 from tests.p2pnode.config.test_changes import change
 
+pytestmark = pytest.mark.long
+
+
 ADDRESS = "127.0.0.1:1"
 
 
@@ -108,7 +111,6 @@ def test_terms_bind_also_what_the_members_decide(members):
     assert Genesis.load(members.home.genesis) == decided
 
 
-@pytest.mark.long
 def test_owner_is_asked_again_if_the_members_decide_otherwise(members, monkeypatch):
     members.apply()
     members.decide(members.running, **members.adds, lr=0.5)
@@ -120,7 +122,6 @@ def test_owner_is_asked_again_if_the_members_decide_otherwise(members, monkeypat
     assert Genesis.load(members.home.genesis).training.lr == 0.5
 
 
-@pytest.mark.long
 def test_refused_join_leaves_a_pending_application_as_it_is(members, monkeypatch):
     async def refuse(*_):
         raise Refused("used")
@@ -133,7 +134,6 @@ def test_refused_join_leaves_a_pending_application_as_it_is(members, monkeypatch
     assert (members.join("--yes", secret=b"b")[0], members.files()) == (2, before)
 
 
-@pytest.mark.long
 def test_repeated_join_honours_its_options(members, tmp_path):
     members.apply()
     assert "--terms 00: this offer has" in members.join("--terms=00")[2]

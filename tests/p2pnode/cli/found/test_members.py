@@ -15,6 +15,9 @@ from tests.commands import Keyboard
 from tests.p2pnode.config.test_changes import change
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 TRAINING = {"task": "digits", "steps": 300, "local_batch": 16, "momentum": 0.9, "lr": 0.1}
 
 

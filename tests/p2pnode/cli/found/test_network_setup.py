@@ -13,6 +13,9 @@ from p2pnode.storage.signer import DurableSigner
 from p2pnode.system.network_name import network_name
 from tests.own_code import written
 
+pytestmark = pytest.mark.long
+
+
 ADDRESSES = [part for i in range(5) for part in ("--address", f"n{i}=127.0.0.1:{7000 + i}")]
 
 

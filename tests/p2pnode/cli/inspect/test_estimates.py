@@ -18,6 +18,9 @@ from p2pnode.outputs.estimates import EstimatesJson
 from tests.outputs import mismatches
 from tests.p2pnode.cli.inspect.test_study import network
 
+pytestmark = pytest.mark.long
+
+
 SITES = ["node0", "node1", "node2"]
 FORMULAS = ["=1+1", "-ve", "@x", 'a,"b"', "a;=b"]
 
@@ -142,7 +145,6 @@ def test_verdict_names_the_sites_on_which_a_finding_depends(pooled, without, exp
     assert verdict(term("x", pooled, without=without), Names()) == expected
 
 
-@pytest.mark.long
 def test_printed_figures_are_right_to_a_tenth_of_the_interval_in_any_unit():
     rng = random.Random(0)
     for _ in range(2000):
@@ -171,7 +173,6 @@ def test_plot_draws_each_number_at_the_ratio_beside_it_for_a_step_of_its_own_siz
     assert (re.findall('class="((?:open )?mark)"', html)[:2], "<b>" in html) == (["mark", "open mark"], False)
 
 
-@pytest.mark.long
 def test_absurd_estimates_leave_an_axis_with_a_few_ticks_and_a_finite_picture():
     rng = random.Random(0)
     for _ in range(300):

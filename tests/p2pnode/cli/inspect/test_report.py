@@ -17,6 +17,9 @@ from tests.outputs import mismatches
 from tests.p2pnode.monitoring.test_history import NAMES, a_history, take, vectors
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 EVIL = "</script><img src=x onerror=window.owned=1>"
 
 SUMMARY = {
@@ -87,7 +90,6 @@ def data_of(html):
     return json.loads(re.search(r'<script type="application/json" id="data">(.*?)</script>', html, re.DOTALL)[1])
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("make", [a_testnet, an_experiment])
 def test_report_allows_only_its_own_scripts(tmp_path, make):
     folder = make(tmp_path / "run")
@@ -136,7 +138,6 @@ def test_folder_without_results_is_rejected_with_a_remedy(tmp_path):
         report.write(an_experiment(tmp_path / "run"), tmp_path / "none" / "x.html")
 
 
-@pytest.mark.long
 def test_report_renders_without_network_requests(tmp_path):
     (tmp_path / "chromium").mkdir()
     files = [report.write(make(tmp_path / make.__name__)) for make in (a_testnet, an_experiment)]

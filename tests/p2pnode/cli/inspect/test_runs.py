@@ -37,6 +37,7 @@ def test_report_of_a_run_lies_with_its_result(home, call, run, folder):
     assert f"of run {run}" in (home.path / folder / "report.html").read_text()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("line", "code"), [("report node0", 2), ("export node0 out", 1)])
 def test_run_without_a_model_names_the_finished_ones(home, call, monkeypatch, line, code):
     monkeypatch.chdir(home.path.parent)

@@ -21,6 +21,8 @@ from p2pnode.storage.vector_store import Admission
 from p2pnode.system.network_name import network_name
 from tests.loopback import LogBook, found_network, free_ports, until
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def network(tmp_path):
@@ -95,7 +97,6 @@ FAULTS = {
 }
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("fault", FAULTS)
 def test_each_problem_is_found_with_its_remedy(network, tmp_path, fault):
     plant, check, remedy = FAULTS[fault]
@@ -141,7 +142,6 @@ def test_reliable_broadcast_needs_disk_for_peers_vectors(tmp_path, monkeypatch):
         assert ("disk" in bad(examined(homes[0]))) == (broadcast == "reliable")
 
 
-@pytest.mark.long
 def test_damaged_checkpoint_is_only_a_note(network):
     genesis, homes = network
     save_checkpoint(homes[0].checkpoint, genesis.network, Checkpoint(7, {}))
@@ -155,7 +155,6 @@ def test_damaged_checkpoint_is_only_a_note(network):
     assert "restarts from the first model" in found["checkpoint"].message
 
 
-@pytest.mark.long
 def test_running_nodes_port_is_not_a_problem(network):
     home = network[1][0]
     with home.lock(), in_use(home, None):
@@ -202,7 +201,6 @@ async def running(genesis, *homes):
             await peer.mesh.stop()
 
 
-@pytest.mark.long
 def test_reachable_peers_and_clock_differences_are_reported(network, monkeypatch):
     genesis, homes = network
 
@@ -219,7 +217,6 @@ def test_reachable_peers_and_clock_differences_are_reported(network, monkeypatch
     assert "NTP" in found["peer node1"].message
 
 
-@pytest.mark.long
 def test_closed_own_port_and_pairs_that_cannot_connect_are_named(network, monkeypatch):
     monkeypatch.setattr(liveness, "HEARTBEAT_S", 0.02)
     monkeypatch.setattr(mesh, "_DEAD_LINKS_EVERY_S", 0.02)
@@ -244,7 +241,6 @@ def test_closed_own_port_and_pairs_that_cannot_connect_are_named(network, monkey
     assert closed == [("note", ""), ("note", "node3 and node4"), ("bad", "node2 and node3"), ("bad", "node2 and node4")]
 
 
-@pytest.mark.long
 def test_wrong_peer_and_other_genesis_are_reported(network, tmp_path):
     genesis, homes = network
     swapped = list(genesis.members)

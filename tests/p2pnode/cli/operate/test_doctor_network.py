@@ -19,6 +19,9 @@ from p2pnode.network.relay.server import Relay
 from p2pnode.node.membership.network_creation import MemberSpec, build_genesis, create_network
 from tests.loopback import found_network, free_ports
 
+pytestmark = pytest.mark.long
+
+
 VALUES = {
     "f": 1,
     "recipe": {"name": "consensus"},

@@ -8,6 +8,9 @@ from p2pnode.config.site.home import Home
 from p2pnode.node.runtime import process
 from p2pnode.testbed.attacks import byzantine_node, registry
 
+pytestmark = pytest.mark.long
+
+
 ADDRESSES = [part for i in range(5) for part in ("--address", f"n{i}=127.0.0.1:{7000 + i}")]
 
 

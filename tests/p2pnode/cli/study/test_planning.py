@@ -7,8 +7,9 @@ import pytest
 from p2pnode.cli.study import planning
 from p2pnode.testbed.planning.cost_model import Calibration, parameter_count
 
+pytestmark = pytest.mark.long
 
-@pytest.mark.long
+
 @pytest.mark.parametrize("what", planning.LISTS)
 def test_lists_are_printed_as_table_and_json(call, what):
     code, out, _ = call("list", what)
@@ -24,7 +25,6 @@ def test_unknown_list_is_rejected(rejected):
     )
 
 
-@pytest.mark.long
 def test_plan_estimates_a_network(call, measured_once):
     code, out, _ = call("plan", "--nodes", 5, "--byzantine", 1, "--link", "1Gbit", "--certify", "--json")
     plan = json.loads(out)
@@ -41,7 +41,6 @@ def test_plan_estimates_a_network(call, measured_once):
     assert any("only measured" in line and "convergence" in line for line in out.splitlines())
 
 
-@pytest.mark.long
 def test_plan_proposes_local_steps_for_slow_links(call, measured_once):
     code, out, _ = call("plan", "--nodes", 5, "--byzantine", 1, "--link", "1Mbit", "--steps", 64)
     assert code == 0
@@ -62,7 +61,6 @@ def test_plan_refuses_a_certificate_that_the_network_cannot_make(rejected):
     assert "to 128 members" in rejected("plan", "--nodes", 129, "--certify")
 
 
-@pytest.mark.long
 def test_plan_with_overlap_says_whether_the_rounds_hide_the_exchange(call, monkeypatch):
     machine = Calibration(0.1, defaultdict(float), 1e-4, 1e-4, 1e-9, 1e-9, 1e-5, 0.0, 2.0)
     monkeypatch.setattr("p2pnode.testbed.planning.plan.calibrate", lambda *_, **__: machine)
@@ -126,7 +124,6 @@ def test_unusable_number_of_parameters_is_rejected(rejected):
     assert "cannot take a script" in rejected("plan", "--parameters", "1M", "--", "python", "train.py")
 
 
-@pytest.mark.long
 def test_plan_fits_only_a_default_batch_to_a_nodes_samples(call, rejected, measured_once):
     assert call("plan", "--nodes", 64, "--link", "1Gbit")[0] == 0
     assert "22 or fewer" in rejected("plan", "--nodes", 64, "--local-batch", 32)

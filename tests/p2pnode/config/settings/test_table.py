@@ -8,6 +8,9 @@ from p2pnode.config.settings.training import REGRESSION_SAMPLES
 from p2pnode.training.tasks.registry import TASKS
 from p2pnode.training.tasks.regression import regression_data
 
+pytestmark = pytest.mark.long
+
+
 EXAMPLES = {name: entry.setting.example for name, entry in OPTIONS.items() if entry.setting.example is not None}
 
 

@@ -52,6 +52,7 @@ def test_system_without_control_groups_has_its_allowed_cores(machine):
     assert cores.usable_cores() == 64
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(20))
 def test_least_quota_on_the_way_to_the_top_counts(machine, seed):
     draw = random.Random(seed)

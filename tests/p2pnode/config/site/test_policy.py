@@ -65,6 +65,7 @@ def policy(first):
     return NodeConfig(**SITE, **policy_of(first, NO_POLICY))
 
 
+@pytest.mark.long
 def test_each_change_and_each_pair_is_told_and_refused_by_its_codes(first, policy):
     for names in (*itertools.combinations(CHANGES, 1), *itertools.combinations(CHANGES, 2)):
         changes = [CHANGES[name][0] for name in names]

@@ -27,6 +27,7 @@ def test_ranks_that_cannot_connect_name_the_variable_of_the_interface(monkeypatc
         ranks.Ranks()
 
 
+@pytest.mark.long
 def test_rank_whose_training_does_not_reach_rank_0_says_so(tmp_path, monkeypatch, caplog):
     loop = Loop(a_model())
     other = {checksum(Loop(loop.model).train(4).model.parameters()): 0}

@@ -73,6 +73,7 @@ def test_activation_checkpointing_is_a_sites_own_affair():
     assert weights.fingerprint(normed(checkpoint_wrapper), "1.bias") == weights.fingerprint(normed(copy.copy), "1.bias")
 
 
+@pytest.mark.long
 def test_genesis_of_an_earlier_release_still_takes_its_checkpointed_model(tmp_path):
     of_e53cc0b = {
         "parameters": 17,

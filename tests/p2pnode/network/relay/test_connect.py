@@ -23,6 +23,9 @@ from tests.nat import ConnectProxy, copy
 from tests.p2pnode.network.test_mesh import on_both_loops
 from tests.relays import certificate_file, linger_for_ever, relaying
 
+pytestmark = pytest.mark.long
+
+
 CALLER, CALLEE = NodeKey.of_seed(bytes(32)), NodeKey.of_seed(b"\1" * 32)
 LOOPBACK = ip_address("127.0.0.1")
 

@@ -22,6 +22,9 @@ from tests.p2pnode.network.relay.test_connect import CALLEE, CALLER, causes, ech
 from tests.p2pnode.network.test_mesh import on_both_loops
 from tests.relays import relaying
 
+pytestmark = pytest.mark.long
+
+
 THIEF = NodeKey.of_seed(b"\2" * 32)
 
 

@@ -114,6 +114,7 @@ def test_node_approves_a_claim_of_equivocation_only_with_its_own_proof(tmp_path)
     assert owner.new_approvals([3, 4]) == [change.encoded]
 
 
+@pytest.mark.long
 def test_commands_lower_f_under_shared_noise_only_with_a_valid_proof(call, tmp_path):
     network = Consortium(tmp_path, shared=True)
     home, change = network.home, expulsion(network.genesis, "node4")
@@ -130,6 +131,7 @@ def test_commands_lower_f_under_shared_noise_only_with_a_valid_proof(call, tmp_p
     assert list(approved(home, pytest.fail).values()) == [change]
 
 
+@pytest.mark.long
 def test_site_does_not_follow_a_quorum_that_weakens_its_shared_noise(tmp_path):
     """Members with an earlier release can decide that. Their certificates stay valid."""
     network = Consortium(tmp_path, shared=True)
@@ -145,6 +147,7 @@ def test_site_does_not_follow_a_quorum_that_weakens_its_shared_noise(tmp_path):
         open_run(network.home, NodeConfig.load(network.home.config), LogBook())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("copied", [False, True], ids=["by its decision", "by a copied genesis"])
 def test_second_change_does_not_hide_a_lower_f(tmp_path, copied):
     network = Consortium(tmp_path, 6, shared=True)
@@ -158,6 +161,7 @@ def test_second_change_does_not_hide_a_lower_f(tmp_path, copied):
     assert codes_of(refused) == ["privacy.lower-f"]
 
 
+@pytest.mark.long
 def test_site_is_told_of_a_lower_f_until_it_has_taken_part(tmp_path):
     network = Consortium(tmp_path)
     network.sign()
@@ -167,6 +171,7 @@ def test_site_is_told_of_a_lower_f_until_it_has_taken_part(tmp_path):
     assert network.follow(network.change(lr=0.02)) == []
 
 
+@pytest.mark.long
 def test_site_that_was_away_follows_two_expulsions_under_shared_noise(tmp_path):
     network = Consortium(tmp_path, 9, 2, shared=True, f_min=2)
     for name in ("node8", "node7"):
@@ -224,6 +229,7 @@ def test_proof_against_a_member_that_stays_lowers_no_policy(tmp_path):
         network.follow(network.change(remove=("node4",), f=0))
 
 
+@pytest.mark.long
 def test_liar_does_not_escape_its_expulsion_by_another_change(tmp_path):
     network = Consortium(tmp_path, scoring={"expel": True})
     network.convict("node4")

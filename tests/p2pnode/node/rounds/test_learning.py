@@ -249,6 +249,7 @@ def test_accounts_outlast_restarts_fetched_states_and_changes_of_members(digits,
     assert Consortium(digits, seed).run().rounds >= 6
 
 
+@pytest.mark.long
 def test_replica_that_forgets_the_accounts_at_a_restart_diverges(digits, monkeypatch):
     restore = LearningReplica.restore
 

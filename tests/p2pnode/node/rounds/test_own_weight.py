@@ -53,6 +53,7 @@ def test_capped_site_is_warned_once_and_each_site_has_its_calibration(call, tmp_
     assert_quoted("docs/train/unequal-sites.md", "calibration", "\n".join(lines), r"node\d")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("f", "kept"), [(1, 0.1), (0, 1.0)])
 def test_masked_site_measures_how_far_the_bound_cuts_its_weighted_update(f, kept):
     sites = Sites(5, f, average_samples=28)

@@ -8,6 +8,8 @@ from p2pnode.node.runtime.lost_steps import WorkRecord
 from p2pnode.node.runtime.spans import SPANS_MAX
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize(
     ("taken", "discarded", "failure"),

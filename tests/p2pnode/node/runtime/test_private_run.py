@@ -11,6 +11,9 @@ from p2pnode.node.runtime.private_run import private_sums
 from p2pnode.system.network_name import network_name
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 KEY, OTHER_KEY = NodeKey.of_seed(b"k" * 32), NodeKey.of_seed(b"l" * 32)
 TRAINING = {"task": "digits", "steps": 20, "local_batch": 50, "momentum": 0.9, "lr": 0.05, "privacy": 4.0}
 
@@ -56,7 +59,6 @@ def test_secret_differs_by_member_and_network(tmp_path):
     assert len({tuple(one.sample(0, 200).tolist()) for one in samples}) == 3
 
 
-@pytest.mark.long
 def test_next_run_of_a_home_gets_what_is_left_of_the_budget(tmp_path):
     first, second = a_genesis(), a_genesis(seed=1)
     noise = open_run(tmp_path, first).budget.each.noise_multiplier

@@ -32,6 +32,9 @@ from tests.own_code import found_own
 from tests.p2pnode.monitoring.test_tensorboard import series
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 OWN_TASK = """
 import p2pnode, torch
 from p2pnode.training.tasks.task import build, digits_network
@@ -67,7 +70,6 @@ def test_node_that_gives_up_exits_with_cause_and_remedy(home, monkeypatch):
     assert "finished and left before this node could finish. Remedy: start them" in last["reason"]
 
 
-@pytest.mark.long
 def test_run_goes_on_in_the_networks_that_follow_from_changes(tmp_path):
     """A single member decides alone."""
     genesis, (home,) = found_network(tmp_path, 1, steps=40, shutdown_grace_s=0.1)
@@ -82,7 +84,6 @@ def test_run_goes_on_in_the_networks_that_follow_from_changes(tmp_path):
     assert Genesis.load(home.genesis) == after
 
 
-@pytest.mark.long
 def test_node_that_is_stopped_while_its_network_changes_goes_on_in_no_other(tmp_path, monkeypatch):
     """Else a supervisor would wait in vain, and then kill it."""
     genesis, (home,) = found_network(tmp_path, 1, steps=40, shutdown_grace_s=0.1)
@@ -101,7 +102,6 @@ def test_node_that_is_stopped_while_its_network_changes_goes_on_in_no_other(tmp_
     assert json.loads(home.result.read_text())["steps"] == 50
 
 
-@pytest.mark.long
 def test_node_that_fails_while_its_network_changes_goes_on_in_no_other(tmp_path, monkeypatch):
     genesis, (home,) = found_network(tmp_path, 1, steps=40, shutdown_grace_s=0.1)
     approve(home, ChangeDocument(network=genesis.network.hex(), steps=50))
@@ -199,7 +199,6 @@ def test_full_disk_is_logged_and_exits_with_failure(home, monkeypatch):
     assert not home.pid.exists()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("when", ["model", "loss"])
 @pytest.mark.parametrize("error", ["SystemExit(0)", "StopIteration()", "OSError('no batch')"])
 def test_exception_of_user_code_is_logged_and_exits_with_failure(tmp_path, when, error):
@@ -237,7 +236,6 @@ task = p2pnode.task(model, Rows, nn.CrossEntropyLoss())
 """
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("named", [True, False])
 def test_data_may_come_from_a_database_that_serves_one_thread(tmp_path, named):
     (tmp_path / "code_with_database.py").write_text(DATABASE)
@@ -282,7 +280,6 @@ def test_signal_during_startup_stops_the_node_cleanly(tmp_path, monkeypatch, num
     assert not home.pid.exists()
 
 
-@pytest.mark.long
 def test_tensorboard_files_include_the_last_step(home, tmp_path):
     assert run_node(home, tensorboard=tmp_path / "board" / "new") == EXIT_GOOD
     written = series(tmp_path / "board" / "new" / "node0")["test/accuracy"]
@@ -316,7 +313,6 @@ main()
 """
 
 
-@pytest.mark.long
 def test_sigterm_after_the_end_of_the_work_does_not_change_the_exit_code(home):
     """Once when the event loop has closed, and once when the interpreter ends, which takes a while with torch."""
     assert subprocess.run([sys.executable, "-c", STOPPED_TOO_LATE, "run", str(home.path)], check=False).returncode == 0
@@ -339,7 +335,6 @@ process.run_node(Home(Path(sys.argv[1])))
 """
 
 
-@pytest.mark.long
 def test_during_shutdown_sigterm_is_ignored_and_ctrl_c_ends_the_process(home):
     with subprocess.Popen([sys.executable, "-c", SHUTS_DOWN_FOR_EVER, str(home.path)]) as running:
         wait_for(home.log, running)

@@ -19,7 +19,7 @@ from tests.loopback import found_network
 from tests.own_code import found_own, modules_as_before, written  # noqa: F401  one is a fixture
 from tests.raising import raises
 
-pytestmark = pytest.mark.usefixtures("modules_as_before")
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("modules_as_before")]
 
 
 @pytest.fixture

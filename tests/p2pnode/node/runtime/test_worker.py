@@ -10,6 +10,8 @@ from p2pnode.node.runtime.worker import Worker
 from tests.loopback import LogBook, found_network, free_ports
 from tests.running_nodes import run_all
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize("recipe", [{"name": "consensus", "local_steps": 1, "patience": 0.1}, {"name": "jungle-rb"}])
 def test_members_warn_if_the_run_ends_without_a_site_that_they_admitted(tmp_path, recipe):

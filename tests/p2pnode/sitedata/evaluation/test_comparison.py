@@ -14,6 +14,7 @@ def test_verdicts_and_classes():
     assert compare([1, *labels[1:]], labels, labels).summary.startswith("Joining did not help measurably")
 
 
+@pytest.mark.long
 def test_interval_covers_the_true_gain_in_95_of_100_tests():
     outcomes = np.array([[1, 1], [0, 0], [0, 1], [1, 0]])
     tests = np.random.default_rng(0).choice(outcomes, (1000, 60), p=[0.6, 0.2, 0.15, 0.05])

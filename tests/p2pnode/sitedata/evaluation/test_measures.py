@@ -5,6 +5,8 @@ from sklearn import linear_model, metrics
 from p2pnode.sitedata.evaluation import measures
 from p2pnode.sitedata.evaluation.comparison import Models, Scores, compare_scores
 
+pytestmark = pytest.mark.long
+
 
 def risks(logits):
     ill = 1 / (1 + np.exp(-logits))
@@ -29,7 +31,6 @@ def test_measures_equal_those_of_scikit_learn():
     assert measures.calibration(risks(2 * logits), ill, ("0", "1")).slope == pytest.approx(slope, rel=1e-3)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("visits", [1, 4])
 def test_interval_of_a_difference_of_aucs_covers_the_truth(visits):
     def difference(count, seed):

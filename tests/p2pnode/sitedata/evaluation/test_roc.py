@@ -7,6 +7,8 @@ from sklearn.metrics import recall_score, roc_auc_score, roc_curve
 from p2pnode.sitedata.evaluation.comparison import Scores
 from p2pnode.sitedata.evaluation.roc import POINTS_MAX, curves
 
+pytestmark = pytest.mark.long
+
 
 def drawn(rows, classes=2, seed=0, digits=1):
     """Returns risks with ties, and classes that follow them."""

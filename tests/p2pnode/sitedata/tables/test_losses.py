@@ -7,6 +7,7 @@ from p2pnode.sitedata.tables.losses import cox_loss, explained_deviance, poisson
 from tests.clinical_tables import partial_likelihood
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(20))
 def test_cox_loss_is_efrons_likelihood_within_each_stratum(seed):
     rng = np.random.default_rng(seed)

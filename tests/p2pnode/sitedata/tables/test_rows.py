@@ -12,6 +12,9 @@ from p2pnode.sitedata.tables.reading import files
 from p2pnode.sitedata.tables.rows import features, load_table, matrix, open_table
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 SCHEMA = DataSchema(
     columns=(
         Column(name="dose", missing=("-999",)),
@@ -53,7 +56,6 @@ SAVED = {
 }
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("form", SAVED)
 def test_saved_forms_give_the_clean_values(tmp_path, form):
     np.testing.assert_array_equal(read(tmp_path / "a.csv", SAVED[form]), RIGHT)
@@ -130,7 +132,6 @@ def test_three_decimals_after_thousands_are_decimals(tmp_path, marks):
     assert read(tmp_path / "a.csv", text)[:, 1].tolist() == [1000.0, -1234567.125]
 
 
-@pytest.mark.long
 @settings(max_examples=40)
 @given(st.lists(st.floats(-1e9, 1e9), min_size=1, max_size=4), st.integers(0, 5), st.sampled_from([",.", ".,", " ,"]))
 def test_numbers_of_any_locale_are_right_or_refused_as_ambiguous(tmp_path_factory, numbers, digits, marks):

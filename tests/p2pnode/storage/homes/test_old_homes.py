@@ -9,6 +9,8 @@ from tests.loopback import found_network
 from tests.old_homes import FINAL, at_top, contents, leave_files, only, variant
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def site(tmp_path):
@@ -17,7 +19,6 @@ def site(tmp_path):
     return genesis, home
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("given", [1, 2, 3], ids=lambda seed: f"genesis {seed}")
 @pytest.mark.parametrize(
     ("earlier", "later", "left"),

@@ -13,6 +13,8 @@ from tests.loopback import found_network
 from tests.old_homes import contents, leave_files, variant
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def site(tmp_path):

@@ -23,6 +23,8 @@ from tests.loopback import found_network
 from tests.old_homes import leave_files, variant
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
 
 def begun(folder, *, leave_one_out=True):
     main, homes = found_network(folder, 3, recipe={"name": "consensus"}, scoring={"leave_one_out": leave_one_out})
@@ -46,7 +48,6 @@ def remaining(home):
     return names
 
 
-@pytest.mark.long
 def test_runs_follow_only_a_finished_main_run_and_only_once(tmp_path):
     main, home = begun(tmp_path)
     finish(home, step=2)
@@ -56,7 +57,6 @@ def test_runs_follow_only_a_finished_main_run_and_only_once(tmp_path):
     assert (Genesis.load(home.genesis), Runs(home).present.number, remaining(home)) == (main, 1, [])
 
 
-@pytest.mark.long
 def test_sequence_stops_at_an_unfinished_run_resumes_there_and_ends_in_the_main_run(tmp_path):
     main, home = begun(tmp_path)
     seen, runs = [], RunSequence(home)
@@ -83,7 +83,6 @@ def test_change_without_further_steps_is_certified_before_the_set_begins(tmp_pat
     assert enter_due_run(home).left_out.main == changed.network.hex()
 
 
-@pytest.mark.long
 def test_sequence_takes_the_run_to_which_the_node_returns_and_then_resumes_the_later_one(tmp_path):
     main, home = begun(tmp_path)
     seen, runs = [], RunSequence(home)
@@ -114,7 +113,6 @@ def test_sequence_of_a_run_without_a_set_has_that_run_alone(tmp_path):
     assert list(RunSequence(home)) == [main]
 
 
-@pytest.mark.long
 def test_runs_that_were_approved_later_lead_back_to_their_main_run(tmp_path):
     main, home = begun(tmp_path, leave_one_out=False)
     finish(home)

@@ -53,6 +53,9 @@ from p2pnode.testbed.simulation.sweep import Sweep
 from tests import ideal
 from tests.loopback import LogBook, found_network
 
+pytestmark = pytest.mark.long
+
+
 ME, N, F = PeerId(6), 7, 1
 PEERS = tuple(range(ME))
 COLLUDER = PeerId(5)
@@ -538,7 +541,6 @@ def test_forger_also_proposes_false_vectors():
     assert {(peer, digest_of(np.array([-2.0], np.float32))) for peer in PEERS} < proposals
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "attacks",
     [("random", "equivocate"), ("alie", "equivocate", "withhold", "selective", "forge"), ("withhold", "replay")],
@@ -568,7 +570,6 @@ def network(recipe, attacks, nodes, f=1, seed=0, schedule="random", steps=3, byz
     return SimulatedNetwork(sweep.scenario(seed), seed)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "attacks",
     [
@@ -613,7 +614,6 @@ def observe(monkeypatch, one):
     return faults, aggregated
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("steps", [1, 2])
 @pytest.mark.parametrize(("recipe", "nodes"), [("trimmed", 5), ("jungle-rb", 4), ("jungle-mda", 7)])
 def test_wrong_length_is_refused_and_reported(monkeypatch, recipe, nodes, steps):
@@ -633,7 +633,6 @@ def test_wrong_length_is_refused_and_reported(monkeypatch, recipe, nodes, steps)
     assert attacker not in {member for member, _ in aggregated}
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("attack", ["stale=2", "replay", "slow-drip"])
 def test_honest_nodes_learn_despite_late_or_repeated_vectors(monkeypatch, attack):
     one = network("trimmed", (attack,), 5, steps=12, train="digits")
@@ -645,7 +644,6 @@ def test_honest_nodes_learn_despite_late_or_repeated_vectors(monkeypatch, attack
     assert false <= 2 if attack == "slow-drip" else false >= 6, "late vectors are rarely aggregated"
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("attack", ["ipm=search", "huge"])
 def test_trimmed_mean_learns_under_attacks_that_ruin_a_plain_mean(attack):
     defended = network("trimmed", (attack,), 5, steps=12, train="digits")
@@ -656,7 +654,6 @@ def test_trimmed_mean_learns_under_attacks_that_ruin_a_plain_mean(attack):
     assert min(undefended.computers.accuracies()) < 0.25
 
 
-@pytest.mark.long
 def test_dissensus_drives_the_nodes_of_a_plain_mean_apart():
     def spread(attacks):
         one = network("dsgd", attacks, 5, f=0, byzantine=1, steps=6, train="digits", beyond_the_bound=True)
@@ -675,7 +672,6 @@ def test_only_byzantine_nodes_train_on_flipped_labels():
         assert torch.equal(labels, 9 - true if process.member >= 3 else true)
 
 
-@pytest.mark.long
 def test_real_links_refuse_and_report_a_wrong_length(tmp_path):
     _, homes = found_network(tmp_path, 5, 1, steps=6, shutdown_grace_s=2.0)
 

@@ -16,6 +16,9 @@ from p2pnode.training.tasks.task import build
 from p2pnode.training.trainer import Trainer
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 BATCH = 50
 
 
@@ -55,7 +58,6 @@ def test_poisons_are_valid_samples_and_others_stay(digits):
     assert (found.dtype, classes.dtype) == (features.dtype, labels.dtype)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("steps", [0, 20])
 def test_poison_opposes_the_honest_gradient_more_than_any_wrong_label_does(digits, steps):
     """Also in a network that has learned earlier poisons, which hardly responds to noise and extreme values."""
@@ -85,7 +87,6 @@ def test_auxiliary_data_aim_better_than_a_small_batch(digits):
     assert wide < 1.5 * min(narrow, 0)
 
 
-@pytest.mark.long
 def test_each_attack_reaches_its_own_target(digits):
     module, features, labels = digits.model(0), *digits.train.take(torch.arange(1000))
     task = replace(digits, train=Samples((features, labels)))

@@ -34,6 +34,9 @@ from p2pnode.testbed.attacks.vector_attacks import (
     spread,
 )
 
+pytestmark = pytest.mark.long
+
+
 RULES = ("mean", "median", "trimmed-mean", "nearest-neighbour", "minimum-diameter")
 
 
@@ -69,7 +72,6 @@ def test_line_search_never_ends_below_its_start(seed):
     assert line_search(lambda x: x) == 2 ** (EVALUATIONS - 1) - 1, "steps double while they gain"
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("rule", RULES)
 @pytest.mark.parametrize("seed", range(3))
 def test_searched_factors_are_at_least_as_strong_as_given_ones(rule, seed):
@@ -96,7 +98,6 @@ def test_strongest_attack_moves_the_aggregate_the_farthest():
     assert torch.equal(strongest(attacks[:1] * 2)(one), one.honest.mean(0))
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("rule", RULES)
 def test_displacement_equals_that_of_a_real_aggregate(rule):
     one = context(rule)
@@ -157,7 +158,6 @@ def test_coordinates_preserve_lengths_and_distances():
         assert lengths == pytest.approx(scale * vectors.double().norm(dim=1).numpy(), rel=1e-5)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("value", [1e30, torch.inf])
 @pytest.mark.parametrize("rule", RULES)
 def test_search_survives_honest_vectors_that_overflow(rule, value):
@@ -170,7 +170,6 @@ def test_rules_by_distance_are_recognized():
     assert [uses_distances(rule, 13, 3) for rule in RULES] == [True, False, False, True, True]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("rule", ["median", "trimmed-mean", "nearest-neighbour", "minimum-diameter"])
 @pytest.mark.parametrize("step", range(3))
 def test_shorter_vectors_give_nearly_the_same_factor(rule, step, monkeypatch):
@@ -197,7 +196,6 @@ def test_colluders_sample_the_same_coordinates_and_new_ones_in_each_slot():
     assert torch.equal(searched_a_little(one), searched_a_little(other))
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("rule", ["huber-mean", "group-huber-mean", "multi-krum"])
 def test_searched_fan_pulls_back_at_least_as_much_as_a_given_one(rule):
     one = context(rule, n=7, f=2, gathered=7)

@@ -26,6 +26,9 @@ from p2pnode.testbed.attacks.vector_attacks import AttackContext, paper_z
 from tests.own_code import modules_as_before  # noqa: F401  a fixture
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 HONEST = torch.tensor([[1.0, 0.0], [3.0, 4.0]])
 MEAN = torch.tensor([2.0, 2.0])
 
@@ -98,7 +101,6 @@ def test_every_attack_has_one_kind():
     assert {name for name in ATTACKS if strategy_of(parse(name)) is not None} == VECTOR_ATTACKS
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("name", sorted(VECTOR_ATTACKS))
 def test_attacks_keep_the_dtype_and_leave_honest_vectors_unchanged(name):
     for dtype in (torch.float32, torch.float64, torch.bfloat16):

@@ -22,6 +22,9 @@ from p2pnode.testbed.attacks.vector_attacks import (
     paper_z,
 )
 
+pytestmark = pytest.mark.long
+
+
 HONEST = torch.tensor([[1.0, 0.0], [3.0, 4.0]])
 
 

@@ -10,6 +10,9 @@ from p2pnode.testbed.experiments.grid import TRIALS_MAX, TrialSettings, canonica
 from tests.raising import raises
 from tests.trials import RULES, experiment
 
+pytestmark = pytest.mark.long
+
+
 EXAMPLES = Path(__file__).parents[4] / "examples" / "experiments"
 
 
@@ -212,7 +215,6 @@ def test_a_huge_grid_is_refused_before_it_is_built(tmp_path):
         read(tmp_path / "gone.toml")
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("file", sorted(EXAMPLES.glob("*.toml")), ids=lambda file: file.stem)
 def test_every_example_is_valid_and_named_like_its_file(file, tmp_path):
     found = read(file, {"data_dir": str(tmp_path)})

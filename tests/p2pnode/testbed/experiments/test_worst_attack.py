@@ -17,7 +17,7 @@ from tests.quotations import assert_quoted
 from tests.raising import raises
 from tests.trials import experiment
 
-pytestmark = pytest.mark.usefixtures("warm")
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("warm")]
 
 FILE = """
 name = "x"
@@ -69,7 +69,6 @@ def search(folder, outcome_of=lambda trial: outcome(0.9 - harm_of(trial)), text=
         return summary.rows(planned, results.records), found, ran
 
 
-@pytest.mark.long
 def test_search_beats_the_list_within_its_budget_and_is_measured_on_other_seeds(tmp_path):
     rows, [found], ran = search(tmp_path, text=FILE)
     worst, *others = found.finalists
@@ -83,7 +82,6 @@ def test_search_beats_the_list_within_its_budget_and_is_measured_on_other_seeds(
     assert_quoted("docs/attack/experiments.md", "the worst of", "\n".join(worst_attacks([found])), table_and_finds)
 
 
-@pytest.mark.long
 def test_repeated_search_runs_nothing_and_a_larger_budget_only_the_rest(tmp_path):
     _, found, _ = search(tmp_path, text=FILE.replace("20", "14"))
     assert search(tmp_path, text=FILE.replace("20", "14"))[1:] == (found, [])
@@ -91,7 +89,6 @@ def test_repeated_search_runs_nothing_and_a_larger_budget_only_the_rest(tmp_path
     assert 0 < sum(trial.seed == 7 for trial in ran) == longer.tried - found[0].tried <= 2
 
 
-@pytest.mark.long
 def test_attack_that_was_only_lucky_in_the_search_loses_to_a_listed_one(tmp_path):
     def lucky(trial):
         return outcome(0.9 - harm_of(trial) * (trial.seed == 7 or trial.attack[0] == "drift"))

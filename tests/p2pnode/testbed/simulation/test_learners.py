@@ -20,6 +20,9 @@ from p2pnode.training.local_step import aggregate_received
 from p2pnode.training.tasks.task import build
 from p2pnode.training.trainer import Trainer
 
+pytestmark = pytest.mark.long
+
+
 SEED, NODE, NODES = 3, 1, 4
 STEPS = 3
 

@@ -23,6 +23,9 @@ from p2pnode.training.batched_gradients import BatchedGradients
 from p2pnode.training.local_step import aggregate_received
 from tests.scenarios import network, ran, scenario, use_links, use_schedule
 
+pytestmark = pytest.mark.long
+
+
 DIGITS = training_settings("digits", "dsgd", 4)
 ZERO, ONE, TWO, BYZANTINE = map(PeerId, range(4))
 
@@ -58,7 +61,6 @@ def digests():
     ]
 
 
-@pytest.mark.long
 def test_trace_does_not_depend_on_the_hash_seed():
     script = "from tests.p2pnode.testbed.simulation.test_network import digests; print('\\n'.join(digests()))"
     other = subprocess.run(
@@ -97,7 +99,6 @@ def test_real_signatures_leave_the_schedule_unchanged():
     assert ideal != real
 
 
-@pytest.mark.long
 def test_time_is_monotonic_and_messages_arrive_after_they_are_sent():
     for schedule in ("random", "newest-first", "crash", "swizzle-clog"):
         _, seen = ran("jungle-rb", ("selective",), schedule, seed=1, steps=1)
@@ -147,7 +148,6 @@ def test_blocked_messages_and_vectors_arrive_after_the_block(monkeypatch):
     assert between(seen, ONE, ZERO)[0].time < 2.0
 
 
-@pytest.mark.long
 def test_healing_restores_every_link_and_node(monkeypatch):
     def prepare(one):
         one.blocked.update((a, b) for a, b in product(range(4), repeat=2) if TWO in (a, b))
@@ -162,7 +162,6 @@ def test_healing_restores_every_link_and_node(monkeypatch):
         assert all(process.alive and process.crash_after is None for process in healed._processes)
 
 
-@pytest.mark.long
 def test_vectors_on_a_link_arrive_in_order():
     overtaken = 0
     for seed in range(12):
@@ -248,7 +247,6 @@ def stopped_at(monkeypatch, boundary, step, recipe, **chosen):
     return one, disk, done[began[0] : began[1]], done[began[1] :]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("boundary", range(-1, 5))
 @pytest.mark.parametrize(("recipe", "chosen"), [("reliable", {}), ("trimmed", {"nodes": 5})])
 def test_crash_loses_later_actions_but_nothing_durable(monkeypatch, boundary, recipe, chosen):
@@ -260,7 +258,6 @@ def test_crash_loses_later_actions_but_nothing_durable(monkeypatch, boundary, re
     assert one.finished == one._honest
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("boundary", [-1, 0, 4])
 def test_restarted_node_resumes_its_step_and_repeats_its_proposal(monkeypatch, boundary):
     _, disk, before, after = stopped_at(monkeypatch, boundary, 3, "trimmed", nodes=5, steps=5)
@@ -335,7 +332,6 @@ def test_stuck_node_breaks_liveness():
         one.run()
 
 
-@pytest.mark.long
 def test_normal_runs_stay_far_below_the_delivery_limit():
     for schedule, attack in product(("crash", "power-cut"), ("forge", "equivocate")):
         one, _ = ran("trimmed", (attack,), schedule, seed=1, nodes=5)
@@ -351,7 +347,6 @@ def proposals(seen, to):
     return {message.signed.header.digest for message in received if isinstance(message, Proposal)}
 
 
-@pytest.mark.long
 def test_peer_is_connected_to_one_twin_or_both():
     connected = set()
     for seed in range(1, 41, 2):  # odd seeds give the broadcast a Byzantine origin
@@ -409,7 +404,6 @@ def supplying(monkeypatch, supply):
     return batches
 
 
-@pytest.mark.long
 def test_batched_gradients_do_not_change_the_models(monkeypatch):
     models = []
     for supply in (True, False):
@@ -424,7 +418,6 @@ def test_batched_gradients_do_not_change_the_models(monkeypatch):
         assert (batched - alone).abs().max() <= 1e-5 * alone.abs().max()
 
 
-@pytest.mark.long
 def test_stale_gradient_is_computed_at_the_proposal_and_applied_to_the_aggregate():
     """Computed by hand for two nodes that aggregate by the mean."""
     stale = {"nodes": 2, "f": 0, "steps": 4, "train": DIGITS}
@@ -453,7 +446,6 @@ def test_stale_gradients_are_batched_and_requested_once(monkeypatch):
     assert len(batches) <= 2 * 4
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("staleness", [0, 1])
 def test_training_after_crashes_is_reproducible(staleness):
     for schedule, seed in (("crash", 1), ("power-cut", 2)):
@@ -466,7 +458,6 @@ def test_training_after_crashes_is_reproducible(staleness):
         assert runs[0].digest == runs[1].digest
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(("recipe", "wire"), [("trimmed", "bfloat16"), ("jungle-rb", "float16")])
 def test_guarantees_hold_with_rounded_vectors_under_attacks_and_crashes(recipe, wire):
     attacks = ("nan", "inf", "huge", "wrong-length", "equivocate", "stale", "alie", "forge")

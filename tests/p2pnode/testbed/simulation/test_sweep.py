@@ -26,6 +26,9 @@ from p2pnode.testbed.simulation.sweep import (
 )
 from tests.scenarios import sweep
 
+pytestmark = pytest.mark.long
+
+
 BEYOND = Sweep(4, 2, 1, "reliable", ATTACKS_IN_TURN, tuple(SCHEDULES), 2, beyond_the_bound=True)
 """Some of these runs break a guarantee."""
 
@@ -99,7 +102,6 @@ def test_sweep_adds_up_all_runs_and_reports_progress():
     assert told == [1, 2, 3, 4, 5]
 
 
-@pytest.mark.long
 def test_worker_processes_give_the_same_results_in_order(monkeypatch, warm):
     seeds, told = range(40, 51), []
     here = SweepTotals()
@@ -127,7 +129,6 @@ def again(command):
     return json.loads(told.stdout)
 
 
-@pytest.mark.long
 def test_command_of_a_broken_run_repeats_it():
     broken = run_all(BEYOND, range(20), nothing).broken
     assert len(broken) >= 2
@@ -138,7 +139,6 @@ def test_command_of_a_broken_run_repeats_it():
         assert told["broken"][0]["replay"] == one.command
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "plan",
     [
@@ -160,7 +160,6 @@ def test_command_of_any_run_repeats_every_choice(plan):
     assert again(plan.scenario(seed).command(seed))["trace_digest"] == run_one(plan.checked(), seed).trace_digest
 
 
-@pytest.mark.long
 def test_diagram_ends_with_the_violation():
     seed = run_all(BEYOND, range(20), nothing).broken[0]
     drawn = draw(BEYOND, seed.seed).splitlines()

@@ -14,6 +14,9 @@ from p2pnode.testbed.testnet.containers import ContainerProvider
 from p2pnode.testbed.testnet.provider import NodeView, TestnetFailed
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 ENGINE = """#!/bin/sh
 echo "$(basename "$0") $*" >> "{log}"
 case "$1 $2" in

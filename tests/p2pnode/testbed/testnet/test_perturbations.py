@@ -82,6 +82,7 @@ LIAR = 'kind = "liar"\nnodes = ["node0"]\nat_step = 10'
 ALL = ", ".join(f'"{name}"' for name in NET.names)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("text", "code", "named"),
     [

@@ -15,6 +15,9 @@ from p2pnode.testbed.testnet.stored_state import last_proposed_step
 from p2pnode.testbed.testnet.testnet import Testnet, TestnetConfig
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 NETWORK = b"n" * 32
 TRAINING = {"task": "digits", "steps": 50, "local_batch": 4, "momentum": 0.9, "lr": 0.1}
 
@@ -150,7 +153,6 @@ async def test_perturbations_start_in_order_at_their_step_and_none_after_the_end
     assert net.lines[0] == "kill of node0: all healthy nodes stepped again after 0.2 s"
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "nodes", "proposals", "stepped"),
     [

@@ -19,6 +19,9 @@ from p2pnode.testbed.testnet.testnet import NodeView, TestnetConfig, archive_pre
 from tests.loopback import PATIENCE_S
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 TRAINING = {"task": "digits", "steps": 10, "local_batch": 4, "momentum": 0.9, "lr": 0.1}
 
 

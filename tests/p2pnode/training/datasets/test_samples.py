@@ -14,6 +14,9 @@ from torch.utils.data import (
 from p2pnode.training.datasets.samples import Samples
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 X, Y = torch.arange(12.0).view(6, 2), torch.tensor([0, 1, 2, 0, 1, 2])
 ROWS = torch.tensor([4, 0])
 

@@ -42,6 +42,7 @@ def restored():
         yield
 
 
+@pytest.mark.long
 def test_any_choice_of_the_user_is_off_inside_and_holds_again_afterwards():
     dice = random.Random(0)
     for _ in range(500):

@@ -19,6 +19,9 @@ from p2pnode.training.tasks.user_task import make_task
 from p2pnode.training.trainer import Trainer
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 DELTA = 1e-5
 BUDGET = Budget(50.0, DELTA, Spending(0.25, 2.0, 100), batch=10)
 UNIT = 2.0**-12
@@ -82,7 +85,6 @@ def draws_that_reach(monkeypatch, totals, results, sign):
     return low
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("sign", [-1, 1])
 @pytest.mark.parametrize(("nearest", "furthest", "error"), [(0.01, 9.9, 1e-9), (9.9, 12, 1e-3)])
 def test_every_sum_gives_every_result_with_its_normal_probability(monkeypatch, sign, nearest, furthest, error):
@@ -193,7 +195,6 @@ def test_what_noise_does_not_cover_is_refused(parts, recipe, code, named):
         rehearse(a_trainer(a_task(**parts), recipe=Recipe("", (), **recipe)))
 
 
-@pytest.mark.long
 def test_budget_gives_the_noise_and_counts_up_to_it():
     training = SCHEDULE.model_copy(update={"privacy": 4.0})
     budget = plan_budget(training, 100, 40)
@@ -246,14 +247,12 @@ def proven_epsilon(epsilon, models=10):
     return math.log(least / (1 - least))
 
 
-@pytest.mark.long
 def test_membership_inference_on_trained_models_stays_under_epsilon_and_beats_it_without_noise():
     assert proven_epsilon(1.0) <= 1.0
     assert proven_epsilon(16.0) > 1.0, "the noise of a larger ε would be noticed"
     assert proven_epsilon(None) > 4.0
 
 
-@pytest.mark.long
 def test_seeded_draws_differ_by_node():
     one, other = (seeded_sums(SCHEDULE, Recipe("", ()), 40, 3, node) for node in range(2))
     assert not one.sample(0, 40).equal(other.sample(0, 40))
@@ -265,7 +264,6 @@ def sharing(**changes):
     return Training(**values | {"noise_multiplier": 5.0} | changes)
 
 
-@pytest.mark.long
 def test_with_shared_noise_a_site_draws_fewer_samples_to_keep_its_budget():
     small, large = (plan_budget(sharing(), 25, samples) for samples in (100, 1000))
     assert large.each == Spending(0.1, 5.0, 25, pytest.approx(DELTA / 100 / 25))
@@ -311,7 +309,6 @@ def test_descent_is_minus_the_sum_in_which_a_sample_counts_one_at_most(own_batch
     torch.testing.assert_close(found, -torch.tensor([0.6, 0.8, 0.2]))
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("own_batch", [None, 3, 1000])
 @pytest.mark.parametrize("penalty", [None, lambda vector: vector + 0.3])
 def test_one_sample_moves_a_descent_by_one_at_most(own_batch, penalty):
@@ -353,7 +350,6 @@ def test_shared_noise_refuses_autocast():
         site(torch.ones(2, 3), autocast=True)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(("multiplier", "told"), [(1.0, True), (30.0, False)])
 def test_site_is_told_if_shared_noise_leaves_it_few_samples(multiplier, told):
     values = {"steps": 50, "local_batch": 200, "momentum": 0.0, "lr": 1.0, "privacy": 1.0, "clip": 0.2}

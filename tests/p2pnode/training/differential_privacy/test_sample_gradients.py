@@ -17,6 +17,9 @@ from p2pnode.training.tasks.user_task import make_task
 from p2pnode.training.trainer import Trainer
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 SAMPLES = 12
 
 
@@ -77,7 +80,6 @@ def the_mean(model, batch, norm, parts=1):
     return model.gradient.clone()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("name", MODELS)
 @pytest.mark.parametrize("norm", [0.01, 1.0, 1e6])
 def test_mean_of_clipped_gradients_equals_a_plain_loop(name, norm):
@@ -87,7 +89,6 @@ def test_mean_of_clipped_gradients_equals_a_plain_loop(name, norm):
     assert the_mean(model, batch, norm, parts=5).allclose(expected, rtol=1e-4, atol=1e-6 * norm)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("name", MODELS)
 def test_one_sample_moves_the_mean_by_at_most_the_norm(name):
     """Whatever the sample. Replacing it moves the mean by twice as much at most."""

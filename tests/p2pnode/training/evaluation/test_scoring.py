@@ -10,6 +10,9 @@ from torch.nn.functional import binary_cross_entropy_with_logits, cross_entropy
 
 from p2pnode.training.evaluation.scoring import Scorer
 
+pytestmark = pytest.mark.long
+
+
 EYE = torch.eye(3)
 
 

@@ -17,6 +17,8 @@ from p2pnode.training.gradient_weighting.writes import sample_of
 from p2pnode.training.parameters.sharded import box_of, local
 from tests.low_bit import Quantized
 
+pytestmark = pytest.mark.long
+
 
 class Site:
     """Steps by random gradients, of which those of the first row are 64 times as large."""
@@ -59,7 +61,6 @@ ADAPTIVE = [
 ]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("make", [*ADAPTIVE, pytest.param(transformers_adafactor, id="transformers")])
 def test_adaptive_optimizers_state_the_same_sizes_and_are_only_read(make):
     site = Site(make)
@@ -181,7 +182,6 @@ def random_site(draw):
     return site
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("seed", range(80))
 def test_single_write_at_any_time_marks_its_tensor_and_round_and_no_other(seed, monkeypatch):
     monkeypatch.setattr(writes, "ALWAYS_CHECKED", 20_000)
@@ -195,7 +195,6 @@ def test_single_write_at_any_time_marks_its_tensor_and_round_and_no_other(seed, 
     assert site.round().written == [False] * 3
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("seed", range(20))
 def test_write_of_a_single_weight_between_any_two_steps_is_seen_in_a_small_model(seed):
     draw = random.Random(seed)
@@ -217,7 +216,6 @@ def test_sample_meets_every_row_and_column(seed):
     assert marks.flatten(1).any(1).all()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("seed", range(20))
 def test_constraint_after_every_step_is_seen_even_if_it_changes_one_weight(seed, monkeypatch):
     monkeypatch.setattr(writes, "ALWAYS_CHECKED", 0)
@@ -297,7 +295,6 @@ def assert_reads_as_unsharded(meshes, shapes, placements, written):
     assert (found.sizes.tolist(), found.written) == (expected.sizes.tolist(), expected.written)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "shapes",
     [
@@ -311,7 +308,6 @@ def test_model_with_empty_shards_has_the_sizes_and_writes_of_the_unsharded_one(p
     assert_reads_as_unsharded(places[4,], shapes, [[Shard(0)]] * 2, written=1)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("seed", range(20))
 def test_any_layout_has_the_sizes_and_writes_of_the_unsharded_model(places, seed):
     draw = random.Random(seed)

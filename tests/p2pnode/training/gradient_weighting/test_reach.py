@@ -11,6 +11,8 @@ from torch import optim
 from p2pnode.training.gradient_weighting.reach import reach_of
 from tests.p2pnode.training.gradient_weighting.test_observer import WRITES, Site, transformers_adafactor
 
+pytestmark = pytest.mark.long
+
 
 def an_optimizer(draw):
     betas = draw.choice([(0.9, 0.999), (0.0, 0.999), (0.5, 0.9999), (0.99, 0.999), (0.9, 0.95), (0.9, 0.7)])
@@ -37,7 +39,6 @@ def aged(site, steps):
     site.round(0)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("seed", range(60))
 def test_own_steps_are_no_writes_whatever_the_settings_and_however_rare_the_gradients(seed):
     draw = random.Random(seed)
@@ -61,7 +62,6 @@ LONG_WRITES = WRITES | {"set a row": lambda each, _: each[3].add_(0.5)}
 """Adafactor itself may move a few of these weights by 0.4."""
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("make", [optim.NAdam, optim.Adafactor, transformers_adafactor])
 @pytest.mark.parametrize("write", LONG_WRITES)
 def test_write_inside_a_step_is_seen_beside_the_long_steps_of_an_optimizer(make, write):

@@ -15,6 +15,7 @@ def test_matrix_states_rows_and_columns_and_a_vector_all_its_numbers():
     assert form.nbytes == 39
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(30))
 def test_sizes_of_any_model_stay_within_their_bytes(seed):
     draw = random.Random(seed)

@@ -73,6 +73,7 @@ class Alternating(nn.Module):
         return self.third(self.second(hidden) if x.sum() > 0 else hidden)
 
 
+@pytest.mark.long
 def test_layer_that_a_batch_does_not_use_keeps_its_weights():
     trainer = a_trainer(lambda module: AdamW(module.parameters(), lr=0.01, weight_decay=0.5), factory=Alternating)
     module = trainer._task.model(3)
@@ -89,6 +90,7 @@ def test_layer_that_a_batch_does_not_use_keeps_its_weights():
     torch.testing.assert_close(trainer.vector, nn.utils.parameters_to_vector(module.parameters()).detach())
 
 
+@pytest.mark.long
 def test_model_with_batch_norm_equals_a_plain_loop_bit_for_bit():
     def factory():
         return nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.ReLU(), nn.Linear(8, 2))

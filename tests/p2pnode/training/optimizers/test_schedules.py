@@ -5,6 +5,8 @@ from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, OneCycleLR, Re
 from tests.raising import raises
 from tests.small_trainer import a_trainer, advance, net
 
+pytestmark = pytest.mark.long
+
 
 def watched(form, **options):
     """A trainer, the lr of each of its gradient steps, and its group of parameters."""
@@ -23,7 +25,6 @@ def halving(sgd):
     return StepLR(sgd, 1, 0.5)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("form", "every"),
     [

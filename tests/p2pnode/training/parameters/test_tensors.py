@@ -18,7 +18,7 @@ from p2pnode.training.parameters.tensors import joined, split
 from tests.loops import a_model, homes_for, warnings_of
 from tests.raising import raises
 
-pytestmark = pytest.mark.filterwarnings("ignore")
+pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore")]
 
 
 class Tagged(torch.Tensor):
@@ -98,7 +98,6 @@ def numbers(tensor):
     return tensor.to(torch.complex128).tolist()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("holder", ["buffer", "frozen"])
 def test_unusual_weights_reach_the_site_and_its_certified_export(tmp_path, holder):
     kinds = DENSE | IN_PARTS
@@ -115,7 +114,6 @@ def test_unusual_weights_reach_the_site_and_its_certified_export(tmp_path, holde
         assert getattr(model, name).layout == getattr(first, name).layout
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("holder", ["attribute", "unsaved"])
 def test_outside_the_state_dict_dense_tensors_travel_and_others_are_named(tmp_path, holder):
     kinds = DENSE | IN_PARTS | UNSTORABLE
@@ -216,7 +214,6 @@ def damaged(part, draw):
     return draw.choice([part.to(draw.choice(dtypes)), numbers.view(part.shape), draw.choice(shaped)])
 
 
-@pytest.mark.long
 def test_damaged_parts_are_rejected_or_load_into_any_kind_of_tensor():
     draw, kinds, loaded = random.Random(0), [*IN_PARTS.values(), DENSE["complex128"]], 0
     for _ in range(1500):

@@ -12,6 +12,9 @@ from p2pnode.training.tasks import builtin_data as data
 from p2pnode.training.tasks.builtin_data import load
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 TRAIN_IMAGES, TRAIN_LABELS = "train-images-idx3-ubyte", "train-labels-idx1-ubyte"
 TEST_IMAGES, TEST_LABELS = "t10k-images-idx3-ubyte", "t10k-labels-idx1-ubyte"
 REAL_MNIST = Path(__file__).parents[5] / "shared" / "data" / "mnist"
@@ -78,7 +81,6 @@ def test_compressed_file_takes_precedence(folder):
     assert len(load("mnist", folder)[0]) == 12
 
 
-@pytest.mark.long
 @pytest.mark.skipif(not REAL_MNIST.is_dir(), reason=f"the published MNIST files are not at {REAL_MNIST}")
 def test_published_mnist_files_are_read_completely():
     (x, y), (_, test_y) = map(everything, load("mnist", REAL_MNIST))
@@ -151,7 +153,6 @@ def test_declared_but_missing_items_take_no_memory(folder, compressed):
     assert peak < 8 << 20
 
 
-@pytest.mark.long
 def test_gzip_bomb_is_read_one_byte_past_the_declared_end(folder, monkeypatch):
     read = []
     original = data._read_at_most

@@ -72,6 +72,7 @@ def test_sites_draw_one_deal_and_get_it_again_after_a_restart(tmp_path):
     assert drawn(tmp_path, roll_of(roll.memory)) == {roll.final.network}
 
 
+@pytest.mark.long
 def test_sites_report_a_founder_that_draws_again(tmp_path):
     drawn(tmp_path, roll_of())
     with raises("invitation.circles-redrawn"):

@@ -24,6 +24,9 @@ from p2pnode.node.membership.founding.terms import START_BYTES_MAX, Terms, file_
 from tests.loopback import PATIENCE_S, found_network
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 MODEL = {"parameters": 1, "layout": "a" * 64, "start": "b" * 64}
 
 
@@ -65,7 +68,6 @@ def test_secret_is_never_sent_to_another_key(founder):
     assert requests == []
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("place", ["rule", "task", "name", "previous", "start_bytes", "refusal"])
 def test_offer_can_name_no_code_no_path_no_earlier_model_and_no_endless_file(founder, tmp_path, place):
     code = tmp_path / "code.py"
@@ -151,7 +153,6 @@ def texts_in(value, path=()):
         yield path
 
 
-@pytest.mark.long
 def test_no_long_text_in_an_offer_is_examined_or_repeated(tmp_path):
     text = found_network(tmp_path, 1, training={"task": "own", "model": MODEL})[0].text
     for *path, last in texts_in(json.loads(text)):

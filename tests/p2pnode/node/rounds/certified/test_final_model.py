@@ -75,6 +75,7 @@ def test_every_form_of_export_has_the_common_statistics_also_after_a_restart(tmp
     assert one_export(homes).read_bytes() == whole
 
 
+@pytest.mark.long
 def test_end_of_a_run_writes_one_checkpoint_and_one_model(tmp_path, monkeypatch):
     loop, written, rename = Loop(a_model()), [], os.replace
     [home] = homes_for(loop.model, tmp_path)

@@ -29,6 +29,7 @@ def channels(*sites):
     return [np.array(site, np.float32) for site in sites]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lie", [(0, 0), (0, -1), (0, 1e-8), (1e-4, 0), (0, 1e-4), (0, 1e30), (1e30, 0), (np.nan, 0)])
 @pytest.mark.parametrize("dead", [1, 2])
 def test_channel_that_is_dead_at_some_sites_does_not_magnify_the_others(lie, dead):

@@ -12,6 +12,7 @@ from tests.noisy_masking import noisy, plain_parts
 TRAINING = {"task": "digits", "steps": 3, "local_batch": 8, "momentum": 0.0, "lr": 0.1}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("n", "f"), [(3, 0), (5, 1)])
 def test_no_seed_repeats_for_the_same_update_and_round_in_one_process_or_after_a_restart(n, f):
     """The other tests of masks bring their own generator, so they would pass if nodes masked with known bytes."""

@@ -94,6 +94,7 @@ def test_small_matrix_does_not_strengthen_a_false_gradient(size):
     assert PlainRounds(CORRELATED, 1).run(lie).errors_from(4) < 3
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("excess", "counts"), [(1.0, True), (1.01, False), (-0.01, False)])
 def test_matrix_counts_only_between_zero_and_the_ceiling(excess, counts):
     def lie(rounds, own, _):

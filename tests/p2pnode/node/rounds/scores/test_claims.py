@@ -30,6 +30,7 @@ def test_trailer_has_one_length_and_keeps_six_metrics():
     assert decode(encode(None)) is None
 
 
+@pytest.mark.long
 @given(st.lists(st.binary(min_size=TRAILER_BYTES, max_size=TRAILER_BYTES), max_size=3))
 def test_any_bytes_are_a_bounded_claim_that_can_be_shown(trailers):
     claims = [claim for claim in map(decode, trailers) if claim]
@@ -44,6 +45,7 @@ def test_figure_over_all_weights_by_samples_only_if_all_state_them():
     assert over_all([one, Score(3.0)]).loss == 2.0
 
 
+@pytest.mark.long
 @given(st.floats(), st.floats())
 def test_change_is_bounded_and_has_the_sign_of_the_difference(loss, earlier):
     found = change(loss, earlier)
@@ -53,6 +55,7 @@ def test_change_is_bounded_and_has_the_sign_of_the_difference(loss, earlier):
         assert found * (loss - earlier > 0) >= 0 if math.isfinite(loss) else found == WORST
 
 
+@pytest.mark.long
 @given(st.integers(1, 3), st.data())
 def test_f_liars_cannot_overrule_more_than_f_honest_sites_that_agree(f, data):
     gains = data.draw(st.lists(st.integers(1, WORST), min_size=f + 1, max_size=3 * f + 2))

@@ -32,6 +32,9 @@ from tests.continued import homes_in, places, task_of
 from tests.loopback import LogBook, found_network
 from tests.p2pnode.node.rounds.scores.test_scoreboard import X, a_model, play, state
 
+pytestmark = pytest.mark.long
+
+
 TRAIN, TEST = ((x, (x.sum(1) > 0).long()) for x in (X, -X[:100]))
 FLIPPED = TRAIN[0], 1 - TRAIN[1]
 
@@ -64,7 +67,6 @@ def after_the_run(folder, *first, **options):
     return workers
 
 
-@pytest.mark.long
 def test_score_on_all_rows_reaches_every_site_and_changes_no_model_result_or_verdict(tmp_path):
     """The first site's training labels are wrong, so its two scores are far apart."""
     workers = after_the_run(tmp_path, FLIPPED)
@@ -83,7 +85,6 @@ def test_score_on_all_rows_reaches_every_site_and_changes_no_model_result_or_ver
     assert np.array_equal(workers[1].exchanged_model, after_the_run(tmp_path / "other")[1].exchanged_model)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("options", "data", "samples"),
     [
@@ -98,7 +99,6 @@ def test_task_is_scored_on_the_data_that_cannot_flatter_or_distort_it(tmp_path, 
     assert (claim.data, claim.score.samples, claim.score.held_out) == (data, samples, True)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("options", [{"share_scores": False}, {"score_every": 0}])
 def test_score_that_is_not_shared_stays_at_its_site(tmp_path, options):
     own, peer = (worker.scores.summary["left_out"] for worker in after_the_run(tmp_path, **options))
@@ -147,7 +147,6 @@ def of_table(trainer):
     return decode(encode(validate(trainer, lambda: False)))
 
 
-@pytest.mark.long
 def test_two_classes_get_the_auc_of_all_rows_with_the_error_of_a_bootstrap(trained):
     table = survival(rows=400)[["age", "arm", "died"]]
     trainer = trained(table, "--target=died")
@@ -163,7 +162,6 @@ def test_two_classes_get_the_auc_of_all_rows_with_the_error_of_a_bootstrap(train
     assert list(score.metrics)[2:] == ["Brier score", "predicted", "observed", "calibration slope"]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("table", "options", "measure"),
     [

@@ -6,6 +6,9 @@ from p2pnode.sitedata.schema_file import load_schema, schema_text
 from p2pnode.sitedata.tables.schema.inference import Hints, infer_schema
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 ROWS = range(30)
 
 

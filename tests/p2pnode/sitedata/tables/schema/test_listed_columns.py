@@ -9,6 +9,8 @@ from p2pnode.sitedata.tables.predictions import predict
 from p2pnode.sitedata.tables.schema.listed_columns import whole_names
 from tests.p2pnode.export.test_onnx_table import model_of
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize(
     ("parts", "columns", "expected"),

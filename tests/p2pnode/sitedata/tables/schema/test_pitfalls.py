@@ -13,6 +13,9 @@ from p2pnode.sitedata.tables.schema.missing_codes import find_codes
 from p2pnode.sitedata.tables.schema.sharing import exceptions
 from tests.raising import raises
 
+pytestmark = pytest.mark.long
+
+
 N = 200
 rng = np.random.default_rng(0)
 AGE, ILL, MASS = rng.integers(20, 90, N), rng.integers(0, 2, N), rng.normal(75, 9, N).round(1)
@@ -53,7 +56,6 @@ def tables(tmp_path):
     return Tables(tmp_path)
 
 
-@pytest.mark.long
 def test_ordinary_columns_get_no_note(tables):
     year, income = 2020 - AGE, np.random.default_rng(1).lognormal(10.5, 0.6, N).round()
     plain = {
@@ -68,7 +70,6 @@ def test_ordinary_columns_get_no_note(tables):
     assert (found.notes, len(found.columns), found.schema.group) == ("", 9, None)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("hints", [{}, {"categories": ["x"]}, {"target": "x"}])
 @pytest.mark.parametrize(
     "secrets",
@@ -87,7 +88,6 @@ def test_rare_or_personal_values_enter_no_schema(tables, secrets, hints):
     assert found.columns.get("x", found.schema.target).classes == ("fine", "poor", "(other)")
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "cells"),
     [
@@ -126,7 +126,6 @@ def test_other_takes_rare_values_but_not_another_spelling_of_all(tables):
         found.load(tables.write("b.csv", {"sex": among(["w", "m"])}))
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "cells"),
     [
@@ -146,7 +145,6 @@ def test_counters_identifiers_and_dates_of_digits_are_left_out(tables, name, cel
     assert ([*found.columns], f"left out {name!r}" in found.notes) == (["age"], True)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("cells", "words"),
     [
@@ -214,7 +212,6 @@ def test_a_few_names_are_left_out_or_get_a_note(tables):
     assert "column 'lead': all members will see its values" in found.notes
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "labels",
     [
@@ -230,7 +227,6 @@ def test_capitalised_labels_are_no_names(tables, labels):
     assert (found.notes, {*found.columns["x"].classes}) == ("", {*labels})
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "sites", [[["Meyer", "Patel"], ["Dubois", "Moreau"]], [["Meyer", "Patel", "Dubois", "McKay", "Rossi"]]]
 )
@@ -238,7 +234,6 @@ def test_surnames_get_a_note_if_there_are_several_or_each_site_has_its_own(table
     assert "may be people's names" in tables.infer(*({"x": among(names)} for names in sites)).notes
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("cells", "options"),
     [
@@ -272,7 +267,6 @@ def test_codes_with_letters_are_categories(tables):
         tables.infer({"stage": among([1, 2, 3, 4], "4a")})
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "one", "other", "words"),
     [
@@ -300,7 +294,6 @@ def test_site_that_joins_later_learns_of_other_codes_and_of_all_misfits(tables):
         found.load(tables.write("c.csv", {"city": among(["Genf", "Sion"])}))
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("cells", "target"),
     [
@@ -327,7 +320,6 @@ def visits(name, identifiers):
     return {**{key: np.tile(cells, 4) for key, cells in each.items()}, "visit": np.arange(N) // 50}
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "identifiers"), [("patient_id", range(50)), ("who", range(50)), ("key", [f"k{i}" for i in LONG[:50]])]
 )
@@ -345,7 +337,6 @@ def test_names_that_repeat_with_an_age_are_patients_and_no_categories(tables):
     assert (found.schema.group, [*found.columns]) == ("x", ["age"])
 
 
-@pytest.mark.long
 def test_patients_on_both_sides_get_a_note(tables):
     columns = visits("patient_id", range(50))
     assert 'write group = "patient_id"' in tables.infer(columns, group="none").notes
@@ -364,7 +355,6 @@ def test_schema_of_the_first_version_keeps_its_mlp(tmp_path):
         assert (schema.hidden, schema.version, f"version = {version}" in schema_text(schema)) == (hidden, version, True)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("limit", ["<0.5", ">= 200", "≤.1"])
 def test_limit_of_measurement_is_not_advised_to_be_missing(tables, limit):
     with raises("table.not-a-number", match=f"row 2, column 'x'.*replace a limit such as '{limit}'") as error:

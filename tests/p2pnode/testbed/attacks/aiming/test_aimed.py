@@ -45,6 +45,7 @@ WAYS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("centre", [None, torch.arange(50.0)], ids=["gradients", "models"])
 @pytest.mark.parametrize("name", WAYS)
 def test_each_direction_is_mixed_in_by_its_weight(name, centre):
