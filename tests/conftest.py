@@ -5,6 +5,7 @@ They run in several processes, so torch takes one thread in each, unless a test 
 
 import gc
 import itertools
+import logging
 import math
 import os
 import signal
@@ -82,6 +83,14 @@ def earlier_objects_frozen():
     """
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(autouse=True, scope="module")
+def loggers_of_torch_propagate():
+    """Otherwise pytest adds its handlers to dozens of them for each test, which takes longer than most tests do."""
+    for name, logger in list(logging.root.manager.loggerDict.items()):
+        if name.startswith("torch.") and isinstance(logger, logging.Logger) and name != "torch.__trace":
+            logger.propagate = True
 
 
 @pytest.fixture(autouse=True)
