@@ -70,7 +70,7 @@ PARTITION = '[[perturbation]]\nkind = "partition"\nnodes = ["node0"]\nat_step = 
 def test_fault_unsupported_by_the_engine_is_rejected(rejected, no_sockets, tmp_path):
     (tmp_path / "p.toml").write_text(PARTITION)
     err = rejected("testnet", "--out", tmp_path / "net", "--perturb", tmp_path / "p.toml")
-    assert "p.toml: perturbation.0.kind: --engine processes cannot inject partition" in err
+    assert 'p.toml: line 2: `kind = "partition"`: --engine processes cannot inject partition' in err
     assert "Remedy: use --engine netns" in err
     assert not (tmp_path / "net").exists()
 
