@@ -74,7 +74,8 @@ def pytest_ignore_collect(collection_path, config):
 def pytest_make_collect_report(collector):
     """Each process imports the files in its own order, so one compiles a file and the others find its bytecode."""
     report = yield
-    if isinstance(collector, pytest.Directory) and (worker := getattr(collector.config, "workerinput", None)):
+    worker = getattr(collector.config, "workerinput", None)
+    if worker and chosen_tier(collector.config) == "quick" and isinstance(collector, pytest.Directory):
         random.Random(worker["workerid"]).shuffle(report.result)
     return report
 
