@@ -59,7 +59,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     def time(self) -> float:
         return self._now()
 
-    def call_soon(  # type: ignore[override]
+    def call_soon(
         self, callback: Callable[..., object], *args: object, context: Context | None = None
     ) -> asyncio.Handle:
         handle = asyncio.Handle(callback, args, self, context)
@@ -71,7 +71,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     ) -> asyncio.Handle:
         handle = asyncio.Handle(callback, args, self)
         if delay != inf:
-            self._at(self._now() + delay, lambda: handle.cancelled() or self.run(callback, *args))
+            self._at(self._now() + delay, lambda: None if handle.cancelled() else self.run(callback, *args))
         return handle
 
     def create_future(self) -> asyncio.Future[Any]:
@@ -83,9 +83,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         task.add_done_callback(self._tasks.pop)
         return task
 
-    def run_in_executor(  # type: ignore[override]
-        self, executor: object, func: Callable[..., object], *args: object
-    ) -> asyncio.Future[Any]:
+    def run_in_executor(self, executor: object, func: Callable[..., object], *args: object) -> asyncio.Future[Any]:
         future = self.create_future()
 
         def job() -> None:

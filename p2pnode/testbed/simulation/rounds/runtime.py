@@ -83,7 +83,7 @@ class SimulatedRuntime:
         self.action: Action | None = None
         self._done_at: float | None = None
         self._at = at
-        self.loop = VirtualLoop(now, at, self._submit)
+        self.loop = VirtualLoop(now, at, self._submit)  # type: ignore[abstract]  # No driver opens a socket.
         core, phases, unwatched = process.core, PhaseTimer(("journal",), rest="idle"), cast(Any, _Unwatched())
         self.context = context = DriverContext(
             core=core,
