@@ -90,6 +90,7 @@ nav:
       - specification/proofs.md
       - specification/wire.md
       - specification/updates.md
+      - specification/rotation.md
       - specification/error-bounds.md
       - specification/estimates.md
       - specification/secure-aggregation.md

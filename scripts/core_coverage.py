@@ -24,6 +24,7 @@ TESTS = """
     p2pnode/node/rounds/masked p2pnode/node/rounds/test_payloads.py p2pnode/node/rounds/test_round_driver.py
     p2pnode/node/rounds/test_missing_parts.py
     p2pnode/node/steps p2pnode/aggregation/rules/test_coordinate.py
+    p2pnode/aggregation/test_basis.py p2pnode/aggregation/rules/test_rotated.py
     p2pnode/training/differential_privacy/test_accountant.py p2pnode/training/differential_privacy/test_gaussian.py
     simulation/test_excuses.py simulation/test_handover.py simulation/test_lagging.py simulation/test_loading.py
     simulation/test_noisy_rounds.py simulation/test_paced_rounds.py simulation/test_reconfiguration.py

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
     from torch import Tensor
 
+    from p2pnode.aggregation.basis import Basis
     from p2pnode.aggregation.rows import Rows
 
 Vector = TypeVar("Vector", "Tensor", "NDArray[Any]")
@@ -45,6 +46,7 @@ def aggregate_with_info(
     own: int | Vector | None = None,
     centre: Vector | None = None,
     seed: int = 0,
+    basis: Basis | None = None,
 ) -> AggregationResult[Vector]:
     """Aggregates `vectors` by a rule, and reports which rows contributed.
 
@@ -59,6 +61,7 @@ def aggregate_with_info(
         own: The member's own row, by index or by value. Rules that do not need it ignore it.
         centre: The model at the start of the round, of shape (d,). Rules that do not need it ignore it.
         seed: The seed from which bucketing draws its buckets.
+        basis: The layers of the vectors, for `rotated-trimmed-mean`. By default, each vector counts as one tensor.
 
     Raises:
         ConfigError: The rule is unknown, f is negative, or the rule cannot take this number of rows. Or the rule needs
@@ -74,16 +77,18 @@ def aggregate_with_info(
             return [tensors(row) for row in given]
         return from_numpy(given.copy()) if isinstance(given, ndarray) else given
 
-    result: AggregationResult[Any] = _of_tensors(find(name), tensors(vectors), f, tensors(own), tensors(centre), seed)
+    result: AggregationResult[Any] = _of_tensors(
+        find(name), tensors(vectors), f, tensors(own), tensors(centre), seed, basis
+    )
     return result._replace(vector=result.vector.numpy()) if isinstance(vectors[0], ndarray) else result
 
 
 def _of_tensors(
-    rule: Rule, vectors: Rows, f: int, own: int | Tensor | None, centre: Tensor | None, seed: int
+    rule: Rule, vectors: Rows, f: int, own: int | Tensor | None, centre: Tensor | None, seed: int, basis: Basis | None
 ) -> AggregationResult[Tensor]:
     vectors = _checked(rule, vectors, f)
     centre = _centre(rule, vectors, centre)
-    if rule.detects_non_finite and (result := _if_all_finite(rule, vectors, f, own, centre, seed)):
+    if rule.detects_non_finite and (result := _if_all_finite(rule, vectors, f, own, centre, seed, basis)):
         return result
     dropped = _not_finite(vectors)
     if len(dropped) > f:
@@ -92,7 +97,7 @@ def _of_tensors(
         )
     finite = [row for row in range(len(vectors)) if row not in dropped]
     rows = [vectors[row] for row in finite] if dropped else vectors
-    vector, kept = _applied(rule, rows, f - len(dropped), _own(rule, vectors, finite, own), centre, seed)
+    vector, kept = _applied(rule, rows, f - len(dropped), _own(rule, vectors, finite, own), centre, seed, basis)
     return AggregationResult(vector, tuple(finite[row] for row in kept), tuple(dropped))
 
 
@@ -104,13 +109,14 @@ def aggregate(
     own: int | Vector | None = None,
     centre: Vector | None = None,
     seed: int = 0,
+    basis: Basis | None = None,
 ) -> Vector:
     """Returns the aggregate of `vectors` by a rule. `aggregate_with_info` describes the arguments and errors."""
-    return aggregate_with_info(name, vectors, f=f, own=own, centre=centre, seed=seed).vector
+    return aggregate_with_info(name, vectors, f=f, own=own, centre=centre, seed=seed, basis=basis).vector
 
 
 def _if_all_finite(
-    rule: Rule, vectors: Rows, f: int, own: int | Tensor | None, centre: Tensor | None, seed: int
+    rule: Rule, vectors: Rows, f: int, own: int | Tensor | None, centre: Tensor | None, seed: int, basis: Basis | None
 ) -> AggregationResult[Tensor] | None:
     """Aggregates by compiled kernels, which notice NaN and infinity themselves and so save a pass over the rows.
 
@@ -123,18 +129,28 @@ def _if_all_finite(
         return None
     try:
         own = _own(rule, vectors, list(range(len(vectors))), own)
-        return AggregationResult(*_applied(rule, vectors, f, own, centre, seed, finite=rule.only_sorts), ())
+        return AggregationResult(*_applied(rule, vectors, f, own, centre, seed, basis, finite=rule.only_sorts), ())
     except (NonFinite, NonFiniteInput):
         return None
 
 
 def _applied(
-    rule: Rule, vectors: Rows, f: int, own: int | None, centre: Tensor | None, seed: int, *, finite: bool = False
+    rule: Rule,
+    vectors: Rows,
+    f: int,
+    own: int | None,
+    centre: Tensor | None,
+    seed: int,
+    basis: Basis | None,
+    *,
+    finite: bool = False,
 ) -> tuple[Tensor, tuple[int, ...]]:
     """Returns the aggregate and the kept rows. It checks the aggregate, unless that is known to be `finite`."""
     from p2pnode.aggregation.rules.points import WeightedPoints  # needs torch
 
-    vector, kept = rule.apply(WeightedPoints(vectors), {"f": f, "own": own, "centre": centre, "seed": seed})
+    vector, kept = rule.apply(
+        WeightedPoints(vectors), {"f": f, "own": own, "centre": centre, "seed": seed, "basis": basis}
+    )
     if not finite and _not_finite([vector]):
         raise NonFinite(f"{rule.name}: the rows to be averaged differ by more than {vector.dtype} can hold")
     return vector, kept

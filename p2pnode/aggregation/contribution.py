@@ -29,6 +29,7 @@ def excluded_fraction(name: str, sample: Sample, f: int, kept: Collection[int]) 
 
     For rules that act on each coordinate: the share of sampled coordinates whose number the rule did not average.
     Honest vectors have such numbers too, 2f/q on average under the trimmed mean, so compare vectors with each other.
+    For a rule that rotates, the sample must hold coordinates in its basis.
 
     For all other rules, and after pre-aggregations: 0 if `aggregate_with_info` reports the vector as kept, else 1. NaN
     if unknown.
@@ -64,6 +65,7 @@ def _far_from(sample: Sample, centre: Sample, f: int) -> Excluded:
 _EXCLUDED: dict[str, Callable[[Sample, int], Excluded]] = {
     "coordinate:mean": lambda sample, _: np.zeros(sample.shape, bool),
     "coordinate:trimmed_mean": lambda sample, f: _outside_ranks(sample, f, len(sample) - f),
+    "rotated:trimmed_mean": lambda sample, f: _outside_ranks(sample, f, len(sample) - f),
     "coordinate:median": lambda sample, _: _outside_ranks(sample, (len(sample) - 1) // 2, len(sample) // 2 + 1),
     "coordinate:mean_around_median": lambda sample, f: _far_from(sample, np.median(sample, axis=0), f),
     "coordinate:mean_around_trimmed_mean": lambda sample, f: _far_from(

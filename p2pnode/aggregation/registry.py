@@ -34,6 +34,17 @@ SCORED = Inputs(2, 3)
 SCORED_TWICE = Inputs(4, 3)
 """For Bulyan: of the n−2f selected vectors, f of them Byzantine, it averages the middle n−4f."""
 
+ROTATED = "rotated-trimmed-mean"
+
+TRIMMED_MEANS = ("trimmed-mean", ROTATED)
+"""The theorems on the trimmed mean hold for these rules, each in its own basis."""
+
+_TRIMMED_MEAN_BOUNDS = {
+    "plain": committee.TRIMMED_MEAN_OVER_PLAIN,
+    "signed-echo": committee.TRIMMED_MEAN_OVER_SIGNED_ECHO,
+    "reliable": committee.TRIMMED_MEAN_OVER_RELIABLE,
+}
+
 
 def _everywhere(bound: Bound) -> dict[str, Bound]:
     return dict.fromkeys(BROADCAST_KINDS, bound)
@@ -73,13 +84,20 @@ _RULES = (
         kernel="coordinate:trimmed_mean",
         arguments=("f",),
         inputs_min=MAJORITY,
-        bounds={
-            "plain": committee.TRIMMED_MEAN_OVER_PLAIN,
-            "signed-echo": committee.TRIMMED_MEAN_OVER_SIGNED_ECHO,
-            "reliable": committee.TRIMMED_MEAN_OVER_RELIABLE,
-        },
+        bounds=_TRIMMED_MEAN_BOUNDS,
         source="averaging agreement, arXiv 2008.00742",
         summary="per coordinate, average of all but the f lowest and the f highest",
+        resilience=resilience.TRIMMED_MEAN_LAMBDA,
+        kappa=resilience.TRIMMED_MEAN_KAPPA,
+    ),
+    Rule(
+        name=ROTATED,
+        kernel="rotated:trimmed_mean",
+        arguments=("f",),
+        inputs_min=MAJORITY,
+        bounds=_TRIMMED_MEAN_BOUNDS,
+        source="averaging agreement, arXiv 2008.00742, in our own basis",
+        summary="trimmed-mean after a fixed rotation of each tensor; keeps more of what only one node learns",
         resilience=resilience.TRIMMED_MEAN_LAMBDA,
         kappa=resilience.TRIMMED_MEAN_KAPPA,
     ),

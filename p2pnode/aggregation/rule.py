@@ -81,9 +81,9 @@ class Part:
     Args:
         name: its name in settings, logs and results.
         aliases: its names in the literature and in ByzFL.
-        kernel: "module:function" in this package, which takes `WeightedPoints`, or rows if the module is `coordinate`.
-            For plug-ins "package.module:function", and for the user's own "FILE.py:function", which take (n, d)
-            vectors.
+        kernel: "module:function" in this package, which takes `WeightedPoints`, or rows if the module is `coordinate`
+            or `rotated`. For plug-ins "package.module:function", and for the user's own "FILE.py:function", which take
+            (n, d) vectors.
         arguments: further arguments of the kernel: "f", "own", "centre", "seed", and "keep", which is n − f.
         parameters: numbers that users may set.
         values: parameter → number, where it is not the default.
@@ -126,6 +126,11 @@ class Part:
         """Whether the kernel is a plug-in's or the user's own. It returns a vector, and not which rows are in it."""
         return "." in self.kernel.rpartition(":")[0]
 
+    @property
+    def rotates(self) -> bool:
+        """Whether it acts on the vectors' coordinates in a `Basis`, and not on their values."""
+        return self.kernel == "rotated:trimmed_mean"
+
     def run(self, points: WeightedPoints, given: Mapping[str, Any]) -> Any:  # noqa: ANN401  points or a result
         """Call the kernel with its arguments, taken from `given`."""
         module, _, function = self.kernel.rpartition(":")
@@ -149,6 +154,8 @@ class Part:
             return points.mean_of(range(len(points)))
         if module == "coordinate":
             return points.by_coordinate(partial(kernel, **arguments))
+        if self.rotates:
+            return points.each(kernel(points.vectors, basis=given.get("basis"), **arguments))
         return kernel(points, **arguments)
 
     def _settings(self) -> dict[str, float | None]:
@@ -222,7 +229,7 @@ class Rule(Part):
     @property
     def only_sorts(self) -> bool:
         """Whether it averages sorted values of the rows. Compiled kernels then give a finite result, or raise."""
-        return not self.before and self.kernel in ("coordinate:median", "coordinate:trimmed_mean")
+        return not self.before and (self.rotates or self.kernel in ("coordinate:median", "coordinate:trimmed_mean"))
 
     @property
     def wants_own(self) -> bool:
@@ -261,7 +268,7 @@ class Rule(Part):
             )
 
     def apply(self, points: WeightedPoints, given: Mapping[str, Any]) -> RuleResult:
-        """Aggregate points that passed `check`. `given` holds "f", "own", "centre" and "seed"."""
+        """Aggregate points that passed `check`. `given` holds "f", "own", "centre", "seed" and "basis"."""
         for pre in self.before:
             points = pre.run(points, given)
         result: RuleResult = self.run(points, given)

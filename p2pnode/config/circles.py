@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 
+from p2pnode.aggregation.registry import TRIMMED_MEANS
 from p2pnode.config.recipe_templates import ExchangeTemplate
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.circle import RISK_MAX, most_byzantine, risk, tolerated
@@ -44,7 +45,7 @@ def check_circle(
         ConfigError: if not.
     """
     exchanged = [(part.what, part.rule or rule) for part in parts]
-    if exchanged != [("model", "trimmed-mean")] or consistent or rounds not in (None, 1):
+    if all(exchanged != [("model", name)] for name in TRIMMED_MEANS) or consistent or rounds not in (None, 1):
         raise ConfigError(
             f"circle = {circle.n - 1}: its bound is for one exchange of models by trimmed-mean over a plain or shown "
             "broadcast",

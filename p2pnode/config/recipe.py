@@ -133,6 +133,11 @@ class Recipe:
         """Whether a node that missed steps gets its peers' model."""
         return any(exchange.what == "model" for exchange in self.exchanges)
 
+    @property
+    def rotates(self) -> bool:
+        """Whether the rule of any exchange aggregates in a rotated basis."""
+        return any(rules.find(exchange.rule).rotates for exchange in self.exchanges)
+
     def with_gradients_only(self) -> "Recipe":
         """Without the exchanges of models, if all nodes gather the same gradients. They agree while none misses one."""
         gradients = tuple(one for one in self.exchanges if one.what == "gradient" and one.stragglers_allowed == 0)
@@ -384,7 +389,7 @@ def _bound(f: int, part: ExchangeTemplate, broadcast: str, rule: Rule, straggler
         if stragglers_allowed is not None:
             bound = Bound(needs.factor, needs.offset + stragglers_allowed, rule.source)
     elif stragglers_allowed is not None:
-        if rule.name != "trimmed-mean" or not BROADCASTS[broadcast].consistent:
+        if rule.name not in rules.TRIMMED_MEANS or not BROADCASTS[broadcast].consistent:
             return Bound(None, 0, "nothing is proven of an agreement among other than n−f members")
         bound = Bound(2, 2 * stragglers_allowed + 1, "contraction r/(n−r−2f)")
     return max(bound, BROADCAST_BOUNDS[broadcast], key=lambda one: one.least(f) or 0)
@@ -408,11 +413,11 @@ def contraction(
 ) -> Fraction | None:
     """Upper bound of the honest diameter after a sub-round, relative to the one before; None if none below 1 is proven.
 
-    For the trimmed mean it is the spread of each coordinate. The arguments are as in `Exchange`.
+    For a trimmed mean it is the spread of each coordinate in the rule's basis. The arguments are as in `Exchange`.
     """
     kind = BROADCASTS[broadcast]
     left = None
-    if rule == "trimmed-mean":
+    if rule in rules.TRIMMED_MEANS:
         left = committee.trimmed_mean_contraction(
             consistent=kind.consistent, total=kind.total, absent=stragglers_allowed
         )
@@ -435,7 +440,7 @@ def _sub_rounds(
     if part.rounds == "halve":
         return (1 if rule == "nearest-neighbour" else sub_rounds(left),)
     # AVG_N for N = 1, 2, …: the fewest sub-rounds that leave 2^−N of the honest diameter.
-    spread = Fraction(committee.distortion if rule == "trimmed-mean" else 1)
+    spread = Fraction(committee.distortion if rule in rules.TRIMMED_MEANS else 1)
     rounds: list[int] = []
     taken = 0
     for n in range(1, PRECISION_MAX + 1 if part.rounds == "avg-n" else 2):

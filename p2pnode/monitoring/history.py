@@ -24,6 +24,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pnode.aggregation import contribution
+from p2pnode.aggregation.basis import Basis
 from p2pnode.aggregation.limits import measured_limit
 from p2pnode.arrays.vectors import WireVector, from_wire
 from p2pnode.config.recipe import Recipe
@@ -38,6 +39,9 @@ from p2pnode.system.json_text import finite
 
 SAMPLED_MAX = 2048
 """Sampled coordinates. Seven vectors of 431,080 cost 0.8 ms with cold caches, 0.2 ms with warm ones."""
+
+ROTATED_MAX = 256
+"""So many of them are also computed in the basis of a rule that rotates. Each needs a whole block of values."""
 
 LOOK_MAX_S = 0.1
 """Longest look that delays the next one. Without it, a process suspended during a look would pause for hours."""
@@ -236,6 +240,7 @@ class History:
         included: Collection[int],
         loss: float | None,
         eligible: Collection[PeerId] | None = None,
+        basis: Basis | None = None,
     ) -> None:
         """Record an aggregation, and examine the vectors if the time share allows.
 
@@ -244,6 +249,7 @@ class History:
             included: indices of the rows that have a part in it.
             loss: of the node's last batch.
             eligible: the members that exchange vectors with the node in this step; None for all.
+            basis: the one in which the rule has aggregated; None if it does not rotate.
         """
         slot, began = gathered.slot, self._lap()
         if slot.sub_round:
@@ -255,7 +261,7 @@ class History:
         if looks:
             # The same choice as in `aggregate_received`.
             rule = self._exchanges[slot.exchange].rule if self._me in peers else "median"
-            distance[peers], excluded[peers], weights = self._look(rule, rows, aggregate, included)
+            distance[peers], excluded[peers], weights = self._look(rule, rows, aggregate, included, basis)
         if slot.exchange == self._learning:
             self.usage.record(dict(zip(peers, map(finite, weights.tolist()), strict=True)), eligible)
         self._keep(slot, ExchangeSnapshot(frozenset(peers), looks, distance, excluded, set()), loss)
@@ -298,14 +304,23 @@ class History:
         self._looks_again_at = min(again_at, now + LOOK_MAX_S / self._time_share)
 
     def _look(
-        self, rule: str, rows: Sequence[WireVector], aggregate: NDArray[np.float32], included: Collection[int]
+        self,
+        rule: str,
+        rows: Sequence[WireVector],
+        aggregate: NDArray[np.float32],
+        included: Collection[int],
+        basis: Basis | None,
     ) -> tuple[Numbers, Numbers, Numbers]:
         """Distance from the aggregate, excluded share and weight of each vector."""
         sample = np.stack([from_wire(row, self._sampled) for row in rows]).astype(np.float64)
         outcome = aggregate[self._sampled].astype(np.float64)
         squared = ((sample - outcome) ** 2).sum(axis=1)
         distance = np.sqrt(squared * (self._length / len(self._sampled)))
-        excluded = contribution.excluded_fraction(rule, sample, self._exchanging.f, included)
+        coordinates = sample
+        if basis is not None:
+            indices, factors = basis.terms(self._sampled[:: math.ceil(len(self._sampled) / ROTATED_MAX)])
+            coordinates = np.stack([(from_wire(row, indices) * factors).sum(axis=1) for row in rows])
+        excluded = contribution.excluded_fraction(rule, coordinates, self._exchanging.f, included)
         plain = contribution.is_plain_mean(rule, self._exchanging.f)
         return distance, excluded, np.ones(len(rows)) if plain else contribution.weights(sample, outcome)
 

@@ -8,6 +8,8 @@ A result with NaN or infinity is reported and replaced by a harmless one, so tha
 """
 
 from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import pairwise
 from typing import TypeAlias
 
 import numpy as np
@@ -15,12 +17,15 @@ import torch
 from torch import Tensor
 
 from p2pnode.aggregation import aggregate_with_info, find
+from p2pnode.aggregation.basis import Basis
 from p2pnode.aggregation.fitting import measures_lengths, usable_rows
+from p2pnode.aggregation.registry import ROTATED
 from p2pnode.arrays.rounding import rounding_harm
 from p2pnode.arrays.vectors import Vector, WireVector, from_wire
 from p2pnode.config.recipe import Recipe
 from p2pnode.errors import NonFinite
 from p2pnode.protocols.committee import honest_majority_quorum
+from p2pnode.training.parameters.rotation import LOST_ZEROS, PruningCheck, exchange_basis, model_basis
 from p2pnode.training.stepped_learner import SteppedLearner
 from p2pnode.training.trainer import Trainer
 
@@ -28,7 +33,7 @@ Warn: TypeAlias = Callable[[str, int, str], None]
 """The type of a function that reports discarded values. It takes their name, the step and the reason."""
 
 Mixer: TypeAlias = Callable[
-    [str, Sequence[WireVector], int, int | None, Tensor | None, Callable[[str], None], int],
+    [str, Sequence[WireVector], int, int | None, Tensor | None, Callable[[str], None], int, Basis | None],
     tuple[Vector, tuple[int, ...]],
 ]
 """The type of `aggregate_received`. The simulator wraps that function, so that its nodes share equal aggregates."""
@@ -49,6 +54,8 @@ class LocalStep:
         self, trainer: Trainer | SteppedLearner, recipe: Recipe, f: int, steps: int, warn: Warn, mixer: Mixer
     ) -> None:
         self.trainer = trainer
+        self.basis = model_basis(trainer.module, trainer.exchanged, recipe)
+        """This is the basis of the whole model, in which a rule that rotates aggregates."""
         self._gradient_steps = recipe.gradient_steps(steps)
         self._updated: Vector | None = None
         """With several slices, this holds the whole model after the node's own update, until `adopt`."""
@@ -60,6 +67,11 @@ class LocalStep:
         """This is the step after the last adopted one. In any other step, the model may be stale."""
         self._resynchronised_step = -1
         self._checks_rounding = recipe.wire_dtype != "float32"
+        self._pruning = PruningCheck(self.basis) if recipe.rotates and f else None
+
+    def basis_at(self, step: int, exchange: int) -> Basis | None:
+        """Returns the basis in which an exchange of this step aggregates, or None if its rule does not rotate."""
+        return exchange_basis(self.basis, self._recipe, step, exchange)
 
     def train(self, step: int) -> Vector:
         """Begins a step, and returns the vector that the node proposes in the step's first exchange."""
@@ -104,7 +116,7 @@ class LocalStep:
         own = self._exchanged_model(step).numpy()
         if self._recipe.exchanges[exchange].what == "gradient":
             own = np.zeros_like(own)
-        return median_of_peers(rows, self._f, own)
+        return median_of_peers(rows, self._f, own, self.basis_at(step, exchange))
 
     def mix(
         self, step: int, exchange: int, rows: Sequence[WireVector], own: int | None
@@ -114,18 +126,21 @@ class LocalStep:
         `own` is the index of the node's own vector. If the trainer cuts a vector into parts, each is aggregated
         separately. Otherwise, the distances in a long part would hide false values in a short one.
         """
-        rule = self._recipe.exchanges[exchange].rule
+        rule, basis = self._recipe.exchanges[exchange].rule, self.basis_at(step, exchange)
         centre = None if own is None else self._centre(step, exchange, rows[own])
 
-        def aggregate(part: Sequence[WireVector], centre: Tensor | None) -> tuple[Vector, tuple[int, ...]]:
-            return self._mixer(rule, part, self._f, own, centre, lambda why: self._warn("aggregate", step, why), step)
+        def aggregate(
+            part: Sequence[WireVector], centre: Tensor | None, basis: Basis | None
+        ) -> tuple[Vector, tuple[int, ...]]:
+            return self._mixer(rule, part, self._f, own, centre, partial(self._warn, "aggregate", step), step, basis)
 
         cuts = self.trainer.cuts
         if not cuts:
-            return aggregate(rows, centre)
+            return aggregate(rows, centre, basis)
         parts = list(zip(*(np.split(from_wire(row), cuts) for row in rows), strict=True))
         centres = [None] * len(parts) if centre is None else torch.tensor_split(centre, cuts)
-        vectors, kept = zip(*map(aggregate, parts, centres), strict=True)
+        bases = [basis and basis.part(slice(*ends)) for ends in pairwise((0, *cuts, None))]
+        vectors, kept = zip(*map(aggregate, parts, centres, bases), strict=True)
         return np.concatenate(vectors), tuple(sorted(set.intersection(*map(set, kept))))
 
     @property
@@ -150,15 +165,18 @@ class LocalStep:
         return model[self._recipe.slice_at(step, len(model))]
 
     def _checked(self, step: int, updated: Vector) -> Vector:
-        """Returns the updated model, and warns once if the wire dtype rounds the update away.
+        """Returns the updated model, and warns once if the wire dtype rounds the update away, or the rule loses zeros.
 
-        To save time, it checks only the steps 0, 1, 2, 4, 8 and so on.
+        To save time, it checks the rounding only in the steps 0, 1, 2, 4, 8 and so on.
         """
         if self._checks_rounding and step.bit_count() <= 1:
             harm = rounding_harm(_array(self.trainer.vector), updated, self._recipe.dtype)
             if harm is not None:
                 self._checks_rounding = False
                 self._warn("small updates", step, harm)
+        if self._pruning is not None and self._pruning.finds_zeros(updated, lambda: _array(self.trainer.vector)):
+            self._pruning = None
+            self._warn("zeros", step, LOST_ZEROS)
         return updated
 
     def _update(self, step: int) -> Tensor:
@@ -201,6 +219,7 @@ def aggregate_received(
     centre: Tensor | None,
     warn: Callable[[str], None],
     seed: int = 0,
+    basis: Basis | None = None,
 ) -> tuple[Vector, tuple[int, ...]]:
     """Returns the aggregate of received vectors by a rule, and the indices of those that contribute to it.
 
@@ -212,15 +231,19 @@ def aggregate_received(
             may need that row.
         centre: The model at the start of the step. A rule that measures lengths gets the rows' differences from it.
         warn: It is called with the reason if the node falls back to its own vector.
+        basis: The basis of the vectors if the rule rotates, and None otherwise.
     """
-    rule = "median" if own is None else rule
+    if own is None:
+        rule, f = _median_rule(len(rows), f, basis)
     used = usable_rows(find(rule), len(rows), f, own or 0, seed)
     vectors = [torch.from_numpy(from_wire(rows[row])) for row in used]
     origin = centre if measures_lengths(find(rule)) else None
     if origin is not None:
         vectors, centre = [vector - origin for vector in vectors], torch.zeros_like(origin)
     try:
-        result = aggregate_with_info(rule, vectors, f=f, own=used.index(own or 0), centre=centre, seed=seed)
+        result = aggregate_with_info(
+            rule, vectors, f=f, own=used.index(own or 0), centre=centre, seed=seed, basis=basis
+        )
     except NonFinite as error:  # more Byzantine vectors than the rule tolerates
         warn(str(error))
         return np.array(from_wire(rows[own or 0])), (own or 0,)
@@ -228,13 +251,23 @@ def aggregate_received(
     return _array(vector), tuple(used[row] for row in result.kept)
 
 
-def median_of_peers(rows: Sequence[WireVector], f: int, own: Vector) -> Vector:
-    """Returns the median of the peers' vectors.
+def median_of_peers(rows: Sequence[WireVector], f: int, own: Vector, basis: Basis | None = None) -> Vector:
+    """Returns the median of the peers' vectors, in the `basis` of a rule that rotates.
 
     If there are fewer than 2f+1, copies of the node's own vector fill them up, so that f peers cannot decide it.
     """
     vectors = [*map(from_wire, rows), *[own] * (honest_majority_quorum(f) - len(rows))]
-    return _array(aggregate_with_info("median", [torch.from_numpy(vector) for vector in vectors], f=f).vector)
+    rule, f = _median_rule(len(vectors), f, basis)
+    return _array(aggregate_with_info(rule, [*map(torch.from_numpy, vectors)], f=f, basis=basis).vector)
+
+
+def _median_rule(rows: int, f: int, basis: Basis | None) -> tuple[str, int]:
+    """Returns the rule and the f that give the median of so many rows.
+
+    In a rotated basis, that is the trimmed mean of the one or two middle values. The plain median could leave the
+    honest range of that basis.
+    """
+    return ("median", f) if basis is None else (ROTATED, max(f, (rows - 1) // 2))
 
 
 def _array(vector: Tensor) -> Vector:

@@ -21,6 +21,7 @@ class SteppedLearner:
 
     def __init__(self, learner: Learner, average_samples: float | None) -> None:
         self._learner = learner
+        self.module, self.exchanged = learner.module, learner.exchanged
         self._model = learner.vector
         self._moved = False
         samples = learner.samples

@@ -209,6 +209,7 @@ EXEMPT = {
     "A robust rule cuts off or selects values by their rank. That defines the rule, and is no quorum.": (
         "p2pnode/aggregation/",
         "p2pnode/updates/rule.py _pre_aggregation",
+        "p2pnode/training/local_step.py _median_rule",
         *(f"p2pnode/updates/accounts.py {function}" for function in ("_entries", "_excess", "_factors")),
         "p2pnode/training/gradient_weighting/factors.py _next_to_largest",
         "p2pnode/node/rounds/scores/claims.py is_better",

@@ -125,6 +125,15 @@ def blocks(like: Tensor, parts: int = 1) -> Iterator[slice]:
     return (slice(start, start + length) for start in range(0, like.shape[-1], length))
 
 
+def ranks(rows: Tensor, first: int, stop: int) -> list[Tensor]:
+    """Return the rows first, …, stop − 1 of the tensor as it would be after sorting along its first dimension."""
+    wires = list(rows)
+    for low, high, _, _ in comparators(len(wires), first, stop, ordered=True):
+        a, b = wires[low], wires[high]
+        wires[low], wires[high] = torch.minimum(a, b), torch.maximum(a, b)
+    return wires[first:stop]
+
+
 def _count(vectors: Rows, weights: Weights | None) -> int:
     return len(vectors if weights is None else weights)
 
@@ -152,11 +161,7 @@ def _mean_of_ranks(vectors: Rows, first: int, stop: int, weights: Weights | None
         return stack_rows(vectors).sort(dim=0).values[first:stop].double().mean(dim=0).to(vectors[0].dtype)
     out = torch.empty_like(vectors[0], memory_format=torch.contiguous_format)
     for block in blocks(out):
-        wires = list(stack_rows(vectors, block))
-        for low, high, _, _ in comparators(len(wires), first, stop, ordered=True):
-            a, b = wires[low], wires[high]
-            wires[low], wires[high] = torch.minimum(a, b), torch.maximum(a, b)
-        out[block] = _average(wires[first:stop])
+        out[block] = _average(ranks(stack_rows(vectors, block), first, stop))
     return out
 
 

@@ -329,9 +329,10 @@ class RecipeFields(Growing):
                 Need(
                     "rule",
                     lambda c: (
-                        not (c.facts.new and has_circles(c) and c.rule) or rules.find(c.rule).name == "trimmed-mean"
+                        not (c.facts.new and has_circles(c) and c.rule)
+                        or rules.find(c.rule).name in rules.TRIMMED_MEANS
                     ),
-                    "its bound is for trimmed-mean, not for --rule {c.rule}",
+                    "its bound is for trimmed-mean and rotated-trimmed-mean, not for --rule {c.rule}",
                     ("leave --rule out",),
                 ),
                 Need(

@@ -50,6 +50,7 @@ from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.spill_file import SpillFile
 from p2pnode.storage.vector_store import VectorStore
+from p2pnode.training.learner import Learner
 from p2pnode.training.tasks.task import Task
 
 __all__ = ["DrivesLinks", "TaskTransform", "build_node", "open_run"]
@@ -71,6 +72,13 @@ class DrivesLinks(Protocol):
     """The part of a Byzantine node that has actions of its own."""
 
     def driver(self, context: DriverContext) -> Driver: ...
+
+
+@runtime_checkable
+class StudiesModel(Protocol):
+    """The part of a Byzantine node that looks at the model's layers before it attacks."""
+
+    def study(self, learner: Learner, genesis: Genesis) -> None: ...
 
 
 def build_node(
@@ -126,6 +134,8 @@ def build_node(
     vectors = _vector_store(member, length, stores.outbox)
     phases, history = PhaseTimer(PHASES, rest="idle"), _history(member, length)
     resumed = _resume(WorkerContext(member, phases, history, on_step, stopped.is_set), prepared, stores, vectors)
+    if isinstance(tamper, StudiesModel):
+        tamper.study(prepared.learner, member.genesis)
     decisions = _assemble(member, stores, resumed, vectors, phases, tamper)
     drivers = resumed.drivers(decisions.engines, decisions.keys)
     if isinstance(tamper, DrivesLinks):

@@ -184,7 +184,8 @@ class ComputeWorker(Worker):
             vector, kept = self._local.mix(gathered.slot.step, gathered.slot.exchange, rows, own[0] if own else None)
         with self._phases.during("monitoring"):
             eligible = self._circle(gathered.slot.step).members
-            self._history.record_aggregate(gathered, rows, vector, kept, self.trainer.batch_loss, eligible)
+            basis = self._local.basis_at(gathered.slot.step, gathered.slot.exchange)
+            self._history.record_aggregate(gathered, rows, vector, kept, self.trainer.batch_loss, eligible, basis)
             if own and self._check_due and gathered.slot.step >= min(_CHECKED_STEP, self._steps - 1):
                 self._check_own_changes(gathered.slot.step, rows, own[0], vector)
         self.tally.count(gathered.slot, dict(gathered.values), (gathered.values[row][0] for row in kept))

@@ -20,6 +20,7 @@ from random import Random
 import numpy as np
 import torch
 
+from p2pnode.aggregation.basis import Basis
 from p2pnode.arrays.vectors import Vector, digest_of, from_wire, to_wire
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.identity.keys import NodeKey, PassphrasePrompt, no_passphrase
@@ -96,6 +97,8 @@ from p2pnode.testbed.attacks.rounds.newton import Lies, NewtonUpdates
 from p2pnode.testbed.attacks.rounds.sections import learning_replica
 from p2pnode.testbed.attacks.strategies import AttackStrategy, strategy_of
 from p2pnode.testbed.attacks.vector_attacks import AttackContext
+from p2pnode.training.learner import Learner
+from p2pnode.training.parameters.rotation import model_basis, slice_bases
 from p2pnode.training.tasks.task import Task
 
 SEEN_MIN = 2
@@ -121,7 +124,7 @@ class FalseProposal:
 
 
 class ByzantineNode:
-    """A `StepProtocol` that attacks, together with all `colluders`.
+    """A `StepProtocol` that attacks, together with all `colluders`. Attacks may aim at the `bases` of the slices.
 
     Raises:
         ConfigError: if an attack is unknown, or a plug-in's and unusable.
@@ -135,8 +138,10 @@ class ByzantineNode:
         attacks: Sequence[str],
         colluders: Collection[PeerId],
         seed: int,
+        bases: Sequence[Basis] = (),
     ) -> None:
         self._node = node
+        self._bases = bases
         self._vectors = vectors
         self._sign = sign
         self._party = replace(node.party, signer=UnrestrictedSigner(sign))
@@ -371,6 +376,7 @@ class ByzantineNode:
             steps=self._node.plan.steps,
             are_models=exchange.what == "model",
             slice_index=slot.step % self._slices,
+            basis=self._bases[slot.step % self._slices] if self._bases else None,
         )
 
     def _few(self, slot: Slot) -> list[PeerId]:
@@ -522,10 +528,16 @@ class _Tamper:
     attacks: Sequence[str]
     names: Collection[str]
     ask: PassphrasePrompt
+    bases: Sequence[Basis] = ()
+
+    def study(self, learner: Learner, genesis: Genesis) -> None:
+        recipe = genesis.resolved_recipe
+        self.bases = slice_bases(model_basis(learner.module, learner.exchanged, recipe), recipe)
 
     def __call__(self, node: StepProtocol, vectors: VectorStore, genesis: Genesis) -> ByzantineNode:
         require_rounds(self.attacks, genesis.resolved_recipe.name)
-        return ByzantineNode(node, vectors, self._sign, self.attacks, self._colluders(genesis), genesis.seed)
+        colluders = self._colluders(genesis)
+        return ByzantineNode(node, vectors, self._sign, self.attacks, colluders, genesis.seed, self.bases)
 
     def corrupt(self, rounds: Rounds, work: RoundWork, genesis: Genesis) -> RoundAttacker:
         recipe, colluders = genesis.resolved_recipe, self._colluders(genesis)

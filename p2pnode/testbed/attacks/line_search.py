@@ -22,9 +22,18 @@ import torch
 from torch import Generator, Tensor
 
 from p2pnode.aggregation import aggregate, find
+from p2pnode.aggregation.basis import Basis
 from p2pnode.errors import NonFinite
 from p2pnode.protocols.header import Slot
-from p2pnode.testbed.attacks.vector_attacks import FAN_REACH, AttackContext, VectorAttack, fan_axes, fanned, spread
+from p2pnode.testbed.attacks.vector_attacks import (
+    FAN_REACH,
+    AttackContext,
+    VectorAttack,
+    fan_axes,
+    fanned,
+    spread,
+    through_numpy,
+)
 
 EVALUATIONS = 16
 """Aggregates per line search, as in MoNNA's published code."""
@@ -53,13 +62,14 @@ def displacement(context: AttackContext, false: Tensor) -> float:
 
     It is 0 if the rule refuses the vectors.
     """
-    return _displacement(context, context.honest, context.honest.mean(dim=0), false, _centre(context))
+    mean = context.honest.mean(dim=0)
+    return float(_shift(context, context.honest, mean, false, _centre(context), context.layers).norm())
 
 
 def aggregate_with(context: AttackContext, false: Tensor) -> Tensor:
     """Returns the aggregate at the first honest receiver if all colluding nodes propose `false`."""
     mean = context.honest.mean(dim=0)
-    return mean + _shift(context, context.honest, mean, false, _centre(context))
+    return mean + _shift(context, context.honest, mean, false, _centre(context), context.layers)
 
 
 def along(context: AttackContext, direction: Tensor) -> Callable[[float], float]:
@@ -153,7 +163,9 @@ def _exact(context: AttackContext, directions: Tensor) -> tuple[Tensor, Tensor, 
 
 
 def _sampled(context: AttackContext, directions: Tensor) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-    """In sampled coordinates."""
+    """In sampled coordinates of the rule's basis."""
+    if find(context.rule).rotates:
+        context, directions = context.rotated(), through_numpy(context.layers.rotate, directions)
     honest = sample(context.honest, context.slot)
     short = sample(torch.cat([directions, _centre(context)[None]]), context.slot)
     return honest, honest.mean(dim=0), short[:-1], short[-1]
@@ -212,19 +224,24 @@ def _displacement(context: AttackContext, honest: Tensor, mean: Tensor, false: T
     return float(_shift(context, honest, mean, false, centre).norm())
 
 
-def _shift(context: AttackContext, honest: Tensor, mean: Tensor, false: Tensor, centre: Tensor) -> Tensor:
-    """aggregate − mean, if the colluders propose one false vector, or a row each."""
+def _shift(
+    context: AttackContext, honest: Tensor, mean: Tensor, false: Tensor, centre: Tensor, basis: Basis | None = None
+) -> Tensor:
+    """aggregate − mean, if the colluders propose one false vector, or a row each.
+
+    Only whole vectors have a `basis`. Shortened ones are already rotated, and the rule must not rotate them again.
+    """
     if not bool(false.isfinite().all()):  # receivers drop it
         return torch.zeros_like(mean)
     count = max(1, _gathered(context) - context.byzantine)
     rows = torch.arange(count, device=honest.device) % len(honest)  # known vectors replace unknown ones
     vectors = torch.cat([honest[rows], false.expand(context.byzantine, -1)])
     try:
-        return _aggregate(context.rule, vectors, context.f, centre) - mean
+        return _aggregate(context.rule, vectors, context.f, centre, basis or Basis((), rest=len(mean))) - mean
     except NonFinite:
         return torch.zeros_like(mean)
 
 
-def _aggregate(rule: str, vectors: Tensor, f: int, centre: Tensor) -> Tensor:
+def _aggregate(rule: str, vectors: Tensor, f: int, centre: Tensor, basis: Basis | None = None) -> Tensor:
     """The aggregate at the receiver that proposed the first vector."""
-    return aggregate(rule, vectors, f=f, own=0, centre=centre if find(rule).wants_centre else None)
+    return aggregate(rule, vectors, f=f, own=0, centre=centre if find(rule).wants_centre else None, basis=basis)

@@ -35,6 +35,9 @@ ATTACKS: dict[str, str] = {
     "anti-elimination": "opposes the sum of the honest vectors that elimination keeps, just short enough to be kept",
     "dissensus": "sends each peer a vector that drives it away from the others",
     "strongest": "of several attacks on vectors, the one that moves the aggregate the farthest",
+    "rotated": "runs an attack on vectors in the basis of rotated-trimmed-mean, as in rotated=fang",
+    "first-layer": "runs an attack on vectors on the first layer alone, as in first-layer=drift",
+    "last-layer": "runs an attack on vectors on the last layer alone, as in last-layer=ipm=10",
     "random": "Gaussian noise with a large standard deviation",
     "zero": "zero in each coordinate",
     "huge": "a huge finite number in each coordinate",
@@ -255,6 +258,12 @@ STRONGEST_OF = ("alie=search", "ipm=search", "sign-flip", "anti-elimination")
 _COMPARABLE = ("alie", "ipm", "sign-flip", "mimic", "anti-elimination", "random", "zero", "huge")
 """Possible candidates of `strongest`: one finite vector for all peers, computed from others' vectors."""
 
+SCOPES = {"rotated": "alie", "first-layer": "drift", "last-layer": "drift"}
+"""These attacks run another one in a basis or on a layer. Each is listed with the one that it runs by default."""
+
+_SCOPED = (*_COMPARABLE, "fan", "drift", "min-max", "min-sum", "fang", "rop", "sparse-alie", AIMED, *NAMED_AIMS)
+"""These attacks can run in a scope. They need neither the attacker's own training, nor a vector for each peer."""
+
 
 @dataclass(frozen=True, slots=True)
 class Attack:
@@ -263,7 +272,7 @@ class Attack:
     Args:
         name: a key of `ATTACKS`, a plug-in's name, or a reference to user code.
         parameter: its value, given or default; None if it takes none.
-        among: for `strongest`, the attacks to try.
+        among: for `strongest`, the attacks to try; for one of `SCOPES`, the attack that it runs.
         aim: the parameters of `aimed`, or of an attack that is a choice of them.
     """
 
@@ -294,6 +303,15 @@ def parse(text: str) -> Attack:
                 code="attack.not-comparable",
             )
         return Attack(name, among=among)
+    if name in SCOPES:
+        inner = parse(value if equals else SCOPES[name])
+        if inner.name == name or inner.name not in (*_SCOPED, "rotated"):
+            raise ConfigError(
+                f"attack = {text!r}: {name} cannot run {inner.name}",
+                remedy=f"choose one of {', '.join(_SCOPED)}",
+                code="attack.invalid-parameter",
+            )
+        return Attack(name, among=(inner,))
     if name == AIMED:
         return Attack(name, aim=Aim.parse(value) if equals else NAMED_AIMS["mix"][0])
     parameter = PARAMETERS.get(name)
@@ -392,6 +410,12 @@ def require_rounds(names: Iterable[str], recipe: str) -> None:
             f"attack = {name!r}: {recipe} trains without leaders and without a common state",
             remedy="choose --recipe consensus, or another attack",
             code="attack.needs-consensus",
+        )
+    if recipe == "consensus" and (name := _first_among(names, SCOPES)):
+        raise ConfigError(
+            f"attack = {name!r}: an attacker in consensus knows neither layers nor a rotated basis",
+            remedy="choose --recipe trimmed, or another attack",
+            code="attack.needs-layers",
         )
 
 

@@ -11,6 +11,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.extensions.plugins import discover, distribution_of, load
 from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.testbed.attacks import backdoor, line_search, published, vector_attacks
+from p2pnode.testbed.attacks.aiming import scopes
 from p2pnode.testbed.attacks.aiming.aimed import Aimed
 from p2pnode.testbed.attacks.aiming.aims import AIMED, NAMED_AIMS
 from p2pnode.testbed.attacks.registry import (
@@ -19,6 +20,7 @@ from p2pnode.testbed.attacks.registry import (
     ON_FALSE_LABELS,
     PAPER,
     PLUGINS,
+    SCOPES,
     SEARCH,
     Attack,
     load_attack,
@@ -64,7 +66,7 @@ _SIMPLE: dict[str, Callable[[AttackContext, float], Tensor]] = {
 """Attacks without memory, as functions of the context and the parameter."""
 
 VECTOR_ATTACKS = frozenset(
-    {*_SIMPLE, *ON_FALSE_LABELS, "mimic", "stale", "strongest", AIMED, *NAMED_AIMS}
+    {*_SIMPLE, *ON_FALSE_LABELS, "mimic", "stale", "strongest", AIMED, *NAMED_AIMS, *SCOPES}
     | {"min-max", "min-sum", "fang", "rop", "sparse-alie"}
 )
 """Names of `p2pnode.testbed.attacks.registry.ATTACKS` that compute false vectors."""
@@ -94,6 +96,12 @@ def _compute(attack: Attack) -> VectorAttack:
     match attack.name, attack.parameter:
         case "strongest", _:
             return line_search.strongest([_compute(one) for one in attack.among])
+        case "rotated", _:
+            return partial(scopes.in_basis, _compute(*attack.among))
+        case "first-layer", _:
+            return partial(scopes.on_layer, 0, _compute(*attack.among))
+        case "last-layer", _:
+            return partial(scopes.on_layer, -1, _compute(*attack.among))
         case "alie", str(word) if word == SEARCH:
             return line_search.searched_a_little
         case "alie", str(word) if word == PAPER:

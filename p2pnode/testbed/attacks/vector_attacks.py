@@ -6,15 +6,20 @@ dtype and device, and never a view.
 
 from collections import defaultdict, deque
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from math import isfinite, sqrt
 from statistics import NormalDist
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Generator, Tensor
 
 from p2pnode import compat
+from p2pnode.aggregation.basis import Basis
+from p2pnode.aggregation.registry import ROTATED
 from p2pnode.protocols.header import Slot
 
 ALIE_Z = 1.5
@@ -52,6 +57,7 @@ class AttackContext:
         steps: of the whole run; None if unknown.
         are_models: whether the vectors are models, and not updates or gradients.
         slice_index: which slice of the model they are, if the recipe exchanges slices in turn.
+        basis: their layers, and the basis of `rotated-trimmed-mean`; None in `consensus`.
     """
 
     honest: Tensor
@@ -70,10 +76,35 @@ class AttackContext:
     steps: int | None = None
     are_models: bool = False
     slice_index: int = 0
+    basis: Basis | None = None
 
     def move_to(self, vectors: Tensor) -> Tensor:
         """Returns these vectors less the `centre`, so that models can be attacked as updates and gradients are."""
         return vectors if self.centre is None else vectors - self.centre
+
+    @property
+    def layers(self) -> Basis:
+        """Returns the `basis`. If it is unknown, the vectors count as one tensor."""
+        return self.basis or Basis((self.honest.shape[1],))
+
+    def rotated(self) -> "AttackContext":
+        """Returns this context with all vectors in the `basis`, where the rotated trimmed mean is the plain one."""
+        context = self._with_vectors(partial(through_numpy, self.layers.rotate))
+        return replace(context, rule=self.rule.replace(ROTATED, "trimmed-mean"))
+
+    def part(self, place: slice) -> "AttackContext":
+        """Returns this context with only a slice of all vectors."""
+        return replace(self._with_vectors(lambda vectors: vectors[..., place]), basis=self.layers.part(place))
+
+    def _with_vectors(self, change: Callable[[Tensor], Tensor]) -> "AttackContext":
+        own, centre = (None if one is None else change(one) for one in (self.own, self.centre))
+        return replace(self, honest=change(self.honest), own=own, centre=centre)
+
+
+def through_numpy(change: Callable[[NDArray[Any]], NDArray[Any]], vectors: Tensor) -> Tensor:
+    """Applies a function of arrays to a tensor. The result has the tensor's dtype and device, and may overflow."""
+    with np.errstate(all="ignore"):
+        return torch.from_numpy(change(vectors.cpu().double().numpy())).to(vectors)
 
 
 VectorAttack: TypeAlias = Callable[[AttackContext], Tensor]

@@ -12,7 +12,7 @@ from typing import Literal
 from p2pnode.errors import ConfigError
 from p2pnode.testbed.attacks.aiming.worst import Attacks, Search
 from p2pnode.testbed.attacks.false_sizes import lie_among
-from p2pnode.testbed.attacks.registry import ON_SIZES, WORST
+from p2pnode.testbed.attacks.registry import ON_SIZES, SCOPES, WORST
 from p2pnode.testbed.experiments.grid import Cell, Experiment, key_of
 from p2pnode.testbed.experiments.results import Store
 from p2pnode.testbed.simulation.trial import Trial
@@ -115,7 +115,9 @@ class WorstAttacks:
             self._tell(label, len(scores), max(scores, key=_harm))
             return [*map(_harm, new)]
 
-        finalists = Search(harms).finalists(settings.budget, _lies(first), collude=first.byzantine > 1)
+        finalists = Search(harms).finalists(
+            settings.budget, _lies(first), collude=first.byzantine > 1, scopes=_scopes(first)
+        )
         ranked = sorted(zip(self._scores(trials, finalists), finalists, strict=True), key=lambda one: -_harm(one[0]))
         seeds, measured = [trial.seed for trial in trials], [score for score, _ in ranked]
         found = WorstAttack(label, len(scores), settings.seeds, seeds, measured, next(iter(failures), None))
@@ -153,6 +155,12 @@ def _lies(trial: Trial) -> list[str]:
     if lie_among(trial.attack) or not _under(trial, ("zero",)).sweep().weighs:
         return []
     return sorted(ON_SIZES, reverse=True) if load_task(trial.task, trial.data_dir).optimiser is not None else []
+
+
+def _scopes(trial: Trial) -> list[str]:
+    """Returns the scopes in which the search also attacks: single layers, and the basis of a rule that rotates."""
+    recipe = _under(trial, ("zero",)).sweep().plan()
+    return [] if recipe.consensus else [scope for scope in SCOPES if scope != "rotated" or recipe.rotates]
 
 
 def _harm(score: Score) -> float:

@@ -99,9 +99,11 @@ class NodeComputers:
         scenario = self._scenario
         if self.training is None:
             f = scenario.exchanging.f
-            return RandomLearner(self._seed, index, scenario.recipe, f, scenario.steps, self._aggregator)
-        learner = self.training.learner(index % scenario.nodes, scenario.attacks_of(member))
-        self._trainers[member] = learner
+            learner: Learner = RandomLearner(self._seed, index, scenario.recipe, f, scenario.steps, self._aggregator)
+        else:
+            trainer = self.training.learner(index % scenario.nodes, scenario.attacks_of(member))
+            learner = self._trainers[member] = trainer
+        self._checks.basis = learner.basis
         return learner
 
     def models(self) -> dict[PeerId, Tensor]:

@@ -8,6 +8,8 @@ from itertools import combinations
 import numpy as np
 import torch
 
+from p2pnode.aggregation.basis import Basis
+from p2pnode.aggregation.registry import TRIMMED_MEANS
 from p2pnode.arrays.vectors import Vector
 from p2pnode.config.recipe import contraction
 from p2pnode.config.recipe_templates import BROADCASTS
@@ -17,6 +19,7 @@ from p2pnode.protocols.header import Digest, PeerId, Slot, Verify
 from p2pnode.protocols.steps.deferred import DEFERRED_MAX
 from p2pnode.testbed.simulation.process import Process
 from p2pnode.testbed.simulation.scenario import Scenario
+from p2pnode.training.parameters.rotation import exchange_basis
 
 _ROUNDING = 1e-5
 """Rounding error of float32 sums, relative to the largest honest number."""
@@ -24,8 +27,8 @@ _ROUNDING = 1e-5
 _BLOCK = 2**14
 """Coordinates processed at a time, so that dozens of vectors fit into the cache."""
 
-_IN_RANGE = frozenset({"trimmed-mean", "median"})
-"""Rules whose aggregate stays within the range of the honest values in each coordinate."""
+_IN_RANGE = frozenset({*TRIMMED_MEANS, "median"})
+"""Rules whose aggregate stays within the range of the honest values in each coordinate of the rule's basis."""
 
 
 class Violation(P2PNodeError):
@@ -43,6 +46,8 @@ class InvariantChecker:
 
     def __init__(self, scenario: Scenario, network: bytes, verify: Verify) -> None:
         self._scenario = scenario
+        self.basis = Basis(())
+        """This is the basis of the nodes' model, once they have one."""
         self._network = network
         self._verify = verify
         self._honest = frozenset(scenario.honest)
@@ -124,7 +129,12 @@ class InvariantChecker:
     def proposed(self, me: PeerId, slot: Slot, vector: Vector) -> None:
         """Record an honest node's own value in a slot."""
         if self._contractions[slot.exchange] is not None and slot not in self._contracted:
-            self._inputs[slot][me] = vector
+            self._inputs[slot][me] = self._coordinates(slot, vector)
+
+    def _coordinates(self, slot: Slot, vector: Vector) -> Vector:
+        """Returns a vector in the basis of the slot's rule, in which range and contraction are proven."""
+        basis = exchange_basis(self.basis, self._scenario.recipe, slot.step, slot.exchange)
+        return vector if basis is None else basis.rotate(vector)
 
     def mixes(self, me: PeerId, gathered: Gathered) -> None:
         """Check the values that an honest node is about to aggregate."""
@@ -167,7 +177,10 @@ class InvariantChecker:
         slot = gathered.slot
         exchange = self._scenario.recipe.exchanges[slot.exchange]
         members = [member for member, _ in gathered.values]
-        honest = [row for member, row in zip(members, rows, strict=True) if member in self._honest]
+        outcome = self._coordinates(slot, outcome)
+        honest = [
+            self._coordinates(slot, row) for member, row in zip(members, rows, strict=True) if member in self._honest
+        ]
         if exchange.rule != "mean" and self._is_tolerated(len(members) - len(honest)):
             own = rows[members.index(me)] if me in members else None
             self._check_range(me, slot, exchange.rule, honest, own, outcome)
@@ -218,7 +231,7 @@ class InvariantChecker:
             self._scenario.recipe.total and slot.step <= self._reports_lost_until
         ):
             return
-        per_coordinate = self._scenario.recipe.exchanges[slot.exchange].rule == "trimmed-mean"
+        per_coordinate = self._scenario.recipe.exchanges[slot.exchange].rule in TRIMMED_MEANS
         if not per_coordinate and 2 * _radius(outputs) <= float(ratio) * _radius(inputs):
             return  # a diameter is one to two radii, so this usually avoids comparing all pairs
         before, after = _spread(inputs, per_coordinate=per_coordinate), _spread(outputs, per_coordinate=per_coordinate)
@@ -235,6 +248,10 @@ class InvariantChecker:
         liars_tolerated = self._is_tolerated(len(self._scenario.byzantine_members))
         if recipe.slices == 1 or recipe.exchanges[0].rule not in _IN_RANGE or not liars_tolerated:
             return
+        if recipe.rotates:
+            if recipe.wire_dtype != "float32":  # Rounding the values moves the coordinates out of their intervals.
+                return
+            model = self.basis.rotate(model)
         offsets, slack = model - np.arange(len(model)), _ROUNDING * len(model)
         if offsets.min() < -slack or offsets.max() > 1 + slack:
             raise Violation("validity", f"{me} has other elements in the place of its own after step {step}: {model}")

@@ -10,6 +10,7 @@ import numpy as np
 import torch
 
 from p2pnode.aggregation import find
+from p2pnode.aggregation.basis import ROTATED_MIN, Basis
 from p2pnode.arrays.vectors import Vector, WireVector
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
@@ -18,6 +19,7 @@ from p2pnode.testbed.batches import smaller_batches
 from p2pnode.training.batched_gradients import BatchedGradients
 from p2pnode.training.differential_privacy.private_gradients import seeded_sums
 from p2pnode.training.local_step import LocalStep, Mixer, aggregate_received, median_of_peers
+from p2pnode.training.parameters.rotation import exchange_basis, slice_ends
 from p2pnode.training.tasks.user_task import load_task
 from p2pnode.training.trainer import Trainer
 from p2pnode.training.trainer_class import trainer_class
@@ -25,8 +27,8 @@ from p2pnode.training.trainer_class import trainer_class
 LENGTH = 3
 """Elements of a random vector."""
 
-_ORIGIN = torch.zeros(LENGTH, device="cpu")
-"""The centre for rules that measure from the last model."""
+ROTATED_LENGTH = ROTATED_MIN + LENGTH
+"""Under a rule that rotates, a random vector has this many elements, so that most of them lie in blocks."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,13 +68,14 @@ class SharedMixer:
         centre: torch.Tensor | None,
         warn: Callable[[str], None],
         seed: int = 0,
+        basis: Basis | None = None,
     ) -> tuple[Vector, tuple[int, ...]]:
         if centre is not None or find(rule).wants_own:
-            return aggregate_received(rule, rows, f, own, centre, warn, seed)
-        key = (rule, f, own is None, seed, *map(id, rows))
+            return aggregate_received(rule, rows, f, own, centre, warn, seed, basis)
+        key = (rule, f, own is None, seed, basis, *map(id, rows))
         if key not in self._cache:
             failures: list[str] = []
-            result = aggregate_received(rule, rows, f, own, None, failures.append, seed)
+            result = aggregate_received(rule, rows, f, own, None, failures.append, seed, basis)
             if failures:
                 warn(failures[0])
                 return result
@@ -86,7 +89,8 @@ class RandomLearner:
     """Draws a random vector for each step: from a cube, or from its corners, the worst case for averaging.
 
     With r slices it draws a whole model, of 3r−1 elements, so that the last two slices overlap. Element i lies in
-    [i, i+1], so that an aggregate of different elements is noticed.
+    [i, i+1], so that an aggregate of different elements is noticed. Under a rule that rotates, the model is longer, and
+    all this holds for its coordinates in the rule's basis.
     """
 
     def __init__(self, seed: int, process: int, recipe: Recipe, f: int, steps: int, aggregate: Mixer) -> None:
@@ -97,14 +101,18 @@ class RandomLearner:
         self._random = Random(f"{seed} learner {process}")
         self._corners = Random(f"{seed} learner").random() < 0.5
         sliced = recipe.slices > 1
-        self._model = np.arange(LENGTH * recipe.slices - sliced, dtype=np.float32) * sliced
-        self._places = self._model
-        self.length = recipe.slice_length(len(self._model))
+        self.length = ROTATED_LENGTH if recipe.rotates else LENGTH
+        size = self.length * recipe.slices - sliced
+        self.basis = Basis((size,), slice_ends(recipe, size))
+        self._places = np.arange(size, dtype=np.float32) * sliced
+        self._model = self.basis.restore(self._places)
+        self._centre = torch.zeros(self.length, device="cpu")
 
     def train(self, step: int) -> Vector:
         if step < self._gradient_steps:
             draw = self._random.choice if self._corners else lambda ends: self._random.uniform(*ends)
-            self._model = np.array([draw((0.0, 1.0)) for _ in self._places], np.float32) + self._places
+            offsets = np.array([draw((0.0, 1.0)) for _ in self._places], np.float32)
+            self._model = self.basis.restore(offsets + self._places)
         return self._model[self._recipe.slice_at(step, len(self._model))].copy()
 
     def prefetch_gradient(self, step: int, announced: WireVector) -> None:
@@ -119,10 +127,12 @@ class RandomLearner:
     def mix(
         self, step: int, exchange: int, rows: Sequence[WireVector], own: int | None
     ) -> tuple[Vector, tuple[int, ...]]:
-        return self._aggregate(self._recipe.exchanges[exchange].rule, rows, self._f, own, _ORIGIN, lambda _: None, step)
+        rule, basis = self._recipe.exchanges[exchange].rule, exchange_basis(self.basis, self._recipe, step, exchange)
+        return self._aggregate(rule, rows, self._f, own, self._centre, lambda _: None, step, basis)
 
     def resynchronise(self, step: int, exchange: int, rows: Sequence[WireVector]) -> Vector:
-        return median_of_peers(rows, self._f, self._model[self._recipe.slice_at(step, len(self._model))])
+        own = self._model[self._recipe.slice_at(step, len(self._model))]
+        return median_of_peers(rows, self._f, own, exchange_basis(self.basis, self._recipe, step, exchange))
 
     def adopt(self, step: int, vector: Vector) -> Vector:
         if self._recipe.slices == 1:

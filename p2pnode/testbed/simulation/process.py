@@ -8,6 +8,7 @@ from math import inf
 from random import Random
 from typing import Any, Protocol
 
+from p2pnode.aggregation.basis import Basis
 from p2pnode.arrays.vectors import Vector, WireVector
 from p2pnode.config.identity.keys import NodeKey, SignatureVerifier
 from p2pnode.config.recipe_templates import BROADCASTS
@@ -36,6 +37,7 @@ from p2pnode.testbed.attacks.byzantine_node import ByzantineNode
 from p2pnode.testbed.attacks.forged_messages import Sign
 from p2pnode.testbed.simulation.links import VectorLink
 from p2pnode.testbed.simulation.scenario import Scenario
+from p2pnode.training.parameters.rotation import slice_bases
 
 SCORE_HALF_LIFE_S = 3600.0
 
@@ -45,6 +47,7 @@ RESERVED_STEPS = (0, 1, 3, 8)
 
 class Learner(Protocol):
     length: int
+    basis: Basis
 
     def train(self, step: int) -> Vector: ...
 
@@ -206,6 +209,7 @@ def build_core(
     hold_echoes: bool,
     seed: int,
     grace_s: float = inf,
+    basis: Basis | None = None,
 ) -> NodeCore:
     """Build the core of a node that starts, or restarts from its disk.
 
@@ -213,6 +217,7 @@ def build_core(
         ban_s: seconds that its first ban of a peer lasts.
         hold_echoes: whether it delays echoes to sign them in batches.
         grace_s: seconds that it stays after its last step.
+        basis: that of the model, at whose layers an attack may aim.
     """
     recipe, committee = scenario.recipe, scenario.committee
     context = Context(member, committee, network, recipe.dtype, length, disk, verify)
@@ -231,7 +236,8 @@ def build_core(
     attacks = scenario.attacks_of(member)
     handler = None
     if attacks:
-        handler = ByzantineNode(protocol, vectors, disk.sign_anything, attacks, scenario.byzantine_members, seed)
+        bases = slice_bases(basis, scenario.recipe) if basis else ()
+        handler = ByzantineNode(protocol, vectors, disk.sign_anything, attacks, scenario.byzantine_members, seed, bases)
     partials: PartialTransfers[Any] = PartialTransfers()
     scores = PeerScores(committee.n, bans_max(committee, recipe), ban_s, SCORE_HALF_LIFE_S)
     engine = StepEngine(protocol, vectors, partials, scores.all_banned, _sign_nothing if hold_echoes else None, handler)

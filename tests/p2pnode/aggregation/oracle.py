@@ -3,12 +3,14 @@
 Rows are lists of floats. Each rule returns its vector and the rows it kept. Ties go to the lower index.
 """
 
+from hashlib import shake_128
 from itertools import combinations
-from math import dist, floor, inf, sqrt
+from math import dist, floor, gcd, inf, sqrt
 from statistics import fmean
 from statistics import median as middle
 
 import numpy as np
+from scipy import linalg, sparse, stats
 
 from p2pnode.aggregation import RULES
 
@@ -211,6 +213,26 @@ def smallest_maximum_eigenvalue(rows, f, **_):
         return top(covariance([rows[i] for i in subset], [1.0] * len(subset))[1])[0]
 
     return average(rows, min(combinations(range(len(rows)), len(rows) - f), key=widest))
+
+
+def rotation(sizes):
+    """The matrix of docs/specification/rotation.md, for segments of these sizes."""
+    bits = "".join(f"{byte:08b}" for byte in shake_128(b"p2pnode rotated-trimmed-mean").digest(128))
+    parts = []
+    for size in sizes:
+        left = size
+        while size >= 64 and left >= 16:
+            w = max(w for w in range(1, left // 16 + 1) if gcd(w, size) == 1)
+            signs = [-1.0 if bits[64 * k + j % 64] == "1" else 1.0 for k in range(16) for j in range(w)]
+            parts.append(sparse.kron(linalg.hadamard(16) / 4, sparse.eye_array(w)) @ sparse.diags_array(signs))
+            left -= 16 * w
+        parts.append(sparse.eye_array(left))
+    return sparse.block_diag(parts)
+
+
+def rotated_trimmed_mean(rows, f, sizes=None, **_):
+    matrix = rotation(sizes or [len(rows[0])])
+    return matrix.T @ stats.trim_mean(matrix @ np.array(rows, float).T, (f + 0.1) / len(rows), axis=1), range(len(rows))
 
 
 def nnm(rows, f):

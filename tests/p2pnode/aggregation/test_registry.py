@@ -145,7 +145,14 @@ def test_bucketing_needs_exactly_the_vectors_that_leave_enough_buckets(name):
 
 def test_every_part_names_its_source_and_only_theorems_claim_agreement():
     for rule in RULES.values():
-        proven = rule.name in ("mean", "median", "trimmed-mean", "nearest-neighbour", "minimum-diameter")
+        proven = rule.name in (
+            "mean",
+            "median",
+            "trimmed-mean",
+            "rotated-trimmed-mean",
+            "nearest-neighbour",
+            "minimum-diameter",
+        )
         assert all(("agreement is not proven" in bound.source) == (not proven) for bound in rule.bounds.values())
     assert "assumed after nnm" in find("nnm+median").bounds["plain"].source
     assert all(part.source and part.summary for part in PARTS.values())

@@ -5,6 +5,7 @@ import numpy as np
 import pytest
 
 from p2pnode.aggregation import RULES, aggregate_with_info, contribution
+from p2pnode.aggregation.basis import Basis
 from p2pnode.arrays.vectors import to_wire
 from p2pnode.config.recipe import build_recipe
 from p2pnode.monitoring import history as history_module
@@ -363,3 +364,13 @@ def test_plain_mean_trims_nobody_away_although_one_vector_lies_far_off(recipe):
     history.record_aggregate(gathered(range(5)), announced, rows.mean(0).numpy(), range(5), 0.5)
     history.record_step(0, {}, lambda slot: ())
     assert [history.usage.report_for(peer).weight for peer in range(1, 5)] == [1000] * 4
+
+
+def test_excluded_share_is_counted_in_the_basis_of_the_rule():
+    basis, coordinates = Basis((3000,)), vectors(7, 3000).numpy()
+    coordinates[5], coordinates[6] = np.median(coordinates[:5], axis=0), coordinates.max(axis=0) + 0.01
+    history = History(NAMES, 0, build_recipe("trimmed", Committee(7, 1), rule="rotated-trimmed-mean"), 1, 3000, seed=1)
+    rows = basis.restore(coordinates)
+    history.record_aggregate(gathered(range(7)), rows, rows[5], range(7), 0.5, basis=basis)
+    history.record_step(0, {}, lambda _: ())
+    assert view(history)["excluded"][5:] == [0, 1]

@@ -27,6 +27,13 @@ LISTED = (
 )
 """The known attacks that a search tries as they are. Colluders also try `fan`."""
 
+IN_SCOPE = {
+    "rotated": ("alie", "alie=10", "fang", "min-max", "sparse-alie"),
+    "first-layer": ("ipm=10", "drift"),
+    "last-layer": ("ipm=10", "alie=10", "drift", "aimed=large=-1+reach=100"),
+}
+"""The known attacks that a search also tries in each scope. The last spends the room of a block on a few weights."""
+
 _REACH = 4.0
 """Beyond the radius at which the Huber means clip. The search then finds out whether a shorter pull does more harm."""
 
@@ -65,7 +72,9 @@ class Search:
         self._harms, self._study = harms, _new_study()
         self.tried: dict[Attacks, float] = {}
 
-    def finalists(self, budget: int, lies: Sequence[str], *, collude: bool) -> list[Attacks]:
+    def finalists(
+        self, budget: int, lies: Sequence[str], *, collude: bool, scopes: Sequence[str] = ()
+    ) -> list[Attacks]:
         """Returns the two worst of the listed attacks, and the worst choice of `aimed` that the optimiser finds.
 
         Their harms are too high, since they were chosen for them. So the caller measures them again on other seeds.
@@ -74,18 +83,21 @@ class Search:
             budget: the most choices of `aimed` that are tried, with the `STARTS`.
             lies: attacks of which one is added to each attack on vectors. The worst listed attack decides which.
             collude: whether there are several attackers.
+            scopes: the keys of `IN_SCOPE` that apply to the network. The optimiser may run `aimed` in them, too.
         """
-        known = self._ranked([(attack, *lies[:1]) for attack in (*LISTED, *["fan"] * collude)])
+        scoped = (f"{scope}={attack}" for scope in scopes for attack in IN_SCOPE[scope])
+        known = self._ranked([(attack, *lies[:1]) for attack in (*LISTED, *["fan"] * collude, *scoped)])
         lie = self._ranked([(known[0][0], lie) for lie in lies])[0][1:] if lies else ()
         aimed = [(str(aim), *lie) for aim in STARTS]
         self._ranked(aimed)
         for aim in STARTS:
-            self._study.enqueue_trial(_parameters_of(aim))
+            self._study.enqueue_trial({**_parameters_of(aim), "prefix": ""})
         for _ in range(budget):
             if math.inf in self.tried.values():
                 break
             trial = self._study.ask()
-            aimed.append(attacks := (str(_suggested(trial)), *lie))
+            prefix = trial.suggest_categorical("prefix", ["", *(f"{one}=" for one in scopes)]) if scopes else ""
+            aimed.append(attacks := (f"{prefix}{_suggested(trial)}", *lie))
             self._ranked([attacks])
             self._study.tell(trial, self.tried[attacks])
         return [*((attacks[0], *lie) for attacks in known[:2]), self._ranked(aimed)[0]]

@@ -118,11 +118,11 @@ def test_more_byzantine_than_honest_members_are_possible():
 def test_rule_by_coordinate_receives_the_model_as_centre(monkeypatch):
     centres = []
 
-    def rule(_rule, rows, *, f, own, centre):
+    def rule(_rule, rows, *, f, own, centre, basis=None):
         centres.append(centre)
         return rows[own].abs()
 
-    monkeypatch.setattr(search, "find", lambda _: SimpleNamespace(wants_centre=True))
+    monkeypatch.setattr(search, "find", lambda _: SimpleNamespace(wants_centre=True, rotates=False))
     monkeypatch.setattr(search, "aggregate", rule)
     model = torch.arange(200.0)
     known, unknown = context("by coordinate", centre=model), context("by coordinate")
@@ -135,10 +135,10 @@ def test_rule_by_coordinate_receives_the_model_as_centre(monkeypatch):
 
 
 def test_rule_by_distance_receives_the_centre_in_the_same_coordinates(monkeypatch):
-    def nearest_to_the_model(_rule, rows, *, f, own, centre):
+    def nearest_to_the_model(_rule, rows, *, f, own, centre, basis=None):
         return rows[(rows - centre).norm(dim=1).argsort()[: len(rows) - f]].mean(dim=0)
 
-    monkeypatch.setattr(search, "find", lambda _: SimpleNamespace(wants_centre=True))
+    monkeypatch.setattr(search, "find", lambda _: SimpleNamespace(wants_centre=True, rotates=False))
     monkeypatch.setattr(search, "aggregate", nearest_to_the_model)
     one = context("by distance", centre=torch.full((200,), -0.4))
     assert uses_distances("by distance", 13, 3)

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from p2pnode.testbed.attacks.aiming.worst import LISTED
+from p2pnode.testbed.attacks.aiming.worst import IN_SCOPE, LISTED
 from p2pnode.testbed.attacks.registry import parse
 from p2pnode.testbed.experiments import summary
 from p2pnode.testbed.experiments.engine import TrialFinished, run_trials
@@ -76,7 +76,11 @@ def test_search_beats_the_list_within_its_budget_and_is_measured_on_other_seeds(
     assert others[0].attack == "drift,withhold"
     assert {",".join(trial.attack) for trial in rows[1].cell.trials.values()} == {worst.attack}
     assert (rows[1].cell.label, rows[1].mean.mean) == ("attack worst,withhold", worst.value)
-    assert sum(trial.seed == 7 for trial in ran) == found.tried <= len(LISTED) + 20
+    assert (
+        sum(trial.seed == 7 for trial in ran)
+        == found.tried
+        <= len(LISTED) + len(IN_SCOPE["first-layer"] + IN_SCOPE["last-layer"]) + 20
+    )
     assert sum(trial.seed != 7 for trial in ran) == 2 * (1 + len(found.finalists))
     table_and_finds = r"(?m)^ \S.*|,withhold|, \d+|(?<=--attack ).*"
     assert_quoted("docs/attack/experiments.md", "the worst of", "\n".join(worst_attacks([found])), table_and_finds)
@@ -150,3 +154,16 @@ def test_each_cell_and_the_reference_get_their_own_search(tmp_path):
 def test_search_that_would_mislead_is_refused(tmp_path, text, code):
     with raises(code):
         experiment(tmp_path, text)
+
+
+@pytest.mark.parametrize(
+    ("setting", "scopes"),
+    [
+        ('recipe = "consensus"', set()),
+        ('rule = "trimmed-mean"', {"first-layer", "last-layer"}),
+        ('rule = "rotated-trimmed-mean"', {"first-layer", "last-layer", "rotated"}),
+    ],
+)
+def test_search_attacks_the_layers_and_the_basis_that_the_network_has(tmp_path, setting, scopes):
+    _, _, ran = search(tmp_path, text=SHORT.replace("[base]", f"[base]\n{setting}"))
+    assert {parse(trial.attack[0]).name for trial in ran} & IN_SCOPE.keys() == scopes

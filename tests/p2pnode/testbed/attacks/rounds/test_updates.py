@@ -5,6 +5,7 @@ import pytest
 import torch
 
 from p2pnode.testbed.attacks import line_search, vector_attacks
+from p2pnode.testbed.attacks.registry import SCOPES
 from p2pnode.testbed.attacks.rounds import masks
 from p2pnode.testbed.attacks.strategies import VECTOR_ATTACKS
 from p2pnode.testbed.experiments.grid import Options, TrialSettings
@@ -35,7 +36,8 @@ def rounds_under(attack, monkeypatch, **options):
     return list(seen.values())
 
 
-@pytest.mark.parametrize("attack", sorted(VECTOR_ATTACKS - {"false-alarms"}))  # the simulator runs no sets
+# The simulator has no sets, and an attacker in rounds knows no layers.
+@pytest.mark.parametrize("attack", sorted(VECTOR_ATTACKS - {"false-alarms", *SCOPES}))
 def test_valid_false_updates_count_in_every_round(attack, monkeypatch):
     assert [len(updates) for updates, _ in rounds_under(attack, monkeypatch)] == [NODES - (attack in INVALID)] * STEPS
 

@@ -1,0 +1,107 @@
+"""Implements the trimmed mean in a rotated basis, which keeps much of a change that only one site makes.
+
+Such a change is large in a few weights, where the plain trimmed mean drops it. `Basis` spreads it thinly over many
+coordinates, in most of which it is not extreme.
+
+Each vector is rotated as it was sent, with additions in a fixed order, so all members get the same coordinates of it.
+Its difference from a member's own model would not do: a huge vector would then be rounded differently at each member,
+as if its sender had equivocated.
+
+Only the result's difference from an *origin* is rotated back, so a block on which the honest vectors agree comes out
+exactly. The origin is the median of the first 2f+1 vectors. In exact arithmetic, it has no effect.
+
+This module is the reference in torch, and serves GPUs and short vectors. `cpu_rotated` gives equal results.
+"""
+
+from collections.abc import Iterator
+from functools import reduce
+
+import torch
+from torch import Tensor
+
+from p2pnode.aggregation.basis import BLOCK, PERIOD, SIGNS, Basis, Tile
+from p2pnode.aggregation.kernels.dispatch import serves_cpu
+from p2pnode.aggregation.rows import Rows, stack_rows
+from p2pnode.aggregation.rules import coordinate
+from p2pnode.errors import NonFinite, ShapeMismatch
+from p2pnode.protocols.committee import honest_majority_quorum
+
+
+def trimmed_mean(vectors: Rows, f: int, basis: Basis | None) -> Tensor:
+    """Returns the vector whose coordinates in `basis` are the trimmed means of the n vectors' coordinates.
+
+    If at most f vectors are Byzantine and n ≥ 2f+1, each of these coordinates lies within the range of the honest
+    ones. A single value of the result need not. Without a basis, each vector counts as one tensor.
+
+    Raises:
+        ShapeMismatch: The basis is for vectors of another length.
+        NonFinite, NonFiniteInput: A compiled kernel met NaN or infinity, in a vector or in the result. Where torch
+            does the work, the caller must look for these.
+    """
+    length = len(vectors[0])
+    basis = basis or Basis((length,))
+    if basis.length != length:
+        raise ShapeMismatch(f"the basis is for vectors of {basis.length} values, but these have {length}")
+    if f == 0:  # The mean is the same in every basis, and without the rotation it keeps exact zeros.
+        return coordinate.trimmed_mean(vectors, f)
+    places = torch.from_numpy(basis.unrotated).to(vectors[0].device)
+    unrotated = torch.stack([row.index_select(0, places) for row in vectors])
+    if serves_cpu(vectors):
+        from p2pnode.aggregation.kernels import cpu_rotated  # The import is late because it loads a compiler.
+
+        out = cpu_rotated.trimmed_blocks(vectors, f, basis)
+        if out is None or not unrotated.isfinite().all():
+            raise NonFinite(f"the rows to be averaged differ by more than {unrotated.dtype} can hold")
+    else:
+        out = _trimmed_blocks(stack_rows(vectors), f, basis)
+    return out.index_copy_(0, places, coordinate.trimmed_mean(unrotated, f)) if len(places) else out
+
+
+def _trimmed_blocks(vectors: Tensor, f: int, basis: Basis) -> Tensor:
+    """Returns a vector with the rule's result in all blocks. Its unrotated values are not set."""
+    out = vectors.new_empty(vectors.shape[1])
+    blocks = (coordinate.BLOCK_PER_THREAD if out.is_cpu else coordinate.BLOCK_ON_ACCELERATOR) // BLOCK
+    dtype = torch.promote_types(out.dtype, torch.float32)
+    # Every tile begins at a multiple of the period, so all have the same signs.
+    signs = torch.from_numpy(SIGNS).to(out.device, dtype).repeat(1, min(blocks, len(out) // BLOCK) // PERIOD + 1)
+    for tiles in _batches(basis, blocks):
+        widths = [tile.stop - tile.first for tile in tiles]
+        values = torch.cat([tile.of(vectors) for tile in tiles], dim=2).to(dtype)
+        result = _trimmed(values, torch.cat([signs[:, :width] for width in widths], dim=1), f)
+        for tile, part in zip(tiles, result.split_with_sizes(widths, dim=1), strict=True):
+            tile.of(out).copy_(part)
+    return out
+
+
+def _batches(basis: Basis, blocks: int) -> Iterator[list[Tile]]:
+    """Yields all tiles in lists of at most so many blocks, so that small tensors share the cost of calling torch."""
+    batch, room = list[Tile](), blocks
+    for tile in basis.tiles(blocks):
+        if tile.stop - tile.first > room:
+            yield batch
+            batch, room = [], blocks
+        batch.append(tile)
+        room -= tile.stop - tile.first
+    if batch:
+        yield batch
+
+
+def _trimmed(values: Tensor, signs: Tensor, f: int) -> Tensor:
+    """Applies the rule to k blocks. `values` has the shape (n, BLOCK, k), and `signs` and the result (BLOCK, k)."""
+    (origin,) = coordinate.ranks(values[: honest_majority_quorum(f)], f, f + 1)
+    # The difference of two coordinates has 2·BLOCK terms. Each is divided by that first, so that no sum can overflow.
+    coordinates = _hadamard(torch.cat([values, origin[None]]) * (signs / (2 * BLOCK)))
+    kept = [one - coordinates[-1] for one in coordinate.ranks(coordinates[:-1], f, len(values) - f)]
+    return origin + _hadamard(reduce(torch.add, kept) * (2 / len(kept))) * signs
+
+
+def _hadamard(values: Tensor) -> Tensor:
+    """Returns the Hadamard transform of blocks of shape (…, BLOCK, k). Applied twice, it multiplies them by BLOCK.
+
+    It only adds and subtracts, because a GPU may round the inputs of a matrix product to ten bits. The order of
+    these operations is part of the permanent format.
+    """
+    for _ in range(BLOCK.bit_length() - 1):
+        even, odd = values[..., ::2, :], values[..., 1::2, :]
+        values = torch.cat([even + odd, even - odd], dim=-2)
+    return values

@@ -1,0 +1,125 @@
+"""The rotated trimmed mean against SciPy, both in torch and in the compiled kernel."""
+
+import numpy as np
+import pytest
+import torch
+
+from p2pnode.aggregation import aggregate, aggregate_with_info
+from p2pnode.aggregation.basis import Basis
+from p2pnode.aggregation.kernels import llvm
+from p2pnode.aggregation.registry import ROTATED
+from p2pnode.aggregation.rules import rotated
+from p2pnode.errors import NonFinite, ShapeMismatch
+from tests.p2pnode.aggregation.oracle import nnm, rotated_trimmed_mean
+from tests.raising import raises
+
+HUGE = torch.finfo(torch.float32).max
+
+SHORT, LONG = Basis((640, 10, 0, 64, 1300)), Basis((640, 10, 0, 64, 16 * 257, 30000))
+"""Five vectors of the second are long enough for the compiled kernel."""
+
+on_both_paths = pytest.mark.parametrize("basis", [SHORT, LONG], ids=["torch", "compiled"])
+
+
+def normal(n, basis):
+    return torch.randn(n, basis.length, generator=torch.Generator().manual_seed(n))
+
+
+def expected(rows, f, basis):
+    return rotated_trimmed_mean(rows, f, sizes=basis.sizes)[0]
+
+
+@on_both_paths
+@pytest.mark.parametrize(("n", "f"), [(2, 0), (4, 1), (5, 1), (9, 2), (7, 3)])
+def test_result_is_that_of_scipy(basis, n, f):
+    rows = normal(n, basis)
+    assert np.allclose(aggregate(ROTATED, list(rows), f=f, basis=basis), expected(rows.numpy(), f, basis), atol=2e-6)
+
+
+def test_rule_follows_a_pre_aggregation():
+    rows = normal(5, SHORT).double()
+    found = aggregate(f"nnm+{ROTATED}", rows, f=1, basis=SHORT)
+    assert np.allclose(found, expected(nnm(rows.tolist(), 1), 1, SHORT), rtol=0, atol=1e-12)
+
+
+@pytest.mark.parametrize(("dtype", "lanes"), [(torch.float32, 8), (torch.float32, 16), (torch.bfloat16, 16)])
+def test_kernel_equals_torch_exactly_for_any_layers(monkeypatch, dtype, lanes):
+    monkeypatch.setattr(llvm, "widest", lambda form: llvm.Format(form.bits, lanes))
+    basis = Basis((*range(60, 300, 7), *np.random.default_rng(0).integers(0, 9000, 12).tolist(), 140_000), rest=5)
+    rows = normal(5, basis).to(dtype)
+    compiled = aggregate(ROTATED, rows, f=1, basis=basis)
+    monkeypatch.setattr(rotated, "serves_cpu", lambda _: False)
+    assert torch.equal(compiled, aggregate(ROTATED, rows, f=1, basis=basis))
+
+
+@on_both_paths
+@pytest.mark.parametrize("liar", range(5))
+def test_equal_honest_rows_of_any_scale_come_out_exactly(basis, liar):
+    values, false = normal(2, basis)
+    honest = (values * 10.0 ** (torch.arange(basis.length) % 83 - 44)).clamp(-HUGE, HUGE)
+    rows = honest.repeat(5, 1)
+    rows[liar] = HUGE * false.sign()
+    assert torch.equal(aggregate(ROTATED, rows, f=1, basis=basis), honest)
+
+
+@on_both_paths
+def test_largest_possible_coordinate_does_not_overflow(basis):
+    signs = torch.ones(basis.length)
+    for tile in basis.tiles():
+        tile.of(signs)[:] = torch.from_numpy(tile.signs)
+    rows = HUGE * torch.stack([-signs, *[signs] * 4])
+    assert torch.equal(aggregate(ROTATED, rows, f=1, basis=basis), rows[1])
+
+
+@on_both_paths
+@pytest.mark.parametrize("liars", [[0, 1], [2, 8]])
+def test_huge_false_values_cost_no_precision(basis, liars):
+    rows = 1 + 1e-4 * normal(9, basis)
+    rows[liars] = torch.from_numpy(basis.restore(normal(2, basis).sign().numpy())) * (HUGE / 4)
+    error = aggregate(ROTATED, rows, f=2, basis=basis).numpy() - expected(rows.numpy(), 2, basis)
+    assert np.abs(error).max() < 2**-21
+
+
+@on_both_paths
+def test_huge_vector_has_the_same_coordinates_beside_any_other_vectors(basis):
+    """Otherwise its sender could equivocate by rounding. Most of its coordinates here are only rounding errors."""
+    spikes = (np.arange(basis.length) % 16 == 0) * 1e8
+    false = torch.from_numpy(basis.restore(spikes) + normal(1, basis)[0].numpy()).float()
+    seen = []
+    for low, high in ((-100, 100), (-150, 130)):
+        honest = torch.from_numpy(basis.restore(np.outer((low, low, high, high), np.ones(basis.length)))).float()
+        seen.append(basis.rotate(aggregate(ROTATED, [*honest, false], f=2, basis=basis).numpy())[spikes == 0])
+    assert np.allclose(*seen, atol=1e-3)
+
+
+def test_order_of_the_additions_is_a_permanent_format():
+    values = wanted = normal(16, SHORT).numpy()
+    for _ in range(4):
+        wanted = np.array([wanted[k] + sign * wanted[k + 1] for sign in (1, -1) for k in range(0, 16, 2)])
+    assert np.array_equal(rotated._hadamard(torch.from_numpy(values)), wanted)
+
+
+@on_both_paths
+@pytest.mark.parametrize("bad", [torch.nan, torch.inf])
+def test_row_that_is_not_finite_is_dropped_wherever_the_value_is(basis, bad):
+    for place in (0, 639, 645, 700, 1003, basis.length - 1):
+        rows = normal(5, basis)
+        rows[place % 5, place] = bad
+        assert aggregate_with_info(ROTATED, rows, f=1, basis=basis).dropped == (place % 5,)
+
+
+@on_both_paths
+def test_result_beyond_the_largest_float_is_an_error(basis):
+    with raises("training.non-finite", NonFinite):
+        aggregate(ROTATED, HUGE * normal(5, basis).sign(), f=1, basis=basis)
+
+
+def test_much_of_a_change_that_only_one_site_makes_survives():
+    rows = (torch.randint(5, (4000,), generator=torch.Generator().manual_seed(0)) == torch.arange(5)[:, None]).float()
+    assert not aggregate("trimmed-mean", rows, f=1).any()
+    assert aggregate(ROTATED, rows, f=1).mean() > 0.8 * rows.mean()
+
+
+def test_basis_of_another_length_is_refused():
+    with raises("training.shape-mismatch", ShapeMismatch, match="basis"):
+        aggregate(ROTATED, normal(5, LONG)[:, 1:], f=1, basis=LONG)
