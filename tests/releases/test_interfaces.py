@@ -165,7 +165,8 @@ def test_setting_an_attribute_under_a_former_path_takes_effect(monkeypatch):
 def test_step_protocol_takes_a_recipe_under_its_former_path():
     former, recipe = import_module("p2pnode.node.steps.step_protocol"), build_recipe("trimmed", Committee(5, 1))
     protocol = former.StepProtocol(ideal.party(n=5), recipe, 9, 3, first_step=2, said={})
-    assert (protocol.plan, protocol.position.step, protocol.progress.retained) == (recipe.step_plan(9), 2, 3)
+    assert (protocol.plan, protocol.present_step, protocol.retained) == (recipe.step_plan(9), 2, 3)
+    assert all(hasattr(protocol, name) for name in former._PLACES)
 
 
 def test_unknown_module_is_still_unknown():
