@@ -5,7 +5,8 @@ import pytest
 import p2pnode.protocols.steps.meeting
 import p2pnode.testbed.simulation.network
 from p2pnode.config.recipe_templates import BROADCASTS
-from p2pnode.protocols.header import PeerId
+from p2pnode.protocols.effects import Echo
+from p2pnode.protocols.header import SIGNATURE_BYTES, PeerId
 from p2pnode.testbed.simulation.network import SimulatedNetwork
 from p2pnode.testbed.simulation.schedules import SCHEDULES
 from p2pnode.testbed.simulation.sweep import ATTACKS_IN_TURN, Sweep, run_one
@@ -164,6 +165,36 @@ class Stopping(Counting):
                 self.schedule_crash(member)
                 self.at(self.now + 1.0 + member, lambda member=member: self.restart(member))
         super()._handle(process, event)
+
+
+class CutAtBatches(SimulatedNetwork):
+    """Now and then, an honest node crashes or loses its power while it sends the echoes of a batch signature."""
+
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+        self.power_cuts = []
+
+    def _run_batch(self, process, actions):
+        echoes = [one.message for one in actions if isinstance(getattr(one, "message", None), Echo)]
+        has_batch = any(len(echo.signature) > SIGNATURE_BYTES for echo in echoes)
+        if not (has_batch and process.member in self._honest and self.random.random() < 0.3):
+            super()._run_batch(process, actions)
+            return
+        process.crash_after = self.random.randrange(len(actions))
+        super()._run_batch(process, actions)
+        self._stop(process)
+        self.power_cuts.append(self.random.random() < 0.5)
+        self.at(self.now + 1.0, self.restart, process.member, self.power_cuts[-1])
+
+
+def test_guarantees_hold_although_crashes_and_power_cuts_meet_batch_signatures():
+    one = sweep("trimmed", 5, attacks=(("equivocate",), ("twins",), ("selective",)), schedules=("random",), steps=4)
+    power_cuts = []
+    for seed in range(12):
+        network = CutAtBatches(one.scenario(seed), seed)
+        network.run()
+        power_cuts += network.power_cuts
+    assert min(power_cuts.count(True), power_cuts.count(False)) >= 3
 
 
 def test_node_far_behind_catches_up_by_joining_a_later_step():

@@ -50,7 +50,7 @@ def fault_free_cost(scenario: Scenario, length: int) -> Cost:
     """The cost of a run without Byzantine nodes or losses, with equal links and vectors of `length` elements.
 
     If delays differ much, a slow node may skip an echo or request a vector again. The real cost then differs by a few
-    messages.
+    messages. The formula counts single signatures, which are shorter than batch signatures.
     """
     n = scenario.nodes
     link_setup: tuple[WireMessage, ...] = (Have(), Hello(0), Done())

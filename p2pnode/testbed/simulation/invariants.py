@@ -88,12 +88,14 @@ class InvariantChecker:
             case HeaderEcho(signed):
                 self._check_consistent(me, ("echo", message.slot, message.origin), signed.header.digest)
                 self._check_stored(me, signed.header.digest)
-            case Echo(slot, origin, signature):
-                self._check_consistent(me, ("echo", slot, origin), signature)
             case Ready(slot, origin, digest):
                 self._check_consistent(me, ("ready", slot, origin), digest)
             case Certificate():
                 self._check_certificate(message)
+
+    def echoed(self, me: PeerId, echo: Echo, statement: bytes) -> None:
+        """Check that a node echoes one vector of each origin. After a restart, it may sign that in another batch."""
+        self._check_consistent(me, ("echo", echo.slot, echo.origin), statement)
 
     def _check_consistent(self, me: PeerId, place: tuple[object, ...], statement: object) -> None:
         known = self._statements.setdefault((me, *place), statement)

@@ -41,8 +41,8 @@ from p2pnode.node.events import (
     VectorStored,
 )
 from p2pnode.node.steps.step_engine import STRAGGLERS_EVERY_S, StepEngine
-from p2pnode.protocols.effects import Evidence, Hello, Message, Proposal, ReportFault, Send, SendAll
-from p2pnode.protocols.header import Digest, PeerId, Verify
+from p2pnode.protocols.effects import Echo, Evidence, Hello, Message, Proposal, ReportFault, Send, SendAll
+from p2pnode.protocols.header import DIGEST_BYTES, Digest, PeerId, Verify
 from p2pnode.protocols.steps.meeting import reserved_steps_max
 from p2pnode.storage.vector_store import Admission
 from p2pnode.testbed.attacks.forged_messages import Sign
@@ -337,6 +337,7 @@ class SimulatedNetwork:
             self.connect(process.member, peer)
 
     def _restore(self, process: Process) -> None:
+        process.disk.forget_batches()
         self.checks.restarted(process.core.engine.position.step, process.disk.first_step)
         if process.disk.checkpoint is not None:
             process.learner.restore(process.disk.checkpoint[1])
@@ -486,10 +487,20 @@ class SimulatedNetwork:
 
     def _check_sent(self, process: Process, message: Message) -> None:
         self.checks.said(process.member, message)
+        if isinstance(message, Echo):
+            self.checks.echoed(process.member, message, self._statement_of(process, message))
         if isinstance(message, Proposal) and message.origin == process.member:
             vector = process.steps.vectors.get(message.signed.header.digest)
             if vector is not None:
                 self.checks.proposed(process.member, message.slot, from_wire(vector))
+
+    def _statement_of(self, process: Process, echo: Echo) -> bytes:
+        """Returns the statement that an honest node's echo signs, which must be the one in its journal."""
+        me, any_header = process.member, process.core.party.header(echo.origin, echo.slot, bytes(DIGEST_BYTES))
+        statement = process.disk.reserved(any_header.echo().slot_key)
+        if statement is None or not self._verify(me, statement, echo.signature):
+            raise Violation("consistency", f"{me} sends another echo than its journal has in {echo.slot}")
+        return statement
 
     def _record_fault(self, process: Process, report: ReportFault) -> None:
         if process.member not in self._honest:

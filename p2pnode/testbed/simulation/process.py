@@ -1,6 +1,6 @@
 """A simulated process: a node's core, its memory, and the disk that survives a crash."""
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from hashlib import blake2b
@@ -10,6 +10,7 @@ from typing import Any, Protocol
 
 from p2pnode.aggregation.basis import Basis
 from p2pnode.arrays.vectors import Vector, WireVector
+from p2pnode.config.identity.batch_signatures import sign_batch
 from p2pnode.config.identity.keys import NodeKey, SignatureVerifier
 from p2pnode.config.recipe_templates import BROADCASTS
 from p2pnode.network.peer_scores import PeerScores
@@ -80,6 +81,9 @@ class Disk:
         sign: signs anything as this node.
         ahead: steps that the node reserves at a time, as `p2pnode.storage.signer` does.
         last_pass: the first of the last steps, which are never reserved.
+
+    Attributes:
+        batched: the step of each statement that this process has signed with a batch signature, by its slot key.
     """
 
     def __init__(self, sign: Callable[[bytes], Signature], ahead: int = 0, last_pass: int = 0) -> None:
@@ -95,9 +99,27 @@ class Disk:
         self.outbox: dict[Slot, tuple[Digest, WireVector]] = {}
         self.checkpoint: tuple[int, Any] | None = None
         self.evidence: dict[PeerId, Equivocation] = {}
+        self.batched: dict[str, int] = {}
+        self._ahead_of_time: dict[bytes, Signature] = {}
 
     def sign(self, claim: SigningRequest) -> Signature | None:
-        return self.sign_anything(claim.statement) if self.reserve(claim) else None
+        if not self.reserve(claim):
+            return None
+        return self._ahead_of_time.get(claim.statement) or self.sign_anything(claim.statement)
+
+    def sign_batch(self, claims: Iterable[SigningRequest]) -> None:
+        allowed = [claim for claim in claims if self.reserve(claim)]
+        self._ahead_of_time = sign_batch(self.sign_anything, [claim.statement for claim in allowed])
+        if len(allowed) > 1:
+            self.batched |= {claim.slot_key: claim.step for claim in allowed}
+
+    def forget_batches(self) -> None:
+        """Drops the batch signatures, which a node holds only in memory. After a restart, it may form other batches."""
+        self._ahead_of_time, self.batched = {}, {}
+
+    @property
+    def has_unflushed_batch(self) -> bool:
+        return not self._pending.keys().isdisjoint(self.batched)
 
     def reserve(self, claim: SigningRequest) -> bool:
         known = self.reserved(claim.slot_key)
@@ -240,12 +262,10 @@ def build_core(
         handler = ByzantineNode(protocol, vectors, disk.sign_anything, attacks, scenario.byzantine_members, seed, bases)
     partials: PartialTransfers[Any] = PartialTransfers()
     scores = PeerScores(committee.n, bans_max(committee, recipe), ban_s, SCORE_HALF_LIFE_S)
-    engine = StepEngine(protocol, vectors, partials, scores.all_banned, _sign_nothing if hold_echoes else None, handler)
+    engine = StepEngine(
+        protocol, vectors, partials, scores.all_banned, disk.sign_batch if hold_echoes else None, handler
+    )
     return NodeCore(context, engine, partials, scores, grace_s)
-
-
-def _sign_nothing(requests: list[SigningRequest]) -> None:
-    """Sign nothing ahead, because ideal signatures cost nothing."""
 
 
 class _BroadcastVectors(VectorStore):
@@ -277,7 +297,7 @@ def signatures(scenario: Scenario, random: Random) -> tuple[dict[PeerId, Sign], 
         # The real verifier takes a batch signature apart. Only its check of Ed25519 is replaced.
         with_batches = SignatureVerifier([bytes(32)] * len(members), lambda _: ideal.verify)
         signs: dict[PeerId, Sign] = {member: partial(ideal.sign, member) for member in members}
-        return signs, ideal.verify if scenario.recipe.consensus is None else with_batches
+        return signs, with_batches
     keys = {member: NodeKey.of_seed(random.randbytes(32)) for member in members}
     verify = SignatureVerifier([key.public_key for key in keys.values()])
     return {member: key.sign for member, key in keys.items()}, verify

@@ -54,10 +54,6 @@ class RoundChecker:
             case Seal(model):
                 self._once(model, "seal", me)
 
-    def echoed(self, me: PeerId, slot: Slot, origin: PeerId, statement: bytes) -> None:
-        """Check that a node echoes one update of each origin. After a restart, it may sign that in another batch."""
-        self._once(statement, "echo", me, slot, origin)
-
     def kept(self, me: PeerId, kept: Keep) -> None:
         """Check that a power cut would no longer lose a record, now that the node acts on it."""
         if (kept.slot, digest_of(np.frombuffer(encode_kept(kept.record), np.uint8))) not in self.logs[me].durable:

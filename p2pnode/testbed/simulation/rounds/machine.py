@@ -1,12 +1,11 @@
 """The disk and the replica of a simulated node in rounds."""
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from hashlib import sha256
 from random import Random
 
 import numpy as np
 
-from p2pnode.config.identity.batch_signatures import sign_batch
 from p2pnode.masking.scheme import NoisyScheme
 from p2pnode.node.rounds.masked.updates import MaskedUpdates
 from p2pnode.node.rounds.replica import Payload
@@ -90,7 +89,6 @@ class RoundDisk(Disk):
 
     Attributes:
         is_failing: whether the power fails before the next flush of the journal.
-        batched: the step of each statement that this process has signed with a batch signature, by its slot key.
     """
 
     def __init__(self, sign: Callable[[bytes], Signature]) -> None:
@@ -100,16 +98,10 @@ class RoundDisk(Disk):
         """The first step without a signature."""
         self.change_memory: Memory | None = None
         self.is_failing = False
-        self.batched: dict[str, int] = {}
-        self._ahead_of_time: dict[bytes, Signature] = {}
 
     @property
     def dirty(self) -> bool:
         return bool(self._pending)
-
-    @property
-    def has_unflushed_batch(self) -> bool:
-        return not self._pending.keys().isdisjoint(self.batched)
 
     @property
     def signatures(self) -> int:
@@ -130,15 +122,6 @@ class RoundDisk(Disk):
         self.checkpoint, self.evidence = backup.checkpoint, dict(backup.evidence)
         self.change_memory = backup.change_memory
 
-    def sign(self, claim: SigningRequest) -> Signature | None:
-        return self._ahead_of_time.get(claim.statement) or super().sign(claim)
-
-    def sign_batch(self, claims: Iterable[SigningRequest]) -> None:
-        allowed = [claim for claim in claims if self.reserve(claim)]
-        self._ahead_of_time = sign_batch(self.sign_anything, [claim.statement for claim in allowed])
-        if len(allowed) > 1:
-            self.batched |= {claim.slot_key: claim.step for claim in allowed}
-
     def reserve(self, claim: SigningRequest) -> bool:
         if not claim.exclusive:
             return claim.step >= self._min_step
@@ -154,7 +137,8 @@ class RoundDisk(Disk):
         super().flush()
 
     def cut_power(self) -> None:
-        self._pending, self._ahead_of_time, self.batched = {}, {}, {}
+        self._pending = {}
+        self.forget_batches()
 
     def forget(self, step: int) -> None:
         self.check_floor()

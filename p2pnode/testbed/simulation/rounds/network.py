@@ -29,7 +29,7 @@ from p2pnode.node.rounds.round_engine import RoundEngine
 from p2pnode.protocols.change import Change
 from p2pnode.protocols.effects import Echo
 from p2pnode.protocols.evidence import EvidencePool
-from p2pnode.protocols.header import DIGEST_BYTES, Digest, Header, PeerId, Slot
+from p2pnode.protocols.header import Digest, Header, PeerId, Slot
 from p2pnode.protocols.protocol import Context
 from p2pnode.protocols.reconfiguration import Reconfiguration
 from p2pnode.protocols.rounds.effects import (
@@ -400,21 +400,14 @@ class RoundNetwork(PacedNetwork):
 
     def _check_said(self, process: Process, message: RoundMessage, to: tuple[PeerId, ...]) -> None:
         self.round_checks.said(process.member, message)
-        if isinstance(message.body, Echo):
-            self._check_echo(process, message.body)
+        if isinstance(echo := message.body, Echo):
+            self.checks.echoed(process.member, echo, self._statement_of(process, echo))
         if isinstance(message.body, Listing) and (current := process.rounds.round) is not None:
             self.round_checks.lists(current.slot, current.certificates.values())
         if self.mask_checks is not None:
             self.mask_checks.said(process.member, message, to)
             if isinstance(echo := message.body, Echo) and echo.slot.exchange == TRAINING:
                 self.mask_checks.echoed(process.member, echo.slot, echo.origin, self._echoed(process.member, echo))
-
-    def _check_echo(self, process: Process, echo: Echo) -> None:
-        me, any_header = process.member, process.core.party.header(echo.origin, echo.slot, bytes(DIGEST_BYTES))
-        statement = process.disk.reserved(any_header.echo().slot_key)
-        if statement is None or not self._verify(me, statement, echo.signature):
-            raise Violation("consistency", f"{me} sends another echo than its journal has in {echo.slot}")
-        self.round_checks.echoed(me, echo.slot, echo.origin, statement)
 
     def _echoed(self, me: PeerId, echo: Echo) -> Digest:
         """Returns the update on a member's disk that its echo signs. An equivocator may have sent it several."""

@@ -5,6 +5,7 @@ import pytest
 from p2pnode.testbed.simulation.cost import fault_free_cost
 from p2pnode.testbed.simulation.learners import LENGTH
 from p2pnode.testbed.simulation.network import SimulatedNetwork
+from p2pnode.testbed.simulation.process import Disk
 from tests.scenarios import scenario, use_links
 
 pytestmark = pytest.mark.long
@@ -22,6 +23,12 @@ CASES = [
     ("jungle-rb", 5),
     ("jungle-mda", 7),
 ]
+
+
+@pytest.fixture(autouse=True)
+def single_signatures(monkeypatch):
+    """The formulas count these. The planner adds what batch signatures cost."""
+    monkeypatch.setattr(Disk, "sign_batch", lambda self, claims: None)
 
 
 def cost(recipe, nodes, seed=0, **chosen):

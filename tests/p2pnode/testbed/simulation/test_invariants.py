@@ -54,7 +54,6 @@ def row(*numbers):
     [
         (Proposal(signed(0, A)), Proposal(signed(0, B)), Proposal(signed(0, B, NEXT))),
         (HeaderEcho(signed(1, A)), HeaderEcho(signed(1, B)), HeaderEcho(signed(2, B))),
-        (echo(0, signed(1, A)), echo(0, signed(1, B)), echo(0, signed(1, B, NEXT))),
         (Ready(SLOT, PeerId(1), A), Ready(SLOT, PeerId(1), B), Ready(SLOT, PeerId(2), B)),
     ],
 )
@@ -83,6 +82,19 @@ def test_two_nodes_may_send_different_messages():
 
 
 # Availability.
+
+
+def test_echoes_of_two_vectors_of_one_origin_and_slot_break_consistency():
+    checker = checks("signed-echo")
+
+    def send_echo(member, of):
+        checker.echoed(member, echo(member, of), of.header.echo().statement)
+
+    for of in (signed(1, A), signed(1, A), signed(1, B, NEXT), signed(2, B)):
+        send_echo(0, of)
+    send_echo(2, signed(1, B))
+    with pytest.raises(Violation, match="consistency"):
+        send_echo(0, signed(1, B))
 
 
 def test_echo_of_a_missing_vector_breaks_availability():
