@@ -26,8 +26,6 @@ from tests.loopback import found_network, until
 from tests.raising import raises
 from tests.running_nodes import RUN_S, make, model, run_all, run_homes
 
-pytestmark = pytest.mark.long
-
 
 def test_rounded_proposals_are_identical_after_a_restart(tmp_path):
     _, homes = found_network(tmp_path, 2, steps=6, recipe={"name": "dsgd", "wire": "bfloat16"})
@@ -49,6 +47,7 @@ def test_rounded_proposals_are_identical_after_a_restart(tmp_path):
     uvloop.run(work())
 
 
+@pytest.mark.long
 def test_restarted_node_without_its_stale_gradient_computes_a_new_one(tmp_path):
     _, homes = found_network(tmp_path, 5, 1, steps=20, recipe={"staleness": 1})
 
@@ -67,6 +66,7 @@ def test_restarted_node_without_its_stale_gradient_computes_a_new_one(tmp_path):
     uvloop.run(work())
 
 
+@pytest.mark.long
 def test_interrupted_run_gives_the_same_model_as_an_uninterrupted_one(tmp_path):
     """A single node computes the same model to the last bit, with or without stops."""
     _, (home,) = found_network(tmp_path / "whole", 1, steps=40, checkpoint_every=7)
@@ -100,6 +100,7 @@ def test_interrupted_run_gives_the_same_model_as_an_uninterrupted_one(tmp_path):
     assert model(other).tobytes() == wanted.tobytes()
 
 
+@pytest.mark.long
 def test_private_run_spends_nothing_twice_and_its_home_has_one_budget(tmp_path):
     training = {"task": "digits", "privacy": 4.0, "local_batch": 400}
     genesis, (home,) = found_network(tmp_path, 1, steps=12, training=training)
@@ -127,6 +128,7 @@ def test_private_run_spends_nothing_twice_and_its_home_has_one_budget(tmp_path):
         make(home)
 
 
+@pytest.mark.long
 def test_stop_before_the_final_evaluation_loses_no_step(tmp_path):
     _, (home,) = found_network(tmp_path, 1, steps=5, checkpoint_every=0)
 
@@ -182,6 +184,7 @@ def test_stop_saves_the_last_model_even_if_its_job_was_cancelled(tmp_path):
     uvloop.run(work())
 
 
+@pytest.mark.long
 def test_home_serves_one_network_after_another(tmp_path):
     genesis, homes = found_network(tmp_path, 3, steps=4)
     first = uvloop.run(run_homes(homes))
@@ -216,6 +219,7 @@ def test_stop_during_a_slow_disk_write_loses_no_step(tmp_path, monkeypatch):
     uvloop.run(work())
 
 
+@pytest.mark.long
 def test_stopped_final_evaluation_is_repeated_on_the_next_run(tmp_path):
     _, (home,) = found_network(tmp_path, 1, steps=3, checkpoint_every=0)
 
@@ -242,6 +246,7 @@ def test_stopped_final_evaluation_is_repeated_on_the_next_run(tmp_path):
     uvloop.run(work())
 
 
+@pytest.mark.long
 def test_saved_model_is_not_written_again_at_the_end(tmp_path, monkeypatch):
     """Writing a large model takes seconds."""
     written = []
@@ -265,6 +270,7 @@ def test_saved_model_is_not_written_again_at_the_end(tmp_path, monkeypatch):
     assert written == [0]
 
 
+@pytest.mark.long
 def test_incomplete_http_request_does_not_delay_a_stop(tmp_path, monkeypatch):
     monkeypatch.setattr(web, "AppRunner", partial(web.AppRunner, lingering_time=10 * RUN_S))  # the wait for a body
     _, (home, _) = found_network(tmp_path, 2, steps=40)
@@ -284,6 +290,7 @@ def test_incomplete_http_request_does_not_delay_a_stop(tmp_path, monkeypatch):
     uvloop.run(work())
 
 
+@pytest.mark.long
 def test_node_restarted_several_times_does_not_block_its_peers(tmp_path):
     """The others need its vector in each step, so new vectors must not wait behind old ones."""
     _, homes = found_network(tmp_path, 3, steps=12)
@@ -306,6 +313,7 @@ def test_node_restarted_several_times_does_not_block_its_peers(tmp_path):
     uvloop.run(work())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("retained", ["in memory", "on disk"])
 def test_late_node_receives_retained_vectors_in_order(tmp_path, monkeypatch, retained):
     """A newer vector sent first would block the link, and the older ones behind it."""
@@ -357,6 +365,7 @@ def test_late_node_receives_retained_vectors_in_order(tmp_path, monkeypatch, ret
     uvloop.run(work())
 
 
+@pytest.mark.long
 def test_finished_node_can_be_started_again_without_faults(tmp_path):
     _, homes = found_network(tmp_path, 5, 1, steps=4, shutdown_grace_s=0.5)
     uvloop.run(run_homes(homes))

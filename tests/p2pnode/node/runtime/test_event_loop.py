@@ -15,8 +15,9 @@ from p2pnode import compat
 from p2pnode.arrays.vectors import ARRAYS, digest_of, from_wire, to_wire, wire_bytes
 from p2pnode.errors import LinkError, NonFinite
 from p2pnode.network.mesh import Mesh
+from p2pnode.node.events import PauseReading
 from p2pnode.node.runtime import event_loop as runtime
-from p2pnode.protocols.effects import Echo
+from p2pnode.protocols.effects import Echo, Hello
 from p2pnode.protocols.header import BFLOAT16, FLOAT16, INT8, Slot
 from tests.loopback import found_network, until
 from tests.running_nodes import RUN_S, make, model, run_all, run_homes
@@ -450,3 +451,21 @@ def test_history_without_vector_monitoring_has_the_other_values(tmp_path):
             [view] = step["exchanges"]
             assert (view["looked"], set(view["distance"])) == (False, {None})
             assert step["loss"] > 0
+
+
+def test_peer_is_paused_exactly_while_its_share_of_the_inbox_is_full_or_the_core_asks_for_it(tmp_path):
+    _, (home, _) = found_network(tmp_path, 2)
+
+    async def work():
+        node, paused = make(home), {}
+        node.mesh.pause = paused.__setitem__
+        for congested in (False, True, False):
+            node._perform(PauseReading(1, congested))
+            for beyond in (-1, 0, 1, -1):
+                for _ in range(runtime._UNREAD_MAX + beyond):
+                    node.received(1, Hello(0))
+                assert paused[1] == (congested or beyond >= 0)
+                await node._process_batch()
+                assert paused[1] == congested
+
+    uvloop.run(work())

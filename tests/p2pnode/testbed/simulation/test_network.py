@@ -23,9 +23,6 @@ from p2pnode.training.batched_gradients import BatchedGradients
 from p2pnode.training.local_step import aggregate_received
 from tests.scenarios import network, ran, scenario, use_links, use_schedule
 
-pytestmark = pytest.mark.long
-
-
 DIGITS = training_settings("digits", "dsgd", 4)
 ZERO, ONE, TWO, BYZANTINE = map(PeerId, range(4))
 
@@ -61,6 +58,7 @@ def digests():
     ]
 
 
+@pytest.mark.long
 def test_trace_does_not_depend_on_the_hash_seed():
     script = "from tests.p2pnode.testbed.simulation.test_network import digests; print('\\n'.join(digests()))"
     other = subprocess.run(
@@ -99,6 +97,7 @@ def test_real_signatures_leave_the_schedule_unchanged():
     assert ideal != real
 
 
+@pytest.mark.long
 def test_time_is_monotonic_and_messages_arrive_after_they_are_sent():
     for schedule in ("random", "newest-first", "crash", "swizzle-clog"):
         _, seen = ran("jungle-rb", ("selective",), schedule, seed=1, steps=1)
@@ -162,6 +161,7 @@ def test_healing_restores_every_link_and_node(monkeypatch):
         assert all(process.alive and process.crash_after is None for process in healed._processes)
 
 
+@pytest.mark.long
 def test_vectors_on_a_link_arrive_in_order():
     overtaken = 0
     for seed in range(12):
@@ -404,6 +404,7 @@ def supplying(monkeypatch, supply):
     return batches
 
 
+@pytest.mark.long
 def test_batched_gradients_do_not_change_the_models(monkeypatch):
     models = []
     for supply in (True, False):
@@ -418,6 +419,7 @@ def test_batched_gradients_do_not_change_the_models(monkeypatch):
         assert (batched - alone).abs().max() <= 1e-5 * alone.abs().max()
 
 
+@pytest.mark.long
 def test_stale_gradient_is_computed_at_the_proposal_and_applied_to_the_aggregate():
     """Computed by hand for two nodes that aggregate by the mean."""
     stale = {"nodes": 2, "f": 0, "steps": 4, "train": DIGITS}
@@ -438,6 +440,7 @@ def test_stale_gradient_is_computed_at_the_proposal_and_applied_to_the_aggregate
         assert (other - trainer.vector).abs().max() >= 1e-3 * largest
 
 
+@pytest.mark.long
 def test_stale_gradients_are_batched_and_requested_once(monkeypatch):
     batches = supplying(monkeypatch, True)
     ran("dsgd", nodes=5, f=0, steps=4, train=DIGITS, seed=3, options=(("staleness", 1),))
@@ -446,6 +449,7 @@ def test_stale_gradients_are_batched_and_requested_once(monkeypatch):
     assert len(batches) <= 2 * 4
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("staleness", [0, 1])
 def test_training_after_crashes_is_reproducible(staleness):
     for schedule, seed in (("crash", 1), ("power-cut", 2)):
@@ -458,6 +462,7 @@ def test_training_after_crashes_is_reproducible(staleness):
         assert runs[0].digest == runs[1].digest
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("recipe", "wire"), [("trimmed", "bfloat16"), ("jungle-rb", "float16")])
 def test_guarantees_hold_with_rounded_vectors_under_attacks_and_crashes(recipe, wire):
     attacks = ("nan", "inf", "huge", "wrong-length", "equivocate", "stale", "alie", "forge")
