@@ -1,11 +1,13 @@
 """The class of all commands: a short help, one rule for repeated options, and remedies that fit the command."""
 
 import inspect
+from collections import defaultdict
 from collections.abc import Mapping
 from typing import Annotated, Any
 
 import typer
-from rich.table import Table
+from rich.panel import Panel as Frame
+from rich.table import Column, Table
 from rich.text import Text
 from typer.core import TyperCommand, TyperGroup
 
@@ -64,19 +66,33 @@ class Command(TyperCommand):
             return super().invoke(ctx)
 
     def format_help(self, ctx: Any, formatter: Any) -> None:  # noqa: ANN401
-        if ctx.meta.get(_ALL) or all(one.name != HELP_ALL.name for one in self.options):
+        if all(one.name != HELP_ALL.name for one in self.options):
             super().format_help(ctx, formatter)
             return
         text, heading, examples = inspect.cleandoc(self.help or "").partition("\n\nExample")
         paragraphs = [" ".join(paragraph.split()) for paragraph in text.split("\n\n")]
         usage = " ".join(["Usage:", ctx.command_path, *self.collect_usage_pieces(ctx)])
         answer.print("\n\n".join([usage, *paragraphs]) + heading + examples.replace("\n\n", "\n"), highlight=False)
+        if ctx.meta.get(_ALL):
+            self._print_all_options(ctx)
+            return
         table = Table(box=None, pad_edge=False, show_header=False)
         parameters: list[Any] = self.params
         for one in parameters:
             if not one.hidden and one.rich_help_panel in (None, Panel.USUAL):
                 table.add_row(Text(f"  {_spelled(one)}", "bold cyan"), f"{one.help}{_default(one)}")
         answer.print(f"\n{Panel.USUAL}:", table)
+
+    def _print_all_options(self, ctx: Any) -> None:  # noqa: ANN401
+        """Prints each panel in two columns. Typer's six would cut the options' names on a narrow screen."""
+        tables: defaultdict[str, Table] = defaultdict(
+            lambda: Table.grid(Column(no_wrap=True), Column(overflow="fold"), padding=(0, 2))
+        )
+        for one in self.get_params(ctx):
+            if record := one.get_help_record(ctx):
+                names = Text(record[0].replace(" / ", "\n"), "bold cyan")
+                tables[one.rich_help_panel or Panel.USUAL].add_row(names, Text(record[1]))
+        answer.print("", *(Frame(table, title=title, title_align="left") for title, table in tables.items()))
 
 
 def _spelled(parameter: Any) -> str:  # noqa: ANN401

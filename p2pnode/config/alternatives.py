@@ -20,6 +20,8 @@ _TOO_FEW = ("recipe.f-too-large", "circle.f-too-large")
 
 _OR = ", or "
 
+_UNMASK = f"{_OR}leave --secure-aggregation out"
+
 
 def require_enough_members(chosen: Choices, n: int, f: int) -> None:
     """Raises a ConfigError with the alternatives if n members are too few for f. All other faults pass."""
@@ -29,6 +31,13 @@ def require_enough_members(chosen: Choices, n: int, f: int) -> None:
     except ConfigError as error:
         if error.code in _TOO_FEW:
             raise
+        if isinstance(error, Refusal) and (finding := error.findings[0]).remedy.endswith(_UNMASK):
+            # Masks imply `consensus`. Without them, the default recipe may need more members.
+            plain = chosen | {"secure_aggregation": False}
+            if not _works(plain, n, f):
+                raise Refusal(replace(finding, remedy=finding.remedy.removesuffix(_UNMASK))) from None
+            if "recipe" not in chosen.given and not _works(plain | {"recipe": "trimmed"}, n, f):
+                raise Refusal(replace(finding, remedy=f"{finding.remedy} and choose --recipe consensus")) from None
 
 
 @contextmanager
@@ -48,7 +57,7 @@ def naming_alternatives(chosen: Choices, n: int, f: int, form: str = "choose --{
 
 def with_tried_recipes(refusal: Refusal, chosen: Choices) -> Refusal:
     """Returns the conflicts with a recipe that resolves them, and with the options that an advised recipe refuses."""
-    n, f = chosen.facts.members, chosen.facts.f
+    n, f = chosen.facts.members or chosen.facts.sites, chosen.facts.f
     # Any number of members is enough for f = 0. Otherwise no recipe can be promised without that number.
     working = [one for one in _RECIPES if _works(chosen | {"recipe": one}, n or 1, f)]
 
@@ -60,9 +69,23 @@ def with_tried_recipes(refusal: Refusal, chosen: Choices) -> Refusal:
             if advised := re.fullmatch(r"choose --recipe (\S+)", way):
                 lost = _refused_flags(chosen | {"recipe": advised[1]}) - _refused_flags(chosen)
                 ways[place] += f" without {' and '.join(sorted(lost))}" if lost else ""
+            elif (added := re.fullmatch(r"add --(\S+)", way)) and _is_switch(name := added[1].replace("-", "_")):
+                ways[place] += _further_need(finding, chosen | {name: True})
         return replace(finding, remedy=_OR.join(ways))
 
     return Refusal(*map(tried, refusal.findings))
+
+
+def _is_switch(name: str) -> bool:
+    return name in OPTIONS and OPTIONS[name].setting.example is True
+
+
+def _further_need(finding: Finding, mended: Choices) -> str:
+    """Returns " and --FLAG" if the setting of a finding needs a further option after its remedy was followed."""
+    for one in conflicts(mended):
+        if one.code.split(".")[1] == finding.code.split(".")[1] and one.remedy.startswith("add --"):
+            return f" and {one.remedy.split(_OR)[0].removeprefix('add ')}"
+    return ""
 
 
 def _refused_flags(chosen: Choices) -> set[str]:

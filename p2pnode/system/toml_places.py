@@ -144,13 +144,22 @@ def without_secrets(words: str) -> str:
     return one_line(_SECRET.sub(lambda found: f"{found[1] or found[2] or ''}…", words))
 
 
+def is_cut(text: str, position: int) -> bool:
+    """Returns whether `quoted` leaves out the end of the line at this position, because it may be a secret."""
+    return _before_secret(text, position) is not None
+
+
+def _before_secret(text: str, position: int) -> re.Match[str] | None:
+    return _BEFORE_SECRET.search(text, statement_start(text, position), line_at(text, position).stop)
+
+
 def quoted(text: str, position: int) -> str:
     """Returns the line at this position in backticks, or the part of a long line that is around the position.
 
     People paste errors into bug reports, so the rest of a statement is left out after a word such as `password`.
     """
     line = line_at(text, position)
-    secret = _BEFORE_SECRET.search(text, statement_start(text, position), line.stop)
+    secret = _before_secret(text, position)
     shown = without_secrets(text[line] if secret is None else f"{text[line.start : secret.end()]}…").strip(" \t")
     start = max(0, min(position - line.start - _QUOTED_MAX // 2, len(shown) - _QUOTED_MAX))
     end = start + _QUOTED_MAX

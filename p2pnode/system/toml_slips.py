@@ -53,6 +53,8 @@ def values_for(value: str, choices: Sequence[str] = ()) -> Iterator[str]:
     def nearest(word: str) -> str:
         return next(map(json.dumps, get_close_matches(_bare(word).lower(), choices, n=1)), word)
 
+    if value.startswith("[") and " " in value.strip("[] ") and not re.search(r"""[,="']""", value.rstrip(",")):
+        return  # These bare words may be one item or several.
     shapes = [value]
     if value.startswith("["):
         shapes.append(value[1:-1].strip())
@@ -90,7 +92,9 @@ def _punctuated(value: str) -> Iterator[str]:
         yield value.replace(",", ".")
     yield re.sub(r"""(?<=["'\d])(?:; *| +)(?=["'\d])""", ", ", value)
     yield re.sub(r"""(?<=["'\w]): """, " = ", value)
-    yield from (f"{value},", f"{value}]", f"{value} }}", f"[{value.strip('[](){}')}]")
+    yield from (f"{value},", f"{value}]", f"{value} }}")
+    if "," in value or value != value.strip("[](){}"):  # Otherwise it is open where one item ends.
+        yield f"[{value.strip('[](){}')}]"
     if not re.search(r"""[][{}"']""", _bare(value)):
         yield json.dumps(_bare(value), ensure_ascii=False)
     elif value.count('"') % 2:

@@ -76,7 +76,7 @@ from p2pnode.storage.round_log import Record, RoundLog
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.storage.vector_store import Admission
 from p2pnode.system.formats import NewerFormat
-from p2pnode.system.user_files import read_text, read_toml
+from p2pnode.system.user_files import parse_toml, read_text
 from p2pnode.training.gradient_weighting.factors import LONGEST, Factors
 from p2pnode.training.gradient_weighting.sizes import SizeFormat
 from p2pnode.training.parameters import weights
@@ -302,7 +302,7 @@ def _reads_config(data):
 
 
 def _finds_toml_places(data):
-    if accepted := _accepted(lambda path: read_toml(path, 2**20, ""))(data):
+    if accepted := _accepted(lambda path: parse_toml(read_text(path, 2**20, ""), path))(data):
         test_toml_places.check_places(read_text(_file(data), 2**20, ""))
     return accepted
 

@@ -92,6 +92,8 @@ def draft_network(
     facts = Facts(
         new=True, members=None if trial is None else trial.nodes, f=f, source="task", shards=trial is not None
     )
+    if founds:
+        facts = replace(facts, sites=sites)
     if trial is not None:
         facts = replace(facts, colocated=trial.colocated and parameters is None, parameters=parameters)
     if script:

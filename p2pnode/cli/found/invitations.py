@@ -106,9 +106,11 @@ def invite(
 
     Examples:
 
-      p2pnode invite a --site b,c,d --relay ws://192.0.2.9:7100/TOKEN --f 1 --table a.csv --target ill
+      p2pnode invite a --site b,c,d --relay ws://192.0.2.9:7100/TOKEN --f 1 \\
+        --table a.csv --target ill
 
-      p2pnode invite a --site b=192.0.2.2:7000,c,d --address 192.0.2.1:7000 --f 1 -- python train.py
+      p2pnode invite a --site b=192.0.2.2:7000,c,d --address 192.0.2.1:7000 \\
+        --f 1 -- python train.py
     """
     if node.address is None and not node.relay:
         raise ConfigError(

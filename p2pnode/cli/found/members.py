@@ -183,7 +183,9 @@ def join_network(home: options.HomeFolder, passphrase_file: options.PassphraseFi
 
       p2pnode keygen e --name e --address 192.0.2.5:9000
 
-      cp a/genesis.json e/          # and a member proposes: members propose a --add e/card.json
+      cp a/genesis.json e/
+
+      # A member then proposes: members propose a --add e/card.json
 
       p2pnode members join e && p2pnode run e
     """

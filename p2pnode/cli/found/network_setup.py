@@ -200,8 +200,9 @@ def init(
 
     Example:
 
-      p2pnode init lan --f 1 --address a=10.0.0.1:7000 --address b=10.0.0.2:7000 --address c=10.0.0.3:7000 \\
-        --address d=10.0.0.4:7000 --address e=10.0.0.5:7000
+      p2pnode init lan --f 1 --address a=10.0.0.1:7000 --address b=10.0.0.2:7000 \\
+        --address c=10.0.0.3:7000 --address d=10.0.0.4:7000 \\
+        --address e=10.0.0.5:7000
     """
     genesis_file = NetworkFolder(out).genesis
     if genesis_file.exists():

@@ -56,9 +56,11 @@ def relay(
 
       p2pnode relay relay --listen 0.0.0.0:7443 --address relay.example.org:7443
 
-      p2pnode relay relay --listen 0.0.0.0:443 --certificate fullchain.pem --key privkey.pem
+      p2pnode relay relay --listen 0.0.0.0:443 --certificate fullchain.pem \\
+        --key privkey.pem
 
-      p2pnode relay relay --listen 127.0.0.1:7443 --address wss://www.example.org/p2pnode --trusted-proxy 127.0.0.1
+      p2pnode relay relay --listen 127.0.0.1:7443 \\
+        --address wss://www.example.org/p2pnode --trusted-proxy 127.0.0.1
     """
     import uvloop
 

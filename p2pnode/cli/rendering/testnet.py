@@ -46,7 +46,8 @@ def summary(result: SummaryJson, width: int) -> Table:
     )
     legend = (
         "used: the share of the steps in which the peers used the node's update\n"
-        "weight: how much of it their rule kept; 100% is an equal weight"
+        "weight: how much of it their rule kept; 100% is an equal weight\n"
+        "MiB: the traffic out and in, and the peak of the node's memory"
     )
     table = Table(
         title=f"{title}\n{exchanges}",

@@ -54,7 +54,8 @@ def experiment(
 
       p2pnode experiment examples/experiments/rules-digits.toml
 
-      p2pnode experiment examples/experiments/monna-mnist.toml --data-dir data/mnist --workers 4
+      p2pnode experiment examples/experiments/monna-mnist.toml \\
+        --data-dir data/mnist --workers 4
     """
     one_of("engine", engine, ENGINES)
     from p2pnode.testbed.experiments import grid, plot, progress, summary

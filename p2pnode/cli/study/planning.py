@@ -78,7 +78,8 @@ def plan(
 
       p2pnode plan --nodes 5 --task mnist --data-dir data/mnist --link 1Gbit
 
-      p2pnode plan --nodes 100 --byzantine 33 --recipe consensus --parameters 1B --link 1Gbit
+      p2pnode plan --nodes 100 --byzantine 33 --recipe consensus --parameters 1B \\
+        --link 1Gbit
 
       p2pnode plan --nodes 9 --byzantine 2 --privacy 16 --steps 30 --local-batch 8
 

@@ -139,7 +139,8 @@ def simulate(
 
       p2pnode simulate --recipe signed-echo --attack twins --seeds 1 --show
 
-      p2pnode simulate --train --recipe monna --nodes 6 --attack alie --schedule random --seeds 1 --steps 200
+      p2pnode simulate --train --recipe monna --nodes 6 --attack alie \\
+        --schedule random --seeds 1 --steps 200
     """
     sweep = _sweep(committee, chosen, runs)
     with naming_alternatives(chosen | {"recipe": sweep.recipe}, sweep.nodes, sweep.f):

@@ -43,7 +43,8 @@ def sign(
 
     Example:
 
-      p2pnode taggants sign cifar10 --data-dir data/cifar10 --out signed.safetensors --keys secret.safetensors
+      p2pnode taggants sign cifar10 --data-dir data/cifar10 \\
+        --out signed.safetensors --keys secret.safetensors
     """
     from p2pnode.taggants.signing import sign_task
 

@@ -62,7 +62,7 @@ class Facts:
         balanced: whether a script corrects for skewed labels. It is None for a task, where the node can do that.
         splits: whether the task splits one data set among the nodes, instead of giving each node its own.
         wishes: the values that the task, the script or the tables propose for settings that the user left out.
-        sites: the number of sites for which `--privacy` chooses a training schedule, or 0 if it is to choose none.
+        sites: the number of sites for which remedies are tried and `--privacy` chooses a schedule, or 0 for neither.
         samples: the number of training samples of each site whose data are available, in a draft with privacy.
         spent: the privacy budget ε that earlier runs on these data may have used.
     """

@@ -7,11 +7,12 @@ proposal, and the remedy is the first that passes.
 import re
 import tomllib
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from difflib import get_close_matches
-from functools import cached_property
+from functools import cached_property, reduce
 from itertools import takewhile
-from operator import eq
+from operator import eq, getitem
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +20,16 @@ from p2pnode.config.settings.mistakes import MISSING, UNKNOWN, InvalidSettings, 
 from p2pnode.errors import ConfigError, with_remedy
 from p2pnode.findings import Finding, Refusal
 from p2pnode.system import toml_slips
-from p2pnode.system.toml_places import Place, line_at, line_number, places, quoted, statement_start, without_secrets
+from p2pnode.system.toml_places import (
+    Place,
+    is_cut,
+    line_at,
+    line_number,
+    places,
+    quoted,
+    statement_start,
+    without_secrets,
+)
 from p2pnode.system.user_files import Key
 
 _TRIED_TEXT_MAX, _TRIED_LINE_MAX = 2**17, 2**11
@@ -49,6 +59,10 @@ class TypedFile:
     @cached_property
     def places(self) -> dict[Key, Place]:
         return places(self.text)
+
+    @cached_property
+    def values(self) -> Any:  # noqa: ANN401
+        return tomllib.loads(self.text)
 
     def edited(self, part: slice, new: str) -> "TypedFile":
         return replace(self, text=self.text[: part.start] + new + self.text[part.stop :])
@@ -82,15 +96,21 @@ class TypedFile:
         odd = toml_slips.odd_character(self.text[line][:_TRIED_LINE_MAX])
         reason, remedy = f"this is not TOML, because of {odd}" if odd else "this is not TOML", _SYNTAX
         for at, proposal in self._other_lines(line, start):
-            if (mistake := proposal.mistake_in(line_at(proposal.text, at))) is None:
+            if proposal.rejection is None and not is_cut(proposal.text, at):
                 return error.reworded(self.cite(at, reason), f"write {quoted(proposal.text, at)}")
+            if (mistake := proposal.mistake_in(line_at(proposal.text, at))) is None:
+                # The proposal cannot be shown, or a mistake elsewhere may have kept `build` from checking it.
+                return error.reworded(self.cite(at, reason), remedy)
             if remedy == _SYNTAX:
                 reason, remedy = f"{reason}, and {mistake.reason}", _what_to_write(mistake)
         is_unclosed = str(error.__cause__).endswith("end of document)")
         return error.reworded(self.cite(start if is_unclosed else position, reason), remedy)
 
     def _other_lines(self, line: slice, start: int) -> Iterator[tuple[int, "TypedFile"]]:
-        """Yields each change that takes the parser beyond a line, whose statement begins at `start`."""
+        """Yields each change that takes the parser beyond a line, whose statement begins at `start`.
+
+        The changed text ends before the next statement that is no TOML, so that `build` can check it.
+        """
         # The parser notices a missing comma or bracket only in a later line.
         earlier = [one.start() for one in re.compile(r"(?m)^[ \t]*+[^#\n]").finditer(self.text, start, line.start)]
         for part in (*(line_at(self.text, one) for one in earlier[-1:]), line):
@@ -98,22 +118,29 @@ class TypedFile:
             for new in dict.fromkeys(lines if self._is_small(part) else ()):
                 proposal = self.edited(part, new)
                 end, stop = line.stop + len(proposal.text) - len(self.text), proposal.syntax_error
-                goes_on = new.rstrip().endswith((",", "[")) and (start < part.start or self.text[part].endswith(","))
-                if stop is None or (stop > end and (goes_on or statement_start(proposal.text, stop) > end)):
+                if stop is not None and (cut := statement_start(proposal.text, stop)) > end:
+                    proposal = replace(proposal, text=proposal.text[:cut])
+                if proposal.syntax_error is None:
                     same = takewhile(bool, map(eq, self.text[part], new))
                     yield part.start + sum(same), proposal
 
     def _is_small(self, part: slice) -> bool:
         return len(self.text) <= _TRIED_TEXT_MAX and len(self.text[part]) <= _TRIED_LINE_MAX
 
-    def mistake_in(self, part: slice) -> Mistake | None:
-        """Returns the first mistake that `build` finds in this part of the text. Mistakes elsewhere may hide it."""
+    @cached_property
+    def rejection(self) -> Rejected | None:
+        """Returns the error of `build`, or None if it accepts the text. The text must be valid TOML."""
         try:
             with within(()):
-                if self.syntax_error is None:
-                    self.build(tomllib.loads(self.text))
+                self.build(self.values)
         except Rejected as rejected:
-            for mistake, key in self._located(rejected):
+            return rejected
+        return None
+
+    def mistake_in(self, part: slice) -> Mistake | None:
+        """Returns the first mistake that `build` finds in this part of the text. Mistakes elsewhere may hide it."""
+        if self.rejection is not None:
+            for mistake, key in self._located(self.rejection):
                 if key and mistake.reason != MISSING and part.start <= self.places[key].key.start <= part.stop:
                     return mistake
         return None
@@ -188,7 +215,17 @@ class TypedFile:
             remedy = self._tried_remedy(mistake, key) or remedy
         name = self.places.get((*key[:2], "name")) if key[2:3] != ("name",) else None
         table = "" if name is None else f", in {without_secrets(self.text[name.value])[:80]}"
-        return self.cite(place.key.start, reason, table), remedy
+        return self.cite(self._item_named(mistake, key).key.start, reason, table), remedy
+
+    def _item_named(self, mistake: Mistake, key: Key) -> Place:
+        """Returns the place of the item that a mistake names, if the key has a list. Else that of the key."""
+        if (named := _SUBJECT.match(mistake.text)) and named["item"] and mistake.reason != UNKNOWN:
+            items = reduce(getitem, key, self.values)
+            for index, item in enumerate(items if isinstance(items, list) else ()):
+                with suppress(ValueError):  # Python does not print an integer with thousands of digits.
+                    if str(item) == named["item"].strip("'\""):
+                        return self.places[*key, index]
+        return self.places[key]
 
     def _homes(self, key: Key) -> str:
         """Says in which tables a misplaced key is known. The text is empty if none knows it."""
@@ -215,7 +252,9 @@ class TypedFile:
         for new in dict.fromkeys(words if self._is_small(part) else ()):
             proposal = self.edited(part, new)
             line = line_at(proposal.text, part.start)
-            if proposal.syntax_error is None and proposal.mistake_in(line) is None:
+            if proposal.syntax_error is not None or proposal.text == self.text or is_cut(proposal.text, part.start):
+                continue
+            if proposal.mistake_in(line) is None:
                 return f"write {quoted(proposal.text, min(place.key.start, line.stop))}"
         return None
 
@@ -228,7 +267,10 @@ def _what_to_write(mistake: Mistake) -> str:
     if not (vague := re.fullmatch(r"correct (?:the value|it)(.*)", mistake.remedy)):
         return mistake.remedy
     if wanted := re.match(r"it must (?:be|have) (.*)", mistake.reason):
-        return f"write {wanted[1].replace('greater', 'more')}{vague[1]}"
+        example = ", such as 0.2 or 1e-6" if wanted[1] == "a number" else ""
+        return f"write {wanted[1].replace('greater', 'more')}{example}{vague[1]}"
+    if re.search(r"\bneeds?\b", mistake.reason):
+        return "add what is needed"
     return mistake.remedy if mistake.reason.startswith("it ") else "change or remove one of the entries that conflict"
 
 
@@ -237,5 +279,7 @@ def _spellings(mistake: Mistake, likeness: float = _SIMILAR) -> list[str]:
     by_name: dict[str, list[str]] = {} if mistake.key[1:] else {"version": ["version"]}  # Any file may have it.
     for choice in mistake.choices:
         by_name.setdefault(choice.rpartition(".")[2], []).append(choice)
-    near = get_close_matches(str(mistake.key[-1])[:80].lower(), by_name, n=1, cutoff=likeness)
+    typed = str(mistake.key[-1])[:80].lower()
+    reordered = [name for name in by_name if sorted(name.split("_")) == sorted(re.split("[_-]", typed))]
+    near = reordered or get_close_matches(typed, by_name, n=1, cutoff=likeness)
     return [name if name in by_name[name] or len(by_name[name]) > 1 else by_name[name][0] for name in near]

@@ -2,9 +2,11 @@
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from traceback import walk_tb
 from typing import Any, TypeVar
 
 from p2pnode.config.settings.mistakes import Rejected, within
+from p2pnode.extensions.user_code import is_own_file
 from p2pnode.system.user_files import SETTINGS_BYTES_MAX, parse_toml, read_text
 
 _Result = TypeVar("_Result")
@@ -31,5 +33,13 @@ def read_settings(
         from p2pnode.config.settings.toml_errors import TypedFile  # A node with a correct file never loads it.
 
         file = TypedFile(path, text, build, keys)
-        # A traceback of the cause would show the values, secrets included.
-        raise (file.explain_syntax(rejected.error) if values is None else file.explain(rejected)) from None
+        error = file.explain_syntax(rejected.error) if values is None else file.explain(rejected)
+        # A traceback of any other cause would show the values, secrets included.
+        raise error from _raised_by_user(rejected.error.__cause__)
+
+
+def _raised_by_user(cause: BaseException | None) -> BaseException | None:
+    """Returns the first exception in a chain of causes that has passed through the user's own code."""
+    if cause is None or any(is_own_file(frame.f_code.co_filename) for frame, _ in walk_tb(cause.__traceback__)):
+        return cause
+    return _raised_by_user(cause.__cause__)

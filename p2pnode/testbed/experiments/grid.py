@@ -22,7 +22,7 @@ or the task's own value applies. Further choices of a recipe vary like other key
 
 import json
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from functools import cache
 from hashlib import blake2b
 from itertools import product
@@ -37,7 +37,7 @@ from p2pnode.config.alternatives import naming_alternatives
 from p2pnode.config.recipe import Recipe, build_recipe
 from p2pnode.config.recipe_templates import BROADCASTS, RECIPES
 from p2pnode.config.settings import Settings, check, declaration
-from p2pnode.config.settings.mistakes import keys_of, within
+from p2pnode.config.settings.mistakes import UNKNOWN, InvalidSettings, Mistake, keys_of, within
 from p2pnode.config.settings.remedies import with_keys
 from p2pnode.config.settings.table import OPTIONS, Entry, require_compatible
 from p2pnode.config.settings.toml_file import read_settings
@@ -573,6 +573,15 @@ class _Reader:
                 return self._checked(settings).trial()
             except Refusal as refusal:
                 raise with_keys(refusal, self._file) from refusal
+            except InvalidSettings as invalid:
+                invalid.mistakes = tuple(map(self._pointing_to_grid, invalid.mistakes))
+                raise
+
+    def _pointing_to_grid(self, mistake: Mistake) -> Mistake:
+        """Returns the mistake with a remedy that names `[grid]`, if it is about a list in `[base]`."""
+        if mistake.reason != UNKNOWN and isinstance(self._base.get(".".join(map(str, mistake.key))), list):
+            return replace(mistake, remedy="write one value, or move the line to [grid] to try each")
+        return mistake
 
     def _checked(self, settings: Choices) -> TrialSettings:
         table: dict[str, Any] = {_OPTIONS: {}}

@@ -90,3 +90,13 @@ def test_no_help_shows_a_type_after_a_flag(call):
         shown = call(*name.split(), "--help-all" if has_more else "--help")[1]
         assert "--help" in shown
         assert "<bool" not in shown, name
+
+
+def test_help_at_80_columns_has_whole_names_and_examples(call, monkeypatch):
+    monkeypatch.setattr(answer, "_width", 80)
+    words = set(call("init", "--help-all")[1].replace(",", " ").split())
+    assert {
+        name for one in COMMANDS["init"].options if not one.hidden for name in one.opts + one.secondary_opts
+    } <= words
+    examples = "".join(one.help.partition("\n\nExample")[2] for one in COMMANDS.values())
+    assert [line for line in examples.splitlines() if line.startswith("  ") and len(line) > 78] == []

@@ -60,3 +60,23 @@ def test_cause_names_the_recipe_that_lacks_rounds():
     causes = [need.cause for one in OPTIONS.values() for need in one.setting.needs if need.code == ROUNDS_CODE]
     assert causes
     assert [cause for cause in causes if "{c.recipe}" not in cause] == []
+
+
+@pytest.mark.parametrize(
+    ("n", "typed", "advice", "followed"),
+    [
+        (5, "--recipe=consensus --slices=2", "choose --recipe trimmed", "--recipe=trimmed --slices=2"),
+        (4, "--secure-aggregation", "out and choose --recipe consensus", "--recipe=consensus"),
+        (3, "--secure-aggregation", "or choose f = 0 [", "--secure-aggregation --f=0"),
+        (
+            5,
+            "--shared-noise",
+            "add --secure-aggregation and --privacy",
+            "--shared-noise --secure-aggregation --privacy=3",
+        ),
+    ],
+)
+def test_founders_can_follow_the_advice(n, typed, advice, followed, call, tmp_path):
+    command = ("init", tmp_path / "net", "--f=1", *(f"--address=n{one}=127.0.0.1:700{one}" for one in range(n)))
+    assert advice in call(*command, *typed.split())[2]
+    assert call(*command, *followed.split())[0] == 0

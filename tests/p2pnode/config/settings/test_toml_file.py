@@ -153,6 +153,8 @@ def test_any_damage_gets_a_printable_message_in_plain_words(kind, read):
         ("schema", "[[columns]]", "the key `name` is missing"),
         ("node", "threads = 3", "has this key twice"),
         ("node", "f_min\u00a0= 1", "the non-breaking space in column 6"),
+        ("node", "script = python train.py", "write a list of words"),
+        ("node", "delta_max = 10^-6", "such as 0.2 or 1e-6"),
         ("node", "f_min = -1", "write at least 0"),
         ("node", "ban_s = 1,000", "must be a number"),
         ("node", 'script = "python train.py"', "write a list of words"),
@@ -194,3 +196,44 @@ def test_no_secret_is_repeated(line, read):
 
 def test_fence_of_markdown_is_not_made_into_a_value(read):
     assert read("node", f"```toml\n{FILES['node']}```").remedy.endswith("remove the line")
+
+
+NODE, EXPERIMENT = 'name = "a"\nlisten = "127.0.0.1:7000"\n', 'name = "e"\n'
+
+
+@pytest.mark.parametrize(
+    ("kind", "text", "words"),
+    [
+        ("experiment", EXPERIMENT + "[grid]\nlr=[\n0.1,\n-1]", "line 5: `-1]`"),
+        ("experiment", EXPERIMENT + '[grid]\nschedule=[\n"x",\n"random"]', 'line 4: `"x",`'),
+        ("experiment", EXPERIMENT + "[base]\nnodes = [5, 7]", "move the line to [grid]"),
+        ("experiment", EXPERIMENT + "[base]\nseed = [5, 7]", "move the line to [grid]"),
+        ("node", NODE + "threads = two\nrelay = yes", "must be a whole number"),
+        ("node", NODE + "relay = yes\nthreads = two", "write `relay = true`"),
+        ("node", NODE + "max_epsilon = 3.0", "write `epsilon_max = 3.0`"),
+        ("node", NODE + "delta_max = 1e-6", "needs epsilon_max. Remedy: add"),
+    ],
+)
+def test_message_leads_to_the_mistake(kind, text, words, read):
+    assert words in str(read(kind, text))
+
+
+@pytest.mark.parametrize(
+    ("kind", "text"),
+    [
+        ("experiment", "name = 1\n[base]\nnodes = two"),
+        ("node", NODE + "script = [python train.py]"),
+        ("node", NODE + "data_dir = /data/secret/x"),
+        ("node", NODE + 'readable_columns = ["secretion","token_count", 5]'),
+    ],
+)
+def test_line_that_is_unchecked_doubtful_or_cut_is_not_advised(kind, text, read):
+    assert not read(kind, text).remedy.startswith("write `")
+
+
+@pytest.mark.parametrize("entry", ['[grid]\nrule = ["{}:f"]', '[base]\ntask = "{}:f"'])
+def test_failing_code_runs_once_and_keeps_its_frames(entry, read, tmp_path, capsys):
+    (code := tmp_path / "failing.py").write_text('print("ran")\nraise RuntimeError')
+    error = read("experiment", EXPERIMENT + entry.format(code))
+    assert capsys.readouterr().out == "ran\n"
+    assert "raise RuntimeError" in "".join(traceback.format_exception(error))
