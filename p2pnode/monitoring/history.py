@@ -18,13 +18,12 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from itertools import islice
 from statistics import fmean, median
-from typing import Generic, TypeVar
+from typing import TYPE_CHECKING, Generic, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
 from p2pnode.aggregation import contribution
-from p2pnode.aggregation.basis import Basis
 from p2pnode.aggregation.limits import measured_limit
 from p2pnode.arrays.vectors import WireVector, from_wire
 from p2pnode.config.recipe import Recipe
@@ -36,6 +35,10 @@ from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.effects import Gathered
 from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.system.json_text import finite
+
+if TYPE_CHECKING:
+    from p2pnode.aggregation.basis import Basis
+
 
 SAMPLED_MAX = 2048
 """Sampled coordinates. Seven vectors of 431,080 cost 0.8 ms with cold caches, 0.2 ms with warm ones."""
@@ -240,7 +243,7 @@ class History:
         included: Collection[int],
         loss: float | None,
         eligible: Collection[PeerId] | None = None,
-        basis: Basis | None = None,
+        basis: "Basis | None" = None,
     ) -> None:
         """Record an aggregation, and examine the vectors if the time share allows.
 
@@ -309,7 +312,7 @@ class History:
         rows: Sequence[WireVector],
         aggregate: NDArray[np.float32],
         included: Collection[int],
-        basis: Basis | None,
+        basis: "Basis | None",
     ) -> tuple[Numbers, Numbers, Numbers]:
         """Distance from the aggregate, excluded share and weight of each vector."""
         sample = np.stack([from_wire(row, self._sampled) for row in rows]).astype(np.float64)

@@ -42,8 +42,7 @@ Mixer: TypeAlias = Callable[
 class LocalStep:
     """Computes the vectors that one node proposes, and aggregates those that it gathers.
 
-    Each method returns a new float32 vector. For a model of d parameters in r slices, an exchanged one has ⌈d/r⌉
-    values.
+    The vectors that it returns are float32. For a model of d parameters in r slices, an exchanged one has ⌈d/r⌉ values.
 
     Args:
         f: The number of gathered vectors that may be Byzantine.

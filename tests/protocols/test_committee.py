@@ -232,6 +232,7 @@ EXEMPT = {
         "protocols/rounds/transfers/serving.py Serving.__init__",
     ),
     "They check the range of a setting, or give it its default.": (
+        "p2pnode/config/alternatives.py _recipe",
         "p2pnode/config/genesis.py Genesis.committee",
         "p2pnode/config/recipe.py _stragglers_allowed",
         "p2pnode/config/secure_aggregation.py resolve_collusion",
