@@ -82,9 +82,13 @@ class PruningCheck:
 
 
 def _padding_row(layer: nn.Module, parameter: nn.Parameter) -> tuple[int, ...]:
-    """Returns the indices at which the padding row begins and ends in a layer's parameter, if it has one."""
-    if not isinstance(layer, nn.Embedding | nn.EmbeddingBag) or layer.padding_idx is None or parameter.dim() != 2:
+    """Returns the indices at which the padding row begins and ends in a layer's parameter, if it has one.
+
+    The layer's class does not count, because only some members may have compiled their model by `torch.jit.script`.
+    """
+    index = getattr(layer, "padding_idx", None)
+    if not isinstance(index, int) or parameter.dim() != 2 or not parameter.numel():
         return ()
     rows, width = parameter.shape
-    row = layer.padding_idx % rows
+    row = index % rows
     return row * width, (row + 1) * width

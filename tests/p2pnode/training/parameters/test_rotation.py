@@ -50,3 +50,10 @@ def test_pruned_weights_are_told_from_a_layer_that_begins_at_zero():
     assert check.finds_zeros(pruned, lambda: pruned)
     assert not check.finds_zeros(pruned, lambda: 0 * dense)
     assert not check.finds_zeros(dense, lambda: pruned)
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit.script")
+def test_scripted_model_has_the_basis_of_the_plain_one():
+    model = nn.Sequential(nn.Embedding(50, 8, 2), nn.Linear(8, 9))
+    model[0].empty = nn.Parameter(torch.zeros(0, 8))
+    assert basis_of(torch.jit.script(model)) == basis_of(model) == Basis((400, 81), (0, 16, 24, 400, 472, 481))
