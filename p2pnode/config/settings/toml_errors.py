@@ -109,7 +109,7 @@ class TypedFile:
     def _other_lines(self, line: slice, start: int) -> Iterator[tuple[int, "TypedFile"]]:
         """Yields each change that takes the parser beyond a line, whose statement begins at `start`.
 
-        The changed text ends before the next statement that is no TOML, so that `build` can check it.
+        The changed text ends before the next statement or item that is no TOML, so that `build` can check it.
         """
         # The parser notices a missing comma or bracket only in a later line.
         earlier = [one.start() for one in re.compile(r"(?m)^[ \t]*+[^#\n]").finditer(self.text, start, line.start)]
@@ -120,6 +120,8 @@ class TypedFile:
                 end, stop = line.stop + len(proposal.text) - len(self.text), proposal.syntax_error
                 if stop is not None and (cut := statement_start(proposal.text, stop)) > end:
                     proposal = replace(proposal, text=proposal.text[:cut])
+                elif stop is not None and stop > end and start < part.start:
+                    proposal = replace(proposal, text=f"{proposal.text[:end]}\n]")
                 if proposal.syntax_error is None:
                     same = takewhile(bool, map(eq, self.text[part], new))
                     yield part.start + sum(same), proposal

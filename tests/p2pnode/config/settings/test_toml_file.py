@@ -208,6 +208,8 @@ NODE, EXPERIMENT = 'name = "a"\nlisten = "127.0.0.1:7000"\n', 'name = "e"\n'
         ("experiment", EXPERIMENT + '[grid]\nschedule=[\n"x",\n"random"]', 'line 4: `"x",`'),
         ("experiment", EXPERIMENT + "[base]\nnodes = [5, 7]", "move the line to [grid]"),
         ("experiment", EXPERIMENT + "[base]\nseed = [5, 7]", "move the line to [grid]"),
+        ("experiment", EXPERIMENT + "[grid]\nrule = [\nmedian,\nphocas,\nkrum,\n]", 'write `"median",`'),
+        ("experiment", EXPERIMENT + "[grid]\nlr = [\n0.1\n0.2\n0.3\n]", "write `0.1,`"),
         ("node", NODE + "threads = two\nrelay = yes", "must be a whole number"),
         ("node", NODE + "relay = yes\nthreads = two", "write `relay = true`"),
         ("node", NODE + "max_epsilon = 3.0", "write `epsilon_max = 3.0`"),
