@@ -101,8 +101,8 @@ class RandomLearner:
         self._random = Random(f"{seed} learner {process}")
         self._corners = Random(f"{seed} learner").random() < 0.5
         sliced = recipe.slices > 1
-        self.length = ROTATED_LENGTH if recipe.rotates else LENGTH
-        size = self.length * recipe.slices - sliced
+        size = (ROTATED_LENGTH if recipe.rotates else LENGTH) * recipe.slices - sliced
+        self.length = recipe.slice_length(size)
         self.basis = Basis((size,), slice_ends(recipe, size))
         self._places = np.arange(size, dtype=np.float32) * sliced
         self._model = self.basis.restore(self._places)
