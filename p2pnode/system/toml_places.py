@@ -13,7 +13,7 @@ from p2pnode.system.user_text import one_line
 
 _WORD = r"""[^][{},="'# \t\n]++"""
 
-TOKEN = re.compile(rf"(?xs:{STRING_OR_COMMENT.pattern})|{_WORD}(?:[ \t]++{_WORD})*+|[^ \t]")
+TOKEN = re.compile(rf"(?xs:{STRING_OR_COMMENT.pattern})|{_WORD}(?:[ \t]++{_WORD})*|[^ \t]")
 """Matches a string, a comment, a run of bare words, a punctuation mark or a line end."""
 
 _QUOTED_MAX = 160
