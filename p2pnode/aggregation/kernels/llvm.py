@@ -17,6 +17,7 @@ addresses.
 """
 
 import ctypes
+import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cache, lru_cache, partial, reduce
@@ -103,12 +104,13 @@ class Kernel:
         machine = llvm.Target.from_default_triple().create_target_machine(
             cpu=llvm.get_host_cpu_name(), features=llvm.get_host_cpu_features().flatten(), opt=2
         )
-        engine = llvm.create_mcjit_compiler(llvm.parse_assembly(assembly, _context()), machine)
+        context = _context()
+        engine = llvm.create_mcjit_compiler(llvm.parse_assembly(assembly, context), machine)
         engine.finalize_object()
         signature = ctypes.CFUNCTYPE(ctypes.c_bool, *[ctypes.c_void_p] * 3, *[ctypes.c_int64] * 3)
         self._call = signature(engine.get_function_address("kernel"))
         # The engine owns the machine code, which a bound call still needs after this object is dropped.
-        vars(self._call)["engine"] = engine
+        weakref.finalize(self._call, _dispose, engine, context).atexit = False
 
     def bind(
         self, rows: Sequence[int], outs: Sequence[int], weights: Sequence[float] = ()
@@ -125,6 +127,12 @@ class Kernel:
         """
         arrays = _addresses(rows), _addresses(outs), (ctypes.c_double * len(weights))(*weights)
         return partial(self._call, *arrays, len(rows))
+
+
+def _dispose(engine: Any, context: Any) -> None:  # noqa: ANN401
+    """Frees an engine and then its context. The garbage collector might take the other order, which crashes LLVM."""
+    engine.close()
+    context.close()
 
 
 def _context() -> Any:  # noqa: ANN401

@@ -17,3 +17,15 @@ def test_bound_call_outlives_its_kernel():
     gc.collect()
     call(0, 128)
     assert out.all()
+
+
+def test_engine_is_freed_before_its_context_even_in_a_reference_cycle(monkeypatch):
+    gc.collect()
+    freed = []
+    monkeypatch.setattr(llvm.llvm.ExecutionEngine, "_dispose", lambda _: freed.append("engine"))
+    monkeypatch.setattr(llvm.llvm.ContextRef, "_dispose", lambda _: freed.append("context"))
+    owner = [llvm.kernel.__wrapped__(llvm.FLOAT32, 1, 1, llvm.mean_of_ranks(0, 1))]
+    owner.append(owner)
+    del owner
+    gc.collect()
+    assert freed == ["engine", "context"]
