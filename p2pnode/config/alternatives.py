@@ -83,7 +83,8 @@ def _is_switch(name: str) -> bool:
 def _further_need(finding: Finding, mended: Choices) -> str:
     """Returns " and --FLAG" if the setting of a finding needs a further option after its remedy was followed."""
     for one in conflicts(mended):
-        if one.code.split(".")[1] == finding.code.split(".")[1] and one.remedy.startswith("add --"):
+        is_another = one.code != finding.code and one.code.split(".")[1] == finding.code.split(".")[1]
+        if is_another and one.remedy.startswith("add --"):
             return f" and {one.remedy.split(_OR)[0].removeprefix('add ')}"
     return ""
 
