@@ -82,6 +82,7 @@ from tests.loopback import PATIENCE_S, LogBook, found_network, until
 ROOT = Path(__file__).parents[1]
 PAGE = (ROOT / "docs" / "specification" / "wire.md").read_text()
 SOURCES = [*(ROOT / "p2pnode").rglob("*.py"), *(ROOT / "p2pnode" / "protocols").glob("*.py")]
+SOURCES += (ROOT / "p2pnode/protocols/steps").glob("*.py")
 BLOCKS = dict(re.findall(r"```\n# ([^\n]+)\n(.*?)```", PAGE, re.DOTALL))
 
 

@@ -17,9 +17,7 @@ _TRUTHS = dict.fromkeys(("true", "yes", "on", "1"), "true") | dict.fromkeys(("fa
 _LOOKALIKES = str.maketrans("“”„«»‘’‚´−–—", '"""""' + "''''---")
 
 # No group is repeated possessively, because Python before 3.11.5 then matches too much.
-_TEXT_OR_CHARACTER = re.compile(
-    r"""(?P<kept>"(?:[^"\\]|\\.)*"|'[^']*+'|#.*)|[“”„«»"](?P<double>[^“”«»"]*+)[“”«»"]|."""
-)
+_TEXT_OR_CHARACTER = re.compile(r"""(?P<kept>"(?:[^"\\]|\\.)*"|'[^']*+'|#.*)|[“”„«»"](?P<double>[^“”«»"]*+)[“”«»"]|.""")
 _ENTRY = re.compile(r"(\s*+)-*+([\w.-]++(?: [\w-]++)*(?=\s*+[=:])|[\w.-]++(?=\s))(\s*+[=:]*+\s*+)(.*)")
 
 
