@@ -91,7 +91,8 @@ class Command(TyperCommand):
         for one in self.get_params(ctx):
             if record := one.get_help_record(ctx):
                 names = Text(record[0].replace(" / ", "\n"), "bold cyan")
-                tables[one.rich_help_panel or Panel.USUAL].add_row(names, Text(record[1]))
+                panel = getattr(one, "rich_help_panel", None)  # In an older typer, `--help` has none.
+                tables[panel or Panel.USUAL].add_row(names, Text(record[1]))
         answer.print("", *(Frame(table, title=title, title_align="left") for title, table in tables.items()))
 
 
