@@ -1,8 +1,10 @@
 """Defines the input of an aggregation rule: n vectors, called rows, in one (n, d) tensor or in n (d,) tensors."""
 
 from collections.abc import Sequence
-from typing import TypeAlias
+from types import ModuleType
+from typing import Any, TypeAlias
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -11,6 +13,14 @@ Rows: TypeAlias = Tensor | Sequence[Tensor]
 
 A node keeps received vectors separate, because stacking them would double their memory.
 """
+
+Array: TypeAlias = Any
+"""The type of a tensor or a NumPy array, in code that takes both."""
+
+
+def library(array: Array) -> ModuleType:
+    """Returns torch for a tensor, and NumPy for an array."""
+    return torch if isinstance(array, Tensor) else np
 
 
 def each(rows: Rows) -> list[Tensor]:

@@ -21,7 +21,7 @@ from torch import Tensor
 from p2pnode.aggregation.kernels.dispatch import kernels, serves_cpu
 from p2pnode.aggregation.kernels.interface import Weights
 from p2pnode.aggregation.kernels.sorting_network import comparators
-from p2pnode.aggregation.rows import Rows, each, stack_rows
+from p2pnode.aggregation.rows import Array, Rows, each, library, stack_rows
 
 SORTED_MAX, SORTED_PER_ROW = 256, 8
 """The fallback uses torch.sort for n vectors of length d if d ≤ `SORTED_MAX`, or if d/n ≤ `SORTED_PER_ROW`, unless they
@@ -125,12 +125,12 @@ def blocks(like: Tensor, parts: int = 1) -> Iterator[slice]:
     return (slice(start, start + length) for start in range(0, like.shape[-1], length))
 
 
-def ranks(rows: Tensor, first: int, stop: int) -> list[Tensor]:
-    """Return the rows first, …, stop − 1 of the tensor as it would be after sorting along its first dimension."""
-    wires = list(rows)
+def ranks(rows: Array, first: int, stop: int) -> list[Array]:
+    """Return the rows first, …, stop − 1 of the array as it would be after sorting along its first dimension."""
+    wires, minimum, maximum = list(rows), library(rows).minimum, library(rows).maximum
     for low, high, _, _ in comparators(len(wires), first, stop, ordered=True):
         a, b = wires[low], wires[high]
-        wires[low], wires[high] = torch.minimum(a, b), torch.maximum(a, b)
+        wires[low], wires[high] = minimum(a, b), maximum(a, b)
     return wires[first:stop]
 
 

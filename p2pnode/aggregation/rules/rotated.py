@@ -10,18 +10,22 @@ as if its sender had equivocated.
 Only the result's difference from an *origin* is rotated back, so a block on which the honest vectors agree comes out
 exactly. The origin is the median of the first 2f+1 vectors. In exact arithmetic, it has no effect.
 
-This module is the reference in torch, and serves GPUs and short vectors. `cpu_rotated` gives equal results.
+This module is the reference. It serves GPUs through torch, and short vectors through NumPy, whose calls cost a fraction
+of torch's. `cpu_rotated` gives equal results.
 """
 
 from collections.abc import Iterator
 from functools import reduce
+from itertools import accumulate, pairwise
+from operator import add
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from p2pnode.aggregation.basis import BLOCK, PERIOD, SIGNS, Basis, Tile
 from p2pnode.aggregation.kernels.dispatch import serves_cpu
-from p2pnode.aggregation.rows import Rows, stack_rows
+from p2pnode.aggregation.rows import Array, Rows, library, stack_rows
 from p2pnode.aggregation.rules import coordinate
 from p2pnode.errors import NonFinite, ShapeMismatch
 from p2pnode.protocols.committee import honest_majority_quorum
@@ -35,8 +39,8 @@ def trimmed_mean(vectors: Rows, f: int, basis: Basis | None) -> Tensor:
 
     Raises:
         ShapeMismatch: The basis is for vectors of another length.
-        NonFinite, NonFiniteInput: A compiled kernel met NaN or infinity, in a vector or in the result. Where torch
-            does the work, the caller must look for these.
+        NonFinite, NonFiniteInput: A compiled kernel met NaN or infinity, in a vector or in the result. Without
+            such a kernel, the caller must look for these.
     """
     length = len(vectors[0])
     basis = basis or Basis((length,))
@@ -45,15 +49,16 @@ def trimmed_mean(vectors: Rows, f: int, basis: Basis | None) -> Tensor:
     if f == 0:  # The mean is the same in every basis, and without the rotation it keeps exact zeros.
         return coordinate.trimmed_mean(vectors, f)
     places = torch.from_numpy(basis.unrotated).to(vectors[0].device)
-    unrotated = torch.stack([row.index_select(0, places) for row in vectors])
     if serves_cpu(vectors):
         from p2pnode.aggregation.kernels import cpu_rotated  # The import is late because it loads a compiler.
 
         out = cpu_rotated.trimmed_blocks(vectors, f, basis)
-        if out is None or not unrotated.isfinite().all():
+        unrotated = torch.stack([row.index_select(0, places) for row in vectors])
+        if out is None or not np.isfinite(unrotated.float().numpy()).all():
             raise NonFinite(f"the rows to be averaged differ by more than {unrotated.dtype} can hold")
     else:
-        out = _trimmed_blocks(stack_rows(vectors), f, basis)
+        stacked = stack_rows(vectors)
+        out, unrotated = _trimmed_blocks(stacked, f, basis), stacked.index_select(1, places)
     return out.index_copy_(0, places, coordinate.trimmed_mean(unrotated, f)) if len(places) else out
 
 
@@ -61,20 +66,33 @@ def _trimmed_blocks(vectors: Tensor, f: int, basis: Basis) -> Tensor:
     """Returns a vector with the rule's result in all blocks. Its unrotated values are not set."""
     out = vectors.new_empty(vectors.shape[1])
     blocks = (coordinate.BLOCK_PER_THREAD if out.is_cpu else coordinate.BLOCK_ON_ACCELERATOR) // BLOCK
-    dtype = torch.promote_types(out.dtype, torch.float32)
     # Every tile begins at a multiple of the period, so all have the same signs.
-    signs = torch.from_numpy(SIGNS).to(out.device, dtype).repeat(1, min(blocks, len(out) // BLOCK) // PERIOD + 1)
-    for tiles in _batches(basis, blocks):
-        widths = [tile.stop - tile.first for tile in tiles]
-        values = torch.cat([tile.of(vectors) for tile in tiles], dim=2).to(dtype)
-        result = _trimmed(values, torch.cat([signs[:, :width] for width in widths], dim=1), f)
-        for tile, part in zip(tiles, result.split_with_sizes(widths, dim=1), strict=True):
-            tile.of(out).copy_(part)
+    periods = min(blocks, basis.length // BLOCK) // PERIOD + 1
+    if out.is_cpu and out.dtype == torch.float32:
+        with np.errstate(all="ignore"):  # The caller finds an overflow in the result.
+            _fill(out.numpy(), vectors.numpy(), np.tile(SIGNS, periods), f, _batches(basis, blocks))
+    else:
+        signs = torch.from_numpy(SIGNS).to(out.device, torch.promote_types(out.dtype, torch.float32))
+        _fill(out, vectors, signs.repeat(1, periods), f, _batches(basis, blocks))
     return out
 
 
+def _fill(out: Array, vectors: Array, signs: Array, f: int, batches: Iterator[list[Tile]]) -> None:
+    """Writes the rule's result into these tiles of `out`. It computes in the dtype of the signs."""
+    for tiles in batches:
+        ends = [0, *accumulate(tile.stop - tile.first for tile in tiles)]
+        # All steps share this memory, because the first access to new memory takes longer than their arithmetic.
+        values, spare = library(out).empty((2, len(vectors) + 1, BLOCK, ends[-1]), dtype=signs.dtype, device=out.device)
+        for tile, (start, stop) in zip(tiles, pairwise(ends), strict=True):
+            values[:-1, :, start:stop] = tile.of(vectors)
+        joined = library(out).concatenate([signs[:, : stop - start] for start, stop in pairwise(ends)], axis=1)
+        result = _trimmed(values, spare, joined, f)
+        for tile, (start, stop) in zip(tiles, pairwise(ends), strict=True):
+            tile.of(out)[:] = result[:, start:stop]
+
+
 def _batches(basis: Basis, blocks: int) -> Iterator[list[Tile]]:
-    """Yields all tiles in lists of at most so many blocks, so that small tensors share the cost of calling torch."""
+    """Yields all tiles in lists of at most so many blocks, so that small tensors share the cost of the calls."""
     batch, room = list[Tile](), blocks
     for tile in basis.tiles(blocks):
         if tile.stop - tile.first > room:
@@ -86,22 +104,30 @@ def _batches(basis: Basis, blocks: int) -> Iterator[list[Tile]]:
         yield batch
 
 
-def _trimmed(values: Tensor, signs: Tensor, f: int) -> Tensor:
-    """Applies the rule to k blocks. `values` has the shape (n, BLOCK, k), and `signs` and the result (BLOCK, k)."""
+def _trimmed(values: Array, spare: Array, signs: Array, f: int) -> Array:
+    """Applies the rule to k blocks. `signs` and the result have the shape (BLOCK, k).
+
+    `values` has the shape (n+1, BLOCK, k), and its last row is free for the origin. It is overwritten, as is `spare`.
+    """
     (origin,) = coordinate.ranks(values[: honest_majority_quorum(f)], f, f + 1)
+    values[-1] = origin
     # The difference of two coordinates has 2·BLOCK terms. Each is divided by that first, so that no sum can overflow.
-    coordinates = _hadamard(torch.cat([values, origin[None]]) * (signs / (2 * BLOCK)))
-    kept = [one - coordinates[-1] for one in coordinate.ranks(coordinates[:-1], f, len(values) - f)]
-    return origin + _hadamard(reduce(torch.add, kept) * (2 / len(kept))) * signs
+    values *= signs / (2 * BLOCK)
+    coordinates = _hadamard(values, spare)
+    kept = [one - coordinates[-1] for one in coordinate.ranks(coordinates[:-1], f, len(values) - 1 - f)]
+    return origin + _hadamard(reduce(add, kept) * (2 / len(kept)), spare[0]) * signs
 
 
-def _hadamard(values: Tensor) -> Tensor:
+def _hadamard(values: Array, spare: Array) -> Array:
     """Returns the Hadamard transform of blocks of shape (…, BLOCK, k). Applied twice, it multiplies them by BLOCK.
 
     It only adds and subtracts, because a GPU may round the inputs of a matrix product to ten bits. The order of
-    these operations is part of the permanent format.
+    these operations is part of the permanent format. It overwrites both arrays, which have the same shape.
     """
+    operations = library(values)
     for _ in range(BLOCK.bit_length() - 1):
         even, odd = values[..., ::2, :], values[..., 1::2, :]
-        values = torch.cat([even + odd, even - odd], dim=-2)
+        operations.add(even, odd, out=spare[..., : BLOCK // 2, :])
+        operations.subtract(even, odd, out=spare[..., BLOCK // 2 :, :])
+        values, spare = spare, values
     return values

@@ -1,4 +1,4 @@
-"""The rotated trimmed mean against SciPy, both in torch and in the compiled kernel."""
+"""The rotated trimmed mean against SciPy, both in the reference and in the compiled kernel."""
 
 import numpy as np
 import pytest
@@ -18,7 +18,7 @@ HUGE = torch.finfo(torch.float32).max
 SHORT, LONG = Basis((640, 10, 0, 64, 1300)), Basis((640, 10, 0, 64, 16 * 257, 30000))
 """Five vectors of the second are long enough for the compiled kernel."""
 
-on_both_paths = pytest.mark.parametrize("basis", [SHORT, LONG], ids=["torch", "compiled"])
+on_both_paths = pytest.mark.parametrize("basis", [SHORT, LONG], ids=["reference", "compiled"])
 
 
 def normal(n, basis):
@@ -43,7 +43,7 @@ def test_rule_follows_a_pre_aggregation():
 
 
 @pytest.mark.parametrize(("dtype", "lanes"), [(torch.float32, 8), (torch.float32, 16), (torch.bfloat16, 16)])
-def test_kernel_equals_torch_exactly_for_any_layers(monkeypatch, dtype, lanes):
+def test_kernel_equals_the_reference_exactly_for_any_layers(monkeypatch, dtype, lanes):
     monkeypatch.setattr(llvm, "widest", lambda form: llvm.Format(form.bits, lanes))
     basis = Basis((*range(60, 300, 7), *np.random.default_rng(0).integers(0, 9000, 12).tolist(), 140_000), rest=5)
     rows = normal(5, basis).to(dtype)
@@ -96,7 +96,7 @@ def test_order_of_the_additions_is_a_permanent_format():
     values = wanted = normal(16, SHORT).numpy()
     for _ in range(4):
         wanted = np.array([wanted[k] + sign * wanted[k + 1] for sign in (1, -1) for k in range(0, 16, 2)])
-    assert np.array_equal(rotated._hadamard(torch.from_numpy(values)), wanted)
+    assert np.array_equal(rotated._hadamard(values, np.empty_like(values)), wanted)
 
 
 @on_both_paths
