@@ -58,6 +58,8 @@ def genesis_values(chosen: Choices, facts: Facts, schedule: Schedule) -> tuple[d
         elif chosen[name] is entry.open and entry.setting.default is not None:
             chosen |= {name: entry.setting.default(chosen, notes.append)}
     notes += noise_notes(chosen)
+    if facts.own_optimiser or facts.source == "script":  # The user's optimizer keeps its own schedule.
+        chosen |= {"lr_cooldown": 0.0}
     chosen |= schedule(chosen.template, {name: chosen[name] for name in SCHEDULE})
     chosen |= {"average_samples": chosen.average_samples or None, "lr_cooldown": chosen.lr_cooldown or 0.0}
     if chosen.rule is not None and is_code_reference(chosen.rule):

@@ -24,16 +24,11 @@ from pydantic import (
 
 from p2pnode.config import class_shares as shares
 from p2pnode.config import genesis_versions as versions
-from p2pnode.config.consensus import (
-    PATIENCE_S,
-    REVISION,
-    UNSTATED_RULE,
-    resolve_patience,
-)
+from p2pnode.config.consensus import PATIENCE_S, REVISION
 from p2pnode.config.data_schema import DataSchema, Scaling, is_of_tables
 from p2pnode.config.identity.keys import certificate_der, certified_key
 from p2pnode.config.newton import too_wide_for_estimates
-from p2pnode.config.recipe import Recipe, build_recipe
+from p2pnode.config.recipe import Recipe, build_recipe, default_patience_max
 from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.config.relay_url import RELAYS_MAX, RelayText, RelayUrl
 from p2pnode.config.settings import Address, Harmless, Settings, check, is_loopback
@@ -156,17 +151,20 @@ class RecipeSettings(RecipeFields):
 
     @property
     def _leaves_patience_open(self) -> bool:
-        return self.name == "consensus" and self.patience_max is None
+        template = RECIPES.get(self.name)
+        return template is not None and (template.consensus or template.patient) and self.patience_max is None
 
     @property
     def _leaves_rule_open(self) -> bool:
-        return self.name == "consensus" and self.rule is None and not self.secure_aggregation
+        has_changed = self.name in RECIPES and RECIPES[self.name].unstated_rule is not None
+        return has_changed and self.rule is None and not self.secure_aggregation
 
     def for_new_network(self, *, certify: bool = False) -> Self:
         """These settings, stating each default that differs from what its absence means in a genesis."""
         stated: dict[str, object] = {}
         if self._leaves_patience_open:
-            stated["patience_max"] = resolve_patience(self.patience, None)[1]
+            most = default_patience_max(self.name, self.patience, self.redundancy, self.circle)
+            stated["patience_max"] = most if self.name == "consensus" else most or None
         if self._leaves_rule_open:
             stated["rule"] = RECIPES[self.name].rule
         if self.revision is None and (certify or self.name == "consensus"):
@@ -184,10 +182,12 @@ class RecipeSettings(RecipeFields):
             ConfigError: for an unknown name, or if no theorem covers the recipe at this n and f.
         """
         options = self.model_dump(exclude={"revision"})
-        if self._leaves_patience_open:
+        if self._leaves_patience_open and self.name == "consensus":
             options["patience"] = options["patience_max"] = PATIENCE_S if self.patience is None else self.patience
+        elif self._leaves_patience_open:
+            options["patience_max"] = 0.0
         if self._leaves_rule_open:
-            options["rule"] = UNSTATED_RULE
+            options["rule"] = RECIPES[self.name].unstated_rule
         recipe = build_recipe(committee=committee, rounds=options.pop("sub_rounds"), guarded=guarded, **options)
         if recipe.consensus is None:
             return recipe

@@ -91,7 +91,7 @@ class Recipe:
             all others; see `p2pnode.protocols.circle`. Each pass over the slices has new circles.
         patience_s: how long a node that has a quorum's vectors waits for the other members, at most.
         consensus: None for the asynchronous recipes. Else a step is a round on one common model.
-        patience_max_s: in long rounds of consensus the patience grows up to this.
+        patience_max_s: in long steps or rounds, the patience grows up to this.
     """
 
     name: str
@@ -236,6 +236,7 @@ class Recipe:
             total=self.total,
             circle=self.circle,
             patience_s=self.patience_s,
+            patience_max_s=self.patience_max_s,
             prefetch_until=self.gradient_steps(steps) if self.staleness else 0,
         )
 
@@ -303,6 +304,10 @@ def build_recipe(
         if rounds is not None and (part.rounds != "once" or len(parts) == 1 or allowed == 0):
             counts = (rounds,)
         exchanges.append(Exchange(part.what, broadcast, part_rule.name, counts, allowed))
+    if (patience_max_s := chosen.patience_max) is None:
+        patience_max_s = default_patience_max(name, chosen.patience, chosen.redundancy, chosen.circle)
+    elif patience_max_s:
+        resolve_patience(chosen.patience or 0.0, patience_max_s)  # raises if the maximum is the shorter one
     recipe = Recipe(
         name,
         tuple(exchanges),
@@ -315,8 +320,15 @@ def build_recipe(
         chosen.slices or 1,
         dealt,
         chosen.patience or 0.0,
+        patience_max_s=patience_max_s,
     )
     return recipe.with_gradients_only() if committee.f else recipe
+
+
+def default_patience_max(name: str, patience: float | None, redundancy: int | None, circle: int | None) -> float:
+    """The seconds up to which a new network's waits grow. It is 0 if the network leaves members out on purpose."""
+    waits_for_all = RECIPES[name].consensus or (RECIPES[name].patient and redundancy is None and circle is None)
+    return resolve_patience(patience, None)[1] if waits_for_all else 0.0
 
 
 def _check_memory(recipe: str, rule: Rule) -> None:

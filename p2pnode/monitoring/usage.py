@@ -136,10 +136,10 @@ class UsageBook:
                 f"its vectors come too late. Remedy: {self.smaller_batches}, use a faster machine or link, or let the "
                 "network wait with --patience"
             )
-        when = "within the time of start_wait_s" if self.has_rounds else "together"
         return (
-            f"they took most steps before they had a link to it. Remedy: start all sites {when}, and check their links "
-            f"with `p2pnode doctor`. If it counts no more often with a link, {self.smaller_batches}"
+            "they took most steps before they had a link to it. Remedy: start all sites within the time of "
+            "start_wait_s, and check their links with `p2pnode doctor`. If it counts no more often with a link, "
+            f"{self.smaller_batches}"
         )
 
     def _share_when_here(self, report: Usage) -> tuple[float, bool]:

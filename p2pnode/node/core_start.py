@@ -37,6 +37,7 @@ class CoreStart:
         changes: what the node remembers of the network's change.
         model_step: completed steps of its model; None never resynchronises it.
         rounds: where its rounds begin, if the recipe has any.
+        start_wait_s: how long an asynchronous recipe waits for members that have not started.
     """
 
     member: PeerId
@@ -55,3 +56,4 @@ class CoreStart:
     changes: Memory
     model_step: int | None = None
     rounds: RoundsStart | None = None
+    start_wait_s: float = 0.0

@@ -64,7 +64,8 @@ class StepPlan:
         total: Whether any exchange has a total broadcast, in which a slow peer may ask for any member's vector.
         circle: The size of a circle and the Byzantine members that it tolerates, or None if all members exchange
             vectors with each other.
-        patience_s: The longest time for which a node that has a quorum of vectors waits for the other members.
+        patience_s: The seconds for which a node that has a quorum of vectors may always wait for the other members.
+        patience_max_s: That wait grows with the length of a step, up to these seconds.
         prefetch_until: The node computes the gradient of each step before this one while it still waits in the step
             before. It is 0 unless the network allows stale gradients.
     """
@@ -76,6 +77,7 @@ class StepPlan:
     total: bool
     circle: Committee | None
     patience_s: float
+    patience_max_s: float
     prefetch_until: int
 
     def has(self, slot: Slot) -> bool:

@@ -356,9 +356,9 @@ class RecipeFields(Growing):
     patience: Annotated[
         Annotated[float, Field(ge=0, le=consensus.PATIENCE_MAX_S)] | None,
         Setting(
-            f"Seconds that a round waits for slow nodes; default: {consensus.PATIENCE_S:g} in consensus, else 0. In "
-            f"consensus, values from {consensus.PATIENCE_S:g} on grow with the length of a round, up to "
-            f"{consensus.GROWN_PATIENCE_S:g}.",
+            f"Seconds that a step waits for slow nodes; default: {consensus.PATIENCE_S:g} in consensus, half a step in "
+            f"trimmed, else 0. In these two recipes, values from {consensus.PATIENCE_S:g} on grow with the length of a "
+            f"step, up to {consensus.GROWN_PATIENCE_S:g}.",
             Panel.DEFENCE,
             example=20.0,
             needs=(
@@ -372,10 +372,9 @@ class RecipeFields(Growing):
     patience_max: Annotated[
         Annotated[float, Field(ge=0, le=consensus.PATIENCE_MAX_S)] | None,
         Setting(
-            "Lets the patience of consensus grow to twice the time that the quorum took, up to these seconds. A new "
-            f"genesis has {consensus.GROWN_PATIENCE_S:g}, unless its patience is longer or below "
+            "Lets the patience grow with the length of a step, up to these seconds. A new genesis of consensus or "
+            f"trimmed has {consensus.GROWN_PATIENCE_S:g}, unless its patience is longer or below "
             f"{consensus.PATIENCE_S:g}.",
-            needs=(COMMON_MODEL,),
         ),
     ] = None
 

@@ -89,9 +89,10 @@ class NodeConfig(Settings):
         rounds_bytes_max: disk for the updates of past rounds of consensus. More lets a peer fall further behind, and
             needs fewer checkpoints. The default aims at a home of 12 times the trained parameters.
         monitoring_time_share: the largest share of time for the dashboard's statistics; 0 turns them off.
-        start_wait_s: seconds for which a node of consensus waits, once after its start, for members that are not ready.
+        start_wait_s: seconds for which a node waits, once after its start, for members that are not ready.
             They count from when n−f members are. By default 900 when a run begins. After a restart, the default is 900
-            for a script that attaches, or from 50 million trained parameters on; else 0.
+            for a script that attaches, or from 50 million trained parameters on; else 0. It is also 0 in an
+            asynchronous network whose genesis has no `patience_max`.
         shutdown_grace_s: seconds for which a node stays after its last step, for peers that are not done.
         handshake_s: seconds after which an attempt to open a link fails.
         reconnect_s: the longest pause between two attempts, in seconds.

@@ -246,6 +246,7 @@ def _core_start(
         changes=load_memory(member.home, genesis.network, stores.signer),
         model_step=resumed.worker.model_step,
         rounds=None if replica is None else RoundsStart(replica.plan, replica.position, stores.kept),
+        start_wait_s=resumed.start_wait_s,
     )
 
 

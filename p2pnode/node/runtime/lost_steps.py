@@ -165,7 +165,7 @@ class WorkRecord:
         longest = max((last - first + 1 for first, last in self.missed or ()), default=0)
         remedy = "it is slower than its peers, so let the network wait with --patience"
         if 2 * longest > self.skipped:
-            remedy = "start it together with its peers, and keep it running and connected"
+            remedy = "start it within its peers' start_wait_s, and keep it running and connected"
         return f"{remedy}. Its saved model is trained only if they took these steps: see their results"
 
     def _judge(self, *, ruined: bool) -> None:

@@ -35,6 +35,7 @@ class Resumed:
         rounds: handles the bytes of rounds, if the recipe has any.
         factories: make one driver for each engine of the node.
         proposed: the digests of the node's latest vectors, by slot.
+        start_wait_s: as in `CoreStart`.
     """
 
     worker: Worker
@@ -42,6 +43,7 @@ class Resumed:
     rounds: RoundWork | None
     factories: Sequence[DriverFactory]
     proposed: dict[Slot, Digest] = field(default_factory=dict)
+    start_wait_s: float = 0.0
 
     def drivers(self, engines: Assembly, keys: VerificationCache) -> list[Callable[[DriverContext], Driver]]:
         """Returns, for each engine of the node, the function by which the event loop makes its driver."""

@@ -46,7 +46,9 @@ def assemble_steps(
     plan = recipe.step_plan(genesis.training.steps)
     protocol = StepProtocol(party, plan, start.retained, start.first_step, start.proposed, start.proofs, age)
     handler = tamper(protocol, vectors, genesis) if tamper else None
-    steps = StepEngine(protocol, vectors, partials, scores.all_banned, sign_batch, handler)
+    steps = StepEngine(
+        protocol, vectors, partials, scores.all_banned, sign_batch, handler, start_wait_s=start.start_wait_s
+    )
     if start.rounds is None:
         return steps, steps, None
     rounds = round_engine(protocol.proofs)

@@ -1,6 +1,8 @@
 """Builds and resumes the worker of an asynchronous recipe. A node of `consensus` never loads this module."""
 
+from p2pnode.config.genesis import Genesis
 from p2pnode.config.identity.keys import VerificationCache
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.node.assembly import Assembly
 from p2pnode.node.rounds.payloads import RoundWork
 from p2pnode.node.rounds.round_driver import RoundDriver
@@ -31,12 +33,25 @@ def resume_steps(context: WorkerContext, learner: Learner, stores: Stores, vecto
     proposed = {slot: digest for slot, digest in worker.proposals.recover().items() if slot.step >= min_step}
     last_proposed = max((slot.step for slot in proposed if slot == Slot(slot.step)), default=genesis.first_step)
     first_step = max(last_proposed, min_step, worker.model_step)
+    wait_s = start_wait(genesis, member.config, first_step, learner)
 
     def step_driver(engines: Assembly, keys: VerificationCache, runtime: DriverContext) -> Driver:
         assert engines.steps is not None
         return StepDriver(worker, engines.steps, keys, runtime)
 
     if (closing := worker.replica) is None:  # The network ends without a round that certifies one model.
-        return Resumed(worker, first_step, None, [step_driver], proposed)
+        return Resumed(worker, first_step, None, [step_driver], proposed, wait_s)
     rounds = RoundWork(closing, stores.round_log, genesis.network, member.home.path)
-    return Resumed(worker, first_step, rounds, [driving(RoundDriver, rounds), step_driver], proposed)
+    return Resumed(worker, first_step, rounds, [driving(RoundDriver, rounds), step_driver], proposed, wait_s)
+
+
+def start_wait(genesis: Genesis, config: NodeConfig, step: int, learner: Learner) -> float:
+    """Returns the most seconds for which a node that starts in this step waits for members that have not started.
+
+    A change of the members is no start. If a network does not wait for all members, a node waits only when told to.
+    """
+    if step == genesis.first_step > 0:
+        return 0.0
+    if not genesis.resolved_recipe.patience_max_s:
+        return config.start_wait_s or 0.0
+    return config.start_wait(learner.length, script=learner.scripted) if step else config.first_wait

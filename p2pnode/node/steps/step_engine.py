@@ -71,6 +71,7 @@ from p2pnode.protocols.effects import (
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import Digest, Header, PeerId, SignBatch, Slot
 from p2pnode.protocols.rounds.effects import RoundReceived
+from p2pnode.protocols.rounds.timing.loading import QUIET_S, why_waiting
 from p2pnode.protocols.steps.echo_batching import EchoBatcher
 from p2pnode.protocols.steps.patience import Patience
 from p2pnode.protocols.steps.sequence import StepProtocol
@@ -105,6 +106,7 @@ class StepEngine:
             echo by itself, and holds none back.
         handler: Takes the protocol's events in its place. Only a Byzantine node has one.
         stragglers_every_s: The seconds between two checks for stragglers.
+        start_wait_s: The longest wait, in seconds, for members that have not started.
     """
 
     def __init__(
@@ -116,18 +118,21 @@ class StepEngine:
         sign_batch: SignBatch | None = None,
         handler: EventHandler | None = None,
         stragglers_every_s: float = STRAGGLERS_EVERY_S,
+        start_wait_s: float = 0.0,
     ) -> None:
         self.protocol = protocol
         self.vectors = vectors
         self.handler: EventHandler = handler or protocol
-        self.stragglers = StragglerDetector(protocol, vectors, STALLED_LOOKS * stragglers_every_s)
+        self._patience = Patience(protocol, start_wait_s)
+        self.stragglers = StragglerDetector(protocol, vectors, STALLED_LOOKS * stragglers_every_s, self._patience)
         self._plan = protocol.plan
         self._progress = protocol.progress
         self._banned = banned
         self._transfers = VectorTransfers(vectors, partials)
         committee = protocol.party.committee
         self._batcher = EchoBatcher(protocol.plan if sign_batch and enabled_for(committee.n) else None, committee)
-        self._patience = Patience(protocol)
+        self._start_wait_s = start_wait_s
+        self._warned_of_start = False
         self._postponed_in_step = -1
         self._change_decided = False
         self._peers_finished = False
@@ -139,7 +144,7 @@ class StepEngine:
         """The peers that have sent a message in the present batch of events."""
         self._actions: list[Action] = []
         self._follow_ups: list[Event] = []
-        self._now = 0.0
+        self._now = self._started_at = 0.0
         vectors.set_window(protocol.position, Slot(self._progress.oldest_retained_step), self._progress.lookahead_slot)
 
     def arrange(self, events: Sequence[Event]) -> Iterator[Event]:
@@ -159,8 +164,9 @@ class StepEngine:
         return self._take_actions()
 
     def proceed(self, now: float) -> list[Action]:
-        if (aggregate := self._patience.release()) is not None:
+        if (aggregate := self._patience.release(now)) is not None:
             self._compute(aggregate)
+        self._time_wait(now)
         self.stragglers.note(now)
         if self.protocol.deferred or self._paused:
             self._apply_backpressure(self._senders)
@@ -215,7 +221,8 @@ class StepEngine:
             return None
         needed = self._plan.exchanges[slot.exchange].quorum(self._progress.exchanging(slot.step))
         parts = {peer: self._missing_part(peer, slot) for peer in missing}
-        return Waiting(len(protocol.agreements.received_from(slot)), needed, self.stragglers.deadline(slot), parts)
+        received = len(protocol.agreements.received_from(slot))
+        return Waiting(received, needed, self.stragglers.deadline(slot), parts, self._patience.begins_at)
 
     def late(self, now: float) -> Sequence[Straggler]:
         return self.stragglers.late((), now)
@@ -306,9 +313,11 @@ class StepEngine:
                 if self._before_last_pass:
                     self._actions.append(SetTimer(SkipToEnd(), seconds))
             case Started():
+                self._started_at = self._now
                 self._run_protocol(event)
                 self._actions.append(SetTimer(CheckStragglers(), self._stragglers_every_s))
             case UpdateReady(step, digest):
+                self._patience.trained(self._now - self._started_at)
                 self._prefetch(step, digest)
                 self._run_protocol(event)
             case RoundReceived(sender):
@@ -350,6 +359,7 @@ class StepEngine:
         """
         if self.protocol.finished:
             return
+        self._warn_of_start()
         for late in self.stragglers.new_stragglers(self._banned(self._now), self._now):
             self._actions.append(late.report)
         for header, holders in self.stragglers.missing(self._connected):
@@ -362,6 +372,15 @@ class StepEngine:
             else:
                 self._stalled()
         self._actions.append(SetTimer(CheckStragglers(), self._stragglers_every_s))
+
+    def _warn_of_start(self) -> None:
+        """Names the members that have not started, once the node has waited some seconds for them."""
+        if (begins_at := self._patience.begins_at) is None or self._warned_of_start:
+            return
+        if (seconds := begins_at - self._now) <= self._start_wait_s - QUIET_S:
+            self._warned_of_start = True
+            fields = {"reason": why_waiting(self.protocol.party.committee, seconds)}
+            self._actions += [Log("waits for start", fields, peer, warning=True) for peer in self._patience.not_started]
 
     def _stalled(self) -> None:
         """Sends `Stalled` to the protocol once the wait is long enough. Until then, it warns of a postponed skip."""
@@ -410,12 +429,16 @@ class StepEngine:
                 self._apply_backpressure(self._connected)
             case CatchUp(step):
                 self._actions.append(Log("left behind", {"step": step}, warning=True))
-            case Aggregate(gathered) if self._patience.hold(effect):
-                self._actions.append(SetTimer(PatienceOver(gathered.slot), self._plan.patience_s))
+            case Aggregate() if self._patience.hold(effect, self._now):
+                self._time_wait(self._now)
             case Deliver():
                 raise AssertionError(f"the protocol keeps {effect} to itself")
             case _:
                 self._compute(effect)
+
+    def _time_wait(self, now: float) -> None:
+        if (seconds := self._patience.next_timer(now)) is not None:
+            self._actions.append(SetTimer(PatienceOver(self.position), seconds))
 
     def _compute(self, job: Job) -> None:
         """Queues a job together with its input vectors, because the store may drop them before the job begins."""

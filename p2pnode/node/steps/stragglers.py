@@ -10,6 +10,7 @@ from collections.abc import Collection
 from p2pnode.node.delays import ENTERED_MAX, DelayEstimator, Straggler
 from p2pnode.protocols.committee import honest_majority_quorum, one_honest_quorum
 from p2pnode.protocols.header import Header, PeerId, Slot
+from p2pnode.protocols.steps.patience import Patience
 from p2pnode.protocols.steps.sequence import StepProtocol
 from p2pnode.protocols.steps.skipping import DOUBT_S, SkipTimer
 from p2pnode.storage.vector_store import VectorStore
@@ -28,9 +29,11 @@ class StragglerDetector:
         protocol: The node's part in the steps.
         vectors: The store of the vectors that have arrived.
         stalled_s: The shortest time without a quorum, in seconds, after which the node counts as stalled.
+        patience: The node's wait for slow members. Its peers may wait as long, which is no stall.
     """
 
-    def __init__(self, protocol: StepProtocol, vectors: VectorStore, stalled_s: float) -> None:
+    def __init__(self, protocol: StepProtocol, vectors: VectorStore, stalled_s: float, patience: Patience) -> None:
+        self._patience = patience
         self._protocol = protocol
         self._progress = protocol.progress
         self._stalled_s = stalled_s
@@ -90,7 +93,7 @@ class StragglerDetector:
     @property
     def _stalls_after_s(self) -> float:
         usual = max(self._stalled_s, STALLED_DEADLINES * self.deadline(self._protocol.position))
-        return usual * 2.0**self._protocol.skips.in_vain + self._protocol.plan.patience_s
+        return usual * 2.0**self._protocol.skips.in_vain + self._patience.seconds
 
     def new_stragglers(self, banned: Collection[PeerId], now: float) -> tuple[Straggler, ...]:
         """Returns the peers that have become late since the last call."""

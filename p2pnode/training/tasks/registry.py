@@ -58,11 +58,10 @@ class TaskDefaults:
         return f"{f'download them from {self.download}, and ' if self.download else ''}name their folder by --data-dir"
 
     def schedule(self, recipe: RecipeTemplate | None, chosen: Mapping[str, float | None]) -> dict[str, Any]:
-        """Returns the training settings of a run by name: steps, local_batch, momentum, lr and lr_decay_every.
+        """Returns the training settings of a run by name: steps, local_batch, momentum, lr and its schedule.
 
         A value in `chosen` wins unless it is None. Then comes the recipe's value, and last the task's default. The
-        default
-        lr is scaled with the momentum, so that a constant gradient moves the model equally far at any momentum.
+        default lr is scaled with the momentum, so that a constant gradient moves the model equally far at any momentum.
         """
         values = {name: getattr(self, name) for name in ("steps", "local_batch", "momentum", "lr_decay_every")}
         if recipe is not None and recipe.momentum is not None:
@@ -70,6 +69,8 @@ class TaskDefaults:
         if recipe is not None and recipe.consensus and self.name in TASKS:
             values["momentum"] = min(self.momentum, LOCAL_MOMENTUM_MAX)
         values |= {name: value for name, value in chosen.items() if value is not None}
+        if recipe is not None and recipe.lr_cooldown and not values["lr_decay_every"]:
+            values.setdefault("lr_cooldown", recipe.lr_cooldown)
         lr = self.lr * (1 - values["momentum"]) / (1 - self.momentum)
         if recipe is not None and recipe.lr is not None:
             return {"lr": recipe.lr, **values}

@@ -41,6 +41,14 @@ def how_to_begin(committee: Committee) -> str:
     return f"set start_wait_s = 0 in node.toml at {committee.ready_amplification_quorum} sites, and restart these"
 
 
+def why_waiting(committee: Committee, seconds: float) -> str:
+    """Returns the warning about a peer that has not started, for which a member waits so many more seconds."""
+    return (
+        f"it has not started, cannot be reached, or still loads. The network begins without it in {seconds:.0f} s. "
+        f"Remedy: start it. To begin without it sooner, {how_to_begin(committee)}"
+    )
+
+
 class Loading:
     """The wait of a member that has just started, during which it holds back its first update
     until its peers are ready.
@@ -135,10 +143,6 @@ class Loading:
         if what is Wait.LOADING:
             self._expired = True
         elif not self._expired:
-            reason = (
-                f"it has not started, cannot be reached, or still loads. The network begins without it in "
-                f"{self._seconds - QUIET_S:.0f} s. Remedy: start it. To begin without it sooner, "
-                f"{how_to_begin(self._party.committee)}"
-            )
+            reason = why_waiting(self._party.committee, self._seconds - QUIET_S)
             for peer in sorted(self.absent(slot)):
                 self._emit(Notice("waits for start", reason, peer))
