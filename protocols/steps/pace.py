@@ -1,12 +1,13 @@
 """Decides how long a node that has a quorum of vectors waits for the other members. The caller passes the time.
 
 A step's *length* is the time from the node's quorum in the step before to its quorum in this one, so it includes the
-last wait. The node waits for half of that. If a step takes T without waiting, the waits are T/2, 3T/4, 7T/8, and so on,
-while a member is late. So a member counts if it takes less than 2T, and one that is always late doubles a step.
+last wait. The node waits for half of that. If a step takes T without waiting, the wait grows from T/2 towards T while
+a member is late. So a member that takes less than 2T counts in the end, and one that is always late doubles a step.
 
 The node cannot simply wait as long again as its quorum took. That time includes the waits of its peers, so an attacker
 that is late for each of them in turn would make the waits grow without a bound. Here, such an inherited wait is halved.
-The node also uses the shortest of its last few lengths, so a single long step, such as an outage, lengthens no wait.
+An attacker can still lengthen one step of a node, by completing the quorum before it early. So the node uses the
+shortest of its last few lengths, which also ignores an outage. The tests search the attackers' schedules for more harm.
 """
 
 from collections import deque
@@ -17,8 +18,8 @@ from p2pnode.protocols.steps.plan import StepPlan
 FIRST_WAIT_S = 5.0
 """The seconds that the first step allows for members that have started together, but not at the same instant."""
 
-REMEMBERED_STEPS = 3
-"""The number of recent steps of which the shortest sets the wait."""
+REMEMBERED_STEPS = 4
+"""The number of recent steps of which the shortest sets the wait. With fewer, attackers can more than double a step."""
 
 
 class Pace:

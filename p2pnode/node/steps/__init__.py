@@ -33,14 +33,17 @@ its certificate, so no two honest members use different vectors of one origin.
 
 **The quorum** (`protocols.gather`, `protocols.steps.patience`).
 `Gather` runs one such broadcast for each member, and waits for n−f vectors, counting the node's own. It never
-goes on with fewer. It cannot insist on more, since f members may stay silent, but `Patience` may wait briefly for them.
-The protocol then returns the job `Aggregate`, and `StepEngine._compute` attaches the vectors.
+goes on with fewer. It cannot insist on more, since f members may stay silent, but `Patience` waits about half a step
+for them. The protocol then returns the job `Aggregate`, and `StepEngine._compute` attaches the vectors.
 
-**The trimmed mean** (`training.local_step`, `aggregation.rules.coordinate`).
+**The trimmed mean** (`training.local_step`, `aggregation.rules.rotated`, `aggregation.rules.coordinate`).
 `LocalStep.mix` passes the vectors to `aggregate_received`, which runs the network's rule. For each coordinate,
 `trimmed_mean` drops the f lowest and the f highest values, and averages the rest. So the result lies within the range
-of the honest values. The event `Aggregated` reports it. Honest members may have gathered different vectors, so their
-results differ, but by less than their proposals did. A step repeats this *sub-round* of broadcast, quorum and trimmed
+of the honest values. `rotated_trimmed_mean` does that in a rotated basis, which spreads what only one member knows over
+many coordinates. The event `Aggregated` reports the result.
+
+Honest members may have gathered different vectors, so their results differ, but by less than their proposals did.
+A step repeats this *sub-round* of broadcast, quorum and trimmed
 mean as often as it takes to halve that spread, which depends only on n and f. `AveragingAgreement.aggregated` proposes
 each result in the next sub-round. With f = 1, one sub-round suffices.
 
