@@ -7,6 +7,7 @@ There it rotates, trims and rotates back, with one block in each lane of a regis
 
 from collections.abc import Callable
 from functools import lru_cache, partial, reduce
+from typing import TypeAlias
 
 import numpy as np
 import torch
@@ -30,6 +31,9 @@ SHARE_MIN = 16
 TABLES_MAX = 256
 """This many tables of tiles stay in the cache. Each slice of a model needs one."""
 
+Table: TypeAlias = NDArray[np.int64]
+"""A table has the fields of one tile in each row."""
+
 _SIGNS = np.tile(SIGNS, 2)
 """This holds two periods of the signs, so that a register can be loaded from any position of the first."""
 
@@ -37,12 +41,12 @@ _SIGNS = np.tile(SIGNS, 2)
 def trimmed_blocks(vectors: Rows, f: int, basis: Basis) -> Tensor | None:
     """Returns a vector with the rule's result in all blocks. Its unrotated values are not set.
 
-    The vectors must pass `dispatch.serves_cpu`. Returns None if a block of theirs or of the result is not finite.
+    The vectors must pass `dispatch.fits_cpu`. Returns None if a block of theirs or of the result is not finite.
     """
     rows, out = each(vectors), cpu.empty(1, vectors[0])[0]
     form, found = llvm.widest(cpu.FORMATS[out.dtype]), []
 
-    def run(kernel: llvm.Kernel, tiles: NDArray[np.int64], start: int, stop: int) -> None:
+    def run(kernel: llvm.Kernel, tiles: Table, start: int, stop: int) -> None:
         scratch = out.new_empty(TILE * _slots(len(rows)), dtype=torch.float32)
         call = kernel.bind(cpu.addresses(rows), [*cpu.addresses([out, scratch]), tiles.ctypes.data, _SIGNS.ctypes.data])
         found.append(call(start // (BLOCK * TILE), stop // (BLOCK * TILE)))
@@ -55,7 +59,7 @@ def trimmed_blocks(vectors: Rows, f: int, basis: Basis) -> Tensor | None:
 
 
 @lru_cache(TABLES_MAX)
-def _tables(basis: Basis, lanes: int) -> dict[int, NDArray[np.int64]]:
+def _tables(basis: Basis, lanes: int) -> dict[int, Table]:
     """Returns the tiles by the number of lanes of their kernel. Pieces too short for a register take a single lane."""
     tables: dict[int, list[Tile]] = {}
     for tile in basis.tiles(TILE):
@@ -122,7 +126,7 @@ class _Generator:
         (origin,) = self._ranks(values[: honest_majority_quorum(self._f)])
         scale = code.fmul(signs, self._all(1 / (2 * BLOCK)))
         scaled = [code.fmul(value, scale) for value in (*values, origin)]
-        for row, value in enumerate([*scaled, origin]):
+        for row, value in enumerate([*scaled, code.fadd(origin, self._all(0.0))]):
             self._put(value, position, row, piece)
         return []
 

@@ -42,8 +42,11 @@ def kernels(vectors: Rows) -> Kernels | None:
 
 def serves_cpu(vectors: Rows) -> bool:
     """Returns whether the CPU's kernels take these vectors, which must be contiguous and worth compiling for."""
-    if len(vectors) * vectors[0].numel() < NUMBERS_MIN:
-        return False
+    return len(vectors) * vectors[0].numel() >= NUMBERS_MIN and fits_cpu(vectors)
+
+
+def fits_cpu(vectors: Rows) -> bool:
+    """Returns whether the CPU's kernels can read these vectors, however short they are."""
     rows = each(vectors)
     return _fit(rows) and all(row.is_cpu and row.is_contiguous() for row in rows)
 

@@ -11,9 +11,10 @@ Only the result's difference from an *origin* is rotated back, so a block on whi
 exactly. The origin is the median of the first 2f+1 vectors. In exact arithmetic, it has no effect.
 
 This module is the reference. It serves GPUs through torch, and short vectors through NumPy, whose calls cost a fraction
-of torch's. `cpu_rotated` gives equal results.
+of torch's. `cpu_rotated` gives the same bits, so a process may change over to it at any time.
 """
 
+from collections import Counter
 from collections.abc import Iterator
 from functools import reduce
 from itertools import accumulate, pairwise
@@ -24,11 +25,26 @@ import torch
 from torch import Tensor
 
 from p2pnode.aggregation.basis import BLOCK, PERIOD, SIGNS, Basis, Tile
-from p2pnode.aggregation.kernels.dispatch import serves_cpu
+from p2pnode.aggregation.kernels.dispatch import fits_cpu
 from p2pnode.aggregation.rows import Array, Rows, library, stack_rows
 from p2pnode.aggregation.rules import coordinate
 from p2pnode.errors import NonFinite, ShapeMismatch
 from p2pnode.protocols.committee import honest_majority_quorum
+
+COMPILED_AT_ONCE = 1 << 15
+"""Vectors of this length get a compiled kernel in the first call."""
+
+COMPILED_AFTER = 1 << 23
+"""Shorter vectors get one after this many numbers, on which the reference has lost about the time of compiling.
+
+Each count of vectors needs its own kernel, and a node of a large network meets many counts only a few times.
+"""
+
+CALL_NUMBERS = 1 << 14
+"""Each call counts for this many further numbers, because the reference also has higher fixed costs."""
+
+_aggregated = Counter[tuple[int, int, torch.dtype]]()
+"""This counts the numbers that the process has aggregated, by the n, f and dtype of their kernel."""
 
 
 def trimmed_mean(vectors: Rows, f: int, basis: Basis | None) -> Tensor:
@@ -39,8 +55,8 @@ def trimmed_mean(vectors: Rows, f: int, basis: Basis | None) -> Tensor:
 
     Raises:
         ShapeMismatch: The basis is for vectors of another length.
-        NonFinite, NonFiniteInput: A compiled kernel met NaN or infinity, in a vector or in the result. Without
-            such a kernel, the caller must look for these.
+        NonFinite, NonFiniteInput: A vector or the result has NaN or infinity. Unless the vectors pass
+            `dispatch.fits_cpu`, the caller must look for these.
     """
     length = len(vectors[0])
     basis = basis or Basis((length,))
@@ -49,22 +65,38 @@ def trimmed_mean(vectors: Rows, f: int, basis: Basis | None) -> Tensor:
     if f == 0:  # The mean is the same in every basis, and without the rotation it keeps exact zeros.
         return coordinate.trimmed_mean(vectors, f)
     places = torch.from_numpy(basis.unrotated).to(vectors[0].device)
-    if serves_cpu(vectors):
-        from p2pnode.aggregation.kernels import cpu_rotated  # The import is late because it loads a compiler.
-
-        out = cpu_rotated.trimmed_blocks(vectors, f, basis)
-        unrotated = torch.stack([row.index_select(0, places) for row in vectors])
-        if out is None or not np.isfinite(unrotated.float().numpy()).all():
-            raise NonFinite(f"the rows to be averaged differ by more than {unrotated.dtype} can hold")
+    if isinstance(vectors, Tensor):
+        unrotated = vectors.index_select(1, places)
     else:
-        stacked = stack_rows(vectors)
-        out, unrotated = _trimmed_blocks(stacked, f, basis), stacked.index_select(1, places)
+        unrotated = torch.stack([row.index_select(0, places) for row in vectors])
+    if not fits_cpu(vectors):
+        out = _trimmed_blocks(stack_rows(vectors), f, basis)
+    elif (blocks := _checked_blocks(vectors, f, basis)) is not None and _is_finite(unrotated):
+        out = blocks
+    else:
+        raise NonFinite(f"the rows to be averaged differ by more than {unrotated.dtype} can hold")
     return out.index_copy_(0, places, coordinate.trimmed_mean(unrotated, f)) if len(places) else out
 
 
+def _checked_blocks(vectors: Rows, f: int, basis: Basis) -> Tensor | None:
+    """Does the work of `cpu_rotated.trimmed_blocks`, but compiles its kernel only once that pays."""
+    kernel = len(vectors), f, vectors[0].dtype
+    _aggregated[kernel] += len(vectors) * basis.length + CALL_NUMBERS
+    if basis.length >= COMPILED_AT_ONCE or _aggregated[kernel] >= COMPILED_AFTER:
+        from p2pnode.aggregation.kernels import cpu_rotated  # The import is late because it loads a compiler.
+
+        return cpu_rotated.trimmed_blocks(vectors, f, basis)
+    out = _trimmed_blocks(stacked := stack_rows(vectors), f, basis)
+    return out if _is_finite(stacked) and _is_finite(out) else None
+
+
+def _is_finite(values: Tensor) -> bool:
+    return bool(np.isfinite(values.float().numpy()).all())
+
+
 def _trimmed_blocks(vectors: Tensor, f: int, basis: Basis) -> Tensor:
-    """Returns a vector with the rule's result in all blocks. Its unrotated values are not set."""
-    out = vectors.new_empty(vectors.shape[1])
+    """Returns a vector with the rule's result in all blocks. Its unrotated values are zero."""
+    out = vectors.new_zeros(vectors.shape[1])
     blocks = (coordinate.BLOCK_PER_THREAD if out.is_cpu else coordinate.BLOCK_ON_ACCELERATOR) // BLOCK
     # Every tile begins at a multiple of the period, so all have the same signs.
     periods = min(blocks, basis.length // BLOCK) // PERIOD + 1
@@ -115,6 +147,7 @@ def _trimmed(values: Array, spare: Array, signs: Array, f: int) -> Array:
     values *= signs / (2 * BLOCK)
     coordinates = _hadamard(values, spare)
     kept = [one - coordinates[-1] for one in coordinate.ranks(coordinates[:-1], f, len(values) - 1 - f)]
+    origin += 0.0  # This turns −0 into +0, because processors differ in which of the two is their minimum.
     return origin + _hadamard(reduce(add, kept) * (2 / len(kept)), spare[0]) * signs
 
 

@@ -1,12 +1,15 @@
 """The rotated trimmed mean against SciPy, both in the reference and in the compiled kernel."""
 
+from collections import Counter
+from unittest.mock import Mock
+
 import numpy as np
 import pytest
 import torch
 
 from p2pnode.aggregation import aggregate, aggregate_with_info
 from p2pnode.aggregation.basis import Basis
-from p2pnode.aggregation.kernels import llvm
+from p2pnode.aggregation.kernels import cpu_rotated, llvm
 from p2pnode.aggregation.registry import ROTATED
 from p2pnode.aggregation.rules import rotated
 from p2pnode.errors import NonFinite, ShapeMismatch
@@ -16,9 +19,14 @@ from tests.raising import raises
 HUGE = torch.finfo(torch.float32).max
 
 SHORT, LONG = Basis((640, 10, 0, 64, 1300)), Basis((640, 10, 0, 64, 16 * 257, 30000))
-"""Five vectors of the second are long enough for the compiled kernel."""
+"""Vectors of the second are long enough for a compiled kernel in the first call."""
 
 on_both_paths = pytest.mark.parametrize("basis", [SHORT, LONG], ids=["reference", "compiled"])
+
+
+@pytest.fixture(autouse=True)
+def _forget_earlier_calls(monkeypatch):
+    monkeypatch.setattr(rotated, "_aggregated", Counter())
 
 
 def normal(n, basis):
@@ -48,8 +56,27 @@ def test_kernel_equals_the_reference_exactly_for_any_layers(monkeypatch, dtype, 
     basis = Basis((*range(60, 300, 7), *np.random.default_rng(0).integers(0, 9000, 12).tolist(), 140_000), rest=5)
     rows = normal(5, basis).to(dtype)
     compiled = aggregate(ROTATED, rows, f=1, basis=basis)
-    monkeypatch.setattr(rotated, "serves_cpu", lambda _: False)
+    monkeypatch.setattr(rotated, "fits_cpu", lambda _: False)
     assert torch.equal(compiled, aggregate(ROTATED, rows, f=1, basis=basis))
+
+
+@pytest.mark.parametrize("basis", [Basis((10,)), Basis((64,)), SHORT])
+def test_short_vectors_are_compiled_after_many_calls_and_keep_every_bit(monkeypatch, basis):
+    monkeypatch.setattr(rotated, "COMPILED_AFTER", 3 * (5 * basis.length + rotated.CALL_NUMBERS))
+    monkeypatch.setattr(cpu_rotated, "trimmed_blocks", kernel := Mock(wraps=cpu_rotated.trimmed_blocks))
+    rows = normal(5, basis)
+    rows[:, :640] *= 0  # These zeros have both signs.
+    assert len({aggregate(ROTATED, rows, f=1, basis=basis).numpy().tobytes() for _ in range(3)}) == 1
+    assert kernel.call_count == 1
+
+
+def test_reference_finds_infinity_where_the_caller_relies_on_a_kernel(monkeypatch):
+    monkeypatch.setattr(rotated, "COMPILED_AT_ONCE", rotated.COMPILED_AFTER)
+    rows = normal(5, LONG)
+    with raises("training.non-finite", NonFinite):
+        aggregate(ROTATED, HUGE * rows.sign(), f=1, basis=LONG)
+    rows[4, 0] = torch.inf
+    assert aggregate_with_info(ROTATED, rows, f=1, basis=LONG).dropped == (4,)
 
 
 @on_both_paths
