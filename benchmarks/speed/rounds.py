@@ -15,19 +15,24 @@ import subprocess
 import sys
 import time
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Annotated, Any
+
+import typer
 
 from benchmarks.app import AsJson, BenchFailed, DataDir, Quick, Repeats, Steps, app, report, tracked
+from benchmarks.attacks.balance import ALPHA, EXAMPLE, NODES, SEEDS
 from benchmarks.support.ddp_baseline import Outcome, Run
+from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.node.runtime.event_loop import PHASES
 from p2pnode.outputs.history import HistoryJson, as_history
 from p2pnode.outputs.result import ResultJson
 from p2pnode.testbed.planning.proposal import exchange_after
 from p2pnode.testbed.testnet.testnet import NodeView, Testnet, TestnetConfig, free_ports
 from p2pnode.training.tasks import registry
+from p2pnode.training.tasks.user_task import defaults_of
 
 PLAIN, DDP = "dsgd", "ddp-gloo"
 NOBODY, MUTE, ABSENT = "nobody", "mute", "absent"
@@ -83,6 +88,8 @@ DOWN_NETWORKS = tuple(
 STEPS, SILENCE_STEPS, QUICK_STEPS = 64, 100, 6
 REPEATS, QUICK_REPEATS = 5, 1
 
+NON_IID_ACCURACY, NON_IID_LR, NON_IID_STEPS, NON_IID_LOCAL_STEPS = 0.8, 0.03, 100, 5
+
 _STALL_S = 600.0
 """Long, because a stalled network gives no result, and a busy machine may be slow."""
 
@@ -125,6 +132,15 @@ class SilenceRow:
     task: str
     steps_per_second: float
     ratio: float
+
+
+@dataclass(frozen=True, slots=True)
+class AccuracyRow:
+    """The seconds until a system was accurate enough, or None if it never was, and the accuracy of its worst node."""
+
+    recipe: str
+    seconds: float | None
+    accuracy: float | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -204,6 +220,35 @@ def member_down(
     task, complete = _task(data_dir).name, seconds[DOWN_NETWORKS[0]]
     rows = [SilenceRow(one.n, one.f, one.silent, task, 1 / each, each / complete) for one, each in seconds.items()]
     report(rows, as_json, "Medians of interleaved runs of consensus, from the end of the first round")
+
+
+@app.command("non-iid")
+def non_iid(
+    data_dir: Annotated[Path, typer.Option(help="Folder with Fashion-MNIST.")],
+    seed: Annotated[int, typer.Option(min=0, help="Of the split and the run.")] = SEEDS[0],
+    steps: Steps = None,
+    as_json: AsJson = False,
+) -> None:
+    """Time trimmed and torch's DDP until an accuracy of 0.80, on the same split of examples/non_iid.py.
+
+    DDP has a constant rate, and stops at that accuracy. The nodes cool their rate down, so their whole run counts.
+    """
+    source, data, steps = f"{EXAMPLE}:task", str(data_dir.resolve()), steps or NON_IID_STEPS
+    task = defaults_of(source)
+    training = task.schedule(RECIPES["trimmed"], {"steps": steps, "lr": NON_IID_LR, "alpha": ALPHA})
+    recipe = {"name": "trimmed", "local_steps": NON_IID_LOCAL_STEPS}
+    values = {"seed": seed, "f": 1, "recipe": recipe, "training": {"task": task.name, **training}}
+    with TemporaryDirectory(prefix="p2pnode-") as folder:
+        out = Path(folder) / "net"
+        plan = TestnetConfig(out, values, NODES, 0, (), data, _STALL_S, evaluations=0, poll_s=_POLL_S, source=source)
+        summary = asyncio.run(Testnet(plan, time.time(), lambda _: None).run())
+    accuracy, pace = summary["accuracy_min"] or 0.0, summary["steps_per_second"]
+    seconds = (steps - 1) / pace if pace and accuracy >= NON_IID_ACCURACY else None
+    run = Run(source, data, NODES, task.local_batch, steps * NON_IID_LOCAL_STEPS, f"127.0.0.1:{free_ports(1)[0]}")
+    same = {name: training[name] for name in ("lr", "momentum", "alpha")}
+    ddp = run_ddp(replace(run, accuracy=NON_IID_ACCURACY, evaluate=True, seed=seed, **same))
+    rows = [AccuracyRow("trimmed", seconds, accuracy), AccuracyRow(DDP, ddp.seconds, ddp.accuracy)]
+    report(rows, as_json, "Seconds of training, without the start and the evaluations")
 
 
 def measure(networks: Sequence[Network], data_dir: Path | None, steps: int, repeats: int) -> dict[Network, Timing]:

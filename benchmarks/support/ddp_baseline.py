@@ -20,7 +20,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from p2pnode.testbed.testnet import netns
 from p2pnode.training.datasets.partition import batch
-from p2pnode.training.tasks.task import Task, build
+from p2pnode.training.tasks.task import Task
+from p2pnode.training.tasks.user_task import load_task
 
 LR, MOMENTUM = 0.05, 0.9
 WIRES = {"float32": torch.float32, "float16": torch.float16, "bfloat16": torch.bfloat16}
@@ -46,7 +47,7 @@ class Run:
         wire: the number format in which those models travel, one of `WIRES`.
         channels_last: the layout of the convolutions.
         evaluate: whether to measure the last model's accuracy.
-        lr, momentum, lr_decay_every: as in a genesis.
+        lr, momentum, lr_decay_every, alpha, seed: as in a genesis.
     """
 
     task: str
@@ -64,6 +65,8 @@ class Run:
     lr: float = LR
     momentum: float = MOMENTUM
     lr_decay_every: int = 0
+    alpha: float | None = None
+    seed: int = 0
 
     @property
     def warm_steps(self) -> int:
@@ -83,7 +86,7 @@ def main() -> None:
     """Run all ranks, and fail if one of them does."""
     run = Run(**json.loads(sys.argv[1]))
     torch.set_num_threads(1)  # a thread pool does not survive a fork
-    task = build(run.task, Path(run.data_dir) if run.data_dir else None)
+    task = load_task(run.task, Path(run.data_dir) if run.data_dir else None)
     start_processes(_train, (run, task), run.world, start_method="fork")  # type: ignore[no-untyped-call]
 
 
@@ -94,19 +97,19 @@ def _train(rank: int, run: Run, task: Task) -> None:
     distributed.init_process_group(
         "gloo", init_method=f"tcp://{run.store}", rank=rank, world_size=run.world, timeout=_TIMEOUT
     )
-    model = task.model(0)
+    model = task.model(run.seed)
     if run.channels_last:
         model.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
     if run.local_steps is None:
         model = DistributedDataParallel(model)
     warm, every = run.warm_steps, run.local_steps or _EVALUATE_EVERY
     optimizer = torch.optim.SGD(model.parameters(), lr=run.lr, momentum=run.momentum)
-    part = task.part(rank, run.world, 0, None)
+    part = task.part(rank, run.world, run.seed, run.alpha)
     evaluating = 0.0
     for step in range(warm + run.steps):
         if step == warm:
             began = time.perf_counter()
-        rows = part[batch(len(part), run.batch, 0, rank, step)]
+        rows = part[batch(len(part), run.batch, run.seed, rank, step)]
         optimizer.zero_grad()
         features, labels = task.train.take(rows)
         loss = task.loss(model(features), labels)
