@@ -63,11 +63,12 @@ def rules(
     quick: Quick = False,
     threads: Annotated[int, typer.Option(min=1, help="CPU threads.")] = 2,
     as_json: AsJson = False,
+    rule: Annotated[list[str] | None, typer.Option(help="Time only this beside torch.mean; may be repeated.")] = None,
 ) -> None:
     """Time every aggregation rule, torch.mean and torch.sort."""
     torch.set_num_threads(threads)
     sizes = [parse_size(text) for text in size or (QUICK_SIZES if quick else SIZES)]
-    rows = measure(sizes, QUICK_REPEATS if quick else REPEATS)
+    rows = measure(sizes, QUICK_REPEATS if quick else REPEATS, rule or ())
     report(rows, as_json, f"Medians of interleaved repeats, {threads} CPU threads")
 
 
@@ -86,16 +87,16 @@ def parse_size(text: str) -> tuple[int, int, int]:
     return n, f, d
 
 
-def measure(sizes: Sequence[tuple[int, int, int]], repeats: int) -> Iterator[Row]:
-    """The rows of all rules at all sizes, on the CPU and on a CUDA device if there is one."""
+def measure(sizes: Sequence[tuple[int, int, int]], repeats: int, only: Sequence[str] = ()) -> Iterator[Row]:
+    """The rows of all rules, or `only` these, at all sizes, on the CPU and on a CUDA device if there is one."""
     for device in ("cpu", "cuda") if torch.cuda.is_available() else ("cpu",):
         for n, f, d in sizes:
-            yield from _measure_size(n, f, d, device, repeats)
+            yield from _measure_size(n, f, d, device, repeats, only)
 
 
-def _measure_size(n: int, f: int, d: int, device: str, repeats: int) -> Iterator[Row]:
+def _measure_size(n: int, f: int, d: int, device: str, repeats: int, only: Sequence[str]) -> Iterator[Row]:
     vectors = torch.randn(n, d, generator=torch.Generator().manual_seed(0)).to(device)
-    calls, first, scratch, refused = _calls(vectors, f), {}, {}, []
+    calls, first, scratch, refused = _calls(vectors, f, only), {}, {}, []
     for name, call in list(calls.items()):
         try:
             first[name], scratch[name] = _first(call, device)
@@ -116,13 +117,12 @@ def _measure_size(n: int, f: int, d: int, device: str, repeats: int) -> Iterator
     yield from refused
 
 
-def _calls(vectors: Tensor, f: int) -> dict[str, Call]:
-    calls: dict[str, Call] = {
-        "torch.mean": lambda: vectors.mean(dim=0),
-        "torch.sort": lambda: vectors.sort(dim=0).values,
-    }
-    centre = vectors.mean(dim=0)
-    aggregates = {name: partial(aggregate, name, vectors, f=f, own=0, centre=centre) for name in (*RULES, *PIPELINES)}
+def _calls(vectors: Tensor, f: int, only: Sequence[str]) -> dict[str, Call]:
+    calls: dict[str, Call] = {"torch.mean": lambda: vectors.mean(dim=0)}
+    if not only:
+        calls["torch.sort"] = lambda: vectors.sort(dim=0).values
+    centre, names = vectors.mean(dim=0), only or (*RULES, *PIPELINES)
+    aggregates = {name: partial(aggregate, name, vectors, f=f, own=0, centre=centre) for name in names}
     return calls | aggregates
 
 
