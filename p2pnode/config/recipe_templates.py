@@ -89,7 +89,7 @@ RECIPES: dict[str, RecipeTemplate] = {
         "averaging agreement by trimmed mean over signed echo, n ≥ 4f+1",
         unstated_rule="trimmed-mean",
         patient=True,
-        lr_cooldown=0.3,
+        lr_cooldown=0.5,
     ),
     "consensus": RecipeTemplate(
         "signed-echo",

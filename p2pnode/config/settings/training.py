@@ -215,7 +215,7 @@ class TrainingFields(Growing):
         Field(ge=0, le=1),
         Setting(
             "Last share of the run in which the learning rate falls linearly to zero. That averages out noise, as a "
-            "mean of the last models does. Default: 0.3 in trimmed if the rate has no other schedule; else 0, unless "
+            "mean of the last models does. Default: 0.5 in trimmed if the rate has no other schedule; else 0, unless "
             "--privacy chooses it.",
             Panel.TRAINING,
             example=1.0,
