@@ -69,7 +69,7 @@ _BLOCKS: list[str | list[Row]] = [
         ),
         ("unsupported.*", "this command cannot honour the option in the code"),
         ("default.*", "the command chose a default for your model or data"),
-        ("shared.*", "the members learn something about each other's labels"),
+        ("shared.*", "the members learn something about each other's data"),
         ("recipe.*", "the recipe rests on an assumption, or its rule is no defence"),
         (
             "privacy.shared-noise",

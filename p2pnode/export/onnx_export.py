@@ -92,6 +92,8 @@ def _model_of(exported: ExportJson) -> ModelJson:
         model["best_round"] = exported["best_round"]
     if "left_out" in exported:
         model["left_out"] = exported["left_out"]
+    if "local_statistics" in exported:
+        model["local_statistics"] = True
     return model
 
 

@@ -1,6 +1,6 @@
 """Loads, exports and evaluates a trained model, from a home or a file."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -220,8 +220,24 @@ def export_from_home(
     if genesis.ends_certified:
         _add_best_round(result, home)
         _add_certificate(result, home, genesis, out)
+    if _certificate(home, genesis) is None and _has_trained_statistics(out, home.start):
+        result["local_statistics"] = True
     record = None if result["step"] is None else contributions_in(home, genesis, result["step"])
     return {**result, **export_contributions(record, out)}
+
+
+def _has_trained_statistics(out: Path, start: Path) -> bool:
+    """Returns whether an export has running statistics that the initial weights lack, unlike those of a frozen layer.
+
+    It needs no code of the model. It compares values, because a folder has other names than the initial weights.
+    """
+
+    def means(files: Iterable[Path]) -> set[str]:
+        stored = [weights.Stored(file) for file in files if file.is_file()]
+        return {weights.tensor_digest(one[name]) for one in stored for name in one if name.endswith("running_mean")}
+
+    exported = means(out.glob("*model*.safetensors") if out.is_dir() else [out])
+    return bool(exported and exported - means([start]))
 
 
 def _add_best_round(result: ExportJson, home: Home) -> None:

@@ -73,6 +73,8 @@ class ModelJson(TypedDict):
     """The round of the model, if the network has finished and chose one."""
     left_out: NotRequired[str]
     """The member that the model leaves out, if it is not the network's model."""
+    local_statistics: NotRequired[bool]
+    """True if the model has BatchNorm statistics that the members have not pooled."""
 
 
 class MissingModelJson(TypedDict):

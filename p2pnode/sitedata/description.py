@@ -4,7 +4,7 @@ Up to f peers may lie. So a node refuses to train only if more than f differ fro
 """
 
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Annotated
 
 import blake3
@@ -55,12 +55,14 @@ class Description(BaseModel, frozen=True):
     Args:
         magnitude: log₂ of the features' root mean square, rounded.
         shared: a digest of the data, if the task says that all sites have the same.
+        epoch: the local steps in an epoch of the data; see `p2pnode.training.optimizers.common_epoch`.
     """
 
     columns: Names | None = None
     classes: Names | None = None
     magnitude: Annotated[int, Field(ge=-500, le=500)] | None = None
     shared: str | None = None
+    epoch: Annotated[int, Field(ge=1, lt=2**63)] | None = None
 
     @property
     def document(self) -> bytes | None:
@@ -75,6 +77,11 @@ class PeerData:
         self.own, self._f = own, f
         self._misfits: set[str] = set()
         self._warned: set[str] = set()
+        self._hear_epoch: Callable[[str, int], None] = lambda _peer, _epoch: None
+
+    def share_epoch(self, epoch: int, hear: Callable[[str, int], None]) -> None:
+        """Adds this node's epoch to its description, and from now on passes each peer's name and epoch to `hear`."""
+        self.own, self._hear_epoch = self.own.model_copy(update={"epoch": epoch}), hear
 
     def hear(self, peer: str, document: bytes, *, training: bool) -> str | None:
         """A warning, if this peer's data are unlike this node's.
@@ -89,6 +96,8 @@ class PeerData:
             theirs = Description.model_validate_json(document)
         except ValidationError:
             return None
+        if theirs.epoch is not None:
+            self._hear_epoch(peer, theirs.epoch)
         misfit = self._misfit(peer, theirs)
         (self._misfits.discard if misfit is None else self._misfits.add)(peer)
         if misfit is not None and len(self._misfits) >= one_honest_quorum(self._f) and not training:

@@ -54,6 +54,8 @@ if TYPE_CHECKING:
     from p2pnode.training.differential_privacy.sample_gradients import SampleGradients
     from p2pnode.training.gradient_weighting.observer import Observer
     from p2pnode.training.gradient_weighting.weighting import Weighting
+    from p2pnode.training.optimizers.common_epoch import CommonEpoch
+    from p2pnode.training.optimizers.own_optimiser import OwnOptimiser
 
 # Larger batches leave the caches: 1,000 samples at a time took 1.5 times as long.
 EVALUATION_BATCH = 200
@@ -98,6 +100,7 @@ class Trainer:
         micro_batches: int = 1,
         private: "PrivateSums | None" = None,
         home: Path | None = None,
+        common_epoch: "CommonEpoch | None" = None,
     ) -> None:
         """Start from the common initial model.
 
@@ -109,6 +112,7 @@ class Trainer:
             micro_batches: sequential parts of a batch, ≥ 1, to save memory. The loss must be a mean over samples.
             private: draws samples and noise, if the schedule demands privacy. Without it this trainer only evaluates.
             home: the node's folder, whose disk takes the saved copy of a large optimiser state.
+            common_epoch: collects the peers' epochs. Without it, a schedule by epochs counts this node's samples.
 
         Raises:
             ConfigError: if a device is missing, the batch fits neither part nor devices, or the model cannot be copied.
@@ -168,7 +172,9 @@ class Trainer:
         noise = Seeder(seed if private is None else private.seed, node, self._device, self._generators)
         self._batches = MiniBatches(task, indices, seed, node, schedule, self._device, noise, grow=recipe.batch_grows)
         self._samples = self._make_sample_gradients()
-        self._optimiser = self._make_optimiser()
+        self.common_epoch = common_epoch
+        self._own_optimiser = self._make_own_optimiser()
+        self._optimiser: LocalOptimiser = self._own_optimiser or PolyakMomentum(schedule, recipe, self._model.gradient)
         if task.personal is not None:
             require_own_steps(recipe.name, "personal")
         self._next_personal = self._model.personal
@@ -224,17 +230,30 @@ class Trainer:
         if self._samples is not None:
             self._samples.require_mean_loss(self.minibatch(0), self._batches.apart(0), lambda: self._layer_noise(0))
 
-    def _make_optimiser(self) -> LocalOptimiser:
+    def _make_own_optimiser(self) -> "OwnOptimiser | None":
         if self._task.optimiser is None:
-            return PolyakMomentum(self._schedule, self._recipe, self._model.gradient)
+            return None
         from p2pnode.training.optimizers.own_optimiser import OwnOptimiser
 
         require_own_steps(self._recipe.name, "optimiser")
         steps, epoch = self._schedule.steps * self._recipe.local_steps, -(-self.samples // self._schedule.local_batch)
         private, warn = self.private is not None, self.notices.add
         return OwnOptimiser(
-            self._task.optimiser, self._model, steps, epoch, self.evaluate, self._home, private=private, warn=warn
+            self._task.optimiser,
+            self._model,
+            steps,
+            epoch,
+            self.evaluate,
+            self._home,
+            private=private,
+            warn=warn,
+            common=self.common_epoch,
         )
+
+    @property
+    def own_epoch(self) -> int | None:
+        """The local steps in which this node draws as many samples as it has; None if no schedule counts epochs."""
+        return None if self._own_optimiser is None else self._own_optimiser.own_epoch
 
     @property
     def batch_sizes(self) -> tuple[int | None, int]:
@@ -360,12 +379,8 @@ class Trainer:
 
     def weigh_by(self, weighting: "Weighting") -> None:
         """See `Learner.weigh_by`. The built-in SGD has no second moment, so it states no sizes and is not weighed."""
-        if self._task.optimiser is None:
-            return
-        from p2pnode.training.optimizers.own_optimiser import OwnOptimiser
-
-        assert isinstance(self._optimiser, OwnOptimiser)
-        self._weighting, self._observer = weighting, self._optimiser.observed(self.exchanged)
+        if self._own_optimiser is not None:
+            self._weighting, self._observer = weighting, self._own_optimiser.observed(self.exchanged)
 
     def _scaling(self, t: int) -> Scaling | None:
         """The factors by which the update of round t is weighed, once its steps are taken; None if all are 1."""
@@ -503,6 +518,9 @@ class Trainer:
             gradient[:length].add_(self._model.exchanged - start[:length], alpha=self._schedule.proximal)
         if any(each is not None for each in (self._schedule.proximal, self._task.penalty, self._samples)):
             self._model.without_gradient = set()  # the gradient is more than that of the last backward pass
+        # An asynchronous recipe takes its first step while the links open. Their order must not decide its result.
+        if self._own_optimiser is not None and (t or self._recipe.consensus is not None):
+            self._own_optimiser.follow_common_epoch()
         self._optimiser.step(self._model.vector, gradient, number)
         try:
             self._watch.check(t)

@@ -49,6 +49,7 @@ def test_own_model_learns_despite_an_own_attack(tmp_path, warm):
     assert summary["accuracy_min"] > 0.4
     genesis = json.loads((tmp_path / "net" / "genesis.json").read_text())
     assert genesis["training"]["model"]["parameters"] == 13_802
+    assert (tmp_path / "net" / "node0" / "model.safetensors.certificate").exists(), "the model has BatchNorm"
     log = [json.loads(line) for line in (tmp_path / "net" / "node4" / "log.jsonl").open()]
     assert [line["attacks"] for line in log if line["event"] == "this node is Byzantine"] == [attack]
     assert not [line for line in log if line["level"] == "error"]

@@ -132,6 +132,7 @@ def draft_network(
     facts = replace(facts, schema=plan.schema, rows=plan.rows, class_counts=plan.class_counts)
     if chosen.privacy is not None and (sites := sites if trial is None else trial.nodes):
         facts = replace(facts, sites=sites, spent=spent, samples=_samples(chosen, plan, sites))
+    facts = replace(facts, expected_members=facts.members or sites)
     values = _values(chosen, facts, spec, plan, tell)
     if founds or trial is not None:
         require_enough_members(with_facts(chosen, _of_spec(facts, spec)), sites if trial is None else trial.nodes, f)
@@ -226,6 +227,8 @@ def _values(chosen: Choices, facts: Facts, spec: "TaskSpec | None", plan: DataPl
     if chosen.newton:
         values["training"]["average_samples"] = None
     values["training"] |= {"task": defaults.name, "model": None if spec is None else spec.model}
+    if facts.source == "task" and facts.coded and not (chosen.privacy or chosen.secure_aggregation):
+        values["training"]["common_epoch"] = True
     if spec is not None and spec.planned and chosen.steps is None and chosen.rounds:
         values["training"]["loop_rounds"] = defaults.steps
     return values
@@ -245,5 +248,6 @@ def _schedule_of_tables(chosen: Choices, schema: DataSchema) -> tuple[Mapping[st
 def _of_spec(facts: Facts, spec: "TaskSpec | None") -> Facts:
     if spec is None:
         return facts
-    known = {name: getattr(spec, name) for name in ("own_optimiser", "personal", "opponents", "balanced", "splits")}
+    names = ("own_optimiser", "personal", "opponents", "balanced", "splits", "running_statistics")
+    known = {name: getattr(spec, name) for name in names}
     return replace(facts, parameters=spec.model["parameters"], wishes=spec.scoring, **known)

@@ -88,7 +88,7 @@ def script_spec(
     defaults = TaskDefaults(name, "a script", False, rounds, local_batch=32, momentum=0.9, lr=0.01, lr_decay_every=0)
     spec = TaskSpec(defaults, None, found.model, start, own_optimiser=True, personal=found.personal, scoring=scoring)
     spec = replace(spec, planned=found.steps is not None, opponents=found.opponents, balanced=found.balanced)
-    return replace(spec, public_bytes=found.public_bytes), found
+    return replace(spec, public_bytes=found.public_bytes, running_statistics=found.running_statistics), found
 
 
 def _announce_second_run() -> None:

@@ -83,6 +83,7 @@ def export(
         text += f"\nsigned   {result['certificate']}: keep it beside the weights" + _uncovered(result["uncovered"])
     if "uncertified" in result:
         text += f"\nunsigned {result['uncertified']}"
+    text += _local_statistics(result)
     text += contribution_words.after_export(result) + set_words.after_export(result.get("set"))
     print_result(result, lambda _: text, as_json=as_json)
 
@@ -103,6 +104,16 @@ def _which_model(result: ExportJson | OnnxExportJson) -> str:
     if (record := result["contributions"]) is not None and record["rounds"] != result["step"]:
         return f"{result['task']}, converged in round {record['rounds']} of {result['step']}"
     return f"{result['task']} after {result['step']} steps"
+
+
+def _local_statistics(result: ExportJson | OnnxExportJson) -> str:
+    if "local_statistics" not in result:
+        return ""
+    return (
+        "\nlocal    the BatchNorm statistics are this site's alone, and may not fit the weights if the sites' data "
+        "differ. Remedy: unless these layers are personal, export the final model of a network that signs it, as "
+        "after `p2pnode next propose --certify`"
+    )
 
 
 def _warn_of_name(out: str, file_format: ExportFormat | None) -> None:
@@ -140,7 +151,7 @@ def _onnx_text(result: OnnxExportJson) -> str:
             "set      none for ONNX, so nothing checks this file's answers. Export to safetensors for the set, or "
             "convert each model without a site by --run"
         )
-    return "\n".join(lines) + contribution_words.after_export(result)
+    return "\n".join(lines) + _local_statistics(result) + contribution_words.after_export(result)
 
 
 @commands.command()

@@ -45,6 +45,7 @@ class Facts:
     Args:
         new: whether the genesis is still a draft, in which the settings that the user left out will get their defaults.
         members: the number of members, or None if it is unknown.
+        expected_members: the number of members for which a draft chooses its defaults, or 0 if it is unknown.
         f: the number of Byzantine members that the network tolerates.
         relayed: the name of some member that has a relay, or None if no member has one.
         source: whether a draft trains a task, the sites' tables or a user's script. It is None if that is unknown.
@@ -65,6 +66,7 @@ class Facts:
         sites: the number of sites for which remedies are tried and `--privacy` chooses a schedule, or 0 for neither.
         samples: the number of training samples of each site whose data are available, in a draft with privacy.
         spent: the privacy budget ε that earlier runs on these data may have used.
+        running_statistics: whether a layer that is not personal has running statistics, as BatchNorm does.
     """
 
     new: bool = False
@@ -89,6 +91,8 @@ class Facts:
     sites: int = 0
     samples: Sequence[int] = ()
     spent: float = 0.0
+    expected_members: int = 0
+    running_statistics: bool = False
 
 
 class Choices(SimpleNamespace):

@@ -10,6 +10,8 @@ from p2pnode.config import newton
 from p2pnode.config.consensus import COORDINATE_RULES
 from p2pnode.config.settings.declaration import Choices, Tell
 from p2pnode.findings import Finding
+from p2pnode.protocols.committee import agreement_members_min
+from p2pnode.protocols.rounds.plan import ROUND_MEMBERS_MAX
 
 SMALL_MODEL = 2**16
 """Parameters up to which a new network sends float32. Such an update has 256 KiB, so quantization would save little.
@@ -119,6 +121,20 @@ def outer_momentum(c: Choices, tell: Tell) -> float | None:
     remedy = "if they all lower one loss, --outer-momentum 0.95 learns faster"
     tell(Finding("default.outer-momentum", "note", text, remedy))
     return 0.0
+
+
+def certify(c: Choices, tell: Tell) -> bool:
+    """Returns whether a new network of `trimmed` ends with the round that pools its running statistics.
+
+    The statistics of one site do not fit weights that all have trained. But no noise would cover them, and circles
+    exist to spare the members a round among all.
+    """
+    can_agree = agreement_members_min(c.facts.f) <= c.facts.expected_members <= ROUND_MEMBERS_MAX
+    if not (c.recipe == "trimmed" and c.facts.running_statistics and can_agree) or c.privacy or c.circle:
+        return False
+    text = "at the end, each site's BatchNorm statistics, for one signed model, unless you give --no-certify"
+    tell(Finding("shared.running-statistics", "note", text))
+    return True
 
 
 def gradient_weighting(c: Choices, _tell: Tell) -> bool | None:

@@ -7,7 +7,7 @@ from pydantic import Field
 
 from p2pnode.config import scoring
 from p2pnode.config.genesis_versions import Growing
-from p2pnode.config.settings import Harmless, Settings
+from p2pnode.config.settings import Harmless, Settings, defaults
 from p2pnode.config.settings.declaration import Choices, Need, Panel, Setting, Weakening, never, with_recipe
 from p2pnode.config.settings.needs import NO_SCRIPT, NO_TABLES, SCORED_MODEL, effect, has_circles, rounds
 from p2pnode.extensions.user_code import is_code_reference
@@ -125,9 +125,11 @@ class NetworkFields(Growing):
     certify: Annotated[
         bool,
         Setting(
-            "End with one signed model in any recipe, as consensus always does.",
+            "End with one signed model in any recipe, as consensus always does. Default: false, unless trimmed trains "
+            "a model with BatchNorm, whose statistics the members then pool.",
             Panel.DEFENCE,
             example=True,
+            idle=False,
             needs=(
                 Need(
                     "members",
@@ -141,6 +143,9 @@ class NetworkFields(Growing):
                 ),
                 effect("consensus", lambda c: not c.rounds, "consensus always ends with one signed model"),
             ),
+            default=defaults.certify,
+            on_by_default=True,
+            inherit=lambda old, new: old.certify or (with_recipe(old, new) and "task" not in new.given),
             planned=True,
         ),
     ] = False

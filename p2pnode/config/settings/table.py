@@ -59,7 +59,7 @@ class Entry:
     def open(self) -> Any:  # noqa: ANN401  of this setting
         """Its value if the user leaves it out."""
         is_derived = self.setting.scheduled or self.field.is_required() or self.name == "recipe"
-        return None if is_derived else self.field.default
+        return None if is_derived or self.setting.on_by_default else self.field.default
 
     def in_use(self, chosen: Choices) -> bool:
         return chosen[self.name] not in (None, self.open, self.setting.idle)

@@ -495,6 +495,21 @@ class TrainingFields(Growing):
         ),
     ] = None
 
+    common_epoch: Annotated[
+        bool,
+        Setting(
+            "Sites whose schedule counts epochs state the steps of their own epoch, and all count by a robust mean of "
+            "these. A new genesis has it for a task of your own, unless updates are masked or private.",
+            needs=(
+                Need(
+                    "sizes",
+                    lambda c: not (c.privacy or c.secure_aggregation),
+                    "each site would state its size, without noise or a mask",
+                ),
+            ),
+        ),
+    ] = False
+
     loop_rounds: Annotated[
         Annotated[int, Field(ge=1, le=10**9)] | None,
         Setting(

@@ -73,8 +73,12 @@ def _of_training(genesis: Genesis) -> Iterator[tuple[str, str]]:
     if recipe.collusion:
         yield "not masked", "All else in this list, such as any statistics of columns or BatchNorm layers, and scores."
     if genesis.ends_certified:
-        rest = "the running statistics of any BatchNorm layers, digests of frozen weights and buffers, and "
-        yield "final model", f"At the end, {rest * (not training.is_of_tables)}a signature on the model."
+        rest = (
+            "the running statistics of any BatchNorm layers, which are means and variances over this site's data, "
+            "digests of frozen weights and buffers, and "
+        )
+        own = "this site's model, " * (recipe.consensus is None)
+        yield "final model", f"At the end, {own}{rest * (not training.is_of_tables)}a signature on the model."
     if genesis.leave_one_out:
         yield (
             "further runs",
@@ -215,6 +219,11 @@ def _of_data(genesis: Genesis) -> Iterator[tuple[str, str]]:
         if schema is not None and schema.loss == "cox":
             text += " That includes the share of rows with an event, but not their times."
         yield "statistics", text
+    if training.common_epoch:
+        yield (
+            "epoch",
+            "If this site's learning rate has a schedule by epochs: its number of training samples, in whole batches.",
+        )
     if training.class_shares == AGREED:
         yield "labels", "Once, the exact number of this site's training samples of each class, readable by all members."
     elif isinstance(training.class_shares, tuple):

@@ -63,6 +63,7 @@ class Description:
             pretrained file has them.
         entry: This is the name of the function or callback by which the script joins, and which takes its options.
         devices: The model's parameters are on these devices, such as `cuda:0`.
+        running_statistics: This is True if a layer that is not personal has running statistics, as BatchNorm does.
     """
 
     model: dict[str, Any]
@@ -80,6 +81,7 @@ class Description:
     unexplained: dict[str, str] = field(default_factory=dict)
     entry: str = "attach"
     devices: Sequence[str] = ("cpu",)
+    running_statistics: bool = False
 
 
 def describe(

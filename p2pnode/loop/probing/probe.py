@@ -30,6 +30,7 @@ from p2pnode.system.json_text import dump_json
 from p2pnode.system.memory import peak_bytes
 from p2pnode.training.devices import wait_for
 from p2pnode.training.parameters import weights
+from p2pnode.training.parameters.normalisation import shares_statistics
 from p2pnode.training.parameters.personal import frees_outputs
 from p2pnode.training.parameters.start_weights import start_parts
 
@@ -69,6 +70,7 @@ class Probe(Backend):
             balanced=balancing.active() is not None,
             has_data=data is not None,
             entry=model.entry.name,
+            running_statistics=shares_statistics(model.module, model.norm_layers, model.personal),
         )
         self._times: list[float] = []
 

@@ -31,8 +31,10 @@ from p2pnode.storage.start_file import StartFile
 from p2pnode.system.start_directory import located
 from p2pnode.training.minibatches import require_batch
 from p2pnode.training.notices import seem_trained
+from p2pnode.training.optimizers.common_epoch import CommonEpoch
 from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.model_settings import require_same_meaning
+from p2pnode.training.parameters.normalisation import norm_layers, shares_statistics
 from p2pnode.training.parameters.start_weights import Start, start_parts
 from p2pnode.training.tasks.registry import TaskDefaults
 from p2pnode.training.tasks.task import Task, build, initial
@@ -62,6 +64,7 @@ class TaskSpec:
         scoring: defaults for `score_every`, `keep_best` and `stop_after`.
         splits: whether the nodes split one data set. Else each has its own.
         public_bytes: of the initial weights that come unchanged from pretrained files, beside a frozen base.
+        running_statistics: whether a layer that is not personal has running statistics, as BatchNorm does.
     """
 
     defaults: TaskDefaults
@@ -77,6 +80,7 @@ class TaskSpec:
     scoring: Mapping[str, int] = field(default_factory=dict)
     splits: bool = True
     public_bytes: int = 0
+    running_statistics: bool = False
 
 
 @user_code_errors()
@@ -120,6 +124,7 @@ def describe_task(
         schema=None if data is None or callable(data) or chosen.personal else schema_of(data),
         splits=chosen.shared,
         public_bytes=public_bytes,
+        running_statistics=shares_statistics(module, norm_layers(module).values(), chosen.personal),
     )
 
 
@@ -253,6 +258,7 @@ def build_trainer(
     task = given if isinstance(given, SiteTask) else site_task(home, genesis, config, given, me)
     training, indices = _own_training(genesis, config, task), task.rows
     padded = training.pad_batch and (config.local_batch or genesis.training.local_batch)
+    peers = {member.name for member in genesis.members} - {genesis.members[me].name, genesis.left_out_name}
     trainer = trainer_class(genesis.resolved_recipe)(
         task if prepare is None else prepare(task),
         indices,
@@ -265,7 +271,15 @@ def build_trainer(
         autocast=config.autocast,
         micro_batches=config.micro_batches,
         private=private(padded or training.local_batch, len(indices)) if private else None,
+        common_epoch=CommonEpoch(peers, genesis.f) if training.common_epoch and peers else None,
     )
+    if trainer.own_epoch and peers and not (training.common_epoch or task.shared):
+        from p2pnode.training.optimizers.schedules import IN_STEPS
+
+        trainer.notices.add(
+            "optimizer: the sites of this network do not state their sizes, so a schedule by epochs runs faster at a "
+            f"smaller site. {IN_STEPS}"
+        )
     if (
         config.local_batch is None
         and training.local_batch < genesis.training.local_batch

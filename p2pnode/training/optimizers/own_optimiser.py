@@ -18,9 +18,13 @@ from p2pnode.training.evaluation.scoring import Evaluation
 from p2pnode.training.gradient_weighting.observer import Observer
 from p2pnode.training.host_copies import split_like
 from p2pnode.training.optimizers import schedules
+from p2pnode.training.optimizers.common_epoch import CommonEpoch
 from p2pnode.training.optimizers.descent import MakeOptimiser
 from p2pnode.training.optimizers.rollback import SavedState, State, pack, unpack
 from p2pnode.training.parameters.flat_model import FlatModel, trainable_parameters
+
+_SCHEDULED = ("lr", "momentum", "betas", "weight_decay")
+"""A replay of the schedules resets these entries of a parameter group. Others may be the optimizer's state."""
 
 
 class OwnOptimiser:
@@ -33,11 +37,12 @@ class OwnOptimiser:
     Args:
         make: the user's function that creates the optimizer, and any schedules, for a module.
         steps: the number of local steps in the whole run, at least 1.
-        epoch: the number of local steps in an epoch, at least 1.
+        epoch: the number of local steps in an epoch of this site's own data, at least 1.
         evaluate: a function that tests the present model, for schedules that need results, such as `ReduceLROnPlateau`.
         folder: the folder for a temporary file that holds a large saved state; see `SavedState`.
         private: true if it must stay secret which parameters took part in a gradient.
         warn: a function that receives warnings about behaviour that the user would not expect.
+        common: the epoch of all sites, which `follow_common_epoch` gives the schedules; None if there is none.
 
     Raises:
         ConfigError: if the optimizer does not train exactly the model's parameters, fails in a trial, or takes steps
@@ -55,6 +60,7 @@ class OwnOptimiser:
         *,
         private: bool = False,
         warn: Callable[[str], None] = lambda _: None,
+        common: CommonEpoch | None = None,
     ) -> None:
         if not callable(make):
             raise schedules.not_a_function(make)
@@ -68,6 +74,11 @@ class OwnOptimiser:
         names = " ".join(type(each.scheduler).__name__ for each in self._schedules)
         self._settings = f"{self._optimiser!r} {names or 'NoneType'}"
         self._number = 0
+        self.own_epoch = epoch if any(each.epochs for each in self._schedules) else None
+        """This is the `epoch` of this site's data if a schedule counts epochs, and otherwise None."""
+        self._steps, self._epoch, self._common = steps, epoch, common if self.own_epoch else None
+        self._usable_epochs: dict[int, bool] = {}
+        self._start = self._position(lambda key: key in _SCHEDULED)
         self._fresh = SavedState(self._live(), folder)
         self._adopted: SavedState | None = None
         """This is a copy of the committed state during a step, and None while the live state is committed."""
@@ -85,6 +96,71 @@ class OwnOptimiser:
             self._optimiser.step()
         if self._observer is not None:
             self._observer.after_step(self._optimiser)
+
+    def follow_common_epoch(self) -> None:
+        """Lets the schedules count by the sites' common epoch, as far as it is known now. It is a part of the step.
+
+        The schedules are replayed, so that their rate does not depend on when the node heard of a peer. That is not
+        possible if one needs the results of past evaluations. Then only their further speed changes.
+        """
+        if self._common is None or self.own_epoch is None:
+            return
+        epoch = self._common.length(self.own_epoch)
+        if epoch not in self._usable_epochs:
+            self._usable_epochs[epoch] = self._try_epoch(epoch)
+        if epoch == self._epoch or not self._usable_epochs[epoch]:
+            return
+        self._save()
+        advances = [self._number // each.every for each in self._schedules]
+        self._count_by(epoch)
+        is_off = advances != [self._number // each.every for each in self._schedules]
+        if is_off and not any(each.needs_results for each in self._schedules):
+            self._replay(self._schedules, self._number + 1)
+
+    def _count_by(self, epoch: int) -> None:
+        self._epoch, self._schedules = epoch, [each.with_epoch(epoch) for each in self._schedules]
+
+    def _try_epoch(self, epoch: int) -> bool:
+        """Returns whether the schedules last for the run with this epoch, and warns if they do not seem to fit it."""
+        present, timed = self._position(lambda key: key != "params"), [one.with_epoch(epoch) for one in self._schedules]
+        try:
+            rates = self._replay(timed, self._steps)
+        except Exception:  # The user's schedule may raise anything, and a peer's statement must not end the run.
+            self._warn(
+                f"optimizer: its schedule does not last for the run with the sites' common epoch of {epoch} steps, so "
+                f"this site stays with {self._epoch}. {schedules.IN_STEPS}"
+            )
+            return False
+        finally:
+            self._move_to(present)
+        for text in schedules.surprises(timed, rates):
+            self._warn(text)
+        return True
+
+    def _replay(self, timed: Sequence[schedules.Schedule], steps: int) -> list[float]:
+        """Runs the schedules from their start through so many local steps, and returns the learning rate of each."""
+        self._move_to(self._start)
+        rates = [self._rate()]
+        for number in range(1, steps):
+            for schedule in timed:
+                schedule.advance(number - 1, number, None)
+            rates.append(self._rate())
+        return rates
+
+    def _rate(self) -> float:
+        return max(float(group.get("lr") or 0) for group in self._optimiser.param_groups)
+
+    def _position(self, is_kept: Callable[[str], bool]) -> SavedState:
+        """Returns a copy of the schedules' state, and of the chosen entries of the parameter groups."""
+        groups = [{key: group[key] for key in filter(is_kept, group)} for group in self._optimiser.param_groups]
+        return SavedState((groups, [each.scheduler.state_dict() for each in self._schedules]), None)
+
+    def _move_to(self, position: SavedState) -> None:
+        groups, states = position.read()
+        for schedule, state in zip(self._schedules, states, strict=True):
+            schedule.scheduler.load_state_dict(state)
+        for group, entries in zip(self._optimiser.param_groups, groups, strict=True):
+            group.update(entries)
 
     def observed(self, exchanged: Sequence[nn.Parameter]) -> Observer:
         """Returns an observer of the model's exchanged parameters, which is told of every step from now on."""
@@ -147,6 +223,8 @@ class OwnOptimiser:
         if settings not in (None, self._settings):
             self._warn("optimizer: its settings are not those of the checkpoint, so its state starts afresh")
         self._load((lambda: saved) if settings == self._settings else self._fresh.read)
+        if self._common is not None and saved is not None:
+            self._common.restore(saved.get("peer_epochs", {}))
 
     def _advance_schedules(self, number: int) -> None:
         for schedule in self._schedules:
@@ -156,7 +234,8 @@ class OwnOptimiser:
     def _live(self) -> State:
         """Returns the uncopied present state of the optimizer and its schedules, with the last step's number."""
         of_schedules = [each.scheduler.state_dict() for each in self._schedules]
-        return {"number": self._number, "optimiser": self._optimiser.state_dict(), "schedules": of_schedules}
+        epochs = {} if self._common is None else {"epoch": self._epoch, "peer_epochs": self._common.statements}
+        return {"number": self._number, "optimiser": self._optimiser.state_dict(), "schedules": of_schedules, **epochs}
 
     def _load(self, read: Callable[[], State]) -> None:
         """Loads the state that `read` returns into the optimizer and its schedules, and makes it the committed state.
@@ -177,6 +256,7 @@ class OwnOptimiser:
         saved = state["schedules"] if "schedules" in state else [state["schedule"]]
         for schedule, of_schedule in zip(self._schedules, saved, strict=False):
             schedule.scheduler.load_state_dict(of_schedule)
+        self._count_by(state.get("epoch", self._epoch))
         self._number, self._adopted = state["number"], None
 
     def _try_out(self, steps: int) -> None:
@@ -201,7 +281,7 @@ class OwnOptimiser:
 
         def rate_in(number: int) -> float:
             self._advance_schedules(number)
-            return max(float(group.get("lr") or 0) for group in self._optimiser.param_groups)
+            return self._rate()
 
         try:
             with _without_hooks(self._optimiser):
@@ -232,7 +312,9 @@ class OwnOptimiser:
                 code="optimizer.not-reproducible",
             )
         self._load(self._fresh.read)
-        for text in (*copies, *schedules.surprises(self._schedules, rates)):
+        # Only `_try_epoch` can judge a schedule that will count by the common epoch.
+        surprises = schedules.surprises(self._schedules, rates) if self._common is None else ()
+        for text in (*copies, *surprises):
             self._warn(text)
 
 

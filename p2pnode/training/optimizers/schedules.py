@@ -4,7 +4,7 @@ It accepts both p2pnode's own forms and those of Lightning's `configure_optimize
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from torch.optim import Optimizer
@@ -22,6 +22,7 @@ _LONGER = 1.5
 Such a schedule leaves the learning rate high at the end of the run.
 """
 
+IN_STEPS = 'Remedy: return (optimizer, {"scheduler": schedule, "interval": "step", "frequency": STEPS}) at all sites'
 _TO_THE_RUN = "Remedy: fit it to the length of the run"
 _BY_EPOCH = 'Remedy: if it counts epochs, return (optimizer, {"scheduler": schedule, "interval": "epoch"})'
 
@@ -34,11 +35,17 @@ class Schedule:
         every: the number of local steps (optimizer steps) between two advances of the scheduler.
         monitor: the name of the metric that a `ReduceLROnPlateau` watches. If no metric has this name, it watches the
             test loss in the mode "min", and the accuracy otherwise.
+        epochs: the number of epochs between two advances, or 0 if the schedule counts steps.
     """
 
     scheduler: Any  # Torch's schedulers have no common class whose `step` takes no arguments.
     every: int
     monitor: str = ""
+    epochs: int = 0
+
+    def with_epoch(self, epoch: int) -> "Schedule":
+        """Returns the schedule of the same scheduler for epochs of so many local steps."""
+        return replace(self, every=self.epochs * epoch) if self.epochs else self
 
     @property
     def needs_results(self) -> bool:
@@ -138,7 +145,8 @@ def _schedule(given: object, optimizer: Optimizer, interval: str, epoch: int) ->
             remedy="choose 'step' or 'epoch', and a whole number from 1",
             code="optimizer.invalid-interval",
         )
-    return Schedule(scheduler, frequency * (epoch if interval == "epoch" else 1), settings.get("monitor") or "")
+    epochs = frequency if interval == "epoch" else 0
+    return Schedule(scheduler, frequency, settings.get("monitor") or "", epochs).with_epoch(epoch)
 
 
 def surprises(schedules: Sequence[Schedule], rates: Sequence[float]) -> Iterator[str]:

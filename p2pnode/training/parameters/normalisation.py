@@ -9,6 +9,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
 from p2pnode.training.host_copies import on_host, uploaded
+from p2pnode.training.parameters.personal import is_personal
 
 _SHIFT_MAX = 0.5
 """The user is warned if the final model's statistics shift a layer's normalised outputs by more than this.
@@ -30,6 +31,12 @@ def norm_layers(module: nn.Module) -> dict[str, _NormBase]:
         for name, layer in module.named_modules()
         if isinstance(layer, _NormBase) and layer.running_mean is not None and layer.momentum != 0 and layer not in kept
     }
+
+
+def shares_statistics(module: nn.Module, layers: Collection[nn.Module], personal: str | None) -> bool:
+    """Returns whether any of these `norm_layers` of the module has running statistics that are not `personal`."""
+    means = {id(layer.get_buffer("running_mean")) for layer in layers}
+    return any(id(buffer) in means and not is_personal(name, personal) for name, buffer in module.named_buffers())
 
 
 def running_statistics(layers: Collection[_NormBase]) -> Tensor:
@@ -81,10 +88,10 @@ def unlike_statistics(module: nn.Module, layers: Collection[nn.Module], own: Ten
     listed = ", ".join(f'"{name}"' for name in list(names.values())[:3]) + (", …" if len(names) > 3 else "")
     return (
         f"the {type(worst).__name__} {names[worst]!r} trained on this site's statistics, but the final model has those "
-        f"of all sites, which shift its outputs by {shifts[worst]:.1f} deviations. The model may be much worse here "
-        "than before the last round. "
-        f"Remedy: if the sites' inputs differ, as scanners do, keep such layers at each site by personal=[{listed}] "
-        "(FedBN); or use GroupNorm"
+        f"of all sites, which shift its outputs by {shifts[worst]:.1f} deviations. That helps if the sites have "
+        "other shares of the classes, and harms if the same class looks different, as between scanners. "
+        f"Remedy: only in the second case, keep such layers at each site by personal=[{listed}] (FedBN); or use "
+        "GroupNorm"
     )
 
 

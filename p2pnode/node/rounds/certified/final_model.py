@@ -8,6 +8,7 @@ Honest members vouch for a buffer only at its initial value. A step counter is t
 sites happen to agree on it. A buffer is a constant if all but f of the members that trained with it left it unchanged.
 """
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import TypeAlias
 
@@ -28,6 +29,9 @@ from p2pnode.training.learner import Learner
 from p2pnode.training.parameters.normalisation import unlike_statistics
 from p2pnode.training.parameters.personal import is_personal
 from p2pnode.training.parameters.weights import Stored, content, plain_names, tensor_digest
+
+_COMPARED_SAMPLES = 1000
+"""A site compares its own statistics with the common ones on at most so many test samples."""
 
 Signed: TypeAlias = Callable[[], ModelCertificate | None]
 """Returns the quorum's signatures on the final model, or None if the node does not have them."""
@@ -93,8 +97,18 @@ class FinalModel:
         own, self._own_statistics, learner = self._own_statistics, None, self._learner
         if own is not None and self._numbers and self.trained:
             reason = unlike_statistics(learner.module, learner.norm_layers, own, statistics)
-            if reason is not None:
+            if reason is not None and not self._is_as_good(statistics, own):
                 self._log.warning("statistics differ", reason=reason)
+
+    def _is_as_good(self, common: torch.Tensor, own: torch.Tensor) -> bool:
+        """Returns whether this site's test loss shows that the common statistics do no harm. The model keeps them."""
+
+        def loss_with(statistics: torch.Tensor) -> float:
+            self._learner.adopt_statistics(statistics)
+            seen = self._learner.evaluate(_COMPARED_SAMPLES)
+            return math.nan if seen is None or seen.metric_only else seen.loss
+
+        return not self._learner.scripted and loss_with(own) >= loss_with(common)
 
     def digest(self) -> Digest:
         """What the node signs, after the last round."""

@@ -202,6 +202,8 @@ def _of_task(
 
     trainer = on_a_device_that_works(config.device, rehearsed, lambda why: log.warning("left the GPU", reason=why))
     wait_for(each.device for each in trainer.parameters())  # the caller of `fit` reads them next, on its own stream
+    if trainer.common_epoch is not None and trainer.own_epoch is not None:
+        own.site.peers.share_epoch(trainer.own_epoch, trainer.common_epoch.hear)
     of_the_loader, of_this_node = trainer.batch_sizes
     if of_the_loader not in (None, of_this_node):
         reason = (

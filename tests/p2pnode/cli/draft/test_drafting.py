@@ -12,9 +12,9 @@ SCRIPT = TaskSpec(find("digits"), None, {"parameters": 11}, b"")
 
 @pytest.fixture
 def values(monkeypatch):
-    def drafted(spec=None, recipe="consensus", **options):
+    def drafted(spec=None, recipe="consensus", sites=0, **options):
         monkeypatch.setattr(drafting, "_task_spec", lambda *_: spec)
-        return drafting.draft_network(choose(recipe=recipe, **options), 0).values
+        return drafting.draft_network(choose(recipe=recipe, **options), 0, sites=sites).values
 
     return drafted
 
@@ -28,6 +28,26 @@ def test_small_models_are_sent_unquantized_unless_the_user_chooses(values):
 @pytest.mark.parametrize(("opponents", "chosen", "stated"), [(False, None, None), (True, None, 0), (True, 0.5, 0.5)])
 def test_opponents_get_no_outer_momentum(values, opponents, chosen, stated):
     assert values(replace(SCRIPT, opponents=opponents), outer_momentum=chosen)["recipe"]["outer_momentum"] == stated
+
+
+def test_trimmed_pools_running_statistics_wherever_it_can_and_may(values):
+    normed = replace(SCRIPT, running_statistics=True)
+    assert values(normed, "trimmed", 5)["certify"] is True
+    for other in (
+        values(SCRIPT, "trimmed", 5),
+        values(normed, "trimmed", 5, certify=False),
+        values(normed, "trimmed", 5, privacy=8.0, site_samples=1000),
+        values(normed, "trimmed", 129),
+        values(normed, "circles", 40),
+        values(normed, "consensus", 5),
+    ):
+        assert other["certify"] is False
+
+
+def test_sites_state_their_epochs_unless_their_sizes_are_hidden(values):
+    assert all(values(SCRIPT, recipe)["training"]["common_epoch"] for recipe in ("trimmed", "consensus"))
+    for other in (values(), values(SCRIPT, privacy=8.0), values(SCRIPT, secure_aggregation=True)):
+        assert "common_epoch" not in other["training"]
 
 
 def test_sites_spread_their_steps_only_if_the_script_decided_the_rounds(values):

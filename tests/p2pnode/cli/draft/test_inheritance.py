@@ -14,6 +14,9 @@ import torch, p2pnode
 x = torch.randn(64, 4, generator=torch.Generator().manual_seed(0))
 def own(): return torch.nn.Linear(4, 1)
 task = p2pnode.task(own, (x, x[:, :1]), torch.nn.MSELoss())
+def layers(): return torch.nn.Sequential(torch.nn.BatchNorm1d(4), own())
+normed = p2pnode.task(layers, (x, x[:, :1]), torch.nn.MSELoss())
+apart = p2pnode.task(layers, (x, x[:, :1]), torch.nn.MSELoss(), personal="0")
 """
 
 
@@ -26,9 +29,9 @@ def init(call, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "own.py").write_text(TASK)
 
-    def run(folder, *options):
+    def run(folder, *options, recipe="consensus"):
         places = [f"--address={name}=127.0.0.1:{7001 + number}" for number, name in enumerate("abc")]
-        code, _, err = call("init", folder, *places, "--f=0", "--recipe=consensus", *options)
+        code, _, err = call("init", folder, *places, "--f=0", f"--recipe={recipe}", *options)
         assert code == 0, err
         return Genesis.load(tmp_path / folder / "genesis.json")
 
@@ -183,6 +186,22 @@ def test_new_network_weighs_by_gradients_where_that_can_help_and_reveals_nothing
     genesis = init("net", *options)
     assert genesis.recipe.gradient_weighting is stated
     assert ("gradient_weighting" in genesis.text) == bool(stated), "earlier releases refuse the key"
+
+
+def test_next_experiment_keeps_a_choice_of_pooled_statistics_and_else_takes_the_default(init, propose):
+    normed, trimmed = "--task=own.py:normed", "--recipe=trimmed"
+    init("rounds", normed)
+    assert init("on", normed, recipe="trimmed").certify
+    assert not init("off", normed, "--no-certify", recipe="trimmed").certify
+    assert not init("personal", "--task=own.py:apart", recipe="trimmed").certify
+    for arguments, certifies in (
+        (["on/a"], True),
+        (["on/a", "--no-certify"], False),
+        (["off/a"], False),
+        (["personal/a", normed], True),
+        (["rounds/a", trimmed], True),
+    ):
+        assert propose(*arguments).certify is certifies, arguments
 
 
 def test_next_experiment_keeps_a_choice_of_gradient_weighting_and_else_takes_the_default(init, propose):
