@@ -123,7 +123,13 @@ def test_testnet_survives_and_proves_the_default_attack(tmp_path, call, warm):
     assert list(summary) == CHOSEN + PLACED + SPEED + LEARNED
     assert not summary["failures"]
     assert [list(node) for node in summary["honest"]] == [HONEST] * 6
-    exchange = {"what": "model", "broadcast": "signed-echo", "gathered": 6, "rule": "trimmed-mean", "sub_rounds": 1}
+    exchange = {
+        "what": "model",
+        "broadcast": "signed-echo",
+        "gathered": 6,
+        "rule": "rotated-trimmed-mean",
+        "sub_rounds": 1,
+    }
     chosen = [7, 1, 1, "trimmed", 0, [exchange], "digits", "alie,equivocate=25", "processes", None, 0, 50]
     assert [summary[key] for key in CHOSEN] == [__version__, *chosen]
     accuracies = [node["accuracy"] for node in summary["honest"]]

@@ -61,6 +61,8 @@ def simulated(recipe, nodes, attacks="", schedule="random", *, byzantine=1, step
     attack = tuple(attacks.split(",")) if attacks else ()
     schedules = tuple(schedule.split(","))
     lying = byzantine if attack else 0
+    if recipe == "trimmed":  # These mutants need unequal quorums. simulation/test_rotated.py has those of the basis.
+        options = {"rule": "trimmed-mean", **options, "options": (*options.get("options", ()), ("patience", 0))}
     sweep = Sweep(nodes, lying, byzantine, recipe, (attack,), schedules, steps, **options)
 
     def run(seed):

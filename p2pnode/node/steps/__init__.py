@@ -39,7 +39,7 @@ for them. The protocol then returns the job `Aggregate`, and `StepEngine._comput
 **The trimmed mean** (`training.local_step`, `aggregation.rules.rotated`, `aggregation.rules.coordinate`).
 `LocalStep.mix` passes the vectors to `aggregate_received`, which runs the network's rule. For each coordinate,
 `trimmed_mean` drops the f lowest and the f highest values, and averages the rest. So the result lies within the range
-of the honest values. `rotated_trimmed_mean` does that in a rotated basis, which spreads what only one member knows over
+of the honest values. By default, it does that in a rotated `Basis`, which spreads what only one member knows over
 many coordinates. The event `Aggregated` reports the result.
 
 Honest members may have gathered different vectors, so their results differ, but by less than their proposals did.

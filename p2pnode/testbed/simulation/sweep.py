@@ -193,8 +193,13 @@ class Sweep:
         random = Random(f"{seed} scenario")
         placement, parameters = random.choice(self.placements), random.choice(self.parameters)
         placed = PLACEMENTS[placement](self.nodes, self.byzantine, Random(f"{seed} placement"))
+        scenario = _scenario(self, attacks, schedule)
+        # Waiting for all members hides the faults that only unequal quorums show. So half of a search does not wait.
+        is_open = self.train is None and scenario.recipe.consensus is None and "patience" not in dict(self.options)
+        if is_open and Random(f"{seed} waits").random() > 0.5:
+            scenario = replace(scenario, recipe=replace(scenario.recipe, patience_max_s=0.0))
         return replace(
-            _scenario(self, attacks, schedule),
+            scenario,
             placement=placement,
             placed=tuple(map(PeerId, sorted(placed))),
             parameters=parameters,

@@ -40,7 +40,7 @@ def run(monkeypatch, speeds, steps, attack=LIAR, after_step_2=lambda network: No
     ids=["slow links", "minutes a vector", "one slow gradient"],
 )
 def test_slow_network_takes_every_step(monkeypatch, speeds):
-    taken, _ = run(monkeypatch, speeds, 16)
+    taken, _ = run(monkeypatch, speeds, 16, rule="trimmed-mean")
     assert [taken[member] for member in (1, 2, 3)] == [16] * 3
 
 

@@ -219,7 +219,7 @@ def mixes_to(checker, me, rows, outcome, slot=SLOT):
 
 
 def other_rules():
-    return [("trimmed", {"nodes": 5}), ("monna", {"nodes": 6, "rule": "median"})]
+    return [("trimmed", {"nodes": 5, "rule": "trimmed-mean"}), ("monna", {"nodes": 6, "rule": "median"})]
 
 
 @pytest.mark.parametrize(("recipe", "chosen"), other_rules())
@@ -234,7 +234,7 @@ def test_trimmed_mean_and_median_must_stay_in_the_honest_range(recipe, chosen):
 
 def test_rounding_errors_are_allowed():
     rows = {0: row(1), 1: row(1), 2: row(1), 4: row(0)}
-    mixes_to(checks("trimmed", nodes=5), 0, rows, row(np.nextafter(np.float32(1), np.float32(2))))
+    mixes_to(checks("trimmed", rule="trimmed-mean", nodes=5), 0, rows, row(np.nextafter(np.float32(1), np.float32(2))))
 
 
 def test_mean_may_leave_the_honest_range():
@@ -244,9 +244,9 @@ def test_mean_may_leave_the_honest_range():
 
 def test_more_than_f_byzantine_nodes_may_move_the_aggregate_anywhere():
     rows, outcome = {0: row(0), 1: row(1), 2: row(0), 4: row(9)}, row(9)
-    mixes_to(checks("trimmed", nodes=5, byzantine=2, beyond_the_bound=True), 0, rows, outcome)
+    mixes_to(checks("trimmed", rule="trimmed-mean", nodes=5, byzantine=2, beyond_the_bound=True), 0, rows, outcome)
     with breaks("validity"):
-        mixes_to(checks("trimmed", nodes=5), 0, rows, outcome)
+        mixes_to(checks("trimmed", rule="trimmed-mean", nodes=5), 0, rows, outcome)
 
 
 def test_nearest_neighbour_averaging_moves_at_most_to_the_furthest_honest_row():
