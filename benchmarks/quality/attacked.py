@@ -18,12 +18,15 @@ from benchmarks.quality.gap import CENTRAL, SEEDS
 from benchmarks.quality.lockstep import attacked_score
 from benchmarks.quality.results import Result, Results, Run
 from benchmarks.quality.workloads import WORKLOADS
+from p2pnode.aggregation.registry import ROTATED
 from p2pnode.cli.options import names, one_of
-from p2pnode.testbed.attacks.aiming.worst import STARTS, Attacks, Search
-from p2pnode.testbed.attacks.registry import ON_SIZES
+from p2pnode.errors import ConfigError
+from p2pnode.testbed.attacks.aiming.worst import IN_SCOPE, STARTS, Attacks, Search
+from p2pnode.testbed.attacks.registry import ON_SIZES, parse, require_rounds
+from p2pnode.testbed.attacks.strategies import strategy_of
 
-NODES = {1: 5, 2: 7}
-"""The number of sites for each number of attackers."""
+NODES = {"consensus": {1: 5, 2: 7}, "trimmed": {1: 5, 2: 9}}
+"""The number of sites for each recipe and number of attackers."""
 
 FORMER_RULE = "narrow-huber-mean"
 """The rule without a memory."""
@@ -34,13 +37,30 @@ SEARCH_SEED = 0
 SEARCHED = "unweighted", "former", "default"
 COLUMNS = "undefended", "absent", *SEARCHED, "calm"
 
-RULES = {"undefended": "mean", "former": FORMER_RULE}
-"""The networks that do not have the default rule."""
+NETWORKS: dict[str, dict[str, tuple[str, str | None]]] = {
+    "consensus": {
+        "undefended": ("consensus", "mean"),
+        "absent": ("consensus", None),
+        "unweighted": ("consensus", None),
+        "former": ("consensus", FORMER_RULE),
+        "default": ("consensus", None),
+    },
+    "trimmed": {
+        "undefended": ("dsgd", None),
+        "absent": ("dsgd", None),
+        "dsgd": ("dsgd", None),
+        "former": ("trimmed", "trimmed-mean"),
+        "default": ("trimmed", ROTATED),
+    },
+}
+"""The table of each recipe compares these networks. Each has a recipe, and a rule or that recipe's default."""
 
 RUINED = -1000.0
 """The share in percent of a run that diverges, or whose loss has grown beyond any meaningful comparison."""
 
-UNDEFENDED = "undefended ipm=10,sizes-zero"
+UNDEFENDED = {"consensus": "undefended ipm=10,sizes-zero", "trimmed": "undefended aimed=mean=-1+reach=100"}
+"""Both attacks oppose the honest move. On models, `ipm` would negate all weights, which an MLP can survive."""
+
 ABSENT, CALM = "absent", "calm"
 
 
@@ -52,8 +72,8 @@ class Row:
         undefended: The rule is the plain mean. A share below `RUINED` is shown as that.
         absent: The honest sites form the network alone.
         unweighted, former, default: This is the mean over the seeds under the network's worst attack, which the next
-            field names. The first network lacks gradient weighting, and the second has `FORMER_RULE`.
-        former_calm, default_calm: All sites are honest, and the gap is that of all their data.
+            field names. The first network lacks gradient weighting, and the second has the recipe's former rule.
+        dsgd_calm, former_calm, default_calm: All sites are honest, and the gap is that of all their data.
     """
 
     workload: str
@@ -66,6 +86,7 @@ class Row:
     former_under: str | None
     default: float | None
     default_under: str | None
+    dsgd_calm: float | None
     former_calm: float | None
     default_calm: float | None
 
@@ -75,7 +96,8 @@ def quality_under_attack(
     data_dir: Annotated[Path, typer.Option(help=f"Folder that holds {LAYOUT}.")],
     workloads: Annotated[str, typer.Option(help="A list of workloads, as for `quality`.")] = ",".join(WORKLOADS),
     attackers: Annotated[
-        list[int] | None, typer.Option(min=1, max=2, help="One among five, or two among seven. Default: both.")
+        list[int] | None,
+        typer.Option(min=1, max=2, help="One among five, or two among seven (nine in trimmed). Default: both."),
     ] = None,
     seed: Annotated[list[int] | None, typer.Option(min=0, help="Default: 2, 3 and 4.")] = None,
     results: Annotated[
@@ -84,6 +106,8 @@ def quality_under_attack(
     columns: Annotated[str, typer.Option(help="A list of the networks to measure.")] = ",".join(COLUMNS),
     budget: Annotated[int, typer.Option(min=len(STARTS), help="Choices of `aimed` that each search tries.")] = 48,
     as_json: AsJson = False,
+    recipe: Annotated[str, typer.Option(help="consensus, or trimmed beside dsgd.")] = "consensus",
+    attacks: Annotated[str, typer.Option(help="A list of attacks on vectors to try in place of the search.")] = "",
 ) -> None:
     """How much of the gap to pooled training is closed under the worst attack that the searches find.
 
@@ -91,10 +115,22 @@ def quality_under_attack(
     """
     chosen = [name if ":" in name else one_of("workloads", name, WORKLOADS) for name in names(workloads)]
     known, wanted = Results(results), [one_of("columns", name, COLUMNS) for name in names(columns)]
+    recipe, listed = one_of("recipe", recipe, NETWORKS), names(attacks) if attacks else ()
+    _require_runnable(listed, recipe)
     torch.set_num_threads(1)
-    cells = [*product(attackers or NODES, chosen)]
-    rows = (_Grid(name, f, data_dir, known).row(seed or SEEDS, wanted, budget) for f, name in tracked(cells))
+    cells = tracked([*product(attackers or NODES[recipe], chosen)])
+    rows = (_Grid(name, recipe, f, data_dir, known).row(seed or SEEDS, wanted, budget, listed) for f, name in cells)
     report(rows, as_json, "Percent of the gap closed under attack")
+
+
+def _require_runnable(attacks: Sequence[str], recipe: str) -> None:
+    require_rounds(attacks, recipe)
+    for name in attacks:
+        if (strategy := strategy_of(parse(name))) is None or strategy.wants_own or strategy.to_each:
+            raise ConfigError(
+                f"--attacks {name}: here, an attacker only computes one vector from the honest ones",
+                remedy="choose such an attack, as alie or fang",
+            )
 
 
 @dataclass(frozen=True)
@@ -102,21 +138,33 @@ class _Grid:
     """The runs of one workload with f attackers. A run is named by its network and its attacks."""
 
     workload: str
+    recipe: str
     f: int
     data: Path
     known: Results
 
-    def row(self, seeds: Sequence[int], columns: Collection[str], budget: int) -> Row:
+    @property
+    def n(self) -> int:
+        return NODES[self.recipe][self.f]
+
+    def row(self, seeds: Sequence[int], columns: Collection[str], budget: int, listed: Sequence[str]) -> Row:
+        networks = NETWORKS[self.recipe]
+        columns = {*columns} & {*networks, CALM}
         undefended, absent = (
-            self._closes(run, seeds) if run.split()[0] in columns else None for run in (UNDEFENDED, ABSENT)
+            self._closes(run, seeds) if run.split()[0] in columns else None for run in (UNDEFENDED[self.recipe], ABSENT)
         )
         # A search is partly luck. So each network also meets the attacks that were found for the others.
-        found = [one for network in SEARCHED if network in columns for one in self._finalists(network, budget)]
+        found = listed or [
+            one for network in SEARCHED if network in columns for one in self._finalists(network, budget)
+        ]
         unweighted, former, default = (
             min((self._closes(f"{network} {one}", seeds), one) for one in found) if network in columns else (None, None)
             for network in SEARCHED
         )
-        calm = (self._closes(f"{network} {CALM}", seeds) if CALM in columns else None for network in SEARCHED[1:])
+        calm = (
+            self._closes(f"{network} {CALM}", seeds) if CALM in columns and network in networks else None
+            for network in ("dsgd", "former", "default")
+        )
         return Row(self.workload, self.f, undefended, absent, *unweighted, *former, *default, *calm)
 
     def _finalists(self, network: str, budget: int) -> list[str]:
@@ -124,12 +172,16 @@ class _Grid:
             shares = (self._closes(f"{network} {','.join(attacks)}", [SEARCH_SEED]) for attacks in candidates)
             return [math.inf if share == RUINED else -share for share in shares]
 
-        lies = () if network == "unweighted" else self._lies()
-        return [",".join(attacks) for attacks in Search(harms).finalists(budget, lies, collude=self.f > 1)]
+        lies = self._lies() if self._weighs(network) else ()
+        scopes = () if self.recipe == "consensus" else tuple(IN_SCOPE)
+        return [",".join(one) for one in Search(harms).finalists(budget, lies, collude=self.f > 1, scopes=scopes)]
+
+    def _weighs(self, network: str) -> bool:
+        return self.recipe == "consensus" and network != "unweighted"
 
     def _lies(self) -> list[str]:
         """A workload with SGD states no sizes."""
-        work, model = training.prepare(self.workload, self.data, SEARCH_SEED, NODES[self.f])
+        work, model = training.prepare(self.workload, self.data, SEARCH_SEED, self.n)
         is_sgd = isinstance(work.optimizer(model.parameters(), lr=work.lr), torch.optim.SGD)
         return [] if is_sgd else sorted(ON_SIZES, reverse=True)
 
@@ -141,18 +193,18 @@ class _Grid:
         return RUINED if math.isnan(share) else max(RUINED, share)
 
     def _score(self, name: str, seed: int) -> float:
-        run = Run(self.workload, seed, f"{self.f} of {NODES[self.f]}: {name}")
+        table = "" if self.recipe == "consensus" else f"{self.recipe}, "
+        run = Run(self.workload, seed, f"{table}{self.f} of {self.n}: {name}")
         if (result := self.known.get(run)) is None:
-            work, _ = training.prepare(self.workload, self.data, seed, NODES[self.f])
+            work, _ = training.prepare(self.workload, self.data, seed, self.n)
             network, _, listed = name.partition(" ")
-            attacks = () if listed == CALM else names(listed)
             if network in CENTRAL:
-                score = CENTRAL[network](work, seed, NODES[self.f] - (0 if listed == CALM else self.f))
-            elif name == ABSENT:
-                honest = replace(work, parts=work.parts[: -self.f])
-                score = attacked_score(honest, seed, (len(honest.parts) - 1) // 3, (), weighs=True)
+                score = CENTRAL[network](work, seed, self.n - (0 if listed == CALM else self.f))
             else:
-                weighs = network != "unweighted"
-                score = attacked_score(work, seed, self.f, attacks, weighs=weighs, rule=RULES.get(network))
+                f, attacks = self.f, () if listed in (CALM, "") else names(listed)
+                if name == ABSENT:
+                    work, f = replace(work, parts=work.parts[:-f]), (self.n - f - 1) // 3
+                recipe, rule = NETWORKS[self.recipe][network]
+                score = attacked_score(work, seed, f, attacks, weighs=self._weighs(network), recipe=recipe, rule=rule)
             self.known.add(run, result := Result(score))
         return result.score

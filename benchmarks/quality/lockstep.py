@@ -1,20 +1,24 @@
 """Runs the sites of a workload in one process, so that hundreds of attacked runs take minutes.
 
-The sites use the node's own weighting, codec, rule and outer step, and the attackers are the built-in ones. Only the
-protocol is left out: every update that is sent counts, and an attacker sees all honest ones.
+The sites use the node's own weighting, codec, rule, basis and outer step, and the attackers are the built-in ones. Only
+the protocol is left out: every vector that is sent counts, and an attacker sees all honest ones.
 """
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 import torch
 from torch import nn
 
 from benchmarks.quality import training
+from benchmarks.quality.network import LOCAL_STEPS
 from benchmarks.quality.workloads import Workload
+from p2pnode.aggregation import aggregate
+from p2pnode.aggregation.basis import Basis
 from p2pnode.config.genesis import RecipeSettings, Training
+from p2pnode.config.recipe import Recipe
 from p2pnode.config.settings.defaults import SMALL_MODEL
 from p2pnode.errors import NonFinite
 from p2pnode.node.rounds.certified.rules import pooled_statistics
@@ -28,6 +32,7 @@ from p2pnode.testbed.attacks.vector_attacks import AttackContext
 from p2pnode.training.gradient_weighting.observer import Observer
 from p2pnode.training.gradient_weighting.weighting import Weighting
 from p2pnode.training.parameters.normalisation import load_statistics, norm_layers, running_statistics
+from p2pnode.training.parameters.rotation import model_basis
 from p2pnode.training.parameters.transfers import Transfers
 from p2pnode.updates.codecs.codec import Bytes
 from p2pnode.updates.payload import Claim, UpdateFormat
@@ -80,6 +85,70 @@ class Member:
         return form.take(self._residual.numpy(), Claim(local_steps, self.habits.samples))
 
 
+class _Attackers:
+    """The last `count` members of a network. Each takes turns with the given attacks on vectors."""
+
+    def __init__(
+        self, attacks: Sequence[str], count: int, committee: Committee, rule: str, rounds: int, seed: int
+    ) -> None:
+        self.lie = lie_among(attacks)
+        self._strategies = [[one for name in attacks if (one := strategy_of(parse(name)))] for _ in range(count)]
+        self._committee, self._rule, self._rounds = committee, rule, rounds
+        self._generator = torch.Generator().manual_seed(seed)
+
+    def vectors(
+        self, slot: Slot, honest: Mapping[PeerId, torch.Tensor], centre: torch.Tensor, basis: Basis | None = None
+    ) -> list[torch.Tensor]:
+        """Returns each attacker's answer to the honest vectors. These are models if they have a `basis`."""
+        n, f, rows = self._committee.n, self._committee.f, torch.stack([*honest.values()])
+        known = rows, tuple(honest), slot, n, f, len(self._strategies), self._rule, self._generator
+        context = AttackContext(
+            *known, centre=centre, gathered=n, steps=self._rounds, are_models=basis is not None, basis=basis
+        )
+        turns = (own[slot.step % len(own)] for own in self._strategies)
+        return [one.compute(replace(context, rank=rank)) for rank, one in enumerate(turns)]
+
+
+class _Consensus:
+    """The honest sites of `consensus`. Their common model is `vector`."""
+
+    def __init__(self, members: Sequence[Member], recipe: Recipe, f: int, rounds: int) -> None:
+        self.vector, self._members = members[0].site.vector.clone(), members
+        agreed = Training(steps=rounds, local_batch=1, momentum=0.9, lr=1.0, average_samples=1)
+        self._common = first_model(self.vector.numpy(), recipe, agreed, f)
+
+    def advance(self, step: int, attackers: _Attackers) -> None:
+        members, common, form = self._members, self._common, self._common.format
+        present = {PeerId(index): one for index, one in enumerate(members) if not one.habits.misses(step)}
+        updates = {index: one.update(step, self.vector, LOCAL_STEPS, form) for index, one in present.items()}
+        honest = {index: torch.tensor(form.decode(each)) for index, each in updates.items()}
+        for index, false in enumerate(attackers.vectors(Slot(step), honest, self.vector * 0), len(members)):
+            updates[PeerId(index)] = form.encode(false.numpy(), Claim(LOCAL_STEPS, USUAL.samples))
+        common.advance(step, {index: each for index, each in updates.items() if form.is_valid(each)})
+        if members[0].weighting is not None:
+            prior = common.prior([form.claim(each) for each in updates.values()])
+            _exchange_sizes(members, dict(zip(updates, prior.tolist(), strict=True)), attackers.lie)
+
+
+class _Averaging:
+    """The honest sites of `trimmed` or `dsgd`. All gather the same n models, so all get the same `vector`."""
+
+    def __init__(self, sites: Sequence[training.Site], recipe: Recipe, f: int) -> None:
+        self.vector, self._sites, self._f = sites[0].vector.clone(), sites, f
+        (self._exchange,) = recipe.exchanges
+        self._basis = model_basis(sites[0].model, sites[0].weights, recipe)
+
+    def advance(self, step: int, attackers: _Attackers) -> None:
+        for site in self._sites:
+            site.vector.copy_(self.vector)
+            site.train(LOCAL_STEPS)
+        before, honest = self.vector, {PeerId(index): site.vector for index, site in enumerate(self._sites)}
+        for sub_round in range(self._exchange.sub_rounds(step)):
+            false = attackers.vectors(Slot(step, 0, sub_round), honest, before, self._basis)
+            self.vector = aggregate(self._exchange.rule, [*honest.values(), *false], f=self._f, basis=self._basis)
+            honest = dict.fromkeys(honest, self.vector)
+
+
 def attacked_score(
     work: Workload,
     seed: int,
@@ -87,46 +156,39 @@ def attacked_score(
     attacks: Sequence[str],
     *,
     weighs: bool,
+    recipe: str = "consensus",
     rule: str | None = None,
     first: Habits = USUAL,
 ) -> float:
     """Returns the score of a network whose last f sites run these attacks, or NaN if its training diverges.
 
-    Without attacks, all sites are honest. `first` describes the first site.
+    Without attacks, all sites are honest. The recipe is `consensus`, `trimmed` or `dsgd`, which tolerates no attacker.
+    Only `consensus` has gradient weighting, and an unusual `first` site.
     """
     model, n = training.initial_model(work, seed), len(work.parts)
     habits = [first, *[USUAL] * ((n - f if attacks else n) - 1)]
     sites = [training.Site(own.script(work), model, [part], seed) for part, own in enumerate(habits)]
-    vector = sites[0].vector.clone()
-    settings = RecipeSettings(name="consensus", rule=rule, codec="float32" if len(vector) <= SMALL_MODEL else None)
-    recipe = settings.for_new_network().recipe(Committee(n, f))
-    rounds = work.steps // recipe.local_steps
-    agreed = Training(steps=rounds, local_batch=1, momentum=0.9, lr=1.0, average_samples=1)
-    common = first_model(vector.numpy(), recipe, agreed, f)
-    members = [
-        Member(site, Weighting(site.weights, PeerId(index), f, rounds) if weighs else None, habits[index])
-        for index, site in enumerate(sites)
-    ]
-    strategies = [[one for name in attacks if (one := strategy_of(parse(name)))] for _ in range(n - len(sites))]
-    generator, form = torch.Generator().manual_seed(seed), common.format
-    for step in range(rounds):
-        present = {PeerId(index): one for index, one in enumerate(members) if not one.habits.misses(step)}
-        try:
-            updates = {index: one.update(step, vector, recipe.local_steps, form) for index, one in present.items()}
-        except NonFinite:
-            return math.nan
-        honest = torch.from_numpy(np.stack([*map(form.decode, updates.values())])) if strategies else vector
-        for rank, own in enumerate(strategies):
-            known = tuple(present), Slot(step), n, f, f, recipe.exchanges[0].rule, generator
-            context = AttackContext(honest, *known, centre=vector * 0, gathered=n, rank=rank, steps=rounds)
-            false = own[step % len(own)].compute(context).numpy()
-            updates[PeerId(len(sites) + rank)] = form.encode(false, Claim(recipe.local_steps, USUAL.samples))
-        common.advance(step, {index: each for index, each in updates.items() if form.is_valid(each)})
-        if weighs:
-            prior = common.prior([form.claim(each) for each in updates.values()])
-            _exchange_sizes(members, dict(zip(updates, prior.tolist(), strict=True)), lie_among(attacks))
-    sites[0].vector.copy_(vector)
-    _pool_statistics([site.model for site in sites], f)
+    codec = "float32" if recipe == "consensus" and len(sites[0].vector) <= SMALL_MODEL else None
+    settings = RecipeSettings(name=recipe, rule=rule, codec=codec, local_steps=LOCAL_STEPS).for_new_network()
+    committee, rounds = Committee(n, 0 if recipe == "dsgd" else f), work.steps // LOCAL_STEPS
+    resolved = settings.recipe(committee)
+    network: _Consensus | _Averaging
+    if resolved.consensus is None:
+        network = _Averaging(sites, resolved, committee.f)
+    else:
+        members = [
+            Member(site, Weighting(site.weights, PeerId(index), f, rounds) if weighs else None, habits[index])
+            for index, site in enumerate(sites)
+        ]
+        network = _Consensus(members, resolved, f, rounds)
+    attackers = _Attackers(attacks, n - len(sites), committee, resolved.exchanges[0].rule, rounds, seed)
+    try:
+        for step in range(rounds):
+            network.advance(step, attackers)
+    except NonFinite:
+        return math.nan
+    sites[0].vector.copy_(network.vector)
+    _pool_statistics([site.model for site in sites], committee.f)
     return work.score(sites[0].model)
 
 

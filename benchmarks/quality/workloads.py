@@ -19,8 +19,8 @@ from p2pnode.training.datasets.partition import partition
 
 SITES = 5
 
-TABLE_ROWS = (4000, 600, 200, 100, 50, 400, 150)
-"""The sites of `table` have this many rows. A network of fewer than seven sites takes the first sizes."""
+TABLE_ROWS = (4000, 600, 200, 100, 50, 400, 150, 300, 80)
+"""The sites of `table` have this many rows. A network of fewer than nine sites takes the first sizes."""
 
 Adam, AdamW = partial(torch.optim.Adam, fused=True), partial(torch.optim.AdamW, fused=True)
 SGD = partial(torch.optim.SGD, momentum=0.9, fused=True)

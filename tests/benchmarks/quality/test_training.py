@@ -25,8 +25,8 @@ def test_each_of_seven_sites_draws_only_its_own_rows():
     assert [len(part) for part in work.parts] == [4000, 600, 200, 100, 50, 400, 150]
     for site, part in enumerate(work.parts):
         assert torch.equal(batches(work, site, 2).unique(), part)
-    with pytest.raises(ConfigError, match="no rows for 8 sites"):
-        prepare("table", Path(), 2, 8)
+    with pytest.raises(ConfigError, match="no rows for 10 sites"):
+        prepare("table", Path(), 2, 10)
 
 
 def test_alone_and_pooled_use_only_the_honest_sites():

@@ -1,0 +1,52 @@
+import json
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+from typer.testing import CliRunner
+
+from benchmarks.app import app
+from benchmarks.quality import attacked  # noqa: F401  registers its command
+from benchmarks.quality.results import Result, Results, Run
+from p2pnode.errors import ConfigError
+from tests.benchmarks.quality import own_words
+
+WORKLOAD = f"{Path(__file__)}:two_rounds"
+
+
+def two_rounds(data, seed, sites):
+    return replace(own_words.workload(data, seed, sites), steps=20, lr=0.3)
+
+
+@pytest.fixture
+def trimmed_row(monkeypatch):
+    monkeypatch.setattr(torch, "set_num_threads", lambda _: None)
+
+    def run(*options):
+        common = ["quality-under-attack", "--recipe=trimmed", "--json", "--data-dir=.", "--seed=2", "--attackers=1"]
+        done = CliRunner().invoke(app, [*common, f"--workloads={WORKLOAD}", *options], catch_exceptions=False)
+        return json.loads(done.stdout)
+
+    return run
+
+
+def test_rotation_keeps_the_words_of_single_sites(trimmed_row):
+    row = trimmed_row("--columns=calm")
+    assert row["dsgd_calm"] > row["default_calm"] > row["former_calm"] + 10
+
+
+def test_worst_listed_attack_is_reported_and_recipes_share_no_results(trimmed_row, tmp_path):
+    known = Results(file := tmp_path / "results.jsonl")
+    for name, score in {"alone": 0, "pooled": 1, "default fang": 1}.items():
+        known.add(Run(WORKLOAD, 2, f"trimmed, 1 of 5: {name}"), Result(score))
+    known.add(Run(WORKLOAD, 2, "1 of 5: default last-layer=ipm=10"), Result(0))
+    row = trimmed_row("--columns=undefended,default", "--attacks=fang,last-layer=ipm=10", f"--results={file}")
+    assert row["default_under"] == "last-layer=ipm=10"
+    assert row["default"] > row["undefended"] + 10
+
+
+@pytest.mark.parametrize("attack", ["silent", "stale", "dissensus"])
+def test_attack_that_needs_a_whole_node_is_refused(trimmed_row, attack):
+    with pytest.raises(ConfigError, match="only computes one vector"):
+        trimmed_row(f"--attacks={attack}")
