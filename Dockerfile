@@ -35,7 +35,9 @@ COPY pyproject.toml setup.py README.md LICENSE ./
 COPY protocols protocols
 COPY p2pnode p2pnode
 # The import compiles what a relay loads, and nothing else: a root that is not written to cannot keep it.
+# Bytecode is valid only while its source keeps its time. Podman rounds these times, so they must be whole seconds.
 RUN pip install --no-compile --no-deps . \
+    && find /opt/p2pnode -name '*.py' -exec touch --date="@$(date +%s)" {} + \
     && cd / && /opt/p2pnode/bin/python -c "import p2pnode.cli.operate.relay, p2pnode.network.relay.service, uvloop"
 
 FROM runtime AS relay
@@ -60,6 +62,7 @@ RUN mkdir p2pnode protocols \
 COPY protocols protocols
 COPY p2pnode p2pnode
 RUN pip install --no-compile --no-deps . \
+    && find /opt/p2pnode -name '*.py' -exec touch --date="@$(date +%s)" {} + \
     && cd / && /opt/p2pnode/bin/python -m p2pnode --help > /dev/null \
     && /opt/p2pnode/bin/python -c "import p2pnode.node.runtime.process, p2pnode.testbed.attacks.byzantine_node" \
     && /opt/p2pnode/bin/python -m compileall -q /opt/p2pnode/lib/python*/site-packages/p2pnode

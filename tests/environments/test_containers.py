@@ -120,6 +120,15 @@ def test_relay_image_carries_a_network_of_sites_without_addresses(engine, start,
     assert float(re.search(r"^p2pnode_relay_forwarded_bytes_total (\S+)", metrics, re.MULTILINE)[1]) > len(model)
 
 
+@pytest.mark.parametrize("image", [IMAGE, RELAY["image"]])
+def test_image_has_valid_bytecode(engine, image):
+    """Otherwise each start would compile the libraries again, since it cannot write to the image."""
+    done = run_in(engine, image, "-vc", "import p2pnode.cli.operate.relay", options=["--entrypoint=python"])
+    assert done.returncode == 0, done.stderr
+    assert "matches /opt/p2pnode/" in done.stderr
+    assert re.findall("bytecode is stale for .*", done.stderr) == []
+
+
 def test_relay_image_is_small(engine):
     assert int(run_tool([engine, "image", "inspect", "--format={{.Size}}", RELAY["image"]])) < 300e6
 
