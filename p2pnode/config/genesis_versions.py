@@ -5,6 +5,7 @@ default, so that default must never change. A genesis of version 1 neither shows
 """
 
 from collections.abc import Iterator, Mapping
+from functools import cache
 from typing import Any
 
 from pydantic import BaseModel, ConfigDict, SerializerFunctionWrapHandler, model_serializer
@@ -91,4 +92,9 @@ def later_settings(table: BaseModel, name: str = "") -> Iterator[str]:
 
 
 def _is_default(table: BaseModel, key: str) -> bool:
-    return bool(getattr(table, key) == type(table).model_fields[key].get_default(call_default_factory=True))
+    return bool(getattr(table, key) == _default(type(table), key))
+
+
+@cache
+def _default(kind: type[BaseModel], key: str) -> object:
+    return kind.model_fields[key].get_default(call_default_factory=True)

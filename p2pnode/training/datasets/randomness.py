@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from threading import RLock
 from types import FunctionType, ModuleType
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import numpy as np
 import torch
@@ -58,7 +58,10 @@ def seeded(seed: np.random.SeedSequence, device: torch.device, held: Sequence[Ge
     """
     number = int(seed.generate_state(1, np.uint64)[0])
     with _GLOBAL, restored_generators([device]):
-        of_numpy, of_python = np.random.get_state(), random.getstate()
+        of_numpy: Any = np.random.get_state(legacy=False)
+        if of_numpy["bit_generator"] == "MT19937":  # NumPy restores a list four times as fast as an array.
+            of_numpy["state"]["key"] = of_numpy["state"]["key"].tolist()
+        of_python = random.getstate()
         seed_torch(number, device)
         np.random.seed(seed.generate_state(4))
         random.seed(number)
