@@ -57,7 +57,8 @@ def pytest_configure(config):
         take_turns_less_often()
         server = ExitStack()
         config.add_cleanup(server.close)
-        os.environ[warm_start.SERVER] = server.enter_context(warm_server.serving())
+        is_quick = config.pluginmanager.get_plugin("tests.tiers").chosen_tier(config) == "quick"
+        os.environ[warm_start.SERVER] = server.enter_context(warm_server.serving(tables_and_scripts=not is_quick))
 
 
 def take_turns_less_often():

@@ -106,10 +106,11 @@ def test_training_and_use_of_the_model(call, warm, capsys):
 
 
 def test_survival(call, warm):
+    """The fit takes four rounds. `--steps` shortens the MLP that each site then trains for comparison."""
     chance = random.Random(0)
     for site in range(4):
         patients = [(chance.choice(("no", "yes")), chance.randrange(30), int(row % 3 > 0)) for row in range(100)]
         rows = [f"{drug},{nodes},{chance.expovariate(1 + nodes) * 9000:.1f},{ill}" for drug, nodes, ill in patients]
         Path(f"{site}.csv").write_text("\n".join(["horTh,pnodes,time,cens", *rows]))
-    _, out, err = call(*typed("docs/reference/survival-and-counts.md", "testnet"), "--stall=240")
+    _, out, err = call(*typed("docs/reference/survival-and-counts.md", "testnet"), "--steps=14", "--stall=240")
     assert_quoted("docs/reference/survival-and-counts.md", "C-index", err + out, r"  (yes|no|–).*")

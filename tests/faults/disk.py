@@ -9,6 +9,7 @@ import copy
 import fcntl
 import itertools
 import os
+import pickle
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -128,7 +129,8 @@ class Disk:
         """A copy as of now, without open files. Call `restore` before use."""
         twin = copy.copy(self)
         twin.before, twin._open = lambda operation: None, {}
-        twin.durable, twin.names, twin.renames = copy.deepcopy((self.durable, self.names, self.renames))
+        # Pickling makes a deep copy much faster than `copy.deepcopy` does.
+        twin.durable, twin.names, twin.renames = pickle.loads(pickle.dumps((self.durable, self.names, self.renames)))
         twin.witnessed = dict(self.witnessed)
         return twin
 

@@ -1,5 +1,6 @@
 """Tests six laws that hold for every protocol and for the node that combines them."""
 
+from functools import cache
 from itertools import combinations, product
 from random import Random
 
@@ -224,12 +225,10 @@ def test_protocols_are_deterministic_total_and_idempotent(name, moves_taken):
             assert one.take(move) == other.take(move) == []
 
 
-@every_subject
-def test_flood_leaves_memory_bounded(name, monkeypatch):
-    monkeypatch.setattr(p2pnode.protocols.steps.deferred, "DEFERRED_MAX", 16)
-    subject, random, weights = Subject(name), Random(1), {}
-    subject.take(("go",))
-    subject.take(("go",))
+@pytest.fixture(scope="module")
+def flood():
+    """Each entry has a sender, its message, and a move in which the message's vector arrives or proves invalid."""
+    random, entries = Random(1), []
     for number in range(5001):
         slot = Slot(random.choice([0, 0, 0, 1, 2]), 0, random.choice([0, 0, 1, 2]))
         one = signed(random.choice(MEMBERS), digest("flood", number), slot)
@@ -250,9 +249,20 @@ def test_flood_leaves_memory_bounded(name, monkeypatch):
                 Evidence(proof(one, one)),
             ]
         )
+        entries.append((sender, message, (random.choice(["arrive", "spoil"]), one.header.digest)))
+    return entries
+
+
+@every_subject
+def test_flood_leaves_memory_bounded(name, flood, monkeypatch):
+    monkeypatch.setattr(p2pnode.protocols.steps.deferred, "DEFERRED_MAX", 16)
+    subject, weights = Subject(name), {}
+    subject.take(("go",))
+    subject.take(("go",))
+    for number, (sender, message, arrival) in enumerate(flood):
         if not (subject.node and subject.it.deferred.congested(sender)):
             subject.take(("receive", sender, message))
-        subject.take((random.choice(["arrive", "spoil"]), one.header.digest))
+        subject.take(arrival)
         if number % 1000 == 0:
             weights[number] = weight(subject.it)
     n, slots_in_play = len(MEMBERS), 3 * SUB_ROUNDS
@@ -260,6 +270,7 @@ def test_flood_leaves_memory_bounded(name, monkeypatch):
     assert weights[5000] <= 40 * n * n * slots_in_play
 
 
+@cache
 def correct_traffic(name):
     """All messages and vectors that correct peers can send to `ME`."""
     kind = next((kind for kind in ("plain", "shown", "direct echo", "reliable") if kind in name), "signed echo")
@@ -288,7 +299,7 @@ def correct_traffic(name):
         for peer in (0, 2, 3) if kind in ("direct echo", "reliable") else ():
             traffic += [("receive", peer, HeaderEcho(one))]
             traffic += [("receive", peer, ready(one))] * (kind == "reliable")
-    return traffic
+    return tuple(traffic)
 
 
 def _origin(name):

@@ -33,9 +33,12 @@ PRELOADED = (
     "p2pnode.loop.attachment",
     "p2pnode.node.runtime.process",
     "p2pnode.node.membership.founding.proposals",
+    "p2pnode.testbed.attacks.byzantine_node",
+)
+
+FOR_TABLES_AND_SCRIPTS = (
     "p2pnode.sitedata.tables.task",
     "p2pnode.sitedata.tables.schema.inference",
-    "p2pnode.testbed.attacks.byzantine_node",
     "sklearn.datasets",  # the examples read their data by it
     "pandas",  # Arrow imports it
     "torch._dynamo",  # the first optimizer imports it
@@ -46,8 +49,10 @@ _FILES_MAX = 253
 
 
 @contextmanager
-def serving(*modules):
+def serving(*modules, tables_and_scripts=True):
     """Gives the path of the socket of a new server, which also imports these modules."""
+    if tables_and_scripts:
+        modules = (*FOR_TABLES_AND_SCRIPTS, *modules)
     with tempfile.TemporaryDirectory() as folder, socket.socket(socket.AF_UNIX) as listener:
         listener.bind(path := f"{folder}/warm")
         listener.listen()
