@@ -27,12 +27,18 @@ class Pace:
 
     def __init__(self, plan: StepPlan) -> None:
         self._plan = plan
+        self._training_s = 0.0
         self._last_quorum: float | None = None
         self._lengths = deque[float](maxlen=REMEMBERED_STEPS)
 
-    def first_wait(self, training_s: float) -> float:
-        """Returns the wait for members that have only just started. The node's own first update took `training_s`."""
-        return self._within_plan(FIRST_WAIT_S + 2 * training_s)
+    def trained(self, since_start_s: float) -> None:
+        """Records that the node has computed an update. A member that starts late needs as long for its first one."""
+        self._training_s = self._training_s or since_start_s
+
+    @property
+    def first_wait(self) -> float:
+        """Returns the wait for members that have only just started."""
+        return self._within_plan(FIRST_WAIT_S + 2 * self._training_s)
 
     def begin(self, now: float) -> None:
         """Records that the first wait has ended. It is no part of any step's length."""
@@ -48,7 +54,9 @@ class Pace:
         if self._last_quorum is not None:
             self._lengths.append(now - self._last_quorum)
         self._last_quorum = now
-        return self._within_plan(min(self._lengths, default=0.0) / 2)
+        seconds = self._within_plan(min(self._lengths, default=0.0) / 2)
+        # A single length may be an outage, or a peer's wait at the start.
+        return seconds if len(self._lengths) > 1 else min(seconds, self.first_wait)
 
     def _within_plan(self, seconds: float) -> float:
         return max(self._plan.patience_s, min(seconds, self._plan.patience_max_s))

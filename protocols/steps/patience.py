@@ -28,16 +28,16 @@ class Patience:
     Attributes:
         begins_at: The time at which the wait at the start ends at the latest, or None outside that wait.
         seconds: The limit of the latest other wait.
+        pace: The measure of the node's steps, which gives that limit.
     """
 
     def __init__(self, protocol: StepProtocol, start_wait_s: float = 0.0) -> None:
         self.begins_at: float | None = None
         self.seconds = protocol.plan.patience_s
         self._protocol = protocol
-        self._pace = Pace(protocol.plan)
+        self.pace = Pace(protocol.plan)
         self._start_wait_s = start_wait_s
         self._first_slot = protocol.position if start_wait_s else Slot(0)
-        self._training_s = 0.0
         self._held: Aggregate | None = None
         self._needs_timer = False
         self._expired: Slot | None = None
@@ -64,7 +64,9 @@ class Patience:
     def not_started(self) -> list[PeerId]:
         """Returns the members for which the node is in its wait at the start."""
         progress = self._protocol.progress
-        if not self._start_wait_s or progress.position != self._first_slot or progress.lag:
+        if not self._start_wait_s or progress.position != self._first_slot or progress.has_begun:
+            return []
+        if 0 < progress.position.step == progress.end.step - 1:  # No later slot would show that the peers have gone on.
             return []
         return [peer for peer in self.awaited if peer not in self._started]
 
@@ -77,17 +79,13 @@ class Patience:
         """Stops waiting for this peer until it connects again, or enters another step."""
         self._absent[peer] = self._protocol.progress.latest_steps[peer]
 
-    def trained(self, since_start_s: float) -> None:
-        """Records that the node has computed an update. A member that starts late needs as long for its first one."""
-        self._training_s = self._training_s or since_start_s
-
     def hold(self, job: Aggregate, now: float) -> bool:
         """Keeps a request until `release` if any member is worth waiting for, and returns whether it did so."""
         if job.resynchronises:
             return False
-        self.seconds = self._pace.wait_after_quorum(job.gathered.slot, now)
+        self.seconds = self.pace.wait_after_quorum(job.gathered.slot, now)
         if job.gathered.slot == self._first_slot:
-            self.seconds = self._pace.first_wait(self._training_s)
+            self.seconds = self.pace.first_wait
         self._held, self._needs_timer = job, True
         if not (self.awaited if self.seconds else self.not_started):
             self._held = None
@@ -117,7 +115,7 @@ class Patience:
             return None
         job, self._held = self._held, None
         if job.gathered.slot == self._first_slot:
-            self._pace.begin(now)
+            self.pace.begin(now)
         if job.gathered.slot != self._protocol.position or self._protocol.finished:
             return None
         return replace(job, gathered=self._protocol.agreements.gathered(job.gathered.slot))

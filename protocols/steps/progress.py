@@ -42,6 +42,8 @@ class Progress:
         self.retained_since = dict.fromkeys(party.committee.members, 0)
         self._latest_retained_since = 0
         self._earliest_step = earliest_step
+        self._first_slot = Slot(step)
+        self._beyond_first_slot: set[PeerId] = set()
         self._enter(Slot(step))
 
     # The node's own position.
@@ -87,6 +89,8 @@ class Progress:
         """
         if isinstance(message, WitnessReport) or message.origin == sender:
             self.latest_steps[sender] = max(self.latest_steps[sender], message.slot.step)
+            if message.slot > self._first_slot:
+                self._beyond_first_slot.add(sender)
 
     def note_hello(self, sender: PeerId, since: int) -> None:
         """Records a peer's claim that it answers for no step before `since`."""
@@ -110,6 +114,11 @@ class Progress:
     def lag(self) -> int:
         """Returns the number of steps by which an honest peer is known to be ahead of the node."""
         return max(0, self.frontier - self.position.step)
+
+    @property
+    def has_begun(self) -> bool:
+        """Returns whether an honest peer is known to be beyond the slot in which the node started."""
+        return self.lag > 0 or len(self._beyond_first_slot) >= one_honest_quorum(self.party.committee.f)
 
     @property
     def any_peer_has_left(self) -> bool:

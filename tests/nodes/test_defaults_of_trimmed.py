@@ -1,6 +1,7 @@
 """A new network of `trimmed` rotates, waits and cools down. An existing one, and a user's own choices, stay."""
 
 import asyncio
+import sys
 from types import SimpleNamespace
 
 import pytest
@@ -14,6 +15,7 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.node.steps import step_engine
 from p2pnode.node.steps.resume import start_wait
 from p2pnode.protocols.committee import Committee
+from p2pnode.testbed.simulation.sweep import Sweep
 from p2pnode.training.tasks.registry import TASKS
 from tests.loopback import found_network, until
 from tests.running_nodes import make, run_all
@@ -60,6 +62,15 @@ def test_node_waits_at_a_start_but_not_after_a_change_and_by_default_not_in_an_e
 
     assert [seconds(0), seconds(7), seconds(7, scripted=True), seconds(7, 7, start_wait_s=30)] == [900, 0, 900, 0]
     assert [seconds(0, patience_max_s=0), seconds(0, patience_max_s=0, start_wait_s=30)] == [0, 30]
+
+
+@pytest.mark.parametrize(("words", "cooldown"), [((), "0.5"), (("--lr-cooldown", "0"), "0")])
+def test_simulation_has_the_chosen_cooldown_and_so_has_its_repetition(call, monkeypatch, words, cooldown):
+    commands = []
+    monkeypatch.setattr(Sweep, "checked", lambda self: sys.exit(commands.append(self.scenario(0).command(0))))
+    code, _, error = call("simulate", "--recipe=trimmed", "--nodes=5", "--byzantine=1", "--train", *words)
+    assert code == 0, error
+    assert f"--lr-cooldown {cooldown} " in commands[0] + " "
 
 
 def test_search_runs_with_and_without_the_waits():

@@ -133,7 +133,7 @@ def require_dropped(present: Genesis, draft: Genesis, dropped: Collection[str]) 
         ConfigError: if the script or a default has.
     """
     before, after = _settings(present), _settings(draft)
-    for name in sorted(dropped):
+    for name in sorted(set(dropped) - {"rule"}):  # A new genesis states its recipe's rule.
         if after[name] and after[name] == before[name]:
             remedy = "change the script, if it asks for that"
             if after[name] is not True:

@@ -176,6 +176,8 @@ def _sweep(committee: SimulatedNodes, chosen: Choices, runs: Runs) -> "Sweep":
         data_folder(chosen.task, chosen.data_dir)
         refuse_unread_pictures(chosen)
     settings = {one.name: chosen[one.name] for one in used if one.section == "training" and one.name != "task"}
+    if chosen.lr_cooldown is not None:  # Also a 0, which replaces the recipe's default.
+        settings["lr_cooldown"] = chosen.lr_cooldown
     if train and chosen.shared_noise:
         settings |= _shared_schedule(chosen | {"recipe": recipe, "steps": runs.steps}, committee)
     recipe_options = {one.name: chosen[one.name] for one in OPTIONS.values() if one.section == "recipe"}

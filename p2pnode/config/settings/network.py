@@ -42,6 +42,11 @@ _SCORES = (
 )
 
 
+def _keeps_certify(old: Choices, new: Choices) -> bool:
+    """Rounds certify their model anyway. Another task or recipe may need the default that the present one has not."""
+    return bool(new.recipe != "consensus" if old.certify else with_recipe(old, new) and "task" not in new.given)
+
+
 class NetworkFields(Growing):
     version: Annotated[
         Literal[1, 2],
@@ -145,7 +150,7 @@ class NetworkFields(Growing):
             ),
             default=defaults.certify,
             on_by_default=True,
-            inherit=lambda old, new: old.certify or (with_recipe(old, new) and "task" not in new.given),
+            inherit=_keeps_certify,
             planned=True,
         ),
     ] = False

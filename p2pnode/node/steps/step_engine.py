@@ -317,7 +317,7 @@ class StepEngine:
                 self._run_protocol(event)
                 self._actions.append(SetTimer(CheckStragglers(), self._stragglers_every_s))
             case UpdateReady(step, digest):
-                self._patience.trained(self._now - self._started_at)
+                self._patience.pace.trained(self._now - self._started_at)
                 self._prefetch(step, digest)
                 self._run_protocol(event)
             case RoundReceived(sender):

@@ -138,6 +138,8 @@ class Scenario:
         arguments += ["--schedule", self.schedule, "--steps", self.steps, "--seeds", 1, "--first-seed", seed]
         arguments += ["--beyond-the-bound"] if self.beyond_the_bound else []
         arguments += ["--train", *_options(self.train, fits_batch=self.fits_batch)] if self.train else []
+        if self.train and not self.train.lr_cooldown and not self.alone and RECIPES[self.recipe.name].lr_cooldown:
+            arguments += ["--lr-cooldown", 0]
         arguments += ["--keep-best"] if self.keep_best else []
         arguments += ["--real-signatures"] if self.real_signatures else []
         return shlex.join(map(str, arguments))

@@ -22,13 +22,14 @@ def waits(quorums, **options):
 
 def test_wait_is_half_a_step_within_the_limits_of_the_plan():
     assert waits([0, 2, 4]) == [0, 1, 1]
-    assert waits([0, 10_000]) == [0, 600]
-    assert waits([0, 40, 42], patience=5) == [5, 20, 5]
+    assert waits([0, 10_000, 20_000]) == [0, 5, 600]
+    assert waits([0, 40, 80, 82], patience=7) == [7, 7, 20, 7]
     assert waits([0, 40], patience=0) == [0, 0]
 
 
 def test_outage_lengthens_no_wait_but_steps_that_stay_longer_do():
     assert waits([0, 2, 1002, 1004])[2:] == [1, 1]
+    assert waits([0, 900, 906]) == [0, 5, 3]
     assert waits([0, *range(2, 100, 10)])[-1] == 5
 
 

@@ -4,11 +4,12 @@ from dataclasses import replace
 
 import pytest
 
-from p2pnode.protocols.effects import Aggregate, Evidence, Hello, Proposal
+from p2pnode.protocols.effects import Aggregate, Evidence, Gathered, Hello, Proposal
 from p2pnode.protocols.header import Slot
 from p2pnode.protocols.steps.effects import Ends, Received, SkipToEnd, Started, UpdateReady
 from p2pnode.protocols.steps.pace import FIRST_WAIT_S
 from p2pnode.protocols.steps.patience import Patience
+from p2pnode.protocols.steps.sequence import StepProtocol
 from p2pnode.testbed.simulation import network as simulated
 from p2pnode.testbed.simulation.speeds import Speeds
 from tests.ideal import A, B, digest, proof, signed
@@ -71,7 +72,7 @@ def starting():
     [job] = only(Aggregate, deliver(protocol, *range(1, 7)))
     patience = Patience(protocol, 900.0)
     patience.connected(7)
-    patience.trained(3.0)
+    patience.pace.trained(3.0)
     assert patience.hold(job, 100.0)
     assert [patience.next_timer(100.0), patience.next_timer(101.0)] == [900, None]
     assert (patience.not_started, patience.begins_at) == ([8], 1000)
@@ -90,8 +91,19 @@ def test_member_that_starts_late_gets_the_time_for_its_first_update(starting):
 def test_wait_at_the_start_ends_once_an_honest_peer_has_gone_on(starting):
     protocol, patience = starting
     for peer, absent in ((1, [8]), (2, [8]), (3, [])):
-        protocol.handle(Received(peer, Proposal(signed(peer, A, Slot(1)))))
+        protocol.handle(Received(peer, Proposal(signed(peer, A, Slot(0, 0, 1)))))
         assert patience.not_started == absent
+
+
+@pytest.mark.parametrize(("end", "absent"), [(3, [7, 8]), (2, [])])
+def test_node_that_restarts_in_the_last_step_does_not_wait_for_members_to_start(end, absent):
+    new = protocol_for(2)
+    protocol = StepProtocol(new.party, replace(new.plan, steps=end), first_step=1)
+    patience = Patience(protocol, 900.0)
+    for peer in range(1, 7):
+        patience.connected(peer)
+    assert patience.hold(Aggregate(Gathered(Slot(1), ()), None), 0.0)
+    assert patience.not_started == absent
 
 
 def test_member_cannot_reopen_a_wait_whose_timer_has_expired(starting):
