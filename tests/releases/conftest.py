@@ -20,7 +20,6 @@ import pytest
 
 from p2pnode.config.site.home import Home
 from p2pnode.testbed.testnet.testnet import free_ports
-from p2pnode.training.tasks.user_task import built_own
 from tests.own_code import modules_as_before  # noqa: F401  a fixture
 
 pytest.register_assert_rewrite("tests.releases.resuming")
@@ -45,7 +44,6 @@ def frozen(release, network, tmp_path, monkeypatch, modules_as_before):  # noqa:
     """A fresh copy of the release's network."""
     shutil.unpack_archive(HERE / f"{release}.tar.gz", tmp_path)
     monkeypatch.chdir(top := tmp_path / release)
-    built_own.cache_clear()  # Each release has another task under the name tiny.py:task.
     return top if (top / "genesis.json").exists() else top / network
 
 

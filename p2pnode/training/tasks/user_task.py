@@ -16,7 +16,7 @@ from torch import nn
 from torch.nn import functional
 
 from p2pnode.errors import ConfigError
-from p2pnode.extensions.user_code import describe_error, import_object, is_code_reference
+from p2pnode.extensions.user_code import absolute_reference, describe_error, import_object, is_code_reference
 from p2pnode.training.datasets.partition import Stream, seed_sequence
 from p2pnode.training.datasets.randomness import seeded
 from p2pnode.training.datasets.samples import Samples
@@ -232,7 +232,6 @@ def own(text: str) -> UserTask:
     )
 
 
-@cache
 def built_own(text: str, data_dir: Path | None) -> Task:
     """Runs the user's code that `text` names, such as `FILE.py:NAME`, and returns its task with the data loaded.
 
@@ -241,6 +240,12 @@ def built_own(text: str, data_dir: Path | None) -> Task:
     Raises:
         ConfigError: The code fails or defines no task, or its data cannot be loaded.
     """
+    return _built(absolute_reference(text), data_dir and data_dir.absolute())
+
+
+@cache
+def _built(text: str, data_dir: Path | None) -> Task:
+    """Builds a task once. Both paths must be absolute, because a relative one means another file in another folder."""
     return own(text).build(data_dir)
 
 

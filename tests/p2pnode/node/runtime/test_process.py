@@ -26,7 +26,7 @@ from p2pnode.node.runtime.event_loop import NodeRuntime
 from p2pnode.node.runtime.process import run_node
 from p2pnode.protocols.reconfiguration import Memory
 from p2pnode.storage.proposals import approve
-from p2pnode.training.tasks.user_task import built_own
+from p2pnode.training.tasks.user_task import _built
 from tests.loopback import found_network
 from tests.own_code import found_own
 from tests.p2pnode.monitoring.test_tensorboard import series
@@ -241,7 +241,7 @@ def test_data_may_come_from_a_database_that_serves_one_thread(tmp_path, named):
     (tmp_path / "code_with_database.py").write_text(DATABASE)
     source = f"{tmp_path}/code_with_database.py:task"
     _, (home,) = found_own(tmp_path / "net", 1, source, shutdown_grace_s=0.1)
-    built_own.cache_clear()
+    _built.cache_clear()
     assert run_node(home, source=source if named else None) == EXIT_GOOD
 
 

@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from p2pnode.testbed.testnet import fork_server
-from p2pnode.training.tasks.user_task import built_own
+from p2pnode.training.tasks.user_task import _built
 from tests.loopback import found_network
 from tests.own_code import modules_as_before  # noqa: F401
 
@@ -167,7 +167,7 @@ def test_nodes_inherit_tensors_but_no_open_files_or_gpus(tmp_path, monkeypatch, 
     monkeypatch.setattr("p2pnode.testbed.testnet.placement.present_gpus", tuple)
     monkeypatch.chdir(tmp_path)
     (tmp_path / "code_with_files.py").write_text(CODE)
-    built_own.cache_clear()
+    _built.cache_clear()
     split = {"nodes": 2, "seed": 0, "alpha": None}
     try:
         fork_server._load(
@@ -176,7 +176,7 @@ def test_nodes_inherit_tensors_but_no_open_files_or_gpus(tmp_path, monkeypatch, 
     finally:
         gc.unfreeze()
         torch.set_num_threads(threads)
-    assert built_own.cache_info().currsize == shared
+    assert _built.cache_info().currsize == shared
     if isinstance(report, dict):
         assert reports == [report | {"gpus": [], "samples": [4, 4]}]
     else:

@@ -158,3 +158,13 @@ def test_functions_that_split_the_same_data_share_no_sample():
 def test_class_of_a_loss_is_refused():
     with raises("loss.is-a-class", match=r"Remedy: write CrossEntropyLoss\(\)"):
         make_task("mine", nn.Identity, (X, Y), nn.CrossEntropyLoss)
+
+
+def test_one_relative_name_means_another_task_in_another_folder(tmp_path, monkeypatch):
+    built = []
+    for folder in (tmp_path / "a", tmp_path / "b"):
+        folder.mkdir()
+        (folder / "code_of_mine.py").write_text(MINE)
+        monkeypatch.chdir(folder)
+        built.append(built_own("code_of_mine.py:a_task", tmp_path / "given"))
+    assert built[0] is not built[1] is built_own(f"{folder}/code_of_mine.py:a_task", tmp_path / "given")
