@@ -98,12 +98,13 @@ class Certified:
 
     def difference(self, training: Training) -> Misfit | None:
         """Return why these weights would compute another function under these training settings, or None."""
+        from p2pnode.training.parameters.model_settings import same_outputs
         from p2pnode.training.tasks.user_task import same_task
 
         before, (schema, scaler) = self.genesis.training, trained_on(self.files.model)
         if not same_task(before.task, training.task):
             return Misfit(f"it is of {before.task}, not of {training.task}", "keep that task")
-        if before.model and training.model and before.model.meaning != training.model.meaning:
+        if before.model and training.model and not same_outputs(before.model.meaning, training.model.meaning):
             return Misfit("its settings, such as the names of its labels, have changed", "keep them")
         if misfit := next(misfits(schema, training.data or DataSchema()), None):
             return misfit

@@ -7,7 +7,7 @@ them in over time, so a setting is compared only if both the genesis and the sit
 import json
 import re
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from numbers import Integral
 from typing import Any
 
@@ -43,7 +43,7 @@ _SHOWN = 80
 """A setting's value is shown with at most this many characters. A longer value is cut, and its digest is added."""
 
 
-def meaning(module: nn.Module, *, outputs: bool = True) -> tuple[str, ...]:
+def meaning(module: nn.Module, *, outputs: bool = True, exchanged: Collection[nn.Parameter] = ()) -> tuple[str, ...]:
     """Returns the model's settings that must be equal at all sites, as lines of the form `name = value`.
 
     They include the names of its labels, a digest of its vocabulary, and settings of transformers and peft. Lines that
@@ -51,8 +51,10 @@ def meaning(module: nn.Module, *, outputs: bool = True) -> tuple[str, ...]:
 
     Args:
         outputs: True if all sites must have the same outputs. False leaves out labels, vocabulary and problem type.
+        exchanged: An embedding with one of these parameters states its `padding_idx`, which shapes the rotated basis.
     """
-    lines = (f"{json.dumps(name)[1:-1]} = {_shown(value)}" for name, value in _settings(module, outputs=outputs))
+    settings = (*_settings(module, outputs=outputs), *_padding_indices(module, set(exchanged)))
+    lines = (f"{json.dumps(name)[1:-1]} = {_shown(value)}" for name, value in settings)
     return tuple(line for line in dict.fromkeys(lines) if len(line) <= MEANING_LENGTH_MAX)[:MEANINGS_MAX]
 
 
@@ -78,6 +80,17 @@ def require_same_meaning(own: Sequence[str], agreed: Sequence[str]) -> None:
                 remedy=remedy,
                 code="model.other-settings",
             )
+
+
+def same_outputs(one: Sequence[str], other: Sequence[str]) -> bool:
+    """Returns whether two networks state the same settings, apart from `padding_idx`, which earlier releases omit."""
+    return all(line.partition(" = ")[0].endswith("padding_idx") for line in {*one} ^ {*other})
+
+
+def _padding_indices(module: nn.Module, exchanged: set[nn.Parameter]) -> Iterator[tuple[str, object]]:
+    for path, layer in module.named_modules():
+        if hasattr(layer, "padding_idx") and exchanged.intersection(layer.parameters(recurse=False)):
+            yield f"{path}.padding_idx".replace("_orig_mod.", "").lstrip("."), layer.padding_idx
 
 
 def _settings(module: nn.Module, *, outputs: bool) -> Iterator[tuple[str, object]]:

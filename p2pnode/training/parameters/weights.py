@@ -175,7 +175,7 @@ def without_values(
         kept = sorted(plain_name(name) for name in running if is_personal(name, personal))
         layout.update("".join(f"{name!r} is personal\n" for name in kept).encode())
     parameters = sum(parameter.numel() for parameter in exchanged.values())
-    settings = meaning(module, outputs=not frees_outputs(module, personal))
+    settings = meaning(module, outputs=not frees_outputs(module, personal), exchanged=exchanged.values())
     return Fingerprint(parameters, layout.hexdigest(), "", settings)
 
 

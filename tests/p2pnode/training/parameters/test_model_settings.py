@@ -6,7 +6,7 @@ import torch
 from torch import nn
 
 import p2pnode
-from p2pnode.training.parameters.model_settings import meaning, require_same_meaning
+from p2pnode.training.parameters.model_settings import meaning, require_same_meaning, same_outputs
 from p2pnode.training.parameters.weights import fingerprint
 from tests.loops import Loop, a_model, homes_for
 from tests.raising import raises
@@ -90,3 +90,15 @@ def test_only_the_numbers_of_words_are_compared(one, other, same):
     models = nn.Embedding(3, 1), nn.Embedding(3, 1)
     models[0].vocab, models[1].vocab = one, other
     assert (meaning(models[0]) == meaning(models[1])) == same
+
+
+@pytest.mark.parametrize("other", [None, 1])
+def test_sites_must_give_an_exchanged_embedding_the_same_padding_row(other):
+    def stated(row, personal=None):
+        return fingerprint(nn.Sequential(nn.Embedding(9, 2, row), nn.Linear(2, 1)), personal).meaning
+
+    with raises("model.other-settings"):
+        require_same_meaning(stated(other), stated(0))
+    assert stated(0, personal="0") == ()
+    assert same_outputs(stated(0), ())
+    assert not same_outputs(stated(0), ('labels = ["ill"]',))
