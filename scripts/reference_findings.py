@@ -187,7 +187,6 @@ _BLOCKS: list[str | list[Row]] = [
             "run.vector-saturated",
             "a step had no usable update, or its format lost numbers",
         ),
-        ("run.zeros-discarded", "`rotated-trimmed-mean` does not keep pruned weights at zero"),
         (
             "run.result",
             "run.not-measured",

@@ -140,6 +140,12 @@ class Basis:
             factors[rotated] = _HADAMARD[piece] * SIGNS.T[position % PERIOD]
         return indices, factors
 
+    @property
+    def segments(self) -> list[slice]:
+        """Returns the places between two cuts or layers that are long enough to be rotated."""
+        ends = sorted({0, *accumulate(self.sizes), *self.cuts})
+        return [slice(begin, end) for begin, end in pairwise(ends) if end - begin >= ROTATED_MIN]
+
     @cached_property
     def _pieces(self) -> list[tuple[int, int]]:
         """Returns the start and the width of each group of `BLOCK` pieces.
@@ -149,9 +155,9 @@ class Basis:
         The few values that remain are cut in the same way.
         """
         found = []
-        for begin, end in pairwise(sorted({0, *accumulate(self.sizes), *self.cuts})):
-            start, size = begin, end - begin
-            while size >= ROTATED_MIN and end - start >= BLOCK:
+        for segment in self.segments:
+            start, end, size = segment.start, segment.stop, segment.stop - segment.start
+            while end - start >= BLOCK:
                 width = next(width for width in range((end - start) // BLOCK, 0, -1) if gcd(width, size) == 1)
                 found.append((start, width))
                 start += BLOCK * width

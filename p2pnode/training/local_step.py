@@ -8,7 +8,7 @@ A result with NaN or infinity is reported and replaced by a harmless one, so tha
 """
 
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import cached_property, partial
 from itertools import pairwise
 from typing import TypeAlias
 
@@ -25,7 +25,8 @@ from p2pnode.arrays.vectors import Vector, WireVector, from_wire
 from p2pnode.config.recipe import Recipe
 from p2pnode.errors import NonFinite
 from p2pnode.protocols.committee import honest_majority_quorum
-from p2pnode.training.parameters.rotation import LOST_ZEROS, PruningCheck, exchange_basis, model_basis
+from p2pnode.training.parameters.constraints import Constraint, ConstraintFinder, projected
+from p2pnode.training.parameters.rotation import model_basis, slice_bases
 from p2pnode.training.stepped_learner import SteppedLearner
 from p2pnode.training.trainer import Trainer
 
@@ -53,8 +54,6 @@ class LocalStep:
         self, trainer: Trainer | SteppedLearner, recipe: Recipe, f: int, steps: int, warn: Warn, mixer: Mixer
     ) -> None:
         self.trainer = trainer
-        self.basis = model_basis(trainer.module, trainer.exchanged, recipe)
-        """This is the basis of the whole model, in which a rule that rotates aggregates."""
         self._gradient_steps = recipe.gradient_steps(steps)
         self._updated: Vector | None = None
         """With several slices, this holds the whole model after the node's own update, until `adopt`."""
@@ -66,11 +65,22 @@ class LocalStep:
         """This is the step after the last adopted one. In any other step, the model may be stale."""
         self._resynchronised_step = -1
         self._checks_rounding = recipe.wire_dtype != "float32"
-        self._pruning = PruningCheck(self.basis) if recipe.rotates and f else None
+        self._rotates = [find(exchange.rule).rotates for exchange in recipe.exchanges]
+        self._bases = slice_bases(self.basis, recipe) if recipe.rotates else []
+        adds_noise = f > 0 and self._rotates[-1] and recipe.exchanges[-1].what == "model"
+        self._finder = ConstraintFinder(self.basis, _array(trainer.vector), f) if adds_noise else None
+        self._candidates: list[slice] = []
+        """The node looks for constraints in these segments of the first models that it gathers in this step."""
+        self._constraints: list[Constraint] = []
+
+    @cached_property
+    def basis(self) -> Basis:
+        """Returns the basis of the whole model, in which a rule that rotates aggregates."""
+        return model_basis(self.trainer.module, self.trainer.exchanged, self._recipe)
 
     def basis_at(self, step: int, exchange: int) -> Basis | None:
         """Returns the basis in which an exchange of this step aggregates, or None if its rule does not rotate."""
-        return exchange_basis(self.basis, self._recipe, step, exchange)
+        return self._bases[step % self._recipe.slices] if self._rotates[exchange] else None
 
     def train(self, step: int) -> Vector:
         """Begins a step, and returns the vector that the node proposes in the step's first exchange."""
@@ -86,13 +96,17 @@ class LocalStep:
         """Ends a step with the outcome of its last exchange, and returns the node's next model.
 
         With several slices, the outcome replaces only the step's slice. The rest keeps the node's own update.
+        Under a rule that rotates, pruned weights return to zero here, and clamped ones to their bounds.
         """
-        model, self._next_step = outcome, step + 1
+        model = outcome = projected(outcome, self._constraints)
+        self._next_step, self._constraints = step + 1, []
         if self._recipe.slices > 1:
             # A Byzantine node may not have trained.
             model = _array(self.trainer.vector) if self._updated is None else self._updated
             model[self._recipe.slice_at(step, len(model))] = outcome
             self._updated = None
+        if self._finder is not None:
+            self._finder.note_adopted(model)
         self.trainer.adopt(torch.from_numpy(model))
         return model
 
@@ -115,7 +129,9 @@ class LocalStep:
         own = self._exchanged_model(step).numpy()
         if self._recipe.exchanges[exchange].what == "gradient":
             own = np.zeros_like(own)
-        return median_of_peers(rows, self._f, own, self.basis_at(step, exchange))
+        median = median_of_peers(rows, self._f, own, self.basis_at(step, exchange))
+        self._choose_candidates(step, None)
+        return projected(median, self._constraints_among(step, exchange, _filled(rows, self._f, own)))
 
     def mix(
         self, step: int, exchange: int, rows: Sequence[WireVector], own: int | None
@@ -127,6 +143,8 @@ class LocalStep:
         """
         rule, basis = self._recipe.exchanges[exchange].rule, self.basis_at(step, exchange)
         centre = None if own is None else self._centre(step, exchange, rows[own])
+        if found := self._constraints_among(step, exchange, rows):
+            self._constraints, self._candidates = found, []  # The vectors of later sub-rounds have the rule's noise.
 
         def aggregate(
             part: Sequence[WireVector], centre: Tensor | None, basis: Basis | None
@@ -164,7 +182,7 @@ class LocalStep:
         return model[self._recipe.slice_at(step, len(model))]
 
     def _checked(self, step: int, updated: Vector) -> Vector:
-        """Returns the updated model, and warns once if the wire dtype rounds the update away, or the rule loses zeros.
+        """Returns the updated model, and warns once if the wire dtype rounds the update away.
 
         To save time, it checks the rounding only in the steps 0, 1, 2, 4, 8 and so on.
         """
@@ -173,10 +191,20 @@ class LocalStep:
             if harm is not None:
                 self._checks_rounding = False
                 self._warn("small updates", step, harm)
-        if self._pruning is not None and self._pruning.finds_zeros(updated, lambda: _array(self.trainer.vector)):
-            self._pruning = None
-            self._warn("zeros", step, LOST_ZEROS)
+        # After a restart, the node may repeat a saved proposal that has zeros which its checkpoint still lacks.
+        self._choose_candidates(step, updated if step == self._next_step else None)
         return updated
+
+    def _choose_candidates(self, step: int, updated: Vector | None) -> None:
+        """Chooses the segments in which this step looks for constraints. `updated` is None if it may be stale."""
+        if self._finder is not None:
+            exchanged = self._recipe.slice_at(step, self.basis.length)
+            self._candidates, self._constraints = self._finder.candidates(exchanged, updated), []
+
+    def _constraints_among(self, step: int, exchange: int, rows: Sequence[WireVector]) -> list[Constraint]:
+        if self._finder is None or self._recipe.exchanges[exchange].what != "model":
+            return []
+        return self._finder.among(step, rows, self._recipe.slice_at(step, self.basis.length), self._candidates)
 
     def _update(self, step: int) -> Tensor:
         """Returns the model after the node's own update. In the last pass over several slices, there is no update."""
@@ -251,13 +279,15 @@ def aggregate_received(
 
 
 def median_of_peers(rows: Sequence[WireVector], f: int, own: Vector, basis: Basis | None = None) -> Vector:
-    """Returns the median of the peers' vectors, in the `basis` of a rule that rotates.
-
-    If there are fewer than 2f+1, copies of the node's own vector fill them up, so that f peers cannot decide it.
-    """
-    vectors = [*map(from_wire, rows), *[own] * (honest_majority_quorum(f) - len(rows))]
+    """Returns the median of the peers' vectors, in the `basis` of a rule that rotates."""
+    vectors = [*map(from_wire, _filled(rows, f, own))]
     rule, f = _median_rule(len(vectors), f, basis)
     return _array(aggregate_with_info(rule, [*map(torch.from_numpy, vectors)], f=f, basis=basis).vector)
+
+
+def _filled(rows: Sequence[WireVector], f: int, own: Vector) -> list[WireVector]:
+    """Fills the peers' vectors up to 2f+1 with copies of the node's own, so that f peers are no majority."""
+    return [*rows, *[own] * (honest_majority_quorum(f) - len(rows))]
 
 
 def _median_rule(rows: int, f: int, basis: Basis | None) -> tuple[str, int]:

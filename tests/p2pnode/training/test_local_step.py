@@ -207,13 +207,3 @@ def test_node_without_a_current_model_takes_the_median_in_the_rules_basis(count)
     wanted = local.basis.restore(np.median(local.basis.rotate(rows), axis=0))
     assert np.allclose(local.resynchronise(3, 0, list(rows)), wanted, atol=1e-5)
     assert np.allclose(local.mix(3, 0, list(rows), None)[0], wanted, atol=1e-5)
-
-
-@pytest.mark.parametrize("rule", ["trimmed-mean", "rotated-trimmed-mean"])
-def test_only_a_rule_that_rotates_warns_of_pruned_weights_and_only_once(rule, monkeypatch):
-    local, trainer, discarded = work("trimmed", rule=rule)
-    local.train(0)
-    monkeypatch.setattr(trainer, "step", lambda _: trainer.vector.relu())
-    local.train(3)
-    local.train(4)
-    assert discarded == [("zeros", 3)] * (rule != "trimmed-mean")

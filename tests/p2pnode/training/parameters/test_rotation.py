@@ -11,7 +11,7 @@ from p2pnode.aggregation.registry import ROTATED
 from p2pnode.config.recipe import build_recipe
 from p2pnode.protocols.committee import Committee
 from p2pnode.training.parameters.flat_model import exchanged_parameters
-from p2pnode.training.parameters.rotation import PruningCheck, exchange_basis, model_basis
+from p2pnode.training.parameters.rotation import exchange_basis, model_basis
 
 RECIPE = build_recipe("trimmed", Committee(5, 1), rule=ROTATED)
 
@@ -41,15 +41,6 @@ def test_overlapping_slices_share_one_basis():
     for step in range(7):
         place = recipe.slice_at(step, 1000)
         assert np.array_equal(exchange_basis(basis, recipe, step, 0).rotate(vector[place]), basis.rotate(vector)[place])
-
-
-def test_pruned_weights_are_told_from_a_layer_that_begins_at_zero():
-    check, dense = PruningCheck(Basis((1000,))), np.random.default_rng(0).normal(size=1000)
-    pruned = dense * (dense > -1)
-    assert check.finds_zeros(pruned, lambda: dense)
-    assert check.finds_zeros(pruned, lambda: pruned)
-    assert not check.finds_zeros(pruned, lambda: 0 * dense)
-    assert not check.finds_zeros(dense, lambda: pruned)
 
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit.script")
