@@ -226,13 +226,17 @@ def succession(genesis: Genesis, change: Change) -> Succession:
 
 
 def handover_risk(genesis: Genesis, following: Genesis) -> str | None:
-    """A warning if so few members stay that the common state may not reach the next network."""
+    """A warning if so few members stay that the trained model may not reach the next network."""
     staying, needed = len(_succession(genesis, following).staying), staying_min(genesis.f, following.f)
-    if genesis.resolved_recipe.consensus is None or staying >= needed:
+    danger = "a faulty one of them can stall the next network"
+    if genesis.resolved_recipe.consensus is None:  # A new member fills up 2f+1 models with its own, untrained one.
+        needed = min(len(following.members), honest_majority_quorum(following.f))
+        danger = "the untrained models of the new members may replace the trained one"
+    if staying >= needed:
         return None
     return (
-        f"only {staying} members stay with their keys. With fewer than {needed}, a faulty one of them can stall the "
-        "next network. Remedy: admit new members first, and make the rest a second change"
+        f"only {staying} members stay with their keys. With fewer than {needed}, {danger}. Remedy: admit new members "
+        "first, and make the rest a second change"
     )
 
 

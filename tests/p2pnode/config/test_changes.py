@@ -222,3 +222,9 @@ def test_consensus_must_keep_enough_members_that_vouch_for_the_model():
     new = [member(5), member(6), member(7)]
     assert "2 members must vouch" in refusal(genesis=alone, add=new, f=1)
     assert follows(20, follows(genesis=alone, add=new), f=1).f == 1
+
+
+@pytest.mark.parametrize("leaving", [2, 3])
+def test_trimmed_warns_if_too_few_trained_models_stay(leaving):
+    after = follows(add=[member(5 + i) for i in range(leaving)], remove=names(GENESIS)[:leaving])
+    assert ("untrained models" in (changes.handover_risk(GENESIS, after) or "")) == (leaving == 3)
