@@ -221,7 +221,7 @@ def test_stop_during_a_slow_disk_write_loses_no_step(tmp_path, monkeypatch):
 
 @pytest.mark.long
 def test_stopped_final_evaluation_is_repeated_on_the_next_run(tmp_path):
-    _, (home,) = found_network(tmp_path, 1, steps=3, checkpoint_every=0)
+    _, (home,) = found_network(tmp_path, 1, steps=3, checkpoint_every=0, evaluate_every=0)
 
     async def work():
         driver, begun = make(home), threading.Event()

@@ -12,7 +12,6 @@ from p2pnode.config.consensus import collusion_risk
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.secure_aggregation import collusion_note
 from p2pnode.errors import Interrupted
-from p2pnode.monitoring.log import code_of
 from p2pnode.node.rounds.certified.final_model import FinalModel, Signed
 from p2pnode.node.rounds.learning import LearningReplica
 from p2pnode.node.rounds.own_weight import OwnWeight
@@ -316,8 +315,6 @@ class RoundWorker(Worker):
         except Interrupted:  # the next run repeats it
             return None
         self.verdicts = scores.verdicts(comparable)
-        for verdict in self.verdicts:
-            self._log.warning("verdict", code=code_of("verdict", verdict.kind), reason=verdict.text)
         if scores.exported_round < self._steps:
             self._log.info("best round kept", round=scores.exported_round, note=FLATTERING)
             self.work.judge_round(self._steps, updates=1, counted=1)  # a later divergence has not ruined this model

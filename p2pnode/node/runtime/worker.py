@@ -10,6 +10,7 @@ import numpy as np
 
 from p2pnode.arrays.vectors import Vector
 from p2pnode.monitoring.history import History
+from p2pnode.monitoring.log import code_of
 from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.monitoring.usage import SMALLER_BATCHES
 from p2pnode.node.rounds.certified.final_model import FinalModel, Signed
@@ -97,7 +98,7 @@ class Worker(ABC):
     """The sites' scores of the common model, if there is one."""
 
     verdicts: Sequence[ModelVerdict] = ()
-    """What `finish` found wrong with the final model by these scores."""
+    """What `finish` found wrong with the final model by these scores, or by the site's own."""
 
     def __init__(self, context: WorkerContext, trainer: Learner) -> None:
         member, history = context.member, context.history
@@ -218,6 +219,8 @@ class Worker(ABC):
             if self.final.certified and self.trainer.personal is None:  # nobody else trains personal layers
                 self.work.vouch()
         evaluation = self._evaluate_final()
+        for verdict in self.verdicts:
+            self._log.warning("verdict", code=code_of("verdict", verdict.kind), reason=verdict.text)
         self.work.reject(weights_failure(self.trainer))
         self.work.reject(None if evaluation is None or evaluation.metric_only else loss_failure(evaluation.loss))
         if self.model_step and _INITIAL_MODELS[self.trainer].matches(self.exchanged_model):

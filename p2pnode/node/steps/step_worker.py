@@ -29,11 +29,14 @@ from p2pnode.node.events import (
 )
 from p2pnode.node.rounds.certified.closing import ClosingReplica
 from p2pnode.node.rounds.certified.final_model import FinalModel
+from p2pnode.node.rounds.scores.scoreboard import Terms
 from p2pnode.node.runtime.worker import OnStep, Step, Worker, WorkerContext
 from p2pnode.node.steps.own_proposals import ProposalStore
+from p2pnode.node.steps.own_scores import OwnScores
 from p2pnode.protocols.effects import Aggregate, Gathered
 from p2pnode.protocols.header import Digest, Slot
 from p2pnode.storage.checkpoint import Checkpoint
+from p2pnode.training.evaluation.scoring import Evaluation
 from p2pnode.training.learner import Learner
 from p2pnode.training.local_step import LocalStep, aggregate_received
 from p2pnode.training.parameters.own_parameters import dropped_changes
@@ -92,6 +95,9 @@ class ComputeWorker(Worker):
         self._local = LocalStep(self.stepper, recipe, f, self._steps, self._report_discarded, aggregate_received)
         self._circle = partial(recipe.circle_of, me, genesis.committee, genesis.network)
         self.proposals = proposals
+        self._own_scores: OwnScores | None = None
+        if isinstance(trainer, Trainer) and member.config.evaluate_every:
+            self._own_scores = OwnScores(Terms.of(genesis, member.config), self._measure, checkpoint)
         self._check_due = f > 0 and genesis.training.has_coded_model and trainer.private is None
         if harm := weighting_harm(trainer.samples, genesis.training.average_samples, f):
             log.warning("weights slow learning", reason=harm)
@@ -109,6 +115,8 @@ class ComputeWorker(Worker):
         match action.job:
             case ComputeUpdate(step):
                 self._begin(step)
+                if step == 0 and self._own_scores is not None:
+                    self._own_scores.add_initial()
                 with self._phases.during("gradient"):
                     vector = self._local.train(step)
                 if self.final is not None:
@@ -156,7 +164,8 @@ class ComputeWorker(Worker):
     def save_with(self, more: dict[str, NDArray[Any]]) -> None:
         """Writes a checkpoint that holds these arrays beside the trainer's state."""
         tensors = {name: tensor.numpy() for name, tensor in self.stepper.state(copied=False).items()}
-        self._write_checkpoint(Checkpoint(self.model_step, tensors | more))
+        scores = {} if self._own_scores is None else self._own_scores.state()
+        self._write_checkpoint(Checkpoint(self.model_step, tensors | scores | more))
 
     def end_with(self, model: Vector) -> None:
         """Replaces the trainer's model by the common one that the members have computed after the last step."""
@@ -198,6 +207,21 @@ class ComputeWorker(Worker):
         sizes = {names[parameter]: parameter.numel() for parameter in self.trainer.exchanged}
         if sum(sizes.values()) == len(aggregate) and (text := dropped_changes(sizes, rows, own, aggregate)):
             self._log.warning("changes dropped", step=step, reason=text)
+
+    def _measure(self) -> Evaluation | None:
+        """Evaluates the model for the verdicts alone. It returns None if a stop has cut the evaluation short."""
+        with self._phases.during("evaluation"):
+            seen = self.trainer.evaluate(self._config.evaluate_samples, abort=self._stopped)
+        return None if self._stopped() else seen
+
+    def _evaluate(self, steps: int, samples: int | None) -> Evaluation | None:
+        seen = super()._evaluate(steps, samples)
+        if seen is not None and self._own_scores is not None and not self._stopped():
+            if samples is None:  # Only the final evaluation takes all samples.
+                self.verdicts = self._own_scores.verdicts(seen)
+            else:
+                self._own_scores.add(steps, seen)
+        return seen
 
     def _propose(self, into: Slot | None, vector: Vector, event: Callable[[Digest], ComputeEvent]) -> Computed:
         digest, announced = self.proposals.prepare(into, vector)

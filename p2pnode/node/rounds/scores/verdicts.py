@@ -74,6 +74,7 @@ def of_own_scores(
     private: bool = False,
     newton: bool = False,
     entry: ScriptEntry | None = None,
+    has_rounds: bool = True,
 ) -> Iterator[ModelVerdict]:
     """Compare this site's score of the exported model with its earlier ones, on the same data.
 
@@ -82,7 +83,9 @@ def of_own_scores(
         private: whether the updates have noise. No remedy then names what privacy refuses.
         newton: whether Newton's method fits the model. It has no learning rate, and keeps no best round.
         entry: of the user's script, if that trains the model.
+        has_rounds: whether the recipe is consensus. The others count steps, and cannot keep the best model.
     """
+    unit, shorter = ("round", "--keep-best") if has_rounds else ("step", "fewer --steps")
     rounds = {step: one.own for step, one in record.rounds.items() if one.own is not None}
     initial, local, unpooled = rounds.pop(0, None), record.local, record.unpooled
     if initial is not None and _have_no_loss(initial, exported):
@@ -115,8 +118,8 @@ def of_own_scores(
         )
     elif fell:
         cause = (
-            f"Training probably diverged or overfitted after round {step}. Remedy: lower the learning rate, or create "
-            "the network with --keep-best"
+            f"Training probably diverged or overfitted after {unit} {step}. Remedy: lower the learning rate, or "
+            f"create the network with {shorter}"
         )
     elif lags:
         in_script = "" if entry is None else f", with {entry.name}(…, data=features) and {entry.network}.scaler"
@@ -140,7 +143,7 @@ def of_own_scores(
         yield ModelVerdict("no better", f"{found}, no better than the initial one with {_figures(initial)}. {cause}")
     elif fell and earlier is not None:
         yield ModelVerdict(
-            "worse than earlier", f"{found}, much worse than round {step} with {_figures(earlier)}. {cause}"
+            "worse than earlier", f"{found}, much worse than {unit} {step} with {_figures(earlier)}. {cause}"
         )
     elif lags and local is not None:
         yield ModelVerdict(
