@@ -16,8 +16,8 @@ NOT_KEPT = Finding(
     "attach.zeros-not-kept",
     "note",
     "the script set many weights to zero, as in pruning, but the common model does not have these zeros",
-    remedy="let all sites use one mask at the same round, and create the network with --codec float32 and without "
-    "--overlap; or prune after the training",
+    remedy="let all sites use one mask at the same round, and create a network of consensus with --codec float32 and "
+    "without --overlap; or prune after the training",
 )
 
 

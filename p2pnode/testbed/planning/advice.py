@@ -6,8 +6,8 @@ from p2pnode.outputs.forecast import RecipeAdviceJson
 from p2pnode.protocols.committee import Committee
 
 _WHEN = {
-    "consensus": "sites have different data, links are slow, or all need the same model after every round",
-    "trimmed": "sites have similar data, and no step may wait for a leader or a timeout",
+    "consensus": "links are slow, updates must be masked, or all need the same model after every round",
+    "trimmed": "links are fast, and progress must not depend on a leader or a timeout",
     "circles": "there are hundreds of members, and guarantees that hold with high probability suffice",
     "dsgd": "all members are trusted and always up",
 }

@@ -22,5 +22,5 @@ def settings_read_in(*folders):
 def test_each_setting_of_consensus_is_also_read_for_steps_or_refused():
     settings = {name.removesuffix("_s") for name in (*OPTIONS, *NodeConfig.model_fields)}
     refused = {name for name, one in OPTIONS.items() if ROUNDS_CODE in (need.code for need in one.setting.needs)}
-    for_steps = settings_read_in("node/steps", "node/runtime", "training", "sitedata")
-    assert settings & settings_read_in("node/rounds") - for_steps - refused <= {*CANNOT_APPLY, "start_wait"}
+    for_steps = settings_read_in("protocols/steps", "node/steps", "node/runtime", "training", "sitedata")
+    assert settings & settings_read_in("node/rounds") - for_steps - refused == CANNOT_APPLY.keys()
