@@ -319,7 +319,7 @@ class SearchSettings(Settings):
     """The search for the attack `worst`. It runs once for each cell that has this attack.
 
     Args:
-        budget: the most choices of `aimed` that are tried, after 13 to 25 known attacks. The first 12 are fixed.
+        budget: the most choices of `aimed` that are tried, after 13 to 26 known attacks. The first 12 are fixed.
         seeds: each attack of the search trains once for each of these. No cell may have one of them.
     """
 

@@ -48,7 +48,9 @@ RESERVED_STEPS = (0, 1, 3, 8)
 
 class Learner(Protocol):
     length: int
-    basis: Basis
+
+    @property
+    def basis(self) -> Basis: ...
 
     def train(self, step: int) -> Vector: ...
 

@@ -34,6 +34,9 @@ IN_SCOPE = {
 }
 """The known attacks that a search also tries in each scope. The last spends the room of a block on a few weights."""
 
+FAR = "aimed=mean=-1+reach=100"
+"""A search with scopes also tries this. It is extreme in nearly all coordinates, so it shifts each trimmed mean."""
+
 _REACH = 4.0
 """Beyond the radius at which the Huber means clip. The search then finds out whether a shorter pull does more harm."""
 
@@ -85,7 +88,7 @@ class Search:
             collude: whether there are several attackers.
             scopes: the keys of `IN_SCOPE` that apply to the network. The optimiser may run `aimed` in them, too.
         """
-        scoped = (f"{scope}={attack}" for scope in scopes for attack in IN_SCOPE[scope])
+        scoped = [FAR] * bool(scopes) + [f"{scope}={attack}" for scope in scopes for attack in IN_SCOPE[scope]]
         known = self._ranked([(attack, *lies[:1]) for attack in (*LISTED, *["fan"] * collude, *scoped)])
         lie = self._ranked([(known[0][0], lie) for lie in lies])[0][1:] if lies else ()
         aimed = [(str(aim), *lie) for aim in STARTS]
