@@ -118,7 +118,9 @@ class Progress:
     @property
     def has_begun(self) -> bool:
         """Returns whether an honest peer is known to be beyond the slot in which the node started."""
-        return self.lag > 0 or len(self._beyond_first_slot) >= one_honest_quorum(self.party.committee.f)
+        committee = self.exchanging(self._first_slot.step)
+        beyond = self._beyond_first_slot.intersection(committee.members)
+        return self.lag > 0 or len(beyond) >= one_honest_quorum(committee.f)
 
     @property
     def any_peer_has_left(self) -> bool:
