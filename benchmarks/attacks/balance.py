@@ -12,12 +12,10 @@ from typing import Annotated
 import typer
 
 from benchmarks.app import AsJson, BenchFailed, app, report, tracked
+from benchmarks.support.non_iid import ALPHA, EXAMPLE, NODES, SEEDS
 from p2pnode.errors import ConfigError
 from p2pnode.extensions.user_code import import_object
 from p2pnode.training.datasets.partition import partition
-
-EXAMPLE = Path(__file__).parents[2] / "examples" / "non_iid.py"
-ALPHA, NODES, SEEDS = 0.1, 5, (31, 32, 33)
 
 _ERASE = "--attack erase-class={commonest}"
 CASES = {

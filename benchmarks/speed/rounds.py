@@ -23,8 +23,8 @@ from typing import Annotated, Any
 import typer
 
 from benchmarks.app import AsJson, BenchFailed, DataDir, Quick, Repeats, Steps, app, report, tracked
-from benchmarks.attacks.balance import ALPHA, EXAMPLE, NODES, SEEDS
 from benchmarks.support.ddp_baseline import Outcome, Run
+from benchmarks.support.non_iid import ALPHA, EXAMPLE, NODES, SEEDS
 from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.node.runtime.event_loop import PHASES
 from p2pnode.outputs.history import HistoryJson, as_history

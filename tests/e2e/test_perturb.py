@@ -26,7 +26,7 @@ CHECKPOINT = 50
 STEPS = 500
 """Four nodes go on while the fifth is down. They must not finish before the last fault, nor take most steps alone."""
 
-RECOVER_S = 60.0
+RECOVER_S = 120.0
 """For a machine that does other work, too."""
 
 

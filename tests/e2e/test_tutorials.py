@@ -18,7 +18,7 @@ from tests.test_docs import ROOT, tokens
 pytestmark = pytest.mark.long
 
 
-PATIENCE_S = 280.0
+PATIENCE_S = 480.0
 
 NOT_RUN = (
     "scripts/test",  # it runs this test

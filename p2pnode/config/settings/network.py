@@ -44,7 +44,9 @@ _SCORES = (
 
 def _keeps_certify(old: Choices, new: Choices) -> bool:
     """Rounds certify their model anyway. Another task or recipe may need the default that the present one has not."""
-    return bool(new.recipe != "consensus" if old.certify else with_recipe(old, new) and "task" not in new.given)
+    if old.certify:
+        return with_recipe(old, new) or new.recipe != "consensus"
+    return with_recipe(old, new) and "task" not in new.given
 
 
 class NetworkFields(Growing):

@@ -79,7 +79,7 @@ def test_search_beats_the_list_within_its_budget_and_is_measured_on_other_seeds(
     assert (
         sum(trial.seed == 7 for trial in ran)
         == found.tried
-        <= len([*LISTED, FAR]) + len(IN_SCOPE["first-layer"] + IN_SCOPE["last-layer"]) + 20
+        <= len([*LISTED, FAR]) + sum(map(len, IN_SCOPE.values())) + 20
     )
     assert sum(trial.seed != 7 for trial in ran) == 2 * (1 + len(found.finalists))
     table_and_finds = r"(?m)^ \S.*|,withhold|, \d+|(?<=--attack ).*"
