@@ -22,9 +22,7 @@ CHECKS = re.compile(r"self\._(find|try|judge)")
 """The calls whose first argument is an event, a code, or a check of `doctor`."""
 
 COMPUTED = {
-    "'{} discarded'": [
-        code_of("run", f"{what} discarded") for what in ("update", "aggregate", "small updates", "zeros")
-    ],
+    "'{} discarded'": [code_of("run", f"{what} discarded") for what in ("update", "aggregate", "small updates")],
     "'this site is {}'": ["usage.shut-out", "usage.trimmed-away"],
     "'verdict'": [code_of("verdict", kind) for kind in get_args(get_type_hints(ModelVerdict)["kind"])],
 }

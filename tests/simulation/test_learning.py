@@ -15,13 +15,21 @@ pytestmark = pytest.mark.long
 
 @pytest.mark.parametrize(
     ("recipe", "nodes", "steps", "accuracy"),
-    [("jungle-rb", 4, 6, 0.41), ("jungle-rb", 4, 12, 0.61), ("trimmed", 5, 12, 0.65), ("monna", 6, 12, 0.74)],
+    [("jungle-rb", 4, 6, 0.41), ("jungle-rb", 4, 12, 0.61), ("trimmed", 5, 12, 0.60), ("monna", 6, 12, 0.74)],
 )
 def test_worst_node_reaches_its_known_accuracy(recipe, nodes, steps, accuracy):
     training = training_settings("digits", recipe, steps, local_batch=16, momentum=0.9, lr=0.05)
     simulated = network(recipe, nodes=nodes, f=1, steps=steps, train=training)
     simulated.run()
     assert min(simulated.computers.accuracies()) == pytest.approx(accuracy, abs=0.02)
+
+
+def test_former_defaults_of_trimmed_reach_their_former_accuracy():
+    """So short a run learns more without a cooldown."""
+    training = training_settings("digits", "trimmed", 12, local_batch=16, momentum=0.9, lr=0.05, lr_cooldown=0.0)
+    simulated = network("trimmed", nodes=5, steps=12, train=training, rule="trimmed-mean", options=(("patience", 0),))
+    simulated.run()
+    assert min(simulated.computers.accuracies()) == pytest.approx(0.65, abs=0.02)
 
 
 def test_hardly_any_vector_of_the_default_attacker_counts_once_it_equivocates(monkeypatch):

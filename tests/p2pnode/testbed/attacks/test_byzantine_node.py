@@ -635,7 +635,7 @@ def test_wrong_length_is_refused_and_reported(monkeypatch, recipe, nodes, steps)
 
 @pytest.mark.parametrize("attack", ["stale=2", "replay", "slow-drip"])
 def test_honest_nodes_learn_despite_late_or_repeated_vectors(monkeypatch, attack):
-    one = network("trimmed", (attack,), 5, steps=12, train="digits")
+    one = network("trimmed", (attack,), 5, steps=16, train="digits")
     faults, aggregated = observe(monkeypatch, one)
     one.run()
     assert min(one.computers.accuracies()) > 0.65

@@ -52,7 +52,7 @@ def test_run_with_equal_links_matches_the_formula(monkeypatch, delays, recipe, n
 @pytest.mark.parametrize("wire", ["bfloat16", "float16"])
 def test_two_byte_floats_halve_the_vector_traffic(monkeypatch, wire):
     use_links(monkeypatch)
-    whole, half = cost("trimmed", 5), cost("trimmed", 5, options=(("wire", wire),))
+    whole, half = (cost("trimmed", 5, rule="trimmed-mean", options=(("wire", one),)) for one in ("float32", wire))
     assert half[1] == whole[1]
     assert half[2] == pytest.approx(half[0].bytes, rel=0.001)
     vectors = 3 * 5 * 4  # steps, ordered pairs
