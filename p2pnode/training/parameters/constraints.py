@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 from p2pnode.aggregation.basis import Basis
 from p2pnode.arrays.vectors import Vector, WireVector, from_wire
+from p2pnode.protocols.committee import one_honest_quorum
 
 _CHUNK = 2**16
 """So many values stay in the processor's cache, so that the search for constraints reads the memory only once."""
@@ -84,7 +85,7 @@ class ConstraintFinder:
             not_zero = np.zeros(len(parts[0]), np.min_scalar_type(len(parts)))
             for part in parts:
                 not_zero += part != 0
-            free = not_zero > self._f
+            free = not_zero >= one_honest_quorum(self._f)
             if segment.start in self._untrained:
                 free |= self._untrained[segment.start] & (not_zero > 0)
             low, high = -np.inf, np.inf
@@ -99,9 +100,11 @@ class ConstraintFinder:
         At most f models pass a bound. More than f end exactly at it, and one of these does so with several weights.
         """
         ends = np.array([part.max() if side > 0 else part.min() for part in parts])
-        bound = side * float(np.sort(side * ends)[::-1][self._f])  # NaN counts as the farthest.
+        bound = side * float(np.sort(side * ends)[-one_honest_quorum(self._f)])  # NaN counts as the farthest.
         reaching = [part for part, end in zip(parts, ends, strict=True) if end == bound]
-        if len(reaching) > self._f and any(np.count_nonzero(part == bound) > 1 for part in reaching):
+        if len(reaching) >= one_honest_quorum(self._f) and any(
+            np.count_nonzero(part == bound) > 1 for part in reaching
+        ):
             return bound
         return side * np.inf
 
