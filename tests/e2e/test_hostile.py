@@ -11,6 +11,7 @@ import uvloop
 
 from benchmarks.support.flood_client import FLOODS, Attacker
 from benchmarks.support.memory import forget_peak, peak
+from p2pnode.aggregation.rules import rotated
 from p2pnode.node.runtime.build import build_node
 from tests.loopback import LogBook, found_network, until
 
@@ -27,7 +28,9 @@ STEPS = 2
 RUN_S = 120.0
 
 
-def test_flooding_member_uses_bounded_memory_and_stops_no_honest_node(tmp_path):
+def test_flooding_member_uses_bounded_memory_and_stops_no_honest_node(tmp_path, monkeypatch):
+    # The rule would compile its kernel after about 60 steps, and the compiler's 33 MiB would count as a flood's.
+    monkeypatch.setattr(rotated, "COMPILED_AFTER", 0)
     settings = {"steps": 10**6, "evaluate_every": 0, "checkpoint_every": 0, "ban_s": 0.0}
     genesis, homes = found_network(tmp_path, 5, 1, **settings)
 
