@@ -76,12 +76,10 @@ class Plan:
     def wait_at_start(self, position: Slot, *, voted: bool) -> float:
         """Returns the most seconds that a member waits for its peers to load when it starts in the round `position`.
 
-        `voted` says whether its disk has votes. A member that begins a network after a change does not wait.
+        `voted` says whether its disk has votes.
         """
-        if voted or position != self.first:
-            return self.start_wait_s
-        follows_a_change = self.first_step > 0
-        return 0.0 if follows_a_change else max(self.start_wait_s, self.first_wait_s)
+        resumes = voted or position != self.first
+        return start_wait(self.first_step, self.start_wait_s, self.first_wait_s, resumes=resumes)
 
     def masks(self, slot: Slot) -> bool:
         """Returns whether the updates of this round are masked, as those of training rounds are
@@ -138,3 +136,15 @@ class Plan:
         if slot.exchange > CLOSING and slot.exchange in self.update_bytes:
             return slot == Slot(self.steps, slot.exchange)
         return slot >= self.first and slot in (self.first, self.at(slot.step), self.final)
+
+
+def start_wait(first_step: int, start_wait_s: float, first_wait_s: float, *, resumes: bool) -> float:
+    """Returns the most seconds that a starting member of any recipe waits for its peers. The times are as in `Plan`.
+
+    A member that `resumes` has already taken part in this network. One that begins a network after a change of the
+    members does not wait, because its peers are running.
+    """
+    if resumes:
+        return start_wait_s
+    follows_a_change = first_step > 0
+    return 0.0 if follows_a_change else max(start_wait_s, first_wait_s)
