@@ -86,7 +86,8 @@ def attach(
         evaluate: This function scores the network's model on this site's held-out data, and the members get its scores.
             It takes the model, and returns numbers by name. One must be "loss", and "samples" may give the number of
             samples. All ranks call it, in evaluation mode and without gradients: at the start, every
-            `Network.score_every` rounds, and a few times at the end.
+            `Network.score_every` rounds, and a few times at the end. In other recipes than `consensus`, the scores stay
+            at this site, and follow `evaluate_every` in `node.toml`.
         keep_best: If this is true, a new network gets `--keep-best`, and ends with its best model. That needs scores.
         patience: A new network stops after this many optimizer steps without a better score, and keeps its best model.
         unfreeze: Name the frozen layers that the loop will unfreeze, or give True for all. A new network exchanges them

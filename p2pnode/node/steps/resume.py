@@ -8,26 +8,28 @@ from p2pnode.node.rounds.payloads import RoundWork
 from p2pnode.node.rounds.round_driver import RoundDriver
 from p2pnode.node.runtime.driver import Driver, DriverContext
 from p2pnode.node.runtime.resume import Resumed, driving
+from p2pnode.node.runtime.startup.preparation import Prepared
 from p2pnode.node.runtime.startup.stores import Stores
 from p2pnode.node.runtime.worker import WorkerContext
 from p2pnode.node.steps.own_proposals import ProposalStore
 from p2pnode.node.steps.step_driver import StepDriver
 from p2pnode.node.steps.step_worker import ComputeWorker
 from p2pnode.protocols.header import Slot
+from p2pnode.protocols.rounds import plan
 from p2pnode.storage.vector_store import VectorStore
 from p2pnode.training.learner import Learner
 
 
-def resume_steps(context: WorkerContext, learner: Learner, stores: Stores, vectors: VectorStore) -> Resumed:
+def resume_steps(context: WorkerContext, prepared: Prepared, stores: Stores, vectors: VectorStore) -> Resumed:
     """Builds the worker of an asynchronous recipe, and returns it with the step in which the node resumes.
 
     That is the last step in which the node proposed, the checkpoint's, or the first in which the signer may sign:
     whichever is latest. An older checkpoint gives a stale model, which the step's exchanges replace.
     """
-    member, signer = context.member, stores.signer
+    member, signer, learner = context.member, stores.signer, prepared.learner
     genesis, dtype = member.genesis, member.genesis.resolved_recipe.dtype
     proposals = ProposalStore(stores.outbox, vectors, signer.is_reserved, dtype, context.phases, member.log)
-    worker = ComputeWorker(context, learner, proposals, stores.checkpoint(member))
+    worker = ComputeWorker(context, learner, proposals, stores.checkpoint(member), prepared.examiner)
     min_step = signer.min_step
     # Peers must not wait for a proposal that the signer refuses to sign again.
     proposed = {slot: digest for slot, digest in worker.proposals.recover().items() if slot.step >= min_step}
@@ -48,10 +50,9 @@ def resume_steps(context: WorkerContext, learner: Learner, stores: Stores, vecto
 def start_wait(genesis: Genesis, config: NodeConfig, step: int, learner: Learner) -> float:
     """Returns the most seconds for which a node that starts in this step waits for members that have not started.
 
-    A change of the members is no start. If a network does not wait for all members, a node waits only when told to.
+    If a network does not wait for all members, a node waits only as long as its `node.toml` states.
     """
-    if step == genesis.first_step > 0:
-        return 0.0
-    if not genesis.resolved_recipe.patience_max_s:
-        return config.start_wait_s or 0.0
-    return config.start_wait(learner.length, script=learner.scripted) if step else config.first_wait
+    again_s = first_s = config.start_wait_s or 0.0
+    if genesis.resolved_recipe.patience_max_s:
+        again_s, first_s = config.start_wait(learner.length, script=learner.scripted), config.first_wait
+    return plan.start_wait(genesis.first_step, again_s, first_s, resumes=step != genesis.first_step)

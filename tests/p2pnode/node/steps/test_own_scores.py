@@ -5,6 +5,7 @@ import uvloop
 
 from p2pnode.training.trainer import Trainer
 from tests.loopback import found_network
+from tests.loops import Loop, a_model, homes_for
 from tests.running_nodes import run_homes
 
 
@@ -23,3 +24,50 @@ def test_bad_final_model_gets_its_verdict_also_after_a_restart(tmp_path, monkeyp
         (result,) = uvloop.run(run_homes(homes))
         assert [one.kind for one in result.verdicts] == kinds
         assert not any("round" in one.text or "keep-best" in one.text for one in result.verdicts)
+
+
+def script_at(folder, evaluate_every=2):
+    [home] = homes_for(model := a_model(), folder, rounds=5, name="trimmed")
+    with home.config.open("a") as file:
+        file.write(f"evaluate_every = {evaluate_every}\n")
+    return home, Loop(model)
+
+
+@pytest.mark.parametrize(
+    ("every", "losses", "kinds"),
+    [
+        (2, {0: 9, 2: 5, 4: 2, 5: 1}, []),
+        (9, {0: 9, 5: 10}, ["no better"]),
+        (2, {0: 9, 2: 1, 4: 2, 5: 5}, ["worse than earlier"]),
+        (0, {5: 10}, []),
+    ],
+)
+def test_script_gets_the_verdicts_of_its_evaluation_and_keeps_them(tmp_path, every, losses, kinds):
+    (home, loop), scored = script_at(tmp_path, every), []
+
+    def evaluate(_):
+        scored.append(network.round)
+        return {"loss": losses[network.round]}
+
+    with (network := loop.attach(home, evaluate=evaluate)):
+        while not network.finished:
+            network.report(loss=0.01)  # A report may be of the training data.
+            loop.train()
+    assert (scored, network.result.loss) == (list(losses), losses[5])
+    assert [one.kind for one in network.result.verdicts] == kinds
+    assert [one.kind for one in loop.run(home).result.verdicts] == kinds
+
+
+def test_initial_score_counts_if_the_evaluation_works_only_inside_the_block(tmp_path):
+    home, loop = script_at(tmp_path)
+    with loop.attach(home, evaluate=lambda _: {"loss": 1 + network.round}) as network:
+        loop.train(20)
+    assert [one.kind for one in network.result.verdicts] == ["no better"]
+
+
+def test_script_without_a_score_of_its_final_model_is_told_until_it_reports_one(tmp_path):
+    home, loop = script_at(tmp_path)
+    network = loop.run(home)
+    assert [one.kind for one in network.result.verdicts] == ["not checked"]
+    network.report(loss=1.0)
+    assert network.result.verdicts == ()
