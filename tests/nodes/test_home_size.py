@@ -1,4 +1,4 @@
-"""A home of `consensus` stays within its bytes, and `plan` knows its peak."""
+"""A home of `consensus` stays within its bytes, and `plan` knows the peak of a home that has rounds."""
 
 from dataclasses import replace
 
@@ -18,6 +18,7 @@ from p2pnode.updates.payload import UpdateFormat
 from tests.loopback import PATIENCE_S
 from tests.loops import Loop, homes_for, results, started
 from tests.nodes.test_rounds import assert_one_certified_model, consensus, run_beside
+from tests.p2pnode.node.rounds.certified.test_closing import certifying
 from tests.running_nodes import make
 
 pytestmark = pytest.mark.long
@@ -72,6 +73,18 @@ def test_large_model_stays_within_twelve_times_its_bytes_as_planned(tmp_path, mo
     planned = footprint(recipe, 5, rounds, 2**18, homes[0].start.stat().st_size)
     assert max(found) <= 12 * 2**20
     assert planned.disk_peak_bytes == pytest.approx(max(found), rel=0.1)
+
+
+def test_plan_counts_the_closing_round_of_trimmed(tmp_path, monkeypatch):
+    model = nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 1))  # The log would store equal updates only once.
+    model.more = nn.Parameter(model[1].weight.new_zeros(2**18))
+    homes = homes_for(model, tmp_path, 3, rounds=4, name="trimmed", local_steps=1)
+    recipe = certifying(homes).resolved_recipe
+    found = peaks(monkeypatch, homes[0], lambda beside: bytes_in(homes[0].path) + beside)
+    results([started(Loop(model, seed).run, home) for seed, home in enumerate(homes)])
+    planned = footprint(recipe, 3, 4, 2**18, homes[0].start.stat().st_size, closing=3)
+    assert planned.disk_bytes == pytest.approx(bytes_in(homes[0].path), rel=0.1)
+    assert planned.disk_peak_bytes >= max(found)
 
 
 def test_late_member_catches_up_with_peers_that_have_dropped_its_round(tmp_path, monkeypatch):

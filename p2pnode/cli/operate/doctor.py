@@ -12,7 +12,6 @@ from typing import TypeVar
 from p2pnode.cli.operate.doctor_network import judge
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.identity.keys import NodeKey, PassphrasePrompt, no_passphrase
-from p2pnode.config.recipe import Recipe
 from p2pnode.config.site.home import Home, load_genesis, load_member
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import P2PNodeError
@@ -94,7 +93,7 @@ class _Examination:
         self._check_admission(genesis, config)
         dimension = self._check_task(genesis, config)
         if dimension is not None:
-            self._check_room(dimension, len(genesis.members), genesis.resolved_recipe, genesis.training.steps)
+            self._check_room(dimension, genesis)
         self._check_descriptors(len(genesis.members))
         if found is not None:
             seen = survey(home, genesis, config, *found, self._patience_s, runs=self._runs)
@@ -209,14 +208,17 @@ class _Examination:
         if checkpoint is not None:
             self._find("checkpoint", "good", f"of step {checkpoint.step}")
 
-    def _check_room(self, parameters: int, n: int, recipe: Recipe, steps: int) -> None:
-        """Check the disk space for two checkpoints and the retained vectors, and the memory for a step."""
+    def _check_room(self, parameters: int, genesis: Genesis) -> None:
+        """Checks the disk space for two checkpoints, retained vectors and a closing round, and the memory of a step."""
+        n, recipe, steps = len(genesis.members), genesis.resolved_recipe, genesis.training.steps
         model, vector = 4 * parameters, 4 * recipe.slice_length(parameters)
         retained = 1 + recipe.retained_steps
         own, others = retained + 1, retained * (n - 1) if recipe.total else 0
         disk = 4 * model + (own + others) * recipe.slots(steps) * vector + _DISK_SPARE_BYTES
         if recipe.consensus is not None:
             disk = footprint(recipe, n, steps, parameters, model, 2 * model).disk_peak_bytes + _DISK_SPARE_BYTES
+        elif genesis.certify:
+            disk += (n + 1) * model  # The round logs each member's whole model, and the home keeps the final one.
         memory = 4 * model + 2 * n * vector + _BASE_BYTES
         free = shutil.disk_usage(self._home.path).free
         if free < disk:

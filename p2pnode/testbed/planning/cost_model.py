@@ -125,10 +125,16 @@ class Workload:
 
     @property
     def aggregations(self) -> tuple[Aggregation, ...]:
-        """One for each exchange."""
-        if self.recipe.consensus is not None:
+        """Returns one aggregation for each sub-round of the last step.
+
+        A node that waits after its quorum gets all vectors. The wait that grows with a step is only in its first slot.
+        """
+        recipe, members = self.recipe, self.exchanging
+        if recipe.consensus is not None:
             return ((OUTER_STEP, self.committee.n),)
-        return tuple((exchange.rule, exchange.quorum(self.exchanging)) for exchange in self.recipe.exchanges)
+        slots = [exchange for exchange in recipe.exchanges for _ in range(exchange.sub_rounds(self.steps - 1))]
+        waiting = len(slots) if recipe.patience_s else int(recipe.patience_max_s > 0)
+        return tuple((one.rule, members.n if at < waiting else one.quorum(members)) for at, one in enumerate(slots))
 
 
 @dataclass(frozen=True, slots=True)
@@ -228,10 +234,7 @@ def memory(network: Workload, *, in_place: bool = True) -> tuple[int, int]:
 def share(network: Workload, machine: Calibration) -> TimeBreakdown:
     """Processor seconds of one node in the last step."""
     counts = tally(network)
-    aggregating = sum(
-        exchange.sub_rounds(network.steps - 1) * machine.aggregating[aggregation]
-        for exchange, aggregation in zip(network.recipe.exchanges, network.aggregations, strict=True)
-    )
+    aggregating = sum(machine.aggregating[aggregation] for aggregation in network.aggregations)
     hashed = counts.slots * network.exchanging.n * network.held_bytes
     return TimeBreakdown(
         machine.gradient,

@@ -50,6 +50,7 @@ def footprint(
     *,
     keep_best: bool = False,
     in_place: bool = True,
+    closing: int = 0,
 ) -> Footprint:
     """The footprint of one node.
 
@@ -59,13 +60,14 @@ def footprint(
         trainer_bytes: the built-in trainer's state beside the model. None for a script, which keeps its own, and leaves
             its final weights in the home.
         in_place: whether the home's file system `overwrites_in_place`.
+        closing: the members of the round that certifies the model of an asynchronous recipe; 0 without that round.
     """
     model, cold = 4 * parameters, 0
     if recipe.consensus is None:
         vector = wire_bytes(recipe.vector_length(parameters), recipe.dtype)
         slots = recipe.slots(steps - 1)
         state, memory = model, 3 * model + (2 * (nodes - 1) + slots) * vector
-        kept = saving = between = min(steps, 1 + recipe.retained_steps) * slots * vector
+        kept = saving = between = min(steps, 1 + recipe.retained_steps) * slots * vector + closing * model
     else:
         scheme = scheme_of(recipe, Committee(nodes, 0), parameters)  # no size depends on f
         updates = nodes * (scheme or UpdateFormat(recipe.consensus.codec, parameters)).nbytes
@@ -85,7 +87,7 @@ def footprint(
         kept, saving, between = (min(steps, rounds) * updates for rounds in _logged_rounds(steps, updates, room, state))
     checkpoint = state + (trainer_bytes or 0)
     running = SMALL_FILE_BYTES + 2 * start_bytes + checkpoint
-    final_bytes = start_bytes if trainer_bytes is None or recipe.consensus is not None else 0
+    final_bytes = start_bytes if trainer_bytes is None or recipe.consensus is not None or closing else 0
     final = running + kept + final_bytes
     peak = max(final + final_bytes, running + saving + checkpoint, running + between)
     return Footprint(LIBRARY_BYTES + memory - cold, final, peak, cold)

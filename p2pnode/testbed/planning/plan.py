@@ -130,6 +130,7 @@ def plan(
         subject.trainer_bytes,
         keep_best=keep_best,
         in_place=in_place,
+        closing=nodes if closes else 0,
     )
     return {
         "nodes": nodes,

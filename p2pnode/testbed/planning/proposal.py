@@ -118,7 +118,7 @@ def _circles(network: Workload) -> tuple[Recipe, ...]:
 def _run_seconds(network: Workload, recipe: Recipe, machine: Calibration, link: float | None) -> float:
     steps = exchange_after(recipe.local_steps, network.steps, 0)["steps"]
     longer = replace(network, recipe=recipe, steps=steps)
-    [(rule, vectors)] = network.aggregations
+    rule, vectors = network.aggregations[0]
     one_vector = machine.aggregating[rule, vectors] / vectors
     aggregating = {(rule, vectors): vectors * one_vector for rule, vectors in longer.aggregations}
     calibrated = replace(machine, gradient=recipe.local_steps * machine.gradient, aggregating=aggregating)

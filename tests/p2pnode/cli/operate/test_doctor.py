@@ -20,6 +20,7 @@ from p2pnode.storage.checkpoint import Checkpoint, save_checkpoint
 from p2pnode.storage.vector_store import Admission
 from p2pnode.system.network_name import network_name
 from tests.loopback import LogBook, found_network, free_ports, until
+from tests.p2pnode.node.rounds.certified.test_closing import certifying
 
 pytestmark = pytest.mark.long
 
@@ -140,6 +141,14 @@ def test_reliable_broadcast_needs_disk_for_peers_vectors(tmp_path, monkeypatch):
         (tmp_path / name).mkdir()
         _, homes = found_network(tmp_path / name, 5, 1, recipe={"name": "trimmed", "broadcast": broadcast})
         assert ("disk" in bad(examined(homes[0]))) == (broadcast == "reliable")
+
+
+def test_closing_round_needs_disk_for_the_models_of_all_members(network, monkeypatch):
+    free = SimpleNamespace(free=doctor._DISK_SPARE_BYTES + 4 * 4810 * (4 + 5))
+    monkeypatch.setattr(doctor.shutil, "disk_usage", lambda _: free)
+    assert "disk" not in bad(examined(network[1][0]))
+    certifying(network[1])
+    assert "disk" in bad(examined(network[1][0]))
 
 
 def test_damaged_checkpoint_is_only_a_note(network):

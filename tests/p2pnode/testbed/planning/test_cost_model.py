@@ -28,7 +28,7 @@ from tests.raising import raises
 
 FREE = Calibration(
     gradient=0.0,
-    aggregating={("rotated-trimmed-mean", 4): 0.0, ("mean", 5): 0.0},
+    aggregating={("rotated-trimmed-mean", 5): 0.0, ("mean", 5): 0.0},
     signing=0.0,
     checking=0.0,
     hashing=0.0,
@@ -95,7 +95,7 @@ def test_memory_matches_the_documented_number_of_vectors():
     ("piece", "each"),
     [
         ({"gradient": 1.0}, 1.0),
-        ({"aggregating": {("rotated-trimmed-mean", 4): 1.0}}, 1.0),
+        ({"aggregating": {("rotated-trimmed-mean", 5): 1.0}}, 1.0),
         ({"signing": 1.0}, 3.0),
         ({"checking": 1.0}, 8.0),
         ({"hashing": 1.0}, 5 * 4000.0),
@@ -155,3 +155,19 @@ def test_round_of_a_large_model_writes_its_updates_and_a_share_of_a_checkpoint()
     machine = replace(FREE, aggregating=dict.fromkeys(rounds.aggregations, 0.0), writing=1.0)
     assert share(rounds, machine).journal == pytest.approx(5 * rounds.held_bytes + 8e9 / 6)
     assert memory(rounds, in_place=False)[0] - memory(rounds)[0] == 4e9
+
+
+@pytest.mark.parametrize(
+    ("chosen", "vectors"),
+    [
+        ({}, [5]),
+        ({"patience": 0.0}, [4]),
+        ({"rounds": 2}, [5, 4]),
+        ({"rounds": 2, "patience": 9.0}, [5, 5]),
+        ({"name": "monna", "n": 6}, [5]),
+    ],
+)
+def test_node_aggregates_all_vectors_in_the_sub_rounds_in_which_it_waits(chosen, vectors):
+    planned = network(**chosen)
+    machine = replace(FREE, aggregating={(rule, count): count for rule, count in planned.aggregations})
+    assert share(planned, machine).aggregating == sum(vectors)
