@@ -82,6 +82,19 @@ def outdates_schedule(present: Genesis, chosen: Choices, dropped: set[str], *, s
     return old.pad_batch and bool(not same_training or is_resized or dropped & _FITTED)
 
 
+def kept_schedule(present: Genesis, chosen: Choices, dropped: set[str]) -> dict[str, object]:
+    """Returns the values of the present schedule that the same training keeps.
+
+    The recipe's default cooldown is for a rate without another schedule, so a new decay replaces it.
+    """
+    old, replaced = present.training, chosen.given | dropped
+    if chosen.lr_decay_every and not old.lr_decay_every and old.lr_cooldown == chosen.template.lr_cooldown:
+        replaced |= {"lr_cooldown"}
+    lr = old.lr * (1 - old.momentum) if old.lr_is_step_size else old.lr
+    values = {key: getattr(old, key) for key in (*SCHEDULE, "pad_batch")} | {"lr": lr}
+    return {key: value for key, value in values.items() if key not in replaced}
+
+
 def without_schedule(present: Genesis, chosen: Choices) -> Choices:
     """The choices without the inherited values that belong to the present schedule. It tells the user."""
     old, names = present.training, {"local_steps", "outer_momentum"}

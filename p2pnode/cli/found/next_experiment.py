@@ -27,7 +27,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.identity.passphrase import passphrase_prompt
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.settings.declaration import Choices
-from p2pnode.config.settings.table import OPTIONS, SCHEDULE, inherited
+from p2pnode.config.settings.table import OPTIONS, inherited
 from p2pnode.config.site.home import Home, load_genesis, load_member
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
@@ -134,7 +134,7 @@ def propose(
         if command and not script:  # Other sites may train this task by `--task`, which must have the task's name.
             values["training"]["task"] = present.training.task
         if keeps:
-            values["training"] |= {key: one for key, one in _schedule(present).items() if key not in given | dropped}
+            values["training"] |= inheritance.kept_schedule(present, chosen, dropped)
         repeats = partial(founding.repeats, present, chosen=chosen)
         seating = Seating(applicant, present, regrouping, validity, values, repeats)
         draft, card = seating.draft, seating.card
@@ -232,12 +232,6 @@ def _open(home: Home, passphrase_file: Path | None) -> tuple[Applicant, Genesis,
     genesis = load_genesis(home, config)
     load_member(home, genesis, config.name, ask)
     return Applicant(home, config.name, ask), genesis, config
-
-
-def _schedule(genesis: Genesis) -> dict[str, object]:
-    training = genesis.training
-    lr = training.lr * (1 - training.momentum) if training.lr_is_step_size else training.lr
-    return {key: getattr(training, key) for key in (*SCHEDULE, "pad_batch")} | {"lr": lr}
 
 
 def _present_task(

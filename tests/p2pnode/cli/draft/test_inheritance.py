@@ -220,3 +220,18 @@ def test_next_experiment_keeps_a_choice_of_gradient_weighting_and_else_takes_the
         (["off/a", "--gradient-weighting"], True),
     ):
         assert propose(*arguments).recipe.gradient_weighting is stated, arguments
+
+
+@pytest.mark.parametrize(
+    ("before", "then", "cooldown"),
+    [
+        ((), ("--lr-decay-every=9",), 0),
+        ((), ("--lr-decay-every=0",), 0.5),
+        ((), ("--lr-decay-every=9", "--lr-cooldown=0.5"), 0.5),
+        (("--lr-cooldown=0.3",), ("--lr-decay-every=9",), 0.3),
+        (("--lr-cooldown=0.5", "--lr-decay-every=5"), ("--lr-decay-every=9",), 0.5),
+    ],
+)
+def test_new_decay_replaces_only_the_default_cooldown(init, propose, before, then, cooldown):
+    init("net", *before, recipe="trimmed")
+    assert propose("net/a", *then).training.lr_cooldown == cooldown
