@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import torch
+from torch import nn
 
 from p2pnode.config.data_schema import TABLE_TASK
 from p2pnode.config.genesis import Genesis, Training
@@ -14,7 +15,7 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, P2PNodeError, disk_errors
 from p2pnode.export.contributions import contributions_in, export_contributions
 from p2pnode.export.set_files import remove_set
-from p2pnode.extensions.user_code import user_code_errors
+from p2pnode.extensions.user_code import is_code_reference, user_code_errors
 from p2pnode.node.final_weights import base_files, pretrained
 from p2pnode.node.final_weights.changed_weights import with_changed
 from p2pnode.node.final_weights.saving import code_has_base, file_content, folder_description, is_compact, run_metadata
@@ -23,7 +24,7 @@ from p2pnode.node.final_weights.saving import save_final as save_final
 from p2pnode.node.final_weights.set_labels import left_out_in, set_metadata
 from p2pnode.node.rounds.certified.certificate import Certificate, NotCertified, beside, verify_model
 from p2pnode.node.rounds.certified.folder_metadata import for_folder
-from p2pnode.node.runtime.task_setup import build_trainer
+from p2pnode.node.runtime.task_setup import build_trainer, load_start
 from p2pnode.outputs.export import ExportJson, MeasuredJson
 from p2pnode.sitedata.own_data import as_exported
 from p2pnode.sitedata.site import export_metadata
@@ -37,10 +38,14 @@ from p2pnode.system.json_text import finite
 from p2pnode.training.devices import resolve_devices
 from p2pnode.training.evaluation.scoring import Evaluation
 from p2pnode.training.parameters import weights
+from p2pnode.training.parameters.flat_model import trainable_parameters
+from p2pnode.training.parameters.normalisation import norm_layers
+from p2pnode.training.parameters.start_weights import Start
+from p2pnode.training.parameters.tensors import assign
 from p2pnode.training.rehearsal import tried_out
 from p2pnode.training.tasks import registry
-from p2pnode.training.tasks.task import Task, build
-from p2pnode.training.tasks.user_task import load_task
+from p2pnode.training.tasks.task import Task, build, initial
+from p2pnode.training.tasks.user_task import load_task, own
 from p2pnode.training.trainer import Trainer
 
 _CALIBRATION_BATCH = 64
@@ -75,16 +80,10 @@ class TrainedModel:
 
     def export(self, out: Path, *, folder: bool = False, compact: bool = False) -> ExportJson:
         """Write the weights by name; see `export_from_home`."""
-        module = self.trainer.module
         metadata = {"task": self.task, "step": self.step, "network": self.network}
         start = self.start or (Home(self.where).start if self.where.is_dir() else self.where)
         about = {**metadata, **self.label, **self.data, "seed": self.trainer.seed}
-        content = file_content(module, about, start if compact and not folder else None, plain=self.plain)
-        if folder:
-            description = folder_description(module, start, file_content(module, about, start, plain=self.plain)[1])
-            _write_folder(out, description, *content, start)
-        else:
-            weights.write_tensors(out, *content)
+        _write_module(out, self.trainer.module, about, start, plain=self.plain, folder=folder, compact=compact)
         return _exported(out, self.task, self.step, self.network, self.label)
 
     @user_code_errors()
@@ -130,7 +129,7 @@ def load_from_home(home: Home, source: str | None = None, device: str = "auto") 
     config = NodeConfig.load(home.config)
     genesis = _genesis(home, config)
     data_dir = Path(config.data_dir) if config.data_dir else None
-    given = None if source is None else load_task(source, data_dir)
+    given = None if source is None else _task_with_data(source, data_dir)
     me = member_index(home, genesis, config.name)
     with suppress(ConfigError):  # The home may come from a machine with other GPUs.
         device = config.device if device == "auto" and resolve_devices(config.device) else device
@@ -201,6 +200,7 @@ def export_from_home(
     the model has. A set beside the former file is deleted; `export_with_set` writes the new one.
 
     Args:
+        source: the code of the task, or of its model alone.
         folder: write a folder for `from_pretrained` instead.
         compact: leave out a frozen base and copies of tied weights, as the file of initial weights does. Without
             `source`, a final model that was saved compact stays so.
@@ -289,27 +289,93 @@ def _export_weights(
     home: Home, genesis: Genesis, out: Path, source: str | None, *, folder: bool, compact: bool
 ) -> ExportJson:
     label = set_metadata(genesis)
-    if source is None and home.model.exists():
-        step = step_of(home.model) if _has_only_final_model(home, genesis) else _checkpoint(home, genesis).step
-        now = run_metadata(genesis, step) | ({"left_out": label["left_out"]} if "left_out" in label else {})
-        tensors, metadata = weights.read(home.model)
-        if {name: str(value) for name, value in now.items()}.items() <= metadata.items():
-            if folder:
-                description = pretrained.Description.load(home.description) if home.description.exists() else None
-                _write_folder(out, description, tensors, metadata, home.start)
-                return _exported(out, genesis.training.task, step, genesis.network.hex(), label)
-            if not compact and weights.BASE in metadata and home.base.exists():
-                tensors, metadata = base_files.BaseFiles.load(home.base).complete(tensors), weights.as_whole(metadata)
-            too_much = compact and weights.is_whole(metadata) and is_compact(home.start)
-            if too_much and (proof := _certificate(home, genesis)) is not None:
-                too_much = (
-                    len(proof.manifest.outlines) > 1
-                )  # A model whose frozen base has changed has no compact form.
-            if not too_much and (compact or not code_has_base(home, metadata)):
-                tensors.pop(weights.BASE, None)
-                weights.write_tensors(out, tensors, metadata)
-                return _exported(out, genesis.training.task, step, genesis.network.hex(), label)
+    if source is not None and _is_model_alone(source):
+        module, step = _load_model_alone(home, genesis, source)
+        about = {**run_metadata(genesis, step), **label, **export_metadata(home, genesis), "seed": genesis.seed}
+        _write_module(out, module, about, home.start, plain=genesis.ends_certified, folder=folder, compact=compact)
+        return _exported(out, genesis.training.task, step, genesis.network.hex(), label)
+    if source is None and _has_current_model(home, genesis):
+        step, (tensors, metadata) = step_of(home.model), weights.read(home.model)
+        if folder:
+            description = pretrained.Description.load(home.description) if home.description.exists() else None
+            _write_folder(out, description, tensors, metadata, home.start)
+            return _exported(out, genesis.training.task, step, genesis.network.hex(), label)
+        if not compact and weights.BASE in metadata and home.base.exists():
+            tensors, metadata = base_files.BaseFiles.load(home.base).complete(tensors), weights.as_whole(metadata)
+        too_much = compact and weights.is_whole(metadata) and is_compact(home.start)
+        if too_much and (proof := _certificate(home, genesis)) is not None:
+            too_much = len(proof.manifest.outlines) > 1  # A model whose frozen base has changed has no compact form.
+        if not too_much and (compact or not code_has_base(home, metadata)):
+            tensors.pop(weights.BASE, None)
+            weights.write_tensors(out, tensors, metadata)
+            return _exported(out, genesis.training.task, step, genesis.network.hex(), label)
     return load_from_home(home, source).export(out, folder=folder, compact=compact)
+
+
+def _has_current_model(home: Home, genesis: Genesis) -> bool:
+    """Returns whether the home has saved a final model in its present run, and has not trained on since."""
+    if not home.model.exists():
+        return False
+    step = step_of(home.model) if _has_only_final_model(home, genesis) else _checkpoint(home, genesis).step
+    label = set_metadata(genesis)
+    now = run_metadata(genesis, step) | ({"left_out": label["left_out"]} if "left_out" in label else {})
+    return {name: str(value) for name, value in now.items()}.items() <= weights.read_metadata(home.model).items()
+
+
+@user_code_errors()
+def _is_model_alone(source: str) -> bool:
+    """Returns whether `source` names a model without data and loss, as it may for a network that `fit` trains."""
+    return is_code_reference(source) and own(source).loss is None
+
+
+def _task_with_data(source: str, data_dir: Path | None) -> Task:
+    if _is_model_alone(source):
+        raise _needs_task(source, "this command needs some")
+    return load_task(source, data_dir)
+
+
+def _needs_task(source: str, cause: str) -> ConfigError:
+    return ConfigError(
+        f"--task {source}: a model alone has no data, but {cause}",
+        remedy="name a p2pnode.task(model, data, loss)",
+        code="task.model-only",
+    )
+
+
+@user_code_errors()
+def _load_model_alone(home: Home, genesis: Genesis, source: str) -> tuple[nn.Module, int | None]:
+    """Returns the model that `source` names with the home's latest weights, and the steps that these have completed.
+
+    Raises:
+        ConfigError: The model is not the network's, or only a task can complete the checkpoint of an unfinished run.
+        P2PNodeError: The home has neither a final model nor a usable checkpoint.
+    """
+    module = initial(own(source).factory, genesis.seed)
+    if _has_current_model(home, genesis):
+        Start(home).load(module)
+        return weights.load_weights(module, weights.read(home.model)[0], home.model), step_of(home.model)
+    checkpoint = _checkpoint(home, genesis)
+    if checkpoint.tensors.keys() & {"personal", "loop"}:
+        raise _needs_task(source, "the run is unfinished, and only a task knows the layers that stay at this site")
+    if norm_layers(load_start(home, genesis, module, None)):
+        raise _needs_task(source, "the run is unfinished, so the BatchNorm statistics must be computed from data")
+    parameters = trainable_parameters(module).values()
+    parts = torch.from_numpy(checkpoint.tensors["model"]).split_with_sizes([one.numel() for one in parameters])
+    for parameter, values in zip(parameters, parts, strict=True):
+        assign(parameter, values.view(parameter.shape))
+    return module, checkpoint.step
+
+
+def _write_module(
+    out: Path, module: nn.Module, about: Mapping[str, object], start: Path, *, plain: bool, folder: bool, compact: bool
+) -> None:
+    """Writes a module's weights as a file or a folder. `file_content` and `export_from_home` have the arguments."""
+    content = file_content(module, about, start if compact and not folder else None, plain=plain)
+    if folder:
+        description = folder_description(module, start, file_content(module, about, start, plain=plain)[1])
+        _write_folder(out, description, *content, start)
+    else:
+        weights.write_tensors(out, *content)
 
 
 def _exported(
@@ -381,7 +447,7 @@ def load_from_file(file: Path, text: str | None, data_dir: Path | None, device: 
             remedy=f"p2pnode predict {file} TABLE",
             code="model.no-test-data",
         )
-    task = _task_of(file, name, data_dir) if text is None else load_task(name, data_dir)
+    task = _task_of(file, name, data_dir) if text is None else _task_with_data(name, data_dir)
     task = as_exported(task, metadata, file)
     rows = torch.arange(len(task.train), device="cpu")
     schedule = Training(steps=1, local_batch=min(_CALIBRATION_BATCH, len(rows)), momentum=0.0, lr=1.0)

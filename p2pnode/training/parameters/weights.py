@@ -46,6 +46,9 @@ _DOMAIN = b"p2pnode/weights/v1\0"
 _PARALLEL = "module."
 """Torch's wrappers for parallel training, such as `DistributedDataParallel`, put this prefix before weight names."""
 
+_COMPUTED_FROM = (("_orig",), ("_g", "_v"))
+"""The hooks of `torch.nn.utils` replace a parameter by others, whose names have one group of these endings."""
+
 _UNSAVED = "not in the state_dict: "
 """In a file of initial weights, this prefix marks the names of constant tensors that the `state_dict` lacks."""
 
@@ -333,8 +336,13 @@ def in_form_of(
 
 
 def unsaved_names(start: Iterable[str]) -> list[str]:
-    """Returns, of the names in a file of initial weights, those of the tensors that the model's `state_dict` lacks."""
-    return [name.removeprefix(_UNSAVED).removeprefix(KEPT).lstrip(".") for name in start if name.startswith(_UNSAVED)]
+    """Returns, of the names in a file of initial weights, those of the tensors that the model's `state_dict` lacks.
+
+    It leaves out a weight that torch computes from saved ones before each pass, as after `prune` or `weight_norm`.
+    """
+    names = dict.fromkeys(start)
+    found = (name.removeprefix(_UNSAVED).removeprefix(KEPT).lstrip(".") for name in names if name.startswith(_UNSAVED))
+    return [name for name in found if not any(all(name + end in names for end in ends) for ends in _COMPUTED_FROM)]
 
 
 def public_of(metadata: Mapping[str, str], source: Path) -> Public | None:
