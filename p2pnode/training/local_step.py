@@ -8,7 +8,7 @@ A result with NaN or infinity is reported and replaced by a harmless one, so tha
 """
 
 from collections.abc import Callable, Sequence
-from functools import cached_property, partial
+from functools import cache, cached_property, partial
 from itertools import pairwise
 from typing import TypeAlias
 
@@ -26,7 +26,7 @@ from p2pnode.config.recipe import Recipe
 from p2pnode.errors import NonFinite
 from p2pnode.protocols.committee import honest_majority_quorum
 from p2pnode.training.parameters.constraints import Constraint, ConstraintFinder, projected
-from p2pnode.training.parameters.rotation import model_basis, slice_bases
+from p2pnode.training.parameters.rotation import exchange_basis, model_basis
 from p2pnode.training.stepped_learner import SteppedLearner
 from p2pnode.training.trainer import Trainer
 
@@ -65,9 +65,8 @@ class LocalStep:
         """This is the step after the last adopted one. In any other step, the model may be stale."""
         self._resynchronised_step = -1
         self._checks_rounding = recipe.wire_dtype != "float32"
-        self._rotates = [find(exchange.rule).rotates for exchange in recipe.exchanges]
-        self._bases = slice_bases(self.basis, recipe) if recipe.rotates else []
-        adds_noise = f > 0 and self._rotates[-1] and recipe.exchanges[-1].what == "model"
+        self._exchange_basis = cache(partial(exchange_basis, self.basis, recipe)) if recipe.rotates else None
+        adds_noise = f > 0 and find(recipe.exchanges[-1].rule).rotates and recipe.exchanges[-1].what == "model"
         self._finder = ConstraintFinder(self.basis, _array(trainer.vector), f) if adds_noise else None
         self._candidates: list[slice] = []
         """The node looks for constraints in these segments of the first models that it gathers in this step."""
@@ -80,7 +79,7 @@ class LocalStep:
 
     def basis_at(self, step: int, exchange: int) -> Basis | None:
         """Returns the basis in which an exchange of this step aggregates, or None if its rule does not rotate."""
-        return self._bases[step % self._recipe.slices] if self._rotates[exchange] else None
+        return None if self._exchange_basis is None else self._exchange_basis(step % self._recipe.slices, exchange)
 
     def train(self, step: int) -> Vector:
         """Begins a step, and returns the vector that the node proposes in the step's first exchange."""
@@ -143,8 +142,9 @@ class LocalStep:
         """
         rule, basis = self._recipe.exchanges[exchange].rule, self.basis_at(step, exchange)
         centre = None if own is None else self._centre(step, exchange, rows[own])
-        if found := self._constraints_among(step, exchange, rows):
-            self._constraints, self._candidates = found, []  # The vectors of later sub-rounds have the rule's noise.
+        if self._candidates and self._recipe.exchanges[exchange].what == "model":
+            # Only these vectors count, because those of later sub-rounds have the rule's noise.
+            self._constraints, self._candidates = self._constraints_among(step, exchange, rows), []
 
         def aggregate(
             part: Sequence[WireVector], centre: Tensor | None, basis: Basis | None

@@ -91,7 +91,8 @@ class ConstraintFinder:
             low, high = -np.inf, np.inf
             if step or segment not in self._uniform:  # Adam's first step moves weights equally far. That is no bound.
                 low, high = self._bound(parts, -1), self._bound(parts, 1)
-            found.append(Constraint(place, low, high, free))
+            if low > -np.inf or high < np.inf or not free.all():
+                found.append(Constraint(place, low, high, free))
         return found
 
     def _bound(self, parts: Sequence[Vector], side: int) -> float:

@@ -138,3 +138,8 @@ def test_a_single_zero_or_two_weights_at_a_bound_are_found_in_a_large_tensor(pla
     assert finder.candidates(whole, model) == []
     model[places] = value
     assert finder.candidates(whole, model) == [whole]
+
+
+def test_segment_without_a_zero_or_a_bound_costs_no_copy():
+    rows, whole = [DENSE * KEPT, *(DENSE + site for site in range(4))], slice(0, SIZE)
+    assert projected(DENSE, ConstraintFinder(Basis((SIZE,)), DENSE, 1).among(1, rows, whole, [whole])) is DENSE
