@@ -62,20 +62,21 @@ def resolve_consensus(
 def resolve_patience(patience: float | None, patience_max: float | None) -> tuple[float, float]:
     """The shortest and the longest patience of a round.
 
-    Raising the patience never shortens a wait. One below the default grows only up to a chosen maximum.
+    Raising the patience never shortens a wait. One below the default grows only up to a chosen maximum. With a
+    maximum of 0, no patience grows.
 
     Raises:
         ConfigError: if the maximum is the shorter one.
     """
     least = PATIENCE_S if patience is None else patience
     most = least if least < PATIENCE_S else max(least, GROWN_PATIENCE_S)
-    if patience_max is not None and patience_max < least:
+    if patience_max and patience_max < least:
         raise ConfigError(
             f"patience_max = {patience_max:g}: the patience is {least:g}",
             remedy="choose at least that",
             code="option.patience-max-too-short",
         )
-    return least, most if patience_max is None else patience_max
+    return least, most if patience_max is None else patience_max or least
 
 
 def require_reproducible(rule: Rule) -> None:

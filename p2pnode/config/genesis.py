@@ -24,7 +24,7 @@ from pydantic import (
 
 from p2pnode.config import class_shares as shares
 from p2pnode.config import genesis_versions as versions
-from p2pnode.config.consensus import PATIENCE_S, REVISION
+from p2pnode.config.consensus import REVISION
 from p2pnode.config.data_schema import DataSchema, Scaling, is_of_tables
 from p2pnode.config.identity.keys import certificate_der, certified_key
 from p2pnode.config.newton import too_wide_for_estimates
@@ -182,9 +182,7 @@ class RecipeSettings(RecipeFields):
             ConfigError: for an unknown name, or if no theorem covers the recipe at this n and f.
         """
         options = self.model_dump(exclude={"revision"})
-        if self._leaves_patience_open and self.name == "consensus":
-            options["patience"] = options["patience_max"] = PATIENCE_S if self.patience is None else self.patience
-        elif self._leaves_patience_open:
+        if self._leaves_patience_open:
             options["patience_max"] = 0.0
         if self._leaves_rule_open:
             options["rule"] = RECIPES[self.name].unstated_rule

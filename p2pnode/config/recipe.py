@@ -306,7 +306,7 @@ def build_recipe(
         exchanges.append(Exchange(part.what, broadcast, part_rule.name, counts, allowed))
     if (patience_max_s := chosen.patience_max) is None:
         patience_max_s = default_patience_max(name, chosen.patience, chosen.redundancy, chosen.circle)
-    elif patience_max_s:
+    else:
         resolve_patience(chosen.patience or 0.0, patience_max_s)  # raises if the maximum is the shorter one
     recipe = Recipe(
         name,
