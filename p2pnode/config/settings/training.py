@@ -514,6 +514,7 @@ class TrainingFields(Growing):
         Annotated[int, Field(ge=1, le=10**9)] | None,
         Setting(
             "The rounds that the creator's script needed. While `steps` equals it, each site spreads the steps that "
-            "its own script plans over the rounds. By default all sites take the same number of local steps."
+            "its own script plans over the rounds. By default all sites take the same number of local steps. Only a "
+            "new genesis of consensus has it: the other recipes would leave out a site whose steps take longer."
         ),
     ] = None

@@ -57,6 +57,12 @@ def test_sites_of_unequal_size_all_take_their_steps(tmp_path):
 
 
 @pytest.mark.long
+def test_genesis_of_trimmed_can_spread_the_steps_too(tmp_path):
+    [home] = homes_for(model := a_model(), tmp_path, training={"loop_rounds": 3}, name="trimmed")
+    assert train(home, model, 30)[0] == [10, 10, 10]
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("training", [{}, {"loop_rounds": 2}], ids=["chosen rounds", "more rounds"])
 def test_other_networks_keep_their_local_steps(tmp_path, training):
     [home] = homes_for(model := a_model(), tmp_path, training=training, **EXACT)
