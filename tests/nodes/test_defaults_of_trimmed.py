@@ -64,7 +64,7 @@ def test_node_waits_at_a_start_but_not_after_a_change_and_by_default_not_in_an_e
     assert [seconds(0, patience_max_s=0), seconds(0, patience_max_s=0, start_wait_s=30)] == [0, 30]
 
 
-@pytest.mark.parametrize(("words", "cooldown"), [((), "0.5"), (("--lr-cooldown", "0"), "0")])
+@pytest.mark.parametrize(("words", "cooldown"), [((), "0.5"), (("--lr-cooldown", "0"), "0.0")])
 def test_simulation_has_the_chosen_cooldown_and_so_has_its_repetition(call, monkeypatch, words, cooldown):
     commands = []
     monkeypatch.setattr(Sweep, "checked", lambda self: sys.exit(commands.append(self.scenario(0).command(0))))

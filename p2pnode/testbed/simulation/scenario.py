@@ -10,6 +10,7 @@ from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Exchange, Recipe
 from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.config.settings import check
+from p2pnode.config.settings.table import SCHEDULE
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import PeerId
 
@@ -138,8 +139,6 @@ class Scenario:
         arguments += ["--schedule", self.schedule, "--steps", self.steps, "--seeds", 1, "--first-seed", seed]
         arguments += ["--beyond-the-bound"] if self.beyond_the_bound else []
         arguments += ["--train", *_options(self.train, fits_batch=self.fits_batch)] if self.train else []
-        if self.train and not self.train.lr_cooldown and not self.alone and RECIPES[self.recipe.name].lr_cooldown:
-            arguments += ["--lr-cooldown", 0]
         arguments += ["--keep-best"] if self.keep_best else []
         arguments += ["--real-signatures"] if self.real_signatures else []
         return shlex.join(map(str, arguments))
@@ -159,7 +158,10 @@ def training_settings(task: str, recipe: str, steps: int, **chosen: float | None
 
 
 def _options(train: Training, *, fits_batch: bool) -> list[str]:
-    chosen = train.model_dump(exclude={"steps", "task", "balance_floor"}, exclude_none=True)
+    """Returns the options that repeat this training. They state the whole schedule, so that no default replaces it."""
+    chosen = train.model_dump(exclude={"task", "balance_floor"}, exclude_none=True)
+    chosen |= {name: getattr(train, name) for name in SCHEDULE}
+    del chosen["steps"]
     if fits_batch:  # A batch that the command states would not shrink.
         del chosen["local_batch"]
     flags = ["--balance"] if chosen.pop("balance", False) else []
