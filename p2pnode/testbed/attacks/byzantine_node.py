@@ -329,6 +329,11 @@ class ByzantineNode:
         exchanges, committee = self._node.plan.exchanges, self._node.progress.exchanging(slot.step)
         return slot.exchange < len(exchanges) and exchanges[slot.exchange].quorum(committee) == committee.n
 
+    def _is_patient(self, slot: Slot) -> bool:
+        """Whether the members wait a while for the others, once they have a quorum; see `protocols.steps.pace`."""
+        plan = self._node.plan
+        return bool(plan.patience_s or (plan.patience_max_s and slot == Slot(slot.step)))
+
     def _honest(self, slot: Slot) -> dict[PeerId, Vector]:
         """The honest vectors that have arrived in this slot."""
         held = ((member, self._vectors.get(digest)) for member, digest in sorted(self._seen[slot].items()))
@@ -372,6 +377,7 @@ class ByzantineNode:
             generator=self._generator,
             own=None if self._colludes(slot) else rows[0],
             centre=None if centre is None else torch.from_numpy(centre),
+            gathered=committee.n if self._is_patient(slot) else exchange.quorum(committee),
             rank=sum(one < self._me for one in self._colluders.intersection(committee.members)),
             steps=self._node.plan.steps,
             are_models=exchange.what == "model",

@@ -1,6 +1,6 @@
 """Line search for the false vector that moves the aggregate of the rule in use the farthest from the honest mean.
 
-A receiver aggregates n−f vectors, or all in `consensus`, with all false ones among them. The search computes the same
+A receiver aggregates `AttackContext.gathered` vectors, with all false ones among them. The search computes the same
 aggregate many times, and so uses shorter vectors:
 
 - For a rule that depends on lengths and distances only, the result is exact. The h honest vectors and the line span few
@@ -53,6 +53,9 @@ LENGTHS = tuple(2 ** (half / 2) for half in range(-2, 14))
 BLIND_FACTOR = 100.0
 """Of its own update, for a node that sees no other. A rule that clips leaves of it the longest length that passes."""
 
+_TIE = 1.001
+"""Gains within this factor are equal. If rounding chose a sign, colluders and steps would cancel each other."""
+
 _SAFE = (1e-10, 1e10)
 """Range of the largest element in which float32 products neither vanish nor overflow."""
 
@@ -96,9 +99,11 @@ def line_search(gain: Callable[[float], float], evaluations: int = EVALUATIONS) 
 
 
 def searched_a_little(context: AttackContext) -> Tensor:
-    """mean − z·std per coordinate, with the strongest z ≥ 0."""
+    """mean − z·std per coordinate, with the strongest z of either sign."""
     mean, std = spread(context.honest)
-    return torch.add(mean, std, alpha=-line_search(along(context, -std)))
+    gain = along(context, -std)
+    positive, negative = line_search(gain), -line_search(lambda z: gain(-z))
+    return torch.add(mean, std, alpha=-(negative if gain(negative) > _TIE * gain(positive) else positive))
 
 
 def searched_inner_product(context: AttackContext) -> Tensor:
@@ -131,7 +136,7 @@ def longest_own(context: AttackContext) -> Tensor:
     move = context.own - origin
     if (context.honest == context.own).all() or not move.any():
         return torch.add(origin, move, alpha=BLIND_FACTOR)
-    context = replace(context, honest=context.honest[1:], gathered=context.gathered and context.gathered - 1)
+    context = replace(context, honest=context.honest[1:])
     move *= (context.honest - origin).norm(dim=1).median() / move.norm()
     honest, mean, (short,), centre = _shortened(context, move[None])
 
@@ -172,7 +177,7 @@ def _sampled(context: AttackContext, directions: Tensor) -> tuple[Tensor, Tensor
 
 
 def _gathered(context: AttackContext) -> int:
-    return max(context.gathered or 0, context.n - context.f)
+    return context.gathered or context.n - context.f
 
 
 def _centre(context: AttackContext) -> Tensor:

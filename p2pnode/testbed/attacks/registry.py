@@ -146,6 +146,18 @@ ON_FALSE_LABELS = frozenset({"false-labels", "erase-class", FALSE_ALARMS})
 BACKDOORS = ("backdoor", "backdoor-centre", "backdoor-blend", "backdoor-adaptive")
 """These attacks differ only in their triggers. They change both data and vectors, and have a success rate."""
 
+ON_VECTORS = tuple(name for name in ATTACKS if name not in ON_THE_PROTOCOL | ON_THE_DATA)
+"""These attacks compute false vectors. Some of them also change the data on which the node trains."""
+
+ON_OWN_VECTORS = frozenset({"stale", "wrong-length", *ON_FALSE_LABELS, *BACKDOORS})
+"""These attacks on vectors need the node's honest vector, so the node must train."""
+
+TO_EACH = frozenset({"dissensus"})
+"""These attacks on vectors compute another one for each peer. A consistent broadcast delivers at most one of them."""
+
+INVALID_VECTORS = frozenset({"nan", "inf", "wrong-length"})
+"""Every honest node refuses the vectors of these attacks."""
+
 ALIASES: dict[str, str] = {
     "a-little-is-enough": "alie",
     "little": "alie",
@@ -184,7 +196,7 @@ AUTO = "auto"
 
 @dataclass(frozen=True, slots=True)
 class Parameter:
-    """The parameter of an attack: a finite number from 0 to `most`.
+    """The parameter of an attack: a finite number from `least` to `most`.
 
     Args:
         meaning: in words.
@@ -192,6 +204,7 @@ class Parameter:
         words: accepted in place of a number.
         whole: whether it must be a whole number ≥ 1.
         most: its upper bound, or None if it takes only the words.
+        least: its lower bound.
     """
 
     meaning: str
@@ -199,6 +212,7 @@ class Parameter:
     words: tuple[str, ...] = ()
     whole: bool = False
     most: float | None = math.inf
+    least: float = 0
 
     def read(self, text: str) -> float | str | None:
         """The number or word; None if the text is neither."""
@@ -211,7 +225,7 @@ class Parameter:
         if (
             self.most is None
             or not math.isfinite(number)
-            or not 0 <= number <= self.most
+            or not self.least <= number <= self.most
             or (self.whole and (number < 1 or number != int(number)))
         ):
             return None
@@ -221,13 +235,14 @@ class Parameter:
         default = self.default if isinstance(self.default, str) else f"{self.default:g}"
         if self.most is None:
             return f"{' or '.join(self.words)} ({self.meaning}; default {default})"
-        number = "a whole number from 1" if self.whole else "a number from 0"
+        number = "a whole number from 1" if self.whole else "a number"
+        number += "" if self.whole or self.least == -math.inf else f" from {self.least:g}"
         number += "" if self.most == math.inf else f" to {self.most:g}"
         return " or ".join([f"{number} ({self.meaning}; default {default})", *self.words])
 
 
 PARAMETERS: dict[str, Parameter] = {
-    "alie": Parameter("z, standard deviations", 1.5, (PAPER, SEARCH)),
+    "alie": Parameter("z, standard deviations; a negative z adds them", 1.5, (PAPER, SEARCH), least=-math.inf),
     "ipm": Parameter("ε", 0.1, (SEARCH,)),
     "fan": Parameter("how far apart: at 0 they are equal, at 1 orthogonal", 1, (SEARCH,), most=1000),
     **dict.fromkeys(("min-max", "min-sum"), Parameter("the perturbation", "std", ("std", "unit", "sign"), most=None)),
@@ -250,7 +265,7 @@ PARAMETERS: dict[str, Parameter] = {
     "just-in-time": Parameter("the share of the patience for which it waits", 0.9, most=1),
 }
 """Defaults: `alie`, `ipm` and `random` as in the published code of ByzantineMomentum, ByzFL and MoNNA; `dissensus` as
-in ClippedGossip's."""
+in ClippedGossip's. ByzFL and MoNNA add the deviations of `alie`, which is `alie=-1.5` here."""
 
 STRONGEST_OF = ("alie=search", "ipm=search", "sign-flip", "anti-elimination")
 """Default candidates of `strongest`."""

@@ -13,15 +13,16 @@ from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.testbed.attacks import backdoor, line_search, published, vector_attacks
 from p2pnode.testbed.attacks.aiming import scopes
 from p2pnode.testbed.attacks.aiming.aimed import Aimed
-from p2pnode.testbed.attacks.aiming.aims import AIMED, NAMED_AIMS
 from p2pnode.testbed.attacks.registry import (
     ATTACKS,
     BACKDOORS,
     ON_FALSE_LABELS,
+    ON_OWN_VECTORS,
+    ON_VECTORS,
     PAPER,
     PLUGINS,
-    SCOPES,
     SEARCH,
+    TO_EACH,
     Attack,
     load_attack,
 )
@@ -65,12 +66,6 @@ _SIMPLE: dict[str, Callable[[AttackContext, float], Tensor]] = {
 }
 """Attacks without memory, as functions of the context and the parameter."""
 
-VECTOR_ATTACKS = frozenset(
-    {*_SIMPLE, *ON_FALSE_LABELS, "mimic", "stale", "strongest", AIMED, *NAMED_AIMS, *SCOPES}
-    | {"min-max", "min-sum", "fang", "rop", "sparse-alie"}
-)
-"""Names of `p2pnode.testbed.attacks.registry.ATTACKS` that compute false vectors."""
-
 
 def strategy_of(attack: Attack) -> AttackStrategy | None:
     """A new strategy for one node; None if the attack computes no vectors.
@@ -83,11 +78,11 @@ def strategy_of(attack: Attack) -> AttackStrategy | None:
         return AttackStrategy(_checked(load_attack(name), name, "it", "mend it"))
     if name not in ATTACKS:
         return AttackStrategy(_plugin(name))
-    if name not in VECTOR_ATTACKS:
+    if name not in ON_VECTORS:
         return None
     if name in ON_FALSE_LABELS:
         return AttackStrategy(line_search.longest_own, wants_own=True, wants_peers=True)
-    return AttackStrategy(_compute(attack), name in ("stale", "wrong-length", *BACKDOORS), name == "dissensus")
+    return AttackStrategy(_compute(attack), name in ON_OWN_VECTORS, name in TO_EACH)
 
 
 def _compute(attack: Attack) -> VectorAttack:

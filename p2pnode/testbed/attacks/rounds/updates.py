@@ -85,7 +85,7 @@ class FalseUpdates:
             generator=self._generator,
             own=rows[0] if strategy.wants_own else None,
             centre=torch.zeros(rows.shape[1], device=rows.device),
-            gathered=len(decoded) + len(self._colluders),
+            gathered=max(len({*decoded, *self._colluders}), committee.gather_quorum),
             rank=sum(one < self._rounds.party.me for one in self._colluders),
             steps=self._rounds.plan.steps,
         )

@@ -77,14 +77,13 @@ def test_line_search_never_ends_below_its_start(seed):
 def test_searched_factors_are_at_least_as_strong_as_given_ones(rule, seed):
     one = context(rule, seed=seed)
     false = searched_a_little(one)
-    for z in (0.0, paper_z(one.n, one.f), ALIE_Z):
-        assert moved(one, false) >= 0.999 * moved(one, a_little_is_enough(one.honest, z)), z
+    for z in (0.0, paper_z(one.n, one.f), ALIE_Z, -ALIE_Z):
+        assert moved(one, false) >= 0.998 * moved(one, a_little_is_enough(one.honest, z)), z
     for z in (0.25, 0.5, 1.0, 2.0, 4.0):  # a rule that suddenly drops distant vectors is hard to search
         assert moved(one, false) >= 0.9 * moved(one, a_little_is_enough(one.honest, z)), z
     mean, std = spread(one.honest)
     ratio = (mean - false) / std
     assert (ratio - ratio.mean()).abs().max() < 1e-3 * (1 + ratio.mean().abs()), "the same z everywhere"
-    assert ratio.min() > -1e-3
     false = searched_inner_product(one)
     for epsilon in (-1.0, 0.1, 0.5, 1.0, 2.0):
         assert moved(one, false) >= 0.999 * moved(one, inner_product_manipulation(one.honest, epsilon)), epsilon
@@ -212,7 +211,7 @@ def test_searched_fan_pulls_back_at_least_as_much_as_a_given_one(rule):
 
 def test_own_update_is_as_long_as_the_rule_lets_pass():
     def sent(rule, rows=7):
-        one = context(rule, n=7, f=1, rows=rows, gathered=8)
+        one = context(rule, n=7, f=1, rows=rows, gathered=7)
         false = longest_own(replace(one, own=one.honest[0]))
         assert torch.cosine_similarity(false, one.honest[0], 0) > 0.9999
         return float(false.norm() / one.honest[0].norm())
@@ -220,3 +219,16 @@ def test_own_update_is_as_long_as_the_rule_lets_pass():
     assert 0.5 < sent("multi-krum") < 1.5  # it drops a far one
     assert sent("mean") > 50
     assert sent("multi-krum", rows=1) == pytest.approx(search.BLIND_FACTOR)
+
+
+@pytest.mark.parametrize("side", [1, -1])
+def test_search_of_alie_takes_the_side_to_which_trimming_already_leans(side):
+    one = context("trimmed-mean")
+    one = replace(one, honest=side * one.honest.exp())
+    assert (side * (searched_a_little(one) - one.honest.mean(0)) < 0).all()
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_search_of_alie_subtracts_if_both_signs_are_equal(seed):
+    one = context("trimmed-mean", seed=seed, rows=2, n=5, f=1, gathered=5)
+    assert (searched_a_little(one) <= one.honest.mean(0)).all()

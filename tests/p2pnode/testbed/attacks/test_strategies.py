@@ -13,6 +13,7 @@ from p2pnode.testbed.attacks.registry import (
     ATTACKS,
     BACKDOORS,
     ON_THE_PROTOCOL,
+    ON_VECTORS,
     PARAMETERS,
     PLUGINS,
     POISONS,
@@ -21,7 +22,7 @@ from p2pnode.testbed.attacks.registry import (
     known_attacks,
     parse,
 )
-from p2pnode.testbed.attacks.strategies import VECTOR_ATTACKS, strategy_of
+from p2pnode.testbed.attacks.strategies import strategy_of
 from p2pnode.testbed.attacks.vector_attacks import AttackContext, paper_z
 from tests.own_code import modules_as_before  # noqa: F401  a fixture
 from tests.raising import raises
@@ -71,8 +72,8 @@ def test_names_and_parameters_are_parsed(text, attack):
         ("ali", ["attack = 'ali'", "did you mean 'alie'?", "choose from alie, ipm"]),
         ("", ["attack = ''", "choose from alie"]),
         ("worst", ["only an experiment can search"]),
-        ("alie=", ["'' is no parameter of alie", "Remedy: choose a number from 0 (z", "default 1.5", "or search"]),
-        ("alie=-1", ["'-1' is no parameter"]),
+        ("alie=", ["'' is no parameter of alie", "Remedy: choose a number (z", "default 1.5", "or search"]),
+        ("ipm=-1", ["'-1' is no parameter", "a number from 0"]),
         ("alie=nan", ["'nan' is no parameter"]),
         ("huge=inf", ["'inf' is no parameter"]),
         ("ipm=paper", ["'paper' is no parameter of ipm", "or search"]),
@@ -92,16 +93,16 @@ def test_errors_name_the_cause_and_a_remedy(text, parts):
 
 
 def test_every_attack_has_one_kind():
-    assert set(ATTACKS) == VECTOR_ATTACKS | ON_THE_PROTOCOL | {"label-flip", *POISONS, "false-statistics"}
-    assert not VECTOR_ATTACKS & ON_THE_PROTOCOL
+    assert set(ATTACKS) == set(ON_VECTORS) | ON_THE_PROTOCOL | {"label-flip", *POISONS, "false-statistics"}
+    assert not set(ON_VECTORS) & ON_THE_PROTOCOL
     assert set(ALIASES.values()) | set(PARAMETERS) <= set(ATTACKS)
     assert not set(ALIASES) & set(ATTACKS)
     assert [parse(alias).name for alias in ALIASES] == list(ALIASES.values())
     assert [parse(name).name for name in ATTACKS] == list(ATTACKS)
-    assert {name for name in ATTACKS if strategy_of(parse(name)) is not None} == VECTOR_ATTACKS
+    assert {name for name in ATTACKS if strategy_of(parse(name)) is not None} == set(ON_VECTORS)
 
 
-@pytest.mark.parametrize("name", sorted(VECTOR_ATTACKS))
+@pytest.mark.parametrize("name", ON_VECTORS)
 def test_attacks_keep_the_dtype_and_leave_honest_vectors_unchanged(name):
     for dtype in (torch.float32, torch.float64, torch.bfloat16):
         honest = torch.randn(9, 5, dtype=dtype).T
@@ -118,6 +119,7 @@ def test_attacks_keep_the_dtype_and_leave_honest_vectors_unchanged(name):
     [
         ("alie", MEAN - 1.5 * torch.tensor([1.0, 2.0])),
         ("alie=2", MEAN - 2 * torch.tensor([1.0, 2.0])),
+        ("alie=-2", MEAN + 2 * torch.tensor([1.0, 2.0])),
         ("alie=paper", MEAN - paper_z(4, 1) * torch.tensor([1.0, 2.0])),
         ("ipm", -0.1 * MEAN),
         ("ipm=10", -10 * MEAN),
@@ -141,7 +143,7 @@ def test_only_dissensus_computes_one_vector_per_peer():
     # Three honest members of four, two of them known: 1.5 · 3/1 times the way to their mean.
     assert compute("dissensus", target=0).tolist() == pytest.approx((HONEST[0] - 4.5 * (MEAN - HONEST[0])).tolist())
     assert compute("dissensus=0", target=1).tolist() == HONEST[1].tolist()
-    strategies = {name: strategy_of(parse(name)) for name in VECTOR_ATTACKS}
+    strategies = {name: strategy_of(parse(name)) for name in ON_VECTORS}
     assert {name for name, strategy in strategies.items() if strategy.to_each} == {"dissensus"}
     assert {name for name, strategy in strategies.items() if strategy.wants_own} == {
         "stale",

@@ -1,13 +1,14 @@
 """Attacks on vectors reach the rule of consensus in every round, and know what it will compute."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 import torch
 
 from p2pnode.testbed.attacks import line_search, vector_attacks
-from p2pnode.testbed.attacks.registry import SCOPES
+from p2pnode.testbed.attacks.registry import ON_VECTORS, SCOPES
 from p2pnode.testbed.attacks.rounds import masks
-from p2pnode.testbed.attacks.strategies import VECTOR_ATTACKS
 from p2pnode.testbed.experiments.grid import Options, TrialSettings
 from p2pnode.testbed.simulation.trial import perform
 from p2pnode.updates.common_model import CommonModel
@@ -37,7 +38,7 @@ def rounds_under(attack, monkeypatch, **options):
 
 
 # The simulator has no sets, and an attacker in rounds knows no layers.
-@pytest.mark.parametrize("attack", sorted(VECTOR_ATTACKS - {"false-alarms", *SCOPES}))
+@pytest.mark.parametrize("attack", sorted(set(ON_VECTORS) - {"false-alarms", *SCOPES}))
 def test_valid_false_updates_count_in_every_round(attack, monkeypatch):
     assert [len(updates) for updates, _ in rounds_under(attack, monkeypatch)] == [NODES - (attack in INVALID)] * STEPS
 
@@ -109,3 +110,22 @@ def test_masked_false_labels_fill_the_bound_however_long_the_noise_is(monkeypatc
     private_trial("false-labels", secure_aggregation=True)
     assert len(sent) == STEPS
     assert [length for length, _ in sent[1:]] == pytest.approx([bound for _, bound in sent[1:]], rel=1e-4)
+
+
+@pytest.mark.parametrize(
+    ("recipe", "options", "gathered"),
+    [
+        ("trimmed", {}, 7),
+        ("trimmed", {"patience": 0.0}, 6),
+        ("monna", {}, 6),
+        ("monna", {"gather": "all"}, 7),
+        ("redundant", {"redundancy": 2}, 5),
+        ("consensus", {"local_steps": 1}, 7),
+    ],
+)
+def test_searches_aim_at_as_many_vectors_as_the_nodes_await(recipe, options, gathered, monkeypatch):
+    known = set()
+    monkeypatch.setattr(line_search, "longest_own", lambda one: known.add(one.gathered) or one.own.clone())
+    settings = TrialSettings(recipe=recipe, byzantine=1, attack="false-labels", steps=2, beyond_the_bound=True)
+    perform(replace(settings.trial(), options=options))
+    assert known == {gathered}
