@@ -94,9 +94,9 @@ def _simulated_attacks(typed: str) -> Iterator[tuple[str, str]]:
 
 
 def _schedules(_typed: str) -> Iterator[tuple[str, str]]:
-    from p2pnode.testbed.simulation.schedules import SCHEDULES, TIMELY_SCHEDULE
+    from p2pnode.testbed.simulation.schedules import SCHEDULE_NAMES
 
-    return ((name, "") for name in ("all", *SCHEDULES, TIMELY_SCHEDULE))
+    return ((name, "") for name in ("all", *SCHEDULE_NAMES))
 
 
 def _tasks(_typed: str) -> Iterator[tuple[str, str]]:

@@ -24,7 +24,7 @@ from p2pnode.protocols.committee import MEMBERS_MAX
 from p2pnode.protocols.committee import Committee as Members
 from p2pnode.testbed.attacks.registry import setting_of
 from p2pnode.testbed.batches import batch_note
-from p2pnode.testbed.simulation.schedules import SCHEDULES, TIMELY_SCHEDULE
+from p2pnode.testbed.simulation.schedules import RUSHING_SCHEDULE, SCHEDULES, TIMELY_SCHEDULE
 
 if TYPE_CHECKING:
     from p2pnode.testbed.simulation.sweep import Sweep
@@ -70,7 +70,7 @@ class Runs:
         str,
         typer.Option(
             help=f"Behaviour of the network: {', '.join(SCHEDULES)}; {TIMELY_SCHEDULE} for consensus; "
-            "or all, one per run."
+            f"or all, one per run. In {RUSHING_SCHEDULE}, which all leaves out, attackers are never late."
         ),
     ] = "all"
     colluders: Annotated[
@@ -175,9 +175,8 @@ def _sweep(committee: SimulatedNodes, chosen: Choices, runs: Runs) -> "Sweep":
     if train:
         data_folder(chosen.task, chosen.data_dir)
         refuse_unread_pictures(chosen)
-    settings = {one.name: chosen[one.name] for one in used if one.section == "training" and one.name != "task"}
-    if chosen.lr_cooldown is not None:  # Also a 0, which replaces the recipe's default.
-        settings["lr_cooldown"] = chosen.lr_cooldown
+    simulated = [one for one in OPTIONS.values() if one.section == "training" and one.setting.simulated]
+    settings = {one.name: chosen[one.name] for one in simulated if one.name != "task" and chosen[one.name] != one.open}
     if train and chosen.shared_noise:
         settings |= _shared_schedule(chosen | {"recipe": recipe, "steps": runs.steps}, committee)
     recipe_options = {one.name: chosen[one.name] for one in OPTIONS.values() if one.section == "recipe"}

@@ -36,6 +36,7 @@ from p2pnode.testbed.simulation.learners import (
     SharedTraining,
     SimulatedTrainer,
 )
+from p2pnode.testbed.simulation.outcome import Arrivals
 from p2pnode.testbed.simulation.process import Learner, Process
 from p2pnode.testbed.simulation.scenario import Scenario
 from p2pnode.testbed.simulation.speeds import Speeds
@@ -60,6 +61,9 @@ class NodeComputers:
         save_every: steps between two checkpoints.
         random: draws the duration of each job.
         committed: called with each model that an honest node commits, and the number of steps it has taken.
+
+    Attributes:
+        arrivals: whose vectors the honest nodes have aggregated.
     """
 
     def __init__(
@@ -80,6 +84,7 @@ class NodeComputers:
         self._committed = committed
         self._honest = frozenset(scenario.honest)
         self._aggregator = SharedMixer()
+        self.arrivals = Arrivals()
         self.training: SharedTraining | None = None
         if scenario.train is not None:
             self.training = SharedTraining(
@@ -122,8 +127,8 @@ class NodeComputers:
             return []
         return [success_rate(one.trainer, backdoor) for me, one in self._trainers.items() if me in self._honest]
 
-    def begin(self, process: Process, action: Compute, now: float, speeds: Speeds) -> float:
-        """Queue a job, and return the virtual time at which it is done."""
+    def begin(self, process: Process, action: Compute, speeds: Speeds) -> float:
+        """Begin a job, and return the virtual seconds that it takes."""
         seconds = self._random.expovariate(1 / COMPUTE_S) * speeds.message_s
         if isinstance(action.job, ComputeUpdate | ComputeGradient):
             seconds += speeds.gradient_s.get(process.member, 0.0)
@@ -131,12 +136,13 @@ class NodeComputers:
             case ComputeUpdate(step) if isinstance(process.learner, SimulatedTrainer):
                 process.learner.ask(step)
                 seconds += TRAIN_S * speeds.message_s
-            case Aggregate(gathered) as job if process.member in self._honest and not job.resynchronises:
-                self._checks.mixes(process.member, gathered)
+            case Aggregate(gathered) as job if process.member in self._honest:
+                self.arrivals.count(origin for origin, _ in gathered.values)
+                if not job.resynchronises:
+                    self._checks.mixes(process.member, gathered)
             case CommitModel(step, digest):
                 self._commit(process, step, digest, action.vectors[0])
-        process.busy_until = max(now, process.busy_until) + seconds
-        return process.busy_until
+        return seconds
 
     def perform(self, process: Process, action: Compute) -> Event | None:
         """Compute a job, and return the event for the node, if any."""

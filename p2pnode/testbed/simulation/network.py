@@ -53,7 +53,7 @@ from p2pnode.testbed.simulation.learners import ComputeConfig
 from p2pnode.testbed.simulation.links import Beginning, Delivery, MessageDelays, VectorLink
 from p2pnode.testbed.simulation.process import RESERVED_STEPS, Disk, Learner, Process, build_core, signatures
 from p2pnode.testbed.simulation.scenario import Scenario
-from p2pnode.testbed.simulation.schedules import HEAL_AT, SCHEDULES
+from p2pnode.testbed.simulation.schedules import HEAL_AT, RUSH, RUSHING_SCHEDULE, SCHEDULES
 from p2pnode.testbed.simulation.speeds import Speeds
 
 BATCH_S = 0.2
@@ -114,6 +114,7 @@ class SimulatedNetwork:
         self.finished: set[PeerId] = set()
         self.convicted: set[PeerId] = set()
         self._honest = frozenset(scenario.honest)
+        self._rushing = frozenset(scenario.byzantine_members if scenario.schedule == RUSHING_SCHEDULE else ())
         self._watch = watch
         self._delays = MessageDelays(self._stream("links"))
         self._crashes = self._stream("crashes")
@@ -191,7 +192,12 @@ class SimulatedNetwork:
             self.checks.told()
 
     def _plan_faults(self) -> None:
-        SCHEDULES[self.scenario.schedule](self)
+        if self.scenario.schedule in SCHEDULES:
+            SCHEDULES[self.scenario.schedule](self)
+
+    def _rushed(self, seconds: float, *members: PeerId) -> float:
+        """Returns the time of a node's job, or of a transfer between two nodes, under the schedule."""
+        return seconds if self._rushing.isdisjoint(members) else seconds / RUSH
 
     # The interface for schedules: `p2pnode.testbed.simulation.schedules.Adversary`.
 
@@ -350,7 +356,8 @@ class SimulatedNetwork:
             return
         process.inbox.append(event)
         if len(process.inbox) == 1:
-            self.at(self.now + BATCH_S * self.speeds.message_s, self._handle, process, process.epoch)
+            seconds = self._rushed(BATCH_S * self.speeds.message_s, process.member)
+            self.at(self.now + seconds, self._handle, process, process.epoch)
 
     def _check_later(self, process: Process) -> None:
         """Schedule the next look for stragglers, unless the run has come to rest.
@@ -421,7 +428,7 @@ class SimulatedNetwork:
                         self.checks.bounded(process)
                     if isinstance(job, Finish):
                         self.finished.add(process.member)
-                done_at = self.computers.begin(process, action, self.now, self.speeds)
+                done_at = self._occupy(process, self.computers.begin(process, action, self.speeds))
                 self.at(done_at, self._finish_job, process, process.epoch, action)
             case SetTimer(timer, seconds):
                 if isinstance(timer, CheckStragglers):
@@ -443,6 +450,11 @@ class SimulatedNetwork:
                 process.left = True
                 self._stop(process)
 
+    def _occupy(self, process: Process, seconds: float) -> float:
+        """Queues a job behind the node's other ones, and returns the virtual time at which it is done."""
+        process.busy_until = max(self.now, process.busy_until) + self._rushed(seconds, process.member)
+        return process.busy_until
+
     def _finish_job(self, process: Process, epoch: int, action: Compute) -> None:
         if process.epoch == epoch and (event := self.computers.perform(process, action)) is not None:
             self._enqueue(process, event)
@@ -461,7 +473,7 @@ class SimulatedNetwork:
             for delay in self._delays.draw(me, peer, self.now / unit):
                 for target in self._endpoints[peer, me]:
                     arguments = (target, target.epoch, me, epoch, event, encoded, self.now)
-                    self.at(self.now + delay * unit, self._arrive, *arguments)
+                    self.at(self.now + self._rushed(delay * unit, me, peer), self._arrive, *arguments)
 
     def _arrive(
         self, process: Process, epoch: int, source: PeerId, link: int, event: Event, encoded: bytes, sent_at: float
@@ -527,7 +539,7 @@ class SimulatedNetwork:
 
     def _next_vector(self, process: Process, source: PeerId, link: VectorLink) -> None:
         if link.queue:
-            seconds = self._delays.vector() * self.speeds.vector_s
+            seconds = self._rushed(self._delays.vector() * self.speeds.vector_s, source, process.member)
             self.at(self.now + seconds, self._vector_arrives, process, source, link, link.epoch)
 
     def _vector_arrives(self, process: Process, source: PeerId, link: VectorLink, epoch: int) -> None:

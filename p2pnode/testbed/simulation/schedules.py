@@ -189,3 +189,15 @@ SCHEDULES: dict[str, Callable[[Adversary], None]] = {
 
 TIMELY_SCHEDULE = "timely"
 """Only for `consensus`: no faults, steady links, and the speeds of real networks. Rounds must then end in time."""
+
+RUSHING_SCHEDULE = "rushing"
+"""No faults, but the Byzantine nodes and their links are `RUSH` times as fast as the others, so they are never late.
+
+The asynchronous papers let the adversary order the messages. A sweep over all schedules leaves this one out.
+"""
+
+RUSH = 1000
+
+SCHEDULE_NAMES = (*SCHEDULES, RUSHING_SCHEDULE, TIMELY_SCHEDULE)
+
+FAULTLESS_SCHEDULES = ("random", RUSHING_SCHEDULE, TIMELY_SCHEDULE)

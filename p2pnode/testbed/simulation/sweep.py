@@ -56,7 +56,7 @@ from p2pnode.testbed.simulation.scenario import (
     Scenario,
     one_broadcast,
 )
-from p2pnode.testbed.simulation.schedules import SCHEDULES, TIMELY_SCHEDULE
+from p2pnode.testbed.simulation.schedules import SCHEDULE_NAMES, SCHEDULES, TIMELY_SCHEDULE
 from p2pnode.testbed.worker_processes import end_with_parent, worker_context
 
 ALL = "all"
@@ -250,8 +250,8 @@ class Sweep:
                 raise error.reworded(error.text + further) from error
             raise error.reworded(error.text, error.remedy + further) from error
         for schedule in self.schedules:
-            if schedule not in (*SCHEDULES, TIMELY_SCHEDULE):
-                known = ", ".join([ALL, *SCHEDULES, TIMELY_SCHEDULE])
+            if schedule not in SCHEDULE_NAMES:
+                known = ", ".join([ALL, *SCHEDULE_NAMES])
                 raise ConfigError(
                     f"schedule = {schedule!r}: no such schedule",
                     remedy=f"choose one of {known}",

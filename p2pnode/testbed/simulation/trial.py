@@ -4,9 +4,8 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from ctypes import CDLL
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from statistics import fmean
 from typing import Any
 
 import torch
@@ -15,11 +14,11 @@ from p2pnode.arrays.vectors import Vector
 from p2pnode.config.genesis import Training
 from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.protocols.header import PeerId
-from p2pnode.testbed.simulation.invariants import Violation, diameter
+from p2pnode.testbed.simulation.invariants import Violation
+from p2pnode.testbed.simulation.outcome import Measurements, Outcome
 from p2pnode.testbed.simulation.rounds.network import network_class
 from p2pnode.testbed.simulation.scenario import training_settings
 from p2pnode.testbed.simulation.sweep import ProgressTracker, Sweep
-from p2pnode.training.batched_gradients import BatchedGradients
 
 
 @dataclass(frozen=True)
@@ -112,34 +111,6 @@ class Trial:
         ).checked()
 
 
-@dataclass(frozen=True)
-class Outcome:
-    """The result of a trial. `dataclasses.asdict` makes it ready for JSON.
-
-    Attributes:
-        accuracies: accuracy of each honest node's last model on the whole test set, by node name.
-        honest_diameter: largest ‖x_i − x_j‖₂ of honest nodes' last models.
-        curve: (steps taken, mean accuracy, worst accuracy) of the honest nodes that committed a model at that step.
-        seconds: wall-clock time, including evaluation.
-        violations: the broken guarantee that ended the run; None if all held.
-        backdoor_success: its rate at the most affected honest node; None without that attack.
-        metric: the name of what `accuracies` measure, which is the task's first metric.
-        loss: the mean test loss of the honest nodes' last models.
-    """
-
-    accuracies: dict[str, float]
-    mean: float
-    worst: float
-    honest_diameter: float
-    curve: list[tuple[int, float, float]]
-    seconds: float
-    deliveries: int
-    violations: str | None
-    backdoor_success: float | None = None
-    metric: str | None = None
-    loss: float | None = None
-
-
 def perform(trial: Trial, progress: Callable[[int, int], None] | None = None) -> Outcome:
     """Run a trial. Apart from the seconds, the outcome depends on the trial only.
 
@@ -150,7 +121,7 @@ def perform(trial: Trial, progress: Callable[[int, int], None] | None = None) ->
         progress: called with the number of steps that every honest node has taken, and the total.
 
     Raises:
-        ConfigError: for an invalid choice, one that no theorem covers, or missing task files.
+        ConfigError: for an invalid choice, one that no theorem covers, missing task files, or a metric that fails.
     """
     workers = torch.get_num_threads()
     torch.set_num_threads(1)
@@ -181,64 +152,28 @@ def _perform(trial: Trial, workers: int, progress: Callable[[int, int], None] | 
     sweep = trial.sweep()
     machine = sweep.machine(workers)
     scenario = sweep.scenario(trial.seed)
-    network = network_class(scenario)(
-        scenario, trial.seed, machine=machine, committed=lambda *model: curve.adopted(*model)
-    )
-    assert network.computers.training is not None
-    curve = _Curve(trial, network.computers.training.cohort, sweep.nodes - sweep.byzantine, progress)
+    honest = len(scenario.honest)
+    tracker = ProgressTracker(honest, lambda steps: progress(steps, trial.steps) if progress is not None else None)
+
+    def committed(member: PeerId, steps: int, model: Vector) -> None:
+        measurements.adopted(member, steps, model)
+        tracker.adopted(member, steps, model)
+
+    network = network_class(scenario)(scenario, trial.seed, machine=machine, committed=committed)
+    computers = network.computers
+    assert computers.training is not None
+    evaluate = computers.training.cohort.evaluate
+    measurements = Measurements(evaluate, honest, trial.evaluate_every, trial.evaluate_samples)
     violations = None
     try:
         network.run()
     except Violation as violation:
         violations = str(violation)
-    models = network.computers.models()
-    evaluations = network.computers.training.cohort.evaluate(list(models.values()))
-    accuracies = [one.accuracy for one in evaluations]
-    return Outcome(
-        {f"node{member}": accuracy for member, accuracy in zip(models, accuracies, strict=True)},
-        fmean(accuracies),
-        min(accuracies),
-        diameter([model.numpy() for model in models.values()]),
-        curve.points(),
-        round(time.monotonic() - began, 3),
-        network.deliveries,
-        violations,
-        max(network.computers.backdoor_rates(scenario.attacks), default=None),
-        next(iter(evaluations[0].metrics), None),
-        sum(one.loss for one in evaluations) / len(evaluations),
+    return replace(
+        measurements.outcome(computers.models()),
+        deliveries=network.deliveries,
+        violations=violations,
+        backdoor_success=max(computers.backdoor_rates(scenario.attacks), default=None),
+        reached=computers.arrivals.share_of(scenario.byzantine_members),
+        seconds=round(time.monotonic() - began, 3),
     )
-
-
-class _Curve:
-    """Evaluates the honest models during the run."""
-
-    def __init__(
-        self, trial: Trial, cohort: BatchedGradients, honest: int, progress: Callable[[int, int], None] | None
-    ) -> None:
-        self._every = trial.evaluate_every
-        self._samples = trial.evaluate_samples
-        self._cohort = cohort
-        self._honest = honest
-        self._progress = ProgressTracker(
-            honest, lambda steps: progress(steps, trial.steps) if progress is not None else None
-        )
-        self._models: dict[int, dict[PeerId, Vector]] = {}
-        self._points: list[tuple[int, float, float]] = []
-
-    def adopted(self, member: PeerId, steps: int, model: Vector) -> None:
-        """Record a committed model, as `SimulatedNetwork` reports it."""
-        if self._every and steps % self._every == 0:
-            self._models.setdefault(steps, {})[member] = model
-            if len(self._models[steps]) == self._honest:  # a node missing from an earlier point has skipped it
-                self._measure(steps)
-        self._progress.adopted(member, steps, model)
-
-    def points(self) -> list[tuple[int, float, float]]:
-        self._measure(max(self._models, default=0))
-        return self._points
-
-    def _measure(self, until: int) -> None:
-        for steps in sorted(steps for steps in self._models if steps <= until):
-            models = [torch.from_numpy(model) for _, model in sorted(self._models.pop(steps).items())]
-            accuracies = [one.accuracy for one in self._cohort.evaluate(models, self._samples)]
-            self._points.append((steps, fmean(accuracies), min(accuracies)))

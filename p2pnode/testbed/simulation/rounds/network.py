@@ -72,7 +72,7 @@ from p2pnode.testbed.simulation.rounds.runtime import SimulatedMesh, SimulatedRu
 from p2pnode.testbed.simulation.rounds.timing import CostChecker
 from p2pnode.testbed.simulation.rounds.transfers import PacedNetwork
 from p2pnode.testbed.simulation.scenario import Scenario
-from p2pnode.testbed.simulation.schedules import TIMELY_SCHEDULE
+from p2pnode.testbed.simulation.schedules import FAULTLESS_SCHEDULES, TIMELY_SCHEDULE
 from p2pnode.testbed.simulation.scores import scoreboard
 from p2pnode.testbed.simulation.speeds import Speeds, draw_timely
 from p2pnode.training.gradient_weighting.weighting import Weighting
@@ -163,10 +163,6 @@ class RoundNetwork(PacedNetwork):
         if timely:
             self.costs.ended(self.speeds, since, fetches_state=self._fetches_state)
 
-    def _plan_faults(self) -> None:
-        if self.scenario.schedule != TIMELY_SCHEDULE:
-            super()._plan_faults()
-
     def _timely(self) -> tuple[set[PeerId], Slot]:
         """The members that must count, and from which round on: after faults, once all have counted again.
 
@@ -175,7 +171,7 @@ class RoundNetwork(PacedNetwork):
         timely = set(self._honest) - ({self._victim} if self._joins or self._errs_in else set())
         if not self.speeds.timely or self._plan.patience_s < 1:
             return set(), self._plan.final
-        if self.scenario.schedule in ("random", TIMELY_SCHEDULE):
+        if self.scenario.schedule in FAULTLESS_SCHEDULES:
             return timely, self._plan.first
         whole = [slot for slot, choice in self.round_checks.choices.items() if timely <= set(choice.origins)]
         healed_in = self._plan.final if self.scenario.schedule == "half-open" else self._healed_in
@@ -366,14 +362,13 @@ class RoundNetwork(PacedNetwork):
                 self.sever(me, peer)
                 self._at_time(self.now + HANDSHAKE_MESSAGES * self.speeds.message_s, self.connect, me, peer)
             case _ if isinstance(action, MaskJob):
-                seconds = self._draws.expovariate(1 / COMPUTE_S) * self.speeds.message_s
+                seconds = self._rushed(self._draws.expovariate(1 / COMPUTE_S) * self.speeds.message_s, me)
                 done = self._masks_busy[process] = max(self.now, self._masks_busy.get(process, 0.0)) + seconds
                 runtime.perform(action, done)
             case _ if isinstance(action, RoundJob):
                 seconds = self._draws.expovariate(1 / COMPUTE_S) * self.speeds.message_s
                 seconds += self.speeds.gradient_s.get(me, 0.0) if isinstance(action, MakeUpdate) else 0.0
-                process.busy_until = max(self.now, process.busy_until) + seconds
-                runtime.perform(action, process.busy_until)
+                runtime.perform(action, self._occupy(process, seconds))
             case _:
                 super()._perform(process, action)
 
@@ -427,6 +422,8 @@ class RoundNetwork(PacedNetwork):
             if self.mask_checks is not None and isinstance(work, MaskedWork) and job.slot.exchange == TRAINING:
                 self.mask_checks.opened(me, job.slot, work.masked.opened)
             self.checks.completed(job.slot.step)
+            if job.slot.exchange == TRAINING:
+                self.computers.arrivals.count(job.choice.origins)
             if self._committed and isinstance(work.replica, LearningReplica) and job.slot.exchange == TRAINING:
                 self._committed(me, ready.slot.step, work.replica.model.vector.copy())
         erred = me == self._victim and self._errs_in is not None and ready.slot == self._plan.after(self._errs_in)

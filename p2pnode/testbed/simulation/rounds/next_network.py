@@ -14,7 +14,7 @@ from p2pnode.testbed.simulation.links import Delivery
 from p2pnode.testbed.simulation.process import Disk, Process
 from p2pnode.testbed.simulation.rounds.budget import AccountedNetwork
 from p2pnode.testbed.simulation.scenario import RESTORED, Scenario
-from p2pnode.testbed.simulation.schedules import TIMELY_SCHEDULE
+from p2pnode.testbed.simulation.schedules import FAULTLESS_SCHEDULES
 
 
 class NextNetwork(AccountedNetwork):
@@ -57,7 +57,7 @@ class NextNetwork(AccountedNetwork):
     def _timely(self) -> tuple[set[PeerId], Slot]:
         """A member that must fetch the state may miss rounds. Without rounds, nothing shows that faults are over."""
         timely, since = super()._timely()
-        if self._plan.first == self._plan.final and self.scenario.schedule not in ("random", TIMELY_SCHEDULE):
+        if self._plan.first == self._plan.final and self.scenario.schedule not in FAULTLESS_SCHEDULES:
             return set(), since
         return {one for one in timely if self._brought.get(one) == (self._first_step, self._state)}, since
 

@@ -79,7 +79,7 @@ class PacedNetwork(SimulatedNetwork):
 
     def _next_vector(self, process: Process, source: PeerId, link: VectorLink) -> None:
         if link.queue:
-            at = link.queue[0][2] + self._delays.vector() * self.speeds.message_s
+            at = link.queue[0][2] + self._rushed(self._delays.vector() * self.speeds.message_s, source, process.member)
             self.at(max(at, self.now), self._vector_arrives, process, source, link, link.epoch)
 
     def _receive(self, process: Process, source: PeerId, link: VectorLink, admission: Admission) -> None:
@@ -93,7 +93,8 @@ class PacedNetwork(SimulatedNetwork):
     def _begin_body(self, process: Process, source: PeerId, link: _Stream, filled: int, *, wanted: bool) -> None:
         sent, vector, _ = link.queue[0]
         nbytes, speeds = self._nbytes(vector), self.speeds
-        rate = self._update_bytes / max(self._delays.vector() * speeds.vector_s, 1e-9)
+        update_s = self._rushed(self._delays.vector() * speeds.vector_s, source, process.member)
+        rate = self._update_bytes / max(update_s, 1e-9)
         throttled = link.throttled is not None and link.throttled[0] is sent
         if link.throttled is not None and throttled:
             rate = min(rate, link.throttled[1])

@@ -6,7 +6,9 @@ from random import Random
 import pytest
 
 from p2pnode.testbed.simulation import schedules
-from p2pnode.testbed.simulation.schedules import HEAL_AT, SCHEDULES
+from p2pnode.testbed.simulation.rounds.network import network_class
+from p2pnode.testbed.simulation.schedules import HEAL_AT, RUSHING_SCHEDULE, SCHEDULES
+from p2pnode.testbed.simulation.sweep import ATTACKS_IN_TURN, ROUND_ATTACKS_IN_TURN
 from tests.scenarios import ran, scenario
 
 SEEDS = range(40)
@@ -190,3 +192,11 @@ def test_honest_nodes_finish_under_every_schedule(name, recipe, attacks, chosen)
     for seed in range(0, 6, 2):
         network, _ = ran(recipe, attacks, name, seed=seed, **chosen)
         assert network.finished == set(network.scenario.honest)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("recipe", "in_turn"), [("trimmed", ATTACKS_IN_TURN), ("consensus", ROUND_ATTACKS_IN_TURN)])
+def test_guarantees_hold_when_the_attackers_rush(recipe, in_turn):
+    for seed, attacks in enumerate(in_turn):
+        one = scenario(recipe, attacks, RUSHING_SCHEDULE, nodes=5, steps=3)
+        network_class(one)(one, seed).run()

@@ -3,7 +3,6 @@
 import asyncio
 import json
 from dataclasses import asdict, replace
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -32,14 +31,6 @@ MONNA = Trial("digits", "monna", NODES, 1, 1, ("sign-flip",), steps=STEPS, evalu
 
 ROUNDING = 1e-5
 """Tolerance between real and simulated models, relative to the largest weight. Batches sum in another order."""
-
-
-class Judges:
-    """A model whose only number is its accuracy."""
-
-    def evaluate(self, models, limit):
-        assert limit == MONNA.evaluate_samples
-        return [SimpleNamespace(accuracy=model.item()) for model in models]
 
 
 def without_time(outcome):
@@ -84,17 +75,23 @@ def test_curve_shows_the_honest_models_during_the_run():
     assert all(worst <= mean for _, mean, worst in curve)
     shorter = perform(replace(MONNA, steps=6, evaluate_samples=None))
     assert shorter.curve[-1] == (6, shorter.mean, shorter.worst)
+    assert (shorter.loss_curve[-1], shorter.diameter_curve[-1]) == ((6, shorter.loss), (6, shorter.honest_diameter))
     assert perform(replace(MONNA, evaluate_every=0)).curve == []
 
 
-def test_curve_point_omits_a_node_that_skipped_it():
-    curve = trying._Curve(replace(MONNA, evaluate_every=1), Judges(), 2, None)
-    for member, steps, worth in ((0, 1, 0.25), (0, 2, 0.5), (0, 3, 0.75), (1, 1, 0.5), (1, 3, 0.25)):
-        curve.adopted(member, steps, np.array([worth], np.float32))
-    curve.adopted(0, 4, np.array([1], np.float32))
-    expected = [(1, 0.375, 0.25), (2, 0.5, 0.5), (3, 0.5, 0.25)]
-    assert curve._points == expected  # evaluated as soon as all models are there
-    assert curve.points() == [*expected, (4, 1.0, 1.0)]
+@pytest.mark.parametrize(("recipe", "options"), [("monna", {}), ("consensus", {"patience": 0.0, "local_steps": 1})])
+@pytest.mark.parametrize("attack", ["sign-flip", "false-labels"])
+def test_rushing_attacker_reaches_every_aggregation_and_another_one_does_not(recipe, options, attack):
+    trial = replace(MONNA, recipe=recipe, options=options, attack=(attack,), evaluate_every=0)
+    rushing = perform(replace(trial, schedule="rushing"))
+    assert (rushing.reached, rushing.violations) == (1, None)
+    assert perform(trial).reached < 1
+
+
+@pytest.mark.parametrize(("attack", "reached"), [((), None), (("dissensus",), 0), (("nan", "alie"), 0.5)])
+def test_outcome_has_the_share_of_aggregations_that_the_attack_reached(attack, reached):
+    trial = replace(MONNA, recipe="trimmed", nodes=5, attack=attack, steps=2, schedule="rushing")
+    assert perform(trial).reached == reached
 
 
 def test_trial_progress_follows_the_slowest_honest_node():
