@@ -22,4 +22,4 @@ def finalists(case: str, harm: Callable[[str], float]) -> list[str]:
     if WORST not in case:
         return [case]
     search = Search(lambda candidates: [harm(case.replace(WORST, attack)) for (attack,) in candidates])
-    return [case.replace(WORST, attack) for (attack,) in search.finalists(BUDGET, (), collude=False)]
+    return [case.replace(WORST, attack) for (attack,) in search.finalists(BUDGET, ())]

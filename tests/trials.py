@@ -1,11 +1,12 @@
 """Replacements for training in tests of experiments: reproducible outcomes, and failures."""
 
+import math
 import os
 import signal
 from dataclasses import replace
 
 from p2pnode.testbed.experiments.grid import key_of, read
-from p2pnode.testbed.simulation.trial import Outcome
+from p2pnode.testbed.simulation.outcome import Outcome
 
 RULES = """
 name = "rules"
@@ -39,7 +40,15 @@ def learned(trial, progress=None):
         if progress is not None:
             progress(step, trial.steps)
     curve = [(step, mean * step / trial.steps, worst * step / trial.steps) for step in range(0, trial.steps + 1, 10)]
-    return Outcome({"n0": mean, "n1": worst}, mean, worst, 0.5, curve, 1.5, 1000, None)
+    outcome = Outcome({"n0": mean, "n1": worst}, mean, worst, 0.5, curve, 1.5, 1000, None)
+    return replace(outcome, metric="accuracy", loss=1 - mean, reached=0.75 if trial.attack else None)
+
+
+def without_metric(trial):
+    """The outcome of a task that has only a loss, which falls to 0.0001 times the seed."""
+    losses = [(0, 1.0), (10, 1e-2), (20, 1e-4 * trial.seed)]
+    nothing = {"accuracies": {"n0": math.nan}, "mean": math.nan, "worst": math.nan, "curve": [], "metric": None}
+    return replace(learned(trial), **nothing, loss=losses[-1][1], loss_curve=losses, diameter_curve=[(20, 0.5)])
 
 
 def failing(trial, progress):

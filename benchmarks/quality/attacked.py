@@ -174,7 +174,7 @@ class _Grid:
 
         lies = self._lies() if self._weighs(network) else ()
         scopes = () if self.recipe == "consensus" else tuple(IN_SCOPE)
-        return [",".join(one) for one in Search(harms).finalists(budget, lies, collude=self.f > 1, scopes=scopes)]
+        return [",".join(one) for one in Search(harms).finalists(budget, lies, scopes=scopes)]
 
     def _weighs(self, network: str) -> bool:
         return self.recipe == "consensus" and network != "unweighted"

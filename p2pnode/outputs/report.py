@@ -246,9 +246,17 @@ class CellJson(TypedDict):
     failed: int
     """The number of trials that failed."""
     mean: tuple[float, float | None] | None
-    """The honest nodes' mean accuracy: its mean over the seeds, and its standard deviation if there are several."""
+    """The honest nodes' mean `metric`: its mean over the seeds, and its standard deviation if there are several."""
     worst: tuple[float, float | None] | None
-    """The same for the accuracy of the worst honest node."""
+    """The same for the lowest value of an honest node."""
+    metric: str | None
+    """The name of what `mean` measures, such as `accuracy`; null if the task has no metric."""
+    loss: tuple[float, float | None] | None
+    """The honest nodes' mean test loss, in the form of `mean`."""
+    honest_diameter: tuple[float, float | None] | None
+    """The same for the largest distance between two honest models."""
+    reached: tuple[float, float | None] | None
+    """The same for the share of the aggregations that the attack reached; null without an attack."""
     curves: list[Sequence[tuple[int, float, float]]]
     """The points of each trial: a step, the mean accuracy and the worst one."""
 

@@ -48,7 +48,7 @@ from p2pnode.storage.homes.runs import Runs
 from p2pnode.system.json_text import dump_json
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_bytes
 from p2pnode.testbed.experiments.results import FILE, Record, records_in
-from p2pnode.testbed.experiments.summary import Spread
+from p2pnode.testbed.experiments.summary import Spread, metric_in
 
 _Data: TypeAlias = SiteReportJson | TestnetReportJson | ExperimentReportJson
 
@@ -334,6 +334,10 @@ def _cell(down: str, column: str, records: Sequence[Record]) -> CellJson:
         "failed": len(records) - len(results),
         "mean": _pair(Spread.of([result.mean for result in results])),
         "worst": _pair(Spread.of([result.worst for result in results])),
+        "metric": metric_in(results),
+        "loss": _pair(Spread.of([result.loss for result in results])),
+        "honest_diameter": _pair(Spread.of([result.honest_diameter for result in results])),
+        "reached": _pair(Spread.of([result.reached for result in results])),
         "curves": [result.curve for result in results],
     }
 

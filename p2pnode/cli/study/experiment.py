@@ -58,7 +58,7 @@ def experiment(
         --data-dir data/mnist --workers 4
     """
     one_of("engine", engine, ENGINES)
-    from p2pnode.testbed.experiments import grid, plot, progress, summary
+    from p2pnode.testbed.experiments import grid, plot, summary, tables
     from p2pnode.testbed.experiments.results import Store
 
     overrides = {"data_dir": None if data_dir is None else str(data_dir), "device": device}
@@ -77,8 +77,8 @@ def experiment(
         searches = {"worst_attacks": [asdict(one) for one in found]} if found else {}
         print(dump_json(summary.to_json(planned, rows) | searches | {"plots": [*map(str, plots)]}, indent=2))
     else:
-        answer.print(progress.table(planned, rows))
-        for line in (*progress.worst_attacks(found), *progress.problems(rows)):
+        answer.print(tables.table(planned, rows, answer.width))
+        for line in (*tables.worst_attacks(found), *tables.problems(rows)):
             answer.print(line, markup=False, highlight=False, soft_wrap=True)
         answer.print("\n".join(map(str, [store.path, *plots])), soft_wrap=True, highlight=False)
     if any(row.errors for row in rows) or any(one.failure for one in found):
@@ -90,8 +90,8 @@ def _with_worst_attacks(
 ) -> tuple["Experiment", list["WorstAttack"]]:
     """Runs the searches that the experiment asks for. Their trials are kept apart from its results."""
     from p2pnode.testbed.attacks.registry import WORST
-    from p2pnode.testbed.experiments.progress import score_text
     from p2pnode.testbed.experiments.results import Store
+    from p2pnode.testbed.experiments.tables import score_text
     from p2pnode.testbed.experiments.worst_attack import Score, WorstAttacks
 
     def tell(cell: str, tried: int, worst: Score) -> None:

@@ -69,8 +69,11 @@
   function experiment() {
     at("setting").textContent = Object.entries(data.setting).map(([name, value]) => `${name} ${value}`).join(", ");
     const spread = (pair) => (pair ? percent(pair[0], 1) + (pair[1] === null ? "" : ` ± ${(100 * pair[1]).toFixed(1)}`) : "–");
-    Draw.table(at("rows"), ["setting", data.across || "other settings", "seeds", "failed", "mean", "worst"], data.cells.map((cell) => [
-      cell.down || "–", cell.column || "–", String(cell.seeds), String(cell.failed), spread(cell.mean), spread(cell.worst),
+    const digits = (pair) => (pair ? number(pair[0], 4) + (pair[1] === null ? "" : ` ± ${number(pair[1], 2)}`) : "–");
+    Draw.table(at("rows"), ["setting", data.across || "other settings", "seeds", "failed", "mean", "worst", "loss", "diameter", "reached"], data.cells.map((cell) => [
+      cell.down || "–", cell.column || "–", String(cell.seeds), String(cell.failed),
+      ...[cell.mean, cell.worst].map(cell.metric === "accuracy" ? spread : digits),
+      digits(cell.loss), digits(cell.honest_diameter), spread(cell.reached),
     ]), [1]);
     Draw.grid(at("map"), data.cells, data.across);
     const learned = data.cells.filter((cell) => cell.curves.some((curve) => curve.length));

@@ -25,7 +25,8 @@ from p2pnode.extensions.user_code import describe_error, is_code_reference, user
 from p2pnode.testbed.experiments.grid import Experiment, key_of
 from p2pnode.testbed.experiments.provenance import foreign_code
 from p2pnode.testbed.experiments.results import Record, Store
-from p2pnode.testbed.simulation.trial import Outcome, Trial, perform
+from p2pnode.testbed.simulation.outcome import Outcome
+from p2pnode.testbed.simulation.trial import Trial, perform
 from p2pnode.testbed.worker_processes import end_with_parent, worker_context
 
 _REPORT_EVERY_S = 0.2

@@ -57,7 +57,7 @@ from p2pnode.testbed.attacks.registry import (
     require_sizes,
 )
 from p2pnode.testbed.experiments.provenance import provenance
-from p2pnode.testbed.simulation.schedules import SCHEDULES
+from p2pnode.testbed.simulation.schedules import RUSHING_SCHEDULE, SCHEDULES
 from p2pnode.testbed.simulation.sweep import simulated_choices, would_weigh
 from p2pnode.testbed.simulation.trial import Trial
 from p2pnode.training.tasks.user_task import defaults_of
@@ -86,6 +86,8 @@ _SETTING = {
     "steps": "{} steps",
 }
 """Text in titles for each setting that does not vary."""
+
+_SCHEDULES = (RUSHING_SCHEDULE, *SCHEDULES)
 
 _OPTIONS = "options"
 _SEED = "seed"
@@ -140,7 +142,8 @@ class TrialSettings(_Shared):
         byzantine: number of Byzantine nodes, if there is an attack. They collude.
         f: nodes that may be Byzantine or offline; default `byzantine`, or 0 for the plain mean outside `consensus`.
         attack: a list of attacks; `none` makes all nodes honest, and `worst` searches for the attack on vectors.
-        schedule: behaviour of the network.
+        schedule: behaviour of the simulated network. The default is `rushing`, in which attackers are never late, or
+            `random` without them.
         rule: name, alias or pipeline of an aggregation rule, or your own as `FILE.py:NAME`.
         options: further choices of the recipe.
         seed: of the initial model, data split, batches, attacks and schedule.
@@ -158,7 +161,7 @@ class TrialSettings(_Shared):
     byzantine: Annotated[int, Field(ge=0)] = Field(0, description="choose a number of Byzantine nodes, from 0")
     f: Annotated[int, Field(ge=0)] | None = Field(None, description="choose a number of nodes, from 0")
     attack: str = Field(NO_ATTACK, description=f"choose some that `p2pnode list attacks` shows, or {NO_ATTACK}")
-    schedule: str = Field("random", description=f"choose one of {', '.join(SCHEDULES)}")
+    schedule: str | None = Field(None, description=f"choose one of {', '.join(_SCHEDULES)}")
     rule: str | None = Field(None, description="choose one that `p2pnode list rules` shows")
     options: Options = Field(Options(), description="write a table of recipe options")
     seed: Annotated[int, Field(ge=0, lt=2**63)] = Field(0, description="choose an integer from 0")
@@ -205,6 +208,7 @@ class TrialSettings(_Shared):
             **{name: value or None for name, value in shared.items() if isinstance(value, bool)},  # keeps earlier keys
             "options": options,
             "attack": attack if byzantine else (),
+            "schedule": self.schedule or (RUSHING_SCHEDULE if byzantine else "random"),
             "byzantine": byzantine,
             "f": f,
             "beyond_the_bound": is_beyond,
@@ -258,7 +262,7 @@ class TrialSettings(_Shared):
         for key, name, known in (
             ("recipe", self.recipe, RECIPES),
             ("broadcast", chosen.broadcast, BROADCASTS),
-            ("schedule", self.schedule, SCHEDULES),
+            ("schedule", self.schedule, _SCHEDULES),
         ):
             if name is not None and name not in known:
                 raise ConfigError(
@@ -319,7 +323,7 @@ class SearchSettings(Settings):
     """The search for the attack `worst`. It runs once for each cell that has this attack.
 
     Args:
-        budget: the most choices of `aimed` that are tried, after 13 to 26 known attacks. The first 12 are fixed.
+        budget: the most choices of `aimed` that are tried, after the built-in attacks. The first 12 are fixed.
         seeds: each attack of the search trains once for each of these. No cell may have one of them.
     """
 

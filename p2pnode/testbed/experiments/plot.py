@@ -1,4 +1,4 @@
-"""Plots of an experiment: heat maps of the final accuracies, and learning curves."""
+"""Plots of an experiment: heat maps of the final figures, and learning curves."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -7,19 +7,21 @@ from pathlib import Path
 import numpy as np
 from matplotlib import colormaps, rc_context
 from matplotlib.axes import Axes
-from matplotlib.colors import Colormap, Normalize
+from matplotlib.colors import Colormap, Normalize, SymLogNorm
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
 from p2pnode.testbed.experiments.grid import Experiment, shown
-from p2pnode.testbed.experiments.summary import Row, Spread
+from p2pnode.testbed.experiments.measures import Measure, measures, metric_of
+from p2pnode.testbed.experiments.results import Result
+from p2pnode.testbed.experiments.summary import ACCURACY, Row
 
 HEAT_MAP, CURVES = "heatmap.png", "curves.png"
 
 _DPI = 150
 _UNKNOWN = "#dddddd"
-_GAP_LEAST = 10.0
-"""Least gap of the darkest colour, so that small gaps look small."""
+_LINEAR_RANGE = 100
+"""Values that differ by a larger factor get a logarithmic scale."""
 
 _LINE_COLOURS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#882255")
 """Okabe and Ito's palette for colour-blind readers, with wine in place of yellow, which is too bright for lines."""
@@ -29,20 +31,17 @@ Colour = str | tuple[float, float, float, float]
 
 
 @dataclass(frozen=True, slots=True)
-class _Panel:
-    """One heat map: its title, the value of a row, the factor for display, and the colour map."""
+class _Course:
+    """One kind of curve.
 
-    title: str
-    value: Callable[[Row], Spread | None]
-    factor: float
-    colours: str
+    Args:
+        points: of a result. Each has a step and the honest mean, and perhaps the value of the worst honest node.
+        limits: of its axis, or None to fit the values.
+    """
 
-
-_PANELS = (
-    _Panel("mean accuracy, %", lambda row: row.mean, 100, "viridis"),
-    _Panel("worst honest accuracy, %", lambda row: row.worst, 100, "viridis"),
-    _Panel("points below the reference", lambda row: row.gap, 1, "magma_r"),
-)
+    label: str
+    points: Callable[[Result], Sequence[tuple[float | None, ...]]]
+    limits: tuple[float, float] | None = None
 
 
 @rc_context({"text.parse_math": False, "text.usetex": False})  # labels are the user's text
@@ -58,60 +57,73 @@ def write(experiment: Experiment, rows: Sequence[Row], folder: Path) -> list[Pat
 
 
 def heat_map(experiment: Experiment, rows: Sequence[Row]) -> Figure | None:
-    """Panels for the mean accuracy, the worst honest accuracy, and the gap to the reference if there is one.
+    """A panel for each measure of the table.
 
     It shows cells of the grid. Keys beyond two axes join the rows' labels, so that only seeds are averaged.
     """
     grid = [row for row in rows if row.cell.kind == "grid"]
-    if not any(row.results for row in grid):
+    if not (panels := measures(grid)):
         return None
     table = _arranged(experiment, grid)
     columns = list(dict.fromkeys(column for _, column in table))
     lines = list(dict.fromkeys(line for line, _ in table))
-    panels = [panel for panel in _PANELS if any(panel.value(row) is not None for row in grid)]
+    across = min(len(panels), 3)
+    down = -(-len(panels) // across)
     width = 0.75 * max(len(columns), 3) + 0.4
     labels = 0.085 * max(map(len, lines)) + 0.3
-    figure = Figure(figsize=(len(panels) * (width + 0.5) + labels, 0.42 * len(lines) + 1.9), layout="constrained")
-    every = figure.subplots(1, len(panels), sharey=True, squeeze=False)[0]
-    for axes, panel in zip(every, panels, strict=True):
+    size = across * (width + 0.5) + labels, down * (0.42 * len(lines) + 1.3) + 0.6
+    figure = Figure(figsize=size, layout="constrained")
+    for index, panel in enumerate(panels):
+        axes = figure.add_subplot(down, across, index + 1)
         _draw_panel(axes, panel, table, lines, columns)
         axes.set_xlabel(shown(experiment.columns or ""))
-    every[0].set_ylabel(shown(experiment.rows or ""))
+        if index % across:
+            axes.tick_params(labelleft=False)
+        else:
+            axes.set_ylabel(shown(experiment.rows or ""))
     figure.suptitle(f"{experiment.name}\n{experiment.setting}", fontsize=10)
     return figure
 
 
 def curves(experiment: Experiment, rows: Sequence[Row]) -> Figure | None:
-    """Accuracy over steps, averaged over seeds: the honest mean solid, the worst honest node dashed.
+    """The metric, the loss and the diameter over steps, averaged over seeds. The worst honest node's metric is dashed.
 
-    Each column of the heat map has a panel, each row a colour. The reference is grey.
+    Each column of the heat map has a panel for each of them, and each row has a colour. The reference is grey.
     """
-    table = _arranged(experiment, [row for row in rows if row.cell.kind == "grid" and _curve(row) is not None])
+    metric = metric_of(rows)
+    every_course = (
+        _Course(f"test {metric}", lambda result: result.curve, (0, 1.02) if metric == ACCURACY else None),
+        _Course("test loss", lambda result: result.loss_curve),
+        _Course("honest diameter", lambda result: result.diameter_curve),
+    )
+    grid = [row for row in rows if row.cell.kind == "grid"]
+    courses = [course for course in every_course if any(len(_curve(row, course)) for row in grid)]
+    table = _arranged(experiment, [row for row in grid if any(len(_curve(row, course)) for course in courses)])
     if not table:
         return None
     columns = list(dict.fromkeys(column for _, column in table))
     lines = list(dict.fromkeys(line for line, _ in table))
     colours = dict(zip(lines, _line_colours(len(lines)), strict=True))
     across = min(len(columns), 4)
-    down = -(-len(columns) // across)
-    figure = Figure(figsize=(3.2 * across + 2.2, 2.6 * down + 0.8), layout="constrained")
-    every = figure.subplots(down, across, sharex=True, sharey=True, squeeze=False).ravel()
-    others = [row for row in rows if row.cell.kind == "reference" and _curve(row) is not None]
-    for axes, column in zip(every, columns, strict=False):
-        for row in others:
-            _draw_curve(axes, row, "#999999")
-        for (line, at), row in table.items():
-            if at == column:
-                _draw_curve(axes, row, colours[line])
-        axes.set_title(column, fontsize=9)
-        axes.set(ylim=(0, 1.02), xlabel="step")
-        axes.label_outer()
-        axes.grid(alpha=0.25)
-    for axes in every[len(columns) :]:
-        axes.set_visible(False)
-    for axes in every[::across]:
-        axes.set_ylabel("test accuracy")
-    _legend(figure, experiment, colours, reference=bool(others))
+    each = -(-len(columns) // across)
+    figure = Figure(figsize=(3.2 * across + 2.2, 2.4 * each * len(courses) + 0.8), layout="constrained")
+    every = figure.subplots(each * len(courses), across, sharex=True, squeeze=False)
+    others = [row for row in rows if row.cell.kind == "reference" and row.results]
+    for course, panels in zip(courses, every.reshape(len(courses), -1), strict=True):
+        for axes, column in zip(panels, columns, strict=False):
+            drawn = [(row, colours[line]) for (line, at), row in table.items() if at == column]
+            for row, colour in (*((row, "#999999") for row in others), *drawn):
+                _draw_curve(axes, _curve(row, course), colour)
+            axes.sharey(panels[0])
+            axes.set_title(column, fontsize=9)
+            axes.set(xlabel="step", ylabel=course.label)
+            axes.label_outer()
+            axes.grid(alpha=0.25)
+        for axes in panels[len(columns) :]:
+            axes.set_visible(False)
+        _fit_axis(panels[0], course, [*others, *table.values()])
+    dashed = ("worst" if metric == ACCURACY else "lowest") if every_course[0] in courses else None
+    _legend(figure, experiment, colours, dashed, reference=bool(others))
     figure.suptitle(f"{experiment.name}\n{experiment.setting}", fontsize=10)
     return figure
 
@@ -133,15 +145,14 @@ def _varies(key: str, grid: Sequence[Row]) -> bool:
 
 
 def _draw_panel(
-    axes: Axes, panel: _Panel, table: Mapping[tuple[str, str], Row], lines: list[str], columns: list[str]
+    axes: Axes, panel: Measure, table: Mapping[tuple[str, str], Row], lines: list[str], columns: list[str]
 ) -> None:
     values = np.full((len(lines), len(columns)), np.nan)
     for (line, column), row in table.items():
         if (spread := panel.value(row)) is not None:
             values[lines.index(line), columns.index(column)] = panel.factor * spread.mean
-    colours = colormaps[panel.colours].with_extremes(bad=_UNKNOWN)
-    top = 100.0 if panel.factor == 100 else max(_GAP_LEAST, float(np.nanmax(values)))
-    scale = Normalize(0, top, clip=True)
+    colours = colormaps["magma_r" if panel.is_harm else "viridis"].with_extremes(bad=_UNKNOWN)
+    scale = _colour_scale(panel, values[~np.isnan(values)])
     axes.imshow(values, cmap=colours, norm=scale, aspect="auto")
     axes.set_xticks(range(len(columns)), columns, rotation=35, ha="right", rotation_mode="anchor", fontsize=8)
     axes.set_yticks(range(len(lines)), lines, fontsize=8)
@@ -154,9 +165,23 @@ def _draw_panel(
     axes.tick_params(which="minor", length=0)
     for (line, column), row in table.items():
         x, y, spread = columns.index(column), lines.index(line), panel.value(row)
-        text = spread.text(panel.factor, "\n±") if spread is not None else "failed" if row.errors else "–"
+        text = panel.text(spread, "\n±") if spread is not None else "failed" if row.errors else "–"
         ink = _ink(colours, scale, values[y, x])
         axes.text(x, y, text, ha="center", va="center", fontsize=7.5, color=ink, linespacing=0.95)
+
+
+def _colour_scale(panel: Measure, values: np.ndarray) -> Normalize:
+    if panel.full is not None:
+        return Normalize(0, max(panel.full, values.max()), clip=True)
+    if (least := _linear_below(values)) is not None:
+        return SymLogNorm(least, vmin=values.min(), vmax=values.max(), clip=True)
+    return Normalize(min(0, values.min()), max(0, values.max()) or 1, clip=True)
+
+
+def _linear_below(values: np.ndarray) -> float | None:
+    """Returns the size above which a scale of these values is logarithmic, or None if a linear one shows them all."""
+    sizes = np.abs(values[np.isfinite(values) & (values != 0)])
+    return float(sizes.min()) if len(sizes) and sizes.max() > _LINEAR_RANGE * sizes.min() else None
 
 
 def _ink(colours: Colormap, scale: Normalize, value: float) -> str:
@@ -169,21 +194,27 @@ def _ink(colours: Colormap, scale: Normalize, value: float) -> str:
     return "white" if 1.05 / (luminance + 0.05) > (luminance + 0.05) / 0.05 else "black"
 
 
-def _curve(row: Row) -> np.ndarray | None:
-    """(points, 3): step, mean and worst accuracy, averaged over seeds at their common steps."""
-    if not row.results:
-        return None
-    found = [{step: (mean, worst) for step, mean, worst in result.curve} for result in row.results.values()]
-    steps = sorted(set.intersection(*map(set, found)))
-    points = [(step, *np.mean([curve[step] for curve in found], axis=0)) for step in steps]
-    return np.array(points) if points else None
+def _curve(row: Row, course: _Course) -> np.ndarray:
+    """Returns the course's points as rows, averaged over seeds at their common steps. A missing value is NaN."""
+    found = [{point[0]: point for point in course.points(result)} for result in row.results.values()]
+    steps = [step for step in found[0] if all(step in curve for curve in found)] if found else []
+    return np.array([np.array([curve[step] for curve in found], float).mean(axis=0) for step in steps])
 
 
-def _draw_curve(axes: Axes, row: Row, colour: Colour) -> None:
-    curve = _curve(row)
-    assert curve is not None, "only rows with curves are drawn"
-    axes.plot(curve[:, 0], curve[:, 1], color=colour, linewidth=1.3)
-    axes.plot(curve[:, 0], curve[:, 2], color=colour, linewidth=0.9, linestyle="--")
+def _draw_curve(axes: Axes, curve: np.ndarray, colour: Colour) -> None:
+    for values, (width, style) in zip(curve.T[1:], ((1.3, "-"), (0.9, "--")), strict=False):
+        axes.plot(curve[:, 0], values, color=colour, linewidth=width, linestyle=style)
+
+
+def _fit_axis(axes: Axes, course: _Course, rows: Sequence[Row]) -> None:
+    values = np.concatenate([_curve(row, course).T[1:].ravel() for row in rows])
+    if course.limits is not None:
+        axes.set_ylim(course.limits)
+    elif (least := _linear_below(values)) is not None:
+        axes.set_yscale("symlog", linthresh=10 ** np.floor(np.log10(least)))
+        axes.yaxis.get_major_locator().set_params(numticks=6)  # type: ignore[call-arg]
+        axes.yaxis.set_major_formatter("{x:g}")  # The default is mathematical text, which `write` turns off.
+        axes.autoscale(axis="y")
 
 
 def _line_colours(count: int) -> Sequence[Colour]:
@@ -192,13 +223,16 @@ def _line_colours(count: int) -> Sequence[Colour]:
     return [colormaps["turbo"](at) for at in np.linspace(0.05, 0.95, count)]
 
 
-def _legend(figure: Figure, experiment: Experiment, colours: Mapping[str, Colour], *, reference: bool) -> None:
+def _legend(
+    figure: Figure, experiment: Experiment, colours: Mapping[str, Colour], dashed: str | None, *, reference: bool
+) -> None:
     handles = [Line2D([], [], color=colour, label=line or experiment.name) for line, colour in colours.items()]
     handles += [Line2D([], [], color="#999999", label="reference")] if reference else []
-    handles += [
-        Line2D([], [], color="#333333", linewidth=1.3, label="honest mean"),
-        Line2D([], [], color="#333333", linewidth=0.9, linestyle="--", label="worst honest node"),
-    ]
+    if dashed is not None:
+        handles += [
+            Line2D([], [], color="#333333", linewidth=1.3, label="honest mean"),
+            Line2D([], [], color="#333333", linewidth=0.9, linestyle="--", label=f"{dashed} honest node"),
+        ]
     figure.legend(
         handles=handles, loc="outside right upper", fontsize=8, frameon=False, title=shown(experiment.rows or "")
     )

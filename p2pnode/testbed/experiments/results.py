@@ -23,19 +23,20 @@ from p2pnode.system.formats import RESULTS
 from p2pnode.system.json_text import finite
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_bytes
 from p2pnode.testbed.experiments.grid import canonical, key_of
-from p2pnode.testbed.simulation.trial import Outcome, Trial
+from p2pnode.testbed.simulation.outcome import Outcome
+from p2pnode.testbed.simulation.trial import Trial
 
 FILE = "results.jsonl"
 
 
 class Result(Settings):
-    """A stored outcome. Accuracies are fractions, of honest nodes only. A diameter that is not finite is None."""
+    """A stored `Outcome`. A number that is not finite is None. Earlier releases wrote no field that has a default."""
 
     model_config = ConfigDict(extra="ignore")
 
-    accuracies: dict[str, float]
-    mean: float
-    worst: float
+    accuracies: dict[str, float | None]
+    mean: float | None
+    worst: float | None
     honest_diameter: float | None
     curve: tuple[tuple[int, float, float], ...]
     seconds: float
@@ -44,6 +45,9 @@ class Result(Settings):
     backdoor_success: float | None = Field(None, exclude_if=lambda rate: rate is None)
     metric: str | None = Field(None, exclude_if=lambda name: name is None)
     loss: float | None = Field(None, exclude_if=lambda loss: loss is None)
+    reached: float | None = Field(None, exclude_if=lambda share: share is None)
+    loss_curve: tuple[tuple[int, float | None], ...] = ()
+    diameter_curve: tuple[tuple[int, float | None], ...] = ()
 
 
 class Record(Settings):
@@ -56,16 +60,21 @@ class Record(Settings):
 
     @classmethod
     def of(cls, trial: Trial, outcome: Outcome | None, error: str | None) -> "Record":
-        """The record of a trial. An outcome without its accuracies counts as an error."""
+        """The record of a trial. It is an error if the task's metric is no number, or without a metric its loss."""
         result = None
-        if outcome is not None and math.isnan(outcome.mean):
-            error = "invalid outcome: no accuracy. The model has diverged, or the task needs a `metric`"
+        if outcome is not None and not _has_score(outcome):
+            error = f"invalid outcome: no {outcome.metric or 'accuracy and no loss'}. The model may have diverged"
         elif outcome is not None:
             try:
                 result = Result.model_validate(finite(asdict(outcome)), strict=False)
             except ValidationError as mistake:
                 error = f"invalid outcome: {mistake}"
         return cls(key=key_of(trial), trial=canonical(trial), outcome=result, error=error)
+
+
+def _has_score(outcome: Outcome) -> bool:
+    has_loss = outcome.loss is not None and math.isfinite(outcome.loss)
+    return math.isfinite(outcome.mean) or (outcome.metric is None and has_loss)
 
 
 class Store:

@@ -17,7 +17,8 @@ from p2pnode.node.runtime.task_setup import describe_task
 from p2pnode.outputs.summary import SummaryJson
 from p2pnode.testbed.experiments.engine import Event, Perform, local
 from p2pnode.testbed.simulation.invariants import diameter
-from p2pnode.testbed.simulation.trial import Outcome, Trial
+from p2pnode.testbed.simulation.outcome import Outcome, share_reached
+from p2pnode.testbed.simulation.trial import Trial
 from p2pnode.testbed.testnet.placement import devices_of_tasks
 from p2pnode.testbed.testnet.testnet import NodeView, Testnet, TestnetConfig
 
@@ -63,12 +64,13 @@ def on_testnet(trial: Trial, progress: Callable[[int, int], None] | None = None)
         backdoor_success=summary.get("backdoor_success"),
         metric=next(iter(summary["honest"][0]["metrics"] or ()), None),
         loss=sum(_or_nan(node["loss"]) for node in summary["honest"]) / len(summary["honest"]),
+        reached=share_reached((one["aggregated"], one["exchanges"]) for one in summary["attackers"]),
     )
 
 
-def _or_nan(accuracy: float | None) -> float:
-    """A model that diverged has no accuracy. `Record.of` then counts the trial as failed."""
-    return math.nan if accuracy is None else accuracy
+def _or_nan(figure: float | None) -> float:
+    """A summary has null for the metric of a task without one, and for the figures of a model that diverged."""
+    return math.nan if figure is None else figure
 
 
 async def _run(plan: TestnetConfig, progress: Callable[[int, int], None] | None) -> SummaryJson:

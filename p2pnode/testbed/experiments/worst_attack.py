@@ -6,15 +6,32 @@ The search trains on seeds of its own. Its finalists then train on the cell's se
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import cache, partial
 from statistics import fmean
 from typing import Literal
 
+import torch
+
+from p2pnode.config.recipe_templates import BROADCASTS
 from p2pnode.errors import ConfigError
 from p2pnode.testbed.attacks.aiming.worst import Attacks, Search
+from p2pnode.testbed.attacks.backdoor import class_scores
 from p2pnode.testbed.attacks.false_sizes import lie_among
-from p2pnode.testbed.attacks.registry import ON_SIZES, SCOPES, WORST
+from p2pnode.testbed.attacks.label_flipping import poisoned
+from p2pnode.testbed.attacks.registry import (
+    BACKDOORS,
+    INVALID_VECTORS,
+    ON_FALSE_LABELS,
+    ON_SIZES,
+    SCOPES,
+    TO_EACH,
+    WORST,
+    parse,
+)
+from p2pnode.testbed.attacks.triggers import labelled
 from p2pnode.testbed.experiments.grid import Cell, Experiment, key_of
 from p2pnode.testbed.experiments.results import Store
+from p2pnode.testbed.experiments.summary import Spread
 from p2pnode.testbed.simulation.trial import Trial
 from p2pnode.training.tasks.user_task import load_task
 
@@ -27,11 +44,13 @@ class Score:
         attack: as `--attack` takes it.
         measure: the accuracy if that is the task's first metric. Else the loss, as a metric may be better high or low.
         value: None if the training has failed or diverged.
+        reached: as in `Outcome`, on average over the seeds.
     """
 
     attack: str
     measure: Literal["accuracy", "loss"]
     value: float | None
+    reached: float | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,9 +134,7 @@ class WorstAttacks:
             self._tell(label, len(scores), max(scores, key=_harm))
             return [*map(_harm, new)]
 
-        finalists = Search(harms).finalists(
-            settings.budget, _lies(first), collude=first.byzantine > 1, scopes=_scopes(first)
-        )
+        finalists = Search(harms).finalists(settings.budget, _lies(first), scopes=_scopes(first), runs=_runs(first))
         ranked = sorted(zip(self._scores(trials, finalists), finalists, strict=True), key=lambda one: -_harm(one[0]))
         seeds, measured = [trial.seed for trial in trials], [score for score, _ in ranked]
         found = WorstAttack(label, len(scores), settings.seeds, seeds, measured, next(iter(failures), None))
@@ -142,12 +159,43 @@ class WorstAttacks:
         is_accuracy = all(one.metric == "accuracy" for one in outcomes if one is not None)
         values = [value for one in outcomes if one and (value := one.mean if is_accuracy else one.loss) is not None]
         value = fmean(values) if len(values) == len(trials) else None
-        return Score(",".join(trials[0].attack), "accuracy" if is_accuracy else "loss", value)
+        reached = Spread.of([one and one.reached for one in outcomes])
+        return Score(",".join(trials[0].attack), "accuracy" if is_accuracy else "loss", value, reached and reached.mean)
 
 
 def _under(trial: Trial, attacks: Attacks) -> Trial:
     """Returns the trial with these attacks in place of `worst`. Its other attacks remain."""
     return replace(trial, attack=(*attacks, *(one for one in trial.attack if one != WORST)))
+
+
+def _runs(trial: Trial) -> Callable[[str], bool]:
+    """Returns a test of whether the trial can train to its end under an attack.
+
+    It cannot if its task or its settings refuse the attack. Nor can it if the nodes need every member's vector, and the
+    attack delivers none. Any silent member stops such a network, which says nothing about its rule.
+    """
+    scenario = _under(trial, ("zero",)).sweep().scenario(trial.seed)
+    committee, exchanges = scenario.exchanging, scenario.recipe.exchanges
+    needs_attackers = any(one.quorum(committee) > committee.n - trial.byzantine for one in exchanges)
+    is_consistent = any(BROADCASTS[one.broadcast].consistent for one in exchanges) and not scenario.recipe.consensus
+    undelivered = INVALID_VECTORS | TO_EACH if is_consistent else INVALID_VECTORS
+    task = cache(partial(load_task, trial.task, trial.data_dir))
+
+    def runs(attack: str) -> bool:
+        name, attacked = parse(attack).name, _under(trial, (attack,))
+        if needs_attackers and name in undelivered:
+            return False
+        try:
+            attacked.sweep()
+            if name in ON_FALSE_LABELS or name in BACKDOORS:
+                poisoned(task(), attacked.attack)
+                features, _ = labelled(name, *task().train.take(torch.arange(1, device="cpu")))
+                class_scores(name, task().factory(), features)
+        except ConfigError:
+            return False
+        return True
+
+    return runs
 
 
 def _lies(trial: Trial) -> list[str]:

@@ -14,6 +14,16 @@ from typing import TYPE_CHECKING, TypeAlias
 
 from p2pnode.errors import ConfigError
 from p2pnode.testbed.attacks.aiming.aims import DIRECTIONS, Aim
+from p2pnode.testbed.attacks.registry import (
+    INVALID_VECTORS,
+    ON_OWN_VECTORS,
+    ON_VECTORS,
+    PARAMETERS,
+    SCOPES,
+    TO_EACH,
+    Attack,
+    parse,
+)
 
 if TYPE_CHECKING:
     import optuna
@@ -21,11 +31,8 @@ if TYPE_CHECKING:
 Attacks: TypeAlias = tuple[str, ...]
 """The attacks that the Byzantine nodes combine in one training."""
 
-LISTED = (
-    *("ipm=10", "alie=10", "drift", "sign-flip", "alie", "mimic", "undo", "mix"),
-    *("min-max", "min-sum", "fang", "rop", "sparse-alie"),
-)
-"""The known attacks that a search tries as they are. Colluders also try `fan`."""
+FURTHER = ("ipm=10", "alie=10", "alie=-1.5", "alie=-10")
+"""A search tries these numbers beside the defaults."""
 
 IN_SCOPE = {
     "rotated": ("alie", "alie=10", "fang", "min-max", "sparse-alie"),
@@ -57,6 +64,26 @@ STARTS = (
 """The optimiser begins with these, which tell it what the directions do alone."""
 
 
+def listed_attacks(scopes: Sequence[str] = ()) -> list[str]:
+    """Returns each built-in attack on vectors once: with its default, and with each word that it takes, as `search`.
+
+    Args:
+        scopes: the keys of `IN_SCOPE` that apply to the network. Without any, no attack runs in a scope.
+    """
+    names = [name for name in ON_VECTORS if scopes or name not in SCOPES]
+    worded = [f"{name}={word}" for name in names if name in PARAMETERS for word in PARAMETERS[name].words]
+    scoped = [FAR] * bool(scopes) + [f"{scope}={attack}" for scope in scopes for attack in IN_SCOPE[scope]]
+    spellings: dict[Attack, str] = {}
+    for text in (*FURTHER, *scoped, *names, *worded):
+        spellings.setdefault(parse(text), text)
+    return [*spellings.values()]
+
+
+def runs_anywhere(attack: str) -> bool:
+    """Returns whether an attack computes one valid vector from the honest ones, and so fits any task and network."""
+    return parse(attack).name not in ON_OWN_VECTORS | TO_EACH | INVALID_VECTORS
+
+
 class Search:
     """One search. Equal harms give equal attacks, so a caller that keeps its results can repeat a search at no cost.
 
@@ -76,21 +103,27 @@ class Search:
         self.tried: dict[Attacks, float] = {}
 
     def finalists(
-        self, budget: int, lies: Sequence[str], *, collude: bool, scopes: Sequence[str] = ()
+        self,
+        budget: int,
+        lies: Sequence[str],
+        *,
+        scopes: Sequence[str] = (),
+        runs: Callable[[str], bool] = runs_anywhere,
     ) -> list[Attacks]:
-        """Returns the two worst of the listed attacks, and the worst choice of `aimed` that the optimiser finds.
+        """Returns the two worst of the `listed_attacks`, and the worst choice of `aimed` that the optimiser finds.
 
         Their harms are too high, since they were chosen for them. So the caller measures them again on other seeds.
 
         Args:
             budget: the most choices of `aimed` that are tried, with the `STARTS`.
-            lies: attacks of which one is added to each attack on vectors. The worst listed attack decides which.
-            collude: whether there are several attackers.
+            lies: attacks of which one may be added to an attack on vectors. The worst known attack decides which.
             scopes: the keys of `IN_SCOPE` that apply to the network. The optimiser may run `aimed` in them, too.
+            runs: whether the caller can train under a known attack. The search leaves out the others.
         """
-        scoped = [FAR] * bool(scopes) + [f"{scope}={attack}" for scope in scopes for attack in IN_SCOPE[scope]]
-        known = self._ranked([(attack, *lies[:1]) for attack in (*LISTED, *["fan"] * collude, *scoped)])
-        lie = self._ranked([(known[0][0], lie) for lie in lies])[0][1:] if lies else ()
+        known = [*filter(runs, listed_attacks(scopes))]
+        ranked = self._ranked([(attack, *lie) for lie in (lies[:1], ()) for attack in known])
+        first, second, *_ = dict.fromkeys(attacks[0] for attacks in ranked)
+        lie = self._ranked([*((first, lie) for lie in lies), (first,)])[0][1:]
         aimed = [(str(aim), *lie) for aim in STARTS]
         self._ranked(aimed)
         for aim in STARTS:
@@ -103,7 +136,7 @@ class Search:
             aimed.append(attacks := (f"{prefix}{_suggested(trial)}", *lie))
             self._ranked([attacks])
             self._study.tell(trial, self.tried[attacks])
-        return [*((attacks[0], *lie) for attacks in known[:2]), self._ranked(aimed)[0]]
+        return [(first, *lie), (second, *lie), self._ranked(aimed)[0]]
 
     def _ranked(self, candidates: Sequence[Attacks]) -> list[Attacks]:
         """Returns these attacks with the most harmful first. It trains under those that are new."""

@@ -117,6 +117,14 @@ def test_experiment_cells_use_the_last_valid_record_of_each_trial(tmp_path):
     assert (failed["seeds"], failed["failed"], failed["mean"]) == (0, 1, None)
 
 
+def test_experiment_without_a_metric_reports_its_loss_and_the_share_that_arrived(tmp_path):
+    line = json.loads(record("mean", "alie", 1, 0.5))
+    line["outcome"] |= {"mean": None, "worst": None, "curve": [], "loss": 1e-4, "reached": 0.5}
+    (tmp_path / "results.jsonl").write_text(json.dumps(line))
+    (cell,) = data_of(report.write(tmp_path).read_text())["cells"]
+    assert (cell["metric"], cell["mean"], cell["loss"], cell["reached"]) == (None, None, [1e-4, None], [0.5, None])
+
+
 def test_command_prints_the_path(tmp_path):
     folder = a_testnet(tmp_path / "run")
     done = CliRunner().invoke(cli.app, ["report", str(folder), "--out", str(tmp_path / "a.html"), "--json"])

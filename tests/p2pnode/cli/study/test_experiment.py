@@ -33,14 +33,15 @@ def test_experiment_writes_plots_and_prints_a_table_or_json(call, learned, tmp_p
     assert result["plots"] == ["runs/rules/heatmap.png", "runs/rules/curves.png"]
 
 
-def test_worst_attack_is_printed_as_an_option_that_gives_the_same_score(call, tmp_path):
+def test_worst_attack_is_printed_as_an_option_that_gives_the_same_score(call, monkeypatch, tmp_path):
+    monkeypatch.setattr("p2pnode.testbed.attacks.aiming.worst.ON_VECTORS", ("alie", "false-labels", "nan"))
     settings = 'name = "x"\n[base]\nnodes = 5\nbyzantine = 1\nsteps = 2\nattack = "{}"\n'
     (tmp_path / "x.toml").write_text(settings.format("worst") + "[search]\nbudget = 12\nseeds = [5]")
     command = "experiment", tmp_path / "x.toml", "--out", tmp_path / "out", "--workers=1"
     code, out, err = call(*command)
-    assert (code, "37 attacks so far" in err) == (0, True), err
+    assert (code, "33 attacks so far" in err) == (0, True), err
     worst = json.loads(call(*command, "--json")[1])["worst_attacks"][0]["finalists"][0]
-    assert f"accuracy {100 * worst['value']:.1f} %  --attack {worst['attack']}\n" in out
+    assert f"accuracy {100 * worst['value']:.1f} %, reached 100.0 %  --attack {worst['attack']}\n" in out
     (tmp_path / "x.toml").write_text(settings.format(worst["attack"]))
     replayed = call("experiment", tmp_path / "x.toml", "--out", tmp_path / "again", "--json")[1]
     assert json.loads(replayed)["cells"][0]["mean"]["mean"] == worst["value"]

@@ -10,7 +10,7 @@ from p2pnode.testbed.experiments import plot
 from p2pnode.testbed.experiments.grid import key_of
 from p2pnode.testbed.experiments.results import Record
 from p2pnode.testbed.experiments.summary import rows
-from tests.trials import RULES, experiment, learned
+from tests.trials import RULES, experiment, learned, without_metric
 
 pytestmark = pytest.mark.long
 
@@ -49,11 +49,14 @@ def test_heat_map_shows_the_number_of_each_cell(plan):
         "mean accuracy, %",
         "worst honest accuracy, %",
         "points below the reference",
+        "test loss",
+        "honest diameter",
+        "aggregations reached, %",
     ]
     columns, lines = labels(panels[0].get_xticklabels()), labels(panels[0].get_yticklabels())
     assert columns == ["none", "alie", "sign-flip"]
     assert lines == ["median", "trimmed-mean"]
-    for axes, value, factor in zip(panels, ("mean", "worst", "gap"), (100, 100, 1), strict=True):
+    for axes, value, factor in zip(panels[:3], ("mean", "worst", "gap"), (100, 100, 1), strict=True):
         shown = texts(axes)
         for row in (row for row in table if row.cell.kind == "grid"):
             at = columns.index(row.cell.choices["attack"]), lines.index(row.cell.choices["rule"])
@@ -68,9 +71,9 @@ def test_failed_cells_are_marked(plan):
     assert np.ma.is_masked(panel.images[0].get_array()) or np.isnan(panel.images[0].get_array()[0, 1])
 
 
-def test_without_a_reference_there_are_two_panels(tmp_path):
+def test_without_a_reference_there_is_no_panel_of_the_gap(tmp_path):
     plan = experiment(tmp_path, RULES.partition("[reference]")[0])
-    assert len(plot.heat_map(plan, summarized(plan)).axes) == 2
+    assert len(plot.heat_map(plan, summarized(plan)).axes) == 5
 
 
 def test_further_varying_keys_join_the_row_labels(tmp_path):
@@ -86,7 +89,7 @@ def test_further_varying_keys_join_the_row_labels(tmp_path):
 @pytest.mark.parametrize("accuracy", [0.0, 0.1, 0.3, 0.5, 0.55, 0.6, 0.8, 1.0])
 def test_numbers_contrast_with_their_background(plan, accuracy):
     """WCAG 2 requires a contrast of 4.5."""
-    for axes in plot.heat_map(plan, summarized(plan, mean=accuracy, worst=accuracy)).axes:
+    for axes in plot.heat_map(plan, summarized(plan, mean=accuracy, worst=accuracy)).axes[:-1]:
         image = axes.images[0]
         background = image.cmap(image.norm(image.get_array()[0, 0]))[:3]
         lighter, darker = sorted((luminance(to_rgb(axes.texts[0].get_color())), luminance(background)), reverse=True)
@@ -147,3 +150,19 @@ def test_only_plots_with_data_are_written(plan, tmp_path):
 def test_fewer_than_two_varying_keys_can_be_plotted(tmp_path, text):
     plan = experiment(tmp_path, text)
     assert len(plot.write(plan, summarized(plan), tmp_path)) == 2
+
+
+def test_task_without_a_metric_has_plots_that_show_a_small_loss(plan):
+    table = rows(plan, {key_of(trial): Record.of(trial, without_metric(trial), None) for trial in plan.trials})
+    panel = plot.heat_map(plan, table).axes[0]
+    assert (panel.get_title(), texts(panel)[0, 0]) == ("test loss", "0.00015\n±7.1e-05")
+    loss, diameter = plot.curves(plan, table).axes[::3]
+    assert (loss.get_ylabel(), loss.get_yscale(), diameter.get_ylabel()) == ("test loss", "symlog", "honest diameter")
+    assert loss.get_ylim()[0] > 0
+    assert "0.01" in labels(loss.get_yticklabels())
+    assert list(loss.lines[-1].get_ydata()) == pytest.approx([1, 1e-2, 1.5e-4])
+
+
+def test_own_metric_is_not_cut_to_the_range_of_an_accuracy(plan):
+    axes = plot.curves(plan, summarized(plan, metric="rmse", curve=[(1, 7.0, 6.0), (2, 5.0, 4.0)])).axes[0]
+    assert (axes.get_ylabel(), axes.get_ylim()[1] > 7) == ("test rmse", True)

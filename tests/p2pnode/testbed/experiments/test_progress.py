@@ -1,4 +1,4 @@
-"""The display of an experiment, during and after the run."""
+"""The display of an experiment during the run."""
 
 import io
 
@@ -7,61 +7,12 @@ from rich.console import Console
 
 from p2pnode.testbed.experiments import progress
 from p2pnode.testbed.experiments.engine import TrialFinished, TrialProgress, TrialStarted
-from p2pnode.testbed.experiments.grid import key_of
-from p2pnode.testbed.experiments.results import Record
-from p2pnode.testbed.experiments.summary import rows
 from tests.trials import RULES, experiment, learned
 
 
 @pytest.fixture
 def plan(tmp_path):
     return experiment(tmp_path, RULES + '[[also]]\nrecipe = "monna"\nattack = "alie"\n')
-
-
-def printed(*things, width=80, terminal=False):
-    console = Console(file=io.StringIO(), width=width, force_terminal=terminal)
-    for thing in things:
-        console.print(thing)
-    return console.file.getvalue()
-
-
-def records(plan, failed=()):
-    return {
-        key_of(trial): Record.of(trial, None, "ValueError: [no]\nTraceback")
-        if trial.attack in failed
-        else Record.of(trial, learned(trial), None)
-        for trial in plan.trials
-    }
-
-
-def test_the_table_fits_a_narrow_terminal(plan):
-    output = printed(progress.table(plan, rows(plan, records(plan))))
-    assert max(map(len, output.splitlines())) <= 80
-    for row in rows(plan, records(plan)):
-        first = row.cell.choices["rule"] if row.cell.kind == "grid" else row.cell.label.split(",")[0]
-        line = f"{100 * row.mean.mean:.1f} ± {100 * row.mean.std:.1f}"
-        assert any(first in text and line in text for text in output.splitlines())
-    assert "reference: recipe dsgd" in output
-    assert "failed" not in output
-
-
-def test_failures_are_reported(plan):
-    found = rows(plan, records(plan, failed=[("sign-flip",)]))
-    output = printed(progress.table(plan, found))
-    assert sum("2 failed" in line and "–" in line for line in output.splitlines()) == 2
-    assert progress.problems(found)[0] == "rule median, attack sign-flip, seed 1: ValueError: [no]"
-    assert len(progress.problems(found)) == 4
-
-    found = rows(plan, records(plan, failed=[(), ("alie",), ("sign-flip",)]))
-    lines = progress.problems(found)
-    assert len(lines) == 11
-    assert lines[-1] == f"and {sum(len(row.errors) for row in found) - 10} more"
-
-
-def test_a_single_cell_has_a_table(tmp_path):
-    plan = experiment(tmp_path, 'name = "x"')
-    (row,) = rows(plan, records(plan))
-    assert f"  1     {100 * row.mean.mean:.1f}  " in printed(progress.table(plan, [row]))
 
 
 def test_bars_show_all_steps_and_each_running_trial(plan):

@@ -9,7 +9,7 @@ import pytest
 from p2pnode.testbed.experiments.grid import canonical, key_of
 from p2pnode.testbed.experiments.results import Record, Store
 from tests.raising import raises
-from tests.trials import experiment, learned
+from tests.trials import experiment, learned, without_metric
 
 
 @pytest.fixture
@@ -102,3 +102,27 @@ def test_an_infinite_diameter_is_stored_as_null(tmp_path, trials):
     assert json.loads(line, parse_constant=pytest.fail)["outcome"]["honest_diameter"] is None
     with Store(tmp_path) as store:
         assert store.records[key_of(trials[0])].outcome.mean == outcome.mean
+
+
+def test_task_without_a_metric_is_stored_unless_its_loss_is_no_number(tmp_path, trials):
+    outcome = without_metric(trials[0])
+    with Store(tmp_path) as store:
+        store.append(Record.of(trials[0], outcome, None))
+    with Store(tmp_path) as store:
+        (record,) = store.records.values()
+    assert (record.outcome.mean, record.outcome.loss) == (None, outcome.loss)
+    assert "diverged" in Record.of(trials[0], replace(outcome, loss=float("inf")), None).error
+    assert "no rmse" in Record.of(trials[0], replace(outcome, metric="rmse"), None).error
+
+
+def test_results_of_the_former_schedule_serve_only_trials_that_ask_for_it(tmp_path):
+    text = 'name = "x"\n[base]\nbyzantine = 1\n{}\n[grid]\nattack = ["none", "alie"]'
+    former = experiment(tmp_path, text.format('schedule = "random"')).trials
+    outcome = {"accuracies": {"node0": 0.5}, "mean": 0.5, "worst": 0.5, "honest_diameter": 0.0, "curve": []}
+    outcome |= {"seconds": 1.0, "deliveries": 1, "violations": None}
+    lines = ({"key": key_of(one), "trial": canonical(one), "outcome": outcome, "error": None} for one in former)
+    (tmp_path / "results.jsonl").write_text("".join(f"{json.dumps(line)}\n" for line in lines))
+    calm, attacked = experiment(tmp_path, text.format("")).trials
+    with Store(tmp_path) as store:
+        assert [key_of(one) in store.records for one in (*former, calm, attacked)] == [True, True, True, False]
+    assert attacked.schedule == "rushing"

@@ -28,7 +28,7 @@ def records(plan, accuracy):
     found = {}
     for trial in plan.trials:
         pair = accuracy(trial)
-        outcome = None if pair is None else replace(learned(trial), mean=pair[0], worst=pair[1])
+        outcome = None if pair is None else replace(learned(trial), mean=pair[0], worst=pair[1], loss=2.0)
         found[key_of(trial)] = Record.of(trial, outcome, None if outcome else "ValueError: no\nTraceback")
     return found
 
@@ -92,11 +92,21 @@ def test_json_output(plan):
         "kind": "grid",
         "attack": "alie",
         "seeds": [1, 2],
+        "metric": "accuracy",
         "mean": {"mean": 0.5, "std": 0.0},
         "worst": {"mean": 0.4, "std": 0.0},
         "gap_points": {"mean": 0.0, "std": 0.0},
+        "loss": {"mean": 2.0, "std": 0.0},
+        "honest_diameter": {"mean": 0.5, "std": 0.0},
+        "reached": {"mean": 0.75, "std": 0.0},
         "seconds": 3.0,
         "violations": [],
         "errors": {"3": "ValueError: no"},
     }
     assert result["cells"][1]["recipe"] == "dsgd"
+
+
+def test_seed_whose_loss_overflows_is_not_left_out_of_the_mean(plan):
+    outcomes = {trial: replace(learned(trial), loss=1.0 if trial.seed > 1 else float("inf")) for trial in plan.trials}
+    attacked, _ = rows(plan, {key_of(trial): Record.of(trial, one, None) for trial, one in outcomes.items()})
+    assert (len(attacked.results), attacked.loss) == (3, None)

@@ -2,9 +2,11 @@
 
 from dataclasses import replace
 
+import numpy as np
 import pytest
 
 from p2pnode.node.runtime.task_setup import describe_task
+from p2pnode.testbed.experiments import testnet_engine
 from p2pnode.testbed.experiments.engine import TrialFinished, TrialProgress, TrialStarted
 from p2pnode.testbed.experiments.testnet_engine import _plan, on_testnet, on_testnets
 from p2pnode.testbed.simulation.trial import Trial, perform
@@ -40,3 +42,16 @@ def test_settings_without_a_theorem_are_refused_before_the_start():
         on_testnet(Trial("digits", "monna", nodes=3, byzantine=1, f=1, attack=("alie",), beyond_the_bound=True))
     with raises("recipe.f-too-large", match=r"n ≥ 5f\+1"):
         on_testnet(Trial("digits", "monna", nodes=3, byzantine=1, f=1, attack=("alie",)))
+
+
+def test_outcome_has_the_share_that_the_testnet_counted(monkeypatch):
+    node = {"name": "node0", "accuracy": None, "metrics": {}, "loss": 0.25}
+    attackers = [{"aggregated": 3, "exchanges": 6}, {"aggregated": 0, "exchanges": 6}]
+
+    async def run(*_):
+        return {"honest": [node], "attackers": attackers, "accuracy_mean": None, "accuracy_min": None}
+
+    monkeypatch.setattr(testnet_engine, "_run", run)
+    monkeypatch.setattr(testnet_engine, "load_file", lambda _: {"model": np.ones(2, np.float32)})
+    outcome = on_testnet(TRIAL)
+    assert (outcome.reached, outcome.metric, outcome.loss) == (0.25, None, 0.25)

@@ -5,14 +5,15 @@ from dataclasses import replace
 
 import pytest
 
-from p2pnode.testbed.attacks.aiming.worst import FAR, IN_SCOPE, LISTED
-from p2pnode.testbed.attacks.registry import parse
+from p2pnode.testbed.attacks.aiming.worst import IN_SCOPE, Search, listed_attacks
+from p2pnode.testbed.attacks.registry import ATTACKS, PARAMETERS, parse
+from p2pnode.testbed.attacks.strategies import strategy_of
 from p2pnode.testbed.experiments import summary
 from p2pnode.testbed.experiments.engine import TrialFinished, run_trials
-from p2pnode.testbed.experiments.progress import worst_attacks
 from p2pnode.testbed.experiments.results import Store
+from p2pnode.testbed.experiments.tables import worst_attacks
 from p2pnode.testbed.experiments.worst_attack import WorstAttacks
-from p2pnode.testbed.simulation.trial import Outcome
+from p2pnode.testbed.simulation.outcome import Outcome
 from tests.quotations import assert_quoted
 from tests.raising import raises
 from tests.trials import experiment
@@ -46,7 +47,7 @@ def harm_of(trial):
 
 
 def outcome(accuracy, metric="accuracy", loss=1.0):
-    return Outcome({"n0": accuracy}, accuracy, accuracy, 0.0, [], 1.0, 1, None, metric=metric, loss=loss)
+    return Outcome({"n0": accuracy}, accuracy, accuracy, 0.0, [], 1.0, 1, None, metric=metric, loss=loss, reached=1.0)
 
 
 def search(folder, outcome_of=lambda trial: outcome(0.9 - harm_of(trial)), text=SHORT):
@@ -76,11 +77,7 @@ def test_search_beats_the_list_within_its_budget_and_is_measured_on_other_seeds(
     assert others[0].attack == "drift,withhold"
     assert {",".join(trial.attack) for trial in rows[1].cell.trials.values()} == {worst.attack}
     assert (rows[1].cell.label, rows[1].mean.mean) == ("attack worst,withhold", worst.value)
-    assert (
-        sum(trial.seed == 7 for trial in ran)
-        == found.tried
-        <= len([*LISTED, FAR]) + sum(map(len, IN_SCOPE.values())) + 20
-    )
+    assert sum(trial.seed == 7 for trial in ran) == found.tried <= len(listed_attacks([*IN_SCOPE])) + 20
     assert sum(trial.seed != 7 for trial in ran) == 2 * (1 + len(found.finalists))
     table_and_finds = r"(?m)^ \S.*|,withhold|, \d+|(?<=--attack ).*"
     assert_quoted("docs/attack/experiments.md", "the worst of", "\n".join(worst_attacks([found])), table_and_finds)
@@ -166,4 +163,45 @@ def test_search_that_would_mislead_is_refused(tmp_path, text, code):
 )
 def test_search_attacks_the_layers_and_the_basis_that_the_network_has(tmp_path, setting, scopes):
     _, _, ran = search(tmp_path, text=SHORT.replace("[base]", f"[base]\n{setting}"))
-    assert {parse(trial.attack[0]).name for trial in ran} & IN_SCOPE.keys() == scopes
+    assert {trial.attack[0].partition("=")[0] for trial in ran if "=" in trial.attack[0]} & IN_SCOPE.keys() == scopes
+
+
+def built_in():
+    """Each attack that computes false vectors, with its default and with each of its words."""
+    names = [name for name in ATTACKS if strategy_of(parse(name)) is not None]
+    return [*names, *(f"{name}={word}" for name in names if name in PARAMETERS for word in PARAMETERS[name].words)]
+
+
+@pytest.mark.parametrize("lies", [(), ("sizes-zero", "sizes-huge")])
+def test_worst_is_at_least_as_harmful_as_every_built_in_attack(lies):
+    for text in built_in():
+        alone = [parse(text)]
+
+        def harms(candidates, alone=alone):
+            return [float([*map(parse, one)] == alone) for one in candidates]
+
+        assert max(harms(Search(harms).finalists(0, lies, scopes=["last-layer"], runs=bool))) == 1, text
+
+
+LABELS = {"false-labels", "erase-class", "backdoor", "backdoor-centre", "backdoor-blend", "backdoor-adaptive"}
+
+
+@pytest.mark.parametrize(
+    ("setting", "unfit"),
+    [
+        ("", set()),
+        ('recipe = "consensus"', set(IN_SCOPE)),
+        ('task = "regression"', LABELS),
+        ('recipe = "dsgd"', {"nan", "inf", "wrong-length"}),
+        ('options.gather = "all"\nbeyond_the_bound = true', {"nan", "inf", "wrong-length", "dissensus"}),
+    ],
+)
+def test_search_leaves_out_only_the_attacks_under_which_no_training_ends(tmp_path, setting, unfit):
+    _, _, ran = search(tmp_path, text=SHORT.replace("[base]", f"[base]\n{setting}"))
+    untried = {*map(parse, built_in())} - {parse(trial.attack[0]) for trial in ran}
+    assert {attack.name for attack in untried} == {"false-alarms", *unfit}
+
+
+def test_task_without_a_metric_is_searched_by_the_loss(tmp_path):
+    worst = search(tmp_path, lambda trial: outcome(float("nan"), None, 1 + harm_of(trial)))[1][0].finalists[0]
+    assert (worst.measure, worst.value, worst.reached) == ("loss", pytest.approx(1.3), 1)
