@@ -8,7 +8,7 @@ from torch.nn.functional import mse_loss
 from torch.nn.utils import prune, weight_norm
 
 import p2pnode
-from tests.loops import homes_for
+from tests.loops import Loop, a_model, homes_for
 
 pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning")]
 
@@ -53,6 +53,16 @@ def test_model_alone_exports_the_trained_weights(call, tmp_path, make, name, per
         assert "another" in call(*command[:-1], f"{__name__}:normed")[2]
     else:
         assert (bool(code), "p2pnode.task(" in error, out.exists()) == (True, True, False)
+
+
+@pytest.mark.parametrize("recipe", ["consensus", "trimmed"])
+def test_model_alone_exports_the_checkpoint_of_a_script(call, tmp_path, recipe):
+    [home], loop = homes_for(model := a_model(), tmp_path, name=recipe), Loop(model)
+    loop.run(home)
+    home.model.unlink()
+    code, _, error = call("export", home.path, out := tmp_path / "out.safetensors", "--task", "tests.loops:a_model")
+    assert code == 0, error
+    torch.testing.assert_close(load_file(out), dict(loop.model.state_dict()), rtol=0, atol=0)
 
 
 @pytest.mark.parametrize("change", [lambda one: prune.l1_unstructured(one, "weight", 0.5), weight_norm])
