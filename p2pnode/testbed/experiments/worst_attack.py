@@ -159,8 +159,10 @@ class WorstAttacks:
         is_accuracy = all(one.metric == "accuracy" for one in outcomes if one is not None)
         values = [value for one in outcomes if one and (value := one.mean if is_accuracy else one.loss) is not None]
         value = fmean(values) if len(values) == len(trials) else None
-        reached = Spread.of([one and one.reached for one in outcomes])
-        return Score(",".join(trials[0].attack), "accuracy" if is_accuracy else "loss", value, reached and reached.mean)
+        reached = Spread.of([one.reached if one else None for one in outcomes])
+        return Score(
+            ",".join(trials[0].attack), "accuracy" if is_accuracy else "loss", value, reached.mean if reached else None
+        )
 
 
 def _under(trial: Trial, attacks: Attacks) -> Trial:

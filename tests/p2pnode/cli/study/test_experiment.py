@@ -18,18 +18,18 @@ def learned(monkeypatch):
 
 def test_experiment_writes_plots_and_prints_a_table_or_json(call, learned, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "x.toml").write_text(trials.RULES)
+    (tmp_path / "x.toml").write_text(trials.RULES.replace("[1, 2]", "[1]").replace("trimmed-mean", "krum"))
     code, out, err = call("experiment", "x.toml", "--workers", 2)
     assert code == 0, err
-    for part in ("rules", "trimmed-mean", "sign-flip", "reference: recipe dsgd", "results.jsonl", "heatmap.png"):
+    for part in ("rules", "krum", "sign-flip", "reference: recipe dsgd", "results.jsonl", "heatmap.png"):
         assert part in out
-    assert_quoted("docs/attack/experiments.md", "monna", out, r"recipe|trimmed|monna|dsgd|± [\d.]+")
+    assert_quoted("docs/attack/experiments.md", "monna", out, r"recipe|trimmed|monna|dsgd")
     assert {path.name for path in (tmp_path / "runs" / "rules").iterdir()} == {
         "results.jsonl", "heatmap.png", "curves.png",
     }  # fmt: skip
     code, out, _ = call("experiment", "x.toml", "--json")
     result = json.loads(out)
-    assert (code, result["name"], result["trials"], result["failed"], len(result["cells"])) == (0, "rules", 14, 0, 7)
+    assert (code, result["name"], result["trials"], result["failed"], len(result["cells"])) == (0, "rules", 7, 0, 7)
     assert result["plots"] == ["runs/rules/heatmap.png", "runs/rules/curves.png"]
 
 

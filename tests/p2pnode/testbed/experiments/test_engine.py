@@ -63,7 +63,7 @@ def test_failed_trials_and_dead_workers_affect_no_other_trial(tmp_path):
     result = run(experiment(tmp_path, FAILURES), tmp_path / "out", local, perform=dying)
     errors = {cell["attack"]: cell["errors"].get("1") for cell in result["cells"]}
     assert "invalid outcome" in errors.pop("alie")
-    assert errors["sign-flip"].partition(" in ")[2].endswith("trials.py, line 48")
+    assert errors["sign-flip"].partition(" in ")[2].endswith("trials.py, line 57")
     errors["sign-flip"] = errors["sign-flip"].partition(", raised")[0]
     assert errors == {
         "sign-flip": "ValueError: lost the way",
