@@ -36,6 +36,7 @@ from torch import distributed, nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
+from torch.nn.utils import prune
 from torch.testing._internal.distributed.fake_pg import FakeStore
 from torch.utils.data import DataLoader
 
@@ -482,6 +483,14 @@ def test_lightning_keeps_the_traces_of_a_validation(tmp_path):
     assert not trainer.callback_metrics
     if Version(lightning.__version__) >= Version("2.6"):  # which began to validate at intervals of time
         assert 0 < trainer._last_val_time <= time.monotonic()
+
+
+@asserts("_orig", "_g", "_v")
+@pytest.mark.filterwarnings("ignore::FutureWarning")
+def test_hooks_name_their_parameters_after_the_weight_that_they_compute():
+    pruned, normalised = prune.identity(nn.Linear(2, 2), "weight"), nn.utils.weight_norm(nn.Linear(2, 2))
+    assert pruned.state_dict().keys() == {"bias", "weight_orig", "weight_mask"}
+    assert normalised.state_dict().keys() == {"bias", "weight_g", "weight_v"}
 
 
 @asserts("_dynamo")

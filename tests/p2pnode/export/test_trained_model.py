@@ -5,8 +5,11 @@ import json
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
+from torch import nn
 from torch.nn import functional
+from torch.nn.utils import prune, weight_norm
 
+import p2pnode
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import P2PNodeError
@@ -16,6 +19,7 @@ from p2pnode.node.runtime.task_setup import build_trainer
 from p2pnode.training.tasks.task import build
 from p2pnode.training.tasks.user_task import built_own
 from tests.loopback import found_network
+from tests.loops import Loop, a_model, homes_for
 from tests.own_code import found_own, written
 from tests.raising import raises
 
@@ -134,3 +138,72 @@ def test_task_code_can_be_given_for_a_home_without_it(home, code, monkeypatch):
     with raises("task.code-not-given"):
         load_from_home(home)
     assert torch.equal(load_from_home(home, code).trainer.vector, load_from_home(home, code).trainer.vector)
+
+
+FEATURES = torch.randn(64, 4, generator=torch.Generator().manual_seed(0))
+
+
+class Net(nn.Sequential):
+    def __init__(self, *more):
+        super().__init__(nn.Linear(4, 4).requires_grad_(False), nn.Linear(4, 4), *more, nn.Linear(4, 1))
+
+
+def normed():
+    return Net(nn.BatchNorm1d(4))
+
+
+def fitted(folder, make, name, personal=None):
+    """Returns a home that `fit` has trained, and the model."""
+    training = {"task": name, "lr": 0.01}
+    [home] = homes_for(model := make(), folder, training=training, personal=personal, name="trimmed")
+    p2pnode.fit(
+        model, (FEATURES, FEATURES[:, :1]), functional.mse_loss, home.path, metric=lambda *_: 0.0, personal=personal
+    )
+    return home, model
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")
+@pytest.mark.parametrize(
+    ("make", "name", "personal"), [(Net, "net", None), (normed, "normed", None), (Net, "net", "2")]
+)
+def test_model_alone_exports_the_trained_weights(call, tmp_path, make, name, personal):
+    home, model = fitted(tmp_path / "net", make, name, personal)
+    out = tmp_path / "out.safetensors"
+    command = "export", home.path, out, "--task", f"{__name__}:{make.__name__}"
+    code, _, error = call(*command)
+    assert code == 0, error
+    torch.testing.assert_close(load_file(out), dict(model.state_dict()), rtol=0, atol=0)
+    assert "no data" in call(*command, "--format=onnx")[2]
+
+    home.model.unlink()  # An unfinished run has only a checkpoint.
+    out.unlink()
+    code, _, error = call(*command)
+    if make is Net and personal is None:
+        assert code == 0, error
+        torch.testing.assert_close(load_file(out), dict(model.state_dict()), rtol=0, atol=0)
+        assert "another" in call(*command[:-1], f"{__name__}:normed")[2]
+    else:
+        assert (bool(code), "p2pnode.task(" in error, out.exists()) == (True, True, False)
+
+
+@pytest.mark.parametrize("recipe", ["consensus", "trimmed"])
+def test_model_alone_exports_the_checkpoint_of_a_script(call, tmp_path, recipe):
+    [home], loop = homes_for(model := a_model(), tmp_path, name=recipe), Loop(model)
+    loop.run(home)
+    home.model.unlink()
+    code, _, error = call("export", home.path, out := tmp_path / "out.safetensors", "--task", "tests.loops:a_model")
+    assert code == 0, error
+    torch.testing.assert_close(load_file(out), dict(loop.model.state_dict()), rtol=0, atol=0)
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning")
+@pytest.mark.parametrize("change", [lambda one: prune.l1_unstructured(one, "weight", 0.5), weight_norm])
+def test_weight_that_torch_computes_from_saved_ones_is_not_missing(call, tmp_path, change):
+    def make():
+        change((model := Net())[1])
+        model[1].scale = torch.ones(2)
+        return model
+
+    home, _ = fitted(tmp_path / "net", make, "net")
+    assert "without  1.scale: " in call("export", home.path, tmp_path / "out.safetensors")[1]
+    assert "1.weight" not in home.log.read_text()
