@@ -65,6 +65,13 @@ def test_initial_score_counts_if_the_evaluation_works_only_inside_the_block(tmp_
     assert [one.kind for one in network.result.verdicts] == ["no better"]
 
 
+def test_evaluation_that_works_only_at_the_end_loses_the_earlier_scores_and_not_the_run(tmp_path):
+    home, loop = script_at(tmp_path)
+    with loop.attach(home, evaluate=lambda _: {"loss": {5: 1.5}[network.round]}) as network:
+        loop.train(20)
+    assert network.result.loss == 1.5
+
+
 def test_script_without_a_score_of_its_final_model_is_told_until_it_reports_one(tmp_path):
     home, loop = script_at(tmp_path)
     network = loop.run(home)
