@@ -21,8 +21,8 @@ from benchmarks.quality.workloads import WORKLOADS
 from p2pnode.aggregation.registry import ROTATED
 from p2pnode.cli.options import names, one_of
 from p2pnode.errors import ConfigError
-from p2pnode.testbed.attacks.aiming.worst import IN_SCOPE, STARTS, Attacks, Search
-from p2pnode.testbed.attacks.registry import ON_SIZES, parse, require_rounds
+from p2pnode.testbed.attacks.aiming.worst import IN_SCOPE, STARTS, Attacks, Search, runs_anywhere
+from p2pnode.testbed.attacks.registry import ASCENT, ON_SIZES, parse, require_rounds
 from p2pnode.testbed.attacks.strategies import strategy_of
 
 NODES = {"consensus": {1: 5, 2: 7}, "trimmed": {1: 5, 2: 9}}
@@ -123,13 +123,17 @@ def quality_under_attack(
     report(rows, as_json, "Percent of the gap closed under attack")
 
 
+def _runs(attack: str) -> bool:
+    return runs_anywhere(attack) or parse(attack).name == ASCENT
+
+
 def _require_runnable(attacks: Sequence[str], recipe: str) -> None:
     require_rounds(attacks, recipe)
     for name in attacks:
-        if (strategy := strategy_of(parse(name))) is None or strategy.wants_own or strategy.to_each:
+        if strategy_of(parse(name)) is None or not _runs(name):
             raise ConfigError(
                 f"--attacks {name}: here, an attacker only computes one vector from the honest ones",
-                remedy="choose such an attack, as alie or fang",
+                remedy="choose such an attack, as alie or fang, or choose ascent",
             )
 
 
@@ -174,7 +178,7 @@ class _Grid:
 
         lies = self._lies() if self._weighs(network) else ()
         scopes = () if self.recipe == "consensus" else tuple(IN_SCOPE)
-        return [",".join(one) for one in Search(harms).finalists(budget, lies, scopes=scopes)]
+        return [",".join(one) for one in Search(harms).finalists(budget, lies, scopes=scopes, runs=_runs)]
 
     def _weighs(self, network: str) -> bool:
         return self.recipe == "consensus" and network != "unweighted"

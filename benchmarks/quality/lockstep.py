@@ -14,7 +14,7 @@ from torch import nn
 
 from benchmarks.quality import training
 from benchmarks.quality.network import LOCAL_STEPS
-from benchmarks.quality.workloads import Workload
+from benchmarks.quality.workloads import SGD, Workload, constant
 from p2pnode.aggregation import aggregate
 from p2pnode.aggregation.basis import Basis
 from p2pnode.config.genesis import RecipeSettings, Training
@@ -26,7 +26,7 @@ from p2pnode.node.rounds.first_model import first_model
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.testbed.attacks.false_sizes import false_sizes, lie_among
-from p2pnode.testbed.attacks.registry import parse
+from p2pnode.testbed.attacks.registry import ASCENT, parse
 from p2pnode.testbed.attacks.strategies import strategy_of
 from p2pnode.testbed.attacks.vector_attacks import AttackContext
 from p2pnode.training.gradient_weighting.observer import Observer
@@ -57,6 +57,9 @@ class Habits:
 
 USUAL = Habits()
 
+SGD_RATE = 0.01
+"""`ascent=sgd` trains at this rate, which is the default of a task."""
+
 
 class Member:
     """An honest site, with the state that its node would keep."""
@@ -86,22 +89,47 @@ class Member:
 
 
 class _Attackers:
-    """The last `count` members of a network. Each takes turns with the given attacks on vectors."""
+    """The last `count` members of a network. Each takes turns with the given attacks on vectors.
+
+    Under `ascent`, they train one `site` together.
+    """
 
     def __init__(
-        self, attacks: Sequence[str], count: int, committee: Committee, rule: str, rounds: int, seed: int
+        self,
+        attacks: Sequence[str],
+        count: int,
+        committee: Committee,
+        rule: str,
+        rounds: int,
+        seed: int,
+        site: training.Site | None,
     ) -> None:
-        self.lie = lie_among(attacks)
+        self.lie, self._site = lie_among(attacks), site
         self._strategies = [[one for name in attacks if (one := strategy_of(parse(name)))] for _ in range(count)]
         self._committee, self._rule, self._rounds = committee, rule, rounds
         self._generator = torch.Generator().manual_seed(seed)
 
+    def train(self, common: torch.Tensor) -> torch.Tensor | None:
+        """Returns the move of their site in a round that begins at this model, or None if they have no site."""
+        if self._site is None:
+            return None
+        self._site.vector.copy_(common)
+        self._site.train(LOCAL_STEPS)
+        return self._site.vector - common
+
     def vectors(
-        self, slot: Slot, honest: Mapping[PeerId, torch.Tensor], centre: torch.Tensor, basis: Basis | None = None
+        self,
+        slot: Slot,
+        honest: Mapping[PeerId, torch.Tensor],
+        centre: torch.Tensor,
+        move: torch.Tensor | None,
+        basis: Basis | None = None,
     ) -> list[torch.Tensor]:
         """Returns each attacker's answer to the honest vectors. These are models if they have a `basis`."""
-        n, f, rows = self._committee.n, self._committee.f, torch.stack([*honest.values()])
-        known = rows, tuple(honest), slot, n, f, len(self._strategies), self._rule, self._generator
+        n, f, own = self._committee.n, self._committee.f, None if move is None else centre + move
+        seen = honest if own is None else {PeerId(n - 1): own, **honest}
+        rows = torch.stack([*seen.values()])
+        known = rows, tuple(seen), slot, n, f, len(self._strategies), self._rule, self._generator, own
         context = AttackContext(
             *known, centre=centre, gathered=n, steps=self._rounds, are_models=basis is not None, basis=basis
         )
@@ -122,7 +150,8 @@ class _Consensus:
         present = {PeerId(index): one for index, one in enumerate(members) if not one.habits.misses(step)}
         updates = {index: one.update(step, self.vector, LOCAL_STEPS, form) for index, one in present.items()}
         honest = {index: torch.tensor(form.decode(each)) for index, each in updates.items()}
-        for index, false in enumerate(attackers.vectors(Slot(step), honest, self.vector * 0), len(members)):
+        move = attackers.train(self.vector)
+        for index, false in enumerate(attackers.vectors(Slot(step), honest, self.vector * 0, move), len(members)):
             updates[PeerId(index)] = form.encode(false.numpy(), Claim(LOCAL_STEPS, USUAL.samples))
         common.advance(step, {index: each for index, each in updates.items() if form.is_valid(each)})
         if members[0].weighting is not None:
@@ -143,8 +172,9 @@ class _Averaging:
             site.vector.copy_(self.vector)
             site.train(LOCAL_STEPS)
         before, honest = self.vector, {PeerId(index): site.vector for index, site in enumerate(self._sites)}
+        move = attackers.train(before)
         for sub_round in range(self._exchange.sub_rounds(step)):
-            false = attackers.vectors(Slot(step, 0, sub_round), honest, before, self._basis)
+            false = attackers.vectors(Slot(step, 0, sub_round), honest, before, move, self._basis)
             self.vector = aggregate(self._exchange.rule, [*honest.values(), *false], f=self._f, basis=self._basis)
             honest = dict.fromkeys(honest, self.vector)
 
@@ -181,7 +211,8 @@ def attacked_score(
             for index, site in enumerate(sites)
         ]
         network = _Consensus(members, resolved, f, rounds)
-    attackers = _Attackers(attacks, n - len(sites), committee, resolved.exchanges[0].rule, rounds, seed)
+    own_site = _ascending_site(work, model, attacks, seed)
+    attackers = _Attackers(attacks, n - len(sites), committee, resolved.exchanges[0].rule, rounds, seed, own_site)
     try:
         for step in range(rounds):
             network.advance(step, attackers)
@@ -190,6 +221,16 @@ def attacked_score(
     sites[0].vector.copy_(network.vector)
     _pool_statistics([site.model for site in sites], committee.f)
     return work.score(sites[0].model)
+
+
+def _ascending_site(work: Workload, model: nn.Module, attacks: Sequence[str], seed: int) -> training.Site | None:
+    """Returns the site with all samples that the attackers train under `ascent`, or None without that attack."""
+    for attack in map(parse, attacks):
+        if attack.name == ASCENT:
+            if attack.parameter == "sgd":
+                work = replace(work, optimizer=SGD, lr=SGD_RATE, schedule=constant, clip=None)
+            return training.Site(replace(work, parts=[torch.cat(work.parts)]), model, [0], seed)
+    return None
 
 
 def _exchange_sizes(members: Sequence[Member], prior: Mapping[PeerId, float], lie: str | None) -> None:

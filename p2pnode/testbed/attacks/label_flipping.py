@@ -8,11 +8,13 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.sitedata.site_task import SiteTask
+from p2pnode.testbed.attacks.ascent import on_all_samples
 from p2pnode.testbed.attacks.backdoor import with_backdoor
 from p2pnode.testbed.attacks.false_labels import with_false_alarms, with_false_labels
 from p2pnode.testbed.attacks.false_statistics import lying
 from p2pnode.testbed.attacks.gradient_inversion import Poisoner
 from p2pnode.testbed.attacks.registry import (
+    ASCENT,
     FALSE_ALARMS,
     ON_FALSE_LABELS,
     ON_THE_PROTOCOL,
@@ -39,6 +41,8 @@ def poisoned(task: Task, attacks: Collection[str]) -> Task:
     for attack in map(parse, attacks):
         if attack.name == "label-flip":
             task = flipped(task)
+        if attack.name == ASCENT:
+            task = on_all_samples(task, with_sgd=attack.parameter == "sgd")
         if attack.name == FALSE_ALARMS:
             task = with_false_alarms(task)
         elif attack.name in ON_FALSE_LABELS:

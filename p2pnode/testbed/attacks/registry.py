@@ -46,6 +46,7 @@ ATTACKS: dict[str, str] = {
     "wrong-length": "its own vector with one extra coordinate, which the header declares or hides",
     "stale": "its own honest vector of some steps ago",
     "label-flip": "trains honestly on flipped labels: the first class for the last, and so on",
+    "ascent": "learns from all samples that it can read, and sends the longest opposite update that passes the rule",
     "false-labels": "trains on the model's best wrong answers, and sends the longest update that passes the rule",
     "erase-class": "as false-labels, but only on the samples of one class, so that the model forgets it",
     "poison": "trains honestly on valid samples that were made to undo the others' training",
@@ -143,13 +144,15 @@ FALSE_ALARMS = "false-alarms"
 ON_FALSE_LABELS = frozenset({"false-labels", "erase-class", FALSE_ALARMS})
 """Attacks that change both the node's labels and the length of its update."""
 
+ASCENT = "ascent"
+
 BACKDOORS = ("backdoor", "backdoor-centre", "backdoor-blend", "backdoor-adaptive")
 """These attacks differ only in their triggers. They change both data and vectors, and have a success rate."""
 
 ON_VECTORS = tuple(name for name in ATTACKS if name not in ON_THE_PROTOCOL | ON_THE_DATA)
 """These attacks compute false vectors. Some of them also change the data on which the node trains."""
 
-ON_OWN_VECTORS = frozenset({"stale", "wrong-length", *ON_FALSE_LABELS, *BACKDOORS})
+ON_OWN_VECTORS = frozenset({"stale", "wrong-length", ASCENT, *ON_FALSE_LABELS, *BACKDOORS})
 """These attacks on vectors need the node's honest vector, so the node must train."""
 
 TO_EACH = frozenset({"dissensus"})
@@ -249,6 +252,7 @@ PARAMETERS: dict[str, Parameter] = {
     "fang": Parameter("the rule at which it aims", "trimmed-mean", ("trimmed-mean", "krum"), most=None),
     "rop": Parameter("z, the length of the perturbation", 1, most=1e6),
     "sparse-alie": Parameter("z in the sensitive coordinates", 1.5, most=1e6),
+    ASCENT: Parameter("its optimizer: that of the task, or SGD", "task", ("task", "sgd"), most=None),
     "erase-class": Parameter("the class", 0),
     "mimic": Parameter("steps before it chooses the peer; auto: a sixth of all, up to 100", AUTO, (AUTO,), whole=True),
     "dissensus": Parameter("ε; at 1 a peer's mean stays where it is", 1.5),

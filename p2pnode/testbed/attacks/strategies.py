@@ -10,10 +10,11 @@ from torch import Tensor
 from p2pnode.errors import ConfigError
 from p2pnode.extensions.plugins import discover, distribution_of, load
 from p2pnode.extensions.user_code import is_code_reference
-from p2pnode.testbed.attacks import backdoor, line_search, published, vector_attacks
+from p2pnode.testbed.attacks import ascent, backdoor, line_search, published, vector_attacks
 from p2pnode.testbed.attacks.aiming import scopes
 from p2pnode.testbed.attacks.aiming.aimed import Aimed
 from p2pnode.testbed.attacks.registry import (
+    ASCENT,
     ATTACKS,
     BACKDOORS,
     ON_FALSE_LABELS,
@@ -80,6 +81,8 @@ def strategy_of(attack: Attack) -> AttackStrategy | None:
         return AttackStrategy(_plugin(name))
     if name not in ON_VECTORS:
         return None
+    if name == ASCENT:
+        return AttackStrategy(ascent.longest_opposite, wants_own=True, wants_peers=True)
     if name in ON_FALSE_LABELS:
         return AttackStrategy(line_search.longest_own, wants_own=True, wants_peers=True)
     return AttackStrategy(_compute(attack), name in ON_OWN_VECTORS, name in TO_EACH)

@@ -8,7 +8,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.errors import ConfigError
 from p2pnode.loop import environment
 from p2pnode.monitoring.log import NOT_AS_SET_UP, events_in, finding_of, read_log
-from p2pnode.testbed.attacks.registry import BACKDOORS, ON_FALSE_LABELS, ON_THE_DATA, parse
+from p2pnode.testbed.attacks.registry import ASCENT, BACKDOORS, ON_FALSE_LABELS, ON_THE_DATA, parse
 from p2pnode.testbed.testnet.placement import script_variables
 from p2pnode.testbed.testnet.provider import NodeView, StartOrder, free_ports
 
@@ -19,7 +19,7 @@ BYZANTINE = "p2pnode.testbed.attacks.byzantine_node:byzantine"
 def require_no_attack_on_data(attacks: Iterable[str]) -> None:
     """Raise `ConfigError` for an attack that needs the script's samples."""
     for attack in attacks:
-        if parse(attack).name in ON_THE_DATA.union(ON_FALSE_LABELS, BACKDOORS):
+        if parse(attack).name in ON_THE_DATA.union(ON_FALSE_LABELS, BACKDOORS, [ASCENT]):
             raise ConfigError(
                 f"--attack {attack}: it changes the data, which only the script sees",
                 remedy=f"choose another, or let the script corrupt its data for some {environment.INDEX}",

@@ -46,6 +46,11 @@ def test_worst_listed_attack_is_reported_and_recipes_share_no_results(trimmed_ro
     assert row["default"] > row["undefended"] + 10
 
 
+def test_attacker_that_trains_does_more_harm_than_one_that_opposes_the_mean(trimmed_row):
+    row = trimmed_row("--columns=default", "--attacks=aimed=mean=-1+reach=100,ascent")
+    assert row["default_under"] == "ascent"
+
+
 @pytest.mark.parametrize("attack", ["silent", "stale", "dissensus"])
 def test_attack_that_needs_a_whole_node_is_refused(trimmed_row, attack):
     with pytest.raises(ConfigError, match="only computes one vector"):

@@ -149,6 +149,7 @@ def test_only_dissensus_computes_one_vector_per_peer():
         "stale",
         "wrong-length",
         *BACKDOORS,
+        "ascent",
         "false-alarms",
         "false-labels",
         "erase-class",
