@@ -321,6 +321,11 @@ class NodeThread(Backend):
             self.result = replace(self.result, failure=with_remedy(UNCOUNTED, self._model.entry.count_steps))
             self.result.save(self._home)
         self.result.require_success()
+        if self._genesis.resolved_recipe.consensus is None and (reported := self._learner.reported) is not None:
+            # The script's `evaluate` has reported this of the final model. A score that it has returned comes first.
+            added = {name: value for name, value in reported.metrics.items() if name not in self.result.metrics}
+            lacks_loss = self.result.loss is None and not math.isnan(reported.loss)
+            self.report(added | ({"loss": reported.loss} if lacks_loss else {}))
 
     def _steps_left(self, position: Position) -> int:
         """Returns the number of optimizer steps that the network's rounds have room for, from this position on."""

@@ -114,6 +114,8 @@ class ComputeWorker(Worker):
         if checkpoint is not None:
             self.stepper.restore({name: torch.from_numpy(array) for name, array in checkpoint.tensors.items()})
             self.model_step = self.saved_step = checkpoint.step
+        elif examiner is not None and recipe.patience_max_s:
+            self._own_scores.add_initial()  # The node has no links yet, so its peers' wait at the start covers this.
         if genesis.certify:
             self.final = FinalModel(member.home, genesis, trainer, log)
             self.replica = ClosingReplica(self, self.final, genesis)
@@ -125,7 +127,7 @@ class ComputeWorker(Worker):
         match action.job:
             case ComputeUpdate(step):
                 self._begin(step)
-                if step == 0:
+                if step == 0 and self._examiner is None:
                     self._own_scores.add_initial()
                 with self._phases.during("gradient"):
                     vector = self._local.train(step)
@@ -233,14 +235,12 @@ class ComputeWorker(Worker):
     def _evaluate(self, steps: int, samples: int | None) -> Evaluation | None:
         """Evaluates the model on the way, and keeps the score for the verdicts.
 
-        A script is asked after every step. Its reports are no scores, because they may be of its training data.
+        A script only reports on the way, perhaps of its training data. Its `evaluate` may take longer than the peers
+        wait, so the node calls it only before the first step and after the last.
         """
-        seen, every = super()._evaluate(steps, samples), self._config.evaluate_every
+        seen = super()._evaluate(steps, samples)
         if self._examiner is None:
             self._own_scores.add(steps, self._score_of(seen))
-        elif every and steps % every == 0 and (score := self._measure(steps)) is not None:
-            self._own_scores.add(steps, score)
-            return seen or self._note_evaluation(steps, score.as_evaluation())
         return seen
 
     def _evaluate_final(self) -> Evaluation | None:
@@ -248,6 +248,7 @@ class ComputeWorker(Worker):
         if self._examiner is None:
             score = self._score_of(seen := super()._evaluate(self._steps, None))
         else:
+            self.trainer.evaluate(None)  # This drops a report of an earlier model.
             score = self._measure(self.model_step)
             seen = self._note_evaluation(self.model_step, None if score is None else score.as_evaluation())
         if score is not None:
