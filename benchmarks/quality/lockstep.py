@@ -91,7 +91,7 @@ class Member:
 class _Attackers:
     """The last `count` members of a network. Each takes turns with the given attacks on vectors.
 
-    Under `ascent`, they train one `site` together.
+    Under `ascent`, they train one `site` together, and state no gradient sizes. Then they run no other attack.
     """
 
     def __init__(

@@ -64,6 +64,8 @@ class MiniBatches:
         grow: bool,
     ) -> None:
         require_batch(schedule, len(indices))
+        if task.draws_all:
+            indices = torch.arange(len(task.train), device="cpu")
         weights = None if task.train.weights is None else task.train.weights[indices]
         if weights is not None and not weights.any():
             raise ConfigError(

@@ -356,12 +356,20 @@ def check_attacks(names: Iterable[str]) -> None:
     """Check all names. This runs the user's own code, but loads no plug-in.
 
     Raises:
-        ConfigError: if an attack is unknown, or the user's own code fails.
+        ConfigError: if an attack is unknown, two attacks cancel each other, or the user's own code fails.
     """
+    names = list(names)
     for name in names:
         attack = parse(name)
         if is_code_reference(attack.name):
             load_attack(attack.name)
+    false_samples = {"label-flip", *POISONS, *ON_FALSE_LABELS, *BACKDOORS}
+    if _first_among(names, {ASCENT}) and (other := _first_among(names, false_samples)):
+        raise ConfigError(
+            f"attack = {other!r}: ascent negates what the node learns, and so would undo the harm of its false samples",
+            remedy="choose one of the two",
+            code="attack.cancels-ascent",
+        )
 
 
 def setting_of(text: str) -> str:

@@ -55,6 +55,7 @@ class Task:
             gradient is added after clipping. None means no penalty.
         class_shares: A function that returns how many samples of each class the network has, if the members agree on
             these counts; see `balance`.
+        draws_all: True for a Byzantine node that draws its batches from all of `train`, and not from its part.
         may_balance: False for a Byzantine node that ignores the genesis' setting `balance`.
         adds_noise: False for a Byzantine node that omits the noise which the genesis' setting `privacy` requires.
         default_gpu: True if the user had made a GPU torch's default device when the task was made; see `defaults_on`.
@@ -77,6 +78,7 @@ class Task:
     may_balance: bool = True
     adds_noise: bool = True
     default_gpu: bool = False
+    draws_all: bool = False
 
     def defaults_on(self, device: torch.device) -> AbstractContextManager[object]:
         """Returns the context in which the model and the loss run if the model is on this device.

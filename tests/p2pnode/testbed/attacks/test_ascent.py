@@ -8,12 +8,13 @@ import torch
 from p2pnode.config.genesis import Training
 from p2pnode.protocols.header import Slot
 from p2pnode.testbed.attacks.label_flipping import poisoned
-from p2pnode.testbed.attacks.registry import parse
+from p2pnode.testbed.attacks.registry import check_attacks, parse
 from p2pnode.testbed.attacks.strategies import strategy_of
 from p2pnode.testbed.attacks.vector_attacks import AttackContext, unit
 from p2pnode.testbed.simulation.trial import Trial, perform
 from p2pnode.training.tasks.task import build
 from p2pnode.training.trainer import Trainer
+from tests.raising import raises
 
 
 def first_move(task, attacks, rows):
@@ -28,6 +29,17 @@ def test_attacker_learns_from_all_samples_whatever_its_own_part():
     two_classes = (task.train.labels < 2).nonzero()[:, 0]
     honest, attacker = (first_move(task, attacks, two_classes) for attacks in ([], ["ascent"]))
     assert unit(attacker) @ unit(pooled) > 0.6 > unit(honest) @ unit(pooled)
+
+
+def test_attacker_with_data_of_its_own_trains_on_them_as_they_are():
+    task, rows = replace(build("digits", None), shared=False), torch.arange(300)
+    assert torch.equal(first_move(task, ["ascent"], rows), first_move(task, [], rows))
+
+
+@pytest.mark.parametrize("other", ["label-flip", "false-labels", "poison=0.5", "backdoor"])
+def test_false_samples_are_refused_beside_ascent(other):
+    with raises("attack.cancels-ascent", match=other):
+        check_attacks([other, "ascent=sgd"])
 
 
 def test_only_sgd_replaces_the_optimizer_of_the_task():
