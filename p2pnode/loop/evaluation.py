@@ -139,8 +139,8 @@ class Evaluator:
     All ranks call it because it may use collective operations. Only the result of rank 0 counts.
 
     Before the with block has begun, the function may lack variables that the block defines. If it fails then, it gets
-    the same model again at the first optimizer step. A second failure on the initial model is an error if the network
-    scores a common model. Any other failure only loses that score, and gives a warning.
+    the same model again at the first optimizer step. A second failure on the initial model is an error. Any later
+    failure only loses that score, and gives a warning.
 
     Attributes:
         running: During a call, this holds the model's round and whether it is the common model. Otherwise it is None.
@@ -180,14 +180,14 @@ class Evaluator:
             self._postponed = position, self._model.snapshot(self._model.changing)
         return score
 
-    def catch_up(self, *, is_required: bool) -> tuple[int, Score] | None:
+    def catch_up(self) -> tuple[int, Score] | None:
         """Repeats an evaluation that failed before the with block, on the weights that the model had then.
 
         It is called after the first optimizer step. It returns the model's round and its score, or None if there is no
         new score.
 
         Raises:
-            ConfigError: The evaluation of the initial model fails again, although its score `is_required`.
+            ConfigError: The evaluation of the initial model fails again.
         """
         if self._postponed is None:
             return None
@@ -198,7 +198,7 @@ class Evaluator:
             score, error = self._call(position)
         finally:
             present.restore()
-        if error is not None and is_required and not position.round:
+        if error is not None and not position.round:
             raise error
         if error is not None:
             self._warn(_lost_score(error))

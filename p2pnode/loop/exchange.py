@@ -320,7 +320,7 @@ class AttachSession:
             self.checked(optimizer)
         self.model.require_same_parameters()
         with self.swapper.holding(None):
-            if late := self.evaluator.catch_up(is_required=self.position.score_every > 0):
+            if late := self.evaluator.catch_up():
                 self.backend.hand_in(*late)
 
     def _refusing(self, work: Callable[[], None]) -> None:

@@ -124,7 +124,7 @@ class NodeThread(Backend):
         self._steps_per_round: StepsPerRound | None = None
 
     def start(self, evaluate: Callable[[int, bool], Score | None] | None) -> Position:
-        self._examiner = LoopExaminer(self._in_the_loop, evaluate)
+        self._evaluate, self._examiner = evaluate, LoopExaminer(self._in_the_loop, evaluate)
         home, config, module = self._home, self._config, self._model.module
         self._held.enter_context(home.lock())
         self._held.enter_context(decoupled_output(self._console))
@@ -304,6 +304,8 @@ class NodeThread(Backend):
     def _conclude(self) -> None:
         """Completes a run after the node's thread has ended: saves the final model, and raises the run's failure if
         any.
+
+        If the run has no score yet, the script's `evaluate` scores the final model for the result.
         """
         if self._failure is not None:
             raise self._failure
@@ -321,11 +323,10 @@ class NodeThread(Backend):
             self.result = replace(self.result, failure=with_remedy(UNCOUNTED, self._model.entry.count_steps))
             self.result.save(self._home)
         self.result.require_success()
-        if self._genesis.resolved_recipe.consensus is None and (reported := self._learner.reported) is not None:
-            # The script's `evaluate` has reported this of the final model. A score that it has returned comes first.
-            added = {name: value for name, value in reported.metrics.items() if name not in self.result.metrics}
-            lacks_loss = self.result.loss is None and not math.isnan(reported.loss)
-            self.report(added | ({"loss": reported.loss} if lacks_loss else {}))
+        unscored = self.result.scores is None and self.result.loss is None
+        if unscored and self._evaluate and (score := self._evaluate(self._completed, True)):
+            # This recipe has no common model that could have been scored during the run.
+            self.report({"loss": score.loss, **score.metrics})
 
     def _steps_left(self, position: Position) -> int:
         """Returns the number of optimizer steps that the network's rounds have room for, from this position on."""

@@ -174,7 +174,7 @@ def _resume(context: WorkerContext, prepared: Prepared, stores: Stores, vectors:
     if recipe.consensus is None:
         from p2pnode.node.steps.resume import resume_steps
 
-        resumed = resume_steps(context, prepared, stores, vectors)
+        resumed = resume_steps(context, prepared.learner, stores, vectors)
     elif recipe.collusion or recipe.shares_noise:
         from p2pnode.node.rounds.masked.resume import resume_masked_rounds
 

@@ -8,7 +8,6 @@ from p2pnode.node.rounds.payloads import RoundWork
 from p2pnode.node.rounds.round_driver import RoundDriver
 from p2pnode.node.runtime.driver import Driver, DriverContext
 from p2pnode.node.runtime.resume import Resumed, driving
-from p2pnode.node.runtime.startup.preparation import Prepared
 from p2pnode.node.runtime.startup.stores import Stores
 from p2pnode.node.runtime.worker import WorkerContext
 from p2pnode.node.steps.own_proposals import ProposalStore
@@ -20,16 +19,16 @@ from p2pnode.storage.vector_store import VectorStore
 from p2pnode.training.learner import Learner
 
 
-def resume_steps(context: WorkerContext, prepared: Prepared, stores: Stores, vectors: VectorStore) -> Resumed:
+def resume_steps(context: WorkerContext, learner: Learner, stores: Stores, vectors: VectorStore) -> Resumed:
     """Builds the worker of an asynchronous recipe, and returns it with the step in which the node resumes.
 
     That is the last step in which the node proposed, the checkpoint's, or the first in which the signer may sign:
     whichever is latest. An older checkpoint gives a stale model, which the step's exchanges replace.
     """
-    member, signer, learner = context.member, stores.signer, prepared.learner
+    member, signer = context.member, stores.signer
     genesis, dtype = member.genesis, member.genesis.resolved_recipe.dtype
     proposals = ProposalStore(stores.outbox, vectors, signer.is_reserved, dtype, context.phases, member.log)
-    worker = ComputeWorker(context, learner, proposals, stores.checkpoint(member), prepared.examiner)
+    worker = ComputeWorker(context, learner, proposals, stores.checkpoint(member))
     min_step = signer.min_step
     # Peers must not wait for a proposal that the signer refuses to sign again.
     proposed = {slot: digest for slot, digest in worker.proposals.recover().items() if slot.step >= min_step}

@@ -5,7 +5,6 @@ arithmetic. This module adds what only a real node needs: saved proposals, check
 """
 
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -14,7 +13,6 @@ import torch
 from numpy.typing import NDArray
 
 from p2pnode.arrays.vectors import Vector, WireVector
-from p2pnode.errors import Interrupted
 from p2pnode.node.events import (
     Aggregated,
     ApplyGradient,
@@ -31,10 +29,7 @@ from p2pnode.node.events import (
 )
 from p2pnode.node.rounds.certified.closing import ClosingReplica
 from p2pnode.node.rounds.certified.final_model import FinalModel
-from p2pnode.node.rounds.scores.claims import Score
-from p2pnode.node.rounds.scores.examiner import Examiner
 from p2pnode.node.rounds.scores.scoreboard import Terms
-from p2pnode.node.rounds.scores.verdicts import not_checked
 from p2pnode.node.runtime.worker import OnStep, Step, Worker, WorkerContext
 from p2pnode.node.steps.own_proposals import ProposalStore
 from p2pnode.node.steps.own_scores import OwnScores
@@ -82,18 +77,12 @@ class ComputeWorker(Worker):
         trainer: Holds the node's model, optimizer and data.
         proposals: Rounds, hashes and saves each vector that the node will propose.
         checkpoint: The state from which the trainer resumes, or None at the start of a run.
-        examiner: Scores the model of a script. It is None for the built-in trainer, which evaluates its own.
     """
 
     replica: ClosingReplica | None = None
 
     def __init__(
-        self,
-        context: WorkerContext,
-        trainer: Learner,
-        proposals: ProposalStore,
-        checkpoint: Checkpoint | None,
-        examiner: Examiner | None = None,
+        self, context: WorkerContext, trainer: Learner, proposals: ProposalStore, checkpoint: Checkpoint | None
     ) -> None:
         super().__init__(context, trainer)
         member = context.member
@@ -106,16 +95,15 @@ class ComputeWorker(Worker):
         self._local = LocalStep(self.stepper, recipe, f, self._steps, self._report_discarded, aggregate_received)
         self._circle = partial(recipe.circle_of, me, genesis.committee, genesis.network)
         self.proposals = proposals
-        self._examiner = examiner
-        self._own_scores = OwnScores(Terms.of(genesis, member.config), self._measure, checkpoint)
+        self._own_scores: OwnScores | None = None
+        if isinstance(trainer, Trainer) and member.config.evaluate_every:
+            self._own_scores = OwnScores(Terms.of(genesis, member.config), self._measure, checkpoint)
         self._check_due = f > 0 and genesis.training.has_coded_model and trainer.private is None
         if harm := weighting_harm(trainer.samples, genesis.training.average_samples, f):
             log.warning("weights slow learning", reason=harm)
         if checkpoint is not None:
             self.stepper.restore({name: torch.from_numpy(array) for name, array in checkpoint.tensors.items()})
             self.model_step = self.saved_step = checkpoint.step
-        elif examiner is not None and recipe.patience_max_s:
-            self._own_scores.add_initial()  # The node has no links yet, so its peers' wait at the start covers this.
         if genesis.certify:
             self.final = FinalModel(member.home, genesis, trainer, log)
             self.replica = ClosingReplica(self, self.final, genesis)
@@ -127,12 +115,10 @@ class ComputeWorker(Worker):
         match action.job:
             case ComputeUpdate(step):
                 self._begin(step)
-                if step == 0 and self._examiner is None:
+                if step == 0 and self._own_scores is not None:
                     self._own_scores.add_initial()
                 with self._phases.during("gradient"):
                     vector = self._local.train(step)
-                if self._examiner is not None:
-                    self._own_scores.add(step, self._examiner.handed_in(step))
                 if self.final is not None:
                     self.final.trained = True
                 return self._propose(Slot(step), vector, lambda digest: UpdateReady(step, digest))
@@ -178,7 +164,8 @@ class ComputeWorker(Worker):
     def save_with(self, more: dict[str, NDArray[Any]]) -> None:
         """Writes a checkpoint that holds these arrays beside the trainer's state."""
         tensors = {name: tensor.numpy() for name, tensor in self.stepper.state(copied=False).items()}
-        self._write_checkpoint(Checkpoint(self.model_step, tensors | self._own_scores.state() | more))
+        scores = {} if self._own_scores is None else self._own_scores.state()
+        self._write_checkpoint(Checkpoint(self.model_step, tensors | scores | more))
 
     def end_with(self, model: Vector) -> None:
         """Replaces the trainer's model by the common one that the members have computed after the last step."""
@@ -221,40 +208,19 @@ class ComputeWorker(Worker):
         if sum(sizes.values()) == len(aggregate) and (text := dropped_changes(sizes, rows, own, aggregate)):
             self._log.warning("changes dropped", step=step, reason=text)
 
-    def _measure(self, steps: int) -> Score | None:
-        """Scores the model after so many steps. It returns None if the site cannot, or a stop has cut that short."""
-        with self._phases.during("evaluation"), suppress(Interrupted):
-            if self._examiner is not None:
-                return self._examiner.score(steps)
-            return self._score_of(self.trainer.evaluate(self._config.evaluate_samples, abort=self._stopped))
-        return None
-
-    def _score_of(self, seen: Evaluation | None) -> Score | None:
-        return None if seen is None or self._stopped() else Score(seen.loss, seen.samples, dict(seen.metrics))
+    def _measure(self) -> Evaluation | None:
+        """Evaluates the model for the verdicts alone. It returns None if a stop has cut the evaluation short."""
+        with self._phases.during("evaluation"):
+            seen = self.trainer.evaluate(self._config.evaluate_samples, abort=self._stopped)
+        return None if self._stopped() else seen
 
     def _evaluate(self, steps: int, samples: int | None) -> Evaluation | None:
-        """Evaluates the model on the way, and keeps the score for the verdicts.
-
-        A script only reports on the way, perhaps of its training data. Its `evaluate` may take longer than the peers
-        wait, so the node calls it only before the first step and after the last.
-        """
         seen = super()._evaluate(steps, samples)
-        if self._examiner is None:
-            self._own_scores.add(steps, self._score_of(seen))
-        return seen
-
-    def _evaluate_final(self) -> Evaluation | None:
-        """Evaluates the final model on all test data, and judges it by the earlier scores."""
-        if self._examiner is None:
-            score = self._score_of(seen := super()._evaluate(self._steps, None))
-        else:
-            self.trainer.evaluate(None)  # This drops a report of an earlier model.
-            score = self._measure(self.model_step)
-            seen = self._note_evaluation(self.model_step, None if score is None else score.as_evaluation())
-        if score is not None:
-            self.verdicts = self._own_scores.verdicts(score)
-        elif self._examiner is not None and not self._stopped():
-            self.verdicts = [not_checked(self.trainer.entry)]
+        if seen is not None and self._own_scores is not None and not self._stopped():
+            if samples is None:  # Only the final evaluation takes all samples.
+                self.verdicts = self._own_scores.verdicts(seen)
+            else:
+                self._own_scores.add(steps, seen)
         return seen
 
     def _propose(self, into: Slot | None, vector: Vector, event: Callable[[Digest], ComputeEvent]) -> Computed:
