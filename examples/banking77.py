@@ -2,7 +2,7 @@
 
     p2pnode testnet --nodes 5 --alpha 0.5 --attack sign-flip -- python examples/banking77.py data/banking77
 
-With `--balance` after the folder, each site corrects for its skew of intents, and an attacker costs less.
+With `--balance` after the folder, each site corrects for its skew of intents, and most attacks cost less.
 
 It needs the extra `transformers`. The folder has train.csv, test.csv and categories.json of Banking77, from
 https://github.com/PolyAI-LDN/task-specific-datasets (CC BY 4.0; Casanueva et al., arXiv 2003.04807).

@@ -194,7 +194,7 @@ def _weights_help(rows: Sequence[int], f: int, *, masked: bool) -> bool:
 def balance(c: Choices, tell: Tell) -> bool:
     if not c.facts.balanced and c.alpha is not None and c.alpha <= _SKEWED_ALPHA and c.privacy is None:
         option = "--balance" if c.facts.balanced is None else "p2pnode.balance(labels) in the script"
-        text = f"the nodes' labels are skewed. With {option}, an attacker costs less"
+        text = f"the nodes' labels are skewed. With {option}, most attacks cost less"
         tell(Finding("default.unbalanced", "note", text))
     return bool(c.facts.balanced)
 
