@@ -234,5 +234,5 @@ def _legend(
             Line2D([], [], color="#333333", linewidth=0.9, linestyle="--", label=f"{dashed} honest node"),
         ]
     figure.legend(
-        handles=handles, loc="outside right upper", fontsize=8, frameon=False, title=shown(experiment.rows or "")
+        handles=handles, loc="outside right center", fontsize=8, frameon=False, title=shown(experiment.rows or "")
     )
