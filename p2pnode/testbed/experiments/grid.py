@@ -60,7 +60,7 @@ from p2pnode.testbed.experiments.provenance import provenance
 from p2pnode.testbed.simulation.schedules import RUSHING_SCHEDULE, SCHEDULES
 from p2pnode.testbed.simulation.sweep import simulated_choices, would_weigh
 from p2pnode.testbed.simulation.trial import Trial
-from p2pnode.training.tasks.user_task import defaults_of
+from p2pnode.training.tasks.user_task import defaults_of, own
 
 NO_ATTACK = "none"
 """Value of `attack` that makes all nodes honest."""
@@ -200,6 +200,8 @@ class TrialSettings(_Shared):
         steps = chosen.steps or task.steps
         self._check_names(attack, chosen)
         require_compatible(chosen)
+        if is_code_reference(self.task) and own(self.task).optimiser is not None:
+            require_compatible(chosen | {"task": self.task, "facts": declaration.Facts(own_optimiser=True)})
         is_baseline = self._averages and not chosen.secure_aggregation and (byzantine > f or (f and not chosen.rounds))
         is_beyond = self.beyond_the_bound or bool(is_baseline)
         self._check_theorem(byzantine, f, chosen, options, steps, is_beyond=is_beyond)

@@ -27,6 +27,19 @@ def of_kind(found, kind):
     return [cell for cell in found.cells if cell.kind == kind]
 
 
+@pytest.mark.parametrize("setting", ["lr = 0.1", "momentum = 0.5", "lr_decay_every = 5", "lr_cooldown = 0.3"])
+def test_setting_of_sgd_is_refused_for_a_task_with_its_own_optimizer(tmp_path, setting):
+    (file := tmp_path / "with_adam.py").write_text(
+        "import torch, p2pnode\n"
+        "adam = lambda model: torch.optim.Adam(model.parameters())\n"
+        "def net(): return torch.nn.Linear(2, 2)\n"
+        "task = p2pnode.task(net, list, torch.nn.MSELoss(), optimizer=adam)\n"
+    )
+    text = f'name = "adam"\n[base]\ntask = "{file}:task"\nnodes = 5\n'
+    assert len(experiment(tmp_path, f"{text}lr_cooldown = 0\n").trials) == 1
+    assert "an optimiser of its own" in refusal(tmp_path, text + setting)
+
+
 def test_a_grid_contains_all_combinations_in_the_order_of_the_file(tmp_path):
     found = experiment(tmp_path)
     assert [tuple(cell.choices.items()) for cell in of_kind(found, "grid")] == [
