@@ -91,7 +91,8 @@ class Member:
 class _Attackers:
     """The last `count` members of a network. Each takes turns with the given attacks on vectors.
 
-    Under `ascent`, they train one `site` together, and state no gradient sizes. Then they run no other attack.
+    Under `ascent`, they train one `site` together, and must run no other attack on vectors. They state gradient sizes
+    only as a lie.
     """
 
     def __init__(

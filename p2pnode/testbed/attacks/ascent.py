@@ -2,7 +2,7 @@
 
 Most attacks on vectors oppose the honest mean, of which much is noise and the sites' differences. This one knows in
 which direction the loss rises, so all that a rule lets pass of it does harm. If the nodes share one data set, it reads
-the samples of all. That stands for an attacker with public data of the same kind.
+the samples of all. That stands for an attacker that knows the sites' data.
 """
 
 from dataclasses import replace
