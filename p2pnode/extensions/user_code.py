@@ -29,6 +29,9 @@ from p2pnode.system.user_files import require_size
 CODE_BYTES_MAX = 2**24
 """A Python file that the user names as code may have at most this many bytes, because Python parses it whole."""
 
+INSTALL_REMEDY = "P2PNODE_INSTALL_REMEDY"
+"""This variable holds the advice for a missing module where pip cannot install one, as in a container."""
+
 _FILE = ".py"
 
 _SIGNALS = (StopIteration, StopAsyncIteration, CancelledError)
@@ -91,6 +94,11 @@ def place_of(error: BaseException) -> str:
     frames = extract_tb(error.__traceback__)
     own = [frame for frame in frames if is_own_file(frame.filename)]
     return "".join(f", raised in {frame.filename}, line {frame.lineno}" for frame in (own or frames)[-1:])
+
+
+def install_remedy(module: str) -> str:
+    """Returns the remedy for a module that the user's code imports, and that is not installed."""
+    return os.environ.get(INSTALL_REMEDY) or f"install {module}"
 
 
 def is_own_file(name: str) -> bool:
@@ -166,7 +174,7 @@ def import_object(text: str, what: str = "task") -> Any:  # noqa: ANN401  any ob
         with user_code_errors(), _no_arguments(place):
             module = importlib.import_module(place) if file is None else _run(file.resolve())
     except Exception as error:
-        remedy = f"install {error.name}" if isinstance(error, ModuleNotFoundError) else "fix it"
+        remedy = install_remedy(str(error.name)) if isinstance(error, ModuleNotFoundError) else "fix it"
         raise ConfigError(
             f"{what} = {text!r}: {place} fails: {describe_error(error)}",
             remedy=remedy,

@@ -5,6 +5,7 @@ There `attach` writes its answer to a file, and ends the script. This module doe
 
 import json
 import os
+import re
 import shlex
 import subprocess
 from collections.abc import Callable, Mapping, Sequence
@@ -15,6 +16,7 @@ from typing import Any
 
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError, P2PNodeError
+from p2pnode.extensions.user_code import install_remedy
 from p2pnode.loop import environment
 from p2pnode.loop.probing.script_output import last_lines
 from p2pnode.storage.start_file import StartFile, scratch_folder
@@ -29,6 +31,9 @@ The second run compares them with its own, to find the weights that are random.
 
 _SHOWN_LINES = 20
 """The error about a failed script shows this many of the last lines of the script's output."""
+
+_MISSING_MODULE = re.compile(r"ModuleNotFoundError: No module named '(.+?)'.*\Z")
+"""This pattern matches the last line of a script that has failed for want of a package."""
 
 _STOP_S = 10.0
 """A probed script has this many seconds to exit after SIGTERM before it is killed."""
@@ -164,8 +169,11 @@ def _failure(command: Sequence[str], code: int, output: Path) -> ConfigError:
     """Returns the error for a script that ended with this exit code and without describing itself."""
     if code:
         lines = "\n".join(last_lines(output, _SHOWN_LINES))
+        missing = _MISSING_MODULE.search(lines)
         return ConfigError(
-            f"{shlex.join(command)}: it fails with exit code {code}", remedy=f"fix it\n{lines}", code="script.failed"
+            f"{shlex.join(command)}: it fails with exit code {code}",
+            remedy=f"{install_remedy(missing[1]) if missing else 'fix it'}\n{lines}",
+            code="script.failed",
         )
     return ConfigError(
         f"{shlex.join(command)}: it ended without joining",
