@@ -163,6 +163,12 @@ def require_active(genesis: Genesis) -> Balance | None:
     return active()
 
 
+def about_shares(genesis: Genesis) -> Iterator[Finding]:
+    """Yields a warning for a script that corrects for skewed labels, if the network has no shares of the classes."""
+    if genesis.training.class_shares is None:
+        yield Finding.of("attach.class-shares-unknown", "note", EQUAL_SHARES)
+
+
 def join(correction: Balance | None, genesis: Genesis, warn: Callable[[Finding], None]) -> ExtraRound | None:
     """Sets up the script's label correction with the class shares of this network.
 
@@ -180,8 +186,8 @@ def join(correction: Balance | None, genesis: Genesis, warn: Callable[[Finding],
         )
         correction.shares = counts.shares
         return counts
-    if shares is None:
-        warn(Finding.of("attach.class-shares-unknown", "note", EQUAL_SHARES))
+    for warning in about_shares(genesis):
+        warn(warning)
     correction.shares = shares if isinstance(shares, tuple) else None
     return None
 

@@ -20,6 +20,7 @@ from torch import Tensor, nn
 
 from p2pnode.errors import Interrupted, ShapeMismatch
 from p2pnode.findings import Finding
+from p2pnode.loop.background.start_warnings import about_overlap
 from p2pnode.loop.entry_points import EntryPoint
 from p2pnode.loop.weights.live_model import LiveModel
 from p2pnode.training.evaluation.scoring import Evaluation
@@ -230,10 +231,8 @@ class LoopLearner:
         self._weighting = weighting
 
     def overlap(self, overlap: Overlap | None) -> None:
-        if overlap is not None and self._model.shards:
-            text = "the network has --overlap, but the ranks of a sharded model wait for each round"
-            remedy = "none, the site's updates count all the same; DDP overlaps"
-            self._warn(Finding("attach.no-overlap", "note", text, remedy))
+        for warning in about_overlap(overlaps=overlap is not None, sharded=bool(self._model.shards)):
+            self._warn(warning)
         self._overlap = NO_OVERLAP if overlap is None or self._model.shards else overlap
 
     def add_update(self, t: int, base: Tensor, into: Tensor, enough: Callable[[int], bool] = lambda _: False) -> int:

@@ -28,7 +28,7 @@ from p2pnode.loop import balancing, environment
 from p2pnode.loop.background import start_warnings
 from p2pnode.loop.background.forks import kept_from_children
 from p2pnode.loop.background.learner import LoopLearner
-from p2pnode.loop.background.pace import StepsPerRound
+from p2pnode.loop.background.pace import StepsPerRound, steps_left
 from p2pnode.loop.background.progress import Progress
 from p2pnode.loop.background.reports import with_earlier_report, with_report
 from p2pnode.loop.evaluation import LoopExaminer
@@ -152,7 +152,7 @@ class NodeThread(Backend):
         self._thread.start()
         position = self.exchange(trains=True)
         progress.starting, self._at_start = False, checksum(self._model.exchanged)
-        left = self._steps_left(position)
+        left = steps_left(position, self._steps_per_round)
         self._expected = min(self._steps or 0, left)
         for warning in (
             *start_warnings.about_schedule(
@@ -207,16 +207,9 @@ class NodeThread(Backend):
         learner, entry = self._learner, self._model.entry
         if not trains and not self._counted and checksum(self._model.exchanged) != self._at_start:
             self._uncounted = True
-        if not trains and (left := self._genesis.training.steps - learner.round - learner.ahead - 1) > 0:
-            text = (
-                f"the loop has ended with {left} rounds to go. The node stays for them without an update of its own, "
-                "and takes the final model"
-            )
-            remedy = (
-                f"{entry.train_on}, or give the network fewer --steps. To stop early together, give {entry.name} "
-                "evaluate= and patience=, or the trainer its early stopping"
-            )
-            self.warn(Finding("attach.loop-ended-early", "note", text, remedy))
+        left = 0 if trains else self._genesis.training.steps - learner.round - learner.ahead - 1
+        for warning in start_warnings.about_empty_rounds("the loop has ended", left, entry):
+            self.warn(warning)
         if learner.serve(trains=trains and not self._ends_ahead):
             if learner.stepped:
                 return self._position(State.TRAINS, learner.round)._replace(stepped=True, written=learner.written)
@@ -327,11 +320,6 @@ class NodeThread(Backend):
         if unscored and self._evaluate and (score := self._evaluate(self._completed, True)):
             # This recipe has no common model that could have been scored during the run.
             self.report({"loss": score.loss, **score.metrics})
-
-    def _steps_left(self, position: Position) -> int:
-        """Returns the number of optimizer steps that the network's rounds have room for, from this position on."""
-        fixed = (position.rounds - position.round) * position.local_steps
-        return fixed if self._steps_per_round is None else self._steps_per_round.left(position.round)
 
     # The methods below run in the node's threads.
 

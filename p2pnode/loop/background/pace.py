@@ -7,6 +7,7 @@ from dataclasses import KW_ONLY, dataclass
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.node_config import NodeConfig
+from p2pnode.loop.site import Position
 
 
 @dataclass
@@ -73,6 +74,14 @@ class StepsPerRound:
         if self.usual is not None and math.ceil(steps / self.usual) == rounds:
             return self.usual
         return max(1, math.ceil(steps / rounds))
+
+
+def steps_left(position: Position, spread: StepsPerRound | None) -> int:
+    """Returns the number of optimizer steps that the network's rounds have room for, from this position on.
+
+    `spread` is the result of `StepsPerRound.of` for the script.
+    """
+    return (position.rounds - position.round) * position.local_steps if spread is None else spread.left(position.round)
 
 
 Pace = StepsPerRound  # Earlier releases used this name.

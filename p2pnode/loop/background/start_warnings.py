@@ -1,5 +1,9 @@
-"""Builds the warnings that a script gets when its node starts, about settings that the run will not follow."""
+"""Builds the warnings about settings of a script that its run will not follow.
 
+The script gets them from its node. `p2pnode.loop.probing.foresight` gives the same ones to the founder of a network.
+"""
+
+import math
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -26,8 +30,7 @@ def about_weights(module: nn.Module, start: Path, *, replaces_trained: bool) -> 
     """
     for message in notices.of_constants(module, start):
         yield Finding.of("attach.constants-differ", "note", message)
-    for message in notices.of_precision(module, "round"):
-        yield Finding.of("attach.rounded-to-float32", "note", message)
+    yield from about_precision(module)
     if replaces_trained:
         yield Finding(
             "attach.weights-replaced",
@@ -35,6 +38,12 @@ def about_weights(module: nn.Module, start: Path, *, replaces_trained: bool) -> 
             f"model: its weights are replaced by the network's initial ones, from {start}",
             remedy="if yours are pretrained, create the network from this script: p2pnode init … -- python SCRIPT",
         )
+
+
+def about_precision(module: nn.Module) -> Iterator[Finding]:
+    """Yields a warning if each round will round the model's parameters."""
+    for message in notices.of_precision(module, "round"):
+        yield Finding.of("attach.rounded-to-float32", "note", message)
 
 
 def about_schedule(
@@ -56,10 +65,11 @@ def about_schedule(
         yield Finding(
             "attach.too-few-rounds",
             "note",
-            f"the script plans {planned} optimizer steps, but the network ends after {left} more",
+            f"the script plans {planned} optimizer steps, but the network ends after {left}"
+            + " more" * bool(position.round),
             remedy="resume the script from its own checkpoint, unless it does so already"
             if position.round
-            else "plan as many, or give the network more --steps",
+            else f"plan as many, or create the network with --steps {math.ceil(planned / position.local_steps)}",
         )
     elif position.round and not restored:
         yield Finding(
@@ -68,6 +78,32 @@ def about_schedule(
             f"the model continues after round {position.round}, but optimizer and schedule are as the script made them",
             remedy=f"restore them from its own checkpoint, or advance the schedule by {entry.network}.round",
         )
+
+
+def about_empty_rounds(ending: str, rounds: int, entry: EntryPoint) -> Iterator[Finding]:
+    """Yields a warning if the network has further rounds after the script's last step.
+
+    Args:
+        ending: The warning begins with these words, which say that the loop ends or has ended.
+        rounds: The network has this many further rounds.
+        entry: The remedy takes its words from this entry point.
+    """
+    if rounds > 0:
+        yield Finding(
+            "attach.loop-ended-early",
+            "note",
+            f"{ending} with {rounds} rounds to go. The node stays for them without an update of its own, and takes "
+            "the final model",
+            f"{entry.train_on}, or give the network fewer --steps. To stop early together, give {entry.name} "
+            "evaluate= and patience=, or the trainer its early stopping",
+        )
+
+
+def about_overlap(*, overlaps: bool, sharded: bool) -> Iterator[Finding]:
+    """Yields a warning if the network has `--overlap`, and the script's model is sharded."""
+    if overlaps and sharded:
+        text = "the network has --overlap, but the ranks of a sharded model wait for each round"
+        yield Finding("attach.no-overlap", "note", text, "none, the site's updates count all the same; DDP overlaps")
 
 
 def about_settings(genesis: Genesis, config: NodeConfig, file: Path, samples: int | None) -> Iterator[Finding]:
