@@ -9,6 +9,7 @@ from p2pnode import __version__
 from p2pnode.cli.console import findings_as_json, print_status
 from p2pnode.cli.lazy_commands import LazyGroup
 from p2pnode.errors import EXIT_FAILED, EXIT_SETTINGS, ConfigError, P2PNodeError, full_disk_errors, plain_interrupts
+from p2pnode.system.access import access_errors
 from p2pnode.system.user_text import prepare_streams
 
 __all__ = ["app", "run"]
@@ -44,7 +45,7 @@ def run(began: float) -> None:
     """
     prepare_streams()
     try:
-        with findings_as_json(), full_disk_errors(), plain_interrupts():
+        with findings_as_json(), full_disk_errors(), access_errors(), plain_interrupts():
             app(obj=began)
     except UnicodeEncodeError as error:
         if (encoding := sys.getfilesystemencoding()) == "utf-8":

@@ -16,6 +16,7 @@ from safetensors import SafetensorError, safe_open
 from p2pnode.errors import ConfigError, disk_errors
 from p2pnode.node.final_weights.set_labels import SetLabel
 from p2pnode.sitedata.wording import listed
+from p2pnode.system.access import require_access
 
 _PREFIX, _SUFFIX = "without-", ".safetensors"
 
@@ -144,6 +145,7 @@ def _metadata(model: Path) -> dict[str, str]:
             with safe_open(file, framework="numpy") as opened:
                 return opened.metadata() or {}
     except (OSError, SafetensorError, ValueError) as error:
+        require_access(file, code="file.unreadable")
         cause = repr(str(error)[:200])
     raise ConfigError(
         f"{file}: not a model's file ({cause})",

@@ -10,6 +10,7 @@ from contextlib import suppress
 from p2pnode.config.site.home import Home
 from p2pnode.errors import P2PNodeError
 from p2pnode.outputs.status import StatusJson, as_status
+from p2pnode.system.access import require_access
 
 _OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 """Uses no proxy, whatever the environment says: the node is on this machine."""
@@ -37,6 +38,7 @@ def query_node(home: Home, path: str, timeout_s: float = TIMEOUT_S) -> dict[str,
     Raises:
         P2PNodeError: if no node answers.
     """
+    require_access(home.admin, code="file.unreadable", private=True)
     if not home.path.is_dir():
         raise P2PNodeError(
             f"no node answers for {home.path}: no such folder", remedy="name the home of a node", code="home.not-found"

@@ -26,6 +26,7 @@ from p2pnode.storage.checkpoint import load_checkpoint
 from p2pnode.storage.homes.run_changes import require_resumable
 from p2pnode.storage.homes.runs import Runs
 from p2pnode.storage.signer import DurableSigner
+from p2pnode.system.access import DENIED, denial
 from p2pnode.system.network_name import network_name
 from p2pnode.testbed.planning.footprint import footprint
 from p2pnode.training.devices import resolve_devices
@@ -142,7 +143,8 @@ class _Examination:
             self.findings.append(Finding.of(check, "bad", error))
             return None
         except OSError as error:
-            self._find(check, "bad", f"{error.filename}: {error.strerror}", "make it readable for this user")
+            remedy = denial(Path(str(error.filename))) or "make it readable for this user"
+            self._find(check, "bad", f"{error.filename}: {error.strerror}", remedy)
             return None
         self._find(check, "good", describe(known))
         return known
@@ -152,6 +154,9 @@ class _Examination:
 
     def _check_folder(self) -> bool:
         path = self._home.path
+        if (remedy := denial(path, private=True)) is not None:
+            self._find("home", "bad", f"{path}: {DENIED}", remedy)
+            return False
         if not path.is_dir():
             self._find("home", "bad", f"{path}: no such folder", "create it with `p2pnode keygen` or `init`")
             return False

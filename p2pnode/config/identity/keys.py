@@ -132,6 +132,10 @@ class NodeKey:
         try:
             with path.open("rb") as file:
                 data = file.read(_KEY_BYTES_MAX)
+        except PermissionError as error:
+            raise ConfigError(
+                f"key {path}: {error.strerror}", remedy="run the command as the key's owner", code="key.unreadable"
+            ) from error
         except OSError as error:
             raise ConfigError(
                 f"key {path}: {error.strerror}; make one with `p2pnode keygen`", code="key.unreadable"

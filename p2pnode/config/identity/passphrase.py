@@ -15,6 +15,7 @@ from pathlib import Path
 
 from p2pnode.config.identity.keys import PassphrasePrompt
 from p2pnode.errors import ConfigError
+from p2pnode.system.access import require_access
 
 VARIABLE = "P2PNODE_PASSPHRASE"
 """This environment variable can hold the passphrase of an encrypted key, for a node that has no passphrase file and no
@@ -60,6 +61,7 @@ def _read(file: Path) -> bytes:
         with file.open("rb") as opened:
             data = opened.read(_BYTES_MAX + 1)
     except OSError as error:
+        require_access(file, code="passphrase.file-unreadable")
         raise ConfigError(
             f"passphrase file {file}: {error.strerror}",
             remedy="name one that this user can read",

@@ -10,6 +10,7 @@ from p2pnode import compat
 from p2pnode.config.genesis import Name
 from p2pnode.config.newton import CELL_PATIENTS_MIN
 from p2pnode.config.settings import Address, Settings, load
+from p2pnode.system.access import require_access
 
 Seconds = Annotated[float, Field(gt=0, le=86400)]
 
@@ -207,8 +208,9 @@ class NodeConfig(Settings):
         """Read and check the node's settings from the `node.toml` at `path`.
 
         Raises:
-            ConfigError: the file is missing or has a mistake.
+            ConfigError: the file is missing or unreadable, or has a mistake.
         """
+        require_access(path, code="file.unreadable", private=True)
         remedy = "make a home with `p2pnode init`, `invite` or `join`"
         # The call of `load` below reports such an error.
         with suppress(OSError):

@@ -21,6 +21,7 @@ from p2pnode.sitedata.statistics import Numbers, Scaler
 from p2pnode.sitedata.tables.outcomes import log_common_rate
 from p2pnode.sitedata.tables.regression.terms import Term, model_terms
 from p2pnode.sitedata.tables.rows import SCALED_MAX, features, inputs_of, target_of
+from p2pnode.system.access import require_access
 from p2pnode.system.user_files import require_size
 
 _HIDDEN = {"linear": (), "mlp": (64,)}
@@ -118,6 +119,7 @@ class TableModel:
                     for i in range(len(sizes))
                 ]
         except (OSError, SafetensorError, ValueError, TypeError) as error:
+            require_access(path, code="file.unreadable")
             raise ConfigError(
                 f"{path}: not a model's file ({str(error)[:200]!r})", remedy=_REMEDY, code="model.not-a-model-file"
             ) from error

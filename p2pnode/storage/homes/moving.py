@@ -22,6 +22,7 @@ from zipfile import BadZipFile, ZipFile
 from p2pnode.config.identity.keys import is_sealed
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError, disk_errors
+from p2pnode.system.access import require_access
 from p2pnode.system.files import UNFINISHED, flush, make_folder, replace_file, sync, write_all
 from p2pnode.system.formats import HOME
 
@@ -188,6 +189,7 @@ def _locked(file: Path) -> Iterator[IO[bytes]]:
         # NFS locks only a file that is open for writing.
         source = file.open("r+b" if os.access(file, os.W_OK) else "rb")
     except OSError as error:
+        require_access(file, code="archive.unreadable", private=True)
         raise ConfigError(
             f"{file}: {error.strerror}", remedy="name a file that `p2pnode move` wrote", code="archive.unreadable"
         ) from error

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from p2pnode.errors import ConfigError
+from p2pnode.system.access import require_access
 from p2pnode.training.datasets.samples import Samples
 from p2pnode.training.tasks.registry import TASKS
 
@@ -157,6 +158,7 @@ def _read_idx(path: Path, item_shape: tuple[int, ...]) -> Tensor:
             # One more byte shows a file that is too long, and makes gzip verify its checksum.
             items = _read_at_most(stream, declared + 1)
     except (OSError, EOFError, zlib.error) as error:
+        require_access(path, code="file.unreadable")
         raise _damaged(path, f"unreadable or damaged ({error})") from error
     if len(items) != declared:
         held = "more" if len(items) > declared else f"only {len(items)}"

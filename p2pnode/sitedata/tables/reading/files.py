@@ -35,6 +35,7 @@ from p2pnode.sitedata.tables.reading.cells import (
     usual_width,
 )
 from p2pnode.sitedata.wording import listed
+from p2pnode.system.access import require_access
 
 HEAD_BYTES = 2**20
 """The header of a text file must end within this many bytes."""
@@ -95,6 +96,7 @@ def read_cells(
     except pa.ArrowNotImplementedError as error:
         raise unsupported(path, f"a feature of this file ({str(error)[:200]!r})") from error
     except OSError as error:
+        require_access(path, code="table.unreadable")
         raise ConfigError(
             f"{path}: {error.strerror or 'damaged'}", remedy="name a table that you can read", code="table.unreadable"
         ) from error
