@@ -12,6 +12,7 @@ from p2pnode.aggregation import registry as rules
 from p2pnode.cli.agreement import Row, labelled, note_f, print_offer
 from p2pnode.cli.console import people, print_findings, print_status
 from p2pnode.cli.draft.continuation import start_notes
+from p2pnode.cli.found.standing_attack import attack_rows
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.disclosure import noise_notes
 from p2pnode.config.site.home import Home
@@ -71,6 +72,7 @@ class Consent:
         draft = terms.draft
         with _leaving(kept):
             self.require_named(terms.digest)
+            rows = [*rows, *attack_rows(home, draft)]
             if terms.start_bytes:
                 require_room(terms, home.path)
             notes = [*admit(home, config, draft), *told, *start_notes(home, terms)]

@@ -21,6 +21,7 @@ from p2pnode.cli.found.admissions import await_admission
 from p2pnode.cli.found.consent import Consent
 from p2pnode.cli.found.founding import JoiningSite
 from p2pnode.cli.found.hosting import Validity
+from p2pnode.cli.found.standing_attack import attack_rows
 from p2pnode.cli.script_words import TakesScript, script_of
 from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.identity.passphrase import passphrase_prompt
@@ -141,12 +142,13 @@ def invite(
         return settings | ({"relay": True} if any(own_relay in one.relays for one in genesis.members) else {})
 
     with applicant.held():
-        notes = admit(place, config, _founded(applicant, draft, chosen, renewed) or draft)
-        notes = [_with_other_ways(note) for note in notes]
+        offered = _founded(applicant, draft, chosen, renewed) or draft
+        rows = [*attack_rows(place, offered), *founding.lost_script(applicant, config)]
+        notes = [_with_other_ways(note) for note in admit(place, config, offered)]
         terms = founding.stage_terms(applicant, Terms(draft), spec, chosen)
         founding.check_own(applicant, terms.draft, config, plan)
         node.enrol(applicant, card, settings)
-        print_offer(terms.draft, config, [*founding.lost_script(applicant, config), ("terms", terms.short_digest)])
+        print_offer(terms.draft, config, [*rows, ("terms", terms.short_digest)])
         print_findings(notes)
         note_f(draft)
         if own_relay in relays:

@@ -22,6 +22,7 @@ from p2pnode.cli.found.founding import JoiningSite
 from p2pnode.cli.found.hosting import Validity
 from p2pnode.cli.found.network_view import NewF
 from p2pnode.cli.found.regrouping import Members, Seating, member_rows
+from p2pnode.cli.found.standing_attack import attack_rows
 from p2pnode.cli.script_words import TakesScript, script_of
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.identity.passphrase import passphrase_prompt
@@ -142,6 +143,7 @@ def propose(
         site = JoiningSite.of_founder(draft, chosen, spec, plan)
         settings = founding.settings_for(draft, site, applicant.home, script, after=present)
         changed = applicant.config(settings)
+        rows = attack_rows(applicant.home, draft)
         notes = admit(applicant.home, changed, draft)
         inheritance.note_shares(present, draft, given, script=bool(script))
         terms = founding.stage_terms(applicant, seating.terms, spec, chosen)
@@ -149,7 +151,7 @@ def propose(
         if (memory := seating.memory(terms)).final is None:
             _require_new(applicant, terms.draft, moves=bool(regrouping.relays))
         founding.check_own(applicant, terms.draft, changed, plan)
-        rows = [*member_rows(seating.before, terms), *labelled("changes", _changes(present, terms.draft))]
+        rows += [*member_rows(seating.before, terms), *labelled("changes", _changes(present, terms.draft))]
         print_offer(terms.draft, changed, [*rows, *forgotten_script(config, changed), ("terms", terms.short_digest)])
         print_findings(notes)
         note_f(draft)

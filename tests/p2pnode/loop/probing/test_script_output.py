@@ -4,6 +4,7 @@ import pytest
 
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
+from p2pnode.extensions.user_code import INSTALL_REMEDY
 from p2pnode.findings import Finding, Refusal
 from p2pnode.loop.probing.description import REFUSAL, describe, write_refusal
 from p2pnode.loop.probing.script_output import last_lines
@@ -46,6 +47,20 @@ def test_error_of_a_script_under_torchrun_is_its_own(tmp_path):
     (tmp_path / "train.py").write_text("raise ValueError('boom')", encoding="utf-8")
     with raises("script.failed", match=r"ValueError: boom$"):
         describe([sys.executable, "-m", "torch.distributed.run", str(tmp_path / "train.py")], {})
+
+
+@pytest.mark.parametrize(
+    ("line", "advice", "remedy"),
+    [
+        ("import no_such_package", "", "install no_such_package"),
+        ("import no_such_package", "list it", "list it"),
+        ("print(\"ModuleNotFoundError: No module named 'optional'\", flush=True); 1 / 0", "list it", "fix it"),
+    ],
+)
+def test_script_that_lacks_a_package_is_told_where_to_add_it(monkeypatch, line, advice, remedy):
+    monkeypatch.setenv(INSTALL_REMEDY, advice)
+    with raises("script.failed", match=f"Remedy: {remedy}\n"):
+        describe([sys.executable, "-Sc", line], {})
 
 
 @pytest.mark.parametrize(
