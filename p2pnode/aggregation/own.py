@@ -1,16 +1,18 @@
 """Aggregation rules in the user's own files, written `FILE.py:NAME`.
 
-A genesis never names code. It names such a rule `name@digest`, where the digest is that of the file. Each member finds
-the file through its own `node.toml`, and refuses the genesis if its file is another.
+A genesis never names code. It names such a rule `name@digest`, where the digest is that of the file, whatever its line
+ends. Each member finds the file through its own `node.toml`, and refuses the genesis if its file is another.
 """
 
 import inspect
+from dataclasses import replace
 from hashlib import blake2b
 from pathlib import Path
 
 from p2pnode.aggregation.rule import ARGUMENTS, BROADCAST_KINDS, Inputs, Rule
 from p2pnode.errors import ConfigError
 from p2pnode.extensions.user_code import absolute_reference, import_object
+from p2pnode.system.user_files import with_line_feeds
 
 NEEDS = Inputs(2, 1)
 """More honest than Byzantine vectors. Nothing is proven of these rules."""
@@ -40,9 +42,14 @@ def load_own(reference: str) -> Rule:
             remedy=f"take (n, d) vectors, and of these arguments what you need: {', '.join(ARGUMENTS)}",
             code="rule.not-callable",
         )
-    digest = blake2b(Path(place).read_bytes(), digest_size=8).hexdigest()
+    text = with_line_feeds(stored := Path(place).read_bytes())
+    # A genesis of an earlier release has the digest of the founder's bytes, with whichever line ends these had.
+    canonical, *earlier = (
+        f"{name.lower().replace('_', '-')}@{blake2b(form, digest_size=8).hexdigest()}"
+        for form in (text, text.replace(b"\n", b"\r\n"), stored)
+    )
     rule = Rule(
-        name=f"{name.lower().replace('_', '-')}@{digest}",
+        name=canonical,
         kernel=absolute_reference(reference),
         arguments=tuple(one.name for one in given if one.name in ARGUMENTS),
         inputs_min=NEEDS,
@@ -50,6 +57,8 @@ def load_own(reference: str) -> Rule:
         source=reference,
         summary="your own rule",
     )
+    for other in earlier:
+        _loaded.setdefault(other, replace(rule, name=other))
     return _loaded.setdefault(rule.name, rule)
 
 

@@ -2,6 +2,7 @@
 
 Every function raises a ConfigError that states the path, the cause and a remedy. The argument `limit` is a number of
 bytes. The argument `remedy` is the advice that the error gives if the file is missing or cannot be read.
+A file that this user may not read gets the advice of `p2pnode.system.access` instead.
 """
 
 import codecs
@@ -15,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode.errors import ConfigError
+from p2pnode.system.access import require_access
 
 Key = tuple[str | int, ...]
 """A Key leads from the top of a file to a value, as `("columns", 1, "missing")` does."""
@@ -121,6 +123,11 @@ def read_text(path: Path, limit: int, remedy: str) -> str:
         ) from error
 
 
+def with_line_feeds(code: bytes) -> bytes:
+    """Returns Python source with a line feed at each line end. Python reads it so, and its digest must be of this."""
+    return code.replace(b"\r\n", b"\n").replace(b"\r", b"\n")
+
+
 def read_json(path: Path, limit: int, remedy: str, damaged: str = "mend it, or copy it again") -> dict[str, Any]:
     """Returns the JSON object in a file of at most `limit` bytes.
 
@@ -185,10 +192,14 @@ def parse_toml(text: str, path: Path) -> dict[str, Any]:
 
 @contextmanager
 def _reading(path: Path, remedy: str) -> Iterator[None]:
-    """Turns any OSError in the block into a ConfigError that names the path and gives this remedy."""
+    """Turns any OSError in the block into a ConfigError that names the path.
+
+    The error gives this remedy, unless the file's permissions are the cause.
+    """
     try:
         yield
     except OSError as error:
+        require_access(path, code="file.unreadable")
         raise ConfigError(f"{path}: {error.strerror}", remedy=remedy, code="file.unreadable") from error
 
 

@@ -16,6 +16,7 @@ from p2pnode.aggregation import plugins as rules
 from p2pnode.errors import ConfigError
 from p2pnode.extensions.plugins import discover
 from p2pnode.extensions.user_code import is_code_reference, package_root
+from p2pnode.system.user_files import with_line_feeds
 from p2pnode.testbed.attacks import registry as attacks
 from p2pnode.testbed.simulation.trial import Trial
 from p2pnode.training.tasks import registry as tasks
@@ -83,11 +84,17 @@ def _is_package(folder: Path) -> bool:
 
 
 def _digest(folder: Path, files: Iterable[Path]) -> str:
-    """Over the names within the folder, and the contents."""
+    """Returns a digest of the names within the folder, and of the contents. The line ends of code do not count.
+
+    Those of data do, because only the task knows whether it reads a file as text.
+    """
     whole = blake3()
     for file in sorted(files):
         try:
-            content = blake3(max_threads=blake3.AUTO).update_mmap(file).digest()
+            if file.suffix == ".py":
+                content = blake3(with_line_feeds(file.read_bytes())).digest()
+            else:
+                content = blake3(max_threads=blake3.AUTO).update_mmap(file).digest()
         except OSError as error:
             raise ConfigError(
                 f"{file}: {error.strerror}", remedy="make it readable", code="experiment.unreadable-file"

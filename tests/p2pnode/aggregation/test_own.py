@@ -1,5 +1,7 @@
 """Rules in the user's own files, and how a network agrees on one."""
 
+from hashlib import blake2b
+
 import numpy as np
 import pytest
 import torch
@@ -82,6 +84,18 @@ def test_genesis_names_the_content_of_the_rule_and_each_home_its_place(tmp_path,
     home.config.write_text(home.config.read_text().replace("rule =", "task ="))
     with raises("rule.code-missing", match='not know its code.*node.toml.*rule = "FILE.py:NAME"'):
         load_genesis(home, NodeConfig.load(home.config))
+
+
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
+def test_line_ends_do_not_change_the_name_of_a_rule_and_earlier_names_still_resolve(tmp_path, another_process, end):
+    another_process()
+    (tmp_path / "copy.py").write_bytes(RULE.replace("\n", end).encode())
+    plain, *earlier = (
+        f"second-least@{blake2b(RULE.replace(chr(10), one).encode(), digest_size=8).hexdigest()}"
+        for one in ("\n", "\r\n", end)
+    )
+    assert find(f"{tmp_path}/copy.py:Second_Least").name == plain
+    assert [find(name).name for name in earlier] == earlier
 
 
 def test_genesis_cannot_name_code(rule):

@@ -41,6 +41,14 @@ def test_edited_code_runs_again(tmp_path, key, file, counts):
     assert (key_in_a_new_run(trial) != before) == counts
 
 
+def test_code_with_other_line_ends_does_not_run_again(tmp_path):
+    keys = set()
+    for end in (b"\n", b"\r\n"):
+        (tmp_path / "own.py").write_bytes(b"x = 1" + end)
+        keys.add(key_in_a_new_run(replace(TRIAL, task=f"{tmp_path}/own.py:mine")))
+    assert len(keys) == 1
+
+
 def test_edited_part_of_the_files_package_runs_again(tmp_path):
     (tmp_path / "app" / "tasks").mkdir(parents=True)
     for name in ("app/__init__.py", "app/losses.py", "app/tasks/__init__.py", "app/tasks/own.py"):
