@@ -12,15 +12,23 @@ from torch import nn
 import p2pnode
 from p2pnode.monitoring.log import read_log
 from p2pnode.training.parameters import weights
+from p2pnode.training.parameters.frozen_base import frozen_base
+from p2pnode.training.parameters.pretrained_files import pretrained_parameters
 from tests.loopback import PATIENCE_S, found_network
 
 EXACT = {"codec": "float32", "outer_momentum": 0.0}
 
 
+def as_if_loaded(model):
+    """Returns the model's frozen base. The frozen weights of a test's own layers stand for large, loaded ones."""
+    pretrained = pretrained_parameters(model)
+    return frozen_base(model).names | {name for name, each in weights.frozen(model).items() if each not in pretrained}
+
+
 def homes_for(model, folder, nodes=1, f=0, *, rounds=3, personal=None, training=None, scoring=None, wait_s=0, **recipe):
     """The homes of a network that starts with this model, and has 4 local steps. `wait_s` is `start_wait_s`."""
     training = {"task": "script", "model": asdict(weights.fingerprint(model, personal)), **(training or {})}
-    start = weights.to_safetensors(model, {}, start=True, base=weights.frozen_base(model))
+    start = weights.to_safetensors(model, {}, start=True, base=as_if_loaded(model))
     recipe = {"name": "consensus", "local_steps": 4, **recipe}
     return found_network(
         folder,

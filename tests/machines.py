@@ -1,12 +1,28 @@
-"""Marks of tests that need namespaces or mounts."""
+"""Says which tests need Linux, namespaces, mounts or a kind of processor."""
 
 import os
 import shutil
 import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
 from p2pnode.testbed.testnet import netns
+
+
+def require_linux():
+    """Skips the test, or the module that is being imported, on other systems."""
+    if sys.platform != "linux":
+        pytest.skip("needs Linux", allow_module_level=True)
+
+
+def cpu_flags():
+    """Returns the features of this machine's x86-64 processor, or none on other machines and systems."""
+    with suppress(OSError), Path("/proc/cpuinfo").open(encoding="utf-8") as lines:
+        return next((line.split() for line in lines if line.startswith("flags")), [])
+    return []
 
 
 def can_mount():
@@ -16,4 +32,5 @@ def can_mount():
 
 
 needs_hosts = pytest.mark.skipif(not netns.available(), reason="needs Linux, iproute2 and root")
+needs_avx2 = pytest.mark.skipif("avx2" not in cpu_flags(), reason="needs Linux and an x86-64 processor with AVX2")
 needs_mounts = pytest.mark.skipif(not can_mount(), reason="needs Linux and root")

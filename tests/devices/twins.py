@@ -12,7 +12,7 @@ from p2pnode.config.site.home import Home
 from p2pnode.export.trained_model import export_from_home
 from p2pnode.training.parameters import weights
 from tests.loopback import found_network
-from tests.loops import results, started
+from tests.loops import as_if_loaded, results, started
 
 EVERY_KIND = ("cuda", "xpu", "mps")
 
@@ -25,7 +25,7 @@ DITHER = 3e-3
 def twin_homes(folder, model, device, nodes=1, *, rounds=3, personal=None, training=None, recipe=None, **others):
     """Returns the homes of one network for the CPU, and their copies for this device. Both have the same secrets."""
     learning = {"task": "script", "model": asdict(weights.fingerprint(model, personal)), **(training or {})}
-    start = weights.to_safetensors(model, {}, start=True, base=weights.frozen_base(model))
+    start = weights.to_safetensors(model, {}, start=True, base=as_if_loaded(model))
     recipe = {"name": "consensus", "local_steps": 3, **(recipe or {})}
     options = {"steps": rounds, "recipe": recipe, "training": learning, "start": start, **others}
     _, on_cpu = found_network(folder / "cpu", nodes, **options)

@@ -23,6 +23,7 @@ from p2pnode.sitedata.tables.model import TableModel
 from p2pnode.training.parameters import weights
 from tests.exports.edits import Export
 from tests.loopback import found_network
+from tests.loops import as_if_loaded
 from tests.model_sets import begin, finish
 
 X = 3 * torch.randn(12, 3, generator=torch.Generator().manual_seed(0))
@@ -88,7 +89,7 @@ def _exported(folder, make, name, *, with_set, schema):
     """Returns the paths of an export and of its genesis. Each run has other weights, and other common statistics."""
     model, task = make(), "table" if make is table else "script"
     training = {"task": task, "data": schema} | ({} if make is table else {"model": asdict(weights.fingerprint(model))})
-    start = None if make is table else weights.to_safetensors(model, {}, start=True, base=weights.frozen_base(model))
+    start = None if make is table else weights.to_safetensors(model, {}, start=True, base=as_if_loaded(model))
     recipe, scoring = {"name": "consensus"}, {"leave_one_out": with_set}
     main, homes = found_network(folder / "net", 4, 1, recipe=recipe, training=training, start=start, scoring=scoring)
     keys = {home.path.name: NodeKey.load(home.key, lambda: b"") for home in homes}

@@ -13,7 +13,7 @@ from p2pnode.config.data_schema import DataSchema, is_of_tables
 from p2pnode.config.draft import genesis_values, with_facts
 from p2pnode.config.settings.declaration import Choices, Facts, Tell
 from p2pnode.config.settings.defaults import note_weights_of_newton, takes_newton
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, DiskError, P2PNodeError
 from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.sitedata.schema_file import disclosure
 from p2pnode.sitedata.tables import schedule
@@ -38,7 +38,7 @@ class Draft:
 
     Args:
         values: of its genesis.
-        spec: of the user's own task or initial weights.
+        spec: of the user's own task, a plug-in's, or initial weights.
         found: what the script has told of itself.
     """
 
@@ -138,6 +138,15 @@ def draft_network(
         require_enough_members(with_facts(chosen, _of_spec(facts, spec)), sites if trial is None else trial.nodes, f)
     if spec is not None and (note := _public_note(spec, public=chosen.public_weights, travels=trial is None)):
         print_status("[yellow]note[/]", note)
+    if spec is None and not plan.is_of_tables and (spec := _plugin_spec(chosen, near)) is not None:
+        values["training"]["model"] = spec.model
+    if trial is None and spec is not None and (presumed := [*(spec.presumed if found is None else found.presumed)]):
+        more = f" and {len(presumed) - 1} more" if presumed[1:] else ""
+        print_status(
+            "[yellow]note[/]",
+            f"large frozen weights do not travel, though they are in no safetensors file that was found: {presumed[0]}"
+            f"{more}. Each site must load them from a copy of your file. Computed ones may differ on other processors",
+        )
     return Draft(values, spec, plan, found)
 
 
@@ -184,11 +193,36 @@ def _keeps_statistics(spec: "TaskSpec | None") -> bool:
 
 
 def _task_spec(chosen: Choices, near: Path | None) -> "TaskSpec | None":
-    """The description of a user's task or initial weights; None for a built-in task."""
+    """The description of a user's task or initial weights; None for a task of the catalogue."""
     if not is_code_reference(chosen.task):
         data_folder(chosen.task, chosen.data_dir)
         if chosen.start is None:
             return None
+    return _described(chosen, near)
+
+
+def _plugin_spec(chosen: Choices, near: Path | None) -> "TaskSpec | None":
+    """Returns the initial weights of a plug-in's task, which must travel, since only built-in tasks draw them exactly.
+
+    The result is None for a built-in task, and for a plug-in that cannot build its model on this machine.
+    """
+    if chosen.task in registry.TASKS:
+        return None
+    try:
+        return _described(chosen, near)
+    except DiskError:
+        raise
+    except Exception as error:  # whatever the plug-in raises: its data may be on the members' machines only
+        print_status(
+            "[yellow]note[/]",
+            f"{chosen.task} does not build here ({error.text if isinstance(error, P2PNodeError) else error!r}), so its "
+            "initial weights do not travel, and may differ between processors. Remedy: create the network on a "
+            "machine that has the task's data",
+        )
+        return None
+
+
+def _described(chosen: Choices, near: Path | None) -> "TaskSpec":
     from p2pnode.node.runtime.task_setup import describe_task
 
     near = near and near.absolute()  # The task's code may change the directory.

@@ -10,7 +10,7 @@ import shlex
 import subprocess
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -20,13 +20,14 @@ from p2pnode.extensions.user_code import install_remedy
 from p2pnode.loop import environment
 from p2pnode.loop.probing.script_output import last_lines
 from p2pnode.storage.start_file import StartFile, scratch_folder
+from p2pnode.system.processor import of_plainest_processor
 
 FILE, REFUSAL = "description.json", "refusal.json"
 
 FIRST_RUN = "first-run.json"
-"""This file passes the digests of unexplained frozen weights from a probed script's first run to its second.
+"""This file passes the digests of presumed frozen weights from a probed script's first run to its second.
 
-The second run compares them with its own, to find the weights that are random.
+The second run compares them with its own, to find the weights that are random or computed.
 """
 
 _SHOWN_LINES = 20
@@ -64,11 +65,14 @@ class Description:
         has_data: This is True if the script gave `attach` its data.
         public_bytes: This many bytes of the initial weights come unchanged from pretrained files, not counting a frozen
             base.
-        unexplained: It holds the digests of the frozen pretrained weights that are not sent to other sites, although no
-            pretrained file has them.
+        presumed: It holds the digests of the frozen weights that are not sent to other sites, although no pretrained
+            file is known to hold them.
         entry: This is the name of the function or callback by which the script joins, and which takes its options.
         devices: The model's parameters are on these devices, such as `cuda:0`.
         running_statistics: This is True if a layer that is not personal has running statistics, as BatchNorm does.
+        samples: The script has stated this many training samples, by `samples=` or by its data.
+        has_shards: This is True if the model is sharded among the ranks of the site.
+        warnings: It holds the fields of each `Finding` about the model that does not depend on the network.
     """
 
     model: dict[str, Any]
@@ -83,10 +87,13 @@ class Description:
     thawed: int = 0
     has_data: bool = True
     public_bytes: int = 0
-    unexplained: dict[str, str] = field(default_factory=dict)
+    presumed: dict[str, str] = field(default_factory=dict)
     entry: str = "attach"
     devices: Sequence[str] = ("cpu",)
     running_statistics: bool = False
+    samples: int | None = None
+    has_shards: bool = False
+    warnings: Sequence[dict[str, Any]] = ()
 
 
 def describe(
@@ -100,8 +107,8 @@ def describe(
     """Runs a training script up to its call of `attach`, and returns its description and the file of its initial
     weights.
 
-    A script runs twice if it has frozen weights that no pretrained file holds. Those that differ between the runs are
-    random, so they go into the file of initial weights.
+    A script runs twice if it has large frozen weights that no pretrained file holds, the second time with other
+    processor features. Those that differ between the runs go into the file of initial weights.
 
     Args:
         command: This command line starts the script.
@@ -117,10 +124,11 @@ def describe(
     with scratch_folder(near) as folder:
         home, variables = Home(Path(folder)), {**variables, environment.PROBE: str(steps)}
         found = _described(command, variables, home, cwd)
-        if found.unexplained:
+        if found.presumed:
             before_second_run()
-            (home.path / FIRST_RUN).write_text(json.dumps(found.unexplained), encoding="utf-8")
-            found = _described(command, variables, home, cwd)
+            (home.path / FIRST_RUN).write_text(json.dumps(found.presumed), encoding="utf-8")
+            second = _described(command, variables | of_plainest_processor() | {environment.PROBE: "0"}, home, cwd)
+            found = replace(found, model=second.model, public_bytes=second.public_bytes, presumed=second.presumed)
         return found, StartFile(home.start)
 
 

@@ -16,6 +16,7 @@ from p2pnode.config.site.home import Home, load_genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.loop import balancing, environment, shards
+from p2pnode.loop.background.start_warnings import about_precision
 from p2pnode.loop.guesses.opponents import has_opponents
 from p2pnode.loop.probing.description import FILE, FIRST_RUN, Description, write_refusal
 from p2pnode.loop.requirements import require_loop_network
@@ -30,6 +31,7 @@ from p2pnode.system.json_text import dump_json
 from p2pnode.system.memory import peak_bytes
 from p2pnode.training.devices import wait_for
 from p2pnode.training.parameters import weights
+from p2pnode.training.parameters.frozen_base import frozen_base
 from p2pnode.training.parameters.normalisation import shares_statistics
 from p2pnode.training.parameters.personal import frees_outputs
 from p2pnode.training.parameters.start_weights import start_parts
@@ -49,6 +51,7 @@ class Probe(Backend):
         planned: The whole script plans this many optimizer steps. It is None if the script has not stated them.
         data: These are the training data that the script gave `attach`, if any.
         stopping: It holds what the script asks for about keeping the best model and stopping early.
+        samples: The site has this many training samples. It is None if the script has not stated them.
     """
 
     def __init__(
@@ -59,6 +62,7 @@ class Probe(Backend):
         planned: int | None,
         data: LoopData | None,
         stopping: StoppingOptions,
+        samples: int | None = None,
     ) -> None:
         self._data, self._stopping, self._thawed = data, stopping, model.thawed_numbers
         self._home, self._module, self._entry, self._timed = home, model.module, model.entry, timed
@@ -71,6 +75,9 @@ class Probe(Backend):
             has_data=data is not None,
             entry=model.entry.name,
             running_statistics=shares_statistics(model.module, model.norm_layers, model.personal),
+            samples=samples,
+            has_shards=bool(model.shards),
+            warnings=[asdict(one) for one in about_precision(model.module)],
         )
         self._times: list[float] = []
 
@@ -93,15 +100,12 @@ class Probe(Backend):
         """Writes the model's initial weights into the folder, and adds the model's fingerprint to the description."""
         module, public = self._module, bool(os.environ.get(environment.PUBLIC))
         fingerprint = asdict(weights.fingerprint(module, self._description.personal))
-        base = weights.frozen_base(module)
-        unexplained = weights.unexplained_digests(module, base)
-        if (file := self._home.path / FIRST_RUN).exists():
-            earlier = json.loads(file.read_bytes())
-            base -= {name for name, digest in unexplained.items() if earlier.get(name) != digest}
-        parts, public_bytes = start_parts(module, {}, base, public=public)
+        first_run = self._home.path / FIRST_RUN
+        base = frozen_base(module, (lambda: json.loads(first_run.read_bytes())) if first_run.exists() else None)
+        parts, public_bytes = start_parts(module, base.metadata, base.names, public=public)
         write_parts(self._home.start, parts)
         self._description = replace(
-            self._description, model=fingerprint, public_bytes=public_bytes, unexplained=unexplained
+            self._description, model=fingerprint, public_bytes=public_bytes, presumed=base.presumed
         )
 
     def _check(self) -> None:

@@ -20,7 +20,7 @@ from p2pnode.node.final_weights.records import load_record
 from p2pnode.system.files import replace_file, write_all
 from p2pnode.system.formats import Format
 from p2pnode.training.parameters import weights
-from p2pnode.training.parameters.pretrained_files import are_small, matching_folders, unmatched
+from p2pnode.training.parameters.pretrained_files import are_small, matching_folders, pretrained_parameters, unmatched
 from p2pnode.training.parameters.pretrained_folders import candidate_folders
 from p2pnode.training.parameters.sharded import is_sharded, own_class
 
@@ -219,7 +219,7 @@ def _possibly_random(model: nn.Module, names: Mapping[int, str], start: Path) ->
         start: the path of the network's file of initial weights. The file need not exist.
     """
     missing, initial = unmatched(model), set(weights.Stored(start) if start.is_file() else ())
-    loaded = {each for layer in model.modules() if vars(layer).get("name_or_path") for each in layer.parameters()}
+    loaded = pretrained_parameters(model)
     unknown = missing.unexplained | {each for each in model.parameters() if not each.requires_grad} - loaded
     travelled = [each for each in unknown if weights.plain_name(names.get(id(each), "")) in initial]
     buffers = [each for each in model.buffers() if id(each) in names]

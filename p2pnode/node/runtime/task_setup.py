@@ -5,12 +5,13 @@ line, or through `p2pnode.fit`. So a genesis from others can only run built-in t
 
 The genesis also holds digests of the model's layout and initial weights. The weights are in `start.safetensors` beside
 it, and replace those of the node's own code. Without that file, the code must draw the same weights from the seed.
-Frozen weights that the code loads by itself are not in the file, nor public ones if the creator said so.
+The file lacks the frozen base, which the code loads by itself, and public weights if the creator said so.
 """
 
 from collections.abc import Callable, Mapping
 from copy import deepcopy
 from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -33,12 +34,14 @@ from p2pnode.training.minibatches import require_batch
 from p2pnode.training.notices import seem_trained
 from p2pnode.training.optimizers.common_epoch import CommonEpoch
 from p2pnode.training.parameters import weights
+from p2pnode.training.parameters.frozen_base import frozen_base
 from p2pnode.training.parameters.model_settings import require_same_meaning
 from p2pnode.training.parameters.normalisation import norm_layers, shares_statistics
 from p2pnode.training.parameters.start_weights import Start, start_parts
+from p2pnode.training.tasks import second_build
 from p2pnode.training.tasks.registry import TaskDefaults
 from p2pnode.training.tasks.task import Task, build, initial
-from p2pnode.training.tasks.user_task import built_own, defaults_of, load_task, own, same_task
+from p2pnode.training.tasks.user_task import built_own, defaults_of, load_task, own, same_task, without_data
 from p2pnode.training.trainer import Trainer
 from p2pnode.training.trainer_class import trainer_class
 
@@ -65,6 +68,7 @@ class TaskSpec:
         splits: whether the nodes split one data set. Else each has its own.
         public_bytes: of the initial weights that come unchanged from pretrained files, beside a frozen base.
         running_statistics: whether a layer that is not personal has running statistics, as BatchNorm does.
+        presumed: the frozen weights of a task that do not travel, although no pretrained file is known to hold them.
     """
 
     defaults: TaskDefaults
@@ -81,6 +85,7 @@ class TaskSpec:
     splits: bool = True
     public_bytes: int = 0
     running_statistics: bool = False
+    presumed: tuple[str, ...] = ()
 
 
 @user_code_errors()
@@ -100,20 +105,22 @@ def describe_task(
     Raises:
         ConfigError: if the task does not exist, its code fails, or the weights do not fit its model.
     """
+    cwd = located(".")  # The task's code may change the directory.
+    chosen = without_data(text, data_dir)
     own_task = own(text) if is_code_reference(text) else None
-    # The user's own model needs no data: the data may be on the members' machines only.
-    chosen = build(text, data_dir) if own_task is None else own_task
     module = initial(chosen.factory, seed)
-    # A module that was made on import may be random, and `fit` does not seed it.
-    unseeded = own_task is not None and own_task.loss is None and isinstance(import_object(text), nn.Module)
-    base = set() if unseeded else _loaded_base(module, lambda: initial(chosen.factory, seed + 1))
-    if start is not None:
-        given = weights.Stored(start)
+    travelling = set(weights.frozen(module))
+    given = None if start is None else weights.Stored(start)
+    # `fit` does not seed a module that was made on import, and may be given another one.
+    if own_task is None or own_task.loss is not None or not isinstance(import_object(text), nn.Module):
+        travelling = set() if given is None else travelling - weights.left_out(module, given)
+    again = partial(second_build.frozen_digests, absolute_reference(text), data_dir, seed, cwd)
+    base = frozen_base(module, again, travelling)
+    if start is not None and given is not None:
         weights.load_weights(module, given, start)
-        base &= weights.left_out(module, given)
     defaults = defaults_of(text)
     data = None if own_task is None else own_task.train
-    parts, public_bytes = start_parts(module, {"task": defaults.name}, base, public=public)
+    parts, public_bytes = start_parts(module, {"task": defaults.name, **base.metadata}, base.names, public=public)
     return TaskSpec(
         defaults,
         absolute_reference(text) if own_task is not None and own_task.loss is not None else None,
@@ -124,6 +131,7 @@ def describe_task(
         schema=None if data is None or callable(data) or chosen.personal else schema_of(data),
         splits=chosen.shared,
         public_bytes=public_bytes,
+        presumed=tuple(base.presumed),
         running_statistics=shares_statistics(module, norm_layers(module).values(), chosen.personal),
     )
 
@@ -136,13 +144,6 @@ def samples_at_hand(text: str, data_dir: Path | None, sites: int) -> list[int]:
     except Exception:  # whatever the user's code raises: the data may be on the members' machines only
         return []
     return [max(1, len(task.train) // sites)] * sites if task.shared else [len(task.train)]
-
-
-def _loaded_base(module: nn.Module, with_other_seed: Callable[[], nn.Module]) -> set[str]:
-    """Names of the frozen weights that the code loads, and does not draw at random."""
-    digests = weights.frozen_digests(module)
-    again = weights.frozen_digests(with_other_seed()) if digests else {}
-    return {name for name, digest in digests.items() if again.get(name) == digest}
 
 
 def resolve_task(home: Home, genesis: Genesis, config: NodeConfig, given: Task | None = None) -> Task:

@@ -29,7 +29,7 @@ _ROUNDING = 2.0**-6
 _SMALL_BYTES = 2**26
 """Frozen weights that no pretrained file holds are sent to all sites if they have at most this many bytes in total.
 
-Up to this size, no proof is needed that they are random.
+Up to this size, no proof is needed that they are random or computed.
 """
 
 
@@ -94,6 +94,11 @@ def unmatched(module: nn.Module) -> Unmatched:
         embeddings |= {each for each in own if each.shape[0] in tokens}
     new = embeddings | lacking if are_small(lacking - embeddings) else embeddings
     return Unmatched(new, missing - new)
+
+
+def pretrained_parameters(module: nn.Module) -> set[nn.Parameter]:
+    """Returns the parameters that are part of a pretrained model in the module, whether or not its files hold them."""
+    return {each for model in _pretrained_models(module) for each in model.parameters()}
 
 
 def are_small(parameters: Iterable[Tensor]) -> bool:

@@ -8,6 +8,7 @@ Unlike frozen weights, public weights change in training, and a script that rest
 other values. So a home keeps a copy of the values with which its node first started.
 """
 
+import platform
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
@@ -15,6 +16,7 @@ from functools import partial
 from pathlib import Path
 
 import torch
+from pydantic import TypeAdapter, ValidationError
 from torch import Tensor, nn
 
 from p2pnode.config.site.home import Home
@@ -46,7 +48,7 @@ def start_parts(
         public: True leaves the public weights out of the file, so that each site must load them itself.
     """
     tensors, metadata = weights.start_content(module, about, base)
-    found = _in_pretrained_files(module, tensors)
+    found = in_pretrained_files(module, tensors)
     size = sum(tensors[name].numel() * tensors[name].dtype.itemsize for name in found)
     if public and found:
         names = sorted(found, key=weights.plain_name)
@@ -59,17 +61,21 @@ def start_parts(
     return weights.serialized(tensors, metadata), size
 
 
-def _in_pretrained_files(module: nn.Module, tensors: Mapping[str, Tensor]) -> dict[str, str]:
+def in_pretrained_files(module: nn.Module, tensors: Mapping[str, Tensor], *, uniform: bool = False) -> dict[str, str]:
     """Finds the parameters among `tensors` that come unchanged from pretrained files, and maps each name to its origin.
 
     A parameter counts if it has the same bits as a stored weight that is cast to its dtype. Names are not compared,
     because loaders rename weights. The origin is a text that describes the pretrained folder.
+
+    Args:
+        uniform: True also finds parameters that are full of one number. A new layer may be so, just as a stored one is.
     """
     parameters = {name: each for name, each in tensors.items() if isinstance(each, nn.Parameter) and is_plain(each)}
     dtypes = defaultdict(set)
     for parameter in parameters.values():
         dtypes[parameter.shape].add(parameter.dtype)
-    stored = {folder: _stored_digests(folder, dtypes) for folder in matching_folders(module)}
+    folders = matching_folders(module) if parameters else []
+    stored = {folder: _stored_digests(folder, dtypes, uniform=uniform) for folder in folders}
     shapes = {shape for held in stored.values() for shape in held.values()}
     digests = {name: weights.tensor_digest(each) for name, each in parameters.items() if each.shape in shapes}
     found = {folder: [name for name, digest in digests.items() if digest in held] for folder, held in stored.items()}
@@ -80,18 +86,21 @@ def _in_pretrained_files(module: nn.Module, tensors: Mapping[str, Tensor]) -> di
     return origins
 
 
-def _stored_digests(folder: Folder, dtypes: Mapping[torch.Size, set[torch.dtype]]) -> dict[str, torch.Size]:
+def _stored_digests(
+    folder: Folder, dtypes: Mapping[torch.Size, set[torch.dtype]], *, uniform: bool
+) -> dict[str, torch.Size]:
     """Returns the digests of the weights in the folder's files, each mapped to the weight's shape.
 
     Args:
         dtypes: The dtypes that the model uses for each shape. A stored weight is cast to each of them before it is
-            hashed. Weights of other shapes, and weights that are full of one number, are skipped.
+            hashed. Weights of other shapes are skipped.
+        uniform: False also skips the weights that are full of one number.
     """
     shapes: dict[str, torch.Size] = {}
     for path in folder.files:
         with suppress(ConfigError):
             for stored in weights.Stored(path).values():
-                if stored.shape in dtypes and _is_distinctive(stored):
+                if stored.shape in dtypes and (is_plain(stored) if uniform else _is_distinctive(stored)):
                     shapes |= {weights.tensor_digest(stored.to(dtype)): stored.shape for dtype in dtypes[stored.shape]}
     return shapes
 
@@ -150,6 +159,8 @@ class Start(Mapping[str, Tensor]):
         # The public weights are checked before the frozen base, because their error names the pretrained model.
         if checked and self._public is not None:
             self._require_public(load(check_base=False), self._public)
+        if checked and weights.PRESUMED in self._file.metadata:
+            self._require_presumed(module, self._file.metadata[weights.PRESUMED])
         load(check_base=checked)
 
     @property
@@ -170,6 +181,23 @@ class Start(Mapping[str, Tensor]):
             own = weights.plain_names(weights.content(module, {}, None)[0])
             tensors = {name: own[name] for name in self._public.names}
             weights.write_tensors(self._home.pretrained, tensors, {_COPY_OF: self._public.digest})
+
+    def _require_presumed(self, module: nn.Module, listed: str) -> None:
+        """Names the weight that differs, among the frozen ones that the founder found in no pretrained file."""
+        digests: dict[str, str] = {}
+        with suppress(ValidationError):  # The digest of the whole base is checked in any case.
+            digests = TypeAdapter(dict[str, str]).validate_json(listed)
+        own = weights.plain_names(weights.frozen(module))
+        if names := [name for name in own if name in digests and weights.tensor_digest(own[name]) != digests[name]]:
+            more = f" and {len(names) - 1} more" if names[1:] else ""
+            processor = f"{platform.machine()}, {torch.backends.cpu.get_cpu_capability()}"
+            raise ConfigError(
+                f"model: other frozen weights than the founder's, which did not travel: {names[0]}{more}. Your code "
+                f"loads another file, or computes them differently on this processor ({processor})",
+                remedy="load them from a copy of the founder's file, in the same dtype. If your code computes them, "
+                "let the founder save them to a file, and load that at every site",
+                code="weights.other-frozen-base",
+            )
 
     def _require_public(self, module: nn.Module, public: weights.Public) -> None:
         own = weights.plain_names(weights.content(module, {}, None)[0])

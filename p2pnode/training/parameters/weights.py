@@ -37,7 +37,6 @@ from p2pnode.training.parameters.flat_model import exchanged_parameters
 from p2pnode.training.parameters.model_settings import meaning
 from p2pnode.training.parameters.normalisation import norm_layers
 from p2pnode.training.parameters.personal import CHECKPOINTED, frees_outputs, is_personal
-from p2pnode.training.parameters.pretrained_files import are_small, unmatched
 from p2pnode.training.parameters.sharded import is_sharded
 from p2pnode.training.parameters.tensors import assign, dtype_name, is_dense, joined, obstacle, parts, raw, same, split
 
@@ -76,6 +75,12 @@ BASE = "frozen base"
 """This key names the digest of the frozen weights that a file leaves out.
 
 It appears in the file's metadata, and among the tensors that `read` returns.
+"""
+
+PRESUMED = "frozen base in no known file"
+"""Under this metadata key, a file of initial weights has the digest of each such weight, in JSON by `plain_name`.
+
+They only serve to explain a refusal, so a reader may ignore them.
 """
 
 _SAVING_MIN = 2**20
@@ -182,33 +187,13 @@ def without_values(
     return Fingerprint(parameters, layout.hexdigest(), "", settings)
 
 
-def frozen_base(module: nn.Module) -> set[str]:
-    """Returns the names of the frozen parameters that every member loads by itself, so that no file must carry them.
+def frozen(module: nn.Module) -> dict[str, Tensor]:
+    """Returns the frozen parameters that a file may leave out, by name. Tied ones appear once.
 
-    This frozen base excludes parameters that are random: the copies that peft keeps of new layers, and the weights that
-    the pretrained files lack. It also excludes small pretrained models whose files were not found, since a part of them
-    may be random.
+    The copies that peft keeps of new layers are not among them, because they are random.
     """
-    missing = unmatched(module)
-    travelling = missing.new | missing.unexplained if are_small(missing.unexplained) else missing.new
-    return _frozen(module) - _names(module, travelling)
-
-
-def unexplained_digests(module: nn.Module, base: Collection[str]) -> dict[str, str]:
-    """Returns, by name, the digest of each frozen weight of a pretrained model that no file is known to hold.
-
-    Only a second run of the user's code shows whether the code loads such a weight or draws it at random.
-
-    Args:
-        base: The names of the frozen base. Weights with other names are skipped.
-    """
-    tensors, names = untied(module), _names(module, unmatched(module).unexplained)
-    return {name: tensor_digest(tensors[name]) for name in sorted(names) if name in base}
-
-
-def _names(module: nn.Module, parameters: Iterable[Tensor]) -> set[str]:
-    wanted = set(map(id, parameters))
-    return {name for name, tensor in untied(module).items() if id(tensor) in wanted}
+    names = _frozen(module)
+    return {name: tensor for name, tensor in untied(module).items() if name in names}
 
 
 def _frozen(module: nn.Module) -> set[str]:
@@ -225,12 +210,6 @@ def constants(module: nn.Module) -> dict[str, Tensor]:
     running, held = _running(module), _weights(module) | _unsaved(module)
     names = [name for name in held if name not in running and ".original_module." not in name]
     return {plain_name(name): held[name] for name in names if not held[name].requires_grad}
-
-
-def frozen_digests(module: nn.Module) -> dict[str, str]:
-    """Returns, by name, the digest of each frozen parameter that is not known to be randomly initialised."""
-    tensors, names = untied(module), _frozen(module) - _names(module, unmatched(module).new)
-    return {name: tensor_digest(tensors[name]) for name in names}
 
 
 def left_out(module: nn.Module, weights: Collection[str]) -> set[str]:
@@ -330,7 +309,7 @@ def in_form_of(
             remedy="restore this file from a backup or a peer",
             code="weights.incomplete-file",
         )
-    form = {name: metadata[name] for name in (_VERSION, BASE) if name in metadata}
+    form = {name: metadata[name] for name in (_VERSION, BASE, PRESUMED) if name in metadata}
     tensors = {name: trained[name] if name in trained else start[name] for name in names}
     return serialized(tensors, {"format": "pt", **about, **form})
 
@@ -610,8 +589,8 @@ def load_weights(
         if check_base and not unknown and not reshaped and joint_digest(frozen.values()) != next(raw(base)).hex():
             raise ConfigError(
                 f"{source}: made for a model with other frozen weights, of which it holds only a digest",
-                remedy="load the same revision of the pretrained model, in the same dtype. If frozen weights are "
-                "random, seed them, or create the network with --start and a file of all weights",
+                remedy="load the same revision of the pretrained model, in the same dtype. If your code computes or "
+                "draws frozen weights, they may differ between processors: create the network anew to send them",
                 code="weights.other-frozen-base",
             )
     for names, problem in ((missing, "missing"), (unknown, "not in the model:"), (reshaped, "of another shape:")):

@@ -3,13 +3,15 @@
 Each built-in task has an entry in `registry.TASKS` and a builder in this module.
 """
 
+import math
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
-from functools import cache, cached_property
+from functools import cache, cached_property, wraps
 from pathlib import Path
 from typing import TypeAlias
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
@@ -115,7 +117,7 @@ class Task:
         return torch.arange(node * size, (node + 1) * size, device="cpu")
 
     def model(self, seed: int) -> nn.Module:
-        """Returns a new module with the initial weights for this seed, which are the same at every node."""
+        """Returns a new module with the initial weights for this seed; see `initial`."""
         return initial(self.factory, seed)
 
     def starting(self, given: Mapping[str, Tensor], source: str | Path) -> "Task":
@@ -134,14 +136,39 @@ class Task:
 
 
 def initial(factory: Callable[[], nn.Module], seed: int) -> nn.Module:
-    """Calls the factory with seeded randomness, and returns its module, which is bit for bit the same in every process.
+    """Calls the factory with seeded randomness, and returns its module.
 
-    The module is made on the CPU. The global random generators are unchanged afterwards.
+    The module is made on the CPU. The global random generators are unchanged afterwards. Its bits may depend on the
+    processor, except for built-in tasks and tables, so the weights of all other tasks travel with their network.
     """
     with seeded(seed_sequence(seed, Stream.INITIALISATION), torch.device("cpu")):
         return factory()
 
 
+def _drawn_exactly(factory: Callable[[], nn.Module]) -> Callable[[], nn.Module]:
+    """Makes a factory of linear and convolutional layers return the same bits on every processor.
+
+    Torch draws their weights as 2bx − b, where x is a random multiple of 2⁻²⁴ and b is 1/√fan-in. It rounds once on a
+    processor with fused multiply-add, and twice on others. This draws the same x again and rounds once, since float64
+    holds the exact value. So the weights are torch's own on processors with AVX2, and on aarch64.
+    """
+
+    @wraps(factory)
+    def make() -> nn.Module:
+        with torch.random.fork_rng(devices=[]):
+            module = factory()
+        for layer in module.modules():
+            for parameter in layer.parameters(recurse=False):
+                assert isinstance(layer, nn.Linear | nn.Conv2d)
+                bound = np.float32(1 / math.sqrt(layer.weight[0].numel()))
+                drawn = torch.rand(parameter.shape, dtype=torch.float32, device="cpu").numpy().astype(np.float64)
+                parameter.data = torch.from_numpy(((2 * drawn - 1) * bound).astype(np.float32)).to(parameter)
+        return module
+
+    return make
+
+
+@_drawn_exactly
 def digits_network() -> nn.Module:
     """Returns the model of the task `digits`: a 64-64-10 MLP with ReLU and 4,810 parameters.
 
@@ -150,6 +177,7 @@ def digits_network() -> nn.Module:
     return nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, LABELS))
 
 
+@_drawn_exactly
 def lenet() -> nn.Module:
     """Returns the convolutional network of MoNNA's MNIST experiments, which has 431,080 parameters.
 
@@ -175,6 +203,7 @@ def lenet() -> nn.Module:
     )
 
 
+@_drawn_exactly
 def colour_lenet() -> nn.Module:
     """Returns a LeNet-5 for colour images with 62,006 parameters, as in PyTorch's tutorial on CIFAR-10.
 
@@ -196,6 +225,7 @@ def colour_lenet() -> nn.Module:
     )
 
 
+@_drawn_exactly
 def perceptron() -> nn.Module:
     """Returns the 784-100-10 MLP of the experiments in arXiv 2003.00010, which has 79,510 parameters.
 

@@ -25,7 +25,7 @@ from p2pnode.training.evaluation.scoring import BatchLoss, Metric
 from p2pnode.training.optimizers.descent import MakeOptimiser
 from p2pnode.training.parameters.flat_model import copied
 from p2pnode.training.parameters.personal import Personal, personal_part
-from p2pnode.training.tasks.registry import TASKS, TaskDefaults, find
+from p2pnode.training.tasks.registry import TASKS, TaskDefaults, find, plugged, plugin
 from p2pnode.training.tasks.task import Task, build
 
 _VAGUE = re.compile("((make|build|create|get|load)-)?(model|base)")
@@ -258,6 +258,19 @@ def defaults_of(text: str) -> TaskDefaults:
         ConfigError: No such task exists, or the user's code fails.
     """
     return own(text).defaults if is_code_reference(text) else find(text)
+
+
+def without_data(text: str, data_dir: Path | None) -> UserTask | Task:
+    """Returns the task that `text` names, for a caller that needs only its model.
+
+    A `p2pnode.task` loads no data, which may be on the members' machines only. Other tasks are built with theirs.
+
+    Raises:
+        ConfigError: No such task exists, its code fails, or it cannot be built.
+    """
+    if is_code_reference(text):
+        return own(text)
+    return found if text in plugged() and isinstance(found := plugin(text), UserTask) else build(text, data_dir)
 
 
 def load_task(text: str, data_dir: Path | None) -> Task:

@@ -107,7 +107,8 @@ def test_files_follow_the_trainable_parameters_and_from_pretrained_loads_the_fol
         torch.testing.assert_close(loaded.eval()(TOKENS).logits, module(TOKENS).logits)
 
 
-def test_export_after_fit_loads_strictly_unless_it_is_compact(code, tmp_path):
+def test_export_after_fit_loads_strictly_unless_it_is_compact(code, tmp_path, monkeypatch):
+    monkeypatch.setattr("p2pnode.training.parameters.pretrained_files._SMALL_BYTES", 2**20)
     _, (home,) = found_own(tmp_path / "net", 1, task := f"{code}:task")
     make, file = import_object(f"{code}:backbone"), tmp_path / "out.safetensors"
     fit(model := make(), import_object(f"{code}:data"), nn.CrossEntropyLoss(), home.path)

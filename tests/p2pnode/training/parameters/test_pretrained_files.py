@@ -19,6 +19,7 @@ from p2pnode.loop.probing import description
 from p2pnode.node.final_weights import base_files, pretrained
 from p2pnode.storage.start_file import write_parts
 from p2pnode.training.parameters import pretrained_files, weights
+from p2pnode.training.parameters.frozen_base import frozen_base
 from p2pnode.training.parameters.pretrained_files import matching_folders, unmatched
 from p2pnode.training.parameters.start_weights import start_parts
 from tests.raising import raises
@@ -116,7 +117,7 @@ def with_adapter(model):
 
 
 def write_start(model, folder, *, public=False):
-    write_parts(folder / "start", start_parts(model, {}, weights.frozen_base(model), public=public)[0])
+    write_parts(folder / "start", start_parts(model, {}, frozen_base(model).names, public=public)[0])
     return folder / "start"
 
 
@@ -180,7 +181,7 @@ def test_two_models_of_one_repository_each_have_their_folder():
     load = partial(transformers.BertModel.from_pretrained, "org/nested", add_pooling_layer=False)
     both = torch.nn.ModuleList([load(), load(subfolder="text/encoder")]).requires_grad_(False)
     assert [folder.path.name for folder in matching_folders(both)] == [PINNED, "encoder"]
-    assert weights.frozen_base(both) == both.state_dict().keys()
+    assert frozen_base(both).names == both.state_dict().keys()
 
 
 def test_new_tokens_travel_though_a_later_revision_has_as_many(tmp_path):
@@ -262,7 +263,7 @@ def test_adapter_brings_the_pooler_and_names_the_revision_of_its_base(way, revis
 
 def test_export_of_a_folder_says_how_to_find_a_base_in_another_cache(files, tmp_path, monkeypatch):
     model = classifier("cache_dir")
-    weights.write(start := tmp_path / "start", model, {}, weights.frozen_digests(model).keys() - POOLER)
+    weights.write(start := tmp_path / "start", model, {}, weights.frozen(model).keys() - POOLER)
     export = partial(pretrained.write_folder, tmp_path, pretrained.describe(model, start), weights.read(start)[0])
     with raises("export.pretrained-model-does-not-load"):
         export()

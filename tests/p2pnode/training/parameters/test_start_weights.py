@@ -18,6 +18,7 @@ from p2pnode.export.trained_model import export_from_home, final_content
 from p2pnode.node.runtime.task_setup import load_start
 from p2pnode.storage.start_file import StartFile, write_parts
 from p2pnode.training.parameters import weights
+from p2pnode.training.parameters.frozen_base import frozen_base
 from p2pnode.training.parameters.start_weights import Start, start_parts
 from tests.loopback import found_network
 from tests.loops import results, started, warnings_of
@@ -49,7 +50,7 @@ def classifier(folder):
 
 
 def found(folder, model, nodes=1, *, public=True):
-    start = StartFile.of(start_parts(model, {}, weights.frozen_base(model), public=public)[0])
+    start = StartFile.of(start_parts(model, {}, frozen_base(model).names, public=public)[0])
     training = {"task": "script", "model": asdict(weights.fingerprint(model))}
     recipe = {"name": "consensus", "local_steps": 1}
     return found_network(folder, nodes, 0, steps=2, recipe=recipe, training=training, start=start)[1]

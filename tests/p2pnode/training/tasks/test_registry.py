@@ -1,13 +1,19 @@
 import os
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from p2pnode.config.genesis import Genesis
+from p2pnode.config.site.home import Home
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.extensions.plugins import discover
+from p2pnode.node.runtime.task_setup import resolve_task
+from p2pnode.training.parameters import weights
 from p2pnode.training.tasks.registry import TASKS, find
-from p2pnode.training.tasks.task import build
+from p2pnode.training.tasks.task import build, initial
 from tests.raising import raises
 
 ROOT = Path(__file__).parents[4]
@@ -73,6 +79,21 @@ def test_plugin_task_is_built_with_its_defaults(install):
     install()
     assert build("line", None).dimension == 10
     assert find("line").steps == 3
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("builds", [True, False])
+def test_initial_weights_of_a_plugin_travel_if_the_founder_can_build_it(install, tmp_path, call, builds):
+    install(f"line = draughtsman:{'line' if builds else 'builds_nothing'}")
+    status, _, printed = call("init", tmp_path / "net", "--address=a=127.0.0.1:7001", "--task=line")
+    assert status == 0, printed
+    genesis = Genesis.load((home := Home(tmp_path / "net/a")).genesis)
+    assert (home.start.exists(), genesis.training.model is not None) == (builds, builds)
+    assert ("initial weights do not travel" in printed) != builds
+    if builds:
+        other = replace(build("line", None), factory=lambda: initial(build("line", None).factory, genesis.seed + 1))
+        task = resolve_task(home, genesis, NodeConfig.load(home.config), other)
+        assert weights.start_digest(task.model(genesis.seed)) == genesis.training.model.start
 
 
 @pytest.mark.long

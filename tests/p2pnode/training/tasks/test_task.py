@@ -1,4 +1,5 @@
 import hashlib
+import os
 import random
 import re
 import subprocess
@@ -13,11 +14,13 @@ from torch import nn
 from torch.nn import functional
 
 from p2pnode.config.genesis import Training
+from p2pnode.system.processor import WITHOUT_AVX
 from p2pnode.training.datasets.partition import partition
 from p2pnode.training.datasets.randomness import seeded
 from p2pnode.training.tasks.registry import TASKS
 from p2pnode.training.tasks.task import BUILDERS, build, lenet
 from p2pnode.training.trainer import Trainer
+from tests.machines import needs_avx2
 from tests.raising import raises
 from tests.randomness import random_state
 
@@ -130,3 +133,19 @@ def test_all_global_randomness_is_seeded(draw):
             return number
 
     assert drawn(1) == drawn(1) != drawn(2)
+
+
+@pytest.mark.long
+@needs_avx2
+def test_built_in_models_have_on_every_processor_the_bits_that_torch_draws_with_avx2():
+    """Networks of earlier releases began with torch's own draws."""
+    code = (
+        "from p2pnode.training.tasks import task; from p2pnode.training.parameters.weights import start_digest\n"
+        "for make in task.digits_network, task.lenet, task.colour_lenet, task.perceptron:\n"
+        "    print(*(start_digest(task.initial({}, seed)) for seed in range(3)))"
+    )
+
+    def digests(make, variables):
+        return subprocess.check_output([sys.executable, "-c", code.format(make)], env=os.environ | variables)
+
+    assert digests("make", WITHOUT_AVX) == digests("make.__wrapped__", {}) != digests("make.__wrapped__", WITHOUT_AVX)
