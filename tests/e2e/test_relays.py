@@ -31,6 +31,7 @@ from p2pnode.network.relay.server import new_token
 from p2pnode.node.membership.network_creation import NO_PORT, create_home
 from p2pnode.testbed.testnet.netns import enter
 from tests.loopback import PATIENCE_S, SETTINGS, found_network, until
+from tests.machines import require_linux
 from tests.nat import Nat, needs_nat
 from tests.nodes.test_reconfiguration import Member, arrive, change
 from tests.nodes.test_rounds import assert_one_certified_model
@@ -143,6 +144,7 @@ def endless(folder, relays):
 
 
 def peak_mib(process):
+    require_linux()
     return int(Path(f"/proc/{process.pid}/status").read_text().partition("VmHWM:")[2].split()[0]) / 1024
 
 

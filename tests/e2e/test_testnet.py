@@ -17,6 +17,7 @@ from p2pnode import __version__
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.testbed.testnet.testnet import free_ports
+from tests.machines import require_linux
 from tests.running_nodes import run_homes
 
 PATIENCE_S = 240.0  # only for failing tests
@@ -108,6 +109,7 @@ def pid_of(home):
 
 def process_stat(pid):
     """State and parent of a process; None after its end."""
+    require_linux()
     try:
         state, parent = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[:2]
     except (FileNotFoundError, ProcessLookupError):

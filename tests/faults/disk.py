@@ -18,6 +18,9 @@ from random import Random
 import pytest
 
 from p2pnode.storage import recent_signatures
+from tests.machines import require_linux
+
+require_linux()  # On macOS, the node synchronises by other calls than those that this disk records.
 
 SECTOR = 512
 """Bytes that a disk writes all or not at all."""

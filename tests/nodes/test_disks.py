@@ -20,6 +20,7 @@ from p2pnode.protocols.effects import Certificate, Echo, Proposal
 from p2pnode.storage.checkpoint import OUTBOX_STEPS
 from p2pnode.storage.signer import DurableSigner
 from tests.loopback import found_network, until
+from tests.machines import require_linux
 from tests.raising import raises
 from tests.running_nodes import RUN_S, make, run_homes
 
@@ -237,6 +238,7 @@ def test_unreadable_checkpoint_is_rejected_with_a_remedy(tmp_path, monkeypatch):
 
 def fill_disk(monkeypatch, file, after):
     """Fail every write and flush of this file after the first `after` calls."""
+    require_linux()
     count = [0]
     for name in ("write", "fdatasync"):
         call = getattr(os, name)

@@ -8,6 +8,7 @@ import pytest
 from p2pnode.errors import DiskError
 from p2pnode.monitoring.log import open_log, read_log
 from p2pnode.system.network_name import network_name
+from tests.machines import require_linux
 
 
 def test_events_are_appended_as_json_lines_with_the_nodes_position(tmp_path):
@@ -84,6 +85,7 @@ def test_level_limits_only_the_terminal(tmp_path, capsys, console, shown, wanted
 
 
 def test_events_go_to_the_terminal_once_if_the_disk_is_full(capsys):
+    require_linux()
     for console in ("none", "people", "json"):
         log = open_log(Path("/dev/full"), "node0", console)
         for _ in range(3):

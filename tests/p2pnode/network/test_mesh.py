@@ -49,7 +49,7 @@ from p2pnode.system.network_name import network_name
 from p2pnode.testbed.testnet import netns
 from p2pnode.testbed.testnet.netns import NetnsProvider
 from tests.loopback import PATIENCE_S, LogBook, found_network, until
-from tests.machines import needs_hosts
+from tests.machines import needs_hosts, require_linux
 
 pytestmark = pytest.mark.long
 
@@ -467,6 +467,7 @@ async def test_silent_connections_do_not_keep_members_out(tmp_path):
 
 @on_both_loops
 async def test_flooding_address_costs_few_handshakes_and_blocks_no_other_address(tmp_path):
+    require_linux()
     a, b, c = members_of(tmp_path, 3)
     c.banned.add(a.me)
 
@@ -887,6 +888,7 @@ async def test_secret_of_a_link_opens_one_vector_channel_once(tmp_path):
 
 
 def open_sockets():
+    require_linux()
     names = []
     for fd in Path("/proc/self/fd").iterdir():
         with suppress(FileNotFoundError):  # the descriptor of the listing itself

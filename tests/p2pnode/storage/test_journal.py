@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from p2pnode.errors import DiskError, JournalCorrupt, JournalError, JournalMissing
 from p2pnode.storage.journal import RECORD_BYTES_MAX, SECTOR_BYTES, Journal
 from p2pnode.system.files import make_folder
+from tests.machines import require_linux
 from tests.raising import raises
 
 RECORDS = [b"first", b"", bytes(300), b"the last one"]
@@ -77,6 +78,7 @@ def test_any_damaged_byte_is_reported(path):
 @pytest.fixture
 def synced(monkeypatch):
     """Calls that synchronise the disk: name, file or folder, size."""
+    require_linux()
     calls = []
     for real in (os.fsync, os.fdatasync):
 
@@ -90,6 +92,7 @@ def synced(monkeypatch):
 
 
 def test_records_are_durable_once_they_are_appended(path, synced):
+    require_linux()
     journal = Journal(path)
     assert ("fsync", path.parent.name, None) in synced  # for the file's name
     synced.clear()
@@ -103,6 +106,7 @@ def test_records_are_durable_once_they_are_appended(path, synced):
 @pytest.mark.parametrize(("call", "broken"), [("append", "fdatasync"), ("append", "write"), ("rewrite", "fsync")])
 def test_no_write_follows_a_failed_one(path, monkeypatch, call, broken):
     """The system may have dropped the data, and report success at the next attempt."""
+    require_linux()
     journal = Journal(path)
     with monkeypatch.context() as disk:
         disk.setattr(os, broken, fail)

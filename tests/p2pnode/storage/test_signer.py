@@ -14,6 +14,7 @@ from p2pnode.protocols.rounds.messages import listing
 from p2pnode.storage import recent_signatures, witness
 from p2pnode.storage.journal import Journal
 from p2pnode.storage.signer import RECENT_SUFFIX, DurableSigner, signed_steps
+from tests.machines import require_linux
 from tests.raising import raises
 
 KEY = NodeKey.generate()
@@ -140,6 +141,7 @@ def test_list_of_certificates_needs_no_flush_and_no_forgotten_step_gets_one(path
 
 
 def test_signatures_for_reserved_steps_wait_for_no_disk(path, boot, monkeypatch):
+    require_linux()
     signer = DurableSigner(KEY, path, NETWORK)
     signer.sign(claim(3))
     assert signer.dirty

@@ -9,6 +9,7 @@ import pytest
 
 from p2pnode.protocols.header import Slot
 from p2pnode.storage.spill_file import SpillFile
+from tests.machines import require_linux
 
 LENGTH = 1000
 
@@ -44,6 +45,7 @@ def spill(tmp_path, reasons):
 
 def unnamed_bytes():
     """Bytes of this process's open files without a name."""
+    require_linux()
     open_files = [Path("/proc/self/fd") / fd.name for fd in Path("/proc/self/fd").iterdir()]
     return sum(fd.stat().st_size for fd in open_files if fd.exists() and fd.is_file() and fd.stat().st_nlink == 0)
 

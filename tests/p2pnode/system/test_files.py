@@ -10,6 +10,7 @@ import pytest
 
 from p2pnode.errors import DiskError
 from p2pnode.system.files import UNFINISHED, flush, make_folder, replace_file, write_all
+from tests.machines import require_linux
 
 
 @pytest.fixture
@@ -22,6 +23,7 @@ def fail(*_args, **_kwargs):
 
 
 def test_content_is_durable_before_the_new_name_and_the_name_after(path, monkeypatch):
+    require_linux()
     calls = []
 
     def fsync(fd, real=os.fsync):

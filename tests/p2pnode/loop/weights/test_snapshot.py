@@ -7,11 +7,13 @@ from p2pnode.loop.weights import snapshot
 from p2pnode.loop.weights.snapshot import Snapshot
 from p2pnode.training.parameters.tensors import same
 from tests.loops import homes_for
+from tests.machines import require_linux
 
 pytestmark = pytest.mark.long
 
 
 def resident_bytes():
+    require_linux()
     return int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1]) * 4096
 
 

@@ -25,6 +25,7 @@ from p2pnode.network.relay.forwarded import HEADER, caller_behind
 from p2pnode.network.relay.greeting import PATH, RelayAnswer, RelayRequest, Request
 from p2pnode.node.membership.network_creation import MemberSpec, create_network
 from p2pnode.testbed.testnet.testnet import free_ports
+from tests.machines import require_linux
 from tests.p2pnode.cli.operate.test_doctor_network import VALUES, bad_checks
 from tests.p2pnode.cli.operate.test_relay import relay as relay_process
 from tests.p2pnode.network.relay.test_connect import CALLER, echoed, echoing, route
@@ -77,6 +78,7 @@ def session_from(host):
 
 
 def test_manuals_command_and_block_admit_a_site_and_tell_callers_apart(nginx, tmp_path):
+    require_linux()
     upstream = f"127.0.0.1:{free_ports(1)[0]}"
 
     async def verdicts(url, hosts):
@@ -135,6 +137,7 @@ def test_site_learns_what_the_proxy_lacks(nginx):
 
 @pytest.mark.parametrize("trusted", [True, False])
 def test_flood_without_the_token_displaces_only_itself_behind_a_trusted_proxy(nginx, monkeypatch, trusted):
+    require_linux()
     monkeypatch.setattr(server, "WAITING_MAX", 4)
 
     async def work():

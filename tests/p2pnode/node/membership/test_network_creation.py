@@ -22,6 +22,7 @@ from p2pnode.node.membership.network_creation import (
     genesis_from_cards,
 )
 from p2pnode.storage.signer import DurableSigner
+from tests.machines import require_linux
 from tests.raising import raises
 
 VALUES = {"f": 1, "training": {"steps": 3, "local_batch": 5, "momentum": 0.9, "lr": 0.1}}
@@ -57,6 +58,7 @@ def test_only_the_owner_can_read_homes_and_keys(tmp_path):
 
 
 def test_key_journal_and_home_are_flushed_to_disk(tmp_path, monkeypatch):
+    require_linux()
     synced = []
 
     def fsync(fd, real=os.fsync):

@@ -28,6 +28,7 @@ from p2pnode.protocols.reconfiguration import Memory
 from p2pnode.storage.proposals import approve
 from p2pnode.training.tasks.user_task import _built
 from tests.loopback import found_network
+from tests.machines import require_linux
 from tests.own_code import found_own
 from tests.p2pnode.monitoring.test_tensorboard import series
 from tests.raising import raises
@@ -191,6 +192,7 @@ def test_ctrl_c_at_the_passphrase_prompt_ends_the_node_before_it_starts(home, qu
 
 
 def test_full_disk_is_logged_and_exits_with_failure(home, monkeypatch):
+    require_linux()
     refuse(monkeypatch, "fdatasync", errno.ENOSPC)
     assert run_node(home) == EXIT_FAILED
     told = last_words(home)
