@@ -140,7 +140,7 @@ def attach(
     stopping, options = StoppingOptions(keep_best, patience), Options(evaluate, unfreeze, copies, show_common)
     attached = None if counted is None else weakref.ref(counted)
     if environment.PROBE in os.environ:
-        probe = partial(Probe, place, live, int(os.environ[environment.PROBE]), steps, shown, stopping)
+        probe = partial(Probe, place, live, int(os.environ[environment.PROBE]), steps, shown, stopping, samples)
         session = AttachSession(live, attached, place, lambda _: probe(), options._replace(evaluate=None))
         return Network(session, counted, StoppingOptions())
     node = partial(NodeThread, place, live, steps, samples, console, shown)

@@ -92,7 +92,19 @@ def kept_schedule(present: Genesis, chosen: Choices, dropped: set[str]) -> dict[
         replaced |= {"lr_cooldown"}
     lr = old.lr * (1 - old.momentum) if old.lr_is_step_size else old.lr
     values = {key: getattr(old, key) for key in (*SCHEDULE, "pad_batch")} | {"lr": lr}
+    if old.loop_rounds == old.steps and "steps" not in replaced:
+        # Without this, a site whose script plans more steps than the founder's would no longer take them all.
+        values["loop_rounds"] = old.loop_rounds
     return {key: value for key, value in values.items() if key not in replaced}
+
+
+def refits_rounds(present: Genesis, chosen: Choices, changed: Collection[str]) -> bool:
+    """Returns whether the rounds must be fitted to the script again, because they had been and now get another length.
+
+    `changed` holds the options that the user has given or dropped.
+    """
+    was_fitted = present.training.loop_rounds == present.training.steps
+    return was_fitted and "steps" not in changed and chosen.gradients != present.resolved_recipe.local_steps
 
 
 def without_schedule(present: Genesis, chosen: Choices) -> Choices:

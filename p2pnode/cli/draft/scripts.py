@@ -8,12 +8,17 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pnode.cli.console import print_status
+from p2pnode.config.genesis import Genesis
 from p2pnode.config.settings.declaration import Choices
+from p2pnode.config.site.home import Home
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
+from p2pnode.findings import Finding
 from p2pnode.loop import environment
 from p2pnode.loop.probing.description import Description, describe
 from p2pnode.loop.stopping_options import StoppingOptions
 from p2pnode.monitoring.activity import reminding
+from p2pnode.node.membership.network_creation import listen_for
 from p2pnode.node.task_code import UNNAMED_SCRIPT
 from p2pnode.training.tasks.registry import TaskDefaults
 
@@ -89,6 +94,21 @@ def script_spec(
     spec = TaskSpec(defaults, None, found.model, start, own_optimiser=True, personal=found.personal, scoring=scoring)
     spec = replace(spec, planned=found.steps is not None, opponents=found.opponents, balanced=found.balanced)
     return replace(spec, public_bytes=found.public_bytes, running_statistics=found.running_statistics), found
+
+
+def script_notes(
+    found: Description | None, genesis: Genesis, home: Home, config: NodeConfig | None = None
+) -> list[Finding]:
+    """Returns the warnings that the founder's script would get in this new network. Without a script, there are none.
+
+    `config` holds the settings of the founder's node in `home`. By default, the node sets nothing for itself.
+    """
+    if found is None:
+        return []
+    from p2pnode.loop.probing.foresight import foresee  # It loads torch.
+
+    config = config or NodeConfig(name=genesis.members[0].name, listen=listen_for(None))
+    return list(foresee(found, genesis, config, home.config))
 
 
 def _announce_second_run() -> None:

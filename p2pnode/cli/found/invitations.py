@@ -15,6 +15,7 @@ from p2pnode.cli.agreement import Row, note_f, print_code, print_offer
 from p2pnode.cli.console import print_findings, print_status
 from p2pnode.cli.draft.data_options import Data
 from p2pnode.cli.draft.drafting import draft_network
+from p2pnode.cli.draft.scripts import script_notes
 from p2pnode.cli.flags import flatten_options
 from p2pnode.cli.found import founding, hosting
 from p2pnode.cli.found.admissions import await_admission
@@ -147,6 +148,7 @@ def invite(
         notes = [_with_other_ways(note) for note in admit(place, config, offered)]
         terms = founding.stage_terms(applicant, Terms(draft), spec, chosen)
         founding.check_own(applicant, terms.draft, config, plan)
+        notes += script_notes(drafted.found, terms.draft, place, config)
         node.enrol(applicant, card, settings)
         print_offer(terms.draft, config, [*rows, ("terms", terms.short_digest)])
         print_findings(notes)

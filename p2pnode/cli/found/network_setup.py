@@ -9,9 +9,10 @@ import typer
 
 from p2pnode.cli import options
 from p2pnode.cli.agreement import cost_of_set, note_f, note_loopback, print_genesis
-from p2pnode.cli.console import answer, print_result, print_status
+from p2pnode.cli.console import answer, print_findings, print_result, print_status
 from p2pnode.cli.draft.data_options import Compare, Data, Decimal, Encoding
 from p2pnode.cli.draft.drafting import data_folder, draft_network
+from p2pnode.cli.draft.scripts import script_notes
 from p2pnode.cli.flags import flatten_options
 from p2pnode.cli.found.founding import JoiningSite
 from p2pnode.cli.script_words import TakesScript, script_of
@@ -131,6 +132,7 @@ def new(
         genesis.save(out)
     except OSError as error:
         raise ConfigError(f"{out}: {error.strerror}", remedy="choose another file", code="file.not-writable") from error
+    print_findings(script_notes(drafted.found, genesis, Home(out.parent)))
     note_f(genesis)
     print_genesis(genesis, out, as_json=as_json)
 
@@ -226,6 +228,8 @@ def init(
         print_status("[bold]home[/]", f"{out / member.name} {has}")
     if genesis.leave_one_out:
         print_status("[bold]runs[/]", cost_of_set(genesis))
+    first = Home(out / members[0].name)
+    print_findings(script_notes(drafted.found, genesis, first, NodeConfig.load(first.config)))
     note_f(genesis)
     note_loopback(genesis)
     homes = [str(out / member.name) for member in genesis.members]

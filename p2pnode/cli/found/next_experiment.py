@@ -15,6 +15,7 @@ from p2pnode.cli.console import print_findings, print_status
 from p2pnode.cli.draft import continuation, inheritance
 from p2pnode.cli.draft.data_options import Data
 from p2pnode.cli.draft.drafting import draft_network
+from p2pnode.cli.draft.scripts import script_notes
 from p2pnode.cli.flags import flatten_options
 from p2pnode.cli.found import founding, hosting, left_out_proposal
 from p2pnode.cli.found.consent import Consent
@@ -106,10 +107,12 @@ def propose(
         chosen = inheritance.without_wishes(present, chosen)
     if chosen.secure_aggregation and "seed" not in given:  # other batches and weights, where the seed draws them
         chosen |= {"seed": unused_seed(applicant.home, present.seed)}
-    command, script_dir = script, None
+    command, script_dir, refitted = script, None, set[str]()
     if same_task and config.script and needs_code(present, config):
         command, script_dir = tuple(config.script), script_folder(applicant.home, config)
-        if keeps and "steps" not in given | dropped:  # The script's wishes follow from the number of rounds.
+        if keeps and inheritance.refits_rounds(present, chosen, given | dropped):
+            refitted = {"steps"}
+        elif keeps and "steps" not in given | dropped:  # The script's wishes follow from the number of rounds.
             chosen |= {"steps": present.training.steps}
     with applicant.held(), TemporaryDirectory(dir=applicant.home.founding) as folder:
         if same_task:
@@ -135,7 +138,7 @@ def propose(
         if command and not script:  # Other sites may train this task by `--task`, which must have the task's name.
             values["training"]["task"] = present.training.task
         if keeps:
-            values["training"] |= inheritance.kept_schedule(present, chosen, dropped)
+            values["training"] |= inheritance.kept_schedule(present, chosen, dropped | refitted)
         repeats = partial(founding.repeats, present, chosen=chosen)
         seating = Seating(applicant, present, regrouping, validity, values, repeats)
         draft, card = seating.draft, seating.card
@@ -151,6 +154,7 @@ def propose(
         if (memory := seating.memory(terms)).final is None:
             _require_new(applicant, terms.draft, moves=bool(regrouping.relays))
         founding.check_own(applicant, terms.draft, changed, plan)
+        notes += script_notes(drafted.found, terms.draft, applicant.home, changed)
         rows += [*member_rows(seating.before, terms), *labelled("changes", _changes(present, terms.draft))]
         print_offer(terms.draft, changed, [*rows, *forgotten_script(config, changed), ("terms", terms.short_digest)])
         print_findings(notes)
