@@ -31,6 +31,7 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError
+from p2pnode.system.access import require_access
 from p2pnode.system.files import replace_file, write_all
 from p2pnode.system.formats import Format
 from p2pnode.training.parameters.flat_model import exchanged_parameters
@@ -533,6 +534,7 @@ def _reading(path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
+        require_access(path, code="weights.unreadable")
         raise ConfigError(
             f"{path}: {error.strerror or error}", remedy="name a safetensors file", code="weights.unreadable"
         ) from error
