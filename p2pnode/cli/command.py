@@ -2,7 +2,8 @@
 
 import inspect
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Annotated, Any
 
 import typer
@@ -15,11 +16,15 @@ from p2pnode.cli.console import answer, print_findings
 from p2pnode.cli.repeats import resolve_repeats
 from p2pnode.config.settings.declaration import Panel
 from p2pnode.config.settings.remedies import remedies_for
+from p2pnode.system.access import require_access
 
 OPTIONS_IN_ONE_PANEL = 15
 """A command with no more options lists them as it defines them."""
 
 _ALL = "p2pnode.help-all"
+
+_PRIVATE = ("home", "folders", "keys")
+"""These parameters name homes or secrets, which no remedy opens to a group."""
 
 
 def _without_type_of_flags(parameters: list[Any]) -> list[Any]:
@@ -28,6 +33,13 @@ def _without_type_of_flags(parameters: list[Any]) -> list[Any]:
         if getattr(one, "is_flag", False):
             one.metavar = ""
     return parameters
+
+
+def _explain_unreadable(error: typer.BadParameter, words: Sequence[str]) -> None:
+    """Raises a ConfigError with cause and remedy if typer has refused one of these words as an unreadable path."""
+    for path in (*words, *(word.partition("=")[2] for word in words)):
+        if error.message.endswith(f"{path!r} is not readable."):
+            require_access(Path(path), code="file.unreadable", private=getattr(error.param, "name", "") in _PRIVATE)
 
 
 class Group(TyperGroup):
@@ -54,7 +66,11 @@ class Command(TyperCommand):
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:  # noqa: ANN401
         """Parse as typer does, and then apply the rules of `repeats`."""
         words = args.copy()  # the parser consumes its list
-        rest = super().parse_args(ctx, args)
+        try:
+            rest = super().parse_args(ctx, args)
+        except typer.BadParameter as error:
+            _explain_unreadable(error, words)
+            raise
         if not ctx.resilient_parsing:  # shell completion prints nothing but its words
             repeats = resolve_repeats(self, ctx, words)
             ctx.params.update(repeats.lists)

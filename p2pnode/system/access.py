@@ -15,6 +15,9 @@ from p2pnode.errors import ConfigError
 
 DENIED = os.strerror(errno.EACCES)
 
+_OF_A_HOME = 0o700
+"""Every home has this mode, and one cannot look inside to tell it from another folder. So none of them is opened."""
+
 
 def denial(path: Path, *, private: bool = False) -> str | None:
     """Returns the remedy if this process may not read `path`, or None if it may, or if the file is missing.
@@ -36,7 +39,7 @@ def denial(path: Path, *, private: bool = False) -> str | None:
         advice = "check its access list, and security policies such as SELinux, since its mode allows the access"
     elif is_owner:
         advice = f"run `chmod u+{rights}`"
-    elif private:
+    elif private or found.st_mode & 0o777 == _OF_A_HOME:
         advice = f"run the command as user {found.st_uid}"
     else:
         steps = [f"let its owner run `chmod g+{rights}`"] * (not of_group)

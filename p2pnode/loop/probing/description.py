@@ -20,6 +20,7 @@ from p2pnode.extensions.user_code import install_remedy
 from p2pnode.loop import environment
 from p2pnode.loop.probing.script_output import last_lines
 from p2pnode.storage.start_file import StartFile, scratch_folder
+from p2pnode.system.access import denial
 from p2pnode.system.processor import of_plainest_processor
 
 FILE, REFUSAL = "description.json", "refusal.json"
@@ -35,6 +36,9 @@ _SHOWN_LINES = 20
 
 _MISSING_MODULE = re.compile(r"ModuleNotFoundError: No module named '(.+?)'.*\Z")
 """This pattern matches the last line of a script that has failed for want of a package."""
+
+_DENIED_FILE = re.compile(r"PermissionError: \[Errno 13\] [^']*'(.+)'\Z")
+"""This pattern matches the last line of a script that was not allowed to open a file."""
 
 _STOP_S = 10.0
 """A probed script has this many seconds to exit after SIGTERM before it is killed."""
@@ -170,17 +174,18 @@ def _ask(command: Sequence[str], variables: Mapping[str, str], home: Home, cwd: 
         fields = json.loads(refusal.read_bytes())
         raise ConfigError(fields["text"], remedy=fields["remedy"], code=fields["code"])
     if not answer.exists():
-        raise _failure(command, code, home.output)
+        raise _failure(command, code, home.output, cwd)
 
 
-def _failure(command: Sequence[str], code: int, output: Path) -> ConfigError:
+def _failure(command: Sequence[str], code: int, output: Path, cwd: str | None) -> ConfigError:
     """Returns the error for a script that ended with this exit code and without describing itself."""
     if code:
         lines = "\n".join(last_lines(output, _SHOWN_LINES))
         missing = _MISSING_MODULE.search(lines)
+        denied = (file := _DENIED_FILE.search(lines)) and denial(Path(cwd or "", file[1]))
         return ConfigError(
             f"{shlex.join(command)}: it fails with exit code {code}",
-            remedy=f"{install_remedy(missing[1]) if missing else 'fix it'}\n{lines}",
+            remedy=f"{install_remedy(missing[1]) if missing else denied or 'fix it'}\n{lines}",
             code="script.failed",
         )
     return ConfigError(
