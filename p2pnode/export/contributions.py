@@ -30,7 +30,7 @@ from p2pnode.protocols.committee import MEMBERS_MAX
 from p2pnode.sitedata.fit_record import read_fit
 from p2pnode.storage.homes.best_round import best_round
 from p2pnode.storage.homes.run_files import about, network_of
-from p2pnode.system.files import replace_file, write_all
+from p2pnode.system.files import following_umask, replace_file, write_all
 from p2pnode.system.formats import Format
 from p2pnode.system.json_text import dump_json
 from p2pnode.system.user_files import read_json
@@ -210,7 +210,8 @@ def export_contributions(record: Contributions | None, model: Path) -> RecordedJ
         with disk_errors(path):
             path.unlink(missing_ok=True)  # it is of the model that the file held before
         return {"contributions": None}
-    record.save(path)
+    with following_umask(path):
+        record.save(path)
     return {"contributions": record.as_json(), "contributions_file": str(path)}
 
 

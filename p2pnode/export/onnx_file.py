@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from p2pnode.errors import ConfigError
 from p2pnode.outputs.export import TensorJson
-from p2pnode.system.files import replace_file, write_all
+from p2pnode.system.files import following_umask, replace_file, write_all
 
 # onnxruntime reports its use to Microsoft, unless this is set before it loads. Nothing may leave a site unasked.
 os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")
@@ -70,7 +70,8 @@ def write_checked(out: Path, converted: Converted, metadata: Mapping[str, str]) 
                     remedy=f"{ANY_SIZE}; or export without --format",
                     code="export.onnx-outputs-differ",
                 )
-    replace_file(out, lambda fd: write_all(fd, content))
+    with following_umask(out):
+        replace_file(out, lambda fd: write_all(fd, content))
 
 
 @contextmanager

@@ -34,6 +34,7 @@ from p2pnode.storage.homes.default_run import default_run
 from p2pnode.storage.homes.run_files import about as about_file
 from p2pnode.storage.homes.run_files import network_of, step_of
 from p2pnode.storage.homes.runs import Runs
+from p2pnode.system.files import following_umask
 from p2pnode.system.json_text import finite
 from p2pnode.training.devices import resolve_devices
 from p2pnode.training.evaluation.scoring import Evaluation
@@ -83,7 +84,8 @@ class TrainedModel:
         metadata = {"task": self.task, "step": self.step, "network": self.network}
         start = self.start or (Home(self.where).start if self.where.is_dir() else self.where)
         about = {**metadata, **self.label, **self.data, "seed": self.trainer.seed}
-        _write_module(out, self.trainer.module, about, start, plain=self.plain, folder=folder, compact=compact)
+        with following_umask(out):
+            _write_module(out, self.trainer.module, about, start, plain=self.plain, folder=folder, compact=compact)
         return _exported(out, self.task, self.step, self.network, self.label)
 
     @user_code_errors()
@@ -197,7 +199,8 @@ def export_from_home(
     """Write a home's model to a safetensors file, and return its metadata. Needs no code after `save_final`.
 
     The certificate of a final model is written beside the file, or into the folder, and so is the record of whose data
-    the model has. A set beside the former file is deleted; `export_with_set` writes the new one.
+    the model has. A set beside the former file is deleted; `export_with_set` writes the new one. The umask
+    decides who can read the files.
 
     Args:
         source: the code of the task, or of its model alone.
@@ -208,7 +211,11 @@ def export_from_home(
     Raises:
         ConfigError, P2PNodeError: as in `load_from_home`; or if no folder can hold the model.
     """
-    home = of_one_run(home)
+    with following_umask(out, beside(out)):
+        return _export_run(of_one_run(home), out, source, folder=folder, compact=compact)
+
+
+def _export_run(home: Home, out: Path, source: str | None, *, folder: bool, compact: bool) -> ExportJson:
     if not home.genesis.exists() and isinstance(home, RunHome) and home.model.exists() and not (source or folder):
         result = _export_as_stored(home, out)
         _add_best_round(result, home)

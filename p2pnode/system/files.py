@@ -9,6 +9,7 @@ import fcntl
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from pathlib import Path
 
 from p2pnode.errors import disk_errors
@@ -16,11 +17,26 @@ from p2pnode.errors import disk_errors
 UNFINISHED = ".new"
 """This suffix marks a temporary file that is still being written, or that a crash left incomplete."""
 
+_REQUESTED: ContextVar[tuple[Path, ...]] = ContextVar("requested", default=())
+
+
+@contextmanager
+def following_umask(*paths: Path) -> Iterator[None]:
+    """Lets the umask decide who can read the files that `replace_file` writes at or below these paths in the block.
+
+    This is for files that a user has asked for, such as an export. All other files stay private.
+    """
+    token = _REQUESTED.set((*_REQUESTED.get(), *paths))
+    try:
+        yield
+    finally:
+        _REQUESTED.reset(token)
+
 
 def replace_file(path: Path, write: Callable[[int], None], *, durable: bool = True) -> None:
     """Creates or replaces a file atomically, so that a reader sees all of the old content or all of the new.
 
-    Only the owner of the new file can read it.
+    Only the owner of the new file can read it, unless `following_umask` names it.
 
     Args:
         write: a function that writes the new content to the file descriptor that it receives.
@@ -31,10 +47,14 @@ def replace_file(path: Path, write: Callable[[int], None], *, durable: bool = Tr
         DiskError: if the file cannot be written.
     """
     temporary = path.with_name(path.name + UNFINISHED)
+    is_private = not any(map(path.is_relative_to, _REQUESTED.get()))
     with disk_errors(path):
-        with _opened(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC) as fd:
-            # A killed process may have left the temporary file with another mode, which opening does not change.
-            os.fchmod(fd, 0o600)
+        # A killed process may have left the temporary file with another mode, which opening does not change.
+        if not is_private:
+            temporary.unlink(missing_ok=True)
+        with _opened(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600 if is_private else 0o666) as fd:
+            if is_private:
+                os.fchmod(fd, 0o600)
             write(fd)
             if durable:
                 # The content must be on the disk before the rename, or a power cut could leave `path` incomplete.
@@ -89,9 +109,9 @@ def flush(fd: int, *, metadata: bool = True) -> None:
 
 
 @contextmanager
-def _opened(path: Path, flags: int) -> Iterator[int]:
-    """Opens a file descriptor for the block, and closes it afterwards. Only its owner can read a newly created file."""
-    fd = os.open(path, flags, 0o600)
+def _opened(path: Path, flags: int, mode: int = 0o600) -> Iterator[int]:
+    """Opens a file descriptor for the block, and closes it afterwards. A new file gets `mode`, less the umask."""
+    fd = os.open(path, flags, mode)
     try:
         yield fd
     finally:

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pnode.errors import ConfigError
-from p2pnode.system.files import replace_file, write_all
+from p2pnode.system.files import following_umask, replace_file, write_all
 from p2pnode.taggants import matching, surrogate
 from p2pnode.taggants.depth import levels_of, rounded
 from p2pnode.taggants.keys import Keys, Method, class_labels, make_keys, method_for
@@ -155,7 +155,8 @@ def sign_task(
     own = make_keys(features, labels, budget=budget, method=chosen)
     signed = sign(features, labels, own, surrogate.factory_of(task), share, progress=progress)
     content = save({"features": signed.contiguous(), "labels": labels.contiguous()})
-    replace_file(out, lambda fd: write_all(fd, content))
+    with following_umask(out):
+        replace_file(out, lambda fd: write_all(fd, content))
     published = own.write(keys)  # last: it refuses a second try
     changed = int((signed != features).flatten(1).any(1).sum())
     return {

@@ -1,7 +1,9 @@
 """`export` writes a run's set beside its model, never leaves a stale one, and says which models are missing."""
 
 import json
+import os
 import shutil
+from functools import partial
 
 import peft
 import pytest
@@ -181,3 +183,14 @@ def test_folder_for_from_pretrained_has_a_set_of_folders_also_if_that_was_approv
         module.merge_adapter()
         with raises("predict.adapter-merged"):
             p2pnode.predict(out, batch, module, outputs="logits")
+
+
+def test_all_files_of_an_export_follow_the_umask_and_the_home_stays_private(site, tmp_path, request):
+    request.addfinalizer(partial(os.umask, os.umask(0o027)))
+    _, home, out = site
+    before = {file: file.stat().st_mode for file in home.path.rglob("*")}
+    export_with_set(home, out)
+    files = [file for file in tmp_path.rglob("*") if file.is_file() and not file.is_relative_to(home.path)]
+    assert len(files) >= 2 * (1 + len(NAMES))
+    assert {file.stat().st_mode & 0o777 for file in files} == {0o640}
+    assert {file: file.stat().st_mode for file in home.path.rglob("*")} == before

@@ -4,12 +4,13 @@ import errno
 import fcntl
 import os
 import stat
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from p2pnode.errors import DiskError
-from p2pnode.system.files import UNFINISHED, flush, make_folder, replace_file, write_all
+from p2pnode.system.files import UNFINISHED, flush, following_umask, make_folder, replace_file, write_all
 from tests.machines import require_linux
 
 
@@ -63,6 +64,19 @@ def test_only_the_owner_can_read_the_file_from_the_first_byte(path):
     replace_file(path, write)
     assert modes == [0o600]
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
+
+
+@pytest.mark.parametrize(("umask", "mode"), [(0o022, 0o644), (0o027, 0o640), (0o077, 0o600)])
+def test_only_requested_files_follow_the_umask(tmp_path, request, umask, mode):
+    request.addfinalizer(partial(os.umask, os.umask(umask)))
+    (tmp_path / "folder").mkdir()
+    (tmp_path / f"model{UNFINISHED}").touch(mode=0o600)
+    with following_umask(tmp_path / "model", tmp_path / "folder"):
+        for name in ("model", "folder/model", "model.key"):
+            replace_file(tmp_path / name, lambda _: None)
+    replace_file(tmp_path / "folder/later", lambda _: None)
+    modes = {"model": mode, "folder/model": mode, "model.key": 0o600, "folder/later": 0o600}
+    assert {name: stat.S_IMODE((tmp_path / name).stat().st_mode) for name in modes} == modes
 
 
 @pytest.mark.parametrize(
