@@ -7,6 +7,8 @@ from contextlib import contextmanager
 
 from p2pnode.extensions.whereabouts import whereabouts
 from p2pnode.monitoring.log import Log
+from p2pnode.monitoring.situation.advice import to_start, why_awaited, why_waiting
+from p2pnode.monitoring.situation.state import Situation
 from p2pnode.outputs.status import ProgressJson, WorkJson
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.rounds.timing.loading import how_to_begin
@@ -108,27 +110,22 @@ def describe_start_wait(status: ProgressJson) -> str | None:
     if not (waiting := status["waiting"]) or (seconds := waiting.get("begins_in")) is None:
         return None
     committee = Committee(len(status["links"]) + 1, status["f"])
+    missing = [one["peer"] for one in waiting.get("missing", ())]
+    stopped = to_start(Situation.of(status), missing)
+    start = "start them. To" if stopped == missing else f"start {', '.join(stopped)}. To" if stopped else "to"
     return (
-        f"the network begins without the missing members in {seconds:.0f} s. Remedy: start them. To begin without "
-        f"them sooner, {how_to_begin(committee)}"
+        f"the network begins without the missing members in {seconds:.0f} s. Remedy: {start} begin without them "
+        f"sooner, {how_to_begin(committee)}"
     )
 
 
 def causes_of_waiting(status: ProgressJson) -> dict[str, str]:
     """For each member that is unconnected or awaited, what a node knows of why. The unconnected ones come first."""
-    absent, silent = {}, {}
-    waiting = status["waiting"]
-    parts = {one["peer"]: one["missing_part"] for one in waiting.get("missing", ())} if waiting else {}
-    for link in status["links"]:
-        if (peer := link["peer"]) in status.get("banned", ()):
-            absent[peer] = "this node has banned it"
-        elif peer not in status["connected"]:
-            absent[peer] = f"no link: {link.get('obstacle') or 'no answer so far'}"
-        elif unlinked := [name for name in link.get("unlinked", ()) if name in status["connected"]]:
-            absent[peer] = f"it has no link to {', '.join(unlinked)}. Remedy: give them an open port or a relay"
-        elif peer in status["waiting_for"]:
-            silent[peer] = f"it is connected, but its {parts.get(peer, 'vector')} is missing. Remedy: see its log"
-    return absent | silent
+    situation, waiting = Situation.of(status), status["waiting"]
+    parts = dict.fromkeys(status["waiting_for"], "vector")
+    parts |= {one["peer"]: one["missing_part"] for one in waiting.get("missing", ())} if waiting else {}
+    peers = sorted(situation.peers.values(), key=lambda peer: (peer.linked, not peer.unlinked))
+    return {peer.name: str(why) for peer in peers if (why := why_awaited(peer, situation, parts.get(peer.name)))}
 
 
 class ProgressLog:
@@ -180,10 +177,9 @@ class ProgressLog:
                 self._log.info("waiting", step=status["step"], waiting_for=status["waiting_for"], **why)
         elif seconds >= 2 * self._warned_after_s:
             self._warned_after_s = seconds
-            reason = "the node waits for its peers. Remedy: check that they run; `p2pnode status` names them"
             self._log.warning(
                 "no progress",
-                reason=reason,
+                reason=str(why_waiting(Situation.of(status))),
                 step=status["step"],
                 phase=status["phase"],
                 waiting_for=status["waiting_for"],

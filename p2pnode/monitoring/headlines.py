@@ -10,6 +10,8 @@ from typing import Literal, Self, TypedDict
 
 from p2pnode.config.site.home import Home
 from p2pnode.monitoring.activity import describe_start_wait, describe_work
+from p2pnode.monitoring.situation.advice import exclusion
+from p2pnode.monitoring.situation.state import Situation
 from p2pnode.outputs.status import ProofJson, StatusJson
 
 STALL_S = 10.0
@@ -142,12 +144,17 @@ def _waits_too_long(status: StatusJson) -> bool:
 def _lack(status: StatusJson) -> str:
     """Says what a waiting node lacks. A peer whose vector only awaits the others' echoes has done its part."""
     missing = status["waiting"]["missing"] if status["waiting"] else []
-    absent = [link["peer"] for link in status["links"] if link["peer"] not in status["connected"]]
+    situation = Situation.of(status)
+    unlinked = [one for one in situation.peers.values() if not one.linked]
+    absent, banned = [one.name for one in unlinked if not one.banned], [one.name for one in unlinked if one.banned]
+    excluded = exclusion(situation)
     awaited = [one["peer"] for one in missing if one["connected"] and one["missing_part"] != "confirmation"]
     work, start = describe_work(status), describe_start_wait(status)
     return "".join(
         [
             f" It has no link to {_listed(absent)}." if absent else "",
+            f" It has banned {_listed(banned)}." if banned else "",
+            f" Its peers {excluded.cause}." if excluded else "",
             f" It awaits {_listed(awaited)}." if awaited else "",
             f" It {work}." if work else "",
             f" {start[0].upper()}{start[1:]}." if start else "",

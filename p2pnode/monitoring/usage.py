@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import fmean
 
+from p2pnode.monitoring.situation.state import Advice
 from p2pnode.monitoring.usage_message import FULL_WEIGHT, RARELY, STEPS_MIN
 from p2pnode.monitoring.usage_message import Usage as Usage
 from p2pnode.outputs.insight import UsedByPeersJson
@@ -53,6 +54,8 @@ class UsageBook:
         """Steps recorded so far."""
         self.absence: Callable[[int], int] = lambda _window: 0
         """Of so many latest steps, those for which this site was away, as after a crash. They shut nobody out."""
+        self.exclusion: Callable[[], Advice | None] = lambda: None
+        """Returns the advice for this site if its peers have refused it, which explains why it has not counted."""
         self.smaller_batches = SMALLER_BATCHES
         """How this site's owner makes its steps faster."""
         self.has_rounds = False
@@ -129,6 +132,8 @@ class UsageBook:
 
     def _why_shut_out(self) -> str:
         """Cause and remedy. A peer reports when the link comes up, so its first report has the steps without a link."""
+        if (excluded := self.exclusion()) is not None:
+            return str(excluded)
         with self._lock:
             late = [2 * self._first_reports[peer].uncounted >= last.uncounted for peer, last in self._reports.items()]
         if 2 * sum(late) <= len(late):

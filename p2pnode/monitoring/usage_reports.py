@@ -5,6 +5,8 @@ from collections import deque
 from collections.abc import Callable, Sequence
 
 from p2pnode.monitoring.log import Log, code_of
+from p2pnode.monitoring.situation.advice import why_uncounted
+from p2pnode.monitoring.situation.state import Advice, Knowledge, RunState
 from p2pnode.monitoring.usage import WINDOW_STEPS, Usage, UsageBook
 from p2pnode.protocols.header import PeerId
 
@@ -25,6 +27,7 @@ class UsageReporter:
         send: Callable[[PeerId, Usage], None],
         log: Log,
         is_connected: Callable[[PeerId], bool],
+        knowledge: Knowledge,
     ) -> None:
         self._book = book
         self._names = names
@@ -33,6 +36,7 @@ class UsageReporter:
         self._reported, self._reported_at = 0, -math.inf
         self._warned_at: dict[str | PeerId, float] = {}
         self._is_connected = is_connected
+        self._knowledge = knowledge
         self._noted = book.recorded
         self._unlinked = {peer: deque[bool](maxlen=WINDOW_STEPS) for peer in book.peers}
         """For each of the latest steps, whether the peer had no link."""
@@ -57,7 +61,7 @@ class UsageReporter:
                     "peer rarely counts",
                     peer=self._names[peer],
                     reason=f"its vector came in time for {report.counted} of {report.steps} steps, so the model is "
-                    f"trained almost without it. {self._remedy(peer, report)}",
+                    f"trained almost without it. {self._why_uncounted(peer, report, final=final).sentence}",
                 )
         summary = self._book.summary()
         problem, is_trimmed = summary["problem"], summary["problem"] == "trimmed away"
@@ -72,11 +76,10 @@ class UsageReporter:
             for peer, unlinked in self._unlinked.items():
                 unlinked.extend([not self._is_connected(peer)] * steps)
 
-    def _remedy(self, peer: PeerId, report: Usage) -> str:
-        """`--patience` waits only for members that have a link."""
-        if 2 * sum(self._unlinked[peer]) >= report.uncounted:
-            return "It mostly had no link. Remedy: start it, or check its link with `p2pnode doctor`"
-        return "It had a link, but was slow. Remedy: let the network wait with --patience"
+    def _why_uncounted(self, peer: PeerId, report: Usage, *, final: bool) -> Advice:
+        state, run = self._knowledge(peer)
+        had_link = 2 * sum(self._unlinked[peer]) < report.uncounted
+        return why_uncounted(state, RunState.FINISHED if final else run, had_link=had_link)
 
     def _may_warn(self, subject: str | PeerId, now: float) -> bool:
         if due := now - self._warned_at.get(subject, -math.inf) >= _WARN_EVERY_S:

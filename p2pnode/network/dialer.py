@@ -32,7 +32,7 @@ from p2pnode.network.link import (
     upgraded,
 )
 from p2pnode.network.relay.connect import HEAD_START_S, connect
-from p2pnode.network.relay.failures import Unreachable, Way
+from p2pnode.network.relay.failures import HungUp, Unreachable, Way
 from p2pnode.network.routes import Routes
 from p2pnode.network.versions import WireVersions, announced_versions
 from p2pnode.protocols.header import PeerId
@@ -99,8 +99,8 @@ class Dialer:
                     if isinstance(error, Unreachable):
                         self._routes.relent(peer)
                     if self._mesh.link_to(peer) is None:
-                        reason = error if isinstance(error, Unreachable) else str(error) or "the peer does not answer"
-                        self._mesh.no_link(peer, reason)
+                        reason = error if isinstance(error, Unreachable | HungUp) else str(error)
+                        self._mesh.no_link(peer, reason or "the peer does not answer")
             if (link := self._mesh.link_to(peer)) is not None:
                 await link.down.wait()
                 self._routes.avoid(peer, link.relay)

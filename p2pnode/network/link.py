@@ -25,7 +25,7 @@ from p2pnode.network.health import stalls
 from p2pnode.network.health.connectivity import Connectivity
 from p2pnode.network.health.liveness import SILENCE_S, Pulse, set_socket_options
 from p2pnode.network.rate_limits import PeerRateLimiter
-from p2pnode.network.relay.failures import Unreachable
+from p2pnode.network.relay.failures import HungUp, Unreachable
 from p2pnode.network.versions import WireVersions
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.storage.partial_transfers import PartialTransfers
@@ -285,7 +285,7 @@ class LinkCallbacks:
         identify: the member whose certificate the other end showed, None for a non-member.
         is_allowed: whether a member is not banned.
         log_once: logs a warning unless the same one was logged before.
-        no_link: logs and keeps why there is no link to a member: a text, or the failure of each way.
+        no_link: logs and keeps why there is no link to a member: a text, the failure of each way, or a refusal.
         in_other_network: learns of a member that names another network, and that network's hash. The member may have
             missed a change of the network, or know one that this node missed.
         decision_after: the encoded decision that ended a network, if this node knows it.
@@ -300,7 +300,7 @@ class LinkCallbacks:
     identify: Callable[[asyncio.Transport], PeerId | None]
     is_allowed: Callable[[PeerId], bool]
     log_once: Callable[..., None]
-    no_link: Callable[[PeerId, str | Unreachable], None]
+    no_link: Callable[[PeerId, str | Unreachable | HungUp], None]
     in_other_network: Callable[[PeerId, bytes], None]
     decision_after: Callable[[bytes], bytes | None]
     last_vouch: Callable[[bytes], bytes | None]
@@ -333,7 +333,7 @@ class ReadExactly(asyncio.BufferedProtocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         if not self.done.done():
-            self.done.set_exception(LinkError("the peer closed the connection; check that it has the same genesis"))
+            self.done.set_exception(HungUp())
             self.done.exception()  # nobody awaits an attempt that has lost the race
 
 

@@ -18,6 +18,8 @@ from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, LinkError
 from p2pnode.monitoring.log import Log
+from p2pnode.monitoring.situation.advice import why_unlinked
+from p2pnode.monitoring.situation.state import Advice, Knowledge, PeerState, RunState
 from p2pnode.network.channels import IncomingVector
 from p2pnode.network.codec import ADDED_IN, Heartbeat, WireMessage, added_in, encode
 from p2pnode.network.dialer import Dialer
@@ -27,7 +29,7 @@ from p2pnode.network.health.connectivity import Connectivity
 from p2pnode.network.link import CHANNELS, Delegate, Link, LinkCallbacks
 from p2pnode.network.listener import Listener
 from p2pnode.network.rate_limits import PeerRateLimiter, allowance
-from p2pnode.network.relay.failures import Cause, Unreachable
+from p2pnode.network.relay.failures import Cause, HungUp, Unreachable
 from p2pnode.network.request import certificate_of
 from p2pnode.network.routes import Routes
 from p2pnode.network.tls import client_context, server_context
@@ -47,6 +49,9 @@ _WARNINGS_MAX = 1024
 
 _STARTING_S = 30.0
 """Members start in any order. For so long, a peer that does not listen is no cause for a warning."""
+
+_HANG_UPS_MIN = 2
+"""A peer refuses this node if it hangs up so often, with no answer in between. A stopping peer may hang up once."""
 
 _DEAD_LINKS_EVERY_S = 1.0
 
@@ -105,7 +110,12 @@ class Mesh:
         tls, served = server_context(home, genesis, identity), own_relay(home, genesis, config, identity)
         self._listener = Listener(me, genesis, config, tls, callbacks, self._spawn, WIRE_VERSIONS, routes, served)
         self._links: dict[PeerId, Link] = {}
-        self._obstacles: dict[PeerId, str] = {}
+        self._obstacles: dict[PeerId, Advice] = {}
+        self._absent: set[PeerId] = set()
+        self._hang_ups: Counter[PeerId] = Counter()
+        self._have_refused: set[PeerId] = set()
+        self.knowledge: Knowledge = lambda peer: (self.peer_state(peer), RunState.TRAINING)
+        """Returns all that the node knows of a peer and of its run. The runtime adds what the links do not show."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._warnings: set[str] = set()
         self._replaced: Counter[tuple[PeerId, str]] = Counter()
@@ -175,7 +185,22 @@ class Mesh:
 
     def obstacle(self, peer: PeerId) -> str | None:
         """Why the last attempt to open a link to a member failed; None where a link is up, or none was tried."""
-        return None if self.link(peer) else self._obstacles.get(peer)
+        return None if self.link(peer) or peer not in self._obstacles else str(why_unlinked(*self.knowledge(peer)))
+
+    def peer_state(self, peer: PeerId) -> PeerState:
+        """Returns what the links show of a member. Any thread may call this."""
+        members = self._genesis.members
+        return PeerState(
+            members[peer].name,
+            linked=self.link(peer) is not None,
+            was_linked=peer in self._links,
+            relayed=self.relay(peer) is not None,
+            unlinked=[members[one].name for one in sorted(self.unlinked(peer)) if one < len(members)],
+            obstacle=self._obstacles.get(peer),
+            absent=peer in self._absent,
+            refuses=self._hang_ups[peer] >= _HANG_UPS_MIN,
+            has_refused=peer in self._have_refused,
+        )
 
     @property
     def bytes_sent(self) -> int:
@@ -299,6 +324,8 @@ class Mesh:
             self._log.info("relayed", peer=self._genesis.members[link.peer].name, relay=str(link.relay))
             self._spawn(self._dialer.prefer_direct(link))
         self._obstacles.pop(link.peer, None)
+        self._absent.discard(link.peer)
+        del self._hang_ups[link.peer]
         self._delegate.connected(link.peer)
         for channel in link.channels.values():
             channel.resume()
@@ -310,17 +337,27 @@ class Mesh:
         """For a while, a peer that does not listen yet causes no warning. The caller names such peers itself."""
         self._starts_until = max(self._starts_until, time.monotonic() + _STARTING_S)
 
-    def _no_link(self, peer: PeerId, cause: str | Unreachable) -> None:
-        reason, failures = str(cause), () if isinstance(cause, str) else cause.failures
-        if failures and (last := failures[-1]).cause is not Cause.BROKEN:
-            reason += f". Remedy: {last.remedy}"
-        absent = bool(failures) and failures[-1].cause in (Cause.CLOSED, Cause.ABSENT)
-        name, known = self._genesis.members[peer].name, self._obstacles.get(peer) == reason
-        self._obstacles[peer] = reason
-        if time.monotonic() >= self._starts_until or not absent:
-            self._log_once("no link yet", peer=name, reason=reason)
-        elif not known:
-            self._log.info("no link yet", peer=name, reason=reason)
+    def _no_link(self, peer: PeerId, cause: str | Unreachable | HungUp) -> None:
+        """Records why an attempt to open a link has failed, and logs what the node makes of that."""
+        before = self.obstacle(peer)
+        last = cause.failures[-1] if isinstance(cause, Unreachable) and cause.failures else None
+        self._obstacles[peer] = Advice(str(cause), "" if last is None or last.cause is Cause.BROKEN else last.remedy)
+        absent = last is not None and last.cause in (Cause.CLOSED, Cause.ABSENT)
+        (self._absent.add if absent else self._absent.discard)(peer)
+        # A refusal stays known while the peer is unreachable, since it may have finished during the ban.
+        if isinstance(cause, HungUp):
+            self._hang_ups[peer] += 1
+        elif isinstance(cause, str):
+            del self._hang_ups[peer]
+        state, run = self.knowledge(peer)
+        if state.refuses:
+            self._have_refused.add(peer)
+        may_pass = (absent and time.monotonic() < self._starts_until) or isinstance(cause, HungUp)
+        reason = str(why_unlinked(state, run))
+        if not (run.is_over or state.finished) and (state.refuses or not may_pass):
+            self._log_once("no link yet", peer=state.name, reason=reason)
+        elif reason != before:
+            self._log.info("no link yet", peer=state.name, reason=reason)
 
     def _log_once(self, event: str, **details: str) -> None:
         warning = f"{event} {sorted(details.items())}"

@@ -127,6 +127,11 @@ class PeerScores:
         record = self._records.get(peer)
         return max(0.0, record.until - now) if record is not None else 0.0
 
+    def was_banned(self, peer: PeerId) -> bool:
+        """Returns whether the peer has been banned in this network, even if that ban has ended."""
+        record = self._records.get(peer)
+        return record is not None and record.bans > 0
+
     def all_banned(self, now: float) -> tuple[PeerId, ...]:
         return tuple(peer for peer in sorted(self._records) if self.banned(peer, now))
 

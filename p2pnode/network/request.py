@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from p2pnode.errors import LinkError
 from p2pnode.network.codec import MESSAGE_BYTES_MAX
 from p2pnode.network.relay.connect import Route, StreamEnd, connect, streams_of
-from p2pnode.network.relay.failures import Failure, Unreachable, Way, failure_of
+from p2pnode.network.relay.failures import Failure, HungUp, Unreachable, Way, failure_of
 
 _FOUND = re.compile(rb"HTTP/1.1 200 .*\r\nContent-Length: ([0-9]{1,9})\r\n", re.DOTALL)
 
@@ -63,10 +63,12 @@ async def get(
                 return Answer(
                     head, await reader.readexactly(int(found[1])) if found and fits else None, certificate, way
                 )
+        except (asyncio.IncompleteReadError, ConnectionError):
+            failures.append(failure_of(way, HungUp()))
         except OSError as error:
             failures.append(failure_of(way, error))
-        except (asyncio.IncompleteReadError, asyncio.LimitOverrunError):
-            failures.append(failure_of(way, LinkError("the peer closed the connection")))
+        except asyncio.LimitOverrunError:
+            failures.append(failure_of(way, LinkError("the head of the peer's answer is too long")))
         finally:
             connection.transport.abort()
         ways = [other for other in ways if other != way]

@@ -122,6 +122,12 @@ class LinkJson(TypedDict):
     """The version of the [wire format](../specification/wire.md); null if no link is up."""
     obstacle: str | None
     """Why the last attempt to open a link failed; null if a link is up, or none was tried."""
+    was_linked: bool
+    """Whether a link to it has been up since the node started in this network."""
+    refuses: bool
+    """Whether it closes this node's connections after the handshake, as it does if it has banned this node."""
+    finished: bool
+    """Whether it has reported the end of its run."""
     relay: str | None
     """The relay that carries the link; null for a direct link, or none."""
     unlinked: list[str]
@@ -230,6 +236,8 @@ class NodeStateJson(PositionJson):
     """The share of the time that has gone to local steps, since the first step after that start."""
     finished: bool
     """Whether the node has its result."""
+    run_follows: bool
+    """Whether it has that result, and waits for the next run of its [set](sets.md)."""
     failure: str | None
     """The cause and the remedy if that result is a failure, or if the script failed afterwards; otherwise null."""
 

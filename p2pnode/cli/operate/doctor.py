@@ -10,12 +10,14 @@ from tempfile import TemporaryFile
 from typing import TypeVar
 
 from p2pnode.cli.operate.doctor_network import judge
+from p2pnode.cli.operate.home_situation import situation_of
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.identity.keys import NodeKey, PassphrasePrompt, no_passphrase
 from p2pnode.config.site.home import Home, load_genesis, load_member
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import P2PNodeError
 from p2pnode.findings import Finding, Verdict
+from p2pnode.monitoring.situation.state import RunState
 from p2pnode.network.diagnosis.survey import survey
 from p2pnode.network.listener import listen
 from p2pnode.node import admission
@@ -98,7 +100,12 @@ class _Examination:
         self._check_descriptors(len(genesis.members))
         if found is not None:
             seen = survey(home, genesis, config, *found, self._patience_s, runs=self._runs)
-            self.findings += judge(genesis, config, seen)
+            known = situation_of(self._home, genesis, config.name)
+            if known.run.is_over:
+                verdict: Verdict = "good" if known.run is RunState.FINISHED else "note"
+                remedy = "see `p2pnode status`" * (verdict == "note")
+                self._find("run", verdict, f"it has {known.run}, so the node needs no links", remedy)
+            self.findings += judge(genesis, config, seen, known)
 
     def _check_admission(self, genesis: Genesis, config: NodeConfig) -> None:
         try:

@@ -2,15 +2,21 @@
 
 A member that has not started is no problem: its port refuses connections, or its relay knows that it is absent. Silence
 is one, since it shows a firewall. Two members can link if either one can be dialled.
+
+What the node knows comes first: a ban, a refusal or the end of a run explains a missing link better than any probe.
 """
 
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 
 from p2pnode.config.genesis import Genesis, loopback_among_remote
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import with_remedy
 from p2pnode.findings import Finding, Verdict
+from p2pnode.monitoring.situation.advice import exclusion, known_cause, may_lack_links, why_unlinked
+from p2pnode.monitoring.situation.state import Advice, PeerState, RunState, Situation
+from p2pnode.network.diagnosis.probe import ProbeResult
 from p2pnode.network.diagnosis.survey import Survey
 from p2pnode.network.health.connectivity import running, unlinked_pairs
 from p2pnode.network.relay.failures import Cause, Failure
@@ -27,19 +33,27 @@ _NEW_CARD = "edit the member's card.json, and propose it by `p2pnode members pro
 _NO_WAY_OUT = (Cause.PROXY_NEEDED, Cause.BAD_SETTING)
 
 
-def judge(genesis: Genesis, config: NodeConfig, seen: Survey) -> list[Finding]:
-    """The findings on this site's address and relays, on each peer, and on the quorum."""
-    network = _Network(genesis, seen, relays=config.relay)
-    peers = [network.peer(peer) for peer in seen.answers]
+def judge(genesis: Genesis, config: NodeConfig, seen: Survey, known: Situation) -> list[Finding]:
+    """The findings on this site's address and relays, on each peer, and on the quorum.
+
+    `known` is what the home's node knows. Once its run is over, a missing link is no problem, and has no remedy.
+    """
+    network = _Network(genesis, seen, known, relays=config.relay)
+    own, peers = [*network.address(config), *network.relays()], [network.peer(peer) for peer in seen.answers]
+    if known.run.is_over:
+        return [*(one for one in own if one.verdict == "good"), *peers]
     quorum = () if any(finding.verdict == "bad" for finding in peers) else network.quorum()  # those come first
-    return [*network.address(config), *network.relays(), *peers, *network.pairs(), *quorum]
+    return [*own, *peers, *network.pairs(), *quorum]
 
 
 class _Network:
-    def __init__(self, genesis: Genesis, seen: Survey, *, relays: bool) -> None:
+    def __init__(self, genesis: Genesis, seen: Survey, known: Situation, *, relays: bool) -> None:
         self._relays = relays
         self._genesis, self._seen, self._me = genesis, seen, seen.me
         self._names = [member.name for member in genesis.members]
+        self._states = {peer: _probed(known.peers[self._names[peer]], one) for peer, one in seen.answers.items()}
+        self._known = replace(known, peers={one.name: one for one in self._states.values()})
+        self._explained = {peer for peer, state in self._states.items() if known_cause(state, known.run)}
         self._running = running(seen.views) | {peer for peer, one in seen.answers.items() if one.member == peer}
         self._linked = {frozenset((a, b)) for a, view in seen.views.items() for b in view.linked}
         self._apart = unlinked_pairs(seen.views)
@@ -76,6 +90,12 @@ class _Network:
         member, answer = self._genesis.members[peer], self._seen.answers[peer]
         found = partial(Finding, "peer", about=member.name)
         where = member.where if answer.way is None else answer.way
+        state, run = self._states[peer], self._known.run
+        is_in_order = answer.member == peer and not (state.banned or state.proven)
+        if not is_in_order and (known := known_cause(state, run)) is not None:
+            return found("good" if run.is_over and not known.remedy else "note", *known)
+        if run.is_over:
+            return found("good", "linked" if state.linked else f"reached at {where}")
         if answer.member == peer:
             if abs(apart := answer.clock_apart_s) > CLOCK_APART_S:
                 return found("note", f"reached, but its clock differs by {apart:+.0f} s", "use NTP on both")
@@ -102,16 +122,20 @@ class _Network:
         if peer in self._running:
             return found("note", f"{trouble}. It runs, and must dial this node itself")
         if self._has_not_started(peer):
-            return found("note", f"{trouble}. It seems not to run", "start it, or run `doctor` there")
+            stopped = Advice(f"{trouble}. It seems not to run", "start it, or run `doctor` there")
+            return found("note", *why_unlinked(replace(state, obstacle=stopped, absent=True), run))
         return found("note", *_explained(answer.failures)) if answer.failures else found("note", trouble)
 
     def pairs(self) -> Iterator[Finding]:
         names, me = self._names, self._me
+        excused = {peer for peer, state in self._states.items() if may_lack_links(state, self._known.run)}
         for a, b in self._apart:
+            if {a, b} & (excused | self._explained if me in (a, b) else excused):
+                continue
             message = f"{names[a]} and {names[b]} both run, but have no link"
             remedy = f"unless one is banned or has just started, {_CONNECT}"
             yield Finding("pairs", "bad" if me in (a, b) else "note", message, remedy)
-        for peer in () if me in self._running else sorted(self._running):
+        for peer in () if me in self._running else sorted(self._running - self._explained):
             if not self._seen.answers[peer].refused and not self._can_be_dialled(peer) and not self._can_be_dialled(me):
                 message = f"{names[me]} and {names[peer]} cannot connect: neither answers at its address from here"
                 yield Finding("pairs", "bad", message, _CONNECT)
@@ -119,7 +143,8 @@ class _Network:
     def quorum(self) -> Iterator[Finding]:
         members, needed = self._genesis.committee.members, self._genesis.committee.gather_quorum
         dialled, apart = {peer for peer in members if self._can_be_dialled(peer)}, {*map(frozenset, self._apart)}
-        hopeless = {peer for peer in self._seen.answers if self._is_cut_off(peer)}
+        barred = {peer for peer, state in self._states.items() if state.banned or state.refuses}
+        hopeless = barred | {peer for peer in self._seen.answers if self._is_cut_off(peer)}
         heard = set(self._seen.views[self._me].linked) if self._me in self._seen.views else set()
 
         def can_link(a: PeerId, b: PeerId) -> bool:
@@ -128,22 +153,24 @@ class _Network:
             return pair <= heard or (not pair & hopeless and bool(pair & dialled))
 
         if self._me not in _core(members, can_link, needed):
-            closed = listed([self._names[peer] for peer in members if peer not in dialled - hopeless])
+            closed = listed(
+                [self._names[peer] for peer in members if peer not in (dialled - hopeless) | self._explained]
+            )
             why = f"From here, {closed} cannot be dialled" if closed else "Too many pairs have no link"
             message = f"a step needs {needed} members that link to each other, and this node cannot be among so many"
             failures = (one for answer in self._seen.answers.values() for one in answer.failures)
             no_route = any(failure.cause is Cause.PROXY_NEEDED for failure in failures)
-            remedy = (
-                Cause.PROXY_NEEDED.value
-                if no_route
-                else "see the causes above; a site without an open port needs a relay"
-            )
-            yield Finding("quorum", "bad", f"{message}. {why}", remedy)
+            lacks_ports = closed or not self._explained
+            remedy = "see the causes above" + "; a site without an open port needs a relay" * bool(lacks_ports)
+            advice = exclusion(self._known) or Advice(why, Cause.PROXY_NEEDED.value if no_route else remedy)
+            yield Finding("quorum", "bad", f"{message}. {advice.cause}", advice.remedy)
             return
         reached = heard | {peer for peer, answer in self._seen.answers.items() if answer.member == peer}
-        if len(reached) < needed - 1:
+        # Peers that have finished or are shut out will not connect, and their own findings say so.
+        if len(reached) < needed - 1 <= len(self._states.keys() - self._explained | reached):
             enough = "1 is" if needed == 2 else f"{needed - 1} are"
-            yield Finding("peers", "note", f"{len(reached)} reached; the node starts to learn when {enough} connected")
+            learns = "goes on" if self._known.run is RunState.TRAINING else "starts to learn"
+            yield Finding("peers", "note", f"{len(reached)} reached; the node {learns} when {enough} connected")
         for relay in sole_relays(self._genesis):
             yield Finding("relay", "note", f"training stops without the relay at {relay.location}", "add a second one")
 
@@ -181,6 +208,13 @@ class _Network:
 
     def _loopback_verdict(self, member: PeerId) -> Verdict:
         return "note" if any(member in pair and self._me in pair for pair in self._linked) else "bad"
+
+
+def _probed(state: PeerState, answer: ProbeResult) -> PeerState:
+    """Returns a peer's state with what its probe has shown. An answer ends a refusal, and silence does not."""
+    hangs_up = any(failure.cause is Cause.HUNG_UP for failure in answer.failures)
+    has_answered = answer.way is not None
+    return replace(state, refuses=not state.linked and (hangs_up or (state.refuses and not has_answered)))
 
 
 def _core(members: Sequence[PeerId], can_link: Callable[[PeerId, PeerId], bool], size: int) -> set[PeerId]:

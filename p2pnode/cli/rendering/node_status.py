@@ -1,5 +1,6 @@
 """Shows one node's status."""
 
+from collections import defaultdict
 from pathlib import Path
 
 from rich.table import Table
@@ -8,6 +9,8 @@ from rich.text import Text
 from p2pnode.cli import scores
 from p2pnode.cli.rendering.cells import ID_DIGITS, least_value, mib, number, pairs, privacy_spent, used_by_peers
 from p2pnode.cli.rendering.lowered import describe_lowered
+from p2pnode.monitoring.situation.advice import why_unlinked
+from p2pnode.monitoring.situation.state import Advice, Situation
 from p2pnode.outputs.result import ResultJson
 from p2pnode.outputs.status import LastMessageJson, LatePeerJson, ProposalJson, SlotJson, StatusJson, WaitingJson
 from p2pnode.sitedata.wording import counted
@@ -32,8 +35,7 @@ def status(found: StatusJson) -> Table:
         **({"start": Text(start_wait, "yellow")} if (start_wait := describe_start_wait(found)) else {}),
         "late": "\n".join(map(_late, found["late"])) or "none",
         "connected": ", ".join(found["connected"]) or "none",
-        "no link": "\n".join(f"{row['peer']}: {row['obstacle']}" for row in found["links"] if row["obstacle"])
-        or "none",
+        "no link": Text(why_no_links(Situation.of(found)) or "none"),
         "accuracy": number(found["accuracy"], ".4f"),
         "loss": number(found["loss"], ".4f"),
         **{label: Text(text) for label, text in scores.lines(found.get("scores")).items()},
@@ -70,6 +72,15 @@ def final_status(name: str, result: ResultJson, file: Path) -> Table:
         "result": str(file),
     }
     return pairs(name, rows)
+
+
+def why_no_links(situation: Situation) -> str:
+    """Returns a line for each reason why peers have no link, with their names."""
+    peers = defaultdict[Advice, list[str]](list)
+    for peer in situation.peers.values():
+        if not peer.linked:
+            peers[why_unlinked(peer, situation.run)].append(peer.name)
+    return "\n".join(f"{', '.join(names)}: {why}" for why, names in peers.items())
 
 
 def _open_change(row: ProposalJson) -> str:

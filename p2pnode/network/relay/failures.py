@@ -36,6 +36,7 @@ class Cause(Enum):
     ABSENT = "start the peer; if it runs, run `p2pnode doctor` there"
     DECLINED = "give both nodes the same genesis"
     FOREIGN_CERTIFICATE = "if a firewall inspects TLS, use a relay or exempt this address; else compare the genesis"
+    HUNG_UP = "ask the peer's owner whether its node has banned this one"
     BROKEN = "try again; if it lasts, look for a firewall that cuts the connection"
 
 
@@ -85,6 +86,13 @@ class Blocked(LinkError):
         self.cause = cause
 
 
+class HungUp(LinkError):
+    """The peer closed a connection after the handshake, and before it answered. A node does so to a banned member."""
+
+    def __init__(self) -> None:
+        super().__init__("the peer closed the connection")
+
+
 class Unreachable(LinkError):
     """No way led to the peer. `failures` has one entry for each."""
 
@@ -99,6 +107,8 @@ def failure_of(way: Way, error: OSError | LinkError) -> Failure:
     """Classify the error that ended an attempt."""
     if isinstance(error, Blocked):
         return Failure(way, error.cause, error.text)
+    if isinstance(error, HungUp):
+        return Failure(way, Cause.HUNG_UP, error.text)
     if isinstance(error, ssl.SSLCertVerificationError):
         return Failure(way, Cause.FOREIGN_CERTIFICATE, "it shows a certificate that is no member's")
     if isinstance(error, ssl.SSLError):

@@ -285,12 +285,16 @@ class RoundWorker(Worker):
         self.model_step, skipped = slot.step, self.work.skipped
         self.work.begin(slot.step)
         if missed := self.work.skipped - skipped:
+            rounds = in_words(((slot.step - missed + 1, slot.step),))
+            cause, remedy = self.work.exclusion() or (
+                "it started late or was away",
+                "start all sites within the time of start_wait_s, and keep them running. If this site ran but was "
+                "slow, raise --patience in the next run",
+            )
             self._warn_once(
                 "rounds missed",
-                f"the peers trained {missed} of {self._steps} rounds without this site's data, as it started late or "
-                f"was away: {in_words(((slot.step - missed + 1, slot.step),))}. It takes their model. Remedy: start "
-                "all sites within the time of start_wait_s, and keep them running. If this site ran but was slow, "
-                "raise --patience in the next run",
+                f"the peers trained {missed} of {self._steps} rounds without this site's data, as {cause}: {rounds}. "
+                f"It takes their model. Remedy: {remedy}",
             )
 
     # The end of the run.

@@ -7,7 +7,7 @@ drivers perform those of steps, rounds and changes.
 import asyncio
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -25,6 +25,8 @@ from p2pnode.monitoring.history import History
 from p2pnode.monitoring.home_server import HomeServer
 from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.monitoring.run_warnings import logged_warnings
+from p2pnode.monitoring.situation.advice import exclusion, known_cause, why_uncounted
+from p2pnode.monitoring.situation.state import RunState
 from p2pnode.monitoring.usage_message import Usage
 from p2pnode.monitoring.usage_reports import UsageReporter
 from p2pnode.network.codec import Described, Done, Have, Heartbeat, Want, WireMessage, encode
@@ -162,10 +164,12 @@ class NodeRuntime:
         self._log = log
         self._activity = Activity()
         self._activity.helpers = lambda: (parts.script_thread, *named_threads("training"))
-        self._usage = UsageReporter(
-            history.usage, self._names, self._send_usage, log, lambda peer: peer in core.connected
-        )
         self._status = NodeStatus(home, config.name, genesis, core, self.mesh, self.faults, worker, phases)
+        self.mesh.knowledge = self._status.knowledge
+        history.usage.exclusion = worker.work.exclusion = lambda: exclusion(self._status.situation(), ever=True)
+        self._usage = UsageReporter(
+            history.usage, self._names, self._send_usage, log, lambda peer: peer in core.connected, self.mesh.knowledge
+        )
         self._admin = HomeServer(home, config, self.status, self._status.not_ready_reason, self.history)
         self._threads = Threads(parts.worker_thread, self._activity, phases, self.stop)
         context = DriverContext(
@@ -363,7 +367,7 @@ class NodeRuntime:
                 self.mesh.disconnect_banned(peer, LinkError(f"banned for {seconds:g} s"))
                 self._threads.spawn(self._threads.write(self.faults.save_scores_job()))
             case LogAction(event, fields, about, warning):
-                named = fields if about is None else {"peer": self._names[about], **fields}
+                named = fields if about is None else self._about(about, event, fields)
                 (self._log.warning if warning else self._log.info)(event, **named)
             case Leave() if self._set and self._set.must_stay and not self._changes.removed_from_set.is_set():
                 self._perform(SetTimer(GraceOver(), _LOOK_AGAIN_S))
@@ -378,6 +382,19 @@ class NodeRuntime:
             case _:
                 self._drivers.perform(action)
 
+    def _about(self, peer: PeerId, event: str, fields: Mapping[str, object]) -> dict[str, object]:
+        """Returns the fields of an engine's line about a peer. An engine does not know why a peer has no link."""
+        known = known_cause(*self._status.knowledge(peer)) if event == "waits for start" else None
+        return {"peer": self._names[peer], **fields, **({} if known is None else {"reason": str(known)})}
+
+    def _warn_of_uncounted(self) -> None:
+        for name in self.worker.never_counted:
+            state, _ = self._status.knowledge(PeerId(self._names.index(name)))
+            if not state.left_out:
+                why = why_uncounted(state, RunState.FINISHED, had_link=None).sentence
+                reason = f"the run has ended, and no step of this node had an update of {name}. {why}"
+                self._log.warning("member never counted", peer=name, reason=reason)
+
     def _stream(self, sent: VectorSend) -> None:
         if not self._new_links[sent.to]:
             self.mesh.stream(sent.to, sent.slot, sent.digest, sent.vector, sent.offset)
@@ -389,6 +406,7 @@ class NodeRuntime:
             of_the_data = await self._threads.compute(partial(self.site.conclude, self._log))
         if self._stop.is_set():  # the evaluation may be incomplete; the next run repeats it
             return
+        self._warn_of_uncounted()
         self._usage.update(time.monotonic(), final=True)
         result = replace(self._status.result(), used_by_peers=self._history.usage.summary(), **of_the_data)
         with suppress(DiskError):  # the log only adds to the result

@@ -13,6 +13,7 @@ from typing import Annotated
 from pydantic import Field, NonNegativeInt
 
 from p2pnode.config.settings import Settings, check
+from p2pnode.monitoring.situation.state import Advice
 from p2pnode.node.runtime.model_checks import AGAINST_DIVERGENCE
 from p2pnode.node.runtime.spans import Spans, extended
 from p2pnode.system.files import replace_file, write_all
@@ -44,6 +45,7 @@ class WorkRecord:
 
     Attributes:
         missed: the skipped steps; None if they are not all known.
+        exclusion: returns the advice for this node if its peers have refused it, which explains skipped steps.
 
     Raises:
         ConfigError: if the file is damaged, or a later release wrote it.
@@ -60,6 +62,7 @@ class WorkRecord:
         self._in_a_row = 0
         self._flaw: str | None = None
         self._discarded_step = -1
+        self.exclusion: Callable[[], Advice | None] = lambda: None
         if not path.exists():
             return
         remedy = "delete it; the node then forgets which steps it lost"
@@ -164,7 +167,9 @@ class WorkRecord:
         """A slow node skips a few steps again and again. One long gap is an absence, for which no patience waits."""
         longest = max((last - first + 1 for first, last in self.missed or ()), default=0)
         remedy = "it is slower than its peers, so let the network wait with --patience"
-        if 2 * longest > self.skipped:
+        if (excluded := self.exclusion()) is not None:
+            remedy = f"{excluded.cause}: {excluded.remedy}"
+        elif 2 * longest > self.skipped:
             remedy = "start it within its peers' start_wait_s, and keep it running and connected"
         return f"{remedy}. Its saved model is trained only if they took these steps: see their results"
 

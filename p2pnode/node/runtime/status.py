@@ -5,7 +5,7 @@ import shutil
 import time
 from collections import Counter
 from collections.abc import Collection
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 
 from p2pnode import __version__, compat
 from p2pnode.config.genesis import Genesis
@@ -14,6 +14,7 @@ from p2pnode.errors import RunFailed
 from p2pnode.findings import Finding
 from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.monitoring.run_warnings import RunWarning, with_result
+from p2pnode.monitoring.situation.state import PeerState, RunState, Situation
 from p2pnode.network.codec import BODY_KINDS, KINDS, WireMessage
 from p2pnode.network.mesh import Mesh
 from p2pnode.node.core import NodeCore
@@ -207,6 +208,8 @@ class NodeStatus:
         self._first_phases: dict[str, float] | None = None
         self._computing_share: float | None = None
         self._vectors: Counter[PeerId] = Counter()
+        self._has_later_runs = genesis.leave_one_out and genesis.left_out_index != len(genesis.members) - 1
+        self._has_failed = False
 
     # What the runtime notes.
 
@@ -256,6 +259,31 @@ class NodeStatus:
 
     # What the node reports.
 
+    def knowledge(self, peer: PeerId) -> tuple[PeerState, RunState]:
+        """Returns all that the node knows of a peer, and the state of its run. Any thread may call this."""
+        core, state = self._core, self._mesh.peer_state(peer)
+        known = replace(
+            state,
+            banned=not core.is_allowed(peer, time.monotonic()),
+            was_banned=core.scores.was_banned(peer),
+            proven=peer in self._faults.proofs,
+            finished=peer in core.done_peers,
+            left_out=state.name == self._genesis.left_out_name,
+        )
+        return known, self._run_state
+
+    def situation(self) -> Situation:
+        """Returns the same for all peers."""
+        states = (self.knowledge(peer)[0] for peer in self._genesis.committee.members if peer != self._mesh.me)
+        return Situation(self._run_state, {one.name: one for one in states}, self._genesis.f)
+
+    @property
+    def _run_state(self) -> RunState:
+        if self._core.done and self._has_later_runs:
+            return RunState.WAITING
+        has_stepped = self._core.engine.position.step > self._genesis.first_step
+        return RunState.of(finished=self._core.done, failed=self._has_failed, has_stepped=has_stepped)
+
     def snapshot(self) -> NodeStateJson:
         """Returns the part of `/status` that the event loop knows."""
         now = time.monotonic()
@@ -295,6 +323,7 @@ class NodeStatus:
             "phases": self._phases.seconds(),
             "computing_share": self._computing_share,
             "finished": self._core.done,
+            "run_follows": self._core.done and self._has_later_runs,
             "failure": self._failure() if self._core.done else None,
         }
 
@@ -310,6 +339,8 @@ class NodeStatus:
         evaluation = self._worker.evaluation or Evaluation(math.nan, math.nan, 1)  # a loop evaluates by itself
         final, tally = self._worker.final, self._worker.tally
         self.record_totals()
+        # The run's state must not ask for the failure itself, because the words of a failure depend on that state.
+        self._has_failed = self._failure() is not None
         return Result(
             self._name,
             finite(evaluation.accuracy),
@@ -417,13 +448,16 @@ class NodeStatus:
         return {"free": free, "needed": checkpoint + _DISK_SPARE_BYTES}
 
     def _link(self, peer: PeerId) -> LinkJson:
-        traffic = self._mesh.traffic(peer)
+        traffic, (state, _) = self._mesh.traffic(peer), self.knowledge(peer)
         return {
             "peer": self._names[peer],
             "wire_version": self._mesh.wire_version(peer),
             "obstacle": self._mesh.obstacle(peer),
+            "was_linked": state.was_linked,
+            "refuses": state.refuses,
+            "finished": state.finished,
             "relay": self._mesh.relay(peer),
-            "unlinked": self._named(sorted(one for one in self._mesh.unlinked(peer) if one < len(self._names))),
+            "unlinked": list(state.unlinked),
             "receiving": self._mesh.receiving(peer),
             "control_sent": traffic["control_sent"],
             "control_received": traffic["control_received"],

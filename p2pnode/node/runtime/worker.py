@@ -226,14 +226,13 @@ class Worker(ABC):
         if self.model_step and _INITIAL_MODELS[self.trainer].matches(self.exchanged_model):
             entry = self.trainer.entry
             self.work.reject(UNTRAINED if entry is None else f"{UNTRAINED}; {entry.count_steps}")
-        for name in self._awaited if self.work.missed == () else ():  # an update may have counted in a missed step
-            if self.tally.aggregated and name not in self.tally.aggregated:
-                self._log.warning(
-                    "member never counted",
-                    peer=name,
-                    reason=f"the run has ended, and no step of this node had an update of {name}. Remedy: if its data "
-                    "matter, train again, and start its node together with the others",
-                )
+
+    @property
+    def never_counted(self) -> list[str]:
+        """Returns the peers of a changed network of which no step of this node has had an update."""
+        # An update may have counted in a missed step.
+        is_known = self.work.missed == () and self.tally.aggregated
+        return [name for name in self._awaited if is_known and name not in self.tally.aggregated]
 
     def _evaluate_final(self) -> Evaluation | None:
         return self._evaluate(self._steps, None)

@@ -9,6 +9,7 @@ import uvloop
 
 from p2pnode.aggregation import aggregate
 from p2pnode.aggregation.contribution import weights
+from p2pnode.monitoring.situation.state import PeerState, RunState
 from p2pnode.monitoring.usage import WINDOW_STEPS, Usage, UsageBook
 from p2pnode.monitoring.usage_reports import UsageReporter
 from p2pnode.node.runtime.lost_steps import WorkRecord
@@ -66,10 +67,14 @@ def test_site_is_advised_patience_only_if_it_had_a_link(first, is_slow):
     assert ("--patience" in warning, "start all sites" in warning) == (is_slow, not is_slow)
 
 
+def knows_nothing(_):
+    return PeerState("b"), RunState.TRAINING
+
+
 @pytest.mark.parametrize(("linked_from", "is_slow"), [(0, True), (18, False)])
 def test_peers_are_advised_patience_only_if_the_site_had_a_link(linked_from, is_slow):
     book, log = UsageBook(0, 2, 0), LogBook()
-    reporter = UsageReporter(book, "ab", lambda *_: None, log, lambda _: book.recorded > linked_from)
+    reporter = UsageReporter(book, "ab", lambda *_: None, log, lambda _: book.recorded > linked_from, knows_nothing)
     for step in range(20):
         book.record({})
         reporter.update(0.0, final=step == 19)
@@ -80,7 +85,7 @@ def test_peers_are_advised_patience_only_if_the_site_had_a_link(linked_from, is_
 @pytest.mark.parametrize(("seconds", "final", "warned"), [(100, False, 0), (100, True, 1), (400, False, 1)])
 def test_low_weight_is_logged_once_it_has_lasted_or_at_the_end(seconds, final, warned):
     book, log = UsageBook(0, 2, 0), LogBook()
-    reporter = UsageReporter(book, "ab", lambda *_: None, log, lambda _: True)
+    reporter = UsageReporter(book, "ab", lambda *_: None, log, lambda _: True, knows_nothing)
     book.receive(1, HONEST["trimmed away"])
     for now in (0, seconds):
         book.record({1: 1.0})
@@ -129,6 +134,6 @@ def test_late_site_and_its_peers_warn_that_it_did_not_count(tmp_path):
     assert (result.used_by_peers["counted"], result.used_by_peers["problem"]) == (0, "shut out")
     assert "usage.shut-out" in [one.code for one in result.findings]
     assert "Remedy: start all sites" in late._log.of("this site is shut out")[0]["reason"]
-    assert "Remedy: start it" in early[0]._log.of("peer rarely counts")[0]["reason"]
+    assert "It mostly had no link" in early[0]._log.of("peer rarely counts")[0]["reason"]
     assert [other.used_by_peers["counted"] for other in others] == [1] * 4
     assert [one["peer"] for one in early[0]._log.of("peer rarely counts")] == ["node4"]

@@ -928,6 +928,25 @@ async def test_address_in_use_is_reported_with_a_remedy(tmp_path):
 
 
 @on_both_loops
+async def test_banned_member_is_told_of_the_ban_until_it_has_a_link_again(tmp_path):
+    genesis, homes = found_network(tmp_path, 2)
+    b, a = (Member(genesis, home) for home in homes)
+    async with running(b, a):
+        await until(lambda: a.mesh.connected and b.mesh.connected, "the link")
+        a.banned.add(b.me)
+        a.mesh.disconnect_banned(b.me, LinkError("banned"))
+        await until(lambda: b.mesh.peer_state(a.me).refuses, "the refusals", 20)
+        *earlier, last = (one["reason"] for one in b.log.of("no link yet"))
+        assert "so it has banned this node" in last
+        assert "the peer closed the connection" in earlier  # One such close may be that of a stopping peer.
+        assert "genesis" not in last
+        a.banned.clear()
+        await until(lambda: b.mesh.connected, "the new link")
+        state = b.mesh.peer_state(a.me)
+        assert (state.refuses, state.has_refused) == (False, True)
+
+
+@on_both_loops
 async def test_peer_that_does_not_listen_is_a_warning_only_after_the_start(tmp_path):
     genesis, homes = found_network(tmp_path, 2)
     a, warnings = Member(genesis, homes[0]), []

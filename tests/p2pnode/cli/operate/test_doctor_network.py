@@ -10,6 +10,7 @@ from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.settings import split_address
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
+from p2pnode.monitoring.situation.state import PeerState, RunState, Situation
 from p2pnode.network.diagnosis.probe import ProbeResult
 from p2pnode.network.diagnosis.survey import Survey
 from p2pnode.network.health.connectivity import Connectivity
@@ -44,9 +45,9 @@ def judged(places, causes, **seen):
         way = Way(places[peer].address, places[peer]) if specs[peer].relays else Way(specs[peer].address)
         failed = cause and ProbeResult(None, failures=(Failure(way, cause, "it fails"),))
         answers[peer] = failed or ProbeResult(peer, way=way)
-    found = judge(
-        build_genesis(specs, VALUES)[0], NodeConfig(name="a", listen="0.0.0.0:7000"), Survey(0, answers, **seen)
-    )
+    config = NodeConfig(name="a", listen="0.0.0.0:7000")
+    known = Situation(RunState.WAITING, {name: PeerState(name) for name in "bcd"}, 1)
+    found = judge(build_genesis(specs, VALUES)[0], config, Survey(0, answers, **seen), known)
     return {
         verdict: "\n".join(f"{one.check}: {one.message}" for one in found if one.verdict == verdict)
         for verdict in ("good", "note", "bad")

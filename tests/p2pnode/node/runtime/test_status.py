@@ -10,6 +10,7 @@ import pytest
 from p2pnode.arrays.vectors import digest_of
 from p2pnode.config.recipe import Exchange, Recipe
 from p2pnode.config.site.home import Home
+from p2pnode.monitoring.situation.state import PeerState
 from p2pnode.network.codec import Done, Have, Want
 from p2pnode.network.peer_scores import PeerScores
 from p2pnode.node.core import NodeCore
@@ -45,9 +46,10 @@ class Setting:
         self.core = NodeCore(protocol.party, engine, partials, scores, 0.0)
         members = [SimpleNamespace(name=f"node{member}") for member in range(4)]
         network = {"network": b"", "first_step": 0, "f": 1, "resolved_recipe": RECIPE, "committee": Committee(4, 1)}
+        network |= {"leave_one_out": False, "left_out_name": None}
         genesis = SimpleNamespace(members=members, training=SimpleNamespace(steps=2), **network)
         links = {name: lambda peer: None for name in ("wire_version", "obstacle", "receiving", "relay")}
-        links["unlinked"] = lambda peer: frozenset()
+        links["peer_state"] = lambda peer: PeerState(f"node{peer}")
         links["traffic"] = lambda peer: Counter()
         mesh = SimpleNamespace(me=0, connected=(), bytes_sent=0, bytes_received=0, **links)
         faults = SimpleNamespace(snapshot=list, evidence=list, proofs={})
