@@ -3,7 +3,7 @@
 import platform
 
 _NUMPY_AVX = "AVX F16C FMA3 AVX2 X86_V3"
-_NUMPY_AVX512 = "AVX512F AVX512CD AVX512_KNL AVX512_KNM AVX512_SKX AVX512_CLX AVX512_CNL AVX512_ICL AVX512_SPR X86_V4"
+NUMPY_AVX512 = "AVX512F AVX512CD AVX512_KNL AVX512_KNM AVX512_SKX AVX512_CLX AVX512_CNL AVX512_ICL AVX512_SPR X86_V4"
 """Releases of NumPy name these features differently, and each ignores the names that it does not know."""
 
 WITHOUT_AVX = {
@@ -11,7 +11,7 @@ WITHOUT_AVX = {
     "MKL_ENABLE_INSTRUCTIONS": "SSE4_2",
     "ONEDNN_MAX_CPU_ISA": "SSE41",
     "OPENBLAS_CORETYPE": "Nehalem",
-    "NPY_DISABLE_CPU_FEATURES": f"{_NUMPY_AVX} {_NUMPY_AVX512}",
+    "NPY_DISABLE_CPU_FEATURES": f"{_NUMPY_AVX} {NUMPY_AVX512}",
     "GLIBC_TUNABLES": "glibc.cpu.hwcaps=-AVX,-AVX2,-FMA,-FMA4,-AVX512F",
 }
 """With these environment variables, torch, NumPy and the C library compute as on an x86-64 processor without AVX."""
