@@ -265,10 +265,16 @@ def _inherited_start(home: Home, present: Genesis, task: str) -> Path | None:
         return None
     if training.scaling is not None or is_continued(home.start):
         print_status("[yellow]note[/]", "this run begins untrained. To begin with the last model, add --continue")
-    elif task in registry.known():
+    elif task in registry.known() and not _is_drawn(home.start):
         print_status("[yellow]note[/]", "this run begins with the same initial weights as the present one")
         return home.start
     return None
+
+
+def _is_drawn(start: Path) -> bool:
+    from p2pnode.training.parameters import weights
+
+    return start.exists() and weights.DRAWN in weights.read_metadata(start)
 
 
 def _stated_scaler(training: Training) -> Scaler | None:

@@ -120,7 +120,10 @@ def describe_task(
         weights.load_weights(module, given, start)
     defaults = defaults_of(text)
     data = None if own_task is None else own_task.train
-    parts, public_bytes = start_parts(module, {"task": defaults.name, **base.metadata}, base.names, public=public)
+    about = {"task": defaults.name, **base.metadata}
+    if own_task is None and start is None:
+        about[weights.DRAWN] = str(seed)
+    parts, public_bytes = start_parts(module, about, base.names, public=public)
     return TaskSpec(
         defaults,
         absolute_reference(text) if own_task is not None and own_task.loss is not None else None,

@@ -4,7 +4,7 @@ Code that gives equal bits twice on one machine may give other bits on the next,
 and even random numbers differently on each kind of processor. So a frozen weight travels with the network, unless a
 pretrained file holds it bit for bit.
 
-There is one exception. A large base may come from files that cannot be found, as after `torch.load` or `cache_dir=`, or
+There is one exception. A large base may come from files that cannot be found, such as pickles or another cache, or
 its loader may convert it. Such weights are *presumed* to be loaded if they are too large to send as a precaution, and
 if another process repeats them with other processor features. The founder is told, and the file keeps a digest of each,
 so that a site with other bits learns which weight differs.

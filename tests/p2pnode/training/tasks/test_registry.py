@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from p2pnode.cli.draft.continuation import _inherited_start
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
@@ -94,6 +95,7 @@ def test_initial_weights_of_a_plugin_travel_if_the_founder_can_build_it(install,
         other = replace(build("line", None), factory=lambda: initial(build("line", None).factory, genesis.seed + 1))
         task = resolve_task(home, genesis, NodeConfig.load(home.config), other)
         assert weights.start_digest(task.model(genesis.seed)) == genesis.training.model.start
+        assert _inherited_start(home, genesis, "line") is None, "the next run draws from its own seed"
 
 
 @pytest.mark.long
