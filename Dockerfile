@@ -53,12 +53,25 @@ RUN pip install --no-compile -c constraints.txt "$TORCH" \
     && cd /opt/p2pnode/lib/python3.*/site-packages/torch \
     && rm -rf test include && find . -path './bin/*' -type f ! -name torch_shm_manager -delete
 # What was built of the empty packages must not stay: it is newer than the code, and would be taken for it.
-COPY pyproject.toml setup.py README.md LICENSE ./
+COPY pyproject.toml setup.py ./
 RUN mkdir p2pnode protocols \
-    && echo '__version__ = "0"' > p2pnode/__init__.py && touch protocols/__init__.py \
+    && echo '__version__ = "0"' > p2pnode/__init__.py && touch protocols/__init__.py README.md LICENSE \
     && pip install --no-compile -c constraints.txt . \
     && pip uninstall --yes p2pnode \
     && rm -rf build
+# The packages of the user's script. The brackets make these files optional; `scripts/lan` writes the hidden one.
+# They may have other versions than the tested ones. torch stays as it is, unless a line chooses its version.
+# With the empty p2pnode beside them, pip keeps our bounds, and a line `p2pnode[onnx]` means this project's extra.
+# SOURCE_DATE_EPOCH binds their bytecode to the source's content, and not to its time.
+COPY constraints.txt .requirements.tx[t] file[s]/requirements.tx[t] wanted/
+RUN wanted=$(ls wanted/.requirements.txt wanted/requirements.txt 2> /dev/null | LC_ALL=C sort | head -n 1) \
+    && if [ -s "$wanted" ]; then \
+        { grep -qiE '^torch *[<=>!~@]' "$wanted" || pip freeze | grep '^torch=='; true; } > kept.txt \
+        && SOURCE_DATE_EPOCH=1 pip install -c kept.txt -r "$wanted" . \
+        && pip uninstall --yes p2pnode \
+        && rm -rf build; \
+    fi
+COPY README.md LICENSE ./
 COPY protocols protocols
 COPY p2pnode p2pnode
 RUN pip install --no-compile --no-deps . \
@@ -71,5 +84,7 @@ FROM runtime AS node
 COPY --from=build /opt/p2pnode /opt/p2pnode
 # On a GPU, torch would compile some of its own operations with Triton, which needs a C compiler. The image has none.
 ENV MPLCONFIGDIR=/tmp TORCH_DISABLE_NATIVE_JIT=1
+# The node may run as a user whom the image does not know. Libraries then look for these variables.
+ENV HOME=/home/node USER=node
 HEALTHCHECK --interval=30s --timeout=10s --start-period=60s CMD ["p2pnode", "status", "/home/node", "--probe", "live"]
 CMD ["run", "/home/node"]

@@ -1,24 +1,40 @@
-# One machine's node of a network on a LAN; docs/start/lan.md is its manual. One machine founds the network:
+# One machine's node of a network on a LAN. `scripts/lan` runs these commands for you; docs/start/lan.md is its manual.
+# One machine founds the network:
 #   docker compose -f compose.lan.yaml run --rm node invite /home/node --name a --address HOST:PORT --site b=HOST:PORT
 # Each other machine pastes the line that this prints for it. Then every machine starts its node:
 #   docker compose -f compose.lan.yaml up --detach
-# A file `.env` beside this one may set ADMIN, ATTACK, FILES and GPU.
+# After a change of the clone or of files/requirements.txt, add --build to either command.
+# A file `.env` beside this one may set the variables below. ADMIN, ATTACK, FILES and GPU also work without the prefix.
 name: p2pnode-lan
 
 services:
   node:
     image: p2pnode
-    build: .
+    build:
+      context: .
+      args: {PIP_EXTRA_INDEX_URL: "${P2PNODE_TORCH_INDEX:-}"}
+      labels: {p2pnode.source: "${P2PNODE_SOURCE:-}"} # by which `scripts/lan` recognizes an outdated image
     pull_policy: never
-    command: [run, /home/node, --stay, "--admin=${ADMIN:-127.0.0.1:7001}", "--attack=${ATTACK:-}"]
+    command:
+      - run
+      - /home/node
+      - --stay
+      - --admin=${P2PNODE_ADMIN:-${ADMIN:-127.0.0.1:7001}}
+      - --attack=${P2PNODE_ATTACK:-${ATTACK:-}}
     restart: always # Podman starts only such containers after a reboot
+    user: ${P2PNODE_USER:-10001:10001} # `scripts/lan` hands the home to this user
+    group_add: ["${P2PNODE_GROUP:-10001}"] # the list cannot be empty, and this is the image's own group
     # The node has the machine's own addresses, so its dashboard listens on the real loopback. Behind a published port it
     # would listen on the container's private address, to which some engines forward the packets of any neighbour.
     network_mode: host
-    volumes: ["home:/home/node", "${FILES:-./files}:/files:ro,z"]
+    volumes:
+      - home:/home/node
+      - {type: bind, source: "${P2PNODE_FILES:-${FILES:-./files}}", target: /files, bind: {selinux: z, create_host_path: true}}
     working_dir: /files
-    devices: ["${GPU:-/dev/null}"] # the list cannot be empty, and every container has this device anyway
+    devices: ["${P2PNODE_GPU:-${GPU:-/dev/null}}"] # the list cannot be empty, and every container has this device anyway
     environment:
+      P2PNODE_ATTACK: ${P2PNODE_ATTACK:-${ATTACK:-}} # so that it does not pass into the next network
+      P2PNODE_INSTALL_REMEDY: add its package to requirements.txt beside your script, and repeat the command
       P2PNODE_JOIN_COMMAND: docker compose -f compose.lan.yaml run --rm node join --home /home/node
       P2PNODE_RUN_COMMAND: docker compose -f compose.lan.yaml up --detach
       PYTHONUNBUFFERED: "1" # a script's output reaches the log at once

@@ -57,7 +57,7 @@ DOMAIN = re.compile(r"p2pnode/[\w-]+/v\d+.*")
 PLACEHOLDER = re.compile(r"(?<![^/_])(?:[A-Z]+|[xy])(?![^/.])")
 """A part of a path that stands for any name."""
 
-OTHER_OPTIONS = {"--build-arg", "--shm-size", "--user", "--volumes", "--hypothesis-seed"}
+OTHER_OPTIONS = {"--build", "--build-arg", "--shm-size", "--user", "--volumes", "--hypothesis-seed"}
 """The options of Docker and pytest that a sentence may name alone."""
 
 of_each_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
@@ -116,6 +116,17 @@ def in_container(words):
     return left[starts[-1] :] if starts else words
 
 
+def by_lan_script(words):
+    """The command line that `scripts/lan` runs in the container. Other lines stay as they are."""
+    if words[:1] != ["scripts/lan"] or not words[1:]:
+        return words
+    _, verb, *left = words
+    assert f"scripts/lan {verb} " in (ROOT / "scripts/lan").read_text(), f"no such command: scripts/lan {verb}"
+    if verb in ("invite", "status", "export"):
+        return ["p2pnode", verb, "/home/node", *left]
+    return {"join": ["p2pnode", verb, *left], "p2pnode": [verb, *left]}.get(verb, words)
+
+
 def command_lines(text):
     """The words of each command line, from one of the project's programs on."""
     for line in text.replace("\\\n", " ").splitlines():
@@ -126,7 +137,7 @@ def command_lines(text):
                 continue
             while words and BEFORE.fullmatch(words[0]):
                 del words[0]
-            if (words := in_container(words)) and COMMAND.fullmatch(words[0]):
+            if (words := by_lan_script(in_container(words))) and COMMAND.fullmatch(words[0]):
                 yield words
 
 
@@ -301,6 +312,8 @@ def test_every_block_of_python_or_toml_parses(page):
         (test_every_file_that_a_page_names_exists, "    docker compose -f compose.{}.yaml up", "lan", "wan"),
         (test_every_command_line_parses, "    docker compose run --rm -e A=b node status . {}", "--json", "--jsn"),
         (test_every_command_line_parses, "    docker compose exec node p2pnode {} .", "status", "state"),
+        (test_every_command_line_parses, "    scripts/lan export model.onnx {} onnx", "--format", "--form"),
+        (test_every_command_line_parses, "    scripts/lan {}", "stop", "halt"),
         (test_every_command_line_parses, "    docker run --name p2pnode p2pnode {} .", "status", "state"),
         (test_every_command_line_parses, "    for i in 1; do kubectl exec a -- p2pnode {} .; done", "run", "ran"),
         (test_every_option_without_its_command_exists, "Add `--steps 3 {}`.", "--json", "--jsn"),
