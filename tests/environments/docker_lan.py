@@ -5,6 +5,7 @@ The LAN has no way out. So its switch serves the libraries, and a small Debian s
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -17,10 +18,15 @@ from packaging.utils import parse_wheel_filename
 
 from p2pnode.testbed.testnet.provider import run_tool
 from tests.environments.images import ROOT
-from tests.environments.lan import PATIENCE_S, Machine
+from tests.environments.lan import Machine
 
 USER = 1000
 SWITCH = "192.168.1.1"
+
+IN_MEMORY_FROM_BYTES = 16 * 2**30
+"""The images have so many files that a disk needs minutes to link or delete them. With this much memory, none is used."""
+
+BUILD_S = 1800.0
 
 TORCH_INDEX = f"http://{SWITCH}/torch"
 """Only this index has torch, so a build fails unless the machine's setting has reached pip."""
@@ -67,7 +73,7 @@ class DockerMachine(Machine):
         return [ROOT / ".ci/engines", "on", self.name, *words]
 
     def _output(self, command, **options):
-        return subprocess.check_output(command, env=self.environment, text=True, timeout=PATIENCE_S, **options)
+        return subprocess.check_output(command, env=self.environment, text=True, timeout=BUILD_S, **options)
 
     def engines(self, *words):
         self._output([ROOT / ".ci/engines", *words])
@@ -115,6 +121,10 @@ def _download_indexes(folder, packages):
         wheel.rename(page / wheel.name)
 
 
+def _available_bytes():
+    return 1024 * int(re.search(r"MemAvailable: +(\d+)", Path("/proc/meminfo").read_text())[1])
+
+
 @contextmanager
 def lan(addresses, packages, with_gpu):
     """Gives a machine for each name of these addresses. Only the first one runs, and it can build the image.
@@ -125,6 +135,9 @@ def lan(addresses, packages, with_gpu):
     """
     with ExitStack() as stack:
         root = Path(stack.enter_context(TemporaryDirectory(dir="/var/tmp")))  # A socket's path must be short.
+        if _available_bytes() > IN_MEMORY_FROM_BYTES:
+            run_tool(["mount", "-t", "tmpfs", "-o", "size=90%,nr_inodes=0", "engines", str(root)])
+            stack.callback(run_tool, ["umount", "--lazy", str(root)])
         root.chmod(0o755)
         _download_indexes(root / "indexes", packages)
         typed = ExitStack()

@@ -11,7 +11,7 @@ import time
 import pytest
 import torch
 
-from tests.environments.docker_lan import TORCH_INDEX, USER, lan
+from tests.environments.docker_lan import BUILD_S, TORCH_INDEX, USER, lan
 from tests.environments.images import ROOT
 from tests.environments.lan import DASHBOARD, has_finished, printed_lines, wait_until
 from tests.test_docs import spans, tokens
@@ -26,7 +26,6 @@ ATTACK, OPEN_DASHBOARD, GPU, OTHER_FOLDER, STANDING_ATTACK = (
 
 ADDRESSES = dict(re.findall(r"(\w)(?:=| --address )([\d.]+):", DEMO))
 LINK_CUT_S = float(os.environ.get("P2PNODE_LINK_CUT_S", "1"))
-BUILD_S = 1800.0
 
 ANSWERS = {"Do you agree?": "y", "Does every machine show this name?": "y"}
 VERSION = "scripts/lan p2pnode --version"
@@ -244,6 +243,6 @@ def test_five_nodes_on_one_machine_learn_and_convict_the_liar(machines, studied)
     for machine in machines.values():
         machine.run(STOP)
     a = machines["a"]
-    a.run("docker compose up --detach", patience_s=2 * 240)
+    a.run("docker compose up --detach", patience_s=BUILD_S)
     assert a.run("docker wait p2pnode-verdict-1").split() == ["0"]
     assert "liar equivocated" in a.run("docker compose logs verdict")

@@ -114,7 +114,8 @@ def script_notes(
 def _announce_second_run() -> None:
     print_status(
         "[bold]starting[/]",
-        "the script once more, to see which frozen weights are random: they are in no safetensors file that was found",
+        "the script once more, to see which frozen weights are random or computed: they are in no safetensors file "
+        "that was found",
     )
 
 
