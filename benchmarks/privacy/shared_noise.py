@@ -16,7 +16,6 @@ from p2pnode.cli.console import people
 from p2pnode.cli.draft.drafting import draft_network
 from p2pnode.config.settings.table import choose
 from p2pnode.errors import ConfigError
-from p2pnode.testbed.simulation.schedules import RUSHING_SCHEDULE
 from p2pnode.testbed.simulation.trial import Trial, perform
 from p2pnode.training.tasks.user_task import load_task
 
@@ -59,7 +58,7 @@ def shared_noise(
     seed: Annotated[list[int] | None, typer.Option(help="Of the split and the run. Default: 51, 52 and 53.")] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Simulate private sites with an attacker that sees the honest gradients in time. Opacus must be installed."""
+    """Simulate private sites with one attacker, which sees the honest gradients. Opacus must be installed."""
     if unknown := [name for name in case or () if name.partition(":")[0] not in (*SCHEMES, "opacus")]:
         raise ConfigError(f"--case {unknown[0]}: no such scheme. Remedy: choose from {', '.join(SCHEMES)}, opacus")
     torch.set_num_threads(1)
@@ -68,8 +67,7 @@ def shared_noise(
     def row(name: str, seeds: Sequence[int]) -> Row:
         scheme, _, attacks = name.partition(":")
         trial = _with_defaults(network, SCHEMES.get(scheme, SCHEMES["shared"]))
-        if attacks:
-            trial = replace(trial, attack=tuple(attacks.split(",")), schedule=RUSHING_SCHEDULE)
+        trial = replace(trial, attack=tuple(filter(None, attacks.split(","))))
         run = _pooled if scheme == "opacus" else _simulated
         accuracies = {one: run(replace(trial, seed=one)) for one in seeds}
         return Row(name, accuracies, fmean(accuracies.values()))
