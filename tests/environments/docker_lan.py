@@ -24,7 +24,7 @@ USER = 1000
 SWITCH = "192.168.1.1"
 
 IN_MEMORY_FROM_BYTES = 16 * 2**30
-"""The images have so many files that a disk needs minutes to link or delete them. With this much memory, none is used."""
+"""A disk needs minutes to link or delete the images' many files. So they stay in memory if this much is free."""
 
 BUILD_S = 1800.0
 
