@@ -124,10 +124,12 @@ class LinkJson(TypedDict):
     """Why the last attempt to open a link failed; null if a link is up, or none was tried."""
     was_linked: bool
     """Whether a link to it has been up since the node started in this network."""
+    was_banned: bool
+    """Whether this node has banned it in that time, even if the ban has ended."""
     refuses: bool
     """Whether it closes this node's connections after the handshake, as it does if it has banned this node."""
     finished: bool
-    """Whether it has reported the end of its run."""
+    """Whether it has reported the end of its run, and f+1 peers have reached that end."""
     relay: str | None
     """The relay that carries the link; null for a direct link, or none."""
     unlinked: list[str]

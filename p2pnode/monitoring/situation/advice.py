@@ -13,9 +13,14 @@ _AGAINST_FAULTS = (
     "show its owner the faults that this node has logged, or remove it by `p2pnode members propose --remove`"
 )
 
-_AGAINST_BAN = (
-    "ask for the faults in {} log, and stop any attack or second copy of this node. A ban ends by itself. If the "
-    "others have finished meanwhile, stop this node, and take a peer's export"
+_ASK_PEER = "ask its owner for the faults in its log"
+"""One peer may lie. So only `exclusion`, which needs f+1 of them, blames this node or advises stopping it."""
+
+_AGAINST_BAN = "ask for the faults in their log, and stop any attack or second copy of this node"
+
+_DURING_BAN = (
+    "A ban ends by itself. If the others have finished meanwhile, stop this node, and take the export of a peer that "
+    "you trust"
 )
 
 
@@ -27,18 +32,18 @@ def known_cause(peer: PeerState, run: RunState) -> Advice | None:
         return _misconduct(peer, run)
     if run.is_over:
         return Advice(f"this node's run has {run}, so it needs no link")
+    if peer.proven or peer.was_banned:
+        return _misconduct(peer, run)
     if peer.refuses:
         cause = "it has closed this node's connections after the handshake, so it has banned this node, or "
         if peer.was_linked:
-            return Advice(cause + "gone on without it", _AGAINST_BAN.format("its"))
+            return Advice(cause + "gone on without it", _ASK_PEER)
         return Advice(
             cause + "its genesis lacks this node",
-            f"compare `p2pnode genesis show` at both sites. If they agree, {_AGAINST_BAN.format('its')}",
+            f"compare `p2pnode genesis show` at both sites. If they agree, {_ASK_PEER}",
         )
-    if peer.proven:
-        return _misconduct(peer, run)
     if peer.finished:
-        return Advice("it has finished its run, and left", "if this node cannot finish, take that peer's export")
+        return Advice("it has reported the end of its run, and left")
     return None
 
 
@@ -120,9 +125,8 @@ def exclusion(situation: Situation, *, ever: bool = False) -> Advice | None:
         return Advice(
             cause, "compare `p2pnode genesis show` at these sites, and ask whether they have banned this node"
         )
-    remedy = _AGAINST_BAN.format("their")
-    if situation.run.is_over or not any(one.refuses for one in refusing):
-        remedy = "ask for the faults in their log, and stop any attack or second copy of this node"
+    lasts = not situation.run.is_over and any(one.refuses for one in refusing)
+    remedy = f"{_AGAINST_BAN}. {_DURING_BAN}" if lasts else _AGAINST_BAN
     return Advice(f"{cause}, and have probably banned it", remedy)
 
 

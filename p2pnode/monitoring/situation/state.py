@@ -63,7 +63,7 @@ class PeerState:
         refuses: The peer has repeatedly closed this node's connections right after the handshake, as it does during a
             ban, and has not answered since.
         has_refused: The peer has done so at some time.
-        finished: The peer has reported that it has its result.
+        finished: The peer has reported the end of its run, and f+1 peers have reached that end.
         left_out: This run leaves out the peer's data. The peer's node still takes part in the protocol.
     """
 
@@ -108,6 +108,7 @@ class Situation:
                 unlinked=link.get("unlinked", ()),
                 obstacle=Advice(obstacle) if (obstacle := link.get("obstacle")) else None,
                 banned=name in banned,
+                was_banned=link.get("was_banned", name in banned),
                 proven=name in proven,
                 refuses=link.get("refuses", False),
                 finished=link.get("finished", False),

@@ -203,6 +203,7 @@ class NodeStatus:
         """The latest snapshot. Thread-safe."""
         self._slot = core.engine.position
         self._since = self._began = 0.0
+        self._has_finisher = False
         self._steps_taken = worker.work.taken
         self._first_step_at = self._last_step_at = 0.0
         self._first_phases: dict[str, float] | None = None
@@ -251,7 +252,9 @@ class NodeStatus:
         )
 
     def note_phase(self) -> str:
-        """Record the current phase and its start."""
+        """Record the current phase and its start, and whether an honest peer must have finished."""
+        if not self._has_finisher and (done := self._core.done_peers):
+            self._has_finisher = self._core.engine.has_finisher(done)
         phase, slot = self._core.phase, self._core.engine.position
         if (phase, slot) != (self.phase, self._slot):
             self.phase, self._slot, self._since = phase, slot, time.monotonic()
@@ -267,7 +270,7 @@ class NodeStatus:
             banned=not core.is_allowed(peer, time.monotonic()),
             was_banned=core.scores.was_banned(peer),
             proven=peer in self._faults.proofs,
-            finished=peer in core.done_peers,
+            finished=self._has_finisher and peer in core.done_peers,
             left_out=state.name == self._genesis.left_out_name,
         )
         return known, self._run_state
@@ -454,6 +457,7 @@ class NodeStatus:
             "wire_version": self._mesh.wire_version(peer),
             "obstacle": self._mesh.obstacle(peer),
             "was_linked": state.was_linked,
+            "was_banned": state.was_banned,
             "refuses": state.refuses,
             "finished": state.finished,
             "relay": self._mesh.relay(peer),

@@ -45,6 +45,8 @@ KNOWN = [
     {"banned": True, "was_banned": True, "proven": True},
     {"refuses": True, "has_refused": True},
     {"has_refused": True},
+    {"proven": True, "was_banned": True, "refuses": True, "has_refused": True},
+    {"was_banned": True, "finished": True},
 ]
 
 
@@ -60,7 +62,7 @@ def situations():
 def is_explained(situation):
     """Returns whether the node knows that no port, address or start would bring b's link back."""
     b = situation.peers["b"]
-    return situation.run.is_over or (not b.linked and (b.banned or b.proven or b.refuses or b.finished))
+    return situation.run.is_over or (not b.linked and (b.was_banned or b.proven or b.refuses or b.finished))
 
 
 def status_of(situation, seconds=100):
@@ -70,7 +72,7 @@ def status_of(situation, seconds=100):
     links = [
         {"peer": one.name, "bulk_received": 0, "relay": "ws://relay" if one.relayed else None}
         | {"obstacle": one.obstacle and str(why_unlinked(one, run))}
-        | {key: getattr(one, key) for key in ("was_linked", "refuses", "finished")}
+        | {key: getattr(one, key) for key in ("was_linked", "was_banned", "refuses", "finished")}
         for one in peers
     ]
     status = {"name": "a", "f": 1, "step": int(run is not RunState.WAITING), "steps": 9, "exchange": 0, "sub_round": 0}
@@ -142,7 +144,8 @@ def test_doctor_advises_mending_the_network_exactly_if_the_node_knows_no_better(
             assert not MENDS_THE_NETWORK.search(told), (situation, cause, told)
         elif not b.linked and cause is not None:
             assert MENDS_THE_NETWORK.search(told), (situation, cause, told)
-        assert ("this node has banned it" in told) == b.banned, (situation, cause, told)
+        assert ("this node has banned it" in told) >= b.banned, (situation, cause, told)
+        assert ("this node has banned it" in told) <= b.was_banned, (situation, cause, told)
         assert not (situation.run.is_over and "bad" in {one.verdict for one in findings}), (situation, cause, told)
 
 
@@ -157,6 +160,13 @@ def test_byzantine_peers_alone_cannot_make_a_node_believe_that_it_is_banned(f):
     for refusing in range(4):
         peers = {str(i): PeerState(str(i), was_linked=True, refuses=i < refusing) for i in range(3 * f + 3)}
         assert (exclusion(Situation(RunState.TRAINING, peers, f)) is not None) == (refusing > f)
+
+
+def test_one_peer_cannot_make_a_node_blame_itself_stop_or_take_an_export():
+    for situation in situations():
+        if situation.peers["c"].linked:
+            told = told_by_the_node(situation)
+            assert not re.search("stop any attack|stop this node|export", told), (situation, told)
 
 
 def test_missing_link_between_two_peers_gets_only_advice_that_can_help():

@@ -349,7 +349,7 @@ def test_status_lists_the_peers_that_a_node_waits_for(tmp_path):
         assert {(link.pop("wire_version"), link.pop("obstacle")) for link in links} <= {(3, None), (None, None)}
         for link in links:
             del link["receiving"], link["relay"], link["unlinked"], link["finished"]
-            assert (link.pop("was_linked"), link.pop("refuses")) == (True, False)
+            assert [link.pop(key) for key in ("was_linked", "was_banned", "refuses")] == [True, False, False]
         sent = sum(link["control_sent"] + link["bulk_sent"] for link in links)
         received = sum(link["control_received"] + link["bulk_received"] for link in links)
         assert (sent, received) == (one.status()["bytes_sent"], one.status()["bytes_received"])
