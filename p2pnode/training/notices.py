@@ -136,7 +136,7 @@ def of_constants(module: nn.Module, start: Path) -> Iterator[str]:
         yield (
             f"model: the network's initial values replace this site's in {names[0]}"
             f"{f' and {len(names) - 1} more constants' if names[1:] else ''}. Remedy: keep a site's own values, such "
-            "as class weights, outside the model. Random ones need no remedy"
+            "as class weights, outside the model. Random or computed ones need no remedy"
         )
 
 

@@ -140,14 +140,29 @@ def draft_network(
         print_status("[yellow]note[/]", note)
     if spec is None and not plan.is_of_tables and (spec := _plugin_spec(chosen, near)) is not None:
         values["training"]["model"] = spec.model
-    if trial is None and spec is not None and (presumed := [*(spec.presumed if found is None else found.presumed)]):
-        more = f" and {len(presumed) - 1} more" if presumed[1:] else ""
+    if trial is None and spec is not None:
+        _note_frozen([*(found or spec).presumed], (found or spec).sent)
+    return Draft(values, spec, plan, found)
+
+
+def _note_frozen(presumed: Sequence[str], sent: Sequence[str]) -> None:
+    """Tells the founder what becomes of the frozen weights that no pretrained file is known to hold."""
+
+    def listed(names: Sequence[str]) -> str:
+        return f"{names[0]} and {len(names) - 1} more" if names[1:] else names[0]
+
+    if presumed:
         print_status(
             "[yellow]note[/]",
-            f"large frozen weights do not travel, though they are in no safetensors file that was found: {presumed[0]}"
-            f"{more}. Each site must load them from a copy of your file. Computed ones may differ on other processors",
+            "large frozen weights do not travel, though they are in no safetensors file that was found: "
+            f"{listed(presumed)}. Each site must load them from a copy of your file. Computed ones may differ on other "
+            "processors",
         )
-    return Draft(values, spec, plan, found)
+    if sent:
+        print_status(
+            "[yellow]note[/]",
+            f"all members get these frozen weights, since no safetensors file that was found has them: {listed(sent)}",
+        )
 
 
 def data_folder(task: str, data_dir: Path | None) -> str | None:

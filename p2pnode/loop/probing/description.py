@@ -34,8 +34,11 @@ The second run compares them with its own, to find the weights that are random o
 _SHOWN_LINES = 20
 """The error about a failed script shows this many of the last lines of the script's output."""
 
-_MISSING_MODULE = re.compile(r"ModuleNotFoundError: No module named '(.+?)'.*\Z")
-"""This pattern matches the last line of a script that has failed for want of a package."""
+_SEARCHED_LINES = 100
+"""So many last lines also hold the traceback of the exception that caused the last one."""
+
+_MISSING_MODULE = re.compile(r"ModuleNotFoundError: No module named '(\w+)'(?:\Z|(?s:.*)\bImportError: .*\Z)")
+"""This pattern matches the end of a script that has failed for want of a package, also if a library rewords that."""
 
 _DENIED_FILE = re.compile(r"PermissionError: \[Errno 13\] [^']*'(.+)'\Z")
 """This pattern matches the last line of a script that was not allowed to open a file."""
@@ -71,6 +74,7 @@ class Description:
             base.
         presumed: It holds the digests of the frozen weights that are not sent to other sites, although no pretrained
             file is known to hold them.
+        sent: It names the frozen weights that are sent to other sites, if they are large.
         entry: This is the name of the function or callback by which the script joins, and which takes its options.
         devices: The model's parameters are on these devices, such as `cuda:0`.
         running_statistics: This is True if a layer that is not personal has running statistics, as BatchNorm does.
@@ -92,6 +96,7 @@ class Description:
     has_data: bool = True
     public_bytes: int = 0
     presumed: dict[str, str] = field(default_factory=dict)
+    sent: Sequence[str] = ()
     entry: str = "attach"
     devices: Sequence[str] = ("cpu",)
     running_statistics: bool = False
@@ -132,7 +137,8 @@ def describe(
             before_second_run()
             (home.path / FIRST_RUN).write_text(json.dumps(found.presumed), encoding="utf-8")
             second = _described(command, variables | of_plainest_processor() | {environment.PROBE: "0"}, home, cwd)
-            found = replace(found, model=second.model, public_bytes=second.public_bytes, presumed=second.presumed)
+            found = replace(found, model=second.model, public_bytes=second.public_bytes)
+            found = replace(found, presumed=second.presumed, sent=second.sent)
         return found, StartFile(home.start)
 
 
@@ -180,8 +186,9 @@ def _ask(command: Sequence[str], variables: Mapping[str, str], home: Home, cwd: 
 def _failure(command: Sequence[str], code: int, output: Path, cwd: str | None) -> ConfigError:
     """Returns the error for a script that ended with this exit code and without describing itself."""
     if code:
-        lines = "\n".join(last_lines(output, _SHOWN_LINES))
-        missing = _MISSING_MODULE.search(lines)
+        searched = last_lines(output, _SEARCHED_LINES)
+        lines = "\n".join(searched[-_SHOWN_LINES:])
+        missing = _MISSING_MODULE.search("\n".join(searched))
         denied = (file := _DENIED_FILE.search(lines)) and denial(Path(cwd or "", file[1]))
         return ConfigError(
             f"{shlex.join(command)}: it fails with exit code {code}",

@@ -105,7 +105,7 @@ class Probe(Backend):
         parts, public_bytes = start_parts(module, base.metadata, base.names, public=public)
         write_parts(self._home.start, parts)
         self._description = replace(
-            self._description, model=fingerprint, public_bytes=public_bytes, presumed=base.presumed
+            self._description, model=fingerprint, public_bytes=public_bytes, presumed=base.presumed, sent=base.sent
         )
 
     def _check(self) -> None:

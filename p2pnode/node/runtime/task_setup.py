@@ -69,6 +69,7 @@ class TaskSpec:
         public_bytes: of the initial weights that come unchanged from pretrained files, beside a frozen base.
         running_statistics: whether a layer that is not personal has running statistics, as BatchNorm does.
         presumed: the frozen weights of a task that do not travel, although no pretrained file is known to hold them.
+        sent: the frozen weights of a task that travel, if they are large.
     """
 
     defaults: TaskDefaults
@@ -86,6 +87,7 @@ class TaskSpec:
     public_bytes: int = 0
     running_statistics: bool = False
     presumed: tuple[str, ...] = ()
+    sent: tuple[str, ...] = ()
 
 
 @user_code_errors()
@@ -135,6 +137,7 @@ def describe_task(
         splits=chosen.shared,
         public_bytes=public_bytes,
         presumed=tuple(base.presumed),
+        sent=base.sent,
         running_statistics=shares_statistics(module, norm_layers(module).values(), chosen.personal),
     )
 

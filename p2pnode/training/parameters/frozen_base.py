@@ -20,6 +20,8 @@ from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.pretrained_files import are_small, pretrained_parameters, unmatched
 from p2pnode.training.parameters.start_weights import in_pretrained_files
 
+_TOLD_BYTES_MIN = 2**20
+
 
 @dataclass(frozen=True)
 class FrozenBase:
@@ -28,10 +30,13 @@ class FrozenBase:
     Attributes:
         names: All of them, by their names in the `state_dict`.
         presumed: The digest of each one that no pretrained file is known to hold.
+        sent: The other frozen parameters, which travel for want of such a file. It is empty if they are small. The
+            founder is told of them, since they may be a private backbone.
     """
 
     names: frozenset[str]
     presumed: dict[str, str]
+    sent: tuple[str, ...]
 
     @property
     def metadata(self) -> dict[str, str]:
@@ -66,4 +71,6 @@ def frozen_base(
     if presumed and second_build is not None:
         again = second_build()
         presumed = {name: presumed[name] for name in too_large([n for n in unknown if again.get(n) == presumed[n]])}
-    return FrozenBase(frozenset(in_files | presumed.keys()), presumed)
+    names = frozenset(in_files | presumed.keys())
+    sent = tuple(name for name in frozen if name not in names)
+    return FrozenBase(names, presumed, sent if sum(frozen[name].nbytes for name in sent) >= _TOLD_BYTES_MIN else ())

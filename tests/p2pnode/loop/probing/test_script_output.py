@@ -54,6 +54,8 @@ def test_error_of_a_script_under_torchrun_is_its_own(tmp_path):
     [
         ("import no_such_package", "", "install no_such_package"),
         ("import no_such_package", "list it", "list it"),
+        ("try: import no_such_package\nexcept ImportError: raise ImportError('optional')", "list it", "list it"),
+        ("import json.no_such_module", "list it", "fix it"),
         ("print(\"ModuleNotFoundError: No module named 'optional'\", flush=True); 1 / 0", "list it", "fix it"),
     ],
 )

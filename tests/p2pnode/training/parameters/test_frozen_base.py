@@ -37,7 +37,7 @@ from torch import nn
 def model():
     module = nn.Linear(2, 2)
     module.base = nn.Parameter(load_file(Path(__file__).with_name("base"))["base"].clone(), requires_grad=False)
-    module.table = nn.Parameter((torch.arange(2**16) * 0.37).sin(), requires_grad=False)
+    module.table = nn.Parameter((torch.arange(2**18) * 0.37).sin(), requires_grad=False)
     return module
 
 if __name__ == "__main__":
@@ -75,6 +75,7 @@ def test_large_base_of_an_unknown_file_stays_and_a_computed_table_beside_it_trav
     status, _, printed = call("init", tmp_path / "net", *options)
     assert status == 0, printed
     assert "in no safetensors file that was found: base. " in printed
+    assert "all members get these frozen weights, since no safetensors file that was found has them: table" in printed
     home, make = Home(tmp_path / "net/a"), import_object(f"{code}:model")
     assert set(weights.read(home.start, as_stored=True)[0]) == {"weight", "bias", "table"}
     load_start(home, genesis := Genesis.load(home.genesis), make())
