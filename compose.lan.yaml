@@ -34,7 +34,7 @@ services:
     devices: ["${P2PNODE_GPU:-${GPU:-/dev/null}}"] # the list cannot be empty, and every container has this device anyway
     environment:
       P2PNODE_ATTACK: ${P2PNODE_ATTACK:-${ATTACK:-}} # so that it does not pass into the next network
-      P2PNODE_INSTALL_REMEDY: add its package to requirements.txt beside your script, and repeat the command
+      P2PNODE_INSTALL_REMEDY: add its package to files/requirements.txt, and repeat the command with --build after `run`
       P2PNODE_JOIN_COMMAND: docker compose -f compose.lan.yaml run --rm node join --home /home/node
       P2PNODE_RUN_COMMAND: docker compose -f compose.lan.yaml up --detach
       PYTHONUNBUFFERED: "1" # a script's output reaches the log at once

@@ -168,7 +168,7 @@ def stopped(machines, honest):
 def test_missing_package_names_the_requirements(stopped):
     text = " ".join(stopped["a"].run(STUDY, code=2).split())
     assert "No module named 'pandas'" in text
-    assert "add its package to requirements.txt" in text
+    assert f"add its package to {stopped['a'].clone}/files/requirements.txt" in text
 
 
 def test_attack_in_the_settings_enters_no_further_network(stopped):

@@ -61,7 +61,7 @@ def _read(file: Path) -> bytes:
         with file.open("rb") as opened:
             data = opened.read(_BYTES_MAX + 1)
     except OSError as error:
-        require_access(file, code="passphrase.file-unreadable")
+        require_access(file, code="passphrase.file-unreadable", private=True)
         raise ConfigError(
             f"passphrase file {file}: {error.strerror}",
             remedy="name one that this user can read",
