@@ -122,7 +122,7 @@ def by_lan_script(words):
         return words
     _, verb, *left = words
     assert f"scripts/lan {verb} " in (ROOT / "scripts/lan").read_text(), f"no such command: scripts/lan {verb}"
-    if verb in ("invite", "status", "export"):
+    if verb in ("invite", "status", "doctor", "export"):
         return ["p2pnode", verb, "/home/node", *left]
     return {"join": ["p2pnode", verb, *left], "p2pnode": [verb, *left]}.get(verb, words)
 

@@ -19,6 +19,7 @@ DOCKER = """#!/bin/sh
 printf '%s\\n' "$*" >> calls
 case "$*" in
   *" config --format json") cat settings.json ;;
+  *chown*) ls home ;;
   "volume inspect"*) test -e volume ;;
 esac
 """
@@ -27,10 +28,11 @@ esac
 @pytest.fixture
 def clone(tmp_path):
     require_linux()
-    for folder in ("scripts", "bin", "files"):
+    for folder in ("scripts", "bin", "files", "home"):
         (tmp_path / folder).mkdir()
     shutil.copy(ROOT / "scripts/lan", tmp_path / "scripts")
-    for name in BUILT_FROM:
+    shutil.copy(ROOT / "compose.lan.yaml", tmp_path)
+    for name in (*BUILT_FROM, "home/genesis.json"):
         (tmp_path / name).touch()
     (tmp_path / "bin/docker").write_text(DOCKER)
     (tmp_path / "bin/docker").chmod(0o755)
@@ -54,6 +56,19 @@ def test_requirements_of_any_folder_reach_the_build(clone, folder):
     assert lan(clone, "status", folder=folder, user="501:20")[0] == 0
     assert (clone / ".requirements.txt").read_text() == "pandas\n"
     assert "/home/node 501:20\n" in (clone / "calls").read_text()
+
+
+@pytest.mark.parametrize("command", ["start", "status", "doctor", "export"])
+def test_machine_without_a_network_is_told_how_to_enter_one(clone, command):
+    (clone / "home/genesis.json").unlink()
+    code, said = lan(clone, command)
+    assert (code, "scripts/lan invite" in said) == (2, True)
+
+
+def test_misspelt_setting_is_refused(clone):
+    (clone / ".env").write_text("P2PNODE_GPU=a\n# P2PNODE_OLD=1\nP2PNODE_GRUP=7\n")
+    code, said = lan(clone, "start")
+    assert (code, "P2PNODE_GRUP is no setting" in said) == (2, True)
 
 
 def test_link_in_the_containers_folder_is_not_followed(clone):

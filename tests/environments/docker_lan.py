@@ -5,7 +5,6 @@ The LAN has no way out. So its switch serves the libraries, and a small Debian s
 
 import json
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -23,8 +22,8 @@ from tests.environments.lan import Machine
 USER = 1000
 SWITCH = "192.168.1.1"
 
-IN_MEMORY_FROM_BYTES = 16 * 2**30
-"""A disk needs minutes to link or delete the images' many files. So they stay in memory if this much is free."""
+IN_MEMORY_FROM_BYTES = 15 * 2**30
+"""A disk needs minutes to link or delete the images' many files. On a machine this large, they take 9 GB of memory."""
 
 BUILD_S = 1800.0
 
@@ -121,10 +120,6 @@ def _download_indexes(folder, packages):
         wheel.rename(page / wheel.name)
 
 
-def _available_bytes():
-    return 1024 * int(re.search(r"MemAvailable: +(\d+)", Path("/proc/meminfo").read_text())[1])
-
-
 @contextmanager
 def lan(addresses, packages, with_gpu):
     """Gives a machine for each name of these addresses. Only the first one runs, and it can build the image.
@@ -135,7 +130,7 @@ def lan(addresses, packages, with_gpu):
     """
     with ExitStack() as stack:
         root = Path(stack.enter_context(TemporaryDirectory(dir="/var/tmp")))  # A socket's path must be short.
-        if _available_bytes() > IN_MEMORY_FROM_BYTES:
+        if os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") > IN_MEMORY_FROM_BYTES:
             run_tool(["mount", "-t", "tmpfs", "-o", "size=90%,nr_inodes=0", "engines", str(root)])
             stack.callback(run_tool, ["umount", "--lazy", str(root)])
         root.chmod(0o755)

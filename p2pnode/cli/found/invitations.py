@@ -159,6 +159,7 @@ def invite(
         genesis = founding.serve_terms(
             applicant, terms, memory, card, final_settings, as_json=as_json, addresses=addresses
         )
+    _note_other_addresses(genesis, addresses)
     founding.report(applicant, genesis, notes, as_json=as_json)
 
 
@@ -285,6 +286,16 @@ def _addresses(sites: Sequence[str], own: str | None) -> dict[str, str]:
             )
         addresses[name] = address
     return addresses
+
+
+def _note_other_addresses(genesis: Genesis, invited: dict[str, str]) -> None:
+    """Tells the founder of each site that has joined with another address than `--site` states."""
+    for member in genesis.members:
+        if member.address != (address := invited.get(member.name, member.address)):
+            hosting.warn(
+                f"{member.name} has joined as {member.where}, and not as {address}. If that is a mistake, repeat the "
+                f"command with --renew {member.name}"
+            )
 
 
 def _amended(

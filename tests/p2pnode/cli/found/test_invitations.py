@@ -266,3 +266,12 @@ def test_founder_and_site_are_told_that_noise_helps_an_attacker(start, port):
     founder = start("invite", "a", *sites, port, "--task=digits", "--recipe=consensus", "--privacy=3", "--f=1")
     asked = start("join", invitations(founder)["b"]).ends(2)
     assert [one.err.count("[privacy.helps-attackers]") for one in (founder, asked)] == [1, 1]
+
+
+def test_founder_learns_of_a_mistyped_address_and_can_invite_again(start, port):
+    invite = "invite", "a", "--site=b=127.0.0.1:1", port, "--steps=2"
+    for address, more in (("127.0.0.1:2", ()), ("127.0.0.1:1", ["--renew=b"])):
+        founder = start(*invite, *more)
+        short_names(founder, start("join", invitations(founder)["b"], f"--address={address}", "--yes"))
+        assert ("b has joined as 127.0.0.1:2, and not as 127.0.0.1:1" in founder.err) == (not more)
+        assert f"b  {address}" in founder.out
