@@ -20,7 +20,6 @@ printf '%s\\n' "$*" >> calls
 case "$*" in
   *" config --format json") cat settings.json ;;
   *chown*) ls home ;;
-  "volume inspect"*) test -e volume ;;
 esac
 """
 
@@ -79,7 +78,7 @@ def test_link_in_the_containers_folder_is_not_followed(clone):
     assert not (clone / ".requirements.txt").exists()
 
 
-@pytest.mark.parametrize("line", ["P2PNODE_USER=5:5", " export P2PNODE_USER=5:5"])
+@pytest.mark.parametrize("line", ["P2PNODE_USER=5:5", " export P2PNODE_USER=5:5", "\ufeffP2PNODE_USER=5:5"])
 def test_users_own_choice_of_a_user_stays(clone, line):
     (clone / ".env").write_text(line)
     assert lan(clone, "status")[0] == lan(clone, "stop", "--volumes")[0] == 0
@@ -88,9 +87,7 @@ def test_users_own_choice_of_a_user_stays(clone, line):
 
 def test_chosen_user_is_never_root_and_lasts_as_long_as_the_home(clone):
     (clone / ".env").write_text("P2PNODE_GROUP=7")
-    (clone / "volume").touch()
     assert lan(clone, "status")[0] == lan(clone, "stop")[0] == 0
     assert (clone / ".env").read_text().startswith(f"P2PNODE_GROUP=7\nP2PNODE_USER={os.getuid() or 10001}:")
-    (clone / "volume").unlink()
     assert lan(clone, "stop", "--volumes")[0] == 0
     assert (clone / ".env").read_text() == "P2PNODE_GROUP=7\n"

@@ -125,7 +125,7 @@ class LinkJson(TypedDict):
     was_linked: bool
     """Whether a link to it has been up since the node started in this network."""
     was_banned: bool
-    """Whether this node has banned it in that time, even if the ban has ended."""
+    """Whether this node has banned it in this network, even if the ban has ended."""
     refuses: bool
     """Whether it closes this node's connections after the handshake, as it does if it has banned this node."""
     finished: bool

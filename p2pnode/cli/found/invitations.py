@@ -294,7 +294,7 @@ def _note_other_addresses(genesis: Genesis, invited: dict[str, str]) -> None:
         if member.address != (address := invited.get(member.name, member.address)):
             hosting.warn(
                 f"{member.name} has joined as {member.where}, and not as {address}. If that is a mistake, repeat the "
-                f"command with --renew {member.name}"
+                f"command with --renew {member.name}. All sites must then join again"
             )
 
 

@@ -37,7 +37,9 @@ _SHOWN_LINES = 20
 _SEARCHED_LINES = 100
 """So many last lines also hold the traceback of the exception that caused the last one."""
 
-_MISSING_MODULE = re.compile(r"ModuleNotFoundError: No module named '(\w+)'(?:\Z|(?s:.*)\bImportError: .*\Z)")
+_MISSING_MODULE = re.compile(
+    r"ModuleNotFoundError: No module named '(\w+)'(?:\Z|\s+.*[Tt]he above exception(?s:.*)\bImportError: .*\Z)"
+)
 """This pattern matches the end of a script that has failed for want of a package, also if a library rewords that."""
 
 _DENIED_FILE = re.compile(r"PermissionError: \[Errno 13\] [^']*'(.+)'\Z")

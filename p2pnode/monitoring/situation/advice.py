@@ -32,7 +32,7 @@ def known_cause(peer: PeerState, run: RunState) -> Advice | None:
         return _misconduct(peer, run)
     if run.is_over:
         return Advice(f"this node's run has {run}, so it needs no link")
-    if peer.proven or peer.was_banned:
+    if peer.proven or (peer.was_banned and peer.refuses):
         return _misconduct(peer, run)
     if peer.refuses:
         cause = "it has closed this node's connections after the handshake, so it has banned this node, or "
@@ -56,6 +56,8 @@ def why_unlinked(peer: PeerState, run: RunState) -> Advice:
     cause, remedy = peer.obstacle
     if peer.absent and peer.was_linked:
         cause, remedy = f"{cause}. It had a link before, so its node has stopped or moved", "start it again"
+    if peer.was_banned:
+        cause += ". This node's ban of it has ended"
     if peer.absent and peer.left_out:
         cause += ". This run leaves out its data, but its node takes part"
     return Advice(cause, remedy)

@@ -55,9 +55,9 @@ def frozen_base(
             called only if some weights would be presumed. With None, these count as repeated.
         travelling: The names of weights that travel in any case.
     """
-    frozen = {name: each for name, each in weights.frozen(module).items() if name not in travelling}
+    every = {name: each for name, each in weights.frozen(module).items() if name not in travelling}
     new = set(map(id, unmatched(module).new))
-    frozen = {name: each for name, each in frozen.items() if id(each) not in new}
+    frozen = {name: each for name, each in every.items() if id(each) not in new}
     in_files = in_pretrained_files(module, frozen, uniform=True).keys()
     pretrained = set(map(id, pretrained_parameters(module)))
 
@@ -72,5 +72,5 @@ def frozen_base(
         again = second_build()
         presumed = {name: presumed[name] for name in too_large([n for n in unknown if again.get(n) == presumed[n]])}
     names = frozenset(in_files | presumed.keys())
-    sent = tuple(name for name in frozen if name not in names)
-    return FrozenBase(names, presumed, sent if sum(frozen[name].nbytes for name in sent) >= _TOLD_BYTES_MIN else ())
+    sent = tuple(name for name in every if name not in names)
+    return FrozenBase(names, presumed, sent if sum(every[name].nbytes for name in sent) >= _TOLD_BYTES_MIN else ())

@@ -62,7 +62,7 @@ def situations():
 def is_explained(situation):
     """Returns whether the node knows that no port, address or start would bring b's link back."""
     b = situation.peers["b"]
-    return situation.run.is_over or (not b.linked and (b.was_banned or b.proven or b.refuses or b.finished))
+    return situation.run.is_over or (not b.linked and (b.banned or b.proven or b.refuses or b.finished))
 
 
 def status_of(situation, seconds=100):
