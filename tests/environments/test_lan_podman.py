@@ -32,5 +32,6 @@ def test_two_machines_train_and_one_comes_back_after_a_power_cut(engine):
 
         b.run(f"{COMPOSE} down; echo ATTACK=alie >> .env")
         assert b.podman("volume", "ls", "--quiet").split() == ["p2pnode-lan_home"]
-        founding = f"{COMPOSE} run --rm node invite /home/node --address 192.168.1.11:7000 --site a"
+        # With --rm, Podman's service loses the exit code.
+        founding = f"{COMPOSE} run node invite /home/node --address 192.168.1.11:7000 --site a"
         assert "this machine would also attack the new network" in b.run(founding, code=2)
