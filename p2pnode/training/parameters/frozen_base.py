@@ -19,6 +19,7 @@ from torch import nn
 from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.pretrained_files import are_small, pretrained_parameters, unmatched
 from p2pnode.training.parameters.start_weights import in_pretrained_files
+from p2pnode.training.parameters.tensors import stored_bytes
 
 _TOLD_BYTES_MIN = 2**20
 
@@ -73,4 +74,4 @@ def frozen_base(
         presumed = {name: presumed[name] for name in too_large([n for n in unknown if again.get(n) == presumed[n]])}
     names = frozenset(in_files | presumed.keys())
     sent = tuple(name for name in every if name not in names)
-    return FrozenBase(names, presumed, sent if sum(every[name].nbytes for name in sent) >= _TOLD_BYTES_MIN else ())
+    return FrozenBase(names, presumed, sent if stored_bytes(every[name] for name in sent) >= _TOLD_BYTES_MIN else ())

@@ -13,7 +13,7 @@ A file names each part `NAME:KIND:PART`, such as `adjacency:sparse_coo:indices`.
 import json
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import cache
 
 import blake3
@@ -137,6 +137,11 @@ def parts(tensor: Tensor) -> dict[str, Tensor]:
     starts = tensor.crow_indices() if by_rows else tensor.ccol_indices()
     indices = tensor.col_indices() if by_rows else tensor.row_indices()
     return {"values": tensor.values(), "size": size, "indices": indices, "starts": starts}
+
+
+def stored_bytes(tensors: Iterable[Tensor]) -> int:
+    """Returns the size of these tensors in a weights file. Unlike `nbytes`, it also serves sparse ones."""
+    return sum(part.nbytes for tensor in tensors for part in parts(tensor).values())
 
 
 def raw(tensor: Tensor) -> Iterator[memoryview]:

@@ -39,7 +39,18 @@ from p2pnode.training.parameters.model_settings import meaning
 from p2pnode.training.parameters.normalisation import norm_layers
 from p2pnode.training.parameters.personal import CHECKPOINTED, frees_outputs, is_personal
 from p2pnode.training.parameters.sharded import is_sharded
-from p2pnode.training.parameters.tensors import assign, dtype_name, is_dense, joined, obstacle, parts, raw, same, split
+from p2pnode.training.parameters.tensors import (
+    assign,
+    dtype_name,
+    is_dense,
+    joined,
+    obstacle,
+    parts,
+    raw,
+    same,
+    split,
+    stored_bytes,
+)
 
 _DOMAIN = b"p2pnode/weights/v1\0"
 
@@ -375,7 +386,7 @@ def content(
     # Version 4 of transformers reads only files that state this format.
     metadata = {"format": "pt", **about}
     kept = whole if base is None else {name: tensor for name, tensor in once.items() if name not in base}
-    if sum(part.nbytes for name in whole.keys() - kept.keys() for part in parts(whole[name]).values()) < _SAVING_MIN:
+    if stored_bytes(whole[name] for name in whole.keys() - kept.keys()) < _SAVING_MIN:
         return whole, metadata
     if base:
         metadata[BASE] = joint_digest(tensor for name, tensor in once.items() if name in base)
