@@ -24,7 +24,7 @@ from pydantic import (
 
 from p2pnode.config import class_shares as shares
 from p2pnode.config import genesis_versions as versions
-from p2pnode.config.consensus import REVISION
+from p2pnode.config.consensus import DESCENT_REVISION, REVISION
 from p2pnode.config.data_schema import DataSchema, Scaling, is_of_tables
 from p2pnode.config.identity.keys import certificate_der, certified_key
 from p2pnode.config.newton import too_wide_for_estimates
@@ -159,7 +159,7 @@ class RecipeSettings(RecipeFields):
         has_changed = self.name in RECIPES and RECIPES[self.name].unstated_rule is not None
         return has_changed and self.rule is None and not self.secure_aggregation
 
-    def for_new_network(self, *, certify: bool = False) -> Self:
+    def for_new_network(self, *, certify: bool = False, newton: bool = False) -> Self:
         """These settings, stating each default that differs from what its absence means in a genesis."""
         stated: dict[str, object] = {}
         if self._leaves_patience_open:
@@ -168,7 +168,7 @@ class RecipeSettings(RecipeFields):
         if self._leaves_rule_open:
             stated["rule"] = RECIPES[self.name].rule
         if self.revision is None and (certify or self.name == "consensus"):
-            stated["revision"] = REVISION
+            stated["revision"] = REVISION if newton else DESCENT_REVISION
         return self.model_copy(update=stated)
 
     def with_stated_collusion(self, committee: Committee) -> Self:

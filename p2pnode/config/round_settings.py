@@ -2,18 +2,22 @@
 
 from dataclasses import dataclass
 
-REVISION = 5
+REVISION = 6
 """The newest revision of the arithmetic that all members of `consensus` compute in a round.
 
-A new genesis states this number, and a genesis that states none has revision 1. A network keeps its revision, so its
-results do not change with a new release.
+A new genesis states the newest revision that concerns it, and a genesis that states none has revision 1. A network keeps
+its revision, so its results do not change with a new release.
 
 - Since revision 2, f members cannot stop a round by abstaining (`p2pnode.updates.rule.counted`). Nor can they shrink
   the scale of a column or a running variance, or take a constant buffer out of the model certificate.
 - Since revision 3, the outer step is plain averaging where momentum would do harm (`p2pnode.updates.outer_step`).
 - Since revision 4, f+1 honest claims that agree decide which round was the best (`p2pnode.node.rounds.scores.claims`).
 - Since revision 5, momentum makes no outer step longer than a usual update.
+- Since revision 6, Newton's method leaves a liar less room (`p2pnode.node.rounds.newton`).
 """
+
+DESCENT_REVISION = 5
+"""The newest revision that concerns a network without Newton's method. Each release that knows it can be a member."""
 
 
 @dataclass(frozen=True, slots=True)

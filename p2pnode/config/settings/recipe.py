@@ -590,5 +590,8 @@ class RecipeFields(Growing):
 
     revision: Annotated[
         Annotated[int, Field(ge=1, le=consensus.REVISION)] | None,
-        Setting(f"Of the computation in rounds; by default 1. A new genesis with rounds has {consensus.REVISION}."),
+        Setting(
+            f"Of the computation in rounds; by default 1. A new genesis with rounds has {consensus.DESCENT_REVISION}, "
+            f"or {consensus.REVISION} with Newton's method."
+        ),
     ] = Field(None, description="upgrade p2pnode")

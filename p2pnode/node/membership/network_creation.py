@@ -146,8 +146,10 @@ def genesis_of(values: Mapping[str, object], members: Sequence[Mapping[str, obje
     values = {"version": GENESIS.version, **values, "members": members, "deal": secrets.token_hex(32)}
     genesis = Genesis.checked(scoring.with_defaults(values), "settings")
     deal = None if genesis.resolved_recipe.circle is None else genesis.deal
-    recipe = genesis.recipe.for_new_network(certify=genesis.certify) if genesis.version > 1 else genesis.recipe
-    recipe, training = recipe.with_stated_collusion(genesis.committee), genesis.training
+    recipe, training = genesis.recipe, genesis.training
+    if genesis.version > 1:
+        recipe = recipe.for_new_network(certify=genesis.certify, newton=bool(training.newton))
+    recipe = recipe.with_stated_collusion(genesis.committee)
     return genesis.model_copy(
         update={"deal": deal, "recipe": recipe, "training": training.for_new_network(recipe.name, genesis.f)}
     )

@@ -126,7 +126,8 @@ def test_only_a_new_genesis_with_rounds_states_the_revision(tmp_path):
     plain = found_network(tmp_path / "plain", 1)[0]
     assert "revision" not in plain.text
     assert plain.recipe.for_new_network(certify=True).revision == 5
-    values["recipe"]["revision"] = 6
+    assert plain.recipe.for_new_network(certify=True, newton=True).revision == 6
+    values["recipe"]["revision"] = 7
     with raises("settings.invalid", match="upgrade p2pnode"):
         Genesis.checked(values, "genesis")
 
