@@ -5,8 +5,8 @@ from dataclasses import dataclass
 REVISION = 6
 """The newest revision of the arithmetic that all members of `consensus` compute in a round.
 
-A new genesis states the newest revision that concerns it, and a genesis that states none has revision 1. A network keeps
-its revision, so its results do not change with a new release.
+A new genesis states the newest revision that concerns it, and a genesis that states none has revision 1. A network
+keeps its revision, so its results do not change with a new release.
 
 - Since revision 2, f members cannot stop a round by abstaining (`p2pnode.updates.rule.counted`). Nor can they shrink
   the scale of a column or a running variance, or take a constant buffer out of the model certificate.
