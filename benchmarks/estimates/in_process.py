@@ -71,7 +71,7 @@ def results_of(table: Table, least: int = CELL_PATIENTS_MIN) -> Results:
     ((width, outputs),) = layer_sizes(schema)
     weights = np.zeros(outputs * (width + 1), np.float32)
     fit, study = fit_in_one_place(schema, sites, weights), study_of(table, least)
-    undetermined = undetermined_terms(schema, scaler, fit, study)
+    undetermined = undetermined_terms(schema, scaler, fit, study, trusts_pooled=True)
     outcome = ModelOutcome(converged=fit.has_converged, steps=fit.steps, undetermined=undetermined)
     layer = weights[:-outputs].reshape(outputs, width).astype(float), weights[-outputs:].astype(float)
     estimates = EstimatesTable(schema, study)

@@ -1,8 +1,12 @@
 """The types of a study's estimates, which `p2pnode estimates --json` prints and the report shows."""
 
+import math
 from typing import Literal, TypedDict
 
 from p2pnode.outputs.study import GroupJson
+
+MOVE_MIN = 4
+"""A site is named if its absence moves an estimate by more than so many standard errors."""
 
 
 class EstimateJson(TypedDict):
@@ -40,6 +44,13 @@ class TermJson(EstimateJson):
     in every fit that lacks one site. One lying site cannot make this true."""
     without: dict[str, EstimateJson]
     """The term's estimate in each fit that lacks one site, by that site's name."""
+    safe_interval: list[float] | None
+    """The two ends of the shortest interval that contains the intervals of all fits that lack one site. If at most one
+    site lies, it contains that of the honest sites. There is none if one of these fits has no estimate."""
+    safe_ratio_interval: list[float] | None
+    """The two ends of `safe_interval` as ratios. A linear regression has none."""
+    moves_without: list[str]
+    """The sites without which the estimate moves by more than 4 standard errors of the fit without that site."""
 
 
 class FitJson(TypedDict):
@@ -97,3 +108,14 @@ def side_of(estimate: EstimateJson) -> int:
     """Returns 1 if the interval lies above 0, −1 if it lies below, and else 0."""
     low, high = estimate["interval"] or (0, 0)
     return (low > 0) - (high < 0)
+
+
+def move_of(pooled: EstimateJson, without: EstimateJson) -> float:
+    """Returns how far the absence of a site moves an estimate, in the standard errors of the fit without that site.
+
+    The site can inflate the errors of any other fit, and would hide behind them. Without both estimates, it is 0.
+    """
+    if pooled["estimate"] is None or without["estimate"] is None or pooled["estimate"] == without["estimate"]:
+        return 0.0
+    error = without["standard_error"]
+    return abs(pooled["estimate"] - without["estimate"]) / error if error else math.inf

@@ -54,6 +54,7 @@ class StudyFit(Settings):
     Args:
         without: the member that it lacks on purpose, or None for the pooled fit.
         sites, rows: those that it has.
+        withheld: the rows that its sites have withheld. Only the running study knows them; no file or digest has them.
         freedom: the rows less the coefficients that they determine, with the sites' intercepts.
         estimates, variances: in the columns' own units, by class and then by term. They are 0 at a gap.
         gaps: for each coefficient, why it has no estimate, or None if it has one.
@@ -64,6 +65,7 @@ class StudyFit(Settings):
     rounds: _Count
     sites: list[Name] = Field([])
     rows: _Count = 0
+    withheld: _Count = Field(0, exclude=True)
     freedom: _Count = 0
     errors: Errors = "model"
     estimates: list[float] = Field([])

@@ -22,7 +22,7 @@ commands = typer.Typer()
 
 _CSV_HEAD = (
     "term column outcome estimate standard_error lower upper ratio ratio_lower ratio_upper p_value holds gap "
-    "fails_without appears_without"
+    "fails_without appears_without safe_lower safe_upper safe_ratio_lower safe_ratio_upper moves_without"
 )
 
 
@@ -38,6 +38,7 @@ def estimates(
 
     They come from all rows of all sites. Each is adjusted for the other terms and for the site.
     A finding "holds" if every fit that lacks one site has it, too. One lying site cannot cause that.
+    The "safe interval" spans the intervals of these fits. If one site lies, it still contains that of the others.
 
     Examples:
 
@@ -99,4 +100,7 @@ def _csv_lines(found: EstimatesJson, names: Names) -> Iterator[list[object]]:
             term["gap"],
             " ".join(fails_without(term)),
             " ".join(appears_without(term)),
+            *(term["safe_interval"] or (None, None)),
+            *(term["safe_ratio_interval"] or (None, None)),
+            " ".join(term["moves_without"]),
         ]

@@ -12,7 +12,7 @@ from p2pnode.cli.inspect.markup import Html, gap, html_table, joined, section, s
 from p2pnode.cli.rendering import estimates as words
 from p2pnode.cli.rendering.names import Names
 from p2pnode.config.data_schema import Column, DataSchema
-from p2pnode.outputs.estimates import EstimateJson, EstimatesJson, TermJson
+from p2pnode.outputs.estimates import MOVE_MIN, EstimateJson, EstimatesJson, TermJson
 from p2pnode.outputs.study import QuantityJson
 from p2pnode.sitedata.study_table import lower_of_two_values
 from p2pnode.sitedata.wording import counted
@@ -40,27 +40,30 @@ def forest(estimates: EstimatesJson, schema: DataSchema, names: Names) -> Html:
     def row(term: TermJson) -> list[str]:
         step, (answer, sites) = units.get(term["term"], 1), words.verdict(term, names)
         label = labels.get(term["term"], term["term"])
+        if step != 1 and (term["interval"] or term["safe_interval"]):
+            label = f"{term['column']}, per {step:{',.0f' if 1 < step < 1e9 else 'g'}} units"
         holds = tag("strong", answer) if term["holds"] else joined(answer)
         if sites:
-            holds = joined(f"no; it {sites}") if answer == "no" else gap(f"no finding; an effect {sites}")
+            holds = gap(f"no finding; an effect {sites}") if answer == "–" else joined(holds, f"; it {sites}")
+        safe = words.safe_figures(term, as_ratio=as_ratio, units=step)
+        band = [step * end for end in term["safe_interval"] or ()]
         if term["estimate"] is None:
-            why = f"no estimate: {_GAPS[term['gap'] or 'no fit']}"
-            return [label, gap(why), "–", "–", holds]
+            why = gap(_why_no_estimate(term, names))
+            return [label, axis.row(band=band), why, "–", safe, holds] if band else [label, why, "–", "–", safe, holds]
         ends = [step * end for end in term["interval"] or ()]
-        picture = axis.row(step * term["estimate"], ends, "mark" if term["holds"] else "open mark")
+        picture = axis.row(step * term["estimate"], ends, "mark" if term["holds"] else "open mark", band)
         figures: str = _with_interval(term, as_ratio, step)
         if step != 1:
-            label = f"{term['column']}, per {step:{',.0f' if 1 < step < 1e9 else 'g'}} units"
             figures = joined(figures, " ", tag("small", f"per unit {_with_interval(term, as_ratio, 1)}"))
-        return [label, picture, figures, words.p_value(term), holds]
+        return [label, picture, figures, words.p_value(term), safe, holds]
 
     def rows(terms: Sequence[TermJson]) -> Iterator[list[str]]:
         for place, term in enumerate(terms):
             if place and not place % _ROWS_UNDER_ONE_AXIS and len(terms) - place > 5:
-                yield ["", axis.head(), "", "", ""]
+                yield ["", axis.head(), "", "", "", ""]
             yield row(term)
 
-    head = ["term", axis.head(), f"{measure} (95 % CI)", "p", "holds without any one site?"]
+    head = ["term", axis.head(), f"{measure} (95 % CI)", "p", "safe interval", "holds without any one site?"]
     plots = (
         joined(tag("h3", title), html_table("estimates", head, rows(terms), class_="forest"))
         for title, terms in words.by_outcome(estimates, names)
@@ -68,7 +71,8 @@ def forest(estimates: EstimatesJson, schema: DataSchema, names: Names) -> Html:
     legend = [
         "Each estimate is adjusted for all other terms and for the site.",
         "The axis is logarithmic." * as_ratio,
-        "A filled square is a finding that holds.",
+        "A filled square is a finding that holds, and a pale band is a safe interval.",
+        words.SAFE,
         words.HOLDS.format(null=int(as_ratio)),
         "An effect that only appears without a site is no finding of the study.",
         "A term “missing” compares an empty cell with the mean of the known numbers, or with the first category."
@@ -100,7 +104,9 @@ def headline(estimates: EstimatesJson) -> str:
     if withheld := estimates["sites"][-1]["withheld"]:
         size += f", which withheld {withheld:,} more"
     holding = f"{sum(term['holds'] for term in terms):,} of {counted(len(terms), 'term')}"
-    return f"The estimates rest on {size}. A finding holds without any one site for {holding}."
+    moved = sum(bool(term["moves_without"]) for term in terms)
+    moves = f" Leaving out one site moves {counted(moved, 'estimate')} by more than {MOVE_MIN} standard errors."
+    return f"The estimates rest on {size}. A finding holds without any one site for {holding}.{moves * bool(moved)}"
 
 
 def rows_of_sites(estimates: EstimatesJson, names: Names) -> Html:
@@ -125,6 +131,13 @@ def _without_each_site(estimates: EstimatesJson, labels: Mapping[str, str], name
         for title, terms in words.by_outcome(estimates, names)
     )
     return tag("details", tag("summary", "The estimates without each site"), *tables) if sites else Html()
+
+
+def _why_no_estimate(term: TermJson, names: Names) -> str:
+    """One site can give the pooled fit any gap. So the cause is stated only if no other fit has an estimate."""
+    if sites := [site for site, one in term["without"].items() if one["gap"] is None]:
+        return f"no estimate, except without {words.named(sites, term, names)}"
+    return f"no estimate: {_GAPS[term['gap'] or 'no fit']}"
 
 
 def _with_interval(estimate: EstimateJson, as_ratio: bool, units: float) -> str:
@@ -161,6 +174,7 @@ def _axis(estimates: EstimatesJson, units: Mapping[str, float]) -> Axis:
     """The axis holds all estimates and the usual interval. A far wider interval ends in an arrow."""
     as_ratio, points, ends = words.has_ratios(estimates), [0.0], [0.0]
     for term in estimates["terms"]:
+        ends += (units.get(term["term"], 1) * end for end in term["safe_interval"] or ())
         if term["estimate"] is not None:
             points.append(units.get(term["term"], 1) * term["estimate"])
             ends += (units.get(term["term"], 1) * end for end in term["interval"] or ())

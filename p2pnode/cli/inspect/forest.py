@@ -57,9 +57,12 @@ class Axis:
         value: float | None = None,
         interval: Sequence[float] | None = None,
         shape: Literal["mark", "open mark", "diamond"] = "mark",
+        band: Sequence[float] = (),
     ) -> Html:
-        """Returns a square with whiskers, or a diamond. An arrow stands for what is beyond the axis."""
-        parts = [] if self.line is None else [tag("path", d=f"M{self._x(self.line):.1f} -30v90", class_="mean")]
+        """Returns a square with whiskers, or a diamond, on any `band`. An arrow stands for what is beyond the axis."""
+        parts = [self._band(*band)] if band else []
+        if self.line is not None:
+            parts.append(tag("path", d=f"M{self._x(self.line):.1f} -30v90", class_="mean"))
         if value is None:
             return _svg(*parts)
         (low, high), y = interval or (value, value), _HEIGHT // 2
@@ -74,6 +77,13 @@ class Axis:
             if is_beyond:
                 parts.append(tag("path", d=f"M{end:.1f} {y - 5}v10l{tip} -5Z", class_="arrow"))
         return _svg(*parts)
+
+    def _band(self, low: float, high: float) -> Html:
+        """Returns a broad bar. An end that is beyond the axis is pointed."""
+        left, right, y = self._x(low), self._x(high), _HEIGHT // 2
+        left_tip, right_tip = left - 14 * (low < self.low), right + 14 * (high > self.high)
+        corners = (left, y - 8), (right, y - 8), (right_tip, y), (right, y + 8), (left, y + 8), (left_tip, y)
+        return tag("polygon", points=" ".join(f"{x:.1f},{height}" for x, height in corners), class_="band")
 
     def _x(self, value: float) -> float:
         share = (min(max(value, self.low), self.high) - self.low) / (self.high - self.low)

@@ -9,7 +9,7 @@ from p2pnode.cli.rendering.testnet import convergence
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.newton import CELL_PATIENTS_MIN, ROWS_PER_TERM, regression_of
-from p2pnode.outputs.estimates import EstimatesJson
+from p2pnode.outputs.estimates import MOVE_MIN, EstimatesJson
 from p2pnode.outputs.left_out import LeftOutJson
 from p2pnode.outputs.study import GroupJson, StudyTableJson
 from p2pnode.outputs.summary import NewtonJson
@@ -55,7 +55,7 @@ def paragraphs(
     found = [
         [*_rows(described, estimates, names), *_excluded(exact, names), *_outcome(schema, described, estimates, names)],
         [*_variables(schema, is_adjusted=estimates is not None), *_empty_cells(schema, described, estimates)],
-        [] if estimates is None else [*_estimates(schema, estimates)],
+        [] if estimates is None else [*_estimates(schema, estimates, names)],
         [*_prediction_model(genesis, schema, left_out, newton, has_estimates=estimates is not None)],
         [*_software(genesis, estimates, version)],
     ]
@@ -78,6 +78,7 @@ def _rows(group: GroupJson | None, estimates: EstimatesJson | None, names: Names
         patients = f" of {counted(total['patients'], 'patient')}" * (total["patients"] != total["rows"])
         where = f"{counted(len(sites), 'site')}: {_all(map(names.site, sites))}"
         yield f"The analysis included {amount(total['rows'])} rows{patients} from {where}."
+        yield "Each site described its own rows, and no other site could check that."
         if total["withheld"]:
             yield (
                 f"The sites withheld {counted(total['withheld'], 'further row')}, to protect single patients. By "
@@ -172,7 +173,7 @@ def _empty_cells(schema: DataSchema, group: GroupJson | None, estimates: Estimat
         yield "This handling of missing values can bias the estimates."
 
 
-def _estimates(schema: DataSchema, estimates: EstimatesJson) -> Iterator[str]:
+def _estimates(schema: DataSchema, estimates: EstimatesJson, names: Names) -> Iterator[str]:
     regression, pooled = estimates["regression"], estimates["fits"][0]
     sites = "an intercept for each site"
     if regression == "cox":
@@ -188,6 +189,9 @@ def _estimates(schema: DataSchema, estimates: EstimatesJson) -> Iterator[str]:
     by = ", by Student’s t-distribution" * (regression == "linear" and pooled["errors"] == "model")
     patient = f" ({schema.group})" * (pooled["errors"] == "cluster")
     yield f"{_ERRORS[pooled['errors']]}{patient}."
+    others = (fit for fit in estimates["fits"][1:] if pooled["rows"] and fit["rows"])
+    if differing := [names.site(str(fit["without"])) for fit in others if fit["errors"] != pooled["errors"]]:
+        yield f"The fit without {' or '.join(differing)} had another kind of standard errors."
     yield f"The 95 % confidence intervals and two-sided p-values are Wald’s{by}, not corrected for multiple tests."
     if estimates["fits"][1:]:
         yield (
@@ -195,6 +199,9 @@ def _estimates(schema: DataSchema, estimates: EstimatesJson) -> Iterator[str]:
             f"if all these intervals and the pooled one lay on the same side of {int(has_ratios(estimates))}. One site "
             "that reports false sums cannot cause that, but two can."
         )
+        yield "The safe interval of a term is the shortest one that contains its intervals in all fits without a site."
+    if moving := dict.fromkeys(names.site(site) for term in estimates["terms"] for site in term["moves_without"]):
+        yield f"Without {' or '.join(moving)}, an estimate moved by more than {MOVE_MIN} standard errors."
 
 
 def _prediction_model(

@@ -28,6 +28,11 @@ HOLDS = (
     "fail there although all sites are honest."
 )
 
+SAFE = (
+    "The safe interval spans the intervals of all fits that lack one site. So if one site lies, it still contains that "
+    "of the honest sites. A term has none if one of these fits has no estimate."
+)
+
 _SITES_NAMED = 4
 
 
@@ -48,11 +53,24 @@ def figures(estimate: EstimateJson, *, as_ratio: bool, units: float = 1) -> tupl
     """Returns the estimate and its interval for so many units of the column, with the digits that tell them apart."""
     if estimate["estimate"] is None or estimate["interval"] is None:
         return "–", "–"
-    values = [units * value for value in (estimate["estimate"], *estimate["interval"])]
-    if as_ratio:
-        values = [math.exp(value) if value < 700 else math.inf for value in values]
+    values = _as_shown([estimate["estimate"], *estimate["interval"]], as_ratio, units)
     value, low, high = (format(one, _form(one, values[2] - values[1], as_ratio=as_ratio)) for one in values)
     return value, f"{low} to {high}"
+
+
+def safe_figures(term: TermJson, *, as_ratio: bool, units: float = 1) -> str:
+    """Returns the safe interval. It has the digits of the fits that give its ends, so a far end blurs no near one."""
+    if (safe := term["safe_interval"]) is None:
+        return "–"
+    intervals = (one["interval"] or () for one in term["without"].values())
+    outermost = (_as_shown(ends, as_ratio, units) for ends in intervals if {*ends} & {*safe})
+    width = min(high - low for low, high in outermost)
+    return " to ".join(format(end, _form(end, width, as_ratio=as_ratio)) for end in _as_shown(safe, as_ratio, units))
+
+
+def _as_shown(values: Sequence[float], as_ratio: bool, units: float) -> list[float]:
+    scaled = [units * value for value in values]
+    return [math.exp(value) if value < 700 else math.inf for value in scaled] if as_ratio else scaled
 
 
 def _form(value: float, width: float, *, as_ratio: bool) -> str:
@@ -83,22 +101,24 @@ def appears_without(term: TermJson) -> list[str]:
     return [site for site, one in term["without"].items() if side_of(one) not in (0, side_of(term))]
 
 
+def named(sites: Sequence[str], term: TermJson, names: Names) -> str:
+    """Returns the words for these sites that follow `without`."""
+    if len(sites) == len(term["without"]) > 1:
+        return "any one site"
+    more = f" or {counted(len(sites) - _SITES_NAMED, 'other')}" if sites[_SITES_NAMED:] else ""
+    return " or ".join(map(names.site, sites[:_SITES_NAMED])) + more
+
+
 def verdict(term: TermJson, names: Names) -> tuple[str, str]:
-    """Returns whether the finding holds, or a dash if there is none, and the sites on which that depends."""
-
-    def named(sites: Sequence[str]) -> str:
-        if len(sites) == len(term["without"]) > 1:
-            return "any one site"
-        more = f" or {counted(len(sites) - _SITES_NAMED, 'other')}" if sites[_SITES_NAMED:] else ""
-        return " or ".join(map(names.site, sites[:_SITES_NAMED])) + more
-
+    """Returns whether the finding holds, or a dash if there is none, and the sites on which it or its size depends."""
     appears = appears_without(term)
     parts = {
         "fails": [site for site in fails_without(term) if site not in appears],
         "reverses" if side_of(term) else "appears": appears,
+        "moves": term["moves_without"],
     }
     answer = "yes" if term["holds"] else "no" if side_of(term) else "–"
-    return answer, "; ".join(f"{verb} without {named(sites)}" for verb, sites in parts.items() if sites)
+    return answer, "; ".join(f"{verb} without {named(sites, term, names)}" for verb, sites in parts.items() if sites)
 
 
 def site_rows(estimates: EstimatesJson, names: Names) -> tuple[list[str], list[list[str]]]:
@@ -140,9 +160,8 @@ def estimate_tables(estimates: EstimatesJson, names: Names, width: int) -> Group
     sites = _table(*head)
     for line in lines:
         sites.add_row(*map(Text, line))
-    return Group(
-        *parts, Text(legend * has_ratios(estimates) + HOLDS.format(null=int(has_ratios(estimates)))), "", sites
-    )
+    holds = HOLDS.format(null=int(has_ratios(estimates)))
+    return Group(*parts, Text(f"{legend * has_ratios(estimates)}{SAFE} {holds}"), "", sites)
 
 
 def _terms(estimates: EstimatesJson, terms: Sequence[TermJson], names: Names, width: int) -> list[RenderableType]:
@@ -152,9 +171,10 @@ def _terms(estimates: EstimatesJson, terms: Sequence[TermJson], names: Names, wi
         value, interval = figures(term, as_ratio=has_ratios(estimates))
         error = "–" if term["standard_error"] is None else f"{term['standard_error']:#.3g}".rstrip(".")
         answer, sites = verdict(term, names)
-        lines.append([term["term"], value, error, term["gap"] or interval, p_value(term), answer])
+        safe = safe_figures(term, as_ratio=has_ratios(estimates))
+        lines.append([term["term"], value, error, term["gap"] or interval, p_value(term), safe, answer])
         remarks.append(sites)
-    head = "term", MEASURES[estimates["regression"]], "SE", "95% CI", "p", "holds"
+    head = "term", MEASURES[estimates["regression"]], "SE", "95% CI", "p", "safe interval", "holds"
     wide, narrow = _table(*head), _table(*head)
     wide.add_column("")
     for line, remark in zip(lines, remarks, strict=True):

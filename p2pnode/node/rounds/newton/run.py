@@ -80,11 +80,13 @@ class NewtonRun:
     def _record(self) -> FitRecord:
         study = None if self.study is None else self.study.record([one.name for one in self.genesis.members])
         schema, scaler = self._task.schema, self._task.scaler
+        # Earlier revisions have signed the marks of the pooled fit. With f = 0, the model has no defence to keep.
+        trusts_pooled = self.genesis.revision < 6 or not self.genesis.f
         outcome = ModelOutcome(
             converged=self.fit.has_converged,
             steps=self.fit.steps,
             rounds=int(self.converged_after[0]) or None,
-            undetermined=undetermined_terms(schema, scaler, self.fit, study),
+            undetermined=undetermined_terms(schema, scaler, self.fit, study, trusts_pooled=trusts_pooled),
             estimates=None if study is None else study.digest,
         )
         return FitRecord(network=self.genesis.first_network.hex(), model=outcome, study=study)

@@ -9,4 +9,5 @@ in any way that it likes. All members then take the same step from everybody's s
 | the estimates, for a paper | `site_study` | `study` with `study_fit` and `fit_rows`, and `estimates` |
 
 `likelihoods`, `terms` and `small_cells` serve the sites. `statements`, `newton` and `algebra` serve all members.
+`agreement` has the rule that keeps one liar from steering the `study_notes`, or the marks of `undetermined`.
 """

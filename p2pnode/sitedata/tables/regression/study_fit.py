@@ -154,6 +154,7 @@ class Fit:
             rounds=int(outcome["rounds"]),
             sites=[name for name, counts in zip(names, rows.members, strict=True) if counts],
             rows=rows.rows,
+            withheld=int(rows.sites["withheld"].sum(dtype=np.int64)),
             freedom=int(outcome["freedom"]),
             errors=_ERRORS[int(outcome["errors"])],
             estimates=outcome["estimates"].tolist(),

@@ -1,30 +1,51 @@
 """Decides which coefficients of a fitted model get no ratio, and says so."""
 
 from collections.abc import Sequence
+from functools import partial
 
 import numpy as np
 
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.config.newton import model_shape
-from p2pnode.sitedata.fit_record import ModelOutcome, StudyRecord
+from p2pnode.sitedata.fit_record import ModelOutcome, StudyFit, StudyRecord
 from p2pnode.sitedata.statistics import Scaler
+from p2pnode.sitedata.tables.regression.agreement import dissenters, gap_in
 from p2pnode.sitedata.tables.regression.model_fit import ModelFit
 from p2pnode.sitedata.tables.regression.terms import Term, contrasts, model_terms
 from p2pnode.sitedata.wording import counted, listed
 
 
-def undetermined_terms(schema: DataSchema, scaler: Scaler, fit: ModelFit, study: StudyRecord | None) -> list[int]:
+def undetermined_terms(
+    schema: DataSchema, scaler: Scaler, fit: ModelFit, study: StudyRecord | None, *, trusts_pooled: bool = False
+) -> list[int]:
     """Returns the indices, by class and then by term, of the model's coefficients that are no estimate of an effect.
 
     The training rows may leave a coefficient open. Or the study has found that no site can compare it within its own
-    rows: the model's coefficient then only tells the sites apart. A study that lacks most rows says nothing.
+    rows: the model's coefficient then only tells the sites apart.
+
+    Args:
+        trusts_pooled: whether the pooled fit decides that alone, which lets one liar mark any term.
     """
     terms, outputs = model_terms(schema, scaler), model_shape(schema)[0]
     found = fit.undetermined(contrasts(schema, terms, outputs)).reshape(outputs, -1)
-    if study is not None and study.fits[0].rows > sum(site.withheld for site in study.sites.values()):
-        gaps = np.array([gap in ("no contrast", "collinear") for gap in study.fits[0].gaps]).reshape(outputs, -1)
-        found[:, [term.is_studied for term in terms]] |= gaps
+    if study is not None and (indices := uncompared(study, trusts_pooled=trusts_pooled)):
+        studied = np.flatnonzero([term.is_studied for term in terms] * outputs)
+        found.flat[studied[indices]] = True
     return np.flatnonzero(found & [term.input is not None for term in terms]).tolist()
+
+
+def uncompared(study: StudyRecord, *, trusts_pooled: bool = False) -> list[int]:
+    """Returns the indices of the study's coefficients that no site can compare within its own rows, by `agreement`.
+
+    A fit that lacks most rows shows nothing, because the model trains on the withheld rows too.
+    """
+
+    def shows(index: int, fit: StudyFit) -> bool:
+        return gap_in(fit, index) in ("no contrast", "collinear") and fit.rows > fit.withheld
+
+    pooled = study.fits[0]
+    claimed = (index for index in range(len(pooled.gaps)) if shows(index, pooled))
+    return [index for index in claimed if trusts_pooled or not dissenters(study, partial(shows, index))]
 
 
 def notes_on_model(schema: DataSchema, scaler: Scaler, outcome: ModelOutcome) -> list[str]:

@@ -11,7 +11,7 @@ import pandas as pd
 import pytest
 
 from p2pnode.cli.inspect import estimates_page, methods
-from p2pnode.cli.rendering.estimates import figures, verdict
+from p2pnode.cli.rendering.estimates import figures, safe_figures, verdict
 from p2pnode.cli.rendering.names import Names
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.outputs.estimates import EstimatesJson
@@ -37,11 +37,15 @@ def estimate(value, error=0.1):
     return found | {"p_value": p, "gap": None}
 
 
-def term(column, value, error=0.1, without=None, of="yes", words=", per unit"):
+def term(column, value, error=0.1, without=None, of="yes", words=", per unit", moves=()):
     fits = [estimate(one, error) for one in (value, *(without or [value] * 3))]
     sides = {end > 0 for one in fits for end in one["interval"] or (-1, 1)}
     named = {"term": column + words, "column": column, "of": of, "holds": len(sides) == 1}
-    return fits[0] | named | {"without": dict(zip(SITES, fits[1:], strict=True))}
+    others = dict(zip(SITES, fits[1:], strict=True))
+    for key in "interval", "ratio_interval":
+        ends = [end for one in others.values() for end in one[key] or [None]]
+        named[f"safe_{key}"] = None if None in ends else [min(ends), max(ends)]
+    return fits[0] | named | {"without": others, "moves_without": list(moves)}
 
 
 def study(terms, regression="logistic", columns=None, **total):
@@ -80,7 +84,8 @@ def drawn(html):
     return [float(low) * math.exp(slope * (float(x) + 4 - float(first))) for x in re.findall(r"M([\d.]+) \d+h8", html)]
 
 
-STUDY = study([*(term(name, 0.5) for name in FORMULAS), term("drug", "no contrast"), term("x", 1, without=[1, 0, 1])])
+MOVED = term("x", 1, without=[1, 0, 1], moves=["node1"])
+STUDY = study([*(term(name, 0.5) for name in FORMULAS), term("drug", "no contrast"), MOVED])
 
 
 @pytest.fixture(scope="module")
@@ -98,9 +103,10 @@ def test_command_prints_each_term_the_rows_and_the_notes(home, call):
     code, out, err = call("estimates", home)
     expected = [
         "Adjusted odds ratios of ill = yes",
-        "=1+1, per unit 1.65 0.100 1.36 to 2.01 <0.001 yes",
-        "drug, per unit – – no contrast – –",
-        "fails without node1",
+        "=1+1, per unit 1.65 0.100 1.36 to 2.01 <0.001 1.36 to 2.01 yes",
+        "drug, per unit – – no contrast – – –",
+        "2.23 to 3.31 <0.001 0.82 to 3.31 no",
+        "fails without node1; moves without node1",
         "all sites 300 120",
     ]
     assert [words for words in expected if words not in " ".join(out.split())] == []
@@ -119,6 +125,10 @@ def test_csv_has_unrounded_figures_and_no_formula_in_any_cell(home, call, tmp_pa
     assert table.ratio_lower[0] == pytest.approx(STUDY["terms"][0]["ratio_interval"][0], rel=1e-14)
     assert list(table.holds) == [True] * 5 + [False] * 2
     assert (table.ratio.isna().sum(), table.gap[5], table.fails_without[6]) == (1, "no contrast", "node1")
+    assert list(table.columns[13:15]) == ["fails_without", "appears_without"], "new columns come last"
+    safe = table.loc[6, ["safe_lower", "safe_upper", "safe_ratio_lower", "safe_ratio_upper"]]
+    assert list(safe) == pytest.approx([-0.196, 1.196, math.exp(-0.196), math.exp(1.196)])
+    assert (table.safe_lower.isna().sum(), table.moves_without[6]) == (1, "node1")
 
 
 def test_options_that_do_not_fit_are_refused_and_no_table_is_overwritten(home, call):
@@ -173,6 +183,22 @@ def test_plot_draws_each_number_at_the_ratio_beside_it_for_a_step_of_its_own_siz
     assert (re.findall('class="((?:open )?mark)"', html)[:2], "<b>" in html) == (["mark", "open mark"], False)
 
 
+def test_far_end_of_a_safe_interval_does_not_round_the_near_one_to_zero():
+    assert safe_figures(term("x", 9000, without=[9000, 0.5, 9000]), as_ratio=False) == "0.30 to 9000.20"
+
+
+def test_report_draws_the_safe_interval_and_names_the_sites_behind_a_move_or_a_gap():
+    moved = term("x", 2, without=[2, 2, 0.5], moves=["node2"])
+    found = study([moved, term("y", "collinear", without=["collinear", "collinear", 1])])
+    html = estimates_page.forest(found, schema_of("x", "y"), Names())
+    expected = "1.36 to 8.99 yes ; it moves without node2", "no estimate, except without node2"
+    assert [words for words in expected if words not in text_of(html)] == []
+    ((left, right),) = re.findall(r'<polygon points="([\d.]+),\d+ ([\d.]+),', html)
+    as_squares = html.partition("<tbody")[0] + "".join(f"M{float(x) - 4} 0h8" for x in (left, right))
+    assert drawn(as_squares) == pytest.approx(moved["safe_ratio_interval"], rel=0.01)
+    assert "moves 1 estimate by more than 4 standard errors" in estimates_page.headline(found)
+
+
 def test_absurd_estimates_leave_an_axis_with_a_few_ticks_and_a_finite_picture():
     rng = random.Random(0)
     for _ in range(300):
@@ -200,7 +226,8 @@ def test_methods_give_rows_follow_up_empty_cells_adjustment_and_version(network_
     genesis = network_of_tables[0]
     genesis = genesis.model_copy(update={"training": genesis.training.model_copy(update={"data": schema})})
     described = {"age": quantity(60, 9, 30), "arm": {"counts": {"a": 150, "b": 150}, "empty": 0}}
-    found = study([], "cox", described, time_at_risk=9000.0, withheld=4)
+    found = study([MOVED], "cox", described, time_at_risk=9000.0, withheld=4)
+    found["fits"][3]["errors"] = "cluster"
     for site, time in zip(found["sites"], (500.0, 1000.0, 7500.0), strict=False):
         site["time_at_risk"] = time
     text = " ".join(methods.paragraphs(genesis, Names(schema.target), found, None, None, "9.8", None))
@@ -215,6 +242,8 @@ def test_methods_give_rows_follow_up_empty_cells_adjustment_and_version(network_
         "missing for age in 30 (10.0 %).",
         "missing-indicator",
         "Efron",
+        "The fit without node2 had another kind of standard errors",
+        "Without node1, an estimate moved",
         "another fit than the estimates",
         "p2pnode 9.8",
     ]
