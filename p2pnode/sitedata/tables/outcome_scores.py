@@ -10,6 +10,7 @@ from p2pnode.sitedata.evaluation import measures
 from p2pnode.sitedata.evaluation.comparison import Scores
 from p2pnode.sitedata.evaluation.concordance import Pairs
 from p2pnode.sitedata.evaluation.measures import Calibration, Estimate
+from p2pnode.sitedata.evaluation.near_ties import merge_near_ties
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.outcomes import exposures
 
@@ -17,7 +18,8 @@ from p2pnode.sitedata.tables.outcomes import exposures
 def scores_of(schema: DataSchema, predictions: Numbers, outcome: Numbers, patients: Numbers | None = None) -> Scores:
     """The scores of `TableModel.predict`. `outcome` has the columns of a loaded row after its features."""
     if schema.loss == "cox":
-        return SurvivalScores.of(Pairs.of(predictions[:, 0], outcome[:, 0], outcome[:, 1] > 0), patients)
+        times = merge_near_ties(outcome[:, 0])
+        return SurvivalScores.of(Pairs.of(predictions[:, 0], times, outcome[:, 1] > 0), patients)
     if schema.loss == "poisson":
         exposure = exposures(outcome, schema)
         return CountScores.of(predictions * exposure[:, None], outcome[:, -1], exposure, patients)

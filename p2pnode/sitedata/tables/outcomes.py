@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 
 from p2pnode.config.data_schema import Column, DataSchema
 from p2pnode.errors import ConfigError
+from p2pnode.sitedata.evaluation.near_ties import merge_near_ties
 from p2pnode.sitedata.statistics import Numbers, Scaler
 from p2pnode.sitedata.tables.reading.values import Values
 from p2pnode.sitedata.wording import listed
@@ -109,6 +110,6 @@ def count_labels(rows: Numbers, schema: DataSchema, scaler: Scaler) -> NDArray[n
 
 def survival_labels(rows: Numbers, scaler: Scaler, stratum: int) -> NDArray[np.float32]:
     """(rows, 3): the rank of the time, the scaled event, and the stratum. In float32, the times could become ties."""
-    ranks = np.unique(rows[:, -2], return_inverse=True)[1]
+    ranks = np.unique(merge_near_ties(rows[:, -2]), return_inverse=True)[1]
     events = rows[:, -1] / common_count(scaler)
     return np.column_stack([ranks, events, np.full(len(rows), stratum)]).astype(np.float32)

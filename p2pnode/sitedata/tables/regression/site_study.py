@@ -6,6 +6,7 @@ from numpy.typing import NDArray
 from p2pnode.config.data_schema import MAGNITUDE_MAX, DataSchema
 from p2pnode.config.newton import ROWS_PER_TERM, model_shape
 from p2pnode.sitedata.cohort import summarize
+from p2pnode.sitedata.evaluation.near_ties import merge_near_ties
 from p2pnode.sitedata.fit_record import StudySite
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.outcomes import exposures
@@ -151,7 +152,7 @@ def _outcome(schema: DataSchema, rows: Numbers) -> Outcome:
     if classes := target_of(schema).classes:
         return Classes(target.astype(np.intp), len(classes))
     if schema.loss == "cox":
-        return EventTimes(rows[:, -2], target > 0)
+        return EventTimes(merge_near_ties(rows[:, -2]), target > 0)
     if schema.loss == "poisson":
         return Counts(target, np.log(exposures(rows, schema)))
     return Measurements(target - target.mean() if len(target) else target)
