@@ -12,6 +12,7 @@ from p2pnode.sitedata.tables import missing_values
 from p2pnode.sitedata.tables.reading.values import Values
 from p2pnode.sitedata.tables.schema.follow_up import may_be_entry
 from p2pnode.sitedata.tables.schema.identifiers import repeated_patients
+from p2pnode.sitedata.tables.schema.likely_designs import design_note
 from p2pnode.sitedata.tables.schema.missing_codes import written
 from p2pnode.sitedata.tables.schema.survey import Survey
 from p2pnode.sitedata.wording import counted, listed
@@ -37,6 +38,8 @@ def of_table(values: Values, schema: DataSchema, rows: Numbers) -> Iterator[str]
             "rows add nothing to a Cox model, and under masks their site does not count among those that a sum needs"
         )
     yield from _delayed_entry(values, schema, rows)
+    if design := design_note(values, schema, rows):
+        yield f"{values.cells.path}: {design}"
     if schema.group is None:
         yield from _repeats(values, rows)
 
