@@ -140,6 +140,7 @@ _BLOCKS: list[str | list[Row]] = [
             "verdict.not-chosen",
             "[the model is bad](results.md#verdicts), or may be",
         ),
+        ("verdict.better-without-a-site", "the site's test data [prefer a model of the set](sets.md#a-better-model)"),
         (
             "usage.shut-out",
             "usage.trimmed-away",

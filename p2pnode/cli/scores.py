@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 
 from p2pnode.cli.console import print_status
+from p2pnode.outputs.preferred import VERDICT_CODE
 from p2pnode.outputs.scores import ScoresJson
 from p2pnode.outputs.summary import HonestNodeJson
 from p2pnode.sitedata.wording import counted, listed
@@ -30,11 +31,11 @@ def lines(scores: ScoresJson | None) -> dict[str, str]:
 
 
 def print_verdicts(nodes: Sequence[HonestNodeJson]) -> None:
-    """One of each kind, with the sites that came to it."""
+    """One of each kind, with the sites that came to it. A preferred model opens the summary instead."""
     found: dict[str, list[tuple[str, str]]] = {}
     for node in nodes:
         for one in node.get("findings") or ():
-            if one["code"].startswith("verdict."):
+            if one["code"].startswith("verdict.") and one["code"] != VERDICT_CODE:
                 found.setdefault(one["code"], []).append((node["name"], f"{one['message']} [{one['code']}]"))
     for (name, text), *others in found.values():
         likewise = f". Likewise {listed([other for other, _ in others])}" if others else ""

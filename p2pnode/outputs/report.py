@@ -9,6 +9,7 @@ from p2pnode.outputs.export import ContributionsJson
 from p2pnode.outputs.history import HistoryJson
 from p2pnode.outputs.joining import JoiningJson
 from p2pnode.outputs.left_out import LeftOutJson
+from p2pnode.outputs.preferred import PreferredJson
 from p2pnode.outputs.result import LoweredJson, PrivacyJson, SamplesJson
 from p2pnode.outputs.scores import ScoresJson
 from p2pnode.outputs.study import StudyTableJson
@@ -20,6 +21,8 @@ class ReportJson(TypedDict):
 
     report: str
     """The path of the HTML file."""
+    preferred: NotRequired[dict[str, PreferredJson]]
+    """For each site of the report whose test data clearly prefer a model without a site, that model."""
     csv: NotRequired[str]
     """The path of `--csv`."""
     study_table: NotRequired[StudyTableJson]

@@ -6,6 +6,7 @@ from typing import NotRequired, TypedDict, cast
 from p2pnode.findings import FindingJson
 from p2pnode.outputs.comparison import CalibrationJson, ComparisonJson, RocJson
 from p2pnode.outputs.insight import UsedByPeersJson
+from p2pnode.outputs.preferred import PreferredJson
 from p2pnode.outputs.scores import ScoresJson
 
 
@@ -64,6 +65,8 @@ class ResultJson(TypedDict):
     last checkpoint.
     """
 
+    preferred: NotRequired[PreferredJson]
+    """The model of a set that this site's test data clearly prefer. The main run's result gets it after the set."""
     name: str
     """The node's name."""
     accuracy: float | None

@@ -7,6 +7,7 @@ from p2pnode.findings import FindingJson
 from p2pnode.outputs.comparison import CalibrationJson, RocJson
 from p2pnode.outputs.insight import UsedByPeersJson
 from p2pnode.outputs.joining import JoiningJson
+from p2pnode.outputs.preferred import PreferredJson
 from p2pnode.outputs.result import LoweredJson, PrivacyJson, VerdictJson
 from p2pnode.outputs.scores import ScoresJson
 from p2pnode.outputs.status import ProofJson
@@ -140,6 +141,8 @@ class LeaveOneOutJson(TypedDict):
     """Whether every honest node has a certificate for each model."""
     runs: list[SetRunJson]
     """The runs, in their order."""
+    preferred: NotRequired[dict[str, PreferredJson]]
+    """For each honest node whose test data clearly prefer a model without a site, that model."""
     alarms: NotRequired[AlarmsJson]
     """The alarms under a backdoor or `false-alarms`. The set must be complete, and the model must return logits."""
 

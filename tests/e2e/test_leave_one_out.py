@@ -75,6 +75,22 @@ def test_site_that_is_killed_in_the_third_run_comes_back_and_has_the_whole_set(t
     assert rest == [first] * 3
 
 
+def test_site_learns_that_the_model_without_a_harmful_member_is_better(tmp_path, start, call):
+    homes = four_sites(tmp_path, 4, {"rule": "mean", "local_steps": 10}, start_wait_s=100.0, shutdown_grace_s=0.0)
+    attacker = start("run", homes[3].path, "--attack", "ipm=10")
+    first, *others = (start("run", home.path) for home in homes[:3])
+    first.wait_for("prefer the model without node3")
+    for node in (first, *others):
+        node.ends()
+    attacker.kill()
+    key, found = next(iter(json.loads(homes[0].result.read_bytes()).items()))
+    assert (key, found["without"], found["measure"], found["others"]) == ("preferred", "node3", "Brier score", "agree")
+    assert found["accuracy"] == json.loads(Runs(homes[0]).numbered(5).files.result.read_bytes())["accuracy"]
+    assert json.loads(call("report", homes[0].path, "--json")[1])["preferred"]["node0"]["run"] == 5
+    page = homes[0].report.read_text(encoding="utf-8")
+    assert (page.index("prefer the model without") < page.index("<main"), str(tmp_path) in page) == (True, False)
+
+
 def test_site_that_was_away_for_a_whole_run_and_its_change_follows_its_peers(tmp_path, start, call):
     homes = four_sites(tmp_path, 1, {"patience": 1.0}, shutdown_grace_s=0.0)
     uvloop.run(run_homes(homes[:3]))

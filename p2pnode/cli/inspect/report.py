@@ -15,7 +15,16 @@ from pathlib import Path
 from typing import TypeAlias
 
 from p2pnode import compat
-from p2pnode.cli.inspect import estimates_page, left_out, left_out_page, methods, roc_page, site_page, study
+from p2pnode.cli.inspect import (
+    estimates_page,
+    left_out,
+    left_out_page,
+    methods,
+    preferred_page,
+    roc_page,
+    site_page,
+    study,
+)
 from p2pnode.cli.inspect.markup import Html, joined, section, tag
 from p2pnode.cli.inspect.runs import chosen_run, refuse_choice
 from p2pnode.cli.inspect.site_report import read_results, site_report, without_folders
@@ -30,6 +39,7 @@ from p2pnode.outputs.comparison import RocJson
 from p2pnode.outputs.estimates import EstimatesJson
 from p2pnode.outputs.history import as_history
 from p2pnode.outputs.left_out import LeftOutJson
+from p2pnode.outputs.preferred import PreferredJson
 from p2pnode.outputs.report import (
     CellJson,
     ExperimentReportJson,
@@ -76,6 +86,7 @@ class _Study:
     estimates: EstimatesJson | None = None
     no_estimates: str | None = None
     left_out: LeftOutJson | None = None
+    preferred: dict[str, PreferredJson] = field(default_factory=dict)
     table: StudyTableJson | None = None
     curves: dict[str, list[RocJson]] = field(default_factory=dict)
     version: str | None = None
@@ -171,6 +182,8 @@ def make(
             f"--out {out}: {error.strerror}", remedy="choose another file", code="file.not-writable"
         ) from error
     made: ReportJson = {"report": str(out)}
+    if found.preferred:
+        made["preferred"] = found.preferred
     if csv is not None:
         made["csv"] = str(csv)
     if found.table is not None:
@@ -225,6 +238,7 @@ def _site(folder: Path, home: Home) -> tuple[SiteReportJson, _Study]:
     content = site_report(home, found.estimates)
     found.table = content["study_table"]
     found.left_out = None if genesis is None else left_out.of_homes([Home(folder)], genesis)
+    found.preferred = preferred_page.of_homes({content["title"]: Home(folder)}, genesis)
     if genesis is not None and genesis.training.newton:
         with suppress(ConfigError):  # the section of the estimates names a damaged record
             fit = read_fit(home, genesis).model
@@ -247,6 +261,7 @@ def _site(folder: Path, home: Home) -> tuple[SiteReportJson, _Study]:
 def _testnet(testnet: TestnetFolder) -> tuple[TestnetReportJson, _Study]:
     summary = testnet.summary
     found = _Study(testnet.genesis, testnet.names(testnet.genesis), left_out=testnet.left_out())
+    found.preferred = preferred_page.of_homes(testnet.homes, testnet.genesis)
     found.read_estimates(testnet.estimates, Home(testnet.path))
     found.table = study.of_testnet(testnet.path, list(testnet.homes), found.estimates)
     found.version, found.newton = summary.get("version"), summary.get("newton")
@@ -358,7 +373,7 @@ def _page(data: _Data, found: _Study) -> str:
         "SETTING": "",
         "NOSCRIPT": "This report needs JavaScript.",
         "OPENING": page[page.index(_section("scores")) : page.index(_section("course"))],
-        "HEADLINES": found.headlines(),
+        "HEADLINES": preferred_page.notice(found.preferred, found.names) + found.headlines(),
         "STUDY": (sections := found.sections()),
         "ADDS": "" if found.left_out is None else left_out_page.additions(found.left_out, found.names),
         "CLOSING": "",

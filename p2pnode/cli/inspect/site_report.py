@@ -23,6 +23,7 @@ from p2pnode.outputs.estimates import EstimatesJson
 from p2pnode.outputs.export import ContributionsJson
 from p2pnode.outputs.history import HistoryJson, as_history
 from p2pnode.outputs.joining import JoinedSiteJson, JoiningJson
+from p2pnode.outputs.preferred import VERDICT_CODE
 from p2pnode.outputs.report import (
     CertificateJson,
     CurvesJson,
@@ -216,7 +217,7 @@ def _warnings(logged: Iterable[RunWarning], result: ResultJson, plain: Callable[
             "times": one.times,
         }
         for one in with_result(logged, result)
-        if one.finding.verdict != "bad"  # the report opens with it
+        if one.finding.verdict != "bad" and one.finding.code != VERDICT_CODE  # the report opens with these
     ]
 
 

@@ -25,7 +25,7 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import EXIT_FAILED, EXIT_GOOD, ConfigError
 from p2pnode.loop import environment
 from p2pnode.outputs.history import HistoryJson
-from p2pnode.storage.homes.run_sets import RunSequence
+from p2pnode.storage.homes.run_sets import RunSequence, stating_its_set
 from p2pnode.system import forced_exit, interrupts
 
 _KILL_AFTER_S = forced_exit.GRACE_S + forced_exit.HUNG_S
@@ -155,6 +155,7 @@ def run_script(home: Home, command: Sequence[str], wishes: Wishes) -> int:
             if script.stopped or not runs.has_left:
                 return code if code or script.stopped else _unfinished(home, command)
             worst = worst or (EXIT_GOOD if runs.was_called_back else code)
+        _conclude_set(home, config)
         if left_out:
             print_status("[bold]ended[/]", f"all runs. `p2pnode export {home.path} FILE` writes their models")
         if page is not None and page.exists():
@@ -164,6 +165,17 @@ def run_script(home: Home, command: Sequence[str], wishes: Wishes) -> int:
                 config = config.model_copy(update={"admin": wishes.admin or config.admin})
                 asyncio.run(_stay(home, config, page, failure, script))
     return worst
+
+
+def _conclude_set(home: Home, config: NodeConfig) -> None:
+    """Reports if the site's test data prefer a model of the home's set to the main one."""
+    if stating_its_set(home, load_genesis(home, config)).leave_one_out:
+        from p2pnode.node.final_weights.preferred_model import record_preferred  # Only a set loads it.
+
+        with home.lock():
+            found = record_preferred(home)
+        if found is not None:
+            print_status("[bold yellow]verdict[/]", f"{found.message} [{found.code}]")
 
 
 async def _stay(home: Home, config: NodeConfig, page: Path, failure: str | None, script: _Script) -> None:

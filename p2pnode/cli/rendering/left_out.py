@@ -1,11 +1,15 @@
 """Says how a model does at a site that did not train it, in the terminal and at the top of a report."""
 
+from collections.abc import Mapping
+
 from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
 from p2pnode.cli.rendering.names import Names
+from p2pnode.node.final_weights.preferred_words import by_model, caution, comparison, likewise
 from p2pnode.outputs.left_out import LeftOutJson, OverSitesJson
+from p2pnode.outputs.preferred import PreferredJson
 
 
 def figure(value: float | None, form: str = ".3f") -> str:
@@ -30,6 +34,16 @@ def expectation(content: LeftOutJson) -> str:
     if len(values) > 1:
         text += f" It ranges from {figure(min(values))} to {figure(max(values))} at the {len(values)} sites left out."
     return text
+
+
+def preferred_lines(by_site: Mapping[str, PreferredJson]) -> Text:
+    """Returns the lines with which a testnet's summary begins. Each preferred model has the figures of one site."""
+    lines = Text()
+    for sites in by_model(by_site):
+        site, found = next(iter(sites.items()))
+        lines.append(f"better model  {comparison(found, site)}{likewise(sites)}\n", "bold yellow")
+        lines.append(f"              {caution(found, site)}\nexport it     {found['export']}\n")
+    return lines
 
 
 def new_site_table(content: LeftOutJson, names: Names) -> Group:

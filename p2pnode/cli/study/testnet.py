@@ -21,7 +21,7 @@ from p2pnode.cli.inspect import site_data
 from p2pnode.cli.inspect.estimates import print_notes
 from p2pnode.cli.options import AsJson, TensorboardDir, names, one_of
 from p2pnode.cli.rendering.estimates import estimate_tables
-from p2pnode.cli.rendering.left_out import new_site_table
+from p2pnode.cli.rendering.left_out import new_site_table, preferred_lines
 from p2pnode.cli.repeats import CommaList
 from p2pnode.cli.script_words import TakesScript, script_of
 from p2pnode.cli.study.testnet_notes import Notes
@@ -217,6 +217,8 @@ def run_testnet(
         print(dump_json(summary, indent=2))
     else:
         answer.print(rendering.opening(summary), soft_wrap=True, end="")
+        if "leave_one_out" in summary:
+            answer.print(preferred_lines(summary["leave_one_out"].get("preferred", {})), soft_wrap=True, end="")
         answer.print(rendering.summary(summary, answer.width))
         if perturbations is not None:
             answer.print(rendering.perturbations(summary))

@@ -97,6 +97,7 @@ class Home(_Folder):
     )
     fit = _RunFile("fit.json", "Whether Newton's method has converged, and the study's estimates, JSON.")
     alone = _RunFile("alone.safetensors", "The model that this site trained alone on its table, for comparison.")
+    sample_scores = _RunFile("scores.safetensors", "In a set, the model's score on each of the site's test samples.")
     description = _RunFile("model.json", "The configuration of a Hugging Face model, for `p2pnode export` to a folder.")
     base = _RunFile("base.json", "Where `p2pnode export` finds the frozen weights that the model leaves out.")
     outbox = _RunFile("outbox", "Folder of the node's own latest vectors, which it sends again after a crash.")

@@ -90,7 +90,7 @@ class RoundWorker(Worker):
         member = context.member
         home, genesis, config, log = member.home, member.genesis, member.config, member.log
         self._me, self._result, self._stop_after = member.me, home.result, genesis.stop_after
-        self._claims = ClaimRecorder(home, genesis)
+        self._claims, self._is_of_set = ClaimRecorder(home, genesis), genesis.leave_one_out
         self._own_weight = OwnWeight(genesis) if genesis.training.average_samples is not None else None
         self._hurried = 0
         self._warned: set[str] = set()
@@ -319,6 +319,11 @@ class RoundWorker(Worker):
         except Interrupted:  # the next run repeats it
             return None
         self.verdicts = scores.verdicts(comparable)
+        if self._is_of_set:
+            from p2pnode.node.rounds.scores.each_sample import keep_sample_scores
+
+            with self._phases.during("evaluation"):
+                keep_sample_scores(self.trainer, self._log)
         if scores.exported_round < self._steps:
             self._log.info("best round kept", round=scores.exported_round, note=FLATTERING)
             self.work.judge_round(self._steps, updates=1, counted=1)  # a later divergence has not ruined this model

@@ -8,6 +8,7 @@ once, like a crash. No signature is lost by it. SIGTERM does the same if the nod
 
 import asyncio
 import gc
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
@@ -28,7 +29,7 @@ from p2pnode.node.runtime.build import TaskTransform, build_node
 from p2pnode.node.runtime.event_loop import NodeRuntime
 from p2pnode.node.runtime.stop_signals import StopSignals
 from p2pnode.storage.homes.run_files import genesis_in
-from p2pnode.storage.homes.run_sets import RunSequence, is_due
+from p2pnode.storage.homes.run_sets import RunSequence, is_due, stating_its_set
 from p2pnode.system.start_directory import located
 from p2pnode.training.tasks.user_task import built_own
 from p2pnode.training.trainer import Trainer
@@ -109,8 +110,18 @@ def run_node(
                 gc.unfreeze()
             worst = worst or code
             if signals.received:
-                break
+                return worst
+        _conclude_set(home, partial(open_log, home.log, config.name, console, shown, dict, config.log_bytes_max))
     return worst
+
+
+def _conclude_set(home: Home, log: Callable[[], Log]) -> None:
+    """Reports if the site's test data prefer a model of the home's set to the main one."""
+    if (genesis := genesis_in(home.genesis)) is not None and stating_its_set(home, genesis).leave_one_out:
+        from p2pnode.node.final_weights.preferred_model import record_preferred  # Only a set loads it.
+
+        if (found := record_preferred(home)) is not None:
+            log().warning("verdict", code=found.code, reason=found.message)
 
 
 def _run_in_network(home: Home, config: NodeConfig, options: _Options, signals: StopSignals) -> int | None:
@@ -162,6 +173,7 @@ async def _run(node: NodeRuntime, log: Log, signals: StopSignals, tensorboard: P
             result = await node.run()
         if stay and result is not None and node.decision is None and not is_due(node.home):
             RunSequence(node.home, locked=True).enter()  # after the last run of a set, this enters the main run again
+            _conclude_set(node.home, lambda: log)
             stopped = asyncio.Event()
             signals.call(stopped.set)
             if result.failure is not None:  # a restart would fail again, for ever

@@ -95,7 +95,7 @@ class Scorer:
         with nullcontext() if isinstance(features, Tensor) else within:
             outputs = call(module, features)
         if self._metrics is None or self._vocabulary:
-            loss, judged = _judged(self._loss, outputs, labels, within.calls)
+            loss, judged = read_predictions(self._loss, outputs, labels, within.calls)
             if judged is not None:
                 (function, given, _), right, counted = judged
                 self._right, self._counted = self._right + (right & counted).sum(), self._counted + counted.sum()
@@ -196,11 +196,11 @@ def judge(
         The loss, and a boolean tensor of shape (n,) that says for each label that the loss counts whether it was
         predicted. The tensor is None if the loss does not reveal the predictions.
     """
-    value, judged = _judged(loss, outputs, labels, within)
+    value, judged = read_predictions(loss, outputs, labels, within)
     return value, None if judged is None else judged[1][judged[2]]
 
 
-def _judged(
+def read_predictions(
     loss: BatchLoss, outputs: Batch, labels: Batch, within: Sequence[_Call]
 ) -> tuple[Tensor, tuple[_Call, Tensor, Tensor] | None]:
     """Computes the loss of a batch, and reads the predictions from its one call of a torch classification loss.

@@ -15,6 +15,7 @@ from typing import TypeAlias
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.errors import EXIT_GOOD
+from p2pnode.node.final_weights.preferred_model import record_preferred
 from p2pnode.outputs.result import ResultJson, as_result
 from p2pnode.outputs.summary import AttackerJson, LeaveOneOutJson, SetRunJson
 from p2pnode.storage.homes.run_files import genesis_in
@@ -132,6 +133,8 @@ class SetSupervisor:
         """Makes the main run the present one of each home, and reads its results. All nodes must have ended."""
         for node in self._nodes:
             self._runs[node.name].return_to_main()
+            if node.honest:  # The testnet may have stopped the node before it did so, and a script never does.
+                record_preferred(node.home)
             node.result = None
             node.read_result()
 
@@ -157,11 +160,14 @@ class SetSupervisor:
             for (left_out, of_run), (start, end) in zip(results.items(), pairwise(ends), strict=True)
         ]
         honest = sum(node.honest for node in self._nodes)
-        return {
+        summary: LeaveOneOutJson = {
             "complete": all(run["finished"] == honest for run in runs),
             "certified": all(run["certified"] == honest for run in runs),
             "runs": runs,
         }
+        if preferred := {name: result["preferred"] for name, result in results[None].items() if "preferred" in result}:
+            summary["preferred"] = preferred
+        return summary
 
     def _row(self, left_out: str | None, results: Sequence[ResultJson], seconds: float) -> SetRunJson:
         accuracies = [result["accuracy"] for result in results if result["accuracy"] is not None]

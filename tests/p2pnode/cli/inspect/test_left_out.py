@@ -22,6 +22,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.outputs.report import ReportJson
 from p2pnode.sitedata.evaluation.pooling import pooled
+from p2pnode.sitedata.evaluation.sample_scores import load_scores
 from p2pnode.storage.homes import run_changes
 from p2pnode.storage.homes.run_sets import RunSet, enter_due_run, enter_run
 from p2pnode.storage.homes.runs import Runs
@@ -99,6 +100,18 @@ def test_every_site_reports_the_same_figures_of_all_rows(finished, call):
         changes,
         sorted(changes)[1],
     )
+
+
+def test_table_is_compared_by_its_brier_score_also_in_a_set_that_was_added_later(home):
+    own = scores_of(home, 1)["final"]["own"]["metrics"]
+    kept = load_scores(home.sample_scores, Genesis.load(home.genesis).network).tested
+    assert (kept.value, kept.accuracy) == pytest.approx((own["Brier score"], own["accuracy"]))
+    home.sample_scores.unlink()
+    for run in range(1, 6):
+        edit(home, run, lambda scores, run=run: scores["final"]["own"].update(samples=50, loss=1 / run))
+    assert "preferred" not in report.make(home.path)
+    edit(home, 3, lambda scores: scores["final"]["own"]["metrics"].update({"Brier score": own["Brier score"] / 2}))
+    assert report.make(home.path)["preferred"]["a"]["without"] == "b"
 
 
 @pytest.mark.parametrize("value", [None, -1e300, 1e99, 1e-9])

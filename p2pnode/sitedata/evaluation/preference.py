@@ -1,0 +1,133 @@
+"""Decides whether a site's own test data clearly prefer a model of a set to the main one.
+
+A model is clearly better if its gain is too large for chance, and large enough to matter. The confidence intervals of
+all models of the set hold together at 95 % (Bonferroni). They cover the choice of test samples, but not the randomness
+of training. Only the site's own scores enter this decision. The other sites' claims enter only `agreement`.
+"""
+
+import math
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Literal, Self
+
+import numpy as np
+
+from p2pnode.protocols.committee import one_honest_quorum
+from p2pnode.sitedata.evaluation.measures import Estimate
+from p2pnode.sitedata.statistics import Numbers
+
+BRIER = "Brier score"
+"""This judges a classifier where it is known. It shows a real gain on far fewer samples than the accuracy does."""
+
+_SHARES = ("accuracy", "C-index")
+"""These measures lie between 0 and 1, and higher is better. All others are errors."""
+
+_MATTERS, _WITHOUT_INTERVAL = (0.01, 0.05), (0.1, 0.25)
+"""The least gain with and without a confidence interval: of a share, and relative to the main model's error."""
+
+_OBSERVATIONS_MIN, _SAMPLES_WITHOUT_INTERVAL_MIN = 20, 50
+
+
+@dataclass(frozen=True, eq=False)
+class Tested:
+    """Holds one model's score on a site's test data.
+
+    Args:
+        samples: the number of test samples; None if a script does not state it.
+        each: the score of each sample, if that is known. Their mean is `value`.
+        patients: as in `Scores`.
+        accuracy: the accuracy beside a Brier score. A model that is only better calibrated, and less often right, is
+            not preferred.
+    """
+
+    measure: str
+    value: float
+    samples: int | None
+    each: Numbers | None = None
+    patients: Numbers | None = None
+    accuracy: float | None = None
+
+    @classmethod
+    def of_samples(
+        cls, measure: str, each: Numbers, patients: Numbers | None = None, accuracy: float | None = None
+    ) -> Self:
+        return cls(measure, float(each.mean()), len(each), each, patients, accuracy)
+
+
+@dataclass(frozen=True)
+class Preference:
+    """Names the model that a site's test data prefer, by the site that it leaves out.
+
+    Args:
+        main, other: the scores of the main model and of this one.
+        interval: the confidence interval of this model's value minus the main one's; None if the scores give none.
+    """
+
+    without: str
+    main: Tested
+    other: Tested
+    interval: tuple[float, float] | None
+
+
+def brier_scores(risks: Numbers, labels: Numbers) -> Numbers:
+    """Returns the terms of `measures.brier`, one for each sample. A prediction that is not finite gets the worst, 1."""
+    true = risks[np.arange(len(labels)), labels.astype(int)]
+    return np.asarray(np.nan_to_num(((risks**2).sum(1) - 2 * true + 1) / 2, nan=1.0))
+
+
+def preferred(pairs: Mapping[str, tuple[Tested, Tested]], models: int) -> Preference | None:
+    """Returns the best of the models that are clearly better than the main one, or None if there is none.
+
+    Args:
+        pairs: the scores of the main model and of another one on the same data, by the site that the other leaves out.
+        models: the number of models without a site in the whole set.
+    """
+    clear = (found for name, pair in pairs.items() if (found := _if_clear(name, *pair, models)) is not None)
+    return max(clear, key=lambda one: _size(one.main, one.other), default=None)
+
+
+def gain(measure: str, main: float, other: float) -> float:
+    """Returns how much better the other value is than the main model's."""
+    return other - main if measure in _SHARES else main - other
+
+
+def agreement(gains: Iterable[float], f: int) -> Literal["agree", "disagree", "unclear"]:
+    """Returns what the other sites' claimed gains say. The f liars alone can neither make nor reverse an answer."""
+    better = [one > 0 for one in gains]
+    agree, disagree = (better.count(answer) >= one_honest_quorum(f) for answer in (True, False))
+    return "unclear" if agree == disagree else "agree" if agree else "disagree"
+
+
+def _size(main: Tested, other: Tested) -> float:
+    """Returns the gain of a share, or the gain relative to the main model's error."""
+    scale = 1.0 if main.measure in _SHARES else abs(main.value)
+    return gain(main.measure, main.value, other.value) / scale if scale else 0.0
+
+
+def _if_clear(name: str, main: Tested, other: Tested, models: int) -> Preference | None:
+    from scipy.special import stdtrit
+
+    if not math.isfinite(change := other.value - main.value) or main.samples != other.samples:
+        return None
+    if main.accuracy is not None and other.accuracy is not None and other.accuracy < main.accuracy:
+        return None
+    size, kind = _size(main, other), 0 if main.measure in _SHARES else 1
+    if (spread := _spread(main, other)) is None:
+        are_enough = main.samples is None or main.samples >= _SAMPLES_WITHOUT_INTERVAL_MIN
+        return Preference(name, main, other, None) if are_enough and size >= _WITHOUT_INTERVAL[kind] else None
+    observations, standard_error = spread
+    if observations < _OBSERVATIONS_MIN or size < _MATTERS[kind]:
+        return None
+    half = float(stdtrit(observations - 1, 1 - 0.025 / models)) * standard_error
+    return Preference(name, main, other, (change - half, change + half)) if abs(change) > half else None
+
+
+def _spread(main: Tested, other: Tested) -> tuple[int, float] | None:
+    """Returns the number of independent observations, and the standard error of the difference; None if unknown."""
+    if main.each is not None and other.each is not None:
+        observations = len(main.each if main.patients is None else np.unique(main.patients))
+        return observations, Estimate.mean(other.each - main.each).standard_error(main.patients) or 0.0
+    if main.measure != "accuracy" or main.samples is None:
+        return None
+    # This is the error of independent samples. Two models tend to fail on the same samples, so the true one is smaller.
+    return main.samples, math.sqrt(sum(one.value * (1 - one.value) for one in (main, other)) / main.samples)
