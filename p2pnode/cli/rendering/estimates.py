@@ -165,7 +165,10 @@ def estimate_tables(estimates: EstimatesJson, names: Names, width: int) -> Group
 
 
 def _terms(estimates: EstimatesJson, terms: Sequence[TermJson], names: Names, width: int) -> list[RenderableType]:
-    """The sites on which a finding depends stand in a last column if that fits, and else below the table."""
+    """The sites on which a finding depends stand in a last column if that fits, and else below the table.
+
+    If the table is still too wide, the safe intervals and the verdicts get a second one.
+    """
     lines, remarks = [], []
     for term in terms:
         value, interval = figures(term, as_ratio=has_ratios(estimates))
@@ -175,15 +178,23 @@ def _terms(estimates: EstimatesJson, terms: Sequence[TermJson], names: Names, wi
         lines.append([term["term"], value, error, term["gap"] or interval, p_value(term), safe, answer])
         remarks.append(sites)
     head = "term", MEASURES[estimates["regression"]], "SE", "95% CI", "p", "safe interval", "holds"
-    wide, narrow = _table(*head), _table(*head)
+    wide = _table(*head)
     wide.add_column("")
     for line, remark in zip(lines, remarks, strict=True):
         wide.add_row(*map(Text, (*line, remark)))
-        narrow.add_row(*map(Text, line))
     if fits(wide, width):
         return [wide]
+
+    def part(start: int, end: int) -> Table:
+        table = _table(head[0], *head[start:end])
+        for line in lines:
+            table.add_row(*map(Text, (line[0], *line[start:end])))
+        return table
+
+    whole = part(1, 7)
+    tables: list[RenderableType] = [whole] if fits(whole, width) else [part(1, 5), Text(), part(5, 7)]
     below = [Text(f"{line[0]}: {remark}") for line, remark in zip(lines, remarks, strict=True) if remark]
-    return [narrow, *[Text()] * bool(below), *below]
+    return [*tables, *[Text()] * bool(below), *below]
 
 
 def _table(first: str, *headings: str) -> Table:

@@ -9,9 +9,10 @@ from html import unescape
 
 import pandas as pd
 import pytest
+from rich.console import Console
 
 from p2pnode.cli.inspect import estimates_page, methods
-from p2pnode.cli.rendering.estimates import figures, safe_figures, verdict
+from p2pnode.cli.rendering.estimates import estimate_tables, figures, safe_figures, verdict
 from p2pnode.cli.rendering.names import Names
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.outputs.estimates import EstimatesJson
@@ -112,6 +113,13 @@ def test_command_prints_each_term_the_rows_and_the_notes(home, call):
     assert [words for words in expected if words not in " ".join(out.split())] == []
     assert (code, err) == (0, "note This is a note.\n")
     assert (json.loads(call("estimates", home, "--json")[1]), mismatches(STUDY, EstimatesJson)) == (STUDY, [])
+
+
+def test_narrow_terminal_gets_the_safe_intervals_in_a_second_table_and_no_broken_name():
+    found, console = study([term("a column with a long name", 0.5)]), Console(width=80, file=io.StringIO())
+    console.print(estimate_tables(found, Names(), console.width))
+    lines = [line.split("per unit")[1].split() for line in console.file.getvalue().splitlines() if "name, per" in line]
+    assert lines == [["1.65", "0.100", "1.36", "to", "2.01", "<0.001"], ["1.36", "to", "2.01", "yes"]]
 
 
 def test_csv_has_unrounded_figures_and_no_formula_in_any_cell(home, call, tmp_path):
