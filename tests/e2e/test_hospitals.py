@@ -87,7 +87,7 @@ def test_training_and_use_of_the_model(call, warm, capsys):
 
     summary = output(*typed("docs/train/tables.md", "testnet"), "--stall=240")
     assert_quoted("docs/train/tables.md", "worth joining", summary, r"(?m) (–.*|not measurably|yes) *$")
-    verdicts = r"(?m) (yes|no|–) *$|^cp = .* without .*"
+    verdicts = r"(?m) (–|\S+ to \S+) +(yes|no|–) *$|^cp = .* without .*"
     assert_quoted("docs/train/tables.md", "Adjusted odds", output("estimates", "runs/heart"), verdicts)
 
     shown = output("export", "runs/heart/node0", "heart.safetensors")
@@ -113,4 +113,6 @@ def test_survival(call, warm):
         rows = [f"{drug},{nodes},{chance.expovariate(1 + nodes) * 9000:.1f},{ill}" for drug, nodes, ill in patients]
         Path(f"{site}.csv").write_text("\n".join(["horTh,pnodes,time,cens", *rows]))
     _, out, err = call(*typed("docs/reference/survival-and-counts.md", "testnet"), "--steps=14", "--stall=240")
-    assert_quoted("docs/reference/survival-and-counts.md", "C-index", err + out, r"  (yes|no|–).*")
+    assert_quoted(
+        "docs/reference/survival-and-counts.md", "C-index", err + out, r"(?m)  (yes|no|–) *$|^horTh.* without .*"
+    )
