@@ -98,6 +98,7 @@ def main() -> None:
     scripts/bench estimates --data-dir data/heart  coefficients and their errors, beside statsmodels, lifelines and R
 
     scripts/bench false-findings               how often one lying site makes a finding in simulated studies
+    scripts/bench worst-table                  how far one member's searched lies move a regression's model
 
     scripts/bench private-tables --data-dir data/heart  four hospitals with --privacy, compared with none
     scripts/bench shared-noise --data-dir data/fashion-mnist  private sites under attack, beside Opacus

@@ -15,6 +15,7 @@ MODULES = (
     "benchmarks.estimates.command",
     "benchmarks.attacks.false_findings",
     "benchmarks.attacks.false_scores",
+    "benchmarks.attacks.worst_table",
     "benchmarks.attacks.flood",
     "benchmarks.overhead.flower",
     "benchmarks.accuracy.goodhart",
@@ -54,6 +55,7 @@ MODULES = (
     "benchmarks.backdoors.sets",
     "benchmarks.quality.attacked",
     "benchmarks.quality.unusual",
+    "benchmarks.quality.preferred",
     "benchmarks.quality.gap",
     "benchmarks.quality.weighting_cost",
 )

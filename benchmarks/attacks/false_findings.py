@@ -77,14 +77,15 @@ def terms_of(table: "Table", *, lies: bool) -> "list[TermJson]":
     from p2pnode.testbed.attacks.false_findings import FalseFindings
     from p2pnode.testbed.attacks.registry import FALSE_FINDINGS, PARAMETERS
 
-    schema, study = table.schema, Study(table.schema, SITES)
-    sites = [SiteStudy(schema, one.rows, None, CELL_PATIENTS_MIN) for one in table.of_sites()[: SITES - lies]]
-    liar = FalseFindings(study, SITES - 1, float(PARAMETERS[FALSE_FINDINGS].default))
+    schema, members = table.schema, len(table.members)
+    study = Study(schema, members)
+    sites = [SiteStudy(schema, one.rows, None, CELL_PATIENTS_MIN) for one in table.of_sites()[: members - lies]]
+    liar = FalseFindings(study, members - 1, float(PARAMETERS[FALSE_FINDINGS].default))
     for _ in range(ROUNDS):
         if not study.is_done:
             parts = statements_of(study, sites)
-            study.receive(parts | {SITES - 1: liar.answer(parts.values())} if lies else parts)
-    return EstimatesTable(schema, study.record([f"node{member}" for member in range(SITES)])).terms()
+            study.receive(parts | {members - 1: liar.answer(parts.values())} if lies else parts)
+    return EstimatesTable(schema, study.record([f"node{member}" for member in range(members)])).terms()
 
 
 def _outcomes(table: "Table") -> list[float]:

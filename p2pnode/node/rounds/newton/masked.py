@@ -7,7 +7,8 @@ and each turn resolves directions that the rounding of the last one has hidden.
 Nobody can check a single masked matrix. With f ≥ 1, a step therefore assumes a share of the last matrix besides, which
 limits how fast a liar can lower the curvature. A liar can raise it in one direction by the length of an honest vector.
 Whitened matrices are near multiples of the identity, so a site sends that multiple as one entry, which keeps its vector
-short. If the sites' matrices differ much, a liar still has the room to slow the fit.
+short. If the sites' matrices differ much, a liar still has the room to slow the fit. Since revision 6, a `Ridge` keeps
+it from enlarging that room in each step.
 """
 
 import math
@@ -29,6 +30,7 @@ from p2pnode.protocols.header import Slot
 from p2pnode.protocols.rounds.plan import Plan
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.regression import algebra, matrices
+from p2pnode.sitedata.tables.regression.defence.false_curvature import Ridge
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX
 from p2pnode.updates.common_model import CommonModel
 from p2pnode.updates.kernels import ieee_arithmetic
@@ -59,6 +61,7 @@ class MaskedNewtonSection(NewtonSection):
         """The bound of the next statement, and that of the next matrix."""
         self._in_triangle = algebra.triangle(np.where(np.eye(run.fit.size), 1.0, math.sqrt(2)))
         """With these factors, a triangle is as long as its whole matrix."""
+        self._ridge = Ridge(self._scheme.f) if run.fit.guards_terms else None
 
     def write(self, slot: Slot, hurry: Callable[[], bool], out: Payload) -> None:
         vector = np.zeros(self._scheme.length, np.float32)
@@ -89,7 +92,8 @@ class MaskedNewtonSection(NewtonSection):
 
     def common_state(self) -> Arrays:
         bounds = {"bound": self._masked.bound.view(np.uint8), "newton_bounds": self._bounds.view(np.uint8)}
-        return super().common_state() | bounds | {"newton_repeat": self._is_repeat}
+        ridge = {} if self._ridge is None else {"newton_ridge": self._ridge.state}
+        return super().common_state() | bounds | {"newton_repeat": self._is_repeat} | ridge
 
     def planned(self, plan: Plan) -> Plan:
         return self._masked.planned(plan)
@@ -101,6 +105,8 @@ class MaskedNewtonSection(NewtonSection):
     def entries_of(self, information: Numbers) -> Numbers:
         """Returns the triangle of the whitened matrix less its mean eigenvalue, and last that mean."""
         shape, mean = matrices.shape_of(information, self._fit.factor)
+        if self._ridge is not None and self._fit.steps:
+            shape = _congruent(algebra.whiten(self._ridge.added_to(self._fit.factor), self._fit.factor), shape)
         return np.append(algebra.triangle(shape) * self._in_triangle, mean)
 
     def _own_values(self) -> Numbers:
@@ -116,15 +122,22 @@ class MaskedNewtonSection(NewtonSection):
             fit.take_gradient(unit * opened.integers[: fit.size + 1].astype(np.float64), error)
             return
         entries, identity = unit * opened.integers[: len(self._in_triangle) + 1].astype(np.float64), np.eye(fit.size)
-        whitened = algebra.symmetric(entries[:-1] / self._in_triangle) + entries[-1] * identity
+        factor, last = fit.factor, identity
+        if self._ridge is not None and fit.steps:
+            factor = self._ridge.added_to(fit.factor)
+            last = _congruent(algebra.whiten(factor, fit.factor), identity)
+            self._ridge.follow(opened.median)
+        elif self._ridge is not None:
+            self._ridge.begin(opened.median)
+        whitened = algebra.symmetric(entries[:-1] / self._in_triangle) + entries[-1] * last
         while algebra.cholesky(whitened + error * identity) is None:
             error *= 2
         # Before the first step there is no last matrix, so the margin covers all that liars can have subtracted.
         margin = _ASSUMED_SHARE * bool(self._scheme.f) if fit.steps else self._scheme.f * math.sqrt(2) * bound
-        fit.take_information(self._coloured(whitened + error * identity), self._coloured(margin * identity))
+        fit.take_information(_congruent(factor, whitened + error * identity), _congruent(fit.factor, margin * identity))
 
-    def _coloured(self, whitened: Numbers) -> Numbers:
-        """Returns the matrix of which this is the whitened form."""
-        factor = self._fit.factor
-        with np.errstate(all="ignore"):  # The fit refuses a matrix that a liar has raised until it overflows.
-            return algebra.symmetric(algebra.triangle(algebra.times(factor, algebra.times(factor, whitened).T)))
+
+def _congruent(factor: Numbers, matrix: Numbers) -> Numbers:
+    """Returns FMFᵀ. With a Cholesky factor F, that is the matrix of which M is the whitened form."""
+    with np.errstate(all="ignore"):  # The fit refuses a matrix that a liar has raised until it overflows.
+        return algebra.symmetric(algebra.triangle(algebra.times(factor, algebra.times(factor, matrix).T)))

@@ -34,7 +34,7 @@ class NewtonRun:
         assert isinstance(learner, Trainer)
         assert isinstance(learner.task, TableTask)
         self.genesis, self._config, self._task, self._module = genesis, config, learner.task, learner.module
-        self.fit = ModelFit(self._task.schema, learner.vector.numpy(), robust=genesis.f > 0)
+        self.fit = ModelFit(self._task.schema, learner.vector.numpy(), robust=genesis.f > 0, revision=genesis.revision)
         self.study = Study(self._task.schema, len(genesis.members)) if genesis.has_estimates else None
         self.converged_after = np.zeros(1, "<i8")
         self.stop_at: int | None = None

@@ -5,7 +5,7 @@ in any way that it likes. All members then take the same step from everybody's s
 
 | result | at each site | at all members |
 | --- | --- | --- |
-| the model, for predictions | `site_model` | `model_fit`, and `matrices` for the defence against false ones |
+| the model, for predictions | `site_model` | `model_fit`, with `matrices` and `defence` against liars |
 | the estimates, for a paper | `site_study` | `study` with `study_fit` and `fit_rows`, and `estimates` |
 
 `likelihoods`, `terms` and `small_cells` serve the sites. `statements`, `newton` and `algebra` serve all members.

@@ -16,6 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pnode.arrays.vectors import Vector
+from p2pnode.config.consensus import REVISION
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.config.newton import ROUNDS, model_shape
 from p2pnode.sitedata.statistics import Numbers
@@ -66,18 +67,22 @@ class ModelFit:
     Args:
         weights: the model's initial parameters, from which the fit starts.
         robust: whether the network tolerates liars.
+        revision: that of the genesis.
 
     Attributes:
         size: the number of coefficients.
+        guards_terms: whether the fit has the defences of `defence`.
         state: the bytes of all that changes. The caller may overwrite them with those of another member.
         factor: the Cholesky factor L of the last information matrix, with the prior. The length of L⁻¹g is that of the
             Newton step for the gradient g, in standard errors. Gradients are sent, and compared, in this form.
             If `take_information` got a `norm`, it is the factor of that.
         information: the last sum of the sites' matrices, without the prior. It is 0 at first.
+        correction: what the model adds to the `point`, if the fit guards its terms. The search does not see it.
     """
 
-    def __init__(self, schema: DataSchema, weights: Vector, *, robust: bool) -> None:
-        self._shape, self._robust = model_shape(schema), robust
+    def __init__(self, schema: DataSchema, weights: Vector, *, robust: bool, revision: int = REVISION) -> None:
+        self.schema, self._shape, self._robust = schema, model_shape(schema), robust
+        self.guards_terms = robust and revision >= 6
         self.size = size = math.prod(self._shape)
         fields: Fields = [
             *Search.fields(size),
@@ -86,12 +91,14 @@ class ModelFit:
             *((name, "<f8", (size, size)) for name in ("information", "prior_information", "factor")),
             *((name, "<i8", ()) for name in ("stage", "steps", "awaits_information")),
             ("error", "<f8", ()),
+            ("correction", "<f8", (size * self.guards_terms,)),
         ]
         self._record = np.zeros((), fields)
         self.state = self._record.reshape(1).view(np.uint8)
         self.search, self._secants = Search(self._record), Secants(self._record)
         self.factor: Numbers = self._record["factor"]
         self.information: Numbers = self._record["information"]
+        self.correction: Numbers = self._record["correction"]
         self.restart(weights)
 
     def restart(self, weights: Vector) -> None:
@@ -123,14 +130,19 @@ class ModelFit:
         whitened = algebra.times(self.factor.T, self.search.trial - self.search.anchor)
         return math.sqrt(algebra.dot(whitened, whitened))
 
+    @property
+    def point(self) -> Numbers:
+        """Returns the last point that the sites have accepted. Before any, it is the trial."""
+        return self.search.anchor if self.steps > 1 else self.search.trial
+
     def write_weights(self, weights: Vector) -> None:
-        """Writes the last point that the sites have accepted into the model's parameters. Before any, it is the trial.
+        """Writes the `point` into the model's parameters, with any `correction`.
 
         The model has an output for every class. That of the first class gets the weights 0.
         """
         outputs, inputs = self._shape
         layer = np.zeros((len(weights) // inputs, inputs))
-        layer[-outputs:] = (self.search.anchor if self.steps > 1 else self.search.trial).reshape(self._shape)
+        layer[-outputs:] = (self.point + self.correction if self.guards_terms else self.point).reshape(self._shape)
         weights[:] = np.concatenate([layer[:, :-1].ravel(), layer[:, -1]])
 
     def statement(self, site: SiteModel) -> Numbers:
@@ -153,13 +165,13 @@ class ModelFit:
             error: a bound on the length of the sum's rounding error.
         """
         step, length = self.search.trial - self.search.anchor, self.step_length
-        change = algebra.dot(step, self._pull - self._prior * step / 2) - summed[-1] * length
+        change = algebra.dot(step, self._pull - self.prior * step / 2) - summed[-1] * length
         gradient = algebra.times(self.factor, summed[:-1])
         if self._robust and not self._record["retreats"]:
             # A liar that has lengthened the step has also raised the gain that the anchor's gradient promises. It could
             # so drive an oscillation that grows without limit. Seen from the trial, the same lie shows the overshoot.
             # A liar can also feign one there, so this cuts a step only once.
-            pull = gradient - self._prior * (self.search.trial - step / 2)
+            pull = gradient - self.prior * (self.search.trial - step / 2)
             change = min(change, algebra.dot(step, pull) + (summed[-1] + _OVERSHOOT) * length)
         if not self.search.accepts(has_fallen=change < -max(_CLOSE, error) * length):
             return False
@@ -196,7 +208,7 @@ class ModelFit:
             if (step := self._newton_step(assumed)) is None:
                 return
         self.search.advance(step)
-        if norm is not None and (factor := damped_factor(norm + np.diag(self._prior))) is not None:
+        if norm is not None and (factor := damped_factor(norm + np.diag(self.prior))) is not None:
             self.factor[:] = factor
         is_last_stage = self._robust or self._record["stage"] == _Stage.WITHOUT_PRIOR
         close = _CLOSE / 3 if self._secants.are_in_use else _CLOSE
@@ -209,11 +221,11 @@ class ModelFit:
             return np.zeros(contrasts.shape[1], bool)
         found = flatness.undetermined(contrasts)
         if self._robust:
-            found |= np.abs(algebra.times(contrasts.T, flatness.step(self._prior * self.search.anchor))) > _HELD_BACK
+            found |= np.abs(algebra.times(contrasts.T, flatness.step(self.prior * self.search.anchor))) > _HELD_BACK
         return found
 
     @property
-    def _prior(self) -> Numbers:
+    def prior(self) -> Numbers:
         """Returns the precision of the prior for each coefficient, which is 0 in the second stage."""
         deviations = np.full(self._shape, PRIOR_DEVIATION)
         deviations[:, -1] = INTERCEPT_DEVIATION
@@ -221,7 +233,7 @@ class ModelFit:
         return np.asarray(has_prior / np.square(deviations).ravel())
 
     def _newton_step(self, information: Numbers) -> Numbers | None:
-        if (factor := damped_factor(information + np.diag(self._prior))) is None:
+        if (factor := damped_factor(information + np.diag(self.prior))) is None:
             return None
         step = algebra.solve(factor, self._pull)
         if not np.isfinite(step).all():
@@ -232,7 +244,7 @@ class ModelFit:
     @property
     def _pull(self) -> Numbers:
         """Returns the gradient at the anchor, with that of the prior."""
-        pull: Numbers = self._record["gradient"] - self._prior * self.search.anchor
+        pull: Numbers = self._record["gradient"] - self.prior * self.search.anchor
         return pull
 
     def _is_within(self, step: Numbers, tolerance: float) -> bool:
@@ -252,9 +264,11 @@ class ModelFit:
         return Flatness(information, earlier if earlier.any() else None)
 
 
-def fit_in_one_place(schema: DataSchema, sites: Sequence[SiteModel], weights: Vector, rounds: int = ROUNDS) -> ModelFit:
+def fit_in_one_place(
+    schema: DataSchema, sites: Sequence[SiteModel], weights: Vector, rounds: int = ROUNDS, *, robust: bool = False
+) -> ModelFit:
     """Fits the model to these sites' rows without a network, as honest sites would, and writes it into `weights`."""
-    fit = ModelFit(schema, weights, robust=False)
+    fit = ModelFit(schema, weights, robust=robust)
     for _ in range(rounds):
         if fit.take_gradient(np.sum([fit.statement(site) for site in sites], axis=0)):
             fit.take_information(np.sum([site.information(fit.search.trial) for site in sites], axis=0))

@@ -1,6 +1,7 @@
 """Computes a site's sums for the network's model, from its training rows."""
 
 from collections.abc import Sequence
+from copy import copy
 from dataclasses import dataclass
 from typing import Self
 
@@ -125,6 +126,18 @@ class SiteModel:
         fitted = self._at(point)
         information = fitted.information(self._x)
         return information if self._blur is None else self._blur.applied(information, fitted, self._x)
+
+    def dispersion(self, point: Numbers) -> float:
+        """Returns the ratio of the residuals' variance to the one that the likelihood assumes."""
+        fitted = self._at(point)
+        assumed = sum(float(fitted.weights(output, output).sum()) for output in range(self._outcome.outputs))
+        return float(np.square(fitted.residuals).sum()) / assumed if assumed > 0 else 1.0
+
+    def without_blur(self) -> Self:
+        """Returns the same likelihood with its exact matrix, which must stay at the site."""
+        exact = copy(self)
+        exact._blur = None
+        return exact
 
     def _at(self, point: Numbers) -> Fitted:
         return self._outcome.at(self._x @ point.reshape(self._outcome.outputs, -1).T)

@@ -7,6 +7,7 @@ from functools import partial
 import numpy as np
 
 from p2pnode.config.data_schema import Column, DataSchema
+from p2pnode.config.newton import model_shape
 from p2pnode.sitedata.statistics import Numbers, Scaler
 from p2pnode.sitedata.tables.rows import inputs_of
 
@@ -84,6 +85,11 @@ def contrasts(schema: DataSchema, terms: list[Term], outputs: int) -> Numbers:
             if at is not None:
                 of_one_output[at, index] = sign
     return np.kron(np.eye(outputs), of_one_output).astype(np.float64)
+
+
+def effect_contrasts(schema: DataSchema) -> Numbers:
+    """Returns the `contrasts` of the estimates' terms that the model has, for all its outputs."""
+    return contrasts(schema, [term for term in study_terms(schema) if term.input is not None], model_shape(schema)[0])
 
 
 def _of_numbers(column: Column, place: int, at: int, statistics: Iterator[tuple[float, float]]) -> list[Term]:

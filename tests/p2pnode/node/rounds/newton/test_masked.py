@@ -28,3 +28,27 @@ def test_false_matrix_cannot_grow_from_round_to_round_in_a_wide_model():
     rounds = MaskedRounds(logistic_rows([1000] * 5, np.linspace(-0.4, 0.4, 40)), 1).run(lie)
     assert rounds.fit.has_converged
     assert rounds.errors_from(4) < 2
+
+
+def own_wards(wards, level):
+    """Five sites share the effect of a dose, and each has its own wards. So their matrices differ much."""
+    random, rows = np.random.default_rng(1), []
+    for site in range(5):
+        dose, ward = random.normal(size=2000), np.eye(5 * wards)[wards * site + random.integers(wards, size=2000)]
+        rows.append((np.column_stack([dose, ward]), 1 * (1.5 * dose + level > random.logistic(size=2000))))
+    return rows
+
+
+@pytest.mark.parametrize(("wards", "level"), [(3, -5.5), (5, -3)])
+def test_false_curvature_cannot_freeze_a_coefficient_if_each_site_has_its_own_wards(wards, level):
+    def lie(rounds, own, _):
+        if rounds.fit.awaits_information:
+            entries = rounds.section.entries_of(np.diag([1e20] + [0] * (rounds.fit.size - 1)))
+            own[: len(entries)] = entries
+
+    rows = own_wards(wards, level)
+    honest, before, now = (MaskedRounds(rows, 1, one).run(each) for one, each in ((6, None), (5, lie), (6, lie)))
+    error = np.sqrt(np.linalg.inv(honest.fit.factor @ honest.fit.factor.T)[0, 0])
+    assert honest.fit.has_converged
+    assert abs(now.effects[0] - honest.effects[0]) < error < (honest.effects[0] - before.effects[0]) / 4
+    assert now.fit.information[0, 0] < 20 * honest.fit.information[0, 0]

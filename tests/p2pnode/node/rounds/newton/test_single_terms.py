@@ -1,0 +1,125 @@
+"""What honest sites differ in gives a liar no room on another term, and a clear effect keeps its sign."""
+
+import numpy as np
+import pytest
+
+from benchmarks.attacks.worst_table import examine
+from p2pnode.protocols.header import PeerId
+from p2pnode.protocols.rounds.plan import TRAINING
+from p2pnode.sitedata.tables.regression import algebra
+from p2pnode.sitedata.tables.regression.defence import clear_effects
+from p2pnode.updates.payload import Claim
+from tests.newton_rounds import PlainRounds, logistic_rows
+
+
+def rows_of(*sites, rows=1500):
+    """Each site is the level of its outcomes, the mean of its doses, the effect of a dose, and optionally its rows."""
+    random, found = np.random.default_rng(1), []
+    for level, mean, effect, *size in sites:
+        x = random.normal(size=(*(size or [rows]), 2))
+        found.append((x + np.array([mean, 0]), 1 * (level + x @ [effect, 0.4] > random.logistic(size=len(x)))))
+    return found
+
+
+def pulling(*direction):
+    """The liar pulls far along these coefficients, and claims that its rows show a huge negative effect of each."""
+
+    def lie(rounds, own, _):
+        pull, form = 1e4 * np.linalg.solve(rounds.fit.factor, direction), rounds.section.format
+        form.encode(np.append(pull, 0).astype(np.float32), Claim(), own[: form.nbytes])
+        rounds.section.shown_in(own)[:] = -1e6
+
+    return lie
+
+
+UNLIKE_LEVELS = rows_of((-2, 0, 0.25), (-0.5, 0, 0.25), (1, 0, 0.25), (-0.5, 0, -4), rows=5000)
+SIMPSON = [(2, -2, 0.4), (1, -1, 0.4), (0, 0, 0.4), (-1, 1, 0.4), (-2, 2, 0.4)]
+
+
+def test_unlike_levels_do_not_let_a_liar_reverse_a_slope():
+    before, now = (PlainRounds(UNLIKE_LEVELS, 1, revision).run() for revision in (5, 6))
+    assert before.effects[0] == pytest.approx(-0.25, abs=0.05), "an existing genesis keeps its result"
+    assert now.fit.has_converged
+    assert now.effects[0] == now.fit.point[0].astype(np.float32) > 0.08
+    assert now.section.contributions[PeerId(3)].share < before.section.contributions[PeerId(3)].share / 2
+
+
+def test_existing_genesis_keeps_the_size_of_its_messages_and_of_its_state():
+    rounds = PlainRounds(UNLIKE_LEVELS, 1, revision=5)
+    assert rounds.section.lengths[TRAINING] == rounds.section.format.nbytes + 8 * algebra.triangle_size(3)
+    assert len(rounds.fit.state) == 1912
+
+
+def test_clear_effect_keeps_its_sign_in_every_round_although_honest_pulls_on_it_are_long():
+    rounds, lie = (
+        PlainRounds(rows_of((0.5, -1, 0.5), (0, 0, 0.5), (-0.3, 1, 0.5), (0, 0, 0.5), rows=6000), 1),
+        pulling(-1, 0, 0),
+    )
+    for _ in range(14):
+        rounds.take(lie)
+        assert rounds.effects[0] > 0.03
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("f", [1, 2])
+def test_liars_cannot_feign_a_reversal_of_the_pooled_rows(f):
+    honest = [(1, -1.5, 0.6), (-0.8, 0, 0.6), (0, 1.5, 0.6)] * f + [(1, 0, 0.6)] * (f - 1)
+    rows = rows_of(*honest, *[(0, 0, -6, 6000)] * f)
+    assert PlainRounds(rows[:-f], 0).run().effects[0] > 0.05
+    rounds = PlainRounds(rows, f).run()
+    assert rounds.fit.point[0] < 0 < rounds.effects[0]
+
+
+@pytest.mark.long
+def test_honest_reversal_of_the_pooled_rows_stays():
+    before, now = (PlainRounds(rows_of(*SIMPSON), 1, revision).run() for revision in (5, 6))
+    assert now.effects[0] < -0.3
+    assert now.effects == pytest.approx(before.effects, abs=0.01)
+
+
+@pytest.mark.long
+def test_liar_cannot_impose_an_effect_that_the_honest_sites_do_not_show():
+    def lie(rounds, own, _):
+        rounds.section.shown_in(own)[:] = 1e100, -1e100
+
+    rows = logistic_rows([400] * 4, [0, 0.7])
+    assert (PlainRounds(rows, 1).run(lie).model.vector == PlainRounds(rows, 1).run().model.vector).all()
+
+
+@pytest.mark.parametrize("value", [np.nan, np.inf])
+def test_stated_effect_must_be_a_number(value):
+    section = PlainRounds(logistic_rows([30], [1, 0]), 1).section
+    part = np.zeros(section.lengths[TRAINING], np.uint8)
+    assert section.is_valid(part)
+    section.shown_in(part)[-1] = value
+    assert not section.is_valid(part)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_any_statements_of_f_liars_leave_the_honest_signs(seed):
+    """The terms are strongly correlated and share a reference, so that raising one lowers another."""
+    random, f = np.random.default_rng(seed), 1 + seed % 3
+    fit = PlainRounds(logistic_rows([30], [0] * 4), f).fit
+    contrasts = np.eye(5)[:, 1:4] - np.eye(5)[:, :1]
+    for _ in range(20):
+        mixing = random.normal(size=(5, 5)) * 10 ** random.uniform(-3, 3, 5)
+        fit.factor[:], fit.search.trial[:] = (
+            np.linalg.cholesky(mixing @ mixing.T + 1e-3 * np.eye(5)),
+            random.normal(size=5),
+        )
+        honest = random.choice([-1, 1], 3) * random.uniform(0.1, 1, (random.integers(f + 1, 2 * f + 2), 3))
+        shown = np.vstack([honest, random.choice([-1e100, 0, 1e100], (f, 3))])
+        kept = (fit.point + clear_effects.correction(fit, contrasts, shown, None, f)) @ contrasts
+        assert (kept * np.sign(honest[0]) > 0.0999 * np.abs(honest).min(axis=0)).all()
+
+
+@pytest.mark.parametrize("seed", [15, *(pytest.param(seed, marks=pytest.mark.long) for seed in (2, 21, 28, 4))])
+def test_searched_lies_reverse_no_clear_effect_and_stay_within_the_safe_interval(seed):
+    found = examine(seed, tries=4)
+    assert (found.reverses, found.marks, found.intervals.misses) == (False, False, False)
+    assert found.intervals.widths
+
+
+@pytest.mark.long
+def test_search_finds_a_reversal_without_the_defences_of_single_terms():
+    assert examine(21, tries=4, revision=5).reverses
