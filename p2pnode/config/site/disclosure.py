@@ -159,6 +159,8 @@ def _of_matrices(genesis: Genesis, config: NodeConfig | None) -> Iterator[tuple[
         "does not. `cell_patients_min` in node.toml sets this limit, and `refuse_matrices = true` refuses such "
         "networks.",
     )
+    if genesis.f and genesis.revision >= 6:
+        yield "own effects", "Each effect that this site's training rows show clearly by themselves, with its size."
     if genesis.has_estimates:
         yield (
             "estimates",

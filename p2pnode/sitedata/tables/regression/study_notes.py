@@ -36,7 +36,8 @@ _CAUSES: dict[Gap, tuple[str, str]] = {
 
 _ERRORS = {
     "sandwich": "the counts vary more than a Poisson model expects, so the standard errors are sandwich errors",
-    "cluster": "some patients have several rows, so the standard errors are sandwich errors, clustered by patient",
+    "cluster": "some patients have several rows, so the standard errors are sandwich errors, clustered by patient. "
+    "That does not make the estimates conditional on matched sets",
 }
 
 _NO_RESULT = "no finding can hold, because these fits"
