@@ -169,14 +169,36 @@ def attacked_score(
     rule: str | None = None,
     first: Habits = USUAL,
 ) -> float:
-    """Returns the score of a network whose last f sites run these attacks, or NaN if its training diverges.
+    """Returns the score of the `attacked_model`, or NaN if its training diverges."""
+    try:
+        model = attacked_model(work, seed, f, attacks, weighs=weighs, own={0: first}, recipe=recipe, rule=rule)
+    except NonFinite:
+        return math.nan
+    return work.score(model)
+
+
+def attacked_model(
+    work: Workload,
+    seed: int,
+    f: int,
+    attacks: Sequence[str],
+    *,
+    weighs: bool,
+    own: Mapping[int, Habits],
+    recipe: str = "consensus",
+    rule: str | None = None,
+) -> nn.Module:
+    """Returns the model of a network whose last f sites run these attacks.
 
     Without attacks, all sites are honest. The recipe is `consensus`, `trimmed` or `dsgd`, which tolerates no attacker.
-    Only `consensus` has gradient weighting, and an unusual `first` site.
+    Only `consensus` has gradient weighting, and honest sites with their `own` habits.
+
+    Raises:
+        NonFinite: The training diverges.
     """
     model, n = training.initial_model(work, seed), len(work.parts)
-    habits = [first, *[USUAL] * ((n - f if attacks else n) - 1)]
-    sites = [training.Site(own.script(work), model, [part], seed) for part, own in enumerate(habits)]
+    habits = [own.get(part, USUAL) for part in range(n - f if attacks else n)]
+    sites = [training.Site(one.script(work), model, [part], seed) for part, one in enumerate(habits)]
     codec = "float32" if recipe == "consensus" and len(sites[0].vector) <= SMALL_MODEL else None
     settings = RecipeSettings(name=recipe, rule=rule, codec=codec, local_steps=LOCAL_STEPS).for_new_network()
     committee, rounds = Committee(n, 0 if recipe == "dsgd" else f), work.steps // LOCAL_STEPS
@@ -192,14 +214,11 @@ def attacked_score(
         ]
         network = _Consensus(members, ascending, lie_among(attacks), resolved, f, rounds)
     colluders = Colluders(attacks, n - len(sites), committee, resolved.exchanges[0].rule, rounds, seed)
-    try:
-        for _ in run_in_lockstep(network, colluders, rounds):
-            pass
-    except NonFinite:
-        return math.nan
+    for _ in run_in_lockstep(network, colluders, rounds):
+        pass
     sites[0].vector.copy_(network.vector)
     _pool_statistics([site.model for site in sites], committee.f)
-    return work.score(sites[0].model)
+    return sites[0].model
 
 
 def _ascending_site(work: Workload, model: nn.Module, attacks: Sequence[str], seed: int) -> training.Site | None:
