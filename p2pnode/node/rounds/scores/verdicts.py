@@ -34,7 +34,9 @@ _COMPARE_DATA = (
 class ModelVerdict:
     """What is wrong with the exported model; `text` has the figures, the likely cause and the remedy."""
 
-    kind: Literal["no better", "worse than earlier", "worse than local", "not checked", "not chosen"]
+    kind: Literal[
+        "no better", "worse than earlier", "worse than local", "better without a site", "not checked", "not chosen"
+    ]
     text: str
 
 
