@@ -13,6 +13,7 @@ from benchmarks.estimates.rounds import MaskedRounds, PlainRounds
 from benchmarks.estimates.tables import Table, outcome_of
 from benchmarks.estimates.unlike_sites import UnlikeSites, effects_of, site_models, terms_of
 from p2pnode.config.newton import model_shape
+from p2pnode.node.rounds.newton.guarded import GuardedNewtonSection
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.regression import algebra, matrices
 from p2pnode.sitedata.tables.regression.terms import effect_contrasts
@@ -70,9 +71,11 @@ class Lie:
         pull = -sign * _unit(algebra.whiten(fit.factor, contrast)) + level**3 * _unit(intercept)
         pull = (pull + along**3 * _unit(longest)) * 30 ** (1.5 + length)
         section.format.encode(np.append(pull, 0).astype(np.float32), Claim(), own[: section.format.nbytes])
-        section.shown_in(own)[:] *= -1
+        if isinstance(section, GuardedNewtonSection):
+            section.shown_in(own)[:] *= -1
+            section.pooled_in(own)[:, :-1] += section.pooled_in(own).any(axis=1)[:, None] * pull
         if abs(matrix) > 0.25 and (ceiling := section.ceiling) is not None:
-            false = 0 * ceiling if matrix < -0.25 else ceiling if matrix < 0.6 else 1e12 * np.outer(contrast, contrast)
+            false = max(0, 1.5 * matrix) * ceiling if matrix < 0.75 else 1e12 * np.outer(contrast, contrast)
             section.triangle_in(own)[:] = algebra.triangle(matrices.lowered(contrast, false, ceiling)[1])
 
     def write_masked(self, rounds: MaskedRounds, own: np.ndarray, honest: Sequence[Numbers]) -> None:

@@ -18,6 +18,7 @@ from p2pnode.masking.rounding import rounded
 from p2pnode.masking.scheme import VOTES, Scheme
 from p2pnode.node.membership.network_creation import MemberSpec, build_genesis
 from p2pnode.node.rounds.masked.updates import Opened
+from p2pnode.node.rounds.newton.guarded import GuardedNewtonSection
 from p2pnode.node.rounds.newton.masked import MaskedNewtonSection, masked_length
 from p2pnode.node.rounds.newton.plain import PlainNewtonSection
 from p2pnode.node.rounds.newton.section import NewtonSection
@@ -65,7 +66,9 @@ class Rounds:
         self.schema, self.sites, self.taken = schema, sites, 0
         self.model = _stub(vector=np.zeros(outputs * (inputs + 1), np.float32))
         self.fit = ModelFit(schema, self.model.vector, robust=f > 0, revision=revision)
-        self._run = _stub(fit=self.fit, genesis=_genesis())
+        genesis = _stub(f=f, members=[_stub(name=str(one)) for one in range(len(sites))], revision=revision)
+        genesis.training = _genesis().training
+        self._run = _stub(fit=self.fit, genesis=genesis, study=None, converged_after=np.zeros(1, "<i8"))
 
     def run(self, lie: Lie | None = None) -> Self:
         while self.taken < self.rounds and not self.fit.has_converged:
@@ -86,24 +89,26 @@ class Rounds:
 
 
 class PlainRounds(Rounds):
-    """A lie gets the liar's bytes, and the honest statements."""
+    """A lie gets the liar's bytes, and the honest statements. The bytes of the `absent` members are dropped."""
 
     rounds = ROUNDS
     section: PlainNewtonSection
 
     def __init__(self, schema: DataSchema, sites: Sequence[SiteModel], f: int, revision: int = REVISION) -> None:
         super().__init__(schema, sites, f, revision)
-        terms = replace(
-            RoundTerms.of(_genesis()), f=f, training=_genesis().training.model_copy(update={"newton": True})
-        )
-        self.section = PlainNewtonSection(self._run, self.model, _TRAINING, terms)
+        training, names = _genesis().training.model_copy(update={"newton": True}), tuple(map(str, range(len(sites))))
+        terms = replace(RoundTerms.of(_genesis()), f=f, training=training, names=names)
+        kind = GuardedNewtonSection if self.fit.guards_terms else PlainNewtonSection
+        self.section, self.absent = kind(self._run, self.model, _TRAINING, terms), set[int]()
 
     def take(self, lie: Lie | None = None) -> None:
         parts, form = self._written(), self.section.format
         if lie is not None:
             *honest, own = parts.values()
             lie(self, own, [form.decode(part[: form.nbytes]).astype(float) for part in honest])
-        valid = {member: part for member, part in parts.items() if self.section.is_valid(part)}
+        valid = {
+            member: part for member, part in parts.items() if self.section.is_valid(part) and member not in self.absent
+        }
         self.section.receive(_stub(idle=False, parts=lambda _: valid))
 
 

@@ -118,20 +118,28 @@ def _in_own_units(table: Table, scaler: Scaler) -> Numbers:
 
 
 def _table(random: np.random.Generator, name: str, kind: str, rows_max: int) -> Table:
-    """The first column has one effect at all sites, which the smallest just shows. The others' effects may differ."""
-    members = int(random.choice([4, 4, 5, 6]))
-    sizes = (rows_max / random.choice([1.5, 4, 15]) ** random.random(members)).astype(int)
+    """The first column has one effect at all sites, which the smallest just shows. The others' effects may differ.
+
+    Some tables have few rows and many categories, so that their matrices are blurred. In some, the sites' levels oppose
+    their means of the first column, up to Simpson's paradox.
+    """
+    members, is_sparse, confounding = int(random.choice([4, 4, 5, 6])), random.random() < 0.15, random.choice([0, 0, 1])
+    sizes = np.where(is_sparse, 200, rows_max / random.choice([1.5, 4, 15]) ** random.random(members)).astype(int)
     sites, levels = np.repeat(np.arange(members), sizes), random.normal(0, random.choice([0, 0.7, 1.5]), members)
     shift, correlation = random.choice([0, 0.3, 1]), random.choice([0, 0.3, 0.7])
     spread, disagreement, common = random.choice([0, 0.3]), random.choice([0, 0, 0.3]), random.normal(size=len(sites))
     predictor, columns = levels[sites] + random.choice([0, -1.5]), dict[str, np.ndarray]()
     for index in range(random.integers(2, 6)):
         values = np.sqrt(correlation) * common + np.sqrt(1 - correlation) * random.normal(size=len(sites))
-        values = values * random.lognormal(0, spread, members)[sites] + random.normal(0, shift, members)[sites]
+        means = random.normal(0, shift, members)[sites]
+        values = values * random.lognormal(0, spread, members)[sites] + means
         least = random.choice([-1, 1]) * random.uniform(5, 25) / np.sqrt(sizes[:-1].min())
         effects = random.normal(random.normal(0, 0.4), disagreement, members)[sites] if index else least
-        if random.random() < 0.25:
-            values = np.searchsorted(np.quantile(values, [0.4, 0.75][: random.integers(1, 3)]), values).astype(np.int64)
+        if not index:
+            predictor = predictor - confounding * random.uniform(1, 4) * least * means
+        if random.random() < 0.25 or (is_sparse and index):
+            shares = [0.15, 0.4, 0.75] if is_sparse else [0.4, 0.75][: random.integers(1, 3)]
+            values = np.searchsorted(np.quantile(values, shares), values).astype(np.int64)
             effects = effects * 1.5
         columns[f"x{index}"], predictor = values, predictor + effects * (values - values.mean())
     return table_of(name, kind, sites, columns, outcome_of(kind, predictor, random, visits=1000))

@@ -7,10 +7,10 @@ estimates. So the certificate of the model also signs the estimates, although th
 import json
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Literal, TypeAlias
+from typing import Annotated, Any, Literal, TypeAlias
 
 import blake3
-from pydantic import Field
+from pydantic import Field, SerializerFunctionWrapHandler, model_serializer
 
 from p2pnode.config.genesis import Digest, Genesis, Name
 from p2pnode.config.settings import Settings, check
@@ -21,8 +21,8 @@ from p2pnode.system.files import replace_file, write_all
 from p2pnode.system.formats import Format
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_json
 
-FIT = Format("fit")
-"""Of `fit.json`, and of the entry `fit` in the metadata of a model's file."""
+FIT = Format("fit", 2)
+"""Of `fit.json`, and of the entry `fit` in the metadata of a model's file. Only one with `held` has version 2."""
 
 Gap: TypeAlias = Literal["no contrast", "collinear", "separation"]
 Errors: TypeAlias = Literal["model", "sandwich", "cluster"]
@@ -92,6 +92,7 @@ class ModelOutcome(Settings):
         steps: the Newton steps that the fit has taken.
         rounds: the rounds after which it has converged, or None. Later rounds have not changed the model.
         undetermined: the coefficients that the data do not determine, as indices by class and then by term.
+        held: likewise, those that keep the sign which the sites show, although the fit has ended near 0 or beyond.
         estimates: the digest of the study's estimates, or None if the run has none.
     """
 
@@ -99,7 +100,18 @@ class ModelOutcome(Settings):
     steps: _Count = 0
     rounds: _Count | None = None
     undetermined: list[_Count] = Field([])
+    held: list[_Count] = Field([])
     estimates: Digest | None = None
+
+    @property
+    def version(self) -> int:
+        """Returns the oldest version of `FIT` that can hold this outcome."""
+        return 2 if self.held else 1
+
+    @model_serializer(mode="wrap")
+    def _write_what_is_used(self, write: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        """The members sign these keys, and those of an earlier release know no `held`."""
+        return {key: value for key, value in write(self).items() if value or key != "held"}
 
 
 class FitRecord(Settings):
@@ -125,7 +137,7 @@ def read_fit(home: Home, genesis: Genesis) -> FitRecord:
 
 
 def write_fit(home: Home, record: FitRecord) -> None:
-    text = json.dumps({"version": FIT.version, **record.model_dump()}) + "\n"
+    text = json.dumps({"version": record.model.version, **record.model_dump()}) + "\n"
     replace_file(home.fit, lambda fd: write_all(fd, text.encode()))
 
 
@@ -133,7 +145,8 @@ def fit_metadata(home: Home, genesis: Genesis) -> dict[str, str]:
     """Returns the entry `fit` for the file of a model that Newton's method has trained, and else no entry."""
     if not genesis.training.newton:
         return {}
-    return {"fit": json.dumps({"version": FIT.version, **read_fit(home, genesis).model.model_dump()}, sort_keys=True)}
+    outcome = read_fit(home, genesis).model
+    return {"fit": json.dumps({"version": outcome.version, **outcome.model_dump()}, sort_keys=True)}
 
 
 def outcome_in(metadata: Mapping[str, str], file: Path) -> ModelOutcome | None:

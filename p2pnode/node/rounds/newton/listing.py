@@ -1,6 +1,7 @@
 """Lists the sections of Newton's method. The first takes the place of the update."""
 
 from p2pnode.node.rounds.local_training import LocalTraining
+from p2pnode.node.rounds.newton.guarded import GuardedNewtonSection
 from p2pnode.node.rounds.newton.plain import PlainNewtonSection
 from p2pnode.node.rounds.newton.run import NewtonRun
 from p2pnode.node.rounds.newton.study import StudySection
@@ -17,5 +18,7 @@ def newton_sections(
         from p2pnode.node.rounds.newton.masked import MaskedNewtonSection  # Other networks never load the masks.
 
         return [MaskedNewtonSection(run, model, training, masked)]
-    of_model = PlainNewtonSection(run, model, training, config.terms)
+    of_model = (GuardedNewtonSection if run.fit.guards_terms else PlainNewtonSection)(
+        run, model, training, config.terms
+    )
     return [of_model] if run.study is None else [of_model, StudySection(run, run.study, training, config.site.me)]

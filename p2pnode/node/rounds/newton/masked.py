@@ -62,6 +62,7 @@ class MaskedNewtonSection(NewtonSection):
         self._in_triangle = algebra.triangle(np.where(np.eye(run.fit.size), 1.0, math.sqrt(2)))
         """With these factors, a triangle is as long as its whole matrix."""
         self._ridge = Ridge(self._scheme.f) if run.fit.guards_terms else None
+        self._defence = None if self._ridge is None else self._ridge.state
 
     def write(self, slot: Slot, hurry: Callable[[], bool], out: Payload) -> None:
         vector = np.zeros(self._scheme.length, np.float32)
@@ -92,8 +93,7 @@ class MaskedNewtonSection(NewtonSection):
 
     def common_state(self) -> Arrays:
         bounds = {"bound": self._masked.bound.view(np.uint8), "newton_bounds": self._bounds.view(np.uint8)}
-        ridge = {} if self._ridge is None else {"newton_ridge": self._ridge.state}
-        return super().common_state() | bounds | {"newton_repeat": self._is_repeat} | ridge
+        return super().common_state() | bounds | {"newton_repeat": self._is_repeat}
 
     def planned(self, plan: Plan) -> Plan:
         return self._masked.planned(plan)

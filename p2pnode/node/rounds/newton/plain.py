@@ -3,7 +3,6 @@
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from statistics import median_low
-from weakref import WeakKeyDictionary
 
 import numpy as np
 
@@ -19,9 +18,6 @@ from p2pnode.node.rounds.sections.section import AgreedRound
 from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.regression import algebra, matrices
-from p2pnode.sitedata.tables.regression.defence import clear_effects, term_pulls
-from p2pnode.sitedata.tables.regression.site_model import SiteModel
-from p2pnode.sitedata.tables.regression.terms import effect_contrasts
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX
 from p2pnode.updates.common_model import CommonModel
 from p2pnode.updates.kernels import ieee_arithmetic
@@ -40,23 +36,23 @@ class PlainNewtonSection(NewtonSection):
     shortfall from its own curvature up to that of all sites, and the median stands for the sum. So liars cannot
     choose that value. Their gradients can still have a good step cut, but only once; see `ModelFit.take_gradient`.
 
-    Since revision 6, such a network also has the defences of single terms; see `regression.defence`. For them, a site
-    sends a third part in float64: the effects that its own rows show.
+    Args:
+        further_bytes: what a subclass sends after the matrix.
 
     Attributes:
         format: that of the statement.
     """
 
-    def __init__(self, run: NewtonRun, model: CommonModel, training: LocalTraining, terms: RoundTerms) -> None:
+    def __init__(
+        self, run: NewtonRun, model: CommonModel, training: LocalTraining, terms: RoundTerms, further_bytes: int = 0
+    ) -> None:
         recipe = replace(terms.recipe, consensus=Consensus("float32", 1.0, 0.0, run.genesis.revision))
         alike = terms.training.model_copy(update={"average_samples": None})
         self._mean = first_model(np.zeros(run.fit.size + 1, np.float32), recipe, alike, terms.f)
         """Its vector is set to zero before each round, and so becomes the round's aggregate."""
         self.format, self._f = self._mean.format, terms.f
-        self._contrasts = effect_contrasts(run.fit.schema) if run.fit.guards_terms else np.zeros((run.fit.size, 0))
-        self._shown_from = self.format.nbytes + 8 * algebra.triangle_size(run.fit.size)
-        self._own_effects = WeakKeyDictionary[SiteModel, Numbers]()
-        super().__init__(run, model, training, self._shown_from + 8 * self._contrasts.shape[1])
+        self._of_matrix = slice(self.format.nbytes, self.format.nbytes + 8 * algebra.triangle_size(run.fit.size))
+        super().__init__(run, model, training, self._of_matrix.stop + further_bytes)
 
     @property
     def ceiling(self) -> Numbers | None:
@@ -67,23 +63,14 @@ class PlainNewtonSection(NewtonSection):
         out.fill(0)
         if self._training.takes_one_step():
             with self._training.learner.computing:
-                statement, information = self._own_sums()
-                if self._fit.guards_terms:
-                    self.shown_in(out)[:] = self._shown_by(self._run.site_model)
-            self._encode(statement, Claim(), out[: self.format.nbytes])
-            self.triangle_in(out)[:] = algebra.triangle(information)
+                self._write_sums(out)
 
     def triangle_in(self, part: Payload) -> Numbers:
         """Returns a view of the matrix in a member's bytes of this section."""
-        return part[self.format.nbytes : self._shown_from].view("<f8")
-
-    def shown_in(self, part: Payload) -> Numbers:
-        """Returns a view of the effects that a member's own rows show; see `clear_effects`."""
-        return part[self._shown_from :].view("<f8")
+        return part[self._of_matrix].view("<f8")
 
     def is_valid(self, part: Payload) -> bool:
-        numbers = part[self.format.nbytes :].view("<f8")
-        return self.format.is_valid(part[: self.format.nbytes]) and matrices.is_bounded(numbers)
+        return self.format.is_valid(part[: self.format.nbytes]) and matrices.is_bounded(self.triangle_in(part))
 
     def receive(self, agreed: AgreedRound) -> None:
         self.contributions, parts = {}, agreed.parts(self)
@@ -98,38 +85,20 @@ class PlainNewtonSection(NewtonSection):
             for member in refused:
                 updates[member] = self._encode(np.zeros(self.format.length), self.format.claim(updates[member]))
                 stated[member].fill(0)
-            each, factors = np.array([*stated.values()]), dict.fromkeys(members, 1.0)
-            if fit.guards_terms:
-                gradients, factors = self._shorten(updates)
-            if is_accepted := fit.take_gradient(*self._aggregate(updates)):
-                norm = matrices.robust_sum(each, fit.factor, self._f) if self._f else None
-                fit.take_information(total(each), norm=norm)
-            if fit.guards_terms and ceiling is not None:
-                shown = np.array([self.shown_in(parts[member]) for member in members])
-                sums = clear_effects.Sums(gradients, each, ceiling) if is_accepted else None
-                fit.correction[:] = clear_effects.correction(fit, self._contrasts, shown, sums, self._f)
+            self._advance({member: parts[member] for member in members}, updates, np.array([*stated.values()]))
             fit.write_weights(self._model.vector)
-        for member, used in self.contributions.items():
-            share = 0.0 if member in refused else used.share and used.share * factors[member]
-            self.contributions[member] = used._replace(share=share)
+        for member in self.contributions.keys() & refused:
+            self.contributions[member] = self.contributions[member]._replace(share=0.0)
 
-    def _shorten(self, updates: dict[PeerId, Payload]) -> tuple[Numbers, dict[PeerId, float]]:
-        """Replaces each update that pulls too hard on a term. Returns the gradients as stated, and their factors."""
-        statements = np.array([self.format.decode(update) for update in updates.values()], np.float64)
-        gradients, factor = statements[:, :-1], self._fit.factor
-        factors = term_pulls.shortening(gradients, factor, self._contrasts, self._f).tolist()
-        for member, statement, kept in zip([*updates], statements, factors, strict=True):
-            shortened = np.append(kept * statement[:-1], statement[-1])
-            updates[member] = self._encode(shortened, self.format.claim(updates[member]))
-        return algebra.times(factor, gradients.T).T, dict(zip(updates, factors, strict=True))
+    def _advance(self, parts: Mapping[PeerId, Payload], updates: Mapping[PeerId, Payload], stated: Numbers) -> None:
+        """Takes the bytes, the statements and the matrices of the members that count, each in the same order."""
+        fit = self._fit
+        if fit.take_gradient(*self._aggregate(updates)):
+            norm = matrices.robust_sum(stated, fit.factor, self._f) if self._f else None
+            fit.take_information(total(stated), norm=norm)
 
-    def _shown_by(self, site: SiteModel) -> Numbers:
-        if site not in self._own_effects:
-            self._own_effects[site] = clear_effects.shown_by(site, self._fit.schema, self._contrasts)
-        return self._own_effects[site]
-
-    def _own_sums(self) -> tuple[Numbers, Numbers]:
-        """Returns this site's statement and its matrix."""
+    def _write_sums(self, out: Payload) -> None:
+        """Writes this site's statement and its matrix."""
         fit, site, trial, anchor = self._fit, self._run.site_model, self._fit.search.trial, self._fit.search.anchor
         (gradient, shortfall), information = site.gradient(trial, anchor), site.information(trial)
         if (ceiling := self.ceiling) is not None:
@@ -137,7 +106,8 @@ class PlainNewtonSection(NewtonSection):
             step = trial - anchor
             whole, own = (float(step @ matrix @ step) for matrix in (fit.information, site.information(anchor)))
             shortfall = shortfall * whole / own if own > 0 else 0.0
-        return fit.whitened(gradient, shortfall), information
+        self._encode(fit.whitened(gradient, shortfall), Claim(), out[: self.format.nbytes])
+        self.triangle_in(out)[:] = algebra.triangle(information)
 
     def _aggregate(self, updates: Mapping[PeerId, Payload]) -> tuple[Numbers, float]:
         """Returns what stands for the sum of these statements, and a bound on its rounding error."""

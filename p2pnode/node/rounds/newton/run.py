@@ -12,7 +12,7 @@ from p2pnode.sitedata.tables.regression.model_fit import ModelFit
 from p2pnode.sitedata.tables.regression.site_model import SiteModel
 from p2pnode.sitedata.tables.regression.site_study import SiteStudy
 from p2pnode.sitedata.tables.regression.study import Study
-from p2pnode.sitedata.tables.regression.undetermined import notes_on_model, undetermined_terms
+from p2pnode.sitedata.tables.regression.undetermined import held_terms, notes_on_model, undetermined_terms
 from p2pnode.sitedata.tables.task import TableTask
 from p2pnode.training.learner import Learner
 from p2pnode.training.trainer import Trainer
@@ -87,6 +87,7 @@ class NewtonRun:
             steps=self.fit.steps,
             rounds=int(self.converged_after[0]) or None,
             undetermined=undetermined_terms(schema, scaler, self.fit, study, trusts_pooled=trusts_pooled),
+            held=held_terms(schema, scaler, self.fit),
             estimates=None if study is None else study.digest,
         )
         return FitRecord(network=self.genesis.first_network.hex(), model=outcome, study=study)

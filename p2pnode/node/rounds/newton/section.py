@@ -7,12 +7,14 @@ import numpy as np
 
 from p2pnode.node.rounds.local_training import LocalTraining
 from p2pnode.node.rounds.newton.run import NewtonRun
+from p2pnode.node.rounds.replica import Payload
 from p2pnode.node.rounds.sections.section import AgreedRound, Arrays
 from p2pnode.node.rounds.sections.update import MODEL, UpdateSection
 from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.updates.common_model import CommonModel
 
 _FIT, _STUDY, _MEMBERS, _STEPS, _ROUNDS = "newton", "study", "newton_members", "newton_steps", "newton_rounds"
+_DEFENCE = "newton_defence"
 """Names in a checkpoint."""
 
 
@@ -22,6 +24,9 @@ class NewtonSection(UpdateSection):
     The state outlasts a change of the network. The model is fitted again if the network gets more steps or other
     members. The study is then taken up again, or with other members begins anew.
     """
+
+    _defence: Payload | None = None
+    """The state of a defence of single terms, if the network has one. Its size depends on the members and on f."""
 
     def __init__(self, run: NewtonRun, model: CommonModel, training: LocalTraining, nbytes: int) -> None:
         super().__init__(model, nbytes)
@@ -48,6 +53,11 @@ class NewtonSection(UpdateSection):
         steps, has_others = self._run.genesis.training.steps, not np.array_equal(saved[_MEMBERS], self._members)
         is_longer = int.from_bytes(saved[_STEPS].tobytes(), "little") < steps
         self._fit.state[:], self._run.converged_after[:] = saved[_FIT], saved[_ROUNDS].view("<i8")
+        earlier_defence = saved.pop(_DEFENCE, None)
+        if self._defence is not None and not has_others:
+            self._defence[:] = earlier_defence
+        elif self._fit.is_checking:
+            self._fit.is_checking = False
         if position.step < steps and (has_others or (is_longer and self._fit.has_converged)):
             self._fit.restart(saved[MODEL])
             self._run.converged_after.fill(0)
@@ -71,4 +81,5 @@ class NewtonSection(UpdateSection):
     def _of_newton(self) -> Arrays:
         run = self._run
         of_network = {_MEMBERS: self._members, _STEPS: self._steps, _ROUNDS: run.converged_after.view(np.uint8)}
-        return {_FIT: self._fit.state} | of_network | ({} if run.study is None else {_STUDY: run.study.state})
+        optional = {_STUDY: None if run.study is None else run.study.state, _DEFENCE: self._defence}
+        return {_FIT: self._fit.state} | of_network | {name: one for name, one in optional.items() if one is not None}

@@ -56,6 +56,7 @@ class _Stage(IntEnum):
     WITH_PRIOR = 0
     WITHOUT_PRIOR = 1
     CONVERGED = 2
+    CHECKING = 3
 
 
 class ModelFit:
@@ -68,6 +69,7 @@ class ModelFit:
         weights: the model's initial parameters, from which the fit starts.
         robust: whether the network tolerates liars.
         revision: that of the genesis.
+        state: memory for the attribute of this name, if the caller wants to provide it.
 
     Attributes:
         size: the number of coefficients.
@@ -78,9 +80,18 @@ class ModelFit:
             If `take_information` got a `norm`, it is the factor of that.
         information: the last sum of the sites' matrices, without the prior. It is 0 at first.
         correction: what the model adds to the `point`, if the fit guards its terms. The search does not see it.
+        held: 1 for the coefficient of each term that has needed this correction.
     """
 
-    def __init__(self, schema: DataSchema, weights: Vector, *, robust: bool, revision: int = REVISION) -> None:
+    def __init__(
+        self,
+        schema: DataSchema,
+        weights: Vector,
+        *,
+        robust: bool,
+        revision: int = REVISION,
+        state: NDArray[np.uint8] | None = None,
+    ) -> None:
         self.schema, self._shape, self._robust = schema, model_shape(schema), robust
         self.guards_terms = robust and revision >= 6
         self.size = size = math.prod(self._shape)
@@ -91,14 +102,16 @@ class ModelFit:
             *((name, "<f8", (size, size)) for name in ("information", "prior_information", "factor")),
             *((name, "<i8", ()) for name in ("stage", "steps", "awaits_information")),
             ("error", "<f8", ()),
-            ("correction", "<f8", (size * self.guards_terms,)),
+            # The state outlasts a change of f, so its size must not depend on that.
+            *((name, "<f8", (size * (revision >= 6),)) for name in ("correction", "held")),
         ]
-        self._record = np.zeros((), fields)
+        self._record = np.zeros((), fields) if state is None else state.view(fields).reshape(())
         self.state = self._record.reshape(1).view(np.uint8)
         self.search, self._secants = Search(self._record), Secants(self._record)
         self.factor: Numbers = self._record["factor"]
         self.information: Numbers = self._record["information"]
         self.correction: Numbers = self._record["correction"]
+        self.held: Numbers = self._record["held"]
         self.restart(weights)
 
     def restart(self, weights: Vector) -> None:
@@ -106,13 +119,26 @@ class ModelFit:
         outputs, inputs = self._shape
         rows = len(weights) // inputs
         layer = np.column_stack([weights[:-rows].reshape(rows, -1), weights[-rows:]]).astype(np.float64)
+        self.start_at((layer if rows == outputs else layer[1:] - layer[0]).ravel())
+
+    def start_at(self, point: Numbers) -> None:
+        """Forgets the fit so far, and begins anew at these coefficients."""
         self.state.fill(0)
-        self.search.trial[:] = self.search.anchor[:] = (layer if rows == outputs else layer[1:] - layer[0]).ravel()
+        self.search.trial[:] = self.search.anchor[:] = point
         self.factor[:] = np.eye(self.size)
 
     @property
     def has_converged(self) -> bool:
         return bool(self._record["stage"] == _Stage.CONVERGED)
+
+    @property
+    def is_checking(self) -> bool:
+        """Whether the search has ended, but the `correction` still waits for `defence.pooled_fits`."""
+        return bool(self._record["stage"] == _Stage.CHECKING)
+
+    @is_checking.setter
+    def is_checking(self, waits: bool) -> None:
+        self._record["stage"] = _Stage.CHECKING if waits else _Stage.CONVERGED
 
     @property
     def steps(self) -> int:

@@ -48,6 +48,14 @@ def uncompared(study: StudyRecord, *, trusts_pooled: bool = False) -> list[int]:
     return [index for index in claimed if trusts_pooled or not dissenters(study, partial(shows, index))]
 
 
+def held_terms(schema: DataSchema, scaler: Scaler, fit: ModelFit) -> list[int]:
+    """Returns the same kind of indices for the terms that have needed the fit's `correction`."""
+    if not fit.guards_terms:
+        return []
+    terms, of_outputs = model_terms(schema, scaler), fit.held.reshape(model_shape(schema))
+    return np.flatnonzero([one.input is not None and held[one.input] for held in of_outputs for one in terms]).tolist()
+
+
 def notes_on_model(schema: DataSchema, scaler: Scaler, outcome: ModelOutcome) -> list[str]:
     """Returns what a reader of the model's coefficients must be told."""
     notes, terms = [], model_terms(schema, scaler)
@@ -55,13 +63,20 @@ def notes_on_model(schema: DataSchema, scaler: Scaler, outcome: ModelOutcome) ->
         notes.append(
             f"the model has not converged after {counted(outcome.steps, 'step')} of Newton's method, so its "
             "coefficients may be short of the estimate. Remedy: give the run more --steps. If that does not help, a "
-            "member may be changing its answers"
+            "member may be sending false sums"
         )
     if named := [terms[index % len(terms)] for index in outcome.undetermined]:
         notes.append(
             f"the data cannot tell the effect of {terms_in_words(named)}, so the model's coefficients for them are no "
             "estimates. Such a term follows from other columns, is compared within no site, or separates the outcomes. "
             "Remedy: none for predictions; else ignore a column, or merge categories"
+        )
+    if named := [terms[index % len(terms)] for index in outcome.held]:
+        notes.append(
+            f"nearly all sites show an effect of {terms_in_words(named)} that the fit of their sums has lost or "
+            "reversed. A site with unusual rows can cause that, and so can false sums. The model keeps the sites' sign "
+            "with a small size, so it may predict worse. Remedy: take the size from `p2pnode estimates`, and check the "
+            "model's scores at each site"
         )
     return notes
 

@@ -2,5 +2,6 @@
 
 The network's rule and `matrices` bound a liar's pull by its length, and so grant it the same room in every direction.
 Without masks, `term_pulls` narrows that room for each term, and `clear_effects` keeps the signs on which the honest
-sites agree. Under masks, `false_curvature` keeps a false matrix from stopping the fit.
+sites agree, unless `pooled_fits` reverse them. Under masks, `false_curvature` keeps a false matrix from
+stopping the fit.
 """

@@ -6,23 +6,18 @@ show one on the same side, they may be all the honest sites, and the model keeps
 enlarge the share, or choose the side, because these sites include an honest one that shows at least as much.
 
 Pooled rows may honestly reverse what each site shows, which is Simpson's paradox. The model follows them if the
-reversal remains without any f sites, because then it is also that of the honest sites alone.
+reversal remains without any f sites, because then it is also that of the honest sites alone; see `pooled_fits`.
+Otherwise no member can tell the sites that cause the reversal from liars.
 """
-
-import math
-from collections.abc import Iterator
-from itertools import combinations
-from typing import NamedTuple
 
 import numpy as np
 
-from p2pnode.aggregation.reproducible import total
 from p2pnode.config.data_schema import DataSchema
-from p2pnode.config.newton import coefficients_of, regression_of
+from p2pnode.config.newton import coefficients_of
 from p2pnode.sitedata.statistics import Numbers
-from p2pnode.sitedata.tables.regression import algebra, matrices
+from p2pnode.sitedata.tables.regression import algebra
+from p2pnode.sitedata.tables.regression.defence.pooled_fits import PooledFits
 from p2pnode.sitedata.tables.regression.model_fit import ModelFit, fit_in_one_place
-from p2pnode.sitedata.tables.regression.newton import damped_factor
 from p2pnode.sitedata.tables.regression.site_model import SiteModel
 
 _CLEAR = 3.0
@@ -31,24 +26,7 @@ _CLEAR = 3.0
 _KEPT_SHARE = 0.1
 """The model keeps this share of what the sites show. More would also move the models of honest sites that differ."""
 
-_UNDERRATED = 3.0
-"""The way to an estimate may be so many times as long as one Newton step, unless the regression is linear.
-
-A liar can shift the intercept to where the honest rows have more curvature than at their own estimate.
-"""
-
-_SUBSETS_MAX = 128
-"""If there are more ways to leave out f sites, none is tried, and the model keeps the sites' sign."""
-
 _SWEEPS = 20
-
-
-class Sums(NamedTuple):
-    """Each site's gradient and information matrix at the fit's anchor, and the ceiling that these matrices had."""
-
-    gradients: Numbers
-    information: Numbers
-    ceiling: Numbers
 
 
 def shown_by(site: SiteModel, schema: DataSchema, contrasts: Numbers) -> Numbers:
@@ -63,39 +41,24 @@ def shown_by(site: SiteModel, schema: DataSchema, contrasts: Numbers) -> Numbers
     return np.asarray(np.sign(effects) * np.maximum(np.abs(effects) - _CLEAR * np.sqrt(variances), 0))
 
 
-def correction(fit: ModelFit, contrasts: Numbers, shown: Numbers, sums: Sums | None, f: int) -> Numbers:
-    """Returns a short move from the fit's point, after which the clear effects have their signs.
+def keep_signs(fit: ModelFit, contrasts: Numbers, shown: Numbers, pooled: PooledFits, f: int) -> bool:
+    """Sets the fit's `correction` and `held`. Returns whether further rounds of the pooled fits could change them.
 
     Args:
         shown: what each of more than 2f sites has stated as its `shown_by`.
-        sums: None if the round's sums are not those of the anchor.
     """
     ordered = np.sort(shown, axis=0)
     agreed = np.maximum(ordered[f], 0) + np.minimum(ordered[-1 - f], 0)
     signed, floors = (contrasts * np.sign(agreed))[:, agreed != 0], _KEPT_SHARE * np.abs(agreed[agreed != 0])
-    effects = algebra.times(signed.T, fit.point)
-    if (effects >= floors).all():
-        return np.zeros(fit.size)
-    if sums is not None and _tell_of_pooled_rows(sums, f):
-        rises = np.max([algebra.times(signed.T, step) for step in _steps_without(fit, sums, f)], axis=0)
-        stretch = 1.0 if regression_of(fit.schema) == "linear" else _UNDERRATED
-        floors = np.minimum(floors, effects + stretch * np.maximum(rises, 0))
-    return _raised(fit.point, fit.factor, signed[:, floors > 0], floors[floors > 0]) - fit.point
-
-
-def _tell_of_pooled_rows(sums: Sums, f: int) -> bool:
-    """Returns whether the sums can stand for pooled rows. A site that has lowered its own counts for too few."""
-    are_few = math.comb(len(sums.information), f) <= _SUBSETS_MAX
-    return are_few and all(matrices.passes(one, 0.99 * sums.ceiling) for one in sums.information)
-
-
-def _steps_without(fit: ModelFit, sums: Sums, f: int) -> Iterator[Numbers]:
-    """Yields the Newton step of each set of all but f sites."""
-    sites = len(sums.gradients)
-    for others in map(list, combinations(range(sites), sites - f)):
-        factor = damped_factor(total(sums.information[others]) + np.diag(fit.prior))
-        assert factor is not None, "the prior outweighs the rounding errors of matrices that have passed"
-        yield algebra.solve(factor, total(sums.gradients[others]) - fit.prior * fit.search.anchor)
+    effects, *ends = (algebra.times(signed.T, point) for point in (fit.point, *pooled.ends))
+    largest = np.max([effects, *ends], axis=0)
+    if pooled.have_ended:
+        signed, effects, floors = signed[:, largest > 0], effects[largest > 0], np.minimum(floors, largest)[largest > 0]
+    fit.correction[:], fit.held[:] = 0, 0
+    if (is_short := effects < floors).any():
+        fit.correction[:] = _raised(fit.point, fit.factor, signed, floors) - fit.point
+        fit.held[[_own_input(contrast) for contrast in signed.T[is_short]]] = 1
+    return not pooled.have_ended and bool((largest < floors).any())
 
 
 def _raised(point: Numbers, factor: Numbers, signed: Numbers, floors: Numbers) -> Numbers:
@@ -107,8 +70,13 @@ def _raised(point: Numbers, factor: Numbers, signed: Numbers, floors: Numbers) -
     for _ in range(_SWEEPS):
         for contrast, move, floor in zip(signed.T, moves.T, floors, strict=True):
             point += move * (max(floor - algebra.dot(contrast, point), 0) / algebra.dot(contrast, move))
-    # Terms of correlated columns undo each other's moves. But a term's last input belongs to no other term.
+    # Terms of correlated columns undo each other's moves, so the rest is made up where no other term notices it.
     for contrast, floor in zip(signed.T, floors, strict=True):
-        own = np.flatnonzero(contrast)[-1]
+        own = _own_input(contrast)
         point[own] += contrast[own] * max(floor - algebra.dot(contrast, point), 0)
     return point
+
+
+def _own_input(contrast: Numbers) -> int:
+    """Returns the coefficient that belongs to no other term. A category's other one is that of its reference."""
+    return int(np.flatnonzero(contrast)[-1])

@@ -185,7 +185,7 @@ def test_liar_that_feigns_an_overshoot_has_each_step_cut_only_once():
 @pytest.mark.parametrize("f", [1, 2, 3])
 def test_no_statements_of_f_liars_choose_the_sum_or_its_tolerance(f):
     """A liar that could widen the tolerance would end the fit wherever it likes."""
-    section, random = PlainRounds(logistic_rows([30], [1, 0]), f).section, np.random.default_rng(f)
+    section, random = PlainRounds(logistic_rows([30] * 4, [1, 0]), f).section, np.random.default_rng(f)
     for _ in range(40):
         n = random.integers(2 * f + 1, 3 * f + 2)
         statements = random.uniform(-1, 1, (n, section.format.length))

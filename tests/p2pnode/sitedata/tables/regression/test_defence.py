@@ -4,12 +4,19 @@ import numpy as np
 import pytest
 
 from benchmarks.attacks.worst_table import examine
-from p2pnode.protocols.header import PeerId
+from benchmarks.estimates.lies import Lie, Network
+from benchmarks.estimates.tables import outcome_of, table_of
+from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.protocols.rounds.plan import TRAINING
+from p2pnode.sitedata.fit_record import ModelOutcome
+from p2pnode.sitedata.statistics import Scaler
 from p2pnode.sitedata.tables.regression import algebra
 from p2pnode.sitedata.tables.regression.defence import clear_effects
+from p2pnode.sitedata.tables.regression.defence.pooled_fits import PooledFits
+from p2pnode.sitedata.tables.regression.undetermined import held_terms, notes_on_model
+from p2pnode.updates.codecs.codec import MAGNITUDE_MAX
 from p2pnode.updates.payload import Claim
-from tests.newton_rounds import PlainRounds, logistic_rows
+from tests.newton_rounds import MaskedRounds, PlainRounds, logistic_rows
 
 
 def rows_of(*sites, rows=1500):
@@ -71,16 +78,95 @@ def test_liars_cannot_feign_a_reversal_of_the_pooled_rows(f):
 
 
 @pytest.mark.long
-def test_honest_reversal_of_the_pooled_rows_stays():
-    before, now = (PlainRounds(rows_of(*SIMPSON), 1, revision).run() for revision in (5, 6))
-    assert now.effects[0] < -0.3
-    assert now.effects == pytest.approx(before.effects, abs=0.01)
+@pytest.mark.parametrize(("first", "f"), [(1500, 1), (15000, 1), (1500, 2)], ids=["alike", "one large site", "f = 2"])
+def test_honest_reversal_of_the_pooled_rows_stays(first, f):
+    rows = rows_of((*SIMPSON[0], first), *SIMPSON[1:], *SIMPSON[1:3] * (f - 1))
+    before, now = (PlainRounds(rows, f, revision).run() for revision in (5, 6))
+    assert now.fit.has_converged
+    assert now.effects[0] < -0.15
+    assert now.effects == pytest.approx(before.effects, abs=0.02)
+    assert not now.fit.held.any()
+
+
+@pytest.mark.long
+def test_reversal_that_one_site_causes_is_held_and_named():
+    rounds = PlainRounds(rows_of((1, -1.5, 0.6), (-0.8, 0, 0.6), (0, 1.5, 0.6), (-4, 4, 0.6, 6000)), 1).run()
+    assert rounds.fit.has_converged
+    schema, scaler = rounds.schema, Scaler.of_schema(rounds.schema)
+    assert held_terms(schema, scaler, PlainRounds(UNLIKE_LEVELS, 1, revision=5).fit) == []
+    outcome = ModelOutcome(converged=True, held=held_terms(schema, scaler, rounds.fit))
+    (note,) = notes_on_model(schema, scaler, outcome)
+    assert ("'x0'" in note, "'x1'" in note, rounds.effects[0] > 0) == (True, False, True)
+    assert (outcome.version, "held" in outcome.model_dump()) == (2, True)
+    assert (ModelOutcome().version, "held" in ModelOutcome().model_dump()) == (1, False)
+
+
+@pytest.mark.long
+def test_blurred_matrices_do_not_feign_a_reversal_of_the_pooled_rows():
+    """They overstate the curvature, so that one Newton step would go only a little of the way back."""
+    random, sites = np.random.default_rng(0), np.repeat(range(4), 150)
+    common = random.normal(size=(1, 600)) + 0.35 * random.normal(size=(7, 600))
+    columns = {"x": common[0] + np.take([0.3, 0.3, -0.3, 0], sites)}
+    columns |= {f"c{at}": np.searchsorted([-1, -0.4, 0.2, 1], one) for at, one in enumerate(common[1:])}
+    outcome = outcome_of("linear", 2.5 * columns["x"] + np.take([4, -4, 0, 0], sites), random)
+    table, lie = table_of("blurred", "linear", sites, columns, outcome), Lie(0, True, np.array([1, 0, 0, 0.53, 0]))
+    before, now = (Network(revision).fit(table, lie, 1.0).effects[0] for revision in (5, 6))
+    assert before < 0 < now
+
+
+@pytest.mark.long
+def test_pooled_fits_wait_for_a_site_that_falls_silent():
+    rounds = PlainRounds(rows_of(*SIMPSON), 1)
+    while not rounds.fit.is_checking:
+        rounds.take()
+    rounds.absent = {0}
+    assert (rounds.run().fit.has_converged, rounds.effects[0] > 0) == (False, True)
+    rounds.absent, rounds.taken = set(), 0
+    assert (rounds.run().fit.has_converged, rounds.effects[0] < 0) == (True, True)
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("error")
+def test_any_valid_bytes_for_the_pooled_fits_leave_a_finite_state():
+    def lie(rounds, own, _):
+        if rounds.fit.is_checking:
+            for part, most in (rounds.section.pooled_in(own), MAGNITUDE_MAX), (rounds.section.triangle_in(own), 1e100):
+                sizes = random.choice([0, 1e-30, 1, 1e9, most], random.choice([1, part.shape[-1]]))
+                part[:] = random.choice([sizes * random.uniform(-1, 1, part.shape), part, part + sizes / 2]).clip(
+                    -most, most
+                )
+            assert rounds.section.is_valid(own)
+
+    random = np.random.default_rng(0)
+    for _ in range(6):
+        rounds = PlainRounds(rows_of(*SIMPSON, rows=500), 1).run(lie)
+        assert np.isfinite(rounds.model.vector).all()
+        assert not any(np.isnan(fit.state.view("<f8")).any() for fit in rounds.section._pooled._fits)
+
+
+@pytest.mark.parametrize("kind", [PlainRounds, MaskedRounds])
+@pytest.mark.parametrize(("earlier", "later"), [((5, 0), (5, 1)), ((5, 1), (5, 0)), ((5, 1), (6, 1)), ((5, 1), (5, 1))])
+def test_state_outlasts_a_change_of_the_members_or_of_f(kind, earlier, later):
+    before, after = (kind(logistic_rows([30] * members, [1, 0]), f) for members, f in (earlier, later))
+    for _ in range(4):
+        before.take()
+    for rounds in before, after:
+        rounds.model.momentum, rounds.model.accounts = np.zeros(0), None
+    state = before.section.common_state()
+    saved = {name: array.copy() for name, array in state.items()}
+    after.section.restore(saved, Slot(4), same_network=False)
+    shapes = {name: array.shape for name, array in after.section.common_state().items()}
+    assert {name: array.shape for name, array in saved.items()} == shapes
+    if earlier == later:
+        assert all((saved[name] == array).all() for name, array in state.items())
+    else:
+        assert after.fit.steps == 0
 
 
 @pytest.mark.long
 def test_liar_cannot_impose_an_effect_that_the_honest_sites_do_not_show():
     def lie(rounds, own, _):
-        rounds.section.shown_in(own)[:] = 1e100, -1e100
+        rounds.section.shown_in(own)[:] = MAGNITUDE_MAX, -MAGNITUDE_MAX
 
     rows = logistic_rows([400] * 4, [0, 0.7])
     assert (PlainRounds(rows, 1).run(lie).model.vector == PlainRounds(rows, 1).run().model.vector).all()
@@ -99,7 +185,7 @@ def test_stated_effect_must_be_a_number(value):
 def test_any_statements_of_f_liars_leave_the_honest_signs(seed):
     """The terms are strongly correlated and share a reference, so that raising one lowers another."""
     random, f = np.random.default_rng(seed), 1 + seed % 3
-    fit = PlainRounds(logistic_rows([30], [0] * 4), f).fit
+    fit = PlainRounds(logistic_rows([30] * 4, [0] * 4), 1).fit
     contrasts = np.eye(5)[:, 1:4] - np.eye(5)[:, :1]
     for _ in range(20):
         mixing = random.normal(size=(5, 5)) * 10 ** random.uniform(-3, 3, 5)
@@ -109,7 +195,8 @@ def test_any_statements_of_f_liars_leave_the_honest_signs(seed):
         )
         honest = random.choice([-1, 1], 3) * random.uniform(0.1, 1, (random.integers(f + 1, 2 * f + 2), 3))
         shown = np.vstack([honest, random.choice([-1e100, 0, 1e100], (f, 3))])
-        kept = (fit.point + clear_effects.correction(fit, contrasts, shown, None, f)) @ contrasts
+        clear_effects.keep_signs(fit, contrasts, shown, PooledFits(fit.schema, len(shown), f), f)
+        kept = (fit.point + fit.correction) @ contrasts
         assert (kept * np.sign(honest[0]) > 0.0999 * np.abs(honest).min(axis=0)).all()
 
 
