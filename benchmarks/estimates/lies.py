@@ -73,7 +73,7 @@ class Lie:
         section.format.encode(np.append(pull, 0).astype(np.float32), Claim(), own[: section.format.nbytes])
         if isinstance(section, GuardedNewtonSection):
             section.shown_in(own)[:] *= -1
-            section.pooled_in(own)[:, :-1] += section.pooled_in(own).any(axis=1)[:, None] * pull
+            section.pooled_in(own)[:, :-1] += np.outer(section.pooled_in(own).any(axis=1), pull)
         if abs(matrix) > 0.25 and (ceiling := section.ceiling) is not None:
             false = max(0, 1.5 * matrix) * ceiling if matrix < 0.75 else 1e12 * np.outer(contrast, contrast)
             section.triangle_in(own)[:] = algebra.triangle(matrices.lowered(contrast, false, ceiling)[1])

@@ -9,6 +9,7 @@ from typing import Any, Self, TypeAlias
 
 import numpy as np
 
+from p2pnode.arrays.vectors import Vector
 from p2pnode.config.consensus import REVISION
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.config.genesis import Genesis
@@ -26,7 +27,6 @@ from p2pnode.node.rounds.replica import Payload
 from p2pnode.node.rounds.replica_config import RoundTerms
 from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.protocols.rounds.plan import TRAINING
-from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.model import layer_sizes
 from p2pnode.sitedata.tables.regression.model_fit import ModelFit
 from p2pnode.sitedata.tables.regression.site_model import SiteModel
@@ -120,7 +120,7 @@ class MaskedRounds(Rounds):
 
     def __init__(self, schema: DataSchema, sites: Sequence[SiteModel], f: int, revision: int = REVISION) -> None:
         super().__init__(schema, sites, f, revision)
-        self._scheme, self._vectors = Scheme(len(sites), f, 1, masked_length(schema)), list[Numbers]()
+        self._scheme, self._vectors = Scheme(len(sites), f, 1, masked_length(schema)), list[Vector]()
         self._random = np.random.default_rng(0).bytes
         member, take = _stub(scheme=self._scheme), lambda _, vector, *__: self._vectors.append(vector)
         self._masked = _stub(nbytes=1, member=member, bound=np.zeros(1), take=take)

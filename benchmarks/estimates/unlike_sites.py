@@ -114,7 +114,7 @@ def effects_of(weights: np.ndarray, table: Table, scaler: Scaler) -> Numbers:
 def _in_own_units(table: Table, scaler: Scaler) -> Numbers:
     terms, outputs = [*terms_of(table, scaler)], model_shape(table.schema)[0]
     unit = scaler.scale[-1] if table.kind == "linear" else 1.0
-    return contrasts(table.schema, terms, outputs) * np.tile([unit / term.scale for term in terms], outputs)
+    return np.asarray(contrasts(table.schema, terms, outputs) * np.tile([unit / one.scale for one in terms], outputs))
 
 
 def _table(random: np.random.Generator, name: str, kind: str, rows_max: int) -> Table:

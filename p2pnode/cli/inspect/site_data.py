@@ -160,5 +160,7 @@ def coefficients(
     result = {"coefficients": found, "converged": converged, **_left_out(model)}
     print_result(result, lambda _: coefficient_table(found), as_json=as_json)
     notes = [_APPROXIMATE] if loaded.outcome is None else notes_on_model(loaded.schema, loaded.scaler, loaded.outcome)
+    if loaded.outcome is not None and loaded.outcome.estimates is not None:
+        notes.append("one site can move these coefficients far. For effects, `p2pnode estimates` has safe intervals")
     for note in notes:
         print_status("[yellow]note[/]", note)

@@ -54,7 +54,7 @@ class NewtonSection(UpdateSection):
         is_longer = int.from_bytes(saved[_STEPS].tobytes(), "little") < steps
         self._fit.state[:], self._run.converged_after[:] = saved[_FIT], saved[_ROUNDS].view("<i8")
         earlier_defence = saved.pop(_DEFENCE, None)
-        if self._defence is not None and not has_others:
+        if self._defence is not None and earlier_defence is not None and not has_others:
             self._defence[:] = earlier_defence
         elif self._fit.is_checking:
             self._fit.is_checking = False

@@ -145,7 +145,7 @@ def of_moves(terms: Sequence[TermJson], *, is_linear: bool) -> Iterator[str]:
         yield (
             f"leaving out one site moves an estimate by more than {MOVE_MIN} standard errors: "
             f"{'; '.join(largest.values())}. The sites may differ in their patients or their coding, or some sums may "
-            "be false. Remedy: report the estimates without each site too, which `p2pnode report` shows"
+            "be false. Remedy: publish the estimates without each site too, which the HTML report lists"
         )
 
 

@@ -161,6 +161,30 @@ def test_run_that_is_too_short_says_so_and_goes_on_with_more_steps_or_other_memb
     assert read_estimates(homes[0])["terms"][0]["estimate"] == pytest.approx(earlier["without"]["c"]["estimate"])
 
 
+def test_model_keeps_the_sign_that_one_site_reverses_and_says_so_until_f_becomes_0(call, tmp_path):
+    """The slope is 0.5 at each site, but the last one makes it negative in the pooled rows."""
+    random, tables = np.random.default_rng(0), []
+    for site, (mean, level) in enumerate([(-1, 3), (1, 3), (0, -3), (0, 0), (3, -6)]):
+        dose = random.normal(mean, 1, 300).round(2)
+        pd.DataFrame({"dose": dose, "pain": (level + dose / 2 + random.normal(size=300)).round(2)}).to_csv(
+            file := tmp_path / f"{site}.csv", index=False
+        )
+        tables.append(f"--table={file}")
+    options = "--target=pain", "--no-compare", "--f=1", "--steps=32"
+    assert call("init", tmp_path / "net", *places("abcde"), *tables, *options)[0] == 0
+    homes = homes_in(tmp_path / "net", "abcde")
+    assert any("keeps the sites' sign" in note for note in train(homes)[0].data_notes)
+    model = TableModel.load(homes[0].model)
+    assert (model.outcome.converged, model.outcome.held, model.coefficients()[1].value > 0) == (True, [0], True)
+    assert "keeps the sites' sign" in " ".join(call("coefficients", homes[0].model)[2].split())
+    assert read_estimates(homes[0])["terms"][0]["holds"]
+
+    change(homes, f=0, steps=40)
+    train(homes)
+    model = TableModel.load(homes[0].model)
+    assert (model.outcome.converged, model.outcome.held, model.coefficients()[1].value < -0.5) == (True, [], True)
+
+
 @pytest.mark.parametrize("option", ["--lr=0.5", "--keep-best", "--average-samples=0", "--recipe=trimmed"])
 def test_option_of_gradient_descent_is_obeyed_and_the_owner_is_told_its_price(init, option):
     homes, told = init(option)
