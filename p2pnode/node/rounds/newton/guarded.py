@@ -20,6 +20,9 @@ from p2pnode.sitedata.tables.regression.terms import effect_contrasts
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX
 from p2pnode.updates.common_model import CommonModel
 
+_UNLOWERED = 1e30
+"""The ceiling while the fit is checked. No honest matrix reaches it, but one that no rows can have is still refused."""
+
 
 class GuardedNewtonSection(PlainNewtonSection):
     """Adds the defences of `regression.defence`. It is for f ≥ 1, since revision 6.
@@ -31,13 +34,18 @@ class GuardedNewtonSection(PlainNewtonSection):
     def __init__(self, run: NewtonRun, model: CommonModel, training: LocalTraining, terms: RoundTerms) -> None:
         self._contrasts = effect_contrasts(run.fit.schema)
         self._pooled = PooledFits(run.fit.schema, len(terms.names), terms.f)
-        self._defence, self._own_effects = self._pooled.state, WeakKeyDictionary[SiteModel, Numbers]()
+        self._own_effects = WeakKeyDictionary[SiteModel, Numbers]()
         self._further_bytes = 4 * (self._contrasts.shape[1] + math.prod(self._pooled.shape))
         super().__init__(run, model, training, terms, self._further_bytes)
+        self._shown = np.zeros((len(terms.names), self._contrasts.shape[1]))
+        """The effects that each member has stated last. They also count in a round that lacks the member."""
+        self._has_shown = np.zeros(len(terms.names), np.uint8)
+        self._defence = {"pooled": self._pooled.state, "shown": self._shown.reshape(-1).view(np.uint8)}
+        self._defence["has_shown"] = self._has_shown
 
     @property
     def ceiling(self) -> Numbers | None:
-        return None if self._fit.is_checking else super().ceiling
+        return _UNLOWERED * np.eye(self._fit.size) if self._fit.is_checking else super().ceiling
 
     def shown_in(self, part: Payload) -> Numbers:
         """Returns a view of the effects that a member's own rows show; see `clear_effects`."""
@@ -66,16 +74,19 @@ class GuardedNewtonSection(PlainNewtonSection):
         if fit.is_checking:
             self._aggregate(shortened)  # This only sets the contributions, which list the members that do not abstain.
             matrix_of = dict(zip(parts, stated, strict=True))
-            self._pooled.receive({one: (self.pooled_in(parts[one]), matrix_of[one]) for one in self.contributions})
+            sums = {int(one): (self.pooled_in(parts[one]), matrix_of[one]) for one in self.contributions}
+            self._pooled.receive(fit.point, sums)
         else:
             super()._advance(parts, shortened, stated)
             self._pooled.forget()
-        shown = np.array([*map(self.shown_in, parts.values())], np.float64)
+        for member in self.contributions:
+            self._shown[member], self._has_shown[member] = self.shown_in(parts[member]), 1
+        shown = self._shown[self._has_shown > 0]
         is_open = clear_effects.keep_signs(fit, self._contrasts, shown, self._pooled, self._f)
         if fit.is_checking:
             fit.is_checking = is_open
         elif fit.has_converged and is_open and self._pooled.shape[0]:
-            self._pooled.begin(fit.point, [*self.contributions])
+            self._pooled.begin(fit.point, self.contributions.keys())
             fit.is_checking = True
         for member, used in self.contributions.items():
             self.contributions[member] = used._replace(share=used.share and used.share * factors[member])

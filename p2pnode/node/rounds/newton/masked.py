@@ -62,7 +62,7 @@ class MaskedNewtonSection(NewtonSection):
         self._in_triangle = algebra.triangle(np.where(np.eye(run.fit.size), 1.0, math.sqrt(2)))
         """With these factors, a triangle is as long as its whole matrix."""
         self._ridge = Ridge(self._scheme.f) if run.fit.guards_terms else None
-        self._defence = None if self._ridge is None else self._ridge.state
+        self._defence = {} if self._ridge is None else {"ridge": self._ridge.state}
 
     def write(self, slot: Slot, hurry: Callable[[], bool], out: Payload) -> None:
         vector = np.zeros(self._scheme.length, np.float32)

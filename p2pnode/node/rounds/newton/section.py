@@ -14,8 +14,8 @@ from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.updates.common_model import CommonModel
 
 _FIT, _STUDY, _MEMBERS, _STEPS, _ROUNDS = "newton", "study", "newton_members", "newton_steps", "newton_rounds"
-_DEFENCE = "newton_defence"
-"""Names in a checkpoint."""
+_DEFENCE = "newton_defence_"
+"""Names in a checkpoint. The last is a prefix."""
 
 
 class NewtonSection(UpdateSection):
@@ -25,15 +25,14 @@ class NewtonSection(UpdateSection):
     members. The study is then taken up again, or with other members begins anew.
     """
 
-    _defence: Payload | None = None
-    """The state of a defence of single terms, if the network has one. Its size depends on the members and on f."""
-
     def __init__(self, run: NewtonRun, model: CommonModel, training: LocalTraining, nbytes: int) -> None:
         super().__init__(model, nbytes)
         self._run, self._fit, self._training = run, run.fit, training
         members = json.dumps([run.genesis.f, *(member.name for member in run.genesis.members)])
         self._members = np.frombuffer(blake3.blake3(members.encode()).digest(), np.uint8).copy()
         self._steps = np.array([run.genesis.training.steps], "<i8").view(np.uint8)
+        self._defence: dict[str, Payload] = {}
+        """The state of any defences of single terms, by name. Other members, or another f, begin with an empty one."""
 
     @property
     def stops_training(self) -> bool:
@@ -53,11 +52,12 @@ class NewtonSection(UpdateSection):
         steps, has_others = self._run.genesis.training.steps, not np.array_equal(saved[_MEMBERS], self._members)
         is_longer = int.from_bytes(saved[_STEPS].tobytes(), "little") < steps
         self._fit.state[:], self._run.converged_after[:] = saved[_FIT], saved[_ROUNDS].view("<i8")
-        earlier_defence = saved.pop(_DEFENCE, None)
-        if self._defence is not None and earlier_defence is not None and not has_others:
-            self._defence[:] = earlier_defence
-        elif self._fit.is_checking:
-            self._fit.is_checking = False
+        for name in [name for name in saved if name.startswith(_DEFENCE)]:
+            earlier = saved.pop(name)
+            if not has_others:
+                self._defence[name.removeprefix(_DEFENCE)][:] = earlier
+        if has_others and self._fit.is_checking:
+            self._fit.abandon_check()
         if position.step < steps and (has_others or (is_longer and self._fit.has_converged)):
             self._fit.restart(saved[MODEL])
             self._run.converged_after.fill(0)
@@ -81,5 +81,6 @@ class NewtonSection(UpdateSection):
     def _of_newton(self) -> Arrays:
         run = self._run
         of_network = {_MEMBERS: self._members, _STEPS: self._steps, _ROUNDS: run.converged_after.view(np.uint8)}
-        optional = {_STUDY: None if run.study is None else run.study.state, _DEFENCE: self._defence}
-        return {_FIT: self._fit.state} | of_network | {name: one for name, one in optional.items() if one is not None}
+        of_study = {} if run.study is None else {_STUDY: run.study.state}
+        of_defence = {_DEFENCE + name: state for name, state in self._defence.items()}
+        return {_FIT: self._fit.state} | of_network | of_study | of_defence

@@ -140,6 +140,10 @@ class ModelFit:
     def is_checking(self, waits: bool) -> None:
         self._record["stage"] = _Stage.CHECKING if waits else _Stage.CONVERGED
 
+    def abandon_check(self) -> None:
+        """Returns to the search, so that the next round ends it again."""
+        self._record["stage"] = _Stage.WITH_PRIOR
+
     @property
     def steps(self) -> int:
         """Returns the number of Newton steps so far."""

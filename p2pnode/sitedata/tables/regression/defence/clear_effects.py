@@ -14,6 +14,7 @@ import numpy as np
 
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.config.newton import coefficients_of
+from p2pnode.protocols.committee import honest_majority_quorum
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.regression import algebra
 from p2pnode.sitedata.tables.regression.defence.pooled_fits import PooledFits
@@ -45,9 +46,9 @@ def keep_signs(fit: ModelFit, contrasts: Numbers, shown: Numbers, pooled: Pooled
     """Sets the fit's `correction` and `held`. Returns whether further rounds of the pooled fits could change them.
 
     Args:
-        shown: what each of more than 2f sites has stated as its `shown_by`.
+        shown: what each site has stated as its `shown_by`. Fewer than 2f+1 sites agree on nothing.
     """
-    ordered = np.sort(shown, axis=0)
+    ordered = np.sort(shown if len(shown) >= honest_majority_quorum(f) else np.zeros((f + 1, shown.shape[1])), axis=0)
     agreed = np.maximum(ordered[f], 0) + np.minimum(ordered[-1 - f], 0)
     signed, floors = (contrasts * np.sign(agreed))[:, agreed != 0], _KEPT_SHARE * np.abs(agreed[agreed != 0])
     effects, *ends = (algebra.times(signed.T, point) for point in (fit.point, *pooled.ends))

@@ -8,7 +8,7 @@ lowers. The matrix shapes only the path of a fit, and `newton.Secants` corrects 
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from itertools import combinations
 
 import numpy as np
@@ -20,8 +20,11 @@ from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.regression.model_fit import ModelFit
 from p2pnode.sitedata.tables.regression.site_model import SiteModel
 
-_CLOSE = 0.02
+_CLOSE = 0.2
 """The length of a step, in standard errors, below which a fit has ended. Only the signs of its terms matter."""
+
+_PATIENCE = 4
+"""A member takes part until it has been absent from so many rounds in a row."""
 
 
 class PooledFits:
@@ -39,7 +42,7 @@ class PooledFits:
         self.shape, start = (len(self._sets), size + 1), np.zeros(size, np.float32)
         of_fit = len(ModelFit(schema, start, robust=False).state)
         self.state = np.zeros(len(self._sets) * (of_fit + 1) + members, np.uint8)
-        of_fits, self._has_ended, self._takes_part = np.split(self.state, [len(self._sets) * of_fit, -members])
+        of_fits, self._has_ended, self._patience = np.split(self.state, [len(self._sets) * of_fit, -members])
         self._fits = [ModelFit(schema, start, robust=False, state=state) for state in of_fits.reshape(-1, of_fit)]
 
     @property
@@ -52,10 +55,10 @@ class PooledFits:
         """Returns the coefficients of each fit that has ended."""
         return [fit.search.trial for fit, has_ended in zip(self._fits, self._has_ended, strict=True) if has_ended]
 
-    def begin(self, point: Numbers, members: list[int]) -> None:
-        """Starts all fits at this point, for the rows of these members. A fit then waits for each of its own."""
+    def begin(self, point: Numbers, members: Collection[int]) -> None:
+        """Starts all fits at this point, for the rows of these members."""
         self.forget()
-        self._takes_part[members] = 1
+        self._patience[[*members]] = _PATIENCE
         for fit in self._fits:
             fit.start_at(point)
 
@@ -65,14 +68,24 @@ class PooledFits:
     def statements(self, site: SiteModel) -> Numbers:
         """Returns a site's `ModelFit.statement` for each fit, and zeros for those that have ended."""
         found = np.zeros(self.shape)
-        for index in np.flatnonzero(self._has_ended == 0):
-            found[index] = self._fits[index].statement(site)
-        return found
+        with np.errstate(all="ignore"):  # A liar steers the fits that contain it, but must not make a payload invalid.
+            for index in np.flatnonzero(self._has_ended == 0):
+                found[index] = self._fits[index].statement(site)
+        return np.nan_to_num(found)
 
-    def receive(self, sums: Mapping[int, tuple[Numbers, Numbers]]) -> None:
-        """Advances each fit whose members have all sent their `statements` and their matrix."""
+    def receive(self, point: Numbers, sums: Mapping[int, tuple[Numbers, Numbers]]) -> None:
+        """Advances each fit whose members have all sent their `statements` and their matrix.
+
+        If a further member answers, or one no longer takes part, all fits begin anew at the `point`.
+        """
+        before = self._patience > 0
+        self._patience[before] -= 1
+        self._patience[[*sums]] = _PATIENCE
+        if ((self._patience > 0) != before).any():
+            self.begin(point, np.flatnonzero(self._patience).tolist())
+            return
         for index in np.flatnonzero(self._has_ended == 0):
-            fit, members = self._fits[index], [one for one in self._sets[index] if self._takes_part[one]]
+            fit, members = self._fits[index], [one for one in self._sets[index] if self._patience[one]]
             if not sums.keys() >= {*members}:
                 continue
             if fit.take_gradient(total(np.array([sums[one][0][index] for one in members], np.float64))):

@@ -39,6 +39,14 @@ def pulling(*direction):
     return lie
 
 
+def until_checking(rounds):
+    for _ in range(rounds.rounds):
+        if not rounds.fit.is_checking:
+            rounds.take()
+    assert rounds.fit.is_checking
+    return rounds
+
+
 UNLIKE_LEVELS = rows_of((-2, 0, 0.25), (-0.5, 0, 0.25), (1, 0, 0.25), (-0.5, 0, -4), rows=5000)
 SIMPSON = [(2, -2, 0.4), (1, -1, 0.4), (0, 0, 0.4), (-1, 1, 0.4), (-2, 2, 0.4)]
 
@@ -115,14 +123,41 @@ def test_blurred_matrices_do_not_feign_a_reversal_of_the_pooled_rows():
 
 
 @pytest.mark.long
-def test_pooled_fits_wait_for_a_site_that_falls_silent():
-    rounds = PlainRounds(rows_of(*SIMPSON), 1)
-    while not rounds.fit.is_checking:
-        rounds.take()
-    rounds.absent = {0}
-    assert (rounds.run().fit.has_converged, rounds.effects[0] > 0) == (False, True)
-    rounds.absent, rounds.taken = set(), 0
+def test_pooled_fits_go_on_without_a_site_that_falls_silent():
+    rounds = until_checking(PlainRounds(rows_of(*SIMPSON), 1))
+    rounds.absent = {2}
     assert (rounds.run().fit.has_converged, rounds.effects[0] < 0) == (True, True)
+
+
+@pytest.mark.long
+def test_pooled_fits_begin_anew_with_an_honest_site_that_was_late():
+    """The first two sites alone have a reversal, but not with the third."""
+    rows = rows_of((1.5, -1.5, 0.6), (-1.5, 1.5, 0.6), (0, 0, 0.6, 9000), (-3, 3, 0.6))
+    assert PlainRounds(rows[:2], 0).run().effects[0] < 0 < PlainRounds(rows[:3], 0).run().effects[0]
+    rounds = PlainRounds(rows, 1)
+    rounds.absent = {2}
+    until_checking(rounds).absent = set()
+    assert (rounds.run().fit.has_converged, rounds.effects[0] > 0) == (True, True)
+
+
+@pytest.mark.long
+def test_effects_of_a_late_site_still_count_beside_the_zeros_of_one_that_is_left_out():
+    def lie(rounds, own, honest):
+        pulling(-1, 0, 0)(rounds, own, honest)
+        rounds.absent = {1} if rounds.taken else set()
+
+    rounds = PlainRounds(rows_of((0, 0, 0), (1, 0, 0.4), (-1, 0, 0.4), (0, 0, 0.4)), 1)
+    written = rounds._written
+    rounds._written = lambda: (parts := written()) | {0: 0 * parts[0]}
+    rounds.run(lie)
+    assert rounds.fit.point[0] < 0 < rounds.effects[0]
+
+
+@pytest.mark.long
+def test_change_of_the_members_does_not_pass_an_unfinished_check_off_as_converged():
+    before, after = until_checking(PlainRounds(rows_of(*SIMPSON), 1)), PlainRounds(rows_of(*SIMPSON[:4]), 1)
+    after.section.restore(dict(before.section._of_newton()), Slot(before.rounds), same_network=False)
+    assert (after.fit.has_converged, after.fit.is_checking) == (False, False)
 
 
 @pytest.mark.long
@@ -142,6 +177,15 @@ def test_any_valid_bytes_for_the_pooled_fits_leave_a_finite_state():
         rounds = PlainRounds(rows_of(*SIMPSON, rows=500), 1).run(lie)
         assert np.isfinite(rounds.model.vector).all()
         assert not any(np.isnan(fit.state.view("<f8")).any() for fit in rounds.section._pooled._fits)
+
+
+@pytest.mark.long
+def test_liar_cannot_spoil_the_honest_payloads_through_the_factor_of_a_pooled_fit():
+    rounds = until_checking(PlainRounds(rows_of(*SIMPSON), 1))
+    rounds.take(lambda _, own, __: np.negative(rounds.section.triangle_in(own), out=rounds.section.triangle_in(own)))
+    assert rounds.section.contributions[PeerId(4)].share == 0
+    rounds.section._pooled._fits[0].factor[:] = [[1e-200, 0, 0], [1e200, 1e-200, 0], [1e200, 1e200, 1e-200]]
+    assert all(map(rounds.section.is_valid, rounds._written().values()))
 
 
 @pytest.mark.parametrize("kind", [PlainRounds, MaskedRounds])
