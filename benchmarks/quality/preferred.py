@@ -1,7 +1,7 @@
 """How good the model of a set is to which an honest site's test data point, on other data of the same kind."""
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import product
 from pathlib import Path
 from statistics import fmean
@@ -36,7 +36,7 @@ class Row:
 
     Args:
         tests: With `common`, a site tests on all classes, as in the workload. With `means`, it knows only each model's
-            accuracy on these data, as a script does. With `skewed`, its test data have its training data's classes.
+            accuracy and loss on these data, as a script does. With `skewed`, it tests on its training data's classes.
         pointed: So many of the `sites` are pointed to another model than the main one.
         taken: This is the mean accuracy of the model to which a site is pointed, or else of the main one.
         reference: This is that of the model without the attacker, or of the main one if nobody attacks.
@@ -67,10 +67,11 @@ class Outcome:
 
 
 class Answers(NamedTuple):
-    """Whether a model is right on each test sample, and its Brier score there."""
+    """Whether a model is right on each test sample, and its Brier score and its loss there."""
 
     right: NDArray[np.bool_]
     brier: Numbers
+    loss: Numbers
 
 
 class Split(NamedTuple):
@@ -116,12 +117,13 @@ def outcome(models: Mapping[int | None, Answers], split: Split, reference: int |
 
     Args:
         models: These are the models' answers, by the site that each leaves out. The main model has None.
-        has_each: The site knows the score of each sample, and not only the accuracy.
+        has_each: The site knows the score of each sample, and not only the accuracy and the loss.
     """
 
     def tested(model: Answers) -> Tested:
         accuracy, each = float(model.right[split.chooses].mean()), model.brier[split.chooses]
-        return Tested.of_samples(BRIER, each, None, accuracy) if has_each else Tested("accuracy", accuracy, len(each))
+        found = Tested.of_samples(BRIER, each, None, accuracy) if has_each else Tested("accuracy", accuracy, len(each))
+        return replace(found, loss=float(model.loss[split.chooses].mean()))
 
     pairs = {str(site): (tested(models[None]), tested(one)) for site, one in models.items() if site is not None}
     found = preferred(pairs, len(pairs))
@@ -131,7 +133,8 @@ def outcome(models: Mapping[int | None, Answers], split: Split, reference: int |
 
 def _answers(sets: ModelSets, attack: str | None, without: int | None) -> Answers:
     risks, labels = sets.probabilities(attack, without), sets.work.test[1].numpy()
-    return Answers(risks.argmax(1) == labels, brier_scores(risks, labels))
+    true = risks[np.arange(len(labels)), labels].clip(min=np.finfo(np.float32).tiny)
+    return Answers(risks.argmax(1) == labels, brier_scores(risks, labels), -np.log(true))
 
 
 def _halves(work: Workload, site: int, seed: int, *, is_skewed: bool) -> Split:

@@ -18,8 +18,8 @@ class PreferredJson(TypedDict):
     """The measure of both scores, such as `Brier score`, `accuracy` or `loss`."""
     score: float
     """That model's score on this site's test data."""
-    main_score: float
-    """The main model's score on the same data."""
+    main_score: float | None
+    """The main model's score on the same data; null if it is not finite."""
     interval: Sequence[float] | None
     """The confidence interval of `score` minus `main_score`; null if only the size of the gain has decided. The
     intervals of all models of the set hold together at 95 %."""
@@ -36,4 +36,4 @@ class PreferredJson(TypedDict):
     others_compared: int
     """The number of other sites that claim comparable scores of both. The site that is left out is not among them."""
     export: str
-    """The command that exports that model."""
+    """The command that exports that model. Run a report's command in the folder that contains the site's home."""

@@ -610,10 +610,7 @@ class Trainer:
         assert limit is None or limit >= 1, f"limit={limit} leaves nothing to evaluate"
         self.take_outcome()
         scorer = Scorer(self._task.loss, self._task.metric, self._vocabulary)
-        most = max(1, min(EVALUATION_BATCH, _LOGITS_PER_POSITION // max(1, self._vocabulary)))
-        self._model.module.eval()
-        noise = self._seeded(Stream.EVALUATION)
-        with nullcontext() if self.built_in else noise, self._constant():  # simulations do so in several threads
+        with self.evaluating() as most:
             parts = self._batches.trained(most) if train else (), self._batches.tests(most, limit) if test else ()
             for features, labels, samples in chain(*parts):
                 with self._task.defaults_on(self._device):
@@ -627,6 +624,14 @@ class Trainer:
                 "parts. Remedy: for the exact value, give an object with update, compute and reset"
             )
         return evaluation
+
+    @contextmanager
+    def evaluating(self) -> Iterator[int]:
+        """Seeds the test passes inside, and keeps θ as it is. Yields the number of samples that a batch may have."""
+        self._model.module.eval()
+        noise = self._seeded(Stream.EVALUATION)
+        with nullcontext() if self.built_in else noise, self._constant():  # simulations do so in several threads
+            yield max(1, min(EVALUATION_BATCH, _LOGITS_PER_POSITION // max(1, self._vocabulary)))
 
     @contextmanager
     def _constant(self) -> Iterator[None]:

@@ -31,10 +31,11 @@ def notice(by_site: Mapping[str, PreferredJson], names: Names) -> Html:
         site, first = next(iter(sites.items()))
         where = names.site_and_node(site) if len(sites) == 1 else f"{len(sites)} sites"
         heading = f"The model without {names.site_and_node(first['without'])} does better at {where}"
+        remedy = f" To use the other one, run this in the folder that contains the home of {site}: "
         box = (
             tag("h2", heading),
             tag("p", comparison(first, site), likewise(sites)),
-            tag("p", caution(first, site), " To use the other one, run ", tag("code", first["export"])),
+            tag("p", caution(first, site), remedy, tag("code", first["export"])),
         )
         boxes.append(tag("article", *box, class_="preferred late"))
     return joined(*boxes)

@@ -4,10 +4,11 @@ The main run's result is written before the other runs exist, so `record_preferr
 here changes which model a command takes. `p2pnode.sitedata.evaluation.preference` has the rule.
 """
 
+import math
 import os
 import shlex
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
@@ -61,7 +62,7 @@ def preferred_model(home: Home, genesis: Genesis) -> PreferredJson | None:
         "run": number,
         "measure": found.main.measure,
         "score": found.other.value,
-        "main_score": found.main.value,
+        "main_score": found.main.value if math.isfinite(found.main.value) else None,
         "interval": found.interval,
         "accuracy": found.other.accuracy,
         "main_accuracy": found.main.accuracy,
@@ -125,20 +126,29 @@ def _pair(main: _RunScores, other: _RunScores, *, is_table: bool) -> tuple[Teste
 
     A table's loss would not do, because each run scales a target by its own statistics.
     """
+    if main.own["samples"] != other.own["samples"]:
+        return None
     if main.each is not None and other.each is not None:
-        are_alike = (main.each.labels, main.each.tested.measure) == (other.each.labels, other.each.tested.measure)
-        return (main.each.tested, other.each.tested) if are_alike else None
-    if not is_table:
+        if (main.each.labels, main.each.tested.measure) != (other.each.labels, other.each.tested.measure):
+            return None
+        first, second = main.each.tested, other.each.tested
+    elif not is_table:
         accuracies = (_value(one.own, "accuracy") for one in (main, other))
         measure = "accuracy" if all(one is not None and 0 <= one <= 1 for one in accuracies) else "loss"
-    elif other.each is not None:
-        measure = other.each.tested.measure
+        first, second = (_mean(one.own, measure) for one in (main, other))
+    elif other.each is not None and (other.each.tested.measure in main.own["metrics"] or main.own["loss"] is None):
+        first, second = (_mean(one.own, other.each.tested.measure) for one in (main, other))
     else:
         return None
-    first, second = (_value(one.own, measure) for one in (main, other))
-    if first is None or second is None:
-        return None
-    return Tested(measure, first, main.own["samples"]), Tested(measure, second, other.own["samples"])
+    if is_table:
+        return first, second
+    return replace(first, loss=_mean(main.own, "loss").value), replace(second, loss=_mean(other.own, "loss").value)
+
+
+def _mean(score: ScoreJson, measure: str) -> Tested:
+    """Returns a mean score of a result, which has no value in place of one that is not finite."""
+    value = _value(score, measure)
+    return Tested(measure, math.nan if value is None else value, score["samples"])
 
 
 def _gains_of_others(found: Preference, main: _RunScores, other: _RunScores) -> Iterator[float]:

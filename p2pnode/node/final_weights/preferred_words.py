@@ -29,12 +29,13 @@ def comparison(found: PreferredJson, site: str) -> str:
     """Returns the sentences with both scores and the other sites' answer."""
     form, samples = format_of(found["measure"]), found["samples"]
     without = "its own training data" if found["without"] == site else found["without"]
-    figures = f"{found['measure']} {found['score']:{form}} against {found['main_score']:{form}}"
+    main = "no finite value" if found["main_score"] is None else format(found["main_score"], form)
+    figures = f"{found['measure']} {found['score']:{form}} against {main}"
     if found["accuracy"] is not None and found["main_accuracy"] is not None:
         figures = f"accuracy {found['accuracy']:.1%} against {found['main_accuracy']:.1%}, {figures}"
     data = f"{samples:,} test samples" if samples else "test data"
     text = f"The {data} of {site} prefer the model without {without} to the main one: {figures}. "
-    if found["interval"] is None:
+    if found["interval"] is None and found["main_score"] is not None:
         text += "The gain is large, but these scores cannot rule out chance. "
     if not found["others_compared"]:
         return f"{text}No other site has shared comparable scores."
@@ -48,7 +49,7 @@ def caution(found: PreferredJson, site: str) -> str:
         cause = f"The training data of {site} may be faulty, or unlike its test data."
     else:
         cause = f"This proves no fault of {found['without']}, whose data may only differ."
-    return f"{cause} The main model remains the network's model."
+    return f"{cause} An attacker may have trained the other model too. The main model remains the network's model."
 
 
 def verdict(found: PreferredJson, site: str) -> str:

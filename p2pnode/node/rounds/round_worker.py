@@ -323,7 +323,7 @@ class RoundWorker(Worker):
             from p2pnode.node.rounds.scores.each_sample import keep_sample_scores
 
             with self._phases.during("evaluation"):
-                keep_sample_scores(self.trainer, self._log)
+                keep_sample_scores(self.trainer, self._log, self._stopped)
         if scores.exported_round < self._steps:
             self._log.info("best round kept", round=scores.exported_round, note=FLATTERING)
             self.work.judge_round(self._steps, updates=1, counted=1)  # a later divergence has not ruined this model

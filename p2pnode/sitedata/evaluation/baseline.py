@@ -3,7 +3,7 @@
 The module `comparison` uses these scores to tell whether joining the network helped.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.node_config import NodeConfig
+from p2pnode.errors import Interrupted
 from p2pnode.sitedata.evaluation.comparison import Scores
 from p2pnode.training.datasets.batches import call, moved
 from p2pnode.training.evaluation.scoring import judge
@@ -67,31 +68,44 @@ def train_alone(
 
 
 @torch.no_grad()
-def score(module: nn.Module, task: Task) -> Scores:
+def score(
+    module: nn.Module, task: Task, batch: int = EVALUATION_BATCH, stopped: Callable[[], bool] = lambda: False
+) -> Scores:
     """Evaluates a model on the task's test set, and returns a score for each test sample.
 
     If each sample has one class, the score is 1 for a correct prediction and 0 for a wrong one. Otherwise it is the
     sample's loss, and a large test set is thinned out to at most 2,000 samples. The model is left in evaluation mode.
+
+    Raises:
+        Interrupted: if `stopped` returns True before a batch.
     """
     device, values, classes = next(module.eval().parameters()).device, [], []
-    for rows in task.test.batches(EVALUATION_BATCH):
+    for rows in unless_stopped(task.test.batches(batch), stopped):
         features, labels = moved(task.test.take(rows), device)
         with task.defaults_on(device):
             right = judge(task.loss, call(module, features), labels)[1]
         if right is None or not isinstance(labels, Tensor) or not len(rows) == len(right) == labels.numel():
-            return _losses(module, task, device)
+            return _losses(module, task, device, stopped)
         values.append(right)
         classes.append(labels.flatten().long())
     found = torch.cat(values).cpu().double().numpy()
     return Scores("accuracy", found, torch.cat(classes).cpu().numpy())
 
 
-def _losses(module: nn.Module, task: Task, device: torch.device) -> Scores:
+def unless_stopped(batches: Iterable[Tensor], stopped: Callable[[], bool]) -> Iterator[Tensor]:
+    """Yields the batches, and raises `Interrupted` once `stopped` returns True."""
+    for rows in batches:
+        if stopped():
+            raise Interrupted("the node stops")
+        yield rows
+
+
+def _losses(module: nn.Module, task: Task, device: torch.device, stopped: Callable[[], bool]) -> Scores:
     """Returns the model's loss on each of at most `_LOSSES_MAX` test samples, which are evenly spaced over the test
     set.
     """
     rows = torch.arange(0, len(task.test), -(-len(task.test) // _LOSSES_MAX), device="cpu")
-    samples = (moved(task.test.take(row), device) for row in rows[:, None])
+    samples = (moved(task.test.take(row), device) for row in unless_stopped(rows[:, None], stopped))
     losses = []
     for features, labels in samples:
         with task.defaults_on(device):

@@ -2,7 +2,8 @@
 
 A model is clearly better if its gain is too large for chance, and large enough to matter. The confidence intervals of
 all models of the set hold together at 95 % (Bonferroni). They cover the choice of test samples, but not the randomness
-of training. Only the site's own scores enter this decision. The other sites' claims enter only `agreement`.
+of training. Only the site's own scores enter this decision. The other sites' claims enter only `agreement`. Under
+`--keep-best`, however, their claims have helped to choose the round of each model that is compared here.
 """
 
 import math
@@ -36,8 +37,9 @@ class Tested:
         samples: the number of test samples; None if a script does not state it.
         each: the score of each sample, if that is known. Their mean is `value`.
         patients: as in `Scores`.
-        accuracy: the accuracy beside a Brier score. A model that is only better calibrated, and less often right, is
-            not preferred.
+        accuracy: the accuracy beside a Brier score. A model that is clearly less often right is not preferred.
+        loss: the task's own mean loss, which may weigh the classes. A model with a clearly higher one is not preferred.
+            It is NaN if the runs' losses cannot be compared.
     """
 
     measure: str
@@ -46,6 +48,7 @@ class Tested:
     each: Numbers | None = None
     patients: Numbers | None = None
     accuracy: float | None = None
+    loss: float = math.nan
 
     @classmethod
     def of_samples(
@@ -83,7 +86,10 @@ def preferred(pairs: Mapping[str, tuple[Tested, Tested]], models: int) -> Prefer
         models: the number of models without a site in the whole set.
     """
     clear = (found for name, pair in pairs.items() if (found := _if_clear(name, *pair, models)) is not None)
-    return max(clear, key=lambda one: _size(one.main, one.other), default=None)
+    # All gains over a main model without a finite score have the same size, so the models' own scores then decide.
+    return max(
+        clear, key=lambda one: (_size(one.main, one.other), gain(one.other.measure, 0, one.other.value)), default=None
+    )
 
 
 def gain(measure: str, main: float, other: float) -> float:
@@ -92,7 +98,10 @@ def gain(measure: str, main: float, other: float) -> float:
 
 
 def agreement(gains: Iterable[float], f: int) -> Literal["agree", "disagree", "unclear"]:
-    """Returns what the other sites' claimed gains say. The f liars alone can neither make nor reverse an answer."""
+    """Returns what the other sites' claimed gains say.
+
+    An answer has at least one honest site behind it. If the honest sites are split, f liars can decide which one it is.
+    """
     better = [one > 0 for one in gains]
     agree, disagree = (better.count(answer) >= one_honest_quorum(f) for answer in (True, False))
     return "unclear" if agree == disagree else "agree" if agree else "disagree"
@@ -100,6 +109,8 @@ def agreement(gains: Iterable[float], f: int) -> Literal["agree", "disagree", "u
 
 def _size(main: Tested, other: Tested) -> float:
     """Returns the gain of a share, or the gain relative to the main model's error."""
+    if not math.isfinite(main.value):
+        return math.inf
     scale = 1.0 if main.measure in _SHARES else abs(main.value)
     return gain(main.measure, main.value, other.value) / scale if scale else 0.0
 
@@ -107,11 +118,11 @@ def _size(main: Tested, other: Tested) -> float:
 def _if_clear(name: str, main: Tested, other: Tested, models: int) -> Preference | None:
     from scipy.special import stdtrit
 
-    if not math.isfinite(change := other.value - main.value) or main.samples != other.samples:
+    if not math.isfinite(other.value) or main.samples != other.samples or _is_worse_otherwise(main, other):
         return None
-    if main.accuracy is not None and other.accuracy is not None and other.accuracy < main.accuracy:
-        return None
-    size, kind = _size(main, other), 0 if main.measure in _SHARES else 1
+    if not math.isfinite(main.value):
+        return Preference(name, main, other, None)
+    change, size, kind = other.value - main.value, _size(main, other), 0 if main.measure in _SHARES else 1
     if (spread := _spread(main, other)) is None:
         are_enough = main.samples is None or main.samples >= _SAMPLES_WITHOUT_INTERVAL_MIN
         return Preference(name, main, other, None) if are_enough and size >= _WITHOUT_INTERVAL[kind] else None
@@ -120,6 +131,16 @@ def _if_clear(name: str, main: Tested, other: Tested, models: int) -> Preference
         return None
     half = float(stdtrit(observations - 1, 1 - 0.025 / models)) * standard_error
     return Preference(name, main, other, (change - half, change + half)) if abs(change) > half else None
+
+
+def _is_worse_otherwise(main: Tested, other: Tested) -> bool:
+    """Returns whether the other model's loss or accuracy is clearly worse than the main model's."""
+    if other.loss - main.loss > _MATTERS[1] * abs(main.loss):
+        return True
+    if main.accuracy is None or other.accuracy is None:
+        return False
+    ours, theirs = Tested("accuracy", main.accuracy, main.samples), Tested("accuracy", other.accuracy, other.samples)
+    return _if_clear("", theirs, ours, models=1) is not None
 
 
 def _spread(main: Tested, other: Tested) -> tuple[int, float] | None:

@@ -21,7 +21,7 @@ from p2pnode.system.files import replace_file, write_all
 
 @dataclass(frozen=True)
 class SampleScores:
-    """Holds a file's content. `labels` changes with the classes or targets of the test samples, and their order."""
+    """Holds a file's content. `labels` changes with a task's classes or a table's outcomes, and their order."""
 
     tested: Tested
     labels: str

@@ -24,5 +24,5 @@ def test_choice_is_judged_on_samples_that_did_not_make_it(is_skewed):
     split = _halves(WORK, 0, 0, is_skewed=is_skewed)
     assert len(torch.unique(WORK.test[1][split.fresh > 0])) == (own_words.TOPICS_PER_SITE if is_skewed else 20)
     models = {None: ~split.chooses, 0: split.chooses}
-    answers = {without: Answers(right, 1.0 - right) for without, right in models.items()}
+    answers = {without: Answers(right, 1.0 - right, 1.0 - right) for without, right in models.items()}
     assert outcome(answers, split, None, has_each=True) == Outcome(True, 100, 0, 100)

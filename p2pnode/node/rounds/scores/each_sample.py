@@ -1,14 +1,17 @@
 """Scores the exported model of a set's run on each of the site's test samples. Only the runs of a set load this."""
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, cast
 
 import numpy as np
 import torch
+from numpy.typing import ArrayLike
 from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pnode.extensions.user_code import describe_error, user_code_errors
 from p2pnode.monitoring.log import Log
+from p2pnode.sitedata.evaluation.baseline import score, unless_stopped
 from p2pnode.sitedata.evaluation.comparison import Scores
 from p2pnode.sitedata.evaluation.preference import BRIER, Tested, brier_scores
 from p2pnode.sitedata.evaluation.sample_scores import SampleScores, save_scores
@@ -17,37 +20,41 @@ from p2pnode.training.datasets.batches import Batch, call, moved
 from p2pnode.training.evaluation.scoring import BatchLoss, read_predictions
 from p2pnode.training.learner import Learner
 from p2pnode.training.tasks.task import Task
-from p2pnode.training.trainer import EVALUATION_BATCH, Trainer
+from p2pnode.training.trainer import Trainer
 
 if TYPE_CHECKING:
     from p2pnode.sitedata.tables.task import TableTask
 
 
-def keep_sample_scores(trainer: Learner, log: Log) -> None:
+def keep_sample_scores(trainer: Learner, log: Log, stopped: Callable[[], bool]) -> None:
     """Stores the scores of the trainer's model in the home. A script, and a site without test data, have none.
 
-    Raises:
-        DiskError: if the disk fails.
+    The run has finished, so a failure or a stop is only logged. The mean scores then have to do.
     """
     if not isinstance(trainer, Trainer) or not isinstance(task := trainer.task, SiteTask):
         return
-    if task.test is task.train or (task.is_table and cast("TableTask", task).tests_repeat):
+    table, module = cast("TableTask", task) if task.is_table else None, trainer.module
+    if task.test is task.train or (table is not None and table.tests_repeat):
         return
     try:
-        with user_code_errors():
-            found = None if task.is_table else of_classifier(trainer.module, task)
-            found = found or _of_scores(task.score(trainer.module))
-    except Exception as error:  # The user's code may refuse a batch of one sample. The mean scores then have to do.
-        log.info("no score of each sample", reason=describe_error(error))
-    else:
+        with user_code_errors(), trainer.evaluating() as batch:
+            if table is not None:
+                found = _of_scores(table.score(module), table.outcome)
+            elif (classified := of_classifier(module, task, batch, stopped)) is not None:
+                found = classified
+            else:
+                scores = score(module, task, batch, stopped)
+                found = _of_scores(scores, scores.labels)
         save_scores(task.site.home.sample_scores, found, task.site.genesis.network)
+    except Exception as error:  # The user's code may refuse a batch of one sample, and the disk may be full.
+        log.info("no score of each sample", reason=describe_error(error))
 
 
 @torch.no_grad()
-def of_classifier(module: nn.Module, task: Task) -> SampleScores | None:
+def of_classifier(module: nn.Module, task: Task, batch: int, stopped: Callable[[], bool]) -> SampleScores | None:
     """Returns each test sample's Brier score, or None unless the loss shows a probability of each class for it."""
     device, errors, classes, right = next(module.eval().parameters()).device, [], [], 0
-    for rows in task.test.batches(EVALUATION_BATCH):
+    for rows in unless_stopped(task.test.batches(batch), stopped):
         features, labels = moved(task.test.take(rows), device)
         with task.defaults_on(device):
             found = _probabilities(task.loss, call(module, features), labels, len(rows))
@@ -77,10 +84,9 @@ def _probabilities(loss: BatchLoss, outputs: Batch, labels: Batch, samples: int)
     return torch.stack([1 - risk, risk], 1), truth.flatten() > 0.5
 
 
-def _of_scores(scores: Scores) -> SampleScores:
+def _of_scores(scores: Scores, labels: ArrayLike | None) -> SampleScores:
     """Returns the Brier scores of a table with classes, and else the scores as they are."""
     measure, each, accuracy = str(scores.measure), scores.values, None
     if measure == "accuracy" and scores.outputs is not None and scores.truth is not None:
         measure, each, accuracy = BRIER, brier_scores(scores.outputs, scores.truth), float(each.mean())
-    labels = scores.labels if scores.truth is None else scores.truth
     return SampleScores.of(Tested.of_samples(measure, each, scores.patients, accuracy), labels)

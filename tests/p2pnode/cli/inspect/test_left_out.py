@@ -112,6 +112,10 @@ def test_table_is_compared_by_its_brier_score_also_in_a_set_that_was_added_later
     assert "preferred" not in report.make(home.path)
     edit(home, 3, lambda scores: scores["final"]["own"]["metrics"].update({"Brier score": own["Brier score"] / 2}))
     assert report.make(home.path)["preferred"]["a"]["without"] == "b"
+    edit(home, 1, lambda scores: scores["final"]["own"].update(metrics={}))
+    assert "preferred" not in report.make(home.path)
+    edit(home, 1, lambda scores: scores["final"]["own"].update(loss=None))
+    assert report.make(home.path)["preferred"]["a"]["main_score"] is None
 
 
 @pytest.mark.parametrize("value", [None, -1e300, 1e99, 1e-9])

@@ -1,8 +1,10 @@
 """A site's own scores point to a model of its set. Its result and its report say so first."""
 
+import asyncio
 import json
 import shlex
 import shutil
+from unittest.mock import AsyncMock, Mock
 
 import numpy as np
 import pytest
@@ -16,6 +18,7 @@ from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.leave_one_out import left_out_runs
 from p2pnode.config.site.home import Home
 from p2pnode.node.final_weights.preferred_model import preferred_model, record_preferred
+from p2pnode.node.runtime import process
 from p2pnode.outputs.preferred import PreferredJson
 from p2pnode.sitedata.evaluation import preference
 from p2pnode.sitedata.evaluation.sample_scores import SampleScores, save_scores
@@ -96,6 +99,7 @@ def test_result_begins_with_the_pointer_once_and_loses_it_with_its_reason(home, 
     assert ([one["text"] for one in result["verdicts"]], result["findings"]) == ([verdict.message], [verdict.as_json()])
     assert "accuracy 85.0% against 80.0%" in verdict.text
     assert "proves no fault of node3" in verdict.text
+    assert "An attacker may have trained the other model too." in verdict.text
     assert found()["export"] in verdict.remedy
     keep(home, WITHOUT_LAST, 1.0)
     assert (record_preferred(home), json.loads(home.result.read_text())) == (None, before)
@@ -121,6 +125,41 @@ def test_one_liar_cannot_make_the_others_disagree(home, found):
     assert found()["others"] == "disagree"
 
 
+@pytest.mark.parametrize("change", [{"held_out": False}, {"samples": 99}])
+def test_claim_on_other_data_is_not_counted(home, found, change):
+    edit(home, WITHOUT_LAST, lambda _, final: final["sites"]["node1"].update(change))
+    assert found()["others_compared"] == 1
+
+
+def test_interval_allows_for_all_models_of_the_set_although_one_has_failed(home, found):
+    edit(home, WITHOUT_SELF, lambda result, _: result.update(failure="it diverged"))
+    pair = tuple(preference.Tested.of_samples(preference.BRIER, factor * ERRORS) for factor in (1.0, 0.8))
+    assert found()["interval"] == pytest.approx(preference.preferred({"node3": pair}, 4).interval)
+
+
+def test_main_model_without_a_finite_loss_is_beaten(home, found):
+    home.sample_scores.unlink()
+    edit(home, MAIN, lambda _, final: final["own"].update(loss=None, metrics={}))
+    edit(home, WITHOUT_LAST, lambda _, final: final["own"].update(loss=0.5))
+    assert (found()["without"], found()["main_score"], mismatches(found(), PreferredJson)) == ("node3", None, [])
+    text = record_preferred(home).text
+    assert ("loss 0.5 against no finite value" in text, "chance" in text) == (True, False)
+
+
+def test_nothing_is_recorded_while_a_run_is_due(home, found):
+    keep(home, WITHOUT_SELF, 0.5)
+    Runs(home).numbered(WITHOUT_LAST).files.result.unlink()
+    assert (found()["without"], record_preferred(home)) == ("node0", None)
+
+
+def test_node_that_stays_records_the_pointer_before_it_waits(home, monkeypatch):
+    seen = []
+    serve = AsyncMock(side_effect=lambda _: seen.extend(json.loads(home.result.read_text())))
+    monkeypatch.setattr(process, "HomeServer", lambda *_: Mock(serve_until=serve))
+    node = Mock(home=home, decision=None, run=AsyncMock(return_value=Mock(failure=None)))
+    assert (asyncio.run(process._run(node, Mock(), Mock(), None, stay=True)), seen[0]) == (0, "preferred")
+
+
 def test_model_without_the_site_itself_casts_doubt_on_its_training_data(home):
     keep(home, WITHOUT_SELF, 0.5)
     text = record_preferred(home).text
@@ -136,10 +175,12 @@ def test_model_without_the_site_itself_casts_doubt_on_its_training_data(home):
         lambda home: edit(home, MAIN, lambda _, final: final["own"].update(held_out=False)),
         lambda home: edit(home, MAIN, lambda _, final: final.update(own=None)),
         lambda home: home.result.write_text("{"),
+        lambda home: edit(home, MAIN, lambda _, final: final["own"].update(samples=200)),
+        lambda home: edit(home, WITHOUT_LAST, lambda _, final: final["own"].update(loss=1.1)),
     ],
-    ids=["other labels", "failed run", "no test data", "no evaluate", "damaged result"],
+    ids=["other labels", "failed run", "no test data", "no evaluate", "damaged result", "other size", "higher loss"],
 )
-def test_scores_that_cannot_be_compared_point_nowhere(home, found, change):
+def test_scores_that_cannot_be_compared_or_have_a_higher_loss_point_nowhere(home, found, change):
     change(home)
     assert found() is None
 
@@ -171,4 +212,6 @@ def test_manual_quotes_the_summary_of_a_testnet(found):
 def test_report_names_no_folder_and_escapes_names(finished, home):
     html = preferred_page.notice(preferred_page.of_homes({"<b>": home}, finished[0]), Names())
     assert "export &#x27;my home&#x27; without-node3.safetensors --run 5" in html
+    assert "in the folder that contains the home of &lt;b&gt;" in html
+    assert "An attacker may have trained the other model too." in html
     assert "<b>" not in html

@@ -48,12 +48,23 @@ def test_best_of_the_clearly_better_models_is_named_with_its_interval():
         (each("loss", ERRORS), each("loss", 0 * ERRORS[1:])),
         (each("loss", ERRORS), each("loss", np.nan * ERRORS)),
         (each("loss", 0 * ERRORS), each("loss", 0 * ERRORS)),
-        (each(BRIER, ERRORS, accuracy=0.8), each(BRIER, ERRORS / 2, accuracy=0.79)),
+        (each(BRIER, ERRORS, accuracy=0.8), each(BRIER, ERRORS / 2, accuracy=0.7)),
     ],
     ids=["small", "small share", "worse", "few", "few patients", "other data", "NaN", "perfect", "less often right"],
 )
 def test_certain_difference_is_not_enough(main, other):
     assert chosen(main, other) is None
+
+
+def test_accuracy_that_is_lower_by_chance_does_not_hide_a_clear_gain():
+    assert chosen(each(BRIER, ERRORS, accuracy=0.8), each(BRIER, ERRORS / 2, accuracy=0.78)) == 0
+
+
+@pytest.mark.parametrize("value", [np.nan, np.inf])
+def test_best_finite_model_beats_a_main_model_without_a_finite_score(value):
+    main = each("loss", value * ERRORS)
+    assert chosen(main, main, *(each("loss", factor * ERRORS) for factor in (2, 1, 3))) == 2
+    assert chosen(main, main) is None
 
 
 def test_rows_of_one_patient_count_once():
@@ -81,7 +92,7 @@ def test_mean_scores_need_a_larger_gain(measure, main, other, samples, expected)
 
 
 @pytest.mark.parametrize(("f", "honest"), [(1, 0), (1, 1), (1, 2), (2, 2), (2, 3)])
-def test_liars_neither_make_nor_reverse_the_answer_of_the_other_sites(f, honest):
+def test_liars_neither_make_nor_reverse_the_answer_of_unanimous_honest_sites(f, honest):
     for lies, (sign, answer) in product(product((1e300, -1e300), repeat=f), ((1, "agree"), (-1, "disagree"))):
         assert agreement([*lies, *[sign] * honest], f) in (
             {answer} if honest > f else {answer * bool(honest), "unclear"}

@@ -62,6 +62,13 @@ def test_node_is_over_only_after_its_last_run(tmp_path):
     assert seen == [("run 1 of 5", False), *later]
 
 
+def test_summary_names_the_preferred_model_of_each_site_that_has_one(tmp_path):
+    net, _ = without_processes(tmp_path)
+    finish(net.nodes[0], preferred={"without": "node3"})
+    finish(net.nodes[1])
+    assert net._set.sum_up(net._set.results())["preferred"] == {"node0": {"without": "node3"}}
+
+
 def test_attack_on_alarms_is_counted_in_the_runs_without_another_site():
     def run(*counts):
         return {f"node{at}": {"steps": 5, "aggregated": {"node3": count}} for at, count in enumerate(counts)}
