@@ -215,10 +215,13 @@ EXEMPT = {
         "p2pnode/training/optimizers/common_epoch.py CommonEpoch.length",
         "p2pnode/node/rounds/scores/claims.py is_better",
         "p2pnode/node/rounds/newton/plain.py PlainNewtonSection._aggregate",
+        "p2pnode/sitedata/tables/regression/defence/term_pulls.py shortening",
+        "p2pnode/sitedata/tables/regression/defence/clear_effects.py keep_signs",
     ),
     "They bound the length of what f members can add to a sum. That is no count of members.": (
         "p2pnode/node/rounds/newton/masked.py MaskedNewtonSection._take",
         "p2pnode/sitedata/tables/regression/matrices.py ceiling",
+        *(f"p2pnode/sitedata/tables/regression/defence/false_curvature.py Ridge.{one}" for one in ("begin", "follow")),
     ),
     "The probabilistic bounds of circles stay beside their proof, and committee.py points to them.": (
         "protocols/circle.py risk",

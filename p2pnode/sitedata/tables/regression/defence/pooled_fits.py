@@ -16,6 +16,7 @@ import numpy as np
 from p2pnode.aggregation.reproducible import total
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.config.newton import STUDY_SIZE_MAX, coefficients_of
+from p2pnode.protocols.committee import all_but_faulty
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.regression.model_fit import ModelFit
 from p2pnode.sitedata.tables.regression.site_model import SiteModel
@@ -38,7 +39,7 @@ class PooledFits:
     def __init__(self, schema: DataSchema, members: int, f: int) -> None:
         size = coefficients_of(schema)
         is_affordable = math.comb(members, f) * size <= STUDY_SIZE_MAX
-        self._sets = [*combinations(range(members), members - f)] if is_affordable else []
+        self._sets = [*combinations(range(members), all_but_faulty(members, f))] if is_affordable else []
         self.shape, start = (len(self._sets), size + 1), np.zeros(size, np.float32)
         of_fit = len(ModelFit(schema, start, robust=False).state)
         self.state = np.zeros(len(self._sets) * (of_fit + 1) + members, np.uint8)

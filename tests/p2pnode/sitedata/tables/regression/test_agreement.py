@@ -297,7 +297,9 @@ def test_earlier_revision_still_signs_the_marks_of_the_pooled_fit(revision, f, m
     run = SimpleNamespace(
         genesis=SimpleNamespace(revision=revision, f=f, members=[], first_network=bytes(32)),
         study=SimpleNamespace(record=lambda _: record),
-        fit=SimpleNamespace(has_converged=True, steps=1, undetermined=lambda each: np.zeros(each.shape[1], bool)),
+        fit=SimpleNamespace(
+            has_converged=True, steps=1, guards_terms=False, undetermined=lambda each: np.zeros(each.shape[1], bool)
+        ),
         _task=SimpleNamespace(schema=schema, scaler=Scaler((0.0, 0.0), (1.0, 1.0))),
         converged_after=[1],
     )
