@@ -83,7 +83,7 @@ def examine(seed: int, tries: int, revision: int = REVISION, *, masks: bool = Fa
     from benchmarks.estimates.lies import Network, search
     from benchmarks.estimates.unlike_sites import Effects, draw
 
-    study, network = draw(seed), Network(revision, masks)
+    study, network = draw(seed, 5 if masks else 4), Network(revision, masks)
     outcomes, pooled = [*search(study, network, seed, tries)], Effects.of(study.table, scaler_of(study.table))
     calm, _, rounds = network.fit(study.table)
     # The intervals are the same in every revision.

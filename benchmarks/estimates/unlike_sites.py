@@ -73,10 +73,12 @@ class _RememberingSite(SiteModel):
         return self._known[key]
 
 
-def draw(seed: int, rows_max: int = 3000) -> UnlikeSites:
-    """Draws a study of four to six sites with at least one clear effect. The kinds of regression take turns."""
+def draw(seed: int, members_min: int = 4) -> UnlikeSites:
+    """Draws a study of up to six sites with at least one clear effect. The kinds of regression take turns."""
     for attempt in count():
-        table = _table(np.random.default_rng([94, seed, attempt]), f"seed {seed}", KINDS[seed % len(KINDS)], rows_max)
+        table = _table(
+            np.random.default_rng([94, seed, attempt]), f"seed {seed}", KINDS[seed % len(KINDS)], members_min
+        )
         others, scaler = table.only(table.sites < table.sites.max()), scaler_of(table)
         pooled = Effects.of(others, scaler)
         signs = pooled.signs
@@ -117,14 +119,15 @@ def _in_own_units(table: Table, scaler: Scaler) -> Numbers:
     return np.asarray(contrasts(table.schema, terms, outputs) * np.tile([unit / one.scale for one in terms], outputs))
 
 
-def _table(random: np.random.Generator, name: str, kind: str, rows_max: int) -> Table:
+def _table(random: np.random.Generator, name: str, kind: str, members_min: int) -> Table:
     """The first column has one effect at all sites, which the smallest just shows. The others' effects may differ.
 
     Some tables have few rows and many categories, so that their matrices are blurred. In some, the sites' levels oppose
     their means of the first column, up to Simpson's paradox.
     """
-    members, is_sparse, confounding = int(random.choice([4, 4, 5, 6])), random.random() < 0.15, random.choice([0, 0, 1])
-    sizes = np.where(is_sparse, 200, rows_max / random.choice([1.5, 4, 15]) ** random.random(members)).astype(int)
+    members = max(members_min, int(random.choice([4, 4, 5, 6])))
+    is_sparse, confounding = random.random() < 0.15, random.choice([0, 0, 1])
+    sizes = np.where(is_sparse, 200, 3000 / random.choice([1.5, 4, 15]) ** random.random(members)).astype(int)
     sites, levels = np.repeat(np.arange(members), sizes), random.normal(0, random.choice([0, 0.7, 1.5]), members)
     shift, correlation = random.choice([0, 0.3, 1]), random.choice([0, 0.3, 0.7])
     spread, disagreement, common = random.choice([0, 0.3]), random.choice([0, 0, 0.3]), random.normal(size=len(sites))
