@@ -250,13 +250,8 @@ _BLOCKS: list[str | list[Row]] = [
         ("run.this-node-is-byzantine", "run.data-poisoned", "the node attacks or has poisoned data, for a test"),
     ],
     "## Warnings of `attach` and its callbacks",
-    "Earlier releases gave all of these the code `run.not-as-set-up`, which is now their `former_code` in the log, "
-    "`result.json` and `result.findings`. Their `event` in the log is still `not as set up`. This finds them in the "
-    "JSON of every release with codes:",
-    "```python\n"
-    'common = [one for one in findings if "run.not-as-set-up" in (one["code"], one.get("former_code"))]\n'
-    "```",
-    "Your script's own `network.warn(text)` keeps the earlier code.",
+    "All of these have the [`former_code`](keys.md#findingjson) `run.not-as-set-up`, and in the log the `event` "
+    "`not as set up`.",
     [
         ("attach.weights-replaced", "the network's initial weights replace weights that seem trained"),
         ("attach.constants-differ", "a buffer or another constant of the model differs from the founder's"),

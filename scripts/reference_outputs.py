@@ -16,10 +16,11 @@ from typing import Annotated, Literal, Union, get_args, get_origin, get_type_hin
 
 from p2pnode.outputs.estimates import EstimatesJson
 from p2pnode.outputs.history import HistoryJson
+from p2pnode.outputs.joining import JoinedSiteJson
 from p2pnode.outputs.report import ReportJson
 from p2pnode.outputs.result import ResultJson
 from p2pnode.outputs.status import StatusJson
-from p2pnode.outputs.summary import SummaryJson
+from p2pnode.outputs.summary import HonestNodeJson, SummaryJson
 
 PAGE = Path(__file__).parents[1] / "docs" / "reference" / "keys.md"
 
@@ -35,10 +36,9 @@ OUTPUTS: dict[type, str] = {
 
 _HEAD = """# Keys of JSON
 
-This page lists every key of a status, a result, a summary and a report. `scripts/docs reference` writes it from the
-types in `p2pnode/outputs/`. A key that is marked as optional may be absent. Output of earlier releases lacks the newer
-keys, and a renamed key also appears under its former name, such as `aggregated` under `mixed` and `included` under
-`kept`."""
+This page lists every key of a status, a result, a history, a summary, a report and a study's estimates.
+`scripts/docs reference` writes it from the types in `p2pnode/outputs/`. A key that is marked as optional may be absent.
+A renamed key also appears under its former name, such as `aggregated` under `mixed` and `included` under `kept`."""
 
 _SIMPLE = {str: "text", int: "integer", float: "number", bool: "boolean", NoneType: "null", object: "any value"}
 
@@ -101,16 +101,29 @@ def _summary(kind: type) -> str:
 
 
 def _table(kind: type, first_in: dict[str, type]) -> Iterator[str]:
-    """Yield the keys of a type. `first_in` has the type under which each row stands, and later ones refer to it."""
+    """Yield the keys of a type. `first_in` has the type under which each row stands, and later ones refer to it.
+
+    Keys with the same type and meaning share a row.
+    """
     described, optional = meanings(kind), vars(kind)["__optional_keys__"]
-    keys: dict[type, dict[str, str]] = {kind: {}}
+    rows: dict[str, list[str]] = {}
+    repeated: dict[type, list[str]] = {}
     for key, hint in get_type_hints(kind).items():
-        row = f"| `{key}` | {_words(hint)}{', optional' * (key in optional)} | {described[key]} |"
-        keys.setdefault(first_in.setdefault(row, kind), {})[f"`{key}`"] = row
-    if rows := keys.pop(kind).values():
-        yield "\n".join(["| key | type | meaning |", "| --- | --- | --- |", *rows])
-    for earlier, repeated in keys.items():
-        yield f"As in {_words(earlier)}: {', '.join(repeated)}."
+        cells = f"{_words(hint)}{', optional' * (key in optional)} | {described[key]}"
+        first = ResultJson if _is_copied_from_result(kind, key) else first_in.setdefault(f"{key} | {cells}", kind)
+        (rows.setdefault(cells, []) if first is kind else repeated.setdefault(first, [])).append(f"`{key}`")
+    if rows:
+        lines = (f"| {', '.join(keys)} | {cells} |" for cells, keys in rows.items())
+        yield "\n".join(["| key | type | meaning |", "| --- | --- | --- |", *lines])
+    for earlier, keys in repeated.items():
+        yield f"As in {_words(earlier)}: {', '.join(keys)}."
+
+
+def _is_copied_from_result(kind: type, key: str) -> bool:
+    """Return whether a summary takes this key from a node's result. `steps` also has a value without a result."""
+    return (
+        kind in (HonestNodeJson, JoinedSiteJson) and key not in ("name", "steps") and key in get_type_hints(ResultJson)
+    )
 
 
 def _words(hint: object) -> str:

@@ -23,6 +23,9 @@ Lightning](../train/own-script.md), and [`fit` and `task`](../train/own-task.md)
 _WITH_ERRORS = (p2pnode.attach, p2pnode.fit)
 """A caller handles the exceptions of these. The others raise only for a wrong argument, which the message names."""
 
+_AS_FOR_FIT = {"task": ("loss", "metric", "shared", "optimizer", "optimiser", "personal")}
+"""The arguments that mean the same as those of `fit`, although their docstring has other words."""
+
 _SECTION = re.compile(r"^(Args|Attributes|Raises|Returns):\n", re.MULTILINE)
 _ITEM = re.compile(r"^    ([\w, ]+): (.*(?:\n {8}.*)*)", re.MULTILINE)
 _COLUMNS = 100
@@ -98,7 +101,8 @@ def _docstring(name: str, described: dict[str, str]) -> Iterator[str]:
         known: dict[str, list[str]] = {}
         for key, meaning in _ITEM.findall(body):
             line = f"- `{key}`: {' '.join(meaning.split())}"
-            if (first := described.setdefault(line, name)) == name:
+            first = "fit" if key in _AS_FOR_FIT.get(name, ()) else described.setdefault(line, name)
+            if first == name:
                 lines.append(line)
             else:
                 known.setdefault(first, []).append(f"`{key}`")
