@@ -66,7 +66,7 @@ _SPECIMEN = {
     "network": "",
     "recipe": "trimmed",
     **dict.fromkeys(("step", "steps", "steps_taken", "loss", "accuracy", "phase_seconds", "peak_rss_mib"), 0),
-    **dict.fromkeys(("first_step", "f"), 0),
+    **dict.fromkeys(("first_step", "f", "miscalculations"), 0),
     "disk": {"free": 0, "needed": 0},
     **dict.fromkeys(("privacy", "computing_seconds")),
     "used_by_peers": dict.fromkeys(("counted", "weight")),
