@@ -44,6 +44,12 @@ groups:
         annotations:
           summary: "{{ $labels.node }} has {{ $value | humanize1024 }}B of disk left. It halts when the disk is full."
           runbook: docs/reference/alerts.md#p2pnodedisknearlyfull
+      - alert: P2PNodeMiscalculates
+        expr: (p2pnode_miscalculations_total > 0) * on (instance) group_left (node) p2pnode_node_info
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} has miscalculated {{ $value }} of this run's rounds. Its hardware may be faulty."
+          runbook: docs/reference/alerts.md#p2pnodemiscalculates
       - alert: P2PNodeMemberLate
         expr: (p2pnode_peer_late_seconds > 3600) * on (instance) group_left (node) p2pnode_node_info
         labels: {severity: warning}

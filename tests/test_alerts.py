@@ -41,6 +41,7 @@ CASES = {
     "shut-out": ({"used_by_peers": {"counted": 0.1, "weight": None}}, {"P2PNodeSiteUnused": 30}),
     "trimmed-away": ({"used_by_peers": {"counted": 0.8, "weight": 0.2}}, {"P2PNodeSiteUnused": 30}),
     "disk": ({"disk": {"free": 2**20, "needed": 2**21}}, {"P2PNodeDiskNearlyFull": 5}),
+    "miscalculates": ({"miscalculations": 1}, {"P2PNodeMiscalculates": 0}),
     "one-late": (late("node3"), {"P2PNodeMemberLate": 65}),
     "two-late": (late("node3", "node4"), {"P2PNodeMemberLate": 65, "P2PNodeFaultBudgetUsed": 75}),
     "one-away": ({"connected": PEERS[1:]}, {}),

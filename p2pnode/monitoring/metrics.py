@@ -58,6 +58,8 @@ def _node_metrics(status: StatusJson) -> Iterator[Metric]:
     yield _gauge("tolerated_members", "How many members may be Byzantine or offline: f.", status["f"])
     taken = "Steps that the node took part in, restarts included."
     yield CounterMetricFamily("p2pnode_steps_taken", taken, status["steps_taken"])
+    wrong = "Rounds of the run that the node has miscalculated, restarts included."
+    yield CounterMetricFamily("p2pnode_miscalculations", wrong, status["miscalculations"])
     yield _gauge("test_loss", "Loss on test samples, last evaluation.", _or_nan(status["loss"]))
     yield _gauge("test_accuracy_ratio", "Accuracy on test samples, last evaluation.", _or_nan(status["accuracy"]))
     epsilon = privacy["epsilon"] if (privacy := status["privacy"]) else math.inf

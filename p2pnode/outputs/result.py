@@ -102,6 +102,8 @@ class ResultJson(TypedDict):
     """The number of steps that the node missed."""
     discarded: int
     """The number of steps whose update or aggregate was not finite."""
+    miscalculations: int
+    """How often the node's result of a round was outvoted by its peers, or changed when it computed the round again."""
     seen: list[list[int]] | None
     """The rounds whose contributors the node recorded, as ranges that count from 1: `[[1, 17], [51, 60]]`. It is null
     if there are over 64 ranges, or if an earlier release began the run."""

@@ -220,6 +220,8 @@ class NodeStateJson(PositionJson):
     """The members whose weights the rule's memory has lowered in this run."""
     missed: list[list[int]] | None
     """The rounds that the node has skipped, as in the result."""
+    miscalculations: int
+    """How often the node has miscalculated a round, as in the result."""
     bytes_sent: int
     """The bytes that this process has sent over all links, without the overhead of TLS."""
     bytes_received: int

@@ -80,6 +80,8 @@ class Wait(Enum):
     DECISION = "a decision that others have passed"
     QUORUM = "peers, after its removal"
     HANDOVER = "the last holders of the state that goes to the next network"
+    DISPUTE_NOTICE = "the time to name the members that have another state"
+    DISPUTE = "members whose states may show which of the differing ones is right"
     UPDATE_BUDGET = "the time to serve another update"
     STATE_BUDGET = "the time to serve another state"
 
@@ -408,6 +410,32 @@ class Notice:
 
 
 @dataclass(frozen=True, slots=True)
+class Outvoted:
+    """The effect that reports a miscalculation: the member replaces its state of this round by one with more votes."""
+
+    slot: Slot
+
+
+@dataclass(frozen=True, slots=True)
+class Tied:
+    """The effect that asks the caller to stop the member, because the states differ and nothing shows which is right.
+
+    A restart from the last checkpoint of a confirmed state computes the round again.
+
+    Args:
+        slot: The round that starts from the disputed state.
+        state: The digest of the member's own state.
+        others: The members that have announced another state.
+        is_initial: Whether the states are those with which the run begins, so that no round has led to them.
+    """
+
+    slot: Slot
+    state: Digest
+    others: Members
+    is_initial: bool
+
+
+@dataclass(frozen=True, slots=True)
 class RoundsOver:
     """The effect that announces the end of the member's rounds in this network.
 
@@ -415,7 +443,7 @@ class RoundsOver:
     """
 
 
-RoundAction: TypeAlias = RoundJob | MaskJob | SendRound | SendUpdate | Hurry | Keep | Forget
+RoundAction: TypeAlias = RoundJob | MaskJob | SendRound | SendUpdate | Hurry | Keep | Forget | Outvoted | Tied
 """The effects of the rounds that a node's core passes on to its runtime unchanged."""
 
 RoundEffect: TypeAlias = RoundAction | After | ReportFault | Notice | RoundsOver

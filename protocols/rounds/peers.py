@@ -15,9 +15,17 @@ class Vouches:
     """A record of the state that each member has announced (vouched for) in its latest rounds.
 
     The announcements are not signed, because the links authenticate them and nobody forwards them.
+
+    Args:
+        committee: The members, and how many of them may be faulty.
+        initial: The round with which the run begins, if it is one of this network. Nobody has computed its state, so
+            any member's will do. Unlike processors may draw different initial weights from one seed.
     """
 
-    def __init__(self, committee: Committee) -> None:
+    def __init__(self, committee: Committee, initial: Slot | None = None) -> None:
+        self.initial = initial
+        self.decided: tuple[Slot, Digest] | None = None
+        """A round and the base that it has decided on. No other state counts in that round."""
         self.at: dict[PeerId, Slot] = {}
         """The round that each peer has last announced on its present link."""
         self.handover = Handover(committee)
@@ -72,10 +80,24 @@ class Vouches:
     def vouched(self, slot: Slot) -> Digest | None:
         """Returns the digest of a state that at least one honest member surely holds in this round, or None.
 
-        If several qualify, it returns the one that the most members announced. The lowest member breaks a tie.
+        If several qualify, it returns the one that more members announced than any other. A tie gives None, except in
+        the `initial` round, where the lowest member breaks it.
         """
-        states = (state for state, _ in Counter(self.states(slot).values()).most_common())
-        return next((state for state in states if self.handover.has_honest(self.holders(slot, state))), None)
+        leading = self.credible(slot)
+        if len(leading) > 1 and slot != self.initial:
+            first, second = (len(self.holders(slot, state)) for state in leading[:2])
+            return leading[0] if first > second else None
+        return next(iter(leading), None)
+
+    def credible(self, slot: Slot) -> list[Digest]:
+        """Returns the states of this round that the faulty members alone cannot have announced, the commonest first.
+
+        There are several only if more members are faulty than the network tolerates.
+        """
+        states = [state for state, _ in Counter(self.states(slot).values()).most_common()]
+        if self.decided is not None and self.decided[0] == slot:
+            states = [self.decided[1]]
+        return [state for state in states if self.handover.has_honest(self.holders(slot, state))]
 
     def have_left(self, slot: Slot) -> bool:
         """Returns whether the `frontier` is beyond this round. It is cheaper to ask than the frontier itself."""

@@ -2,7 +2,7 @@
 
     STARTING → COLLECTING → WAITING → VOTING → FETCHING → APPLYING → COLLECTING → … → SEALING → FINISHED
 
-With secure aggregation, UNMASKING comes between FETCHING and APPLYING.
+With secure aggregation, UNMASKING comes between FETCHING and APPLYING. A member stays TIED until it is restarted.
 
 `Rounds` runs the rules of its present phase. A rule may name a cause, and `PHASES` has the phase that follows. A cause
 that the table lacks is a bug. Training overlaps the phases of a round, since the others do not wait for a slow member
@@ -30,6 +30,7 @@ class Phase(Enum):
     APPLYING = "computing the next state"
     ADOPTING = "adopting the state of its peers"
     SEALING = "signing the final model"
+    TIED = "stopping, because the members' states differ"
     FINISHED = "finished"
 
 
@@ -45,23 +46,26 @@ class Cause(Enum):
     MASKED = "all chosen updates are here, and their masks are still on"
     COMPLETE = "all that the next state needs is here"
     FETCHED = "a state that the member needs is here"
+    TIE = "the members' states differ, and none prevails"
     OVER = "the model is certified, or the next network begins"
 
 
 _REPORTED = {Cause.ROUND_STATE: Phase.COLLECTING, Cause.FINAL_STATE: Phase.SEALING}
 _INTERRUPTED = {Cause.FETCHED: Phase.ADOPTING, Cause.OVER: Phase.FINISHED}
+_UNCONFIRMED = {Cause.TIE: Phase.TIED, **_INTERRUPTED}
 
 PHASES: Final[Mapping[Phase, Mapping[Cause, Phase]]] = {
     Phase.STARTING: {Cause.NO_STATE: Phase.STATELESS, **_REPORTED},
     Phase.STATELESS: _INTERRUPTED,
-    Phase.COLLECTING: {Cause.QUORUM: Phase.WAITING, Cause.DECIDED: Phase.FETCHING, **_INTERRUPTED},
+    Phase.COLLECTING: {Cause.QUORUM: Phase.WAITING, Cause.DECIDED: Phase.FETCHING, **_UNCONFIRMED},
     Phase.WAITING: {Cause.LISTED: Phase.VOTING, Cause.DECIDED: Phase.FETCHING, **_INTERRUPTED},
     Phase.VOTING: {Cause.DECIDED: Phase.FETCHING, **_INTERRUPTED},
     Phase.FETCHING: {Cause.COMPLETE: Phase.APPLYING, Cause.MASKED: Phase.UNMASKING, **_INTERRUPTED},
     Phase.UNMASKING: {Cause.COMPLETE: Phase.APPLYING, **_INTERRUPTED},
     Phase.APPLYING: _REPORTED,
     Phase.ADOPTING: _REPORTED,
-    Phase.SEALING: _INTERRUPTED,
+    Phase.SEALING: _UNCONFIRMED,
+    Phase.TIED: {},
     Phase.FINISHED: {},
 }
 """The transitions of a member in its rounds: the phase that follows each phase, for each cause that can end it."""

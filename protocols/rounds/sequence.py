@@ -18,6 +18,8 @@ waits for a later round, and memory depends on n alone. A peer in an earlier rou
 - **Restarts.** The disk has all decisions and updates since the last checkpoint, and the member applies them again.
 - **State transfer.** A member fetches a state for which f+1 members vouch if it has none, has computed another one, or
   needs a round that its peers have forgotten.
+- **Ties.** A member gives up a state that it has computed only for one that more members hold; see
+  `p2pnode.protocols.rounds.standing`.
 - **Masks.** With secure aggregation, a member opens only the sum; see `p2pnode.protocols.rounds.unmasking`.
 - **Changes.** Honest members bring the last state to the next network; see `p2pnode.protocols.rounds.handover`.
 """
@@ -44,6 +46,7 @@ from p2pnode.protocols.rounds.effects import (
     MakeUpdate,
     MasksSummed,
     Notice,
+    Outvoted,
     PeerMoved,
     PieceKept,
     Receiving,
@@ -57,6 +60,7 @@ from p2pnode.protocols.rounds.effects import (
     SendRound,
     StateArrived,
     StateReady,
+    Tied,
     UpdateChecked,
     UpdateKept,
     Wait,
@@ -81,6 +85,7 @@ from p2pnode.protocols.rounds.phases import BUSY, PHASES, TRAININGS, Cause, Phas
 from p2pnode.protocols.rounds.plan import TRAINING, Plan
 from p2pnode.protocols.rounds.round import Round
 from p2pnode.protocols.rounds.sealing import Sealing
+from p2pnode.protocols.rounds.standing import DISPUTE_S, Standing, standing
 from p2pnode.protocols.rounds.timing.echoes import EchoBatches
 from p2pnode.protocols.rounds.timing.lagging import Lagging
 from p2pnode.protocols.rounds.timing.leaders import Leaders
@@ -100,6 +105,8 @@ START_PATIENCES = 4
 
 STUCK_S = 5.0
 """The seconds after which a member stops waiting for peers that have left its round, or its network."""
+
+_MISCALCULATED = "the node had another state than its peers"
 
 
 class Rounds:
@@ -134,7 +141,7 @@ class Rounds:
         """The digest of the member's state. It is None while the worker changes it, or has none of this network."""
         self.round: Round | None = None
         self.phase = Phase.STARTING
-        self.vouches = Vouches(party.committee)
+        self.vouches = Vouches(party.committee, None if plan.first_step else plan.first)
         self.handover = self.vouches.handover
         self.attendance = Attendance(party.me)
         self.downloads = Downloads(party.committee, offset)
@@ -143,6 +150,7 @@ class Rounds:
         self._disk = Holdings(kept)
         self.unmasking = Unmasking(party, plan, kept, self._disk, self.attendance.connected)
         self._unsigned = kept.unsigned
+        self._summed_before = frozenset(kept.summed)
         self._saved = position
         self._model: Digest | None = None
         self._vouch: RoundMessage | None = None
@@ -163,12 +171,12 @@ class Rounds:
         self._serving = Serving(party.committee, plan, self._find)
         self._rules: dict[Phase, tuple[Callable[[float], Cause | None], ...]] = {
             Phase.STATELESS: (self._leave,),
-            Phase.COLLECTING: (self._contribute, self._collect, self._vote, self._leave),
+            Phase.COLLECTING: (self._contribute, self._collect, self._vote, self._leave, self._dispute),
             Phase.WAITING: (self._contribute, self._list, self._vote, self._leave),
             Phase.VOTING: (self._contribute, self._vote, self._leave),
             Phase.FETCHING: (self._fetch, self._leave),
             Phase.UNMASKING: (self._unmask, self._leave),
-            Phase.SEALING: (self._leave,),
+            Phase.SEALING: (self._leave, self._dispute),
         }
 
     @property
@@ -264,7 +272,7 @@ class Rounds:
                 self._enter(event, now)
             case StateArrived(slot, digest, payload) if slot >= self.position and digest != self.state:
                 if (reason := self._needs_state(now)) is not None:
-                    self._once(Notice("state fetched", reason))
+                    self._once(Outvoted(self.position) if reason == _MISCALCULATED else Notice("state fetched", reason))
                     self._change_state(AdoptState(slot, digest, payload))
                     self._move(Cause.FETCHED)
             case RoundTimer(slot, what):
@@ -322,7 +330,8 @@ class Rounds:
 
     def _find(self, peer: PeerId, slot: Slot, digest: Digest) -> Held | None:
         """Returns what kind of data this member can send to `peer` under this digest, or None if it has none."""
-        if (slot, digest) == self.held:
+        # A peer of an earlier release would take a state that has only tied with its own.
+        if (slot, digest) == self.held and self.phase is not Phase.TIED and self._standing() is not Standing.TIED:
             return Held.STATE
         return self._disk.find(slot, digest) or self.unmasking.find(peer, slot, digest)
 
@@ -521,6 +530,24 @@ class Rounds:
         self._out += [Hurry(), RoundsOver()]
         return Cause.OVER
 
+    def _dispute(self, now: float) -> Cause | None:
+        """Stops the member if the states differ, and the members that have not announced theirs cannot settle it."""
+        found, slot = self._standing(), self.position
+        if found not in (Standing.DISPUTED, Standing.TIED):
+            return None
+        assert self.state is not None
+        if found is Standing.DISPUTED and not self._waits.is_over(Wait.DISPUTE, DISPUTE_S):
+            if self._waits.is_over(Wait.DISPUTE_NOTICE, STUCK_S):
+                reason = "the members' states differ, and the node waits for those that have not announced theirs"
+                self._once(Notice("states differ", reason))
+            return None
+        others = tuple(member for member, state in self.vouches.states(slot).items() if state != self.state)
+        # A peer that has restarted meanwhile must compare its new result with this member's next one.
+        self._vouch = None
+        self._train(Signal.HURRY)
+        self._out.append(Tied(slot, self.state, others, slot == self.vouches.initial))
+        return Cause.TIE
+
     def _is_over(self) -> bool:
         """Returns whether the member's rounds have ended, by a change of the network or with the final model."""
         ending, connected = self._ending, self.attendance.connected
@@ -560,22 +587,31 @@ class Rounds:
         if self.phase is Phase.STATELESS:
             return "the node had no state of this network"
         if self._diverged():
-            return "the node had another state than its peers. If this recurs, check its hardware and its release"
+            is_initial = self.position == self.vouches.initial
+            return "the node had other initial weights than its peers" if is_initial else _MISCALCULATED
+        if self._replays_masks():
+            return None
         return "the node was too far behind" if self._lagging.gives_up(self.position, now) else None
 
     def _diverged(self) -> bool:
-        """Returns whether this member's state differs from the round's decided base, or from an honest peer's state.
-
-        It warns the owner if all members have announced their states, and none of these is surely an honest member's.
-        """
+        """Returns whether this member's state differs from the round's decided base, or another state outvotes it."""
         if self.round is not None and self.round.choice is not None:
+            self.vouches.decided = self.position, self.round.choice.base
             return self.round.choice.base != self.state
-        if self.confirmed or (known := len(self.vouches.states(self.position))) < self.party.committee.gather_quorum:
-            return False
-        vouched = self.vouches.vouched(self.position)
-        if vouched is None and known == self.party.committee.n:
-            self._once(Notice("states differ", "too few members have the same state. Check that all start alike"))
-        return vouched not in (None, self.state)
+        return self._standing() is Standing.OUTVOTED
+
+    def _standing(self) -> Standing:
+        if self.state is None or self.confirmed or (self.round is not None and self.round.choice is not None):
+            return Standing.UNCHALLENGED
+        return standing(self.vouches, self.party.committee, self.position, self.state)
+
+    def _replays_masks(self) -> bool:
+        """Returns whether the member opens a round's sum again after a restart, and awaits only its own worker.
+
+        It must not give up such a round, because it may have restarted in order to compute that round by itself.
+        """
+        is_replay = self.phase is Phase.UNMASKING and self.position in self._summed_before
+        return is_replay and not (self.unmasking.missing or self.unmasking.wanted())
 
     # The rules share these helpers.
 

@@ -43,10 +43,12 @@ def peaks(monkeypatch, home, measure):
     return found
 
 
-def bytes_in(folder):
+def bytes_in(folder, pattern="*"):
+    """Returns the size of the files, where a file with two names counts once."""
     while True:
         try:
-            return sum(file.stat().st_size for file in folder.rglob("*") if file.is_file())
+            sizes = {one.st_ino: one.st_size for one in (f.stat() for f in folder.rglob(pattern) if f.is_file())}
+            return sum(sizes.values())
         except FileNotFoundError:
             continue
 
@@ -55,7 +57,7 @@ def test_small_model_keeps_the_24_rounds_that_plan_counts(tmp_path, monkeypatch)
     model = nn.Sequential(nn.Linear(4, 2000), nn.Tanh(), nn.Linear(2000, 1, bias=False))
     model[2].weight.data.zero_()
     (home,) = homes_for(model, tmp_path, rounds=45, local_steps=1, codec="float32")
-    found, loop = peaks(monkeypatch, home, lambda _: bytes_in(home.rounds)), Loop(model)
+    found, loop = peaks(monkeypatch, home, lambda _: bytes_in(home.rounds, "0*")), Loop(model)
     loop.optimizer.param_groups[0]["lr"] = 1e-4
     loop.run(home)
     assert 23 < max(found) / UpdateFormat("float32", 12000).nbytes < 25

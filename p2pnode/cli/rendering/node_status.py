@@ -30,6 +30,7 @@ def status(found: StatusJson) -> Table:
         "work": Text(describe_work(found) or "none"),
         "used by peers": used_by_peers(used, "in {} of their steps, with weight {}"),
         **problem,
+        **_miscalculations(found.get("miscalculations")),
         **({"lowered weights": Text("\n".join(lines))} if (lines := describe_lowered(found.get("lowered"))) else {}),
         "waiting for": _waiting(found["waiting"]),
         **({"start": Text(start_wait, "yellow")} if (start_wait := describe_start_wait(found)) else {}),
@@ -69,6 +70,7 @@ def final_status(name: str, result: ResultJson, file: Path) -> Table:
         "loss": number(result.get("loss"), ".4f"),
         **({} if certified is None else {"certified": "yes" if certified else "no"}),
         **({"lowered weights": "\n".join(lowered)} if lowered else {}),
+        **_miscalculations(result.get("miscalculations")),
         "result": str(file),
     }
     return pairs(name, rows)
@@ -81,6 +83,10 @@ def why_no_links(situation: Situation) -> str:
         if not peer.linked:
             peers[why_unlinked(peer, situation.run)].append(peer.name)
     return "\n".join(f"{', '.join(names)}: {why}" for why, names in peers.items())
+
+
+def _miscalculations(count: int | None) -> dict[str, str]:
+    return {"miscalculated": f"{counted(count, 'round')}; test this machine's memory and processor"} if count else {}
 
 
 def _open_change(row: ProposalJson) -> str:

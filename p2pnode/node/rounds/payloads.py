@@ -14,10 +14,12 @@ from p2pnode.aggregation.kernels import threads
 from p2pnode.arrays import scratch
 from p2pnode.arrays.vectors import digest_of, digest_of_parts
 from p2pnode.config.genesis import Genesis
+from p2pnode.config.site.home import Home
 from p2pnode.errors import WireError
 from p2pnode.network.buffer_pool import BUFFERS
 from p2pnode.network.codec import decode_kept, encode_kept
 from p2pnode.node.events import Action, SetTimer, VectorSend
+from p2pnode.node.rounds.fallback import Fallback, FallbackFile
 from p2pnode.node.rounds.replica import Payload, Replica
 from p2pnode.node.rounds.round_engine import RoundHandler
 from p2pnode.protocols.header import Digest, Slot
@@ -75,12 +77,14 @@ class Records(Protocol):
 class RoundWork:
     """Stores what arrives, and turns the protocol's jobs into calls of the replica.
 
-    Only the functions that `job` returns run in the worker's thread. States wait for their receivers in `folder`.
+    Only the functions that `job` returns run in the worker's thread. `folder` is the node's home, where states wait for
+    their receivers.
     """
 
     def __init__(self, replica: Replica, log: Records, network: bytes, folder: Path | None = None) -> None:
         self.replica = replica
         self.log = log
+        self.fallback: Fallback | None = None if folder is None else FallbackFile(Home(folder), network)
         self._network = network
         self._folder = folder
         self._hurry = Event()
@@ -145,6 +149,23 @@ class RoundWork:
                 data = self._updates[key] = copy
         return sending(action, data)
 
+    @property
+    def needed(self) -> Slot:
+        """Returns the first round that a restart may have to compute again, be it after a crash or after a tie."""
+        saved = self.replica.saved  # The worker keeps the fallback before it saves, so this must be read first.
+        return saved if self.fallback is None or (kept := self.fallback.slot) is None else min(kept, saved)
+
+    def confirm(self) -> Callable[[], None]:
+        """Takes note that the present state is confirmed, and returns the work that frees the fallback's room."""
+        delete = None if self.fallback is None else self.fallback.release()
+
+        def free() -> None:
+            if delete is not None:
+                delete()
+            self._limit_log(spare=self.replica.plan.state_bytes)
+
+        return free
+
     def hurry(self) -> None:
         self._hurry.set()
 
@@ -173,11 +194,15 @@ class RoundWork:
         replica = self.replica
         match job:
             case ApplyChoice(slot, choice, save):
+                if self.fallback is not None:  # The round has decided on the present state, which confirms it.
+                    self.fallback.keep(replica.saved)
                 self._limit_log(spare=0)
                 replica.apply(slot, {one: self.log.read(slot, digest)[PREFIX_BYTES:] for one, digest in choice.updates})
                 if save and not self._may_save_later(slot):
                     replica.save()
             case AdoptState(slot, _, payload):
+                if self.fallback is not None:
+                    self.fallback.release()()
                 self._limit_log(spare=0)
                 replica.adopt(slot, payload[PREFIX_BYTES:])
                 replica.save()
@@ -199,7 +224,7 @@ class RoundWork:
         """Keep the log within its bytes, also if only one round fits. Between checkpoints it has more room."""
         if (room := self.replica.plan.log_bytes) is not None:
             assert isinstance(self.log, RoundLog), "a simulated disk has no limit"
-            self.log.limit(room + spare, self.replica.saved.step)
+            self.log.limit(room + spare, self.needed.step)
 
     def _state(self) -> list[Payload]:
         """The parts of the state as it is sent. With its round's name, no two rounds have equal states or updates."""

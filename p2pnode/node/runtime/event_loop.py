@@ -59,6 +59,7 @@ from p2pnode.node.events import Log as LogAction
 from p2pnode.node.membership.change_driver import ChangeDriver
 from p2pnode.node.membership.decisions import enter, load_decision, load_vouch
 from p2pnode.node.rounds.certified.final_model import Signed
+from p2pnode.node.rounds.disputes import DisputeDriver
 from p2pnode.node.runtime.driver import Driver, DriverContext, Drivers
 from p2pnode.node.runtime.fault_log import FaultLog
 from p2pnode.node.runtime.startup.member import AdmittedMember
@@ -187,7 +188,8 @@ class NodeRuntime:
             self._stream,
         )
         self._changes = ChangeDriver(home, genesis, parts.stopped, context)
-        self._drivers = Drivers([*(make(context) for make in parts.drivers), self._changes], context)
+        self._disputes = DisputeDriver(context, self.stop)
+        self._drivers = Drivers([self._disputes, *(make(context) for make in parts.drivers), self._changes], context)
         self._inbox: list[Event] = []
         self._unread: defaultdict[PeerId, int] = defaultdict(int)
         self._paused: set[PeerId] = set()
@@ -216,12 +218,14 @@ class NodeRuntime:
     def move_on(self) -> bool:
         """After `run`, let the home enter the network that follows. Returns whether there is one, to build a node for.
 
+        After a tie of the members' states, the same network follows, and the new node computes the round again.
+
         Raises:
             DiskError: if the disk fails.
         """
         if (decision := self.decision) is not None:
             enter(self.home, Genesis.load(self.home.genesis), decision)  # the owner may have corrected an address
-        return decision is not None
+        return decision is not None or self._disputes.restarts
 
     async def run(self) -> Result | None:
         """Take part until the last step is taken and no peer needs this node, or `stop`; None if stopped before.
@@ -230,6 +234,7 @@ class NodeRuntime:
             LinkError: if the node cannot listen.
             DiskError: if the disk refuses what must be written: the node halts, and signs no more.
             PeersLeft: if the node cannot finish, because its peers have finished and left.
+            P2PNodeError: with the code `run.states-differ`, if the members' states differ and none has a majority.
             CalledBack: if the home has returned to an earlier run of its set.
             UserCodeError: if user code raised StopIteration, SystemExit or their like. Its other exceptions are passed
                 on.
@@ -262,7 +267,7 @@ class NodeRuntime:
 
     def stop(self) -> None:
         """End the run in good order, whatever network follows. A signal handler of the loop may call it."""
-        self._changes.decision = None
+        self._changes.decision, self._disputes.restarts = None, False
         self._stop.set()
 
     def status(self) -> StatusJson:

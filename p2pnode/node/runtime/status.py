@@ -84,6 +84,7 @@ class Result:
     phases: dict[str, float]
     skipped: int = field(default=0, kw_only=True)
     discarded: int = field(default=0, kw_only=True)
+    miscalculations: int = field(default=0, kw_only=True)
     seen: Spans | None = field(default=None, kw_only=True)
     missed: Spans | None = field(default=None, kw_only=True)
     failure: str | None = field(default=None, kw_only=True)
@@ -135,6 +136,7 @@ class Result:
             "phases": self.phases,
             "skipped": self.skipped,
             "discarded": self.discarded,
+            "miscalculations": self.miscalculations,
             "seen": _ranges(self.seen),
             "missed": _ranges(self.missed),
             "failure": self.failure,
@@ -211,6 +213,7 @@ class NodeStatus:
         self._vectors: Counter[PeerId] = Counter()
         self._has_later_runs = genesis.leave_one_out and genesis.left_out_index != len(genesis.members) - 1
         self._has_failed = False
+        self._miscalculations = 0
 
     # What the runtime notes.
 
@@ -238,6 +241,11 @@ class NodeStatus:
             self._computing_share = round((now["gradient"] - first["gradient"]) / elapsed, 4)
         self.record_totals()
 
+    def record_miscalculation(self) -> None:
+        """Counts a round whose result the node has computed wrongly."""
+        self._miscalculations += 1
+        self.record_totals()
+
     def record_totals(self) -> None:
         """Tell the tally what this process has spent so far."""
         self._worker.tally.measured = Totals(
@@ -248,6 +256,7 @@ class NodeStatus:
             peak_rss_mib=_peak_rss_mib(),
             seconds=time.monotonic() - self._began,
             phases=self._phases.seconds(),
+            miscalculations=self._miscalculations,
             computing_share=self._computing_share,
         )
 
@@ -317,6 +326,7 @@ class NodeStatus:
             "included": self._worker.tally.included,
             "lowered": self._worker.lowered,
             "missed": _ranges(self._worker.work.missed),
+            "miscalculations": self._worker.tally.totals.miscalculations,
             "bytes_sent": self._mesh.bytes_sent,
             "bytes_received": self._mesh.bytes_received,
             "peak_rss_mib": _peak_rss_mib(),

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import blake3
 from pydantic import BaseModel, Field, NonNegativeFloat, NonNegativeInt
@@ -52,6 +52,7 @@ class Totals(BaseModel, frozen=True, allow_inf_nan=False):
     peak_rss_mib: NonNegativeFloat = 0.0
     seconds: NonNegativeFloat = 0.0
     phases: dict[str, float] = {}
+    miscalculations: NonNegativeInt = 0
     computing_share: float | None = None
     """Of the last process that has one."""
 
@@ -65,14 +66,25 @@ class Totals(BaseModel, frozen=True, allow_inf_nan=False):
             peak_rss_mib=max(self.peak_rss_mib, later.peak_rss_mib),
             seconds=self.seconds + later.seconds,
             phases={name: self.phases.get(name, 0.0) + later.phases.get(name, 0.0) for name in phases},
+            miscalculations=self.miscalculations + later.miscalculations,
             computing_share=self.computing_share if later.computing_share is None else later.computing_share,
         )
+
+
+class Tie(NamedTuple):
+    """The round from which the members last could not start, because they tied, and the node's own state for it."""
+
+    network: str
+    step: int
+    exchange: int
+    state: str
 
 
 class _Saved(MemberCounts, frozen=True):
     network: str
     at_best: MemberCounts | None = None
     totals: Totals = Totals()
+    tie: Tie | None = None
     usage: dict[str, PeerUsage] = Field(default_factory=dict)
 
     @property
@@ -87,6 +99,7 @@ class RunCounts:
 
     Attributes:
         measured: the totals of this process so far. The status sets them.
+        tie: the last tie of the run, if it has had one. The event loop sets it.
     """
 
     def __init__(self, home: Home, genesis: Genesis, history: History, log: Log) -> None:
@@ -96,6 +109,7 @@ class RunCounts:
         self._counts = MemberCounts.empty()
         self._at_best: MemberCounts | None = None
         self.measured = self._earlier = Totals()
+        self.tie: Tie | None = None
         self._concluded: Totals | None = None
         self._history_at = time.monotonic()
 
@@ -127,6 +141,7 @@ class RunCounts:
         durable, recent = (one if one.network == self._network else new for one in (durable, recent))
         latest = recent if recent.last > durable.last else durable
         self._counts, self._at_best, self._earlier = latest.counts, latest.at_best, latest.totals
+        self.tie = durable.tie
         self._concluded = None if result is None else result.totals
         usage = {PeerId(peer): durable.usage[name] for peer, name in enumerate(self._names) if name in durable.usage}
         self._history.usage.restore(usage)
@@ -181,7 +196,7 @@ class RunCounts:
             DiskError: if the disk fails.
         """
         usage = {self._names[peer]: one for peer, one in self._history.usage.state().items()}
-        saved = self._saved().model_copy(update={"usage": usage})
+        saved = self._saved().model_copy(update={"usage": usage, "tie": self.tie})
         _write(self._home.tally, {"version": TALLY.version, **saved.model_dump()})
         if stops:
             with suppress(OSError):

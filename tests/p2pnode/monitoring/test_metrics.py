@@ -40,6 +40,7 @@ STATUS = {
     "sub_round": 0,
     "steps": 9,
     "steps_taken": 2,
+    "miscalculations": 0,
     "phase": "waiting",
     "phase_seconds": 1.5,
     "waiting_for": ["node1"],

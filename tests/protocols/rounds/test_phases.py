@@ -5,7 +5,7 @@ import pytest
 from p2pnode.protocols.effects import ReportFault
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import Slot
-from p2pnode.protocols.rounds.effects import Kept, MakeUpdate, Notice, RoundReceived, StateReady
+from p2pnode.protocols.rounds.effects import Kept, MakeUpdate, RoundReceived, StateReady, Tied
 from p2pnode.protocols.rounds.messages import RoundMessage, Vouch
 from p2pnode.protocols.rounds.phases import PHASES, Cause, Phase
 from p2pnode.protocols.rounds.plan import OPENING, TRAINING, Plan
@@ -29,7 +29,7 @@ def reachable(*phases):
 
 def test_every_phase_can_be_reached_and_can_end():
     assert reachable(Phase.STARTING) == set(Phase)
-    assert all(Phase.FINISHED in reachable(phase) for phase in Phase)
+    assert all(Phase.FINISHED in reachable(phase) for phase in Phase if phase is not Phase.TIED)
 
 
 @pytest.mark.parametrize(
@@ -60,8 +60,8 @@ def test_message_of_a_round_that_the_network_lacks_is_reported_once():
     assert not rounds.vouches.states(beyond)
 
 
-def test_owner_is_warned_once_all_members_have_announced_different_states():
+def test_member_stops_once_all_members_have_announced_different_states():
     rounds = member(PLAN.first)
     for peer in (1, 2, 3):
         rounds.take(RoundReceived(peer, RoundMessage(PLAN.first, Vouch(digest(peer), 1))), 0.0)
-        assert any(isinstance(one, Notice) and "same state" in repr(one) for one in rounds.proceed(0.0)) == (peer == 3)
+        assert (Tied(PLAN.first, A, (1, 2, 3), is_initial=True) in rounds.proceed(0.0)) == (peer == 3)

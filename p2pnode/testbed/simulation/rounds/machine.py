@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from hashlib import sha256
 from random import Random
+from typing import Any
 
 import numpy as np
 
@@ -97,6 +98,7 @@ class RoundDisk(Disk):
         self.unsigned = 0
         """The first step without a signature."""
         self.change_memory: Memory | None = None
+        self.fallback: tuple[Slot, Any] | None = None
         self.is_failing = False
 
     @property
@@ -120,7 +122,7 @@ class RoundDisk(Disk):
         self._min_step, self.unsigned = backup._min_step, backup.unsigned
         self.log.go_back_to(backup.log)
         self.checkpoint, self.evidence = backup.checkpoint, dict(backup.evidence)
-        self.change_memory = backup.change_memory
+        self.change_memory, self.fallback = backup.change_memory, backup.fallback
 
     def reserve(self, claim: SigningRequest) -> bool:
         if not claim.exclusive:
@@ -148,6 +150,28 @@ class RoundDisk(Disk):
         """Checks that the log still has the votes of all rounds in which the journal lets the node sign."""
         if self.log.forgotten > self._min_step:
             raise Violation("durability", "a node deletes the votes of rounds in which it may still sign")
+
+
+class SimulatedFallback:
+    """A `Fallback` on a simulated disk."""
+
+    def __init__(self, disk: RoundDisk) -> None:
+        self._disk = disk
+
+    @property
+    def slot(self) -> Slot | None:
+        return None if self._disk.fallback is None else self._disk.fallback[0]
+
+    def keep(self, saved: Slot) -> None:
+        self._disk.fallback = saved, self._disk.checkpoint
+
+    def release(self) -> Callable[[], None]:
+        self._disk.fallback = None
+        return lambda: None
+
+    def restore(self) -> None:
+        if self._disk.fallback is not None:
+            (_, self._disk.checkpoint), self._disk.fallback = self._disk.fallback, None
 
 
 class HashReplica:
@@ -180,7 +204,8 @@ class HashReplica:
         self._format = form
         self._disk = disk
         self._random = random
-        self._errs_in = errs_in
+        self.error: Callable[[Slot], bytes] = lambda slot: b"error" * (slot == errs_in)
+        """Returns what goes into the result of a round beside the updates. It is empty if the result is right."""
 
     def is_valid(self, slot: Slot, update: Payload) -> bool:
         return slot.exchange != TRAINING or (self.masked or self._format).is_valid(update)
@@ -198,7 +223,7 @@ class HashReplica:
     def apply(self, slot: Slot, updates: Mapping[PeerId, Payload]) -> None:
         assert slot == self.position
         parts = [b"%d %b" % (origin, update.tobytes()) for origin, update in updates.items()]
-        self._state = sha256(b"".join([self._state, *parts, b"error" * (slot == self._errs_in)])).digest()
+        self._state = sha256(b"".join([self._state, *parts, self.error(slot)])).digest()
         self.position = self.plan.after(slot)
         if self._random.random() < 0.25:
             self.save()

@@ -40,6 +40,7 @@ from p2pnode.protocols.rounds.effects import (
     Keep,
     MakeUpdate,
     MaskJob,
+    Outvoted,
     RoundJob,
     RoundReceived,
     RoundTimer,
@@ -47,6 +48,7 @@ from p2pnode.protocols.rounds.effects import (
     SendState,
     SendUpdate,
     StateReady,
+    Tied,
 )
 from p2pnode.protocols.rounds.handover import Succession
 from p2pnode.protocols.rounds.messages import BYTES, PREFIX_BYTES, Listing, ModelCertificate, RoundMessage
@@ -65,7 +67,7 @@ from p2pnode.testbed.simulation.network import SimulatedNetwork
 from p2pnode.testbed.simulation.process import SCORE_HALF_LIFE_S, Disk, Learner, Process
 from p2pnode.testbed.simulation.rounds.backups import Backups
 from p2pnode.testbed.simulation.rounds.invariants import RoundChecker
-from p2pnode.testbed.simulation.rounds.machine import STATE_BYTES, HashReplica, RoundDisk
+from p2pnode.testbed.simulation.rounds.machine import STATE_BYTES, HashReplica, RoundDisk, SimulatedFallback
 from p2pnode.testbed.simulation.rounds.masks import MaskChecker
 from p2pnode.testbed.simulation.rounds.noise import NoiseChecker
 from p2pnode.testbed.simulation.rounds.runtime import SimulatedMesh, SimulatedRuntime
@@ -262,7 +264,7 @@ class RoundNetwork(PacedNetwork):
             work: RoundWork = MaskedWork(replica, disk.log, masked, kept)
         else:
             work = RoundWork(replica, disk.log, self._network)
-        self._work[disk] = work
+        self._work[disk], work.fallback = work, SimulatedFallback(disk)
         sign_batch = disk.sign_batch if batch_signatures.enabled_for(committee.n) else None
         rounds = Rounds(party, plan, replica.position, kept, partials.offset, sign_batch)
         scores = PeerScores(committee.n, bans_max(committee, recipe), self._ban_s, SCORE_HALF_LIFE_S)
@@ -356,6 +358,8 @@ class RoundNetwork(PacedNetwork):
             case Forget() if isinstance(disk := process.disk, RoundDisk):
                 runtime.perform(action)
                 disk.check_floor()
+            case Outvoted() | Tied() if me in self._honest:
+                self._differs(process, action)
             case Throttle(to):
                 self._throttles[process, to] = action
             case HangUp(peer):
@@ -371,6 +375,12 @@ class RoundNetwork(PacedNetwork):
                 runtime.perform(action, self._occupy(process, seconds))
             case _:
                 super()._perform(process, action)
+
+    def _differs(self, process: Process, action: Outvoted | Tied) -> None:
+        """Checks that the faulty members can neither stop an honest node, nor make it report a miscalculation."""
+        is_true = isinstance(action, Outvoted) and process.member == self._victim and self._errs_in is not None
+        if not is_true and not self.scenario.beyond_the_bound:
+            raise Violation("one model", f"{process.member} distrusts its right state in {action.slot}")
 
     # What the drivers do.
 
@@ -426,9 +436,13 @@ class RoundNetwork(PacedNetwork):
                 self.computers.arrivals.count(job.choice.origins)
             if self._committed and isinstance(work.replica, LearningReplica) and job.slot.exchange == TRAINING:
                 self._committed(me, ready.slot.step, work.replica.model.vector.copy())
-        erred = me == self._victim and self._errs_in is not None and ready.slot == self._plan.after(self._errs_in)
-        checks.holds(me, ready, erred=erred)
+        checks.holds(me, ready, erred=self._has_erred(process, job, ready))
         checks.bounded(me, process.rounds)
+
+    def _has_erred(self, process: Process, job: RoundJob, ready: StateReady) -> bool:
+        """Returns whether the state that an honest node reports may be one that it has miscalculated."""
+        errs_in = self._errs_in
+        return process.member == self._victim and errs_in is not None and ready.slot == self._plan.after(errs_in)
 
     # Vectors.
 
