@@ -1,7 +1,7 @@
 """Holds the common model, which all honest members compute alike, and applies each round's updates to it."""
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from p2pnode.aggregation.reproducible import Array, PlainRule
@@ -44,6 +44,9 @@ class CommonModel:
         average_samples: the number of samples that is assumed for a member that states none. If it is None, all members
             weigh the same, whatever they state.
         accounts: what the rule remembers, or None if it has no memory. Each round changes them in place.
+
+    Attributes:
+        before_move: is called with the arguments `step` and `usual_length` of each `move`, and may read the model.
     """
 
     def __init__(
@@ -65,6 +68,7 @@ class CommonModel:
         self.vector = vector
         self.momentum = self._outer.momentum
         self.accounts = accounts
+        self.before_move: Callable[[int, float], None] = lambda step, usual_length: None
 
     def advance(self, step: int, updates: Mapping[PeerId, Bytes]) -> dict[PeerId, Contribution]:
         """Aggregates the valid, encoded updates of round `step`, and moves the model by the outer step.
@@ -144,5 +148,6 @@ class CommonModel:
             direction: the aggregate of the round's updates.
             usual_length: the median Euclidean norm of the aggregated updates.
         """
+        self.before_move(step, usual_length)
         with kernels.ieee_arithmetic():
             self._outer.take(self.vector, step, direction, usual_length)

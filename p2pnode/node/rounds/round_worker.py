@@ -1,5 +1,6 @@
 """The worker of a real node in `consensus`. It surrounds a replica with checkpoints, records and warnings."""
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -21,6 +22,7 @@ from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.rounds.scores.examiner import TrainerExaminer
 from p2pnode.node.rounds.scores.scoreboard import FLATTERING, Scoreboard, Terms
 from p2pnode.node.rounds.sections.section import AgreedRound
+from p2pnode.node.runtime.divergence.growth import size_of
 from p2pnode.node.runtime.spans import in_words
 from p2pnode.node.runtime.startup.member import AdmittedMember
 from p2pnode.node.runtime.startup.preparation import Prepared
@@ -117,6 +119,8 @@ class RoundWorker(Worker):
         site = self._site_options(member, allocate)
         self.replica = LearningReplica(learner, ReplicaConfig(RoundTerms.of(genesis), site, features))
         self._note_start(self.exchanged_model)
+        self._watch_from(member, checkpoint)
+        self.replica.model.before_move = self._before_move
         learner.computing = self._phases.during("gradient")
         local_steps = config.local_steps or self._recipe.local_steps
         learner.overlap(Overlap(local_steps - 1, self._steps) if genesis.recipe.overlap else None)
@@ -230,6 +234,12 @@ class RoundWorker(Worker):
         if self._on_step is not None and (self.model_step == self._steps or self.replica.training.shares_noise):
             self._undo_changes()
 
+    def _before_move(self, step: int, usual_length: float) -> None:
+        """The median length of the updates lies between two honest ones, so Byzantine members cannot choose it."""
+        model = self.exchanged_model
+        before = size_of(model)
+        self._watch.before_step(step, lambda: model, before, before + usual_length / math.sqrt(len(model)))
+
     def _record_claims(self, agreed: AgreedRound) -> None:
         """Keep what the members state about their data, before a checkpoint can pass this round."""
         if agreed.slot.exchange == OPENING:
@@ -319,6 +329,7 @@ class RoundWorker(Worker):
         except Interrupted:  # the next run repeats it
             return None
         self.verdicts = scores.verdicts(comparable)
+        self._own_scores_at_end = scores.record.comparable(), comparable
         if self._is_of_set:
             from p2pnode.node.rounds.scores.each_sample import keep_sample_scores
 

@@ -8,6 +8,7 @@ from numpy.typing import NDArray
 
 from p2pnode.arrays.vectors import Vector, from_wire, to_wire
 from p2pnode.config.recipe import Recipe
+from p2pnode.node.runtime.divergence.growth import size_of
 from p2pnode.protocols.header import INT8, Slot
 from p2pnode.training.learner import Learner
 from p2pnode.training.parameters.flat_model import is_finite
@@ -31,10 +32,14 @@ _FACTORS: NDArray[np.float64] = np.sqrt(np.linspace(1, 4, BLOCK))
 
 
 class InitialModel:
-    """Recognizes the initial weights, also after exchanges have rounded them. It keeps one sum for each block."""
+    """Recognizes the initial weights, also after exchanges have rounded them. It keeps one sum for each block.
+
+    Attributes:
+        size: The root mean square of these weights.
+    """
 
     def __init__(self, vector: Vector, recipe: Recipe) -> None:
-        self._dtype = recipe.dtype
+        self._dtype, self.size = recipe.dtype, size_of(vector)
         rounding = _ROUNDING_AT_RANDOM if recipe.dtype == INT8 else _ROUNDING
         self._tolerance = rounding if recipe.consensus is None else 0.0
         self._sums = [terms.sum(axis=1) for terms in self._terms(vector)]

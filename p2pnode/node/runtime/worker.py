@@ -15,8 +15,11 @@ from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.monitoring.usage import SMALLER_BATCHES
 from p2pnode.node.rounds.certified.final_model import FinalModel, Signed
 from p2pnode.node.rounds.replica import Replica
+from p2pnode.node.rounds.scores.claims import Score
+from p2pnode.node.rounds.scores.record import Record
 from p2pnode.node.rounds.scores.scoreboard import Scoreboard
 from p2pnode.node.rounds.scores.verdicts import ModelVerdict
+from p2pnode.node.runtime.divergence.watch import DivergenceWatch
 from p2pnode.node.runtime.lost_steps import WorkRecord
 from p2pnode.node.runtime.model_checks import (
     UNTRAINED,
@@ -100,6 +103,12 @@ class Worker(ABC):
     verdicts: Sequence[ModelVerdict] = ()
     """What `finish` found wrong with the final model by these scores, or by the site's own."""
 
+    _watch: DivergenceWatch
+    """Follows the size of the model. The subclass calls `_watch_from` once the initial model is noted."""
+
+    _own_scores_at_end: tuple[Record, Score | None] = Record(), None
+    """The site's scores on the way, and that of the final model on the same data. `_evaluate_final` sets them."""
+
     def __init__(self, context: WorkerContext, trainer: Learner) -> None:
         member, history = context.member, context.history
         home, genesis, config, log = member.home, member.genesis, member.config, member.log
@@ -140,6 +149,10 @@ class Worker(ABC):
         if self.trainer not in _INITIAL_MODELS:
             _INITIAL_MODELS[self.trainer] = InitialModel(vector, self._recipe)
 
+    def _watch_from(self, member: AdmittedMember, checkpoint: Checkpoint | None) -> None:
+        initial = _INITIAL_MODELS[self.trainer].size
+        self._watch = DivergenceWatch(member.home, member.genesis, self.trainer, initial, checkpoint)
+
     @property
     @abstractmethod
     def exchanged_model(self) -> Vector:
@@ -173,6 +186,7 @@ class Worker(ABC):
     def _write_checkpoint(self, checkpoint: Checkpoint) -> None:
         if (privacy := self.privacy) is not None:
             checkpoint.tensors["epsilon"] = np.array([privacy["epsilon"]], np.float32)
+        checkpoint.tensors.update(self._watch.state())
         with self._phases.during("journal"), self._timer.saving():
             self.tally.save()
             save_checkpoint(self._checkpoint, self._first_network, checkpoint)
@@ -226,6 +240,9 @@ class Worker(ABC):
         if self.model_step and _INITIAL_MODELS[self.trainer].matches(self.exchanged_model):
             entry = self.trainer.entry
             self.work.reject(UNTRAINED if entry is None else f"{UNTRAINED}; {entry.count_steps}")
+        if self.scores is None or self.scores.exported_round == self._steps:  # An earlier best model is not ruined.
+            self.work.reject(self._watch.failure(self.exchanged_model, *self._own_scores_at_end))
+        self.work.salvaged = self._watch.conclude(self.exchanged_model, failed=self.work.failure is not None)
 
     @property
     def never_counted(self) -> list[str]:

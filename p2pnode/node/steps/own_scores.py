@@ -41,17 +41,22 @@ class OwnScores:
         """Returns the arrays that a checkpoint must hold."""
         return {_SAVED: np.frombuffer(self._record.dump(), np.uint8)}
 
-    def verdicts(self, final: Evaluation) -> list[ModelVerdict]:
-        """Returns what is wrong with the present model, which has this evaluation on all test data."""
-        record, terms = self._record.comparable(), self._terms
+    def comparable(self, final: Evaluation) -> tuple[Record, Score | None]:
+        """Returns the earlier scores, and the present model's on the same samples, or None if it has no such score.
+
+        `final` is the present model's evaluation on all test data.
+        """
+        record = self._record.comparable()
         sizes = {entry.own.samples for entry in record.rounds.values() if entry.own}
         seen = self._measure() if sizes - {final.samples} else final
-        if seen is None or seen.samples not in sizes:  # Scores of different samples are not comparable.
+        return record, None if seen is None or seen.samples not in sizes else _score(seen)
+
+    def verdicts(self, record: Record, final: Score | None) -> list[ModelVerdict]:
+        """Returns what is wrong with the present model, by the results of `comparable`."""
+        if final is None:
             return []
-        found = of_own_scores(
-            record, _score(seen), keep_best=False, own_code=terms.own_code, private=terms.private, has_rounds=False
-        )
-        return list(found)
+        own_code, private = self._terms.own_code, self._terms.private
+        return list(of_own_scores(record, final, keep_best=False, own_code=own_code, private=private, has_rounds=False))
 
 
 def _score(seen: Evaluation) -> Score:

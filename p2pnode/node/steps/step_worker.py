@@ -30,6 +30,7 @@ from p2pnode.node.events import (
 from p2pnode.node.rounds.certified.closing import ClosingReplica
 from p2pnode.node.rounds.certified.final_model import FinalModel
 from p2pnode.node.rounds.scores.scoreboard import Terms
+from p2pnode.node.runtime.divergence.growth import size_of
 from p2pnode.node.runtime.worker import OnStep, Step, Worker, WorkerContext
 from p2pnode.node.steps.own_proposals import ProposalStore
 from p2pnode.node.steps.own_scores import OwnScores
@@ -104,6 +105,9 @@ class ComputeWorker(Worker):
         if checkpoint is not None:
             self.stepper.restore({name: torch.from_numpy(array) for name, array in checkpoint.tensors.items()})
             self.model_step = self.saved_step = checkpoint.step
+        self._watch_from(member, checkpoint)
+        self._size = self._own_size = size_of(self.exchanged_model)
+        """These are the sizes of the last adopted model, and of the node's own model in the present step."""
         if genesis.certify:
             self.final = FinalModel(member.home, genesis, trainer, log)
             self.replica = ClosingReplica(self, self.final, genesis)
@@ -119,6 +123,8 @@ class ComputeWorker(Worker):
                     self._own_scores.add_initial()
                 with self._phases.during("gradient"):
                     vector = self._local.train(step)
+                if self._recipe.exchanges[0].what == "model":
+                    self._own_size = size_of(vector)
                 if self.final is not None:
                     self.final.trained = True
                 return self._propose(Slot(step), vector, lambda digest: UpdateReady(step, digest))
@@ -153,6 +159,8 @@ class ComputeWorker(Worker):
     def load_model(self, steps: int, vector: Vector) -> None:
         """Writes the result of a step into the trainer's model, which has then completed so many `steps`."""
         with self._phases.during("aggregation"):
+            before, self._size = self._size, size_of(vector)
+            self._watch.before_step(steps - 1, lambda: self.exchanged_model, before, max(self._size, self._own_size))
             self._local.adopt(steps - 1, vector)
         self.model_step = steps
 
@@ -218,7 +226,8 @@ class ComputeWorker(Worker):
         seen = super()._evaluate(steps, samples)
         if seen is not None and self._own_scores is not None and not self._stopped():
             if samples is None:  # Only the final evaluation takes all samples.
-                self.verdicts = self._own_scores.verdicts(seen)
+                self._own_scores_at_end = self._own_scores.comparable(seen)
+                self.verdicts = self._own_scores.verdicts(*self._own_scores_at_end)
             else:
                 self._own_scores.add(steps, seen)
         return seen

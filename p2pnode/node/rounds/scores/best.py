@@ -1,8 +1,8 @@
 """The best round so far, as part of the common state, and what a site keeps of that round for itself."""
 
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import contextmanager
-from typing import Any
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any, TypeAlias
 
 import numpy as np
 import torch
@@ -21,6 +21,8 @@ BEST_MODEL = "best_model"
 
 _OWN = ("personal", "loop")
 """The entries of `Learner.local_state` that are part of the model: personal layers and running statistics."""
+
+OwnPart: TypeAlias = Mapping[str, NDArray[Any]]
 
 _ROUND, _WITHOUT_GAIN, _STOPPED = range(3)
 
@@ -80,32 +82,45 @@ class BestRound:
         return bool(beaten)
 
     def keep_own(self, learner: Learner) -> None:
-        state = learner.local_state()
-        self.own = {f"best_{name}": state[name].numpy().copy() for name in _OWN if name in state}
+        self.own = {f"best_{name}": array for name, array in own_part(learner).items()}
 
     def restore_own(self, tensors: Mapping[str, NDArray[Any]]) -> None:
         self.own = {key: tensors[key].copy() for name in _OWN if (key := f"best_{name}") in tensors}
 
-    @contextmanager
-    def loaded(self, learner: Learner, model: Vector, *, with_own: bool) -> Iterator[None]:
+    def loaded(self, learner: Learner, model: Vector, *, with_own: bool) -> AbstractContextManager[None]:
         """Inside, it is the learner's model. Afterwards the learner has θ, `model`, and its own part as before."""
-        state = learner.local_state() if with_own and self.own else {}
-        present = {name: state[name].clone() for name in _OWN if name in state}
-        self.load(learner, with_own=with_own)
-        try:
-            yield
-        finally:
-            _put(learner, model, present)
+        return loaded_model(learner, self.vector, self._own_part if with_own else {}, model)
 
     def load(self, learner: Learner, *, with_own: bool) -> None:
         """Make it the learner's model."""
-        own = {name.removeprefix("best_"): torch.from_numpy(array) for name, array in self.own.items()}
-        _put(learner, self.vector, own if with_own else {})
+        _put(learner, self.vector, self._own_part if with_own else {})
+
+    @property
+    def _own_part(self) -> OwnPart:
+        return {name.removeprefix("best_"): array for name, array in self.own.items()}
 
 
-def _put(learner: Learner, vector: Vector, own: dict[str, torch.Tensor]) -> None:
+def own_part(learner: Learner) -> OwnPart:
+    """Returns a copy of what the learner's model has beside θ, by the names in a checkpoint."""
+    state = learner.local_state()
+    return {name: state[name].numpy().copy() for name in _OWN if name in state}
+
+
+@contextmanager
+def loaded_model(learner: Learner, earlier: Vector, own: OwnPart, present: Vector) -> Iterator[None]:
+    """Gives the learner an earlier θ with its `own_part`, and afterwards the present θ and its own part as before."""
+    present_own = own_part(learner) if own else {}
+    _put(learner, earlier, own)
+    try:
+        yield
+    finally:
+        _put(learner, present, present_own)
+
+
+def _put(learner: Learner, vector: Vector, own: OwnPart) -> None:
     model = torch.from_numpy(vector)
     learner.adopt(model)
     if own:
-        learner.restore(learner.local_state() | own | {"model": model})
+        tensors = {name: torch.from_numpy(array) for name, array in own.items()}
+        learner.restore(learner.local_state() | tensors | {"model": model})
     scratch.touched(vector)

@@ -19,7 +19,7 @@ _MUCH = 0.15 * WORST
 _OF_THE_GAIN = 0.1
 """A much worse model has also lost this share of the gain since the start. Tiny losses double by chance."""
 
-_SAME_ACCURACY, _OTHER_ACCURACY = 0.02, 0.1
+_SAME_ACCURACY, OTHER_ACCURACY = 0.02, 0.1
 """Up to the first difference a higher loss is only overconfidence. From the second on, the loss does not matter."""
 
 _QUOTED_MAX = 8
@@ -217,7 +217,7 @@ def _have_no_loss(initial: Score, exported: Score) -> bool:
     return math.isnan(initial.loss) and math.isnan(exported.loss)
 
 
-def _accuracy_lost(score: Score, other: Score) -> float:
+def accuracy_lost(score: Score, other: Score) -> float:
     """NaN if either has none. It may be stated in per cent."""
     one, two = (each.metrics.get("accuracy", math.nan) for each in (score, other))
     return (two - one) / (100 if max(one, two) > 1 else 1)
@@ -232,13 +232,13 @@ def _may_be_chance(score: Score, initial: Score) -> bool:
 def _is_no_better(score: Score, initial: Score) -> bool:
     if score.loss == initial.loss == 0:  # as Cox's loss on rows without an event, which cannot tell models apart
         return False
-    return change(score.loss, initial.loss) >= 0 and not _accuracy_lost(score, initial) < -_OTHER_ACCURACY
+    return change(score.loss, initial.loss) >= 0 and not accuracy_lost(score, initial) < -OTHER_ACCURACY
 
 
 def is_much_worse(score: Score, other: Score, initial: Score | None) -> bool:
     """Whether the difference is too large for chance, and matters beside the gain since the `initial` model."""
-    lost, gain = _accuracy_lost(score, other), 0.0 if initial is None else initial.loss - other.loss
-    if lost >= _OTHER_ACCURACY and score.loss > other.loss:
+    lost, gain = accuracy_lost(score, other), 0.0 if initial is None else initial.loss - other.loss
+    if lost >= OTHER_ACCURACY and score.loss > other.loss:
         return True
     small = math.isfinite(gain) and score.loss - other.loss < _OF_THE_GAIN * gain
     return change(score.loss, other.loss) > _MUCH and not small and not lost <= _SAME_ACCURACY

@@ -1,0 +1,46 @@
+"""Decides whether a final model has diverged, from the growth of its weights and from the site's own scores.
+
+The weights alone cannot tell a learning rate that is too high from the start from targets in a large unit. A score can.
+So a clear score decides, and the weights decide without one. Peers' scores never count, since they may be false.
+"""
+
+import math
+
+from p2pnode.node.rounds.scores.claims import WORST, Score, change
+from p2pnode.node.rounds.scores.record import Record
+from p2pnode.node.rounds.scores.verdicts import OTHER_ACCURACY, accuracy_lost
+from p2pnode.node.runtime.divergence.growth import Growth, has_grown
+from p2pnode.node.runtime.model_checks import AGAINST_DIVERGENCE
+
+_LOWER, _DOUBLED = -0.05 * WORST, WORST / 3
+"""The `change` to a loss that is a tenth lower, and to one that is twice as high."""
+
+
+def divergence_failure(growth: Growth, size: float, record: Record, score: Score | None) -> str | None:
+    """Returns cause and remedy if the run has diverged, and otherwise None.
+
+    Args:
+        size: Of the final model.
+        record: The site's earlier scores, of the same data as `score`.
+        score: The site's score of the final model, if it has one.
+    """
+    initial = record.rounds[0].own if 0 in record.rounds else None
+    found = f"the root mean square of the weights grew from {growth.initial:.2g} to {size:.2g}"
+    diverged = growth.has_diverged(size)
+    if initial is not None and score is not None:
+        loss_change = change(score.loss, initial.loss) if math.isfinite(initial.loss) else 0
+        # A model that a leap has killed may predict the most frequent class, and so have a good accuracy.
+        is_dead = diverged and growth.has_leapt and loss_change >= _DOUBLED
+        if loss_change <= _LOWER or (_has_gained_accuracy(initial, score, record) and not is_dead):
+            return None
+        if loss_change >= _DOUBLED:
+            found += f", and this site's loss from {initial.loss:.3g} to {score.loss:.3g}"
+            diverged |= has_grown(size, growth.initial)
+    return f"training diverged: {found}. Remedy: {AGAINST_DIVERGENCE}" if diverged else None
+
+
+def _has_gained_accuracy(initial: Score, final: Score, record: Record) -> bool:
+    """A model whose loss is high only because it is too sure of itself keeps most of the accuracy that it gained."""
+    gains = [accuracy_lost(initial, entry.own) for entry in record.rounds.values() if entry.own]
+    needed = max([OTHER_ACCURACY, *(gain / 2 for gain in gains if math.isfinite(gain))])
+    return accuracy_lost(initial, final) > needed
