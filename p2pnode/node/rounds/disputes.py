@@ -3,18 +3,25 @@
 At a round's first tie, the node restarts from its last confirmed checkpoint, and so computes the round again. If the
 members tie there once more, it fails. The tally remembers the tie, so a node whose second result is another than its
 first knows that it has miscalculated.
+
+The log can replay only the common state. So a tied node stores what it has trained for itself, such as personal layers,
+running statistics and the optimizer's moments, and the next node takes that in place of the older checkpoint's.
 """
 
 import asyncio
 from collections.abc import Callable, Sequence
 
-from p2pnode.errors import P2PNodeError
+import torch
+
+from p2pnode.config.site.home import Home
+from p2pnode.errors import P2PNodeError, disk_errors
 from p2pnode.node.events import Action, Event
 from p2pnode.node.runtime.driver import Driver, DriverContext
 from p2pnode.node.runtime.tally import Tie
 from p2pnode.protocols.header import Slot
 from p2pnode.protocols.rounds.effects import ApplyChoice, Outvoted, StateReady, Tied
 from p2pnode.protocols.rounds.plan import TRAINING
+from p2pnode.storage.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
 
 STAY_S = 3.0
 """A tied node keeps its links for so many seconds, so that all its peers learn its state and notice the tie too."""
@@ -32,12 +39,14 @@ class DisputeDriver(Driver):
         restarts: whether the run has ended so that a new node of the same home computes a round again.
     """
 
-    def __init__(self, context: DriverContext, stop: Callable[[], None]) -> None:
+    def __init__(self, home: Home, context: DriverContext, stop: Callable[[], None]) -> None:
         self.restarts = False
         self._context, self._stop = context, stop
         self._tally = context.worker.tally
         self._network = context.core.party.network.hex()
-        self._is_computing = False
+        self._is_computing = self._is_tied = False
+        self._own_file = home.rounds / f"own-{self._network}"
+        self._own_step = self._restore_own_state()
 
     async def prepare(self, events: Sequence[Event]) -> None:
         for event in events if self._is_computing else ():
@@ -56,10 +65,28 @@ class DisputeDriver(Driver):
                 what = f"had another state than most of its peers after {_named(slot)}, and takes theirs"
                 self._report("state fetched", what, former_code="run.state-fetched")
             case Tied():
+                self._is_tied = True
                 self._context.threads.spawn(self._end(action))
             case _:
                 return False
         return True
+
+    def save_last_state(self, *, finished: bool) -> None:
+        worker = self._context.worker
+        if self._is_tied and worker.model_step and self._own_file.parent.exists():
+            own = {name: tensor.numpy() for name, tensor in worker.trainer.local_state().items()}
+            save_checkpoint(self._own_file, self._context.core.party.network, Checkpoint(worker.model_step, own))
+        elif self._own_step is not None and worker.model_step >= self._own_step:
+            with disk_errors(self._own_file):
+                self._own_file.unlink(missing_ok=True)
+
+    def _restore_own_state(self) -> int | None:
+        """Gives the learner its own state of the last tie, if the checkpoint is older. Returns that state's step."""
+        worker, own = self._context.worker, load_checkpoint(self._own_file, self._context.core.party.network)
+        if own is not None and own.tensors and own.step > worker.model_step:
+            arrays = own.tensors | {"model": worker.exchanged_model}
+            worker.trainer.restore({name: torch.from_numpy(array) for name, array in arrays.items()})
+        return None if own is None else own.step
 
     def _report(self, event: str, what: str, **more: str) -> None:
         self._context.status.record_miscalculation()

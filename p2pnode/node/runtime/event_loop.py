@@ -188,7 +188,7 @@ class NodeRuntime:
             self._stream,
         )
         self._changes = ChangeDriver(home, genesis, parts.stopped, context)
-        self._disputes = DisputeDriver(context, self.stop)
+        self._disputes = DisputeDriver(home, context, self.stop)
         self._drivers = Drivers([self._disputes, *(make(context) for make in parts.drivers), self._changes], context)
         self._inbox: list[Event] = []
         self._unread: defaultdict[PeerId, int] = defaultdict(int)

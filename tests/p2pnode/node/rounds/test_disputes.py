@@ -4,10 +4,13 @@ import asyncio
 
 import pytest
 import uvloop
+from torch import nn
 
 from p2pnode.node.rounds import disputes
 from p2pnode.storage.round_log import log_files
+from p2pnode.updates.common_model import CommonModel
 from tests.loopback import PATIENCE_S, found_network
+from tests.loops import Loop, homes_for, started
 from tests.nodes.test_rounds import assert_one_certified_model, consensus
 from tests.running_nodes import make, model
 
@@ -70,6 +73,26 @@ def test_two_nodes_compute_a_tied_round_again_and_finish(tmp_path, step, every):
     assert_one_certified_model(genesis, homes)
     assert 1e-12 < abs(model(homes[0])[-1]) < 1e6
     assert all(sorted(home.rounds.iterdir()) == log_files(home.rounds) for home in homes), "no fallback is left"
+
+
+def test_scripts_stop_at_a_tie_and_end_after_a_restart_as_if_it_had_not_happened(tmp_path, monkeypatch):
+    def train(homes):
+        loops = [Loop(network, seed) for seed in range(len(homes))]
+        runs = [started(loop.run, home) for loop, home in zip(loops, homes, strict=True)]
+        return [getattr(one.exception(PATIENCE_S), "code", None) for one in runs], loops[1].model.state_dict()
+
+    def move(common, step, *arguments, true=CommonModel.move, flips=iter([1])):  # noqa: B008
+        true(common, step, *arguments)
+        common.vector[0] += next(flips, 0) if step == STEPS - 1 else 0
+
+    network = nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 1))
+    calm, tied = (homes_for(network, tmp_path / name, 2, rounds=STEPS) for name in ("calm", "tied"))
+    _, expected = train(calm)
+    monkeypatch.setattr(CommonModel, "move", move)
+    assert train(tied)[0] == ["run.states-differ"] * 2
+    errors, found = train(tied)
+    assert errors == [None, None]
+    assert all(found[name].equal(expected[name]) for name in ("0.running_mean", "0.running_var", "1.weight"))
 
 
 def test_lasting_tie_fails_all_nodes_and_a_restart_on_a_sound_machine_finishes(tmp_path):
