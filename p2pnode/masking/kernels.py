@@ -5,7 +5,7 @@ The integer arithmetic is exact for every bit pattern that a peer can send. The 
 """
 
 from collections.abc import Callable, Sequence
-from functools import cache, partial, reduce
+from functools import partial, reduce
 from itertools import combinations_with_replacement
 from typing import Any
 
@@ -13,7 +13,7 @@ import numpy as np
 from llvmlite import ir
 from numpy.typing import NDArray
 
-from p2pnode.aggregation.kernels.llvm import Kernel, Value, at, load_at, loop, type_index
+from p2pnode.aggregation.kernels.llvm import Kernel, Value, at, cached, load_at, loop, type_index
 from p2pnode.arrays.vectors import Vector
 from p2pnode.masking.scheme import LOW_BYTES, Scheme
 from p2pnode.updates.kernels import compiled, for_each, padded, run, splat
@@ -156,7 +156,7 @@ def _halves(builder: Value, words: Value) -> list[Value]:
     return [builder.ashr(builder.shl(pairs, kind(32)), kind(32)), builder.ashr(pairs, kind(32))]
 
 
-@cache
+@cached
 def _subtract(digits: int) -> Kernel:
     """Returns the compiled kernel that masks integers, y = x − Σ masks; see `Rows.subtract`.
 
@@ -196,7 +196,7 @@ def _subtract(digits: int) -> Kernel:
     return compiled(write, 4)
 
 
-@cache
+@cached
 def _squares(digits: int) -> Kernel:
     """Returns the compiled kernel that computes the exact squared norm of v = Σ factor·row; see `Rows.squared_length`.
 
@@ -246,7 +246,7 @@ def _squares(digits: int) -> Kernel:
     return compiled(write, 5)
 
 
-@cache
+@cached
 def _round() -> Kernel:
     """Returns the compiled kernel that scales floats and rounds them stochastically to integers; see
     `round_at_random`.

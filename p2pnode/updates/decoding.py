@@ -5,7 +5,7 @@ One call handles a whole span (`kernels.SPAN` numbers), so threads rarely wait f
 """
 
 from collections.abc import Callable, Sequence
-from functools import cache, partial
+from functools import partial
 from itertools import chain, product
 
 import numpy as np
@@ -158,7 +158,7 @@ def _decode_rows(builder: Value, source: _Source, start: Value, count: Value, ro
     for_each(builder, source.q, 1, decode)
 
 
-@cache
+@llvm.cached
 def _decode(codec: Codec) -> llvm.Kernel:
     """Returns the compiled kernel of `Decoder.decode`, which decodes several updates of this codec into rows of
     floats.
@@ -170,7 +170,7 @@ def _decode(codec: Codec) -> llvm.Kernel:
     return compiled(write, 2)
 
 
-@cache
+@llvm.cached
 def _weighted_sum(codec: Codec) -> llvm.Kernel:
     """Returns the compiled kernel of `Decoder.weighted_sum`, which decodes updates of this codec and adds them up with
     weights.
@@ -300,7 +300,7 @@ class _Products:
         return at(self._builder, self._lanes, index, ir.ArrayType(_DOUBLE, LANES))
 
 
-@cache
+@llvm.cached
 def _products(codec: Codec) -> llvm.Kernel:
     """Returns the compiled kernel of `Decoder.products`, which computes the inner products of updates of this codec."""
 

@@ -7,7 +7,6 @@ the model.
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import cache
 from typing import Any, Self
 
 import numpy as np
@@ -212,7 +211,7 @@ def _widened(builder: Value, rows: Value, length: Value, row: Value, position: V
     return builder.fpext(builder.load(address, typ=_FLOATS, align=1), _DOUBLES)
 
 
-@cache
+@llvm.cached
 def _add_squares() -> llvm.Kernel:
     """Returns the compiled kernel that adds the squares of a float32 array to `LANES` partial sums in float64."""
 
@@ -227,7 +226,7 @@ def _add_squares() -> llvm.Kernel:
     return compiled(write, 2)
 
 
-@cache
+@llvm.cached
 def _nesterov(zeroes: bool, keeps_unchanged: bool) -> llvm.Kernel:
     """Returns the compiled kernel that applies a step of Nesterov momentum to weights and their momentum; see
     `Nesterov`.
@@ -263,7 +262,7 @@ def _nesterov(zeroes: bool, keeps_unchanged: bool) -> llvm.Kernel:
     return compiled(write, 4)
 
 
-@cache
+@llvm.cached
 def _weighted_sum() -> llvm.Kernel:
     return compiled(write_weighted_sum, 3)
 

@@ -75,7 +75,7 @@ def _slots(n: int) -> int:
     return BLOCK * (n + 2) + 1
 
 
-@lru_cache(llvm.KERNELS_MAX)
+@llvm.cached
 def _kernel(form: llvm.Format, n: int, f: int) -> llvm.Kernel:
     """Compiles a kernel for n rows, whose start and stop count tiles.
 

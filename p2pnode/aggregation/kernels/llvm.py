@@ -12,16 +12,18 @@ order, with −0 below +0, so the order of the inputs does not matter. One regis
 Averages are float64 sums in order of rank. Up to 2²⁹ equal float32 values add up exactly, and rounding is monotone. So
 no average leaves the range of its inputs, equal values give that value, and nothing overflows.
 
-The kernels of `p2pnode.updates` and `p2pnode.masking` also use this module's `Kernel` and its helpers for loops and
-addresses.
+The kernels of `p2pnode.updates` and `p2pnode.masking` also use this module's `Kernel`, its cache, and its helpers for
+loops and addresses.
 """
 
 import ctypes
+import os
+import threading
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
-from functools import cache, lru_cache, partial, reduce
-from typing import Any
+from functools import cache, lru_cache, partial, reduce, wraps
+from typing import Any, ParamSpec, TypeVar, cast
 
 import llvmlite.binding as llvm
 from llvmlite import ir
@@ -41,7 +43,17 @@ They take eight registers, which keeps both of the CPU's multipliers busy and le
 """
 
 KERNELS_MAX = 192
-"""The most compiled kernels that stay in the cache. Each combination of rule, n, f and dtype in use needs one."""
+"""The most results that one `cached` function keeps. Each combination of rule, n, f and dtype needs one kernel."""
+
+_LOCK = threading.RLock()
+"""A thread holds this lock while it generates code or calls LLVM. It needs none to run a kernel."""
+
+# A fork waits for the lock. Otherwise the child could inherit LLVM in the middle of a call, with llvmlite's own lock
+# held by a thread that the child lacks.
+os.register_at_fork(before=_LOCK.acquire, after_in_parent=_LOCK.release, after_in_child=_LOCK.release)
+
+Arguments = ParamSpec("Arguments")
+Code = TypeVar("Code")
 
 type_pointer, type_index = ir.PointerType(), ir.IntType(64)
 
@@ -88,7 +100,27 @@ def widest(form: Format) -> Format:
 
     Sorting gains from taking 16 float32 at once. Plain sums wait for the memory, and gain nothing.
     """
-    return Format(form.bits, 16) if llvm.get_host_cpu_features().get("avx512f") else form
+    with _LOCK:
+        return Format(form.bits, 16) if llvm.get_host_cpu_features().get("avx512f") else form
+
+
+def cached(make: Callable[Arguments, Code]) -> Callable[Arguments, Code]:
+    """Caches a function that returns a kernel or a code generator, for its last `KERNELS_MAX` different arguments.
+
+    Threads that ask for the same result at once share one call, which `lru_cache` alone does not ensure. A thread that
+    finds its result in the cache never waits for a compilation.
+    """
+    alive = weakref.WeakValueDictionary[Hashable, Code]()
+
+    @wraps(make)
+    def once(*args: Arguments.args, **kwargs: Arguments.kwargs) -> Code:
+        key = (args, *kwargs.items())
+        with _LOCK:
+            if (code := alive.get(key)) is None:
+                code = alive[key] = make(*args, **kwargs)
+            return code
+
+    return cast(Callable[Arguments, Code], lru_cache(KERNELS_MAX)(once))
 
 
 class Kernel:
@@ -99,18 +131,18 @@ class Kernel:
     """
 
     def __init__(self, assembly: str) -> None:
-        llvm.initialize_native_target()
-        llvm.initialize_native_asmprinter()
-        machine = llvm.Target.from_default_triple().create_target_machine(
-            cpu=llvm.get_host_cpu_name(), features=llvm.get_host_cpu_features().flatten(), opt=2
-        )
-        context = _context()
-        engine = llvm.create_mcjit_compiler(llvm.parse_assembly(assembly, context), machine)
-        engine.finalize_object()
         signature = ctypes.CFUNCTYPE(ctypes.c_bool, *[ctypes.c_void_p] * 3, *[ctypes.c_int64] * 3)
-        self._call = signature(engine.get_function_address("kernel"))
-        # The engine owns the machine code, which a bound call still needs after this object is dropped.
-        weakref.finalize(self._call, _dispose, engine, context).atexit = False
+        with _LOCK:
+            context = _context()
+            try:
+                engine = _compile(assembly, context)
+                self._call = signature(engine.get_function_address("kernel"))
+                # The engine owns the machine code, which a bound call still needs after this object is dropped.
+                weakref.finalize(self._call, _dispose, engine, context).atexit = False
+            except BaseException:
+                # After a Ctrl-C, the traceback may hold an engine or a module, so this context is never freed.
+                context.detach()
+                raise
 
     def bind(
         self, rows: Sequence[int], outs: Sequence[int], weights: Sequence[float] = ()
@@ -129,10 +161,23 @@ class Kernel:
         return partial(self._call, *arrays, len(rows))
 
 
+def _compile(assembly: str, context: Any) -> Any:  # noqa: ANN401
+    """Compiles LLVM assembly for this CPU, and returns the engine that owns the machine code."""
+    llvm.initialize_native_target()
+    llvm.initialize_native_asmprinter()
+    machine = llvm.Target.from_default_triple().create_target_machine(
+        cpu=llvm.get_host_cpu_name(), features=llvm.get_host_cpu_features().flatten(), opt=2
+    )
+    engine = llvm.create_mcjit_compiler(llvm.parse_assembly(assembly, context), machine)
+    engine.finalize_object()
+    return engine
+
+
 def _dispose(engine: Any, context: Any) -> None:  # noqa: ANN401
     """Frees an engine and then its context. The garbage collector might take the other order, which crashes LLVM."""
-    engine.close()
-    context.close()
+    with _LOCK:
+        engine.close()
+        context.close()
 
 
 def _context() -> Any:  # noqa: ANN401
@@ -149,7 +194,7 @@ def _addresses(rows: Sequence[int]) -> ctypes.Array[ctypes.c_void_p]:
     return (ctypes.c_void_p * len(rows))(*rows)
 
 
-@lru_cache(KERNELS_MAX)
+@cached
 def kernel(
     form: Format, rows: int, outs: int, mean: Mean, *, points: int | None = None, finds_non_finite: bool = False
 ) -> Kernel:
@@ -213,7 +258,7 @@ def loop(
     return results
 
 
-@cache
+@cached
 def mean_of_ranks(first: int, stop: int) -> Mean:
     """Returns a code generator for a trimmed mean: in each coordinate, it averages the sorted values of the ranks
     first, …, stop − 1.
@@ -221,7 +266,7 @@ def mean_of_ranks(first: int, stop: int) -> Mean:
     return lambda lanes, bits: [lanes.mean(lanes.ranks(bits, first, stop))]
 
 
-@cache
+@cached
 def mean_around_ranks(first: int, stop: int, keep: int) -> Mean:
     """Returns a code generator that averages, in each coordinate, the `keep` values that are nearest to a trimmed mean.
 

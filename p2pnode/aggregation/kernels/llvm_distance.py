@@ -5,7 +5,6 @@ so the rest comes from the cache. A difference and its square take half a cycle 
 """
 
 from collections.abc import Callable
-from functools import cache
 
 from llvmlite import ir
 
@@ -16,6 +15,7 @@ from p2pnode.aggregation.kernels.llvm import (
     Lanes,
     Value,
     at,
+    cached,
     load_at,
     loop,
     type_answer,
@@ -39,7 +39,7 @@ most 7e-46, or to overflow. Other sums are computed again in float64."""
 type_number = ir.DoubleType()
 
 
-@cache
+@cached
 def pairs(bits: int) -> Kernel:
     """Adds ‖vᵢ − vⱼ‖² to number i·(q + OTHERS) + j of the first output row, for i < j < q. Other numbers are undefined.
 
@@ -79,7 +79,7 @@ def pairs(bits: int) -> Kernel:
     return _kernel(module, write)
 
 
-@cache
+@cached
 def of_each_row(bits: int, *, norms: bool) -> Kernel:
     """Adds ‖vⱼ‖² if `norms`, else ‖vⱼ − v₀‖², to number j < q of the first output row, in float64."""
     module = ir.Module()

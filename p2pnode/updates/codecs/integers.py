@@ -5,12 +5,10 @@ up for its error. The codecs here take the nearest code, because error feedback 
 without rounding. Both encodings are wire formats of existing networks, so neither can replace the other.
 """
 
-from functools import cached_property
-
 import numpy as np
 from llvmlite import ir
 
-from p2pnode.aggregation.kernels.llvm import Kernel, Value, at, type_index
+from p2pnode.aggregation.kernels.llvm import Kernel, Value, at, cached, type_index
 from p2pnode.arrays.vectors import Vector
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes, Codec
 from p2pnode.updates.kernels import BLOCK, compiled, for_each, run, splat
@@ -46,14 +44,14 @@ class Integers(Codec):
 
     def encode(self, values: Vector, out: Bytes) -> None:
         assert (values.dtype, out.nbytes) == (np.dtype(np.float32), len(values) // BLOCK * self.block_bytes)
-        run(self._encoder, len(values), values, out)
+        run(self._encoder(), len(values), values, out)
 
     def is_valid(self, data: Bytes) -> bool:
         # Only the scales need a check, since every code is valid. Compared as unsigned integers, negative scales,
         # infinity and NaN all exceed the limit.
         return bool(data.view("<u2")[:: self.block_bytes // _SCALE_BYTES].max() <= _bits(self._scale_max) >> 16)
 
-    @cached_property
+    @cached
     def _encoder(self) -> Kernel:
         def write(builder: Value, _: Value, length: Value, values: Value, data: Value) -> None:
             def block(position: Value) -> None:
