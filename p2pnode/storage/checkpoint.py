@@ -20,7 +20,7 @@ from p2pnode.arrays import scratch
 from p2pnode.arrays.vectors import ARRAYS, WireVector, digest_of_parts
 from p2pnode.errors import ConfigError, disk_errors
 from p2pnode.protocols.header import BFLOAT16, FLOAT16, FLOAT32, INT8, Digest, Slot
-from p2pnode.system.files import make_folder, replace_file, sync, write_all
+from p2pnode.system.files import make_folder, replace_file, sync, write_again, write_all
 from p2pnode.system.formats import CHECKPOINT
 
 Unusable: TypeAlias = Callable[[Path, str], None]
@@ -115,10 +115,9 @@ class Outbox:
         self._unusable = unusable
         make_folder(folder)
         with disk_errors(folder):
-            self._remove_other_networks()
+            self._recover()
             self.next_step = max((slot.step + 1 for slot in self._files()), default=0)
             """The step after the last one of which there was a vector at the start."""
-        self.flush()  # a killed process may have left vectors that are readable but not durable
 
     def put(self, slot: Slot, vector: WireVector, digest: Digest, *, durable: bool = True) -> None:
         """Keep the vector of this slot, and remove those that are too old. `durable`: as in `replace_file`."""
@@ -147,14 +146,17 @@ class Outbox:
         read = {slot: self.get(slot) for slot in files if slot.step > files[-1].step - OUTBOX_STEPS}
         return {slot: vector for slot, vector in read.items() if vector is not None}
 
-    def _remove_other_networks(self) -> None:
-        """Their steps may be later than this network's."""
-        found: dict[Path, str] = {}
-        for slot in self._files():
-            _read_verified(self._path(slot), self._network, found.__setitem__, _ANY)
-        for path, why in found.items():
-            if why == _ANOTHER_NETWORKS:
+    def _recover(self) -> None:
+        """Make the undamaged vectors durable, and remove those of other networks, whose steps may be later."""
+        unusable: dict[Path, str] = {}
+        for path in map(self._path, self._files()):
+            _read_verified(path, self._network, unusable.__setitem__, _ANY)
+            if path not in unusable:
+                # A kill or a failed flush may have left a vector that is readable but not durable.
+                write_again(path)
+            elif unusable[path] == _ANOTHER_NETWORKS:
                 path.unlink()
+        sync(self._folder)
 
     def _files(self) -> list[Slot]:
         slots = (_slot(file.stem) for file in self._folder.iterdir() if file.suffix == _SUFFIX)

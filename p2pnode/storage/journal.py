@@ -10,15 +10,16 @@ length has its own checksum, so that a damaged length cannot make complete recor
 """
 
 import os
+import stat
 import struct
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import blake3
 
 from p2pnode.errors import JournalCorrupt, JournalError, JournalMissing, disk_errors
-from p2pnode.system.files import flush, replace_file, sync, write_all
+from p2pnode.system.files import flush, replace_file, write_all
 
 RECORD_BYTES_MAX = 4096
 """One record of a journal may have at most this many bytes."""
@@ -68,7 +69,8 @@ class RecordFile:
 class Journal(RecordFile):
     """A Journal is an open file of records, to which a node appends durably.
 
-    The constructor reads an existing file, and cuts off a last record that a crash left incomplete.
+    The constructor reads an existing file, and replaces it by a durable copy, without a last record that a crash left
+    incomplete. So only the process that holds the home's lock may open a journal. Others call `read_records`.
 
     Attributes:
         records: the records that the file had when it was opened, the oldest first. Later writes do not change this
@@ -85,14 +87,10 @@ class Journal(RecordFile):
         with disk_errors(path):
             data = _content(path)
             self.records, sound = parse(data, path)
-            self._fd = os.open(path, os.O_RDWR | os.O_APPEND)
-            # The incomplete record must go, or it would look like damage once another record follows it.
-            if sound < len(data):
-                os.ftruncate(self._fd, sound)
-            # A killed process may have left records, or the file's name, that are readable but not durable. The node
-            # relies on them from now on, so they must reach the disk.
-            flush(self._fd)
-            sync(path.parent)
+            # A kill or a failed flush may have left records, or the file's name, that are readable but not durable.
+            # Another flush may skip them, so they are written again. The incomplete record must go, or it would look
+            # like damage once another record follows it.
+            self._fd = self._replaced(data[:sound])
 
     @staticmethod
     def make(path: Path, records: Iterable[bytes] = ()) -> None:
@@ -108,13 +106,29 @@ class Journal(RecordFile):
     def rewrite(self, records: Iterable[bytes]) -> None:
         """Replace all records of the file by these, durably. A crash leaves either all old records or all new ones."""
         with self._once():
-            self.make(self.path, records)
             # The old descriptor still refers to the replaced file, where appended records would be lost.
-            old, self._fd = self._fd, os.open(self.path, os.O_RDWR | os.O_APPEND)
+            old, self._fd = self._fd, self._replaced(b"".join(map(frame, records)))
             os.close(old)
 
     def close(self) -> None:
         os.close(self._fd)
+
+    def _replaced(self, content: bytes) -> int:
+        """Replace the file atomically and durably, and return a descriptor for appending to the new one.
+
+        The new file has the mode of the old one, and also its group and owner as far as this user may give them.
+        """
+        old = self.path.stat()
+
+        def write(fd: int) -> None:
+            with suppress(OSError):
+                os.fchown(fd, -1, old.st_gid)
+                os.fchown(fd, old.st_uid, -1)
+            os.fchmod(fd, stat.S_IMODE(old.st_mode))
+            write_all(fd, content)
+
+        replace_file(self.path, write)
+        return os.open(self.path, os.O_RDWR | os.O_APPEND)
 
 
 def read_records(path: Path) -> list[bytes]:

@@ -31,7 +31,7 @@ from p2pnode.arrays.vectors import digest_of, digest_of_parts
 from p2pnode.errors import DiskError, disk_errors
 from p2pnode.protocols.header import DIGEST_BYTES, Digest, Slot
 from p2pnode.storage.journal import RecordFile
-from p2pnode.system.files import flush, make_folder, sync, write_all
+from p2pnode.system.files import flush, make_folder, sync, write_again, write_all
 from p2pnode.system.formats import Format
 
 FORMAT = Format("rounds", 2)
@@ -149,8 +149,8 @@ class RoundLog(RecordFile):
     def recover(self) -> Iterator[Record]:
         """Reads the log's files at a start, and yields each undamaged record.
 
-        A round's records come in the order in which they were written. The method cuts off the incomplete end of a
-        file, and deletes the files of other networks.
+        A round's records come in the order in which they were written. Each is durable, because the method writes its
+        file again first. It also cuts off the incomplete end of a file, and deletes the files of other networks.
 
         Raises:
             NewerFormat: if a later release wrote one of the files.
@@ -165,10 +165,10 @@ class RoundLog(RecordFile):
                 if name[2] != self._network:
                     path.unlink()
                     continue
-                with path.open("r+b") as file:
+                # A kill or a failed flush may have left records that are readable but not durable.
+                write_again(path)
+                with path.open("rb") as file:
                     yield from self._scan(file, path, int(name[1]))
-                    # A killed process may have left records that are readable but not yet durable.
-                    flush(file.fileno())
 
     @property
     def dirty(self) -> bool:
@@ -344,7 +344,9 @@ class RoundLog(RecordFile):
                 yield Record(kind, Slot(step, exchange), digest, data)
             else:
                 self._unusable(path, f"a record of step {step} is damaged")
-        file.truncate(found.size)
+        if found.size < size:
+            os.truncate(path, found.size)
+            sync(path)
 
     def _path(self, first: int) -> Path:
         return self.path / f"{first:020}-{self._network}"

@@ -20,6 +20,7 @@ Statements with the step `STEP_MAX` are about a network as a whole, such as vote
 and the journal never forgets them.
 """
 
+import os
 import re
 import secrets
 import struct
@@ -32,7 +33,7 @@ from typing import NamedTuple
 
 from p2pnode.config.identity.batch_signatures import sign_batch
 from p2pnode.config.identity.keys import NodeKey
-from p2pnode.errors import ConfigError, DiskError, JournalCorrupt, JournalError
+from p2pnode.errors import ConfigError, DiskError, JournalCorrupt, JournalError, disk_errors
 from p2pnode.protocols.header import NETWORK_BYTES, STEP_MAX, Signature, SigningRequest
 from p2pnode.storage.journal import Journal, lost_signatures, read_records
 from p2pnode.storage.recent_signatures import TOKEN_BYTES, RecentSignatures, read_recent, release_recent
@@ -102,10 +103,9 @@ class DurableSigner:
         self._lock = threading.Lock()
         self._recent_path = path.with_suffix(RECENT_SUFFIX)
         self._journal = Journal(path)
-        self._check_key(path)
         try:
-            replayed = _Replay(self._journal.records[1:], path, network)
-        except JournalCorrupt:
+            replayed = _replay_own(identity, self._journal.records, path, network)
+        except (ConfigError, JournalCorrupt):
             self._journal.close()
             raise
         self._load(replayed)
@@ -129,6 +129,16 @@ class DurableSigner:
                 f"{path}: exists", remedy="choose another folder; a journal is never overwritten", code="journal.exists"
             )
         Journal.make(path, [_key(identity)])
+
+    @staticmethod
+    def check(identity: NodeKey, path: Path, network: bytes) -> None:
+        """Raise the error that the constructor would raise for this journal, but change no file.
+
+        Unlike the constructor, this needs no lock on the home.
+        """
+        _replay_own(identity, read_records(path), path, network)
+        with disk_errors(path):
+            os.close(os.open(path, os.O_RDWR))
 
     @property
     def dirty(self) -> bool:
@@ -292,19 +302,6 @@ class DurableSigner:
         for slot_key, (step, statement) in self._signed.items():
             yield _signed(step, slot_key, statement)
 
-    def _check_key(self, path: Path) -> None:
-        """Close the journal and raise an error, unless its first record is the public key of this signer."""
-        first = self._journal.records[0] if self._journal.records else b""
-        if first == _key(self._identity):
-            return
-        self._journal.close()
-        JOURNAL.refuse_newer_mark(first, path)
-        if first[:1] == bytes([_TAG_KEY]):
-            raise ConfigError(
-                f"{path}: the journal of another key", remedy="restore the one of this key", code="journal.other-key"
-            )
-        raise lost_signatures(JournalCorrupt, f"{path}: its beginning is lost")
-
     def _load(self, replayed: "_Replay") -> None:
         """Restore the signer's floors and statements, of this network and of others, from the journal's records."""
         # A floor above all signed steps keeps another network safe after its statements are forgotten.
@@ -392,6 +389,19 @@ class _Replay:
         self.entries.append(entry)
         if unsigned > self.unsigned_steps.get(self._network, 0):
             self.unsigned_steps[self._network] = unsigned
+
+
+def _replay_own(identity: NodeKey, records: list[bytes], path: Path, network: bytes) -> _Replay:
+    """Replay all records of a journal. Raise an error unless the first one is the public key of `identity`."""
+    first = records[0] if records else b""
+    if first == _key(identity):
+        return _Replay(records[1:], path, network)
+    JOURNAL.refuse_newer_mark(first, path)
+    if first[:1] == bytes([_TAG_KEY]):
+        raise ConfigError(
+            f"{path}: the journal of another key", remedy="restore the one of this key", code="journal.other-key"
+        )
+    raise lost_signatures(JournalCorrupt, f"{path}: its beginning is lost")
 
 
 def signed_networks(path: Path) -> list[bytes]:

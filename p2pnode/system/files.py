@@ -17,6 +17,9 @@ from p2pnode.errors import disk_errors
 UNFINISHED = ".new"
 """This suffix marks a temporary file that is still being written, or that a crash left incomplete."""
 
+_CHUNK_BYTES = 2**20
+"""`write_again` holds this many bytes at once. They are whole pages, so the system reads nothing to complete one."""
+
 _REQUESTED: ContextVar[tuple[Path, ...]] = ContextVar("requested", default=())
 
 
@@ -84,6 +87,21 @@ def make_folder(path: Path) -> None:
 def sync(path: Path) -> None:
     """Waits until the content of a file, or the list of names in a folder, is on the disk."""
     with _opened(path, os.O_RDONLY) as fd:
+        flush(fd)
+
+
+def write_again(path: Path) -> None:
+    """Overwrites a file with its own content, and waits until all that can be read from it is on the disk.
+
+    `sync` is not enough for a file that another process wrote. If a flush failed there, Linux keeps the data readable
+    but marks them as written, so a later flush skips them (Rebello and others, USENIX ATC 2020). Read the file only
+    after this call, because the system may drop such data at any time before.
+
+    An interrupted call changes no byte. The file keeps its owner, mode and locks, and no second copy takes room.
+    """
+    with _opened(path, os.O_RDWR) as fd:
+        while chunk := os.pread(fd, _CHUNK_BYTES, os.lseek(fd, 0, os.SEEK_CUR)):
+            write_all(fd, chunk)
         flush(fd)
 
 

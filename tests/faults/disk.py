@@ -2,7 +2,7 @@
 
 The code under test calls `os` as usual. `Disk` changes the real files, so that they can be read back, and records every
 change, so that `Disk.images` can list what a power cut may leave. A killed process leaves all that it wrote readable,
-but no more durable than before.
+but no more durable than before. So does a failed flush, and as on Linux, no later flush writes those bytes.
 """
 
 import copy
@@ -42,16 +42,31 @@ class Inode:
     Args:
         durable: what survives every power cut.
         pending: changes that were not synchronised: (offset, bytes), or (length, None) for a truncation.
-        sync_failed: whether a synchronisation failed. A system may then report later ones as done, and write nothing.
+        cached: what is readable before the pending changes, if a failed synchronisation has left that in memory only.
     """
 
     durable: bytes = b""
     pending: list[tuple[int, bytes | None]] = field(default_factory=list)
-    sync_failed: bool = False
+    cached: bytes | None = None
 
     @property
     def now(self) -> bytes:
-        return _changed(self.durable, self.pending)
+        return _changed(self.durable if self.cached is None else self.cached, self.pending)
+
+    def sync(self) -> None:
+        """Make the pending changes and the length durable. Bytes that never reached the disk are zeros there."""
+        now = self.now
+        self.durable, self.pending = _fitted(_changed(self.durable, self.pending), len(now)), []
+        self.cached = None if now == self.durable else now
+
+    def fail_sync(self) -> None:
+        """Mark the pending changes as written, without writing them."""
+        self.cached, self.pending = self.now, []
+
+    def evict(self) -> None:
+        """Drop from memory what a failed synchronisation has left there, so that reads return what the disk has."""
+        if self.cached is not None:
+            self.cached = _fitted(self.durable, len(self.cached))
 
     def variants(self, every: int) -> Iterator[tuple[str, bytes]]:
         """What a power cut may leave, beside all changes and none. The last write is torn at `every` so many bytes."""
@@ -66,7 +81,7 @@ class Inode:
             yield from (("torn", _changed(before, [(offset, data[:end])])) for end in ends)
         whole, begin = self.now, min(offset for offset, _ in self.pending)
         sectors = range((begin // SECTOR + 1) * SECTOR, len(whole), SECTOR)
-        yield from (("zeros", whole[:cut] + bytes(len(whole) - cut)) for cut in (begin, *sectors))
+        yield from (("zeros", self._unwritten_from(cut, whole, self.pending)) for cut in (begin, *sectors))
 
     def torn(self, random: Random) -> bytes:
         """A random content that a power cut may leave."""
@@ -78,13 +93,22 @@ class Inode:
             return _changed(self.durable, changes)
         whole = _changed(self.durable, [*changes[:-1], (offset, data[: random.randint(0, len(data))])])
         cut = random.randint(offset // SECTOR, len(whole) // SECTOR + 1) * SECTOR
-        return whole[: max(cut, offset)].ljust(len(whole), b"\0") if random.random() < 0.5 else whole
+        return self._unwritten_from(max(cut, offset), whole, changes) if random.random() < 0.5 else whole
+
+    def _unwritten_from(self, cut: int, whole: bytes, changes: list[tuple[int, bytes | None]]) -> bytes:
+        """`whole` up to `cut`. The later sectors keep what they had before the changes, and new ones have zeros."""
+        before = _changed(self.durable, [change for change in changes if change[1] is None])
+        return whole[:cut] + _fitted(before, len(whole))[cut:]
 
 
 def _changed(content: bytes, changes: list[tuple[int, bytes | None]]) -> bytes:
     for offset, data in changes:
-        content = content[:offset] if data is None else content[:offset] + data + content[offset + len(data) :]
+        content = _fitted(content, offset) + (b"" if data is None else data + content[offset + len(data) :])
     return content
+
+
+def _fitted(content: bytes, length: int) -> bytes:
+    return content[:length].ljust(length, b"\0")
 
 
 @dataclass(frozen=True)
@@ -209,11 +233,10 @@ class Disk:
             self.before("fsync folder" if inode is None else "fsync")
         except OSError:
             if inode is not None:
-                inode.sync_failed = True
+                inode.fail_sync()
             raise
         if inode is not None:
-            if not inode.sync_failed:
-                inode.durable, inode.pending = inode.now, []
+            inode.sync()
             return
         for rename in self.renames:
             if rename.folder == name:
@@ -221,6 +244,11 @@ class Disk:
         self.renames = [rename for rename in self.renames if rename.folder != name]
 
     fdatasync = fsync
+
+    def truncate(self, path: Path, length: int) -> None:
+        self.before("truncate")
+        self.names[self._name(path)].pending.append((length, None))
+        _REAL["truncate"](path, length)
 
     def ftruncate(self, fd: int, length: int) -> None:
         self.before("ftruncate")
@@ -289,7 +317,7 @@ def _folder(name: str) -> str:
 
 _REAL = {
     name: getattr(os, name)
-    for name in ("open", "write", "fsync", "fdatasync", "ftruncate", "replace", "unlink", "mkdir", "close")
+    for name in ("open", "write", "fsync", "fdatasync", "truncate", "ftruncate", "replace", "unlink", "mkdir", "close")
 }
 
 

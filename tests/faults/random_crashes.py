@@ -34,8 +34,8 @@ NETWORK = b"n" * 32
 STEPS_MAX = 2
 """Between two crashes."""
 
-OPERATIONS_MAX = 40
-"""A crash comes before one of so many operations on the disk; a restart takes 20, a step 3 or more."""
+OPERATIONS_MAX = 43
+"""A crash comes before one of so many operations on the disk; a restart takes 23, a step 3 or more."""
 
 BACK = (0, 1, 1, 5)
 """A restarted node begins one of so many steps before the others: its last checkpoint may be older than they are."""

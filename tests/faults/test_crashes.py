@@ -7,10 +7,10 @@ from collections import Counter
 
 import pytest
 
-from tests.faults import random_crashes, sweep
+from tests.faults import failed_flushes, random_crashes, sweep
 from tests.faults.life import World
 
-OPERATIONS = {"write": 46, "fsync": 20, "open": 19, "rename": 19, "fsync folder": 15, "unlink": 5, "mkdir": 1, "end": 1}
+OPERATIONS = {"write": 47, "fsync": 20, "open": 20, "rename": 20, "fsync folder": 15, "unlink": 5, "mkdir": 1, "end": 1}
 
 
 @pytest.fixture
@@ -20,19 +20,19 @@ def world(monkeypatch, tmp_path):
 
 def test_node_recovers_from_a_power_cut_at_any_operation(world):
     assert Counter(sweep.operations(world)) == OPERATIONS
-    assert sweep.power_cuts(world) == {"lost": 158, "kept": 222, "torn": 185, "zeros": 268}
+    assert sweep.power_cuts(world) == {"lost": 159, "kept": 223, "torn": 187, "zeros": 269}
 
 
 def test_files_of_a_killed_process_are_made_durable_before_they_are_relied_on(world):
-    assert sweep.kills(world) == 259
+    assert sweep.kills(world) == 262
 
 
 def test_interrupted_recovery_starts_again(world):
-    assert sweep.interrupted_recoveries(world) == 117
+    assert sweep.interrupted_recoveries(world) == 204
 
 
 def test_full_disk_halts_the_node_with_a_remedy_and_it_contradicts_nothing(world):
-    assert sweep.refusals(world) == 323
+    assert sweep.refusals(world) == 325
 
 
 def test_damaged_journal_is_refused_and_other_damage_causes_no_contradiction(world):
@@ -42,3 +42,8 @@ def test_damaged_journal_is_refused_and_other_damage_causes_no_contradiction(wor
 def test_no_slot_is_signed_twice_in_random_crashes_of_one_or_all_members(monkeypatch, tmp_path):
     *_, happened = random_crashes.crash(800, 0, tmp_path, monkeypatch)
     assert happened["crashes"] >= 800
+
+
+def test_what_a_start_finds_after_failed_flushes_survives_every_later_fault(monkeypatch, tmp_path):
+    happened = failed_flushes.search(range(failed_flushes.SEEDS), tmp_path, monkeypatch)
+    assert happened.keys() >= {f"failed {one}" for one in ("fsync", "write", "rename", "fsync folder")}

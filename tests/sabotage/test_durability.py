@@ -12,12 +12,12 @@ from functools import partial
 import pytest
 
 from p2pnode.errors import P2PNodeError, disk_errors
-from p2pnode.storage import checkpoint, journal, recent_signatures, signer
+from p2pnode.storage import checkpoint, journal, recent_signatures, round_log, signer
 from p2pnode.storage.journal import Journal
 from p2pnode.storage.recent_signatures import RecentSignatures
 from p2pnode.storage.signer import DurableSigner
 from p2pnode.system import files
-from tests.faults import random_crashes, sweep
+from tests.faults import failed_flushes, random_crashes, sweep
 from tests.faults.disk import Disk, Witness
 from tests.faults.life import Broken, World
 
@@ -37,8 +37,7 @@ def speaks_before_the_flush(patch):
 
 
 def skips_the_sync_of_folders(patch):
-    for module in (files, journal):
-        patch.setattr(module, "sync", lambda folder: None)
+    patch.setattr(files, "sync", lambda folder: None)
 
 
 def skips_the_sync_of_a_new_file(patch):
@@ -66,7 +65,7 @@ def rewrites_in_place(patch):
 
 
 def trusts_a_vector_that_a_killed_process_left(patch):
-    patch.setattr(checkpoint, "sync", lambda path: None)
+    patch.setattr(checkpoint, "write_again", lambda path: None)
 
 
 def records_no_floor(patch):
@@ -141,8 +140,9 @@ def leaves_the_torn_tail(patch):
     start = Journal.__init__
 
     def careless(self, path):
-        with without(patch, "ftruncate"):
-            start(self, path)
+        content = path.read_bytes()
+        start(self, path)
+        files.write_all(self._fd, content[path.stat().st_size :])
 
     patch.setattr(Journal, "__init__", careless)
 
@@ -155,6 +155,31 @@ def trusts_what_a_killed_process_left(patch):
             start(self, path)
 
     patch.setattr(Journal, "__init__", trusting)
+
+
+def only_flushes_the_journal_at_a_start(patch):
+    start = Journal.__init__
+
+    def flushed(self, content):
+        os.truncate(self.path, len(content))
+        files.sync(self.path)
+        files.sync(self.path.parent)
+        return os.open(self.path, os.O_RDWR | os.O_APPEND)
+
+    def trusting(self, path):
+        self._replaced = partial(flushed, self)
+        start(self, path)
+        del self._replaced
+
+    patch.setattr(Journal, "__init__", trusting)
+
+
+def only_flushes_the_log_at_a_start(patch):
+    patch.setattr(round_log, "write_again", files.sync)
+
+
+def only_flushes_the_outbox_at_a_start(patch):
+    patch.setattr(checkpoint, "write_again", files.sync)
 
 
 def takes_zeros_for_damage(patch):
@@ -231,8 +256,8 @@ TORN_WRITES = partial(sweep.power_cuts, kinds=("torn", "zeros"))
 MUTANTS = {
     "skips the flush": Mutant(skips_the_flush, WHOLE_WRITES, "is forgotten"),
     "speaks before the flush": Mutant(speaks_before_the_flush, WHOLE_WRITES, "is forgotten"),
-    "skips the sync of folders": Mutant(skips_the_sync_of_folders, WHOLE_WRITES, "cannot be sent again"),
-    "skips the sync of a new file": Mutant(skips_the_sync_of_a_new_file, WHOLE_WRITES, "cannot be sent again"),
+    "skips the sync of folders": Mutant(skips_the_sync_of_folders, WHOLE_WRITES, "is forgotten"),
+    "skips the sync of a new file": Mutant(skips_the_sync_of_a_new_file, WHOLE_WRITES, "its beginning is lost"),
     "rewrites in place": Mutant(rewrites_in_place, WHOLE_WRITES, "its beginning is lost"),
     "trusts a vector that a killed process left": Mutant(
         trusts_a_vector_that_a_killed_process_left, sweep.kills, "cannot be sent again"
@@ -282,3 +307,17 @@ def test_random_crashes_notice_a_second_signature(change, monkeypatch, tmp_path)
     change(monkeypatch)
     with pytest.raises(Broken, match="two statements left"):
         deque(random_crashes.crash(1000, 0, tmp_path, monkeypatch), maxlen=0)
+
+
+@pytest.mark.parametrize(
+    ("change", "as_what"),
+    [
+        (only_flushes_the_journal_at_a_start, "lost a statement|is damaged"),
+        (only_flushes_the_log_at_a_start, "lost a record"),
+        (only_flushes_the_outbox_at_a_start, "lost a vector"),
+    ],
+)
+def test_failed_flushes_notice_a_start_that_does_not_write_again(change, as_what, monkeypatch, tmp_path):
+    change(monkeypatch)
+    with pytest.raises((Broken, P2PNodeError), match=as_what):
+        failed_flushes.search(range(failed_flushes.SEEDS), tmp_path, monkeypatch)

@@ -183,6 +183,17 @@ def test_rewrite_replaces_all_records(path):
     assert read(path) == [b"kept", b"next"]
 
 
+def test_start_and_rewrite_keep_the_mode_and_the_owner(path):
+    """A node that root has started once must still start as its own user."""
+    owner = (4321, 8765) if os.geteuid() == 0 else (path.stat().st_uid, path.stat().st_gid)
+    os.chown(path, *owner)
+    path.chmod(0o660)
+    journal = Journal(path)
+    journal.rewrite(RECORDS)
+    journal.close()
+    assert (path.stat().st_uid, path.stat().st_gid, path.stat().st_mode & 0o777) == (*owner, 0o660)
+
+
 def fail(*_args, **_kwargs):
     raise OSError("no power")
 

@@ -441,3 +441,25 @@ def test_reading_a_journal_finds_the_steps_that_a_signer_would(path, boot, seed)
         assert path.read_bytes() == content
         with running(path, b"x" * 32) as later:
             assert read == (KEY.public_key, later.unsigned_steps)
+
+
+def test_check_finds_the_faults_of_a_start_and_changes_no_file(path, boot):
+    signer = DurableSigner(KEY, path, NETWORK)
+    signer.reserve_steps(5)
+    signer.sign(claim(1))
+
+    def files():
+        return {file: (file.stat().st_ino, file.stat().st_mtime_ns) for file in path.parent.iterdir()}
+
+    before = files()
+    DurableSigner.check(KEY, path, NETWORK)
+    with raises("journal.other-key"):
+        DurableSigner.check(NodeKey.generate(), path, NETWORK)
+    assert files() == before
+    signer.close()
+    path.write_bytes(bytes(40))
+    with raises("journal.corrupt", JournalCorrupt):
+        DurableSigner.check(KEY, path, NETWORK)
+    path.unlink()
+    with raises("journal.missing", JournalMissing):
+        DurableSigner.check(KEY, path, NETWORK)

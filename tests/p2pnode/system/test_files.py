@@ -6,11 +6,12 @@ import os
 import stat
 from functools import partial
 from pathlib import Path
+from random import Random
 
 import pytest
 
 from p2pnode.errors import DiskError
-from p2pnode.system.files import UNFINISHED, flush, following_umask, make_folder, replace_file, write_all
+from p2pnode.system.files import UNFINISHED, flush, following_umask, make_folder, replace_file, write_again, write_all
 from tests.machines import require_linux
 
 
@@ -105,3 +106,13 @@ def test_folder_loses_only_the_files_that_a_crash_left_unfinished(path):
     path.with_name(f"other{UNFINISHED}").touch()
     make_folder(path.parent)
     assert list(path.parent.iterdir()) == [path]
+
+
+def test_file_is_written_again_in_place_and_in_bounded_pieces(path, monkeypatch):
+    content, written, write = Random(0).randbytes(2**21 + 5), [], os.write
+    path.write_bytes(content)
+    inode = path.stat().st_ino
+    monkeypatch.setattr(os, "write", lambda fd, data: (written.append(len(data)), write(fd, data))[1])
+    write_again(path)
+    assert written == [2**20, 2**20, 5]
+    assert (path.read_bytes(), path.stat().st_ino) == (content, inode)
