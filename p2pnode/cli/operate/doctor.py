@@ -81,7 +81,7 @@ class _Examination:
         genesis = self._try("genesis", lambda: load_genesis(home, config), _describe_genesis)
         if identity is not None and not self._runs:
             network = bytes(NETWORK_BYTES) if genesis is None else genesis.network
-            self._try("journal", lambda: DurableSigner(identity, home.journal, network).close(), lambda _: "intact")
+            self._try("journal", lambda: DurableSigner.check(identity, home.journal, network), lambda _: "intact")
         if config is not None:
             self._check_ports(config)
             self._try("device", lambda: resolve_devices(config.device), lambda found: ", ".join(map(str, found)))
