@@ -66,8 +66,11 @@ class DivergenceWatch:
         home, genesis, learner = self._home, self._genesis, self._learner
         home.sound_model.unlink(missing_ok=True)
         sound = load_checkpoint(home.sound_state, genesis.first_network, mapped=(_MODEL,))
-        if sound is None or not has_grown(size_of(final), size_of(model := np.asarray(sound.tensors.pop(_MODEL)))):
-            home.sound_state.unlink(missing_ok=True)
+        if sound is None:
+            return None
+        model = sound.tensors.pop(_MODEL).view(np.float32)
+        if not has_grown(size_of(final), size_of(model)):
+            home.sound_state.unlink()
             return None
         if not failed:
             return None
