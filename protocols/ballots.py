@@ -122,19 +122,16 @@ class Ballots(ABC, Generic[C, N]):
         name: 32 bytes that identify this consensus instance. Every vote signs them, so it counts in no other instance.
         votes: The voting state that the member stored last.
         ballot_s: The timeout of the first ballot, in seconds. The second waits twice as long, and so on.
-        prompt: The number of first ballots whose leaders offer at once, without waiting to learn the others' locks.
-            Only progress needs that wait.
     """
 
-    def __init__(self, party: Context, name: bytes, votes: Votes[C], ballot_s: float, prompt: int = 1) -> None:
+    def __init__(self, party: Context, name: bytes, votes: Votes[C], ballot_s: float) -> None:
         self.party = party
         self.votes = votes
         self.ballot = votes.ballot
         self._name = name
         self._ballot_s = ballot_s
-        self._prompt = prompt
         self._wishes = dict.fromkeys(party.committee.members, 0) | {party.me: self.ballot}
-        self._may_offer = self.ballot < prompt
+        self._may_offer = self.ballot == 0
         self._offers: dict[PeerId, N | Renewal[C]] = {}
         """Each leader's first valid offer in its latest ballot. This member may not have entered that ballot yet."""
         self._prepares: dict[PeerId, _Vote] = {}
@@ -183,6 +180,13 @@ class Ballots(ABC, Generic[C, N]):
         It must grow without a ceiling, so that it eventually exceeds any bounded delay of messages.
         """
         return self._ballot_s * (self.ballot + 1)
+
+    def _wait_seconds(self) -> float:
+        """Returns how long the leader of a ballot after the first waits to learn the others' locks, in seconds.
+
+        With 0, it offers as soon as it enters the ballot. Only progress needs the wait.
+        """
+        return OFFER_SHARE * self._seconds()
 
     def _sign(self, request: SigningRequest) -> Signature | None:
         return self.party.signer.sign(request)
@@ -310,7 +314,8 @@ class Ballots(ABC, Generic[C, N]):
         said = self._say(Wish(wish)) if wish else []
         if ballot <= self.ballot:
             return said
-        self.ballot, self._may_offer = ballot, ballot < self._prompt
+        self.ballot = ballot
+        self._may_offer = not self._wait_seconds()
         return [*said, *self._start_timers()]
 
     def _make_offer(self) -> list[Said[C, N]]:
@@ -412,10 +417,9 @@ class Ballots(ABC, Generic[C, N]):
         return [message]
 
     def _start_timers(self) -> list[StartTimer]:
-        seconds = self._seconds()
-        timers = [StartTimer(BallotTimer(self.ballot, ends=True), seconds)]
+        timers = [StartTimer(BallotTimer(self.ballot, ends=True), self._seconds())]
         if self._leader(self.ballot) == self.party.me and not self._may_offer:
-            timers.append(StartTimer(BallotTimer(self.ballot, ends=False), OFFER_SHARE * seconds))
+            timers.append(StartTimer(BallotTimer(self.ballot, ends=False), self._wait_seconds()))
         return timers
 
     def _has_voted(self, votes: dict[PeerId, _Vote], ballot: int) -> bool:

@@ -7,12 +7,15 @@
 
 No leader can omit an update that f+1 honest members listed: one of them is among any n−f. The first leader changes with
 each round. The clock of a ballot runs only once n−f members have listed, so training may take any time.
+
+A leader that takes over waits for the others' locks, unless it takes over before the members have listed. So a leader
+that is passed over during the training costs no time, and one that leaves a lock behind does not block its successor.
 """
 
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 
-from p2pnode.protocols.ballots import Ballots, BallotTimer, StartTimer, Votes
+from p2pnode.protocols.ballots import OFFER_SHARE, Ballots, BallotTimer, StartTimer, Votes
 from p2pnode.protocols.effects import Certificate, ReportFault
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import Digest, PeerId, Signature, SigningRequest, Slot
@@ -67,9 +70,7 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
     def __init__(
         self, party: Context, slot: Slot, votes: Votes[Choice], certificates: Mapping[PeerId, Certificate]
     ) -> None:
-        # Up to f leaders in a row are passed over at once, so their successors do not wait either.
-        prompt = party.committee.ready_amplification_quorum
-        super().__init__(party, round_name(party.network, slot), votes, BALLOT_S, prompt)
+        super().__init__(party, round_name(party.network, slot), votes, BALLOT_S)
         self.slot = slot
         self.base: Digest | None = None
         """The digest of the state from which the member starts this round, once n−f members vouch for it."""
@@ -78,6 +79,7 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
         """True once n−f members have sent their lists, from which point on the ballots have timeouts."""
         self.timeout_s = BALLOT_S
         """The timeout of each of the first f+1 ballots that run. The caller may raise it while `timed` is False."""
+        self._usual_s = BALLOT_S
         self._certificates = certificates
         self._stored = votes
         self._passed: set[int] = set()
@@ -86,6 +88,15 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
         self._asked: dict[PeerId, set[PeerId]] = {member: set() for member in party.committee.members}
         self._answered: dict[PeerId, set[PeerId]] = {member: set() for member in party.committee.members}
         self._ignored: set[PeerId] = set()
+
+    def omissions(self, origin: PeerId) -> int:
+        """Returns how many of the lists that this member holds lack this origin's update."""
+        return sum(origin not in listed.origins for listed in self.lists.values())
+
+    def leader_of_lock_before(self, ballot: int) -> PeerId | None:
+        """Returns the leader of the last ballot that a quorum is known to have prepared, if it precedes `ballot`."""
+        prepared = self._prepared
+        return self._leader(prepared.ballot) if prepared is not None and prepared.ballot < ballot else None
 
     def abstain_if_votes_are_lost(self) -> bool:
         """Stops this member from voting in the round if its stored voting state is outdated. Returns whether it is.
@@ -141,18 +152,17 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
     def proceed(self, able: Collection[PeerId], usual_s: float = BALLOT_S) -> list[RoundEffect]:
         """Applies all voting rules, and returns the effects. A request to store changed votes comes first.
 
-        `able` has the members that are expected to lead promptly. If one of the first f leaders is not among them, this
-        member wishes for the next ballot at once, without waiting for a timeout. `usual_s` is a ballot's usual time.
+        `able` has the members that are expected to lead promptly. This member passes over the others.
+        `usual_s` is a ballot's usual time.
         """
         out: list[RoundEffect] = []
+        self._usual_s = usual_s
         if not self.done:
-            for ballot in range(self.ballot, self._prompt - 1):
-                leader = self._leader(ballot)
-                if leader in able and leader not in self._ignored:
-                    break
-                self._passed.add(ballot)
-                self._wish(self.party.me, ballot + 1)
-            said = self._vote()
+            ballot, said = None, []
+            while ballot != self.ballot:  # The member may enter a ballot whose leader it must pass over too.
+                ballot = self.ballot
+                self._pass_over(able)
+                said += self._vote()
             if not self.timed and len(self.lists) >= self.party.committee.gather_quorum:
                 self.timed = True
                 said += self._start_timers()
@@ -163,12 +173,25 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
         # The votes must be on disk before any of them leaves. Otherwise a crash could make the member forget its lock.
         if self.votes is not self._stored and self.votes != self._stored:
             if self.decision is not None:
-                out = [self._tell(self.decision, usual_s)]
+                out = [self._tell(self.decision)]
             self._stored = self.votes
             out.insert(0, Keep(self.slot, self.votes))
         return out
 
-    def _tell(self, decision: Decision[Choice], usual_s: float) -> RoundEffect:
+    def _pass_over(self, able: Collection[PeerId]) -> None:
+        """Wishes for the next ballot that an able member leads, without waiting for a timeout.
+
+        Honest leaders may be passed over too, so f ballots would not be enough to pass over every Byzantine one. Only
+        the first n−1 ballots are passed over, so that the round goes on even if no member seems able.
+        """
+        for ballot in range(self.ballot, self.party.committee.n - 1):
+            leader = self._leader(ballot)
+            if leader in able and leader not in self._ignored:
+                break
+            self._passed.add(ballot)
+            self._wish(self.party.me, ballot + 1)
+
+    def _tell(self, decision: Decision[Choice]) -> RoundEffect:
         """Returns the effect that sends a new decision, or a timer at whose end the caller must send it.
 
         Peers that already have this member's commit usually decide by themselves. So only those that are still in the
@@ -176,7 +199,7 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
         """
         if self._stored.lock is None or self._stored.lock.ballot != decision.ballot:
             return self._send(decision)
-        return After(RoundTimer(self.slot, Wait.UNDECIDED), UNDECIDED_SHARE * usual_s)
+        return After(RoundTimer(self.slot, Wait.UNDECIDED), UNDECIDED_SHARE * self._usual_s)
 
     def _take_list(self, sender: PeerId, listed: Listing) -> bool:
         if self.lists.get(sender) == listed:
@@ -237,6 +260,13 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
     def _seconds(self) -> float:
         # The timeout grows only after f+1 ballots have run, since up to f leaders may stall on purpose.
         return self.timeout_s * max(1, self.ballot - len(self._passed) - self.party.committee.f + 1)
+
+    def _wait_seconds(self) -> float:
+        # An offer has the lists of n−2f honest members. So before these are sent, no member can have a lock.
+        if len(self.lists) < self.party.committee.honest_in_gather:
+            return 0.0
+        # Until the timeout grows, slow peers do not lengthen the wait, since leaders are judged by the usual time.
+        return super()._wait_seconds() if self._seconds() > self.timeout_s else OFFER_SHARE * self._usual_s
 
     def _start_timers(self) -> list[StartTimer]:
         return super()._start_timers() if self.timed else []

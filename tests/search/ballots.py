@@ -4,14 +4,13 @@
 
 * inclusion: a member prepares no choice that omits an update which the honest members listed;
 * validity: it prepares a new choice only if it has the same base, and a certificate of each update;
-* a member passes over no leader after the first f;
 * a member whose disk has lost votes that it sent still breaks no lock, because it abstains.
 
 Each honest member lists the three honest updates after each restart. The liar's certificate may come later, and the
 liar's list may name it. So two choices are valid: the three honest updates, or all four.
 
 The search leaves out honest lists that differ, except in the runs for progress. It also leaves out the passing over of
-the first leader, members without a base, and all that `Rounds` does around the ballots, such as serving decisions.
+leaders, members without a base, and all that `Rounds` does around the ballots, such as serving decisions.
 """
 
 from dataclasses import replace
@@ -26,7 +25,7 @@ from p2pnode.protocols.rounds.effects import After, Keep, RoundTimer, SendRound,
 from p2pnode.protocols.rounds.messages import Choice, Listing, Missing, UnionOffer, listing, round_name
 from p2pnode.protocols.votes import commit, prepare
 from tests.ideal import JUNK, NETWORK, certificate, digest, party, sign, signed
-from tests.search.ballots_inputs import QUORUM, F, Inputs, N, damaged, leader, with_strangers
+from tests.search.ballots_inputs import QUORUM, Inputs, N, damaged, leader, with_strangers
 from tests.search.ballots_member import Input, Scope
 from tests.search.ballots_search import BallotSearch
 from tests.search.graph import Broken
@@ -39,7 +38,6 @@ BASE = digest("base")
 UPDATES = {one: digest("update", one) for one in MEMBERS}
 CERTIFICATES = {one: certificate(signed(one, UPDATES[one], SLOT), MEMBERS) for one in MEMBERS}
 LISTS_AGAIN = "the member lists its certificates again"
-NOBODY_IS_ABLE = "the caller counts no leader as able"
 
 
 def choice_of(origins):
@@ -101,7 +99,6 @@ class RoundInputs(Inputs):
             yield Input("the honest lists", tuple(honest), _leads)
             yield Input("lists of all updates", (*with_liar, self.late_certificate), _leads)
         yield Input("a list with a missing certificate", with_liar, is_probe=True)
-        yield Input(NOBODY_IS_ABLE, ((None, NOBODY_IS_ABLE),), lambda protocol: protocol.ballot >= F, is_probe=True)
 
     def own_invalid(self):
         yield "a list with a junk signature", Listing(self.honest, JUNK)
@@ -168,9 +165,9 @@ class RoundSearch(BallotSearch):
             protocol.expired(event)
         elif isinstance(event, Certificate):
             protocol._certificates[event.origin] = event  # this is the caller's mapping
-        elif event is not NOBODY_IS_ABLE:
+        else:
             self._note(protocol.sign_list() if event is LISTS_AGAIN else protocol.handle(sender, event), effects)
-        self._note(protocol.proceed(() if event is NOBODY_IS_ABLE else MEMBERS), effects)
+        self._note(protocol.proceed(MEMBERS), effects)
         effects.decision = protocol.decision
 
     def retransmit(self, protocol, peer, effects):

@@ -78,10 +78,10 @@ def test_member_that_hangs_up_before_the_patience_ends_pays_for_the_wait():
 
 @pytest.mark.long
 @pytest.mark.parametrize("n", [4, 7, 13])
-def test_each_leader_that_stalls_costs_two_seconds_and_is_then_passed_over(n):
+def test_each_leader_that_stalls_costs_its_timeout_and_is_then_passed_over(n):
     f = (n - 1) // 3
     network = run((0.01,) * n, f + 2, ("stall",), wanted=lambda one: (one._network[0] + 1) % n == n - f)
-    assert network.seconds == pytest.approx([0, 2 * f] + [0] * f, abs=0.2)
+    assert network.seconds == pytest.approx([0, 2 * f + 0.5] + [0] * f, abs=0.2)
 
 
 def test_ballots_decide_when_a_message_takes_longer_than_the_first_ones():

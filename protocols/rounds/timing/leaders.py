@@ -1,5 +1,13 @@
-"""Remembers which members led their ballots slowly, so that the next rounds pass them over."""
+"""Remembers which members led their ballots slowly, so that the next rounds pass them over.
 
+A round is *stalled* if its ballots together take more than `FREE_SHARE` of a ballot's usual time. The member then
+charges the slowest leaders, until the other ballots fit into that time. So colluders cannot add up delays that are each
+too short for a charge, and the leader that ends a stall is not charged for it.
+"""
+
+from typing import NamedTuple
+
+from p2pnode.protocols.ballots import OFFER_SHARE
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import PeerId
 from p2pnode.protocols.rounds.choosing import RoundBallots
@@ -8,10 +16,7 @@ from p2pnode.protocols.rounds.timing.patience import Attendance
 from p2pnode.protocols.rounds.transfers.budget import RETRY_EVERY, Budget
 
 FREE_SHARE = 0.5
-"""The share of a ballot's usual time within which the ballot must end for its leader not to be charged.
-
-It is also the size of a leader's budget, so one stall for the whole timeout spends the budget.
-"""
+"""The share of a ballot's usual time that all ballots of a round may take without a charge."""
 
 TURNS = 4
 """The number of its turns as first leader in which a member earns back the cost of one stalled ballot.
@@ -19,18 +24,29 @@ TURNS = 4
 A member has one such turn in n rounds.
 """
 
+_SIZE = 1e-9
+"""The size of a leader's budget. It is next to nothing, so a leader is passed over until it has earned a stall back."""
+
+
+class _Running(NamedTuple):
+    ballot: int
+    leader: PeerId
+    since: float
+
 
 class Leaders:
     """A record of how slowly each member has led its ballots, so that later rounds can pass over slow leaders.
 
-    It times each ballot whose timeout runs, and charges a slow one to its leader's budget.
+    It times each ballot whose timeout runs. A stall costs one unit of its leader's budget, however long it is.
     """
 
     def __init__(self, committee: Committee) -> None:
-        self.budget = Budget(FREE_SHARE)
+        self.budget = Budget(_SIZE)
         self._refill = RETRY_EVERY / (TURNS * committee.n)
-        self._running: tuple[RoundBallots, int, PeerId, float] | None = None
-        """The ballot that is being timed: its round's ballots, its number, its leader, and the time of its start."""
+        self._ballots: RoundBallots | None = None
+        self._running: _Running | None = None
+        self._ended: list[tuple[float, PeerId]] = []
+        """The time and the leader of each ballot that has run in this round. The times are shares of the usual one."""
 
     def refill(self) -> None:
         self.budget.refill(self._refill)
@@ -48,16 +64,38 @@ class Leaders:
         return able.intersection(current.certificates) if current.listed else able
 
     def watch(self, ballots: RoundBallots, now: float, usual_s: float) -> None:
-        """Times the present ballot, and charges the leader of one that has just ended slowly.
+        """Times the present ballot, and charges the leaders of a stalled round once it is decided.
 
         Call it whenever the ballots have proceeded. `usual_s` is the time that a ballot may usually take.
         """
+        if ballots is not self._ballots:
+            self._ballots, self._running, self._ended = ballots, None, []
         # Once a quorum has prepared its offer, the leader has done its part.
         is_open = not ballots.done and (ballots.votes.lock is None or ballots.votes.lock.ballot != ballots.ballot)
-        if self._running is not None:
-            watched, ballot, leader, since = self._running
-            if watched is ballots and ballot == ballots.ballot and is_open:
+        if (running := self._running) is not None:
+            if running.ballot == ballots.ballot and is_open:
                 return
-            if watched is ballots and (share := (now - since) / usual_s) > FREE_SHARE:
-                self.budget.charge(leader, min(1.0, share))
-        self._running = (ballots, ballots.ballot, ballots.leader, now) if ballots.timed and is_open else None
+            share = (now - running.since) / usual_s
+            self._ended.append((share, running.leader))
+            # An earlier lock may have blocked the offer. A member cannot tell which of the two leaders is at fault.
+            if share > FREE_SHARE and (earlier := ballots.leader_of_lock_before(running.ballot)) is not None:
+                self._charge(earlier)
+        self._running = _Running(ballots.ballot, ballots.leader, now) if ballots.timed and is_open else None
+        if ballots.done and self._ended:
+            self._charge_slowest()
+
+    def _charge_slowest(self) -> None:
+        *failed, last = self._ended
+        self._ended = []
+        # The last leader had to wait for the locks of the failed ballots, so that wait does not make it the slowest.
+        ranked = [(last[0] - OFFER_SHARE, *last), *((share, share, leader) for share, leader in failed)]
+        total = 0.0
+        for _, share, leader in sorted(ranked):
+            total += share
+            if total > FREE_SHARE:
+                self._charge(leader)
+
+    def _charge(self, leader: PeerId) -> None:
+        # Debts do not add up, so an honest leader returns after `TURNS` turns, however often it was charged.
+        if not self.budget.is_spent(leader):
+            self.budget.charge(leader)

@@ -4,14 +4,15 @@ from collections import deque
 
 import pytest
 
-from p2pnode.protocols.ballots import Votes
+from p2pnode.protocols.ballots import BallotTimer, Votes
 from p2pnode.protocols.effects import ReportFault
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import Slot
-from p2pnode.protocols.rounds.choosing import RoundBallots
-from p2pnode.protocols.rounds.effects import Keep, SendRound
-from p2pnode.protocols.rounds.messages import Listing, Missing, listing, round_name
+from p2pnode.protocols.rounds.choosing import BALLOT_S, RoundBallots
+from p2pnode.protocols.rounds.effects import After, Keep, SendRound
+from p2pnode.protocols.rounds.messages import Listing, Missing, UnionOffer, listing, round_name
 from p2pnode.protocols.rounds.plan import TRAINING
+from p2pnode.protocols.votes import Wish
 from tests.ideal import NETWORK, A, certificate, digest, party, sign, signed
 
 N, F, UP = 7, 2, (0, 1, 2, 3, 4)
@@ -29,7 +30,8 @@ def ballots(context, step, votes=None):
 def run(step, able=UP):
     """Deliver all messages, and let no timer expire. Returns the members, and what the first one stored."""
     members, stored = [ballots(party(me, N, F), step) for me in UP], []
-    effects = deque((me, effect) for me in UP for effect in members[me].sign_list())
+    effects = deque((me, effect) for me in UP for effect in members[me].proceed(able))
+    effects += [(me, effect) for me in UP for effect in members[me].sign_list()]
     while effects:
         sender, effect = effects.popleft()
         if isinstance(effect, Keep) and sender == 0:
@@ -69,6 +71,49 @@ def test_false_list_is_reported_and_its_sender_ignored_for_the_round(false):
     assert me.handle(1, false) == [ReportFault(1, Fault.MALFORMED)]
     assert me.handle(1, list_of(1, UP)) == me.handle(2, list_of(2, UP)) == []
     assert list(me.lists) == [2]
+
+
+def step_of(first_leader):
+    return (first_leader - NETWORK[0]) % N
+
+
+def sent(effects):
+    return [one.message.body for one in effects if isinstance(one, SendRound)]
+
+
+@pytest.mark.parametrize(("able", "wish"), [((0,), 1), ((4,), 5), ((), N - 1)])
+def test_member_wishes_for_the_next_able_leader_within_the_first_n_ballots(able, wish):
+    assert sent(ballots(party(0, N, F), step_of(6)).proceed(able)) == [Wish(wish)]
+
+
+def test_member_passes_over_the_leader_of_a_ballot_as_soon_as_it_enters():
+    me = ballots(party(0, N, F), step_of(5))
+    for peer in UP[1:]:
+        me.handle(peer, Wish(1))
+    assert sent(me.proceed(range(6)))[-1] == Wish(2)
+
+
+@pytest.mark.parametrize("listed_before", [F, F + 1])
+def test_leader_that_takes_over_waits_for_locks_if_enough_members_have_listed(listed_before):
+    step = step_of(6)
+    me = ballots(party(0, N, F), step)
+    me.timeout_s = 5 * BALLOT_S
+    for peer in UP[1 : 1 + listed_before]:
+        me.handle(peer, list_of(peer, UP, step))
+    for peer in UP[1:]:
+        me.handle(peer, Wish(1))
+    me.proceed(range(N))
+    me.sign_list()
+    for peer in UP[1:]:
+        me.handle(peer, list_of(peer, UP, step))
+    effects, wait = me.proceed(range(N)), BallotTimer(1, ends=False)
+    waits = [one.seconds for one in effects if isinstance(one, After) and one.timer.what == wait]
+    assert waits == [BALLOT_S / 4] * (listed_before > F)
+    if waits:
+        assert sent(effects) == []
+        me.expired(wait)
+        effects = me.proceed(range(N))
+    assert isinstance(sent(effects)[0], UnionOffer)
 
 
 def test_member_asks_once_for_the_certificates_that_a_list_names():

@@ -26,6 +26,9 @@ COIN_MESSAGES = 3
 LEADER_S = 2.0
 """Seconds that a Byzantine leader may cost."""
 
+LOCKS_S = 0.5
+"""Seconds for which the honest leader after them waits for locks."""
+
 WAVE_S = 1.0
 """Seconds that Byzantine holders may add to the download of an update, each time that their number doubles."""
 
@@ -85,7 +88,7 @@ class CostChecker:
         quorum_s = calm + (2 if self._pieces else 1) * liars.bit_length() * (WAVE_S + 2 * speeds.vector_s)
         if fetches_state:
             quorum_s += calm + 2 * state_s + liars * (STATE_HOLDER_S + 2 * state_s)
-        worst = quorum_s + plan.patience(quorum_s) + liars * LEADER_S
+        worst = quorum_s + plan.patience(quorum_s) + liars * LEADER_S + bool(liars) * LOCKS_S
 
         # A run has an allowance for each round, and one for all: for a state, the patiences, and leaders in a row.
         each = 2 * calm + plan.patience_s + plan.patience(calm) / 16
