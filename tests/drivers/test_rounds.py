@@ -38,6 +38,7 @@ class Node(Bench):
     def __init__(self, kind=ConsensusDriver):
         super().__init__()
         self.work, engine = Mock(), Mock()
+        self.work.needed = self.work.replica.saved = Slot(99)
         engine.rounds.downloads.incoming = {1: Mock()}
         self.driver = kind(self.work, engine, self.context)
 

@@ -38,7 +38,7 @@ def test_rounds_keep_their_guarantees_under_all_attacks_and_schedules(nodes, f, 
         ("gather_quorum", -1, "censor", "inclusion|quorum", 23),
         ("gather_quorum", +1, "silent", "liveness", 0),
         ("ready_amplification_quorum", -1, "false-state", "one model|liveness", 36),
-        ("ready_amplification_quorum", +1, "silent", "liveness", 0),
+        ("ready_amplification_quorum", +1, "silent", "liveness|one model", 0),
     ],
 )
 def test_quorum_that_is_wrong_by_one_is_caught(monkeypatch, quorum, error, attack, broken, first):

@@ -118,7 +118,8 @@ class DisputeDriver(Driver):
             )
             remedy = (
                 "start all sites again, so that they compute that round anew. If their states keep differing, compare "
-                "their releases, test their memory and processors, and move a faulty site to another machine"
+                "their releases, and test their memory and processors. Then delete the faulty site's checkpoint, and "
+                "start that site on a sound machine"
             )
         return P2PNodeError(text, code="run.states-differ", remedy=remedy)
 

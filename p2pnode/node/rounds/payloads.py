@@ -22,6 +22,7 @@ from p2pnode.node.events import Action, SetTimer, VectorSend
 from p2pnode.node.rounds.fallback import Fallback, FallbackFile
 from p2pnode.node.rounds.replica import Payload, Replica
 from p2pnode.node.rounds.round_engine import RoundHandler
+from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import Digest, Slot
 from p2pnode.protocols.rounds.effects import (
     AdoptState,
@@ -154,6 +155,17 @@ class RoundWork:
         """Returns the first round that a restart may have to compute again, be it after a crash or after a tie."""
         saved = self.replica.saved  # The worker keeps the fallback before it saves, so this must be read first.
         return saved if self.fallback is None or (kept := self.fallback.slot) is None else min(kept, saved)
+
+    def fit_disk(self, committee: Committee) -> None:
+        """Does without a fallback if one round already exceeds the log's room, and no single fault can cause a tie.
+
+        While a fallback is kept, the disk must hold the node's next update beside the last round.
+        """
+        plan = self.replica.plan
+        if committee.f and plan.log_bytes is not None and plan.log_bytes < plan.round_bytes(committee.n):
+            if self.fallback is not None:
+                self.fallback.release()()
+            self.fallback = None
 
     def confirm(self) -> Callable[[], None]:
         """Takes note that the present state is confirmed, and returns the work that frees the fallback's room."""

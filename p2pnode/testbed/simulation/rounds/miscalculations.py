@@ -80,13 +80,9 @@ class MiscalculatingNetwork(RoundNetwork):
         self.outcomes["tied"] += 1
         if action.slot not in self._wrong.values():
             raise Violation("liveness", f"{me} stops in {action.slot}, although no state was wrong")
-        self._at_time(self.now + STAY_S, self._end, process, process.epoch, action.slot)
+        self._at_time(self.now + STAY_S, self._end_tied, process, process.epoch, action.slot)
 
-    def _end(self, process: Process, epoch: int, slot: Slot) -> None:
-        if process.epoch != epoch:
-            return
-        self.runtimes[process].drivers.save_last_state(finished=False)
-        self._stop(process)
+    def _after_tie(self, process: Process, slot: Slot) -> None:
         if self._last_ties.get(process.member) != slot:
             self._last_ties[process.member] = slot
             self._revive(process)

@@ -18,6 +18,7 @@ from p2pnode.network.peer_scores import PeerScores
 from p2pnode.node.assembly import bans_max
 from p2pnode.node.core import NodeCore
 from p2pnode.node.events import Action, ChangeReceived, Event, SetTimer, VectorSend
+from p2pnode.node.rounds.disputes import STAY_S
 from p2pnode.node.rounds.learning import LearningReplica
 from p2pnode.node.rounds.masked.member import scheme_of
 from p2pnode.node.rounds.masked.updates import MaskedUpdates, masked_updates
@@ -378,9 +379,23 @@ class RoundNetwork(PacedNetwork):
 
     def _differs(self, process: Process, action: Outvoted | Tied) -> None:
         """Checks that the faulty members can neither stop an honest node, nor make it report a miscalculation."""
-        is_true = isinstance(action, Outvoted) and process.member == self._victim and self._errs_in is not None
-        if not is_true and not self.scenario.beyond_the_bound:
+        has_error = self._errs_in is not None and action.slot == self._plan.after(self._errs_in)
+        is_victim = process.member == self._victim
+        if isinstance(action, Tied) and has_error and self.scenario.byzantine >= self.scenario.f:
+            # The node that errs is one fault too many, so a long absence of others can leave the states disputed.
+            self._at_time(self.now + STAY_S, self._end_tied, process, process.epoch, action.slot)
+        elif not (self.scenario.beyond_the_bound or (isinstance(action, Outvoted) and has_error and is_victim)):
             raise Violation("one model", f"{process.member} distrusts its right state in {action.slot}")
+
+    def _end_tied(self, process: Process, epoch: int, slot: Slot) -> None:
+        """Stops a tied node in good order, unless it has crashed meanwhile."""
+        if process.epoch == epoch:
+            self.runtimes[process].drivers.save_last_state(finished=False)
+            self._stop(process)
+            self._after_tie(process, slot)
+
+    def _after_tie(self, process: Process, slot: Slot) -> None:
+        self._revive(process)
 
     # What the drivers do.
 
