@@ -3,7 +3,8 @@
 The node writes a model to disk only when the weights begin to grow, so a calm run pays one pass over them in each step.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from typing import Any, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -74,7 +75,7 @@ class DivergenceWatch:
             return None
         if not failed:
             return None
-        statistics = running_statistics(learner.norm_layers)
+        statistics = running_statistics(cast("Sequence[Any]", learner.norm_layers))
         with loaded_model(learner, model, sound.tensors, final.copy()):
             learner.statistics()  # A task measures them anew for this model.
             write_tensors(home.sound_model, *final_content(home, genesis, learner.module, sound.step))
