@@ -24,6 +24,7 @@ from torch.utils.data import DataLoader, Dataset, Subset, get_worker_info
 
 from p2pnode.config.site.home import Home
 from p2pnode.training.datasets.batches import Batch, tensors_in
+from p2pnode.training.datasets.failed_samples import NOTE_START, sample_notes
 from p2pnode.training.datasets.samples import Samples
 
 _RECENT = 2
@@ -193,7 +194,13 @@ class ReadAhead:
     def _take_over(self, t: int, failure: str) -> _Pair:
         """Ends the workers after their failure. An error of the data set recurs here, with its own traceback."""
         self.close()
-        batch = self._read(t)
+        try:
+            batch = self._read(t)
+        except Exception as error:
+            # Perhaps only the workers can read, because `worker_init_fn` opens the data. Their error is then the cause.
+            if not any(failure.endswith(note) and str(error) in failure for note in sample_notes(error)):
+                error.add_note(f"Before that, the workers of the DataLoader had failed: {failure}")
+            raise
         remedy = ". Remedy: give this machine or container a larger /dev/shm" if _NO_ROOM.search(failure) else ""
         self._warn(f"data: the workers of its DataLoader failed, so the node reads by itself: {failure}{remedy}")
         return batch
@@ -211,7 +218,7 @@ class ReadAhead:
             try:
                 self._from_workers(t)
             except BaseException as error:
-                failure = str(error).strip().rpartition("\n")[2] or repr(error)  # torch's text holds a traceback.
+                failure = _last_words(error)
                 # The error's frames hold the loader's iterator in a reference cycle. A later garbage collection would
                 # end its workers only after a timeout of 5 s each, in whichever thread it runs.
                 traceback.clear_frames(error.__traceback__)
@@ -238,6 +245,12 @@ class ReadAhead:
             _stop_watching(self._batches)
         self._recent = dict([*self._recent.items(), (t, next(self._batches))][-_RECENT:])
         self._next = t + 1
+
+
+def _last_words(error: BaseException) -> str:
+    """Returns the message of a worker's error, and any note that names a sample. torch's text holds a traceback."""
+    lines = str(error).strip().splitlines() or [repr(error)]
+    return ". ".join(lines[-2:]) if lines[-1].startswith(NOTE_START) else lines[-1]
 
 
 def _stop_watching(batches: Iterator[Any]) -> None:

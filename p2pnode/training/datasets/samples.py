@@ -31,6 +31,7 @@ from torch.utils.data import (
 
 from p2pnode.errors import ConfigError
 from p2pnode.training.datasets.batches import Batch, inputs_and_labels, map_tensors, moved, samples_in
+from p2pnode.training.datasets.failed_samples import read_batch
 from p2pnode.training.datasets.partition import Stream, seed_sequence
 from p2pnode.training.datasets.randomness import seeded
 from p2pnode.training.datasets.shared_samples import identities
@@ -221,11 +222,7 @@ class Samples:
         """Returns the samples with the indices `numbers`, in this order, as one batch of (features, labels)."""
         if self._tensors is not None:
             return inputs_and_labels(map_tensors(lambda parts: parts[0][numbers], self._tensors))
-        indices: list[int] = numbers.tolist()
-        read_all = getattr(self._dataset, "__getitems__", None)
-        return inputs_and_labels(
-            self._collate([self._dataset[i] for i in indices] if read_all is None else read_all(indices))
-        )
+        return inputs_and_labels(read_batch(self._dataset, numbers.tolist(), self._collate, self._what))
 
     def take_apart(self, numbers: Tensor) -> list[tuple[Batch, Batch]]:
         """Returns the samples with these indices as (features, labels) batches in which none affects another.

@@ -9,6 +9,7 @@ from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError, P2PNodeError, UserCodeError
 from p2pnode.extensions.user_code import place_of
+from p2pnode.training.datasets.failed_samples import sample_notes
 from p2pnode.training.parameters.flat_model import FlatModel
 
 COPIED_BYTES_MAX = 2**26
@@ -28,7 +29,7 @@ class Snapshot:
     def __init__(self, model: FlatModel, loss: object) -> None:
         self._model = model
         self._vector = model.vector.clone()
-        layers = [*model.module.modules(), *(loss.modules() if isinstance(loss, nn.Module) else ())]
+        layers = [*nn.Module.modules(model.module), *(nn.Module.modules(loss) if isinstance(loss, nn.Module) else ())]
         held: list[Any] = [vars(layer) for layer in layers]
         held += [value for attributes in held for value in attributes.values() if type(value) in (list, set, dict)]
         self._containers = [(each, each.copy()) for each in held]
@@ -80,8 +81,8 @@ def _repeats_elements(tensor: Tensor) -> bool:
 def withheld_errors() -> Iterator[None]:
     """Replaces any exception of the user's code in the block by a UserCodeError that names only its class and its line.
 
-    The original message is withheld, because it may quote a private record. The errors of p2pnode itself and
-    KeyboardInterrupt pass unchanged.
+    The original message is withheld, because it may quote a private record. The index of a sample that could not be
+    read is given. The errors of p2pnode itself and KeyboardInterrupt pass unchanged.
     """
     try:
         yield
@@ -89,9 +90,10 @@ def withheld_errors() -> Iterator[None]:
         raise
     except BaseException as error:
         # The new error has no cause, because a traceback would print the message of its cause.
+        samples = "".join(f". {note}" for note in sample_notes(error))
         raise UserCodeError(
             f"your code failed on private data: {type(error).__name__}{place_of(error)}. Its message is withheld, "
-            "because it may quote a record",
+            f"because it may quote a record{samples}",
             remedy="run that code on your data outside the node to see it",
             code="user-code.failed-on-private-data",
         ) from None

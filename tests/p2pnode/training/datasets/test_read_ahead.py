@@ -75,7 +75,7 @@ def test_node_takes_over_from_failed_workers_and_raises_the_data_sets_own_error(
     assert "workers of its DataLoader failed" in working.notices.texts[0]
     assert set(multiprocessing.active_children()) <= before, "they end at once, and not in a later garbage collection"
     broken.start_workers()
-    with pytest.raises(OSError, match=r"^closed$"):
+    with pytest.raises(OSError, match=r"^closed\np2pnode was reading sample \d+ of Augmented [^\n]*$"):
         broken.step(0)
 
 
