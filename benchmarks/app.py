@@ -91,6 +91,8 @@ def main() -> None:
 
     scripts/bench weighting-cost               bytes, CPU time and memory that gradient weighting adds to a round
 
+    scripts/bench optimizers                   each optimizer of torch in both recipes, compared with a plain loop
+
     scripts/bench balance --data-dir data/fashion-mnist  accuracy with skewed labels, under attacks
 
     scripts/bench hospitals-left-out --data-dir data/heart  the AUC at a hospital left out, beside scikit-learn's

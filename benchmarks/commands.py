@@ -58,6 +58,7 @@ MODULES = (
     "benchmarks.quality.preferred",
     "benchmarks.quality.gap",
     "benchmarks.quality.weighting_cost",
+    "benchmarks.quality.optimizers",
 )
 """`--help` shows the commands in this order."""
 

@@ -17,6 +17,7 @@ from p2pnode.extensions.user_code import place_of
 from p2pnode.sitedata.statistics import SCALED_MAX, Scaler
 from p2pnode.training.datasets.batches import Batch, call
 from p2pnode.training.datasets.samples import Samples
+from p2pnode.training.parameters.methods import invoke, set_mode
 
 _BYTES_MAX = 2**31 - 2**26
 """Of the weights. A protobuf message holds 2 GiB, and the graph needs some of them."""
@@ -74,10 +75,13 @@ def convert_module(module: nn.Module, samples: Samples, scaler: Scaler) -> Conve
         ConfigError: if the module is too large, takes anything but tensors, gives no repeatable answers, or the
             exporter fails.
     """
-    module = module.cpu().eval()
-    if any(_is_half(parameter) for parameter in module.parameters()):
-        module = module.float()
-    if (size := sum(tensor.nbytes for tensor in (*module.parameters(), *module.buffers()))) > _BYTES_MAX:
+    invoke(module, "cpu")
+    set_mode(module, training=False)
+    if any(_is_half(parameter) for parameter in nn.Module.parameters(module)):
+        invoke(module, "float")
+    if (
+        size := sum(tensor.nbytes for tensor in (*nn.Module.parameters(module), *nn.Module.buffers(module)))
+    ) > _BYTES_MAX:
         raise ConfigError(
             f"--format onnx: the model has {size / 2**30:.1f} GiB, too much for one file",
             remedy=f"{BY_HAND}",
@@ -88,7 +92,8 @@ def convert_module(module: nn.Module, samples: Samples, scaler: Scaler) -> Conve
     parts = [*torch.split(numbers, list(_BATCH_SIZES)), *torch.split(spread, 1)]
     taken = [samples.take(part)[0] for part in parts]
     batches = [_inputs(features, scaler) for features in taken]
-    flat = _Flat(module, list(batches[0]) if isinstance(taken[0], Mapping) else (), scaler).eval()
+    flat = _Flat(module, list(batches[0]) if isinstance(taken[0], Mapping) else (), scaler)
+    set_mode(flat, training=False)
     with _without_fast_path():
         examples = _test_examples(flat, batches)
         axes = varying_axes(batches, [len(part) for part in parts])

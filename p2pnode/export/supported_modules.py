@@ -26,6 +26,7 @@ from p2pnode.sitedata.site import read_metadata
 from p2pnode.sitedata.statistics import Numbers, Scaler
 from p2pnode.training.datasets.batches import Batch, call, map_tensors, tensors_in
 from p2pnode.training.parameters import weights
+from p2pnode.training.parameters.methods import invoke, set_mode
 
 Outputs: TypeAlias = Literal["logits", "probabilities", "numbers"]
 Forward: TypeAlias = Callable[[Any, Batch], Any]
@@ -85,7 +86,7 @@ class _Loader:
     """A loader copies exported weights into one module. It hashes a frozen base only once."""
 
     def __init__(self, module: nn.Module, *, verified: bool) -> None:
-        if any(getattr(layer, "merged", False) is True for layer in module.modules()):
+        if any(getattr(layer, "merged", False) is True for layer in nn.Module.modules(module)):
             raise ConfigError(
                 "module: its adapter is merged into the base model, so another adapter would have no effect",
                 remedy="call unmerge_adapter() first",
@@ -112,7 +113,7 @@ class _Loader:
     def _load_folder(self, folder: Path, stored: weights.Stored) -> None:
         """A folder has the names that transformers or peft save. The module keeps all weights that it leaves out."""
         description = pretrained.describe(self._module, folder / "no initial weights")
-        state = self._module.state_dict(keep_vars=True)
+        state = invoke(self._module, "state_dict", keep_vars=True)
         held = {weights.plain_name(name): each for name, each in state.items() if isinstance(each, Tensor)}
         if description is None or (own := _names_in_module(description, held, stored)) is None:
             raise _misfit(folder, "its weights have other names than transformers or peft would save for the module")
@@ -168,13 +169,13 @@ def _misfit(model: Path, cause: str) -> ConfigError:
 
 @contextmanager
 def _evaluating(module: nn.Module) -> Iterator[None]:
-    modes = [(layer, layer.training) for layer in module.modules()]
+    modes = [(layer, layer.training) for layer in nn.Module.modules(module)]
     try:
-        module.eval()
+        set_mode(module, training=False)
         with torch.no_grad():
             yield
     finally:
-        module.train(modes[0][1])  # A layer may do more in `train` than to set its flag.
+        set_mode(module, training=modes[0][1])  # A layer may do more in `train` than to set its flag.
         for layer, training in modes:
             layer.training = training
 
@@ -191,7 +192,9 @@ def _outputs(module: nn.Module, model: Path, metadata: Mapping[str, str], questi
 
 def _prepared(batch: Batch, module: nn.Module, scaler: Scaler | None) -> Batch:
     """Returns a copy of the batch on the module's device. A module that changes its inputs then spoils no others."""
-    first = next((one for one in chain(module.parameters(), module.buffers()) if one.is_floating_point()), None)
+    first = next(
+        (one for one in chain(nn.Module.parameters(module), nn.Module.buffers(module)) if one.is_floating_point()), None
+    )
     device = "cpu" if first is None else first.device
     if isinstance(batch, np.ndarray) and batch.dtype.kind in "biuf":
         batch = torch.tensor(batch if scaler is None else scaler(batch), device="cpu")

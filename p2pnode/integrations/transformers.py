@@ -27,6 +27,7 @@ from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.entry_points import TRANSFORMERS
 from p2pnode.loop.weights.live_model import OTHER_SHARDS
 from p2pnode.system.start_directory import located
+from p2pnode.training.parameters.methods import set_mode
 from p2pnode.training.parameters.normalisation import norm_layers, set_modes
 from p2pnode.training.parameters.sharded import is_gathering
 
@@ -71,7 +72,9 @@ class P2PNodeCallback(TrainerCallback):
         rules.refuse(
             {
                 "deepspeed": bool(args.deepspeed or args.deepspeed_plugin) and OTHER_SHARDS,
-                "fsdp": bool(args.fsdp) and not any(map(is_gathering, given["model"].modules())) and _NO_FSDP2,
+                "fsdp": bool(args.fsdp)
+                and not any(map(is_gathering, torch.nn.Module.modules(given["model"])))
+                and _NO_FSDP2,
                 "optim": "schedule_free" in args.optim and rules.OWN_WEIGHTS,
                 "hyperparameter_search": state.is_hyper_param_search and rules.TRIALS,
             }
@@ -151,8 +154,8 @@ class P2PNodeCallback(TrainerCallback):
 
         The networks of earlier releases know the layers as the script left them.
         """
-        modes, pooled = {layer: layer.training for layer in model.modules()}, norm_layers(model)
-        if norm_layers(model.train()) != pooled:
+        modes, pooled = {layer: layer.training for layer in torch.nn.Module.modules(model)}, norm_layers(model)
+        if norm_layers(set_mode(model, training=True)) != pooled:
             # It may fail at one rank alone, which must not wait for the others.
             network = self._attach(model, optimizer, options)
             with closing(Ranks(TRANSFORMERS)) as ranks:

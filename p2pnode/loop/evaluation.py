@@ -22,6 +22,7 @@ from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.training.datasets.randomness import restored_generators
 from p2pnode.training.devices import started_gpus
 from p2pnode.training.host_copies import on_host
+from p2pnode.training.parameters.methods import set_mode
 from p2pnode.training.parameters.normalisation import set_modes
 from p2pnode.training.parameters.tensors import is_dense
 
@@ -50,7 +51,7 @@ def measure(evaluate: Evaluate, module: nn.Module) -> Score | None:
     """
     try:
         with _undisturbed(module), torch.no_grad():
-            found = evaluate(module.eval())
+            found = evaluate(set_mode(module, training=False))
     except Exception as error:
         raise ConfigError(
             f"evaluate: it fails: {describe_error(error)}",
@@ -107,8 +108,8 @@ def _undisturbed(module: nn.Module) -> Iterator[None]:
     """Restores the layers' training modes, the small buffers and the global random generators when this context
     ends.
     """
-    modes = {layer: layer.training for layer in module.modules()}
-    buffers = [(buffer, buffer.detach().clone()) for buffer in module.buffers() if _may_be_state(buffer)]
+    modes = {layer: layer.training for layer in nn.Module.modules(module)}
+    buffers = [(buffer, buffer.detach().clone()) for buffer in nn.Module.buffers(module) if _may_be_state(buffer)]
     of_numpy, of_python = np.random.get_state(), random.getstate()
     try:
         # An evaluation may draw on another GPU than the model's. Reading a generator does not occupy its GPU.

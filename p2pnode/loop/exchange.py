@@ -34,6 +34,7 @@ from p2pnode.loop.weights.swapping import WeightSwapper
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.system import streams
 from p2pnode.training.gradient_weighting.observer import Observer
+from p2pnode.training.optimizers.memories import Memories
 
 UNDONE_S = 10.0
 """A loop may go on stepping for this many seconds after the last round before it gets a warning.
@@ -122,7 +123,8 @@ class AttachSession:
             if self.position.weighs:
                 self._observer = Observer(model.exchanged, own_box=model.shards.own_box)
             listeners = self.swapper.hide, self.step, self._other, self._validation.averaging, self._observer
-            steps = Steps(model.module, self.attached, *listeners)
+            self._memories = Memories(replaced=brought != self.changes.outcome)
+            steps = Steps(model.module, self.attached, *listeners, self._memories)
             for following in (balancing.attached(), self._validation.following(), hooks.on_optimizers(steps)):
                 cleanup.enter_context(following)
             self._cleanup, self.inside, self.evaluator.entered = cleanup.pop_all(), True, True
@@ -148,7 +150,7 @@ class AttachSession:
             with self.model.settled():
                 for check in self._checks:
                     check.before_round(plain)
-                with self._observed(ends_round=bool(ends_round)):
+                with self._observed(ends_round=bool(ends_round)), self._memories.moving():
                     self._advance(partial(self.backend.exchange, trains=True))
             if self.position.stepped:
                 self._validation.note_step(0)
@@ -197,7 +199,8 @@ class AttachSession:
                 self.changes.undo(last=True)
             elif not failed:
                 self.require_running()
-                self._advance(partial(self.backend.exchange, trains=False))
+                with self._memories.moving():
+                    self._advance(partial(self.backend.exchange, trains=False))
                 self._take_outcome(last=True)
 
     @contextmanager
@@ -343,7 +346,8 @@ class AttachSession:
         """
         if self.position.state != State.FINISHED:
             self.require_running()
-        self.changes.undo()
+        with self._memories.moving():
+            self.changes.undo()
         if (refusal := self._refusal) is not None:
             raise copy(refusal)  # One instance would collect the tracebacks of all steps that a loop retries.
         if self.inside and (not self.will_ask or time.monotonic() - self._advanced_at >= UNDONE_S):

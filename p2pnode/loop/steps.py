@@ -14,6 +14,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.loop import hooks
 from p2pnode.loop.entry_points import ATTACH, EntryPoint
 from p2pnode.training.gradient_weighting.observer import Observer
+from p2pnode.training.optimizers.memories import Memories
 
 Attached: TypeAlias = Callable[[], Optimizer | None] | None
 """This type is a weak reference to the optimizer that was given to `attach`, or None if the loop counts its own steps.
@@ -76,6 +77,7 @@ class Steps:
             object.
         averaging: It returns the context in which torch's `AveragedModel` reads a module.
         observer: It is told of every step of an optimizer of the module, whether that step counts or not.
+        memories: It is told before each such step.
     """
 
     def __init__(
@@ -87,10 +89,11 @@ class Steps:
         other: Callable[[Optimizer], None],
         averaging: Callable[[nn.Module], AbstractContextManager[None]],
         observer: Observer | None = None,
+        memories: Memories | None = None,
     ) -> None:
-        self._parameters, self._thread = set(module.parameters()), threading.get_ident()
+        self._parameters, self._thread = set(nn.Module.parameters(module)), threading.get_ident()
         self._attached, self._before, self._count, self._other = attached, before, count, other
-        self.around_averaging, self._observer = averaging, observer
+        self.around_averaging, self._observer, self._memories = averaging, observer, memories
         self._counting: Optimizer | None = None
         self._first = set(held(first)) if attached and (first := attached()) else set()
         self._nested: list[Optimizer] = []
@@ -110,6 +113,8 @@ class Steps:
             if not self._trains(optimizer):
                 return
         self._before()
+        if self._memories is not None:
+            self._memories.before_step(optimizer)
         if self._observer is not None:
             self._observer.before_step(optimizer)
         # An optimizer that is listed already has raised an exception in its last step, or calls super().step().
@@ -200,7 +205,7 @@ def checked(given: object, module: nn.Module, entry: EntryPoint = ATTACH) -> Opt
             code="optimizer.not-an-optimizer",
         )
     trained = {each for each in held(optimizer) if each.requires_grad}
-    if outside := trained - set(module.parameters()):
+    if outside := trained - set(nn.Module.parameters(module)):
         raise ConfigError(
             f"optimizer: {len(outside)} of its {len(trained)} parameters are not in the model, so the members would "
             "not exchange them",

@@ -10,12 +10,11 @@ from pathlib import Path
 
 import torch
 from torch import Tensor, nn
-from torch.optim import Optimizer
 
 from p2pnode.findings import Finding
-from p2pnode.training.host_copies import each_on_host
+from p2pnode.training.parameters.methods import has_own_train
 from p2pnode.training.parameters.sharded import is_sharded, local
-from p2pnode.training.parameters.tensors import head, is_dense, leading_rows, same
+from p2pnode.training.parameters.tensors import head, is_dense, same
 from p2pnode.training.parameters.weights import KEPT, Stored, constants
 
 FINISHED = (
@@ -38,7 +37,7 @@ _COMPARED_MAX = 2**16
 """The checks in this module compare at most this many leading elements of a weight."""
 
 _COMPARED_MIN = 16
-"""A weight needs at least this many elements to be compared with an optimizer's state. Fewer may be alike by chance."""
+"""The largest of n uniform draws lies within this many n-ths of their bound, except once in millions of times."""
 
 
 class Notices:
@@ -76,8 +75,8 @@ class Notices:
 def of_model(module: nn.Module, *, own_optimiser: bool) -> Iterator[str]:
     """Yields a warning for each way in which the node trains the model differently than its user may expect.
 
-    The warnings concern Lightning methods that the node does not call, an unused `configure_optimizers`, float64
-    parameters, and trainable layers whose dropout is off because they are in evaluation mode.
+    The warnings concern Lightning methods that the node does not call, an unused `configure_optimizers` or `train`,
+    float64 parameters, and trainable layers whose dropout is off because they are in evaluation mode.
 
     Args:
         own_optimiser: True if the user gave the task an optimizer.
@@ -95,10 +94,22 @@ def of_model(module: nn.Module, *, own_optimiser: bool) -> Iterator[str]:
             "model: its configure_optimizers is not used; the node trains by SGD with the lr of the genesis. Remedy: "
             f"add optimizer={type(module).__name__}.configure_optimizers"
         )
+    if has_own_train(module):
+        yield (
+            "model: the node calls forward and your loss, but not its train, which takes no mode. Remedy: none if that "
+            "holds your own loop. If it sets the modes of layers, define it as train(self, mode=True)"
+        )
     yield from of_precision(module, "step")
     for name, layer in module.named_children():
-        resting = any(isinstance(each, nn.Dropout) and each.p and not each.training for each in layer.modules())
-        if module.training and not layer.training and resting and any(p.requires_grad for p in layer.parameters()):
+        resting = any(
+            isinstance(each, nn.Dropout) and each.p and not each.training for each in nn.Module.modules(layer)
+        )
+        if (
+            module.training
+            and not layer.training
+            and resting
+            and any(p.requires_grad for p in nn.Module.parameters(layer))
+        ):
             yield (
                 f"model: {name} is in evaluation mode, as after from_pretrained, so it trains without dropout. "
                 "Remedy: call model.train() first, if you want dropout"
@@ -111,7 +122,7 @@ def of_precision(module: nn.Module, exchange: str) -> Iterator[str]:
     Args:
         exchange: The word for how often the rounding happens, "step" or "round", which the warning quotes.
     """
-    if any(parameter.requires_grad and parameter.dtype == torch.float64 for parameter in module.parameters()):
+    if any(parameter.requires_grad and parameter.dtype == torch.float64 for parameter in nn.Module.parameters(module)):
         yield f"model: its float64 parameters are rounded to float32 after each {exchange}; the passes stay in float64"
 
 
@@ -147,32 +158,6 @@ def _differ(own: Tensor, given: Tensor) -> bool:
     if not (is_dense(own) and is_dense(given)) or own.element_size() == 1:
         return True
     return not own.detach().cpu().allclose(given.to(own.dtype), equal_nan=True)
-
-
-def of_optimizer(optimizer: Optimizer) -> Iterator[str]:
-    """Yields one warning if the optimizer's state holds a copy of the weights, such as master, slow or averaged
-    weights.
-
-    The peers' updates do not reach such a copy, so steps from it undo them. The optimizer must have taken a step
-    already. A quantized state is not compared, since its tensors support few operations.
-    """
-    compared = [
-        (name, parameter, kept)
-        for parameter, state in optimizer.state.items()
-        if isinstance(parameter, Tensor) and parameter.ndim >= 2 and parameter.numel() >= _COMPARED_MIN
-        for name, kept in (state.items() if isinstance(state, Mapping) else ())
-        if isinstance(kept, Tensor) and kept.shape == parameter.shape
-        if is_dense(local(parameter)) and is_dense(local(kept))
-    ]
-    rows = (leading_rows(local(each).detach(), _COMPARED_MAX) for _, *pair in compared for each in pair)
-    heads = (head(each, _COMPARED_MAX).float() for each in each_on_host(rows, copied=False))
-    for (name, _, _), own, other in zip(compared, heads, heads, strict=False):
-        if own.shape == other.shape and own.dist(other) < (own - own.mean()).norm() / 2:
-            yield (
-                f"optimizer: {type(optimizer).__name__} keeps a copy of the weights in {name!r}, which the "
-                "peers' updates do not reach. Steps from that copy undo them. Remedy: choose one without"
-            )
-            return
 
 
 def of_call(model: nn.Module, plain: nn.Module) -> Iterator[str]:
@@ -219,10 +204,10 @@ def seem_trained(module: nn.Module, start: Mapping[str, Tensor]) -> bool:
     """
     adapters = {
         parameter
-        for layer in module.modules()
+        for layer in nn.Module.modules(module)
         for name in getattr(type(layer), "adapter_layer_names", ())
         if isinstance(adapter := getattr(layer, name, None), nn.Module)
-        for parameter in adapter.parameters()
+        for parameter in nn.Module.parameters(adapter)
     }
     pairs = (
         (parameter, start[name])

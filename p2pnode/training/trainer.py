@@ -37,6 +37,7 @@ from p2pnode.training.parameters.flat_model import (
     require_like,
     require_scalar,
 )
+from p2pnode.training.parameters.methods import invoke, set_mode
 from p2pnode.training.parameters.normalisation import (
     kept_statistics,
     load_statistics,
@@ -146,7 +147,7 @@ class Trainer:
         self._model = FlatModel(module, self._device, task.personal)
         self.personal, self.exchanged = task.personal, list(exchanged_parameters(module, task.personal).values())
         if isinstance(task.loss, nn.Module):
-            task.loss.to(self._device)  # it may hold class weights
+            invoke(task.loss, "to", self._device)  # it may hold class weights
         self.built_in = task.name in TASKS
         """Whether the model is the project's own: it draws nothing, and remembers nothing between batches."""
         self._generators = [] if self.built_in else held_generators(task, module)
@@ -293,7 +294,7 @@ class Trainer:
 
     def parameters(self) -> Iterator[nn.Parameter]:
         """Those of the module, and of its copies on other devices."""
-        return chain.from_iterable(model.module.parameters() for model in (self._model, *self._copies))
+        return chain.from_iterable(nn.Module.parameters(model.module) for model in (self._model, *self._copies))
 
     @property
     def cuts(self) -> tuple[int, ...]:
@@ -538,11 +539,16 @@ class Trainer:
         if not self.built_in:
             self._model.reattach()
             self.notices.add(*self._model.ignored_changes())
+        self._follow_exchange()
         try:
             yield
         except NonFinite:
             self.abandon_step()
             raise
+
+    def _follow_exchange(self) -> None:
+        if self._own_optimiser is not None:
+            self._own_optimiser.follow_exchange()
 
     def abandon_step(self) -> None:
         """Rolls the optimizer and the personal parameters back to their state at the last `adopt`."""
@@ -569,6 +575,7 @@ class Trainer:
             ahead.adopt(vector)
         if ahead is None or ahead.phase is Phase.LEVEL:
             self._load(vector, self._next_personal)
+            self._follow_exchange()
             self._optimiser.adopt()
         elif ahead.phase is Phase.ASIDE:
             self._load(vector, self._next_personal)
@@ -628,7 +635,7 @@ class Trainer:
     @contextmanager
     def evaluating(self) -> Iterator[int]:
         """Seeds the test passes inside, and keeps θ as it is. Yields the number of samples that a batch may have."""
-        self._model.module.eval()
+        set_mode(self._model.module, training=False)
         noise = self._seeded(Stream.EVALUATION)
         with nullcontext() if self.built_in else noise, self._constant():  # simulations do so in several threads
             yield max(1, min(EVALUATION_BATCH, _LOGITS_PER_POSITION // max(1, self._vocabulary)))
@@ -716,7 +723,7 @@ class Trainer:
 
         Of several micro-batches, only the first counts.
         """
-        self._model.module.eval()
+        set_mode(self._model.module, training=False)
         try:
             with self._layer_noise(t), self._model.unchanged():
                 evaluated = self._task.loss(call(self._model.module, features), labels)

@@ -56,7 +56,7 @@ _OPERATORS: Mapping[object, _Operator] = {
 @contextmanager
 def as_onnx_operators(module: nn.Module) -> Iterator[None]:
     """Within this block, the module's recurrent layers leave an ONNX operator in a trace, and compute no values."""
-    layers, mode = [layer for layer in module.modules() if isinstance(layer, nn.RNNBase)], _Recurrence()
+    layers, mode = [layer for layer in nn.Module.modules(module) if isinstance(layer, nn.RNNBase)], _Recurrence()
     with ExitStack() as stack:
         for layer in layers:
             stack.enter_context(layer.register_forward_pre_hook(mode.unpack))

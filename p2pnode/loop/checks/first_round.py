@@ -10,7 +10,7 @@ from p2pnode.findings import Finding
 from p2pnode.loop import balancing
 from p2pnode.loop.checks.check import Check
 from p2pnode.loop.weights.live_model import checksum
-from p2pnode.training import notices
+from p2pnode.training.optimizers.memories import unmended_copies
 from p2pnode.training.parameters.tensors import is_dense
 
 
@@ -21,7 +21,7 @@ class FirstRound(Check):
         if self._done:
             return
         self._done = True
-        for message in (message for each in optimizers for message in notices.of_optimizer(each)):
+        for message in (message for each in optimizers for message in unmended_copies(each)):
             self.warn(Finding.of("attach.optimizer-keeps-weights", "note", message))
         for warning in balancing.unused():
             self.warn(warning)

@@ -33,7 +33,7 @@ class Outsiders(Check):
             self.hooks.close()
 
     def _follow(self, optimizer: Optimizer, line: str) -> None:
-        inside, entry = set(self.model.module.parameters()), self.model.entry
+        inside, entry = set(nn.Module.parameters(self.model.module)), self.model.entry
         latest: dict[bool, int] = {}
 
         def note(parameter: Tensor, backward: int) -> None:

@@ -2,6 +2,7 @@
 
 import gc
 
+from torch import nn
 from torch.optim import Optimizer
 
 from p2pnode.errors import ConfigError
@@ -19,7 +20,7 @@ class ReplacedModel(Check):
     def other_step(self, optimizer: Optimizer) -> None:
         if self._steps > 1:
             return
-        own, others = list(self.model.module.parameters()), list(held(optimizer))
+        own, others = list(nn.Module.parameters(self.model.module)), list(held(optimizer))
         shapes = [sorted(each.shape for each in part if each.requires_grad) for part in (own, others)]
         if not set(own).isdisjoint(others):
             self._steps = 2

@@ -48,7 +48,7 @@ class Shards:
     """
 
     def __init__(self, module: nn.Module) -> None:
-        layers = filter(sharded.is_gathering, module.modules())
+        layers = filter(sharded.is_gathering, nn.Module.modules(module))
         self._groups = [group for layer in layers for group in sharded.groups_of(layer)]
         self.reshard()
         named = {name: each for name, each in (*module.named_parameters(), *module.named_buffers()) if is_sharded(each)}

@@ -82,9 +82,11 @@ def _paired(module: nn.Module, named: Copies) -> Iterator[tuple[Tensor, Tensor]]
     Raises:
         ConfigError: A copy has other shapes than the module's parameters.
     """
-    own, buffers = list(module.parameters()), dict(module.named_buffers())
+    own, buffers = list(nn.Module.parameters(module)), dict(module.named_buffers())
     for copy in [named] if isinstance(named, nn.Module) else named or ():
-        parts = copy.parameters() if isinstance(copy, nn.Module) else copy if isinstance(copy, Iterable) else ()
+        parts = (
+            nn.Module.parameters(copy) if isinstance(copy, nn.Module) else copy if isinstance(copy, Iterable) else ()
+        )
         tensors = [each for each in parts if isinstance(each, Tensor)]
         sources: Sequence[Tensor] = own if len(tensors) == len(own) else [each for each in own if each.requires_grad]
         tensors, sources = ([local(each) if is_sharded(each) else each for each in side] for side in (tensors, sources))
@@ -132,7 +134,7 @@ def _search(
     second model with the same weights was left alone.
     """
     # The model's own tensors are no copies, and reading a tensor without memory may end the process.
-    passed_over, shapes = {0, *map(_memory, module.parameters())}, {each.shape for each in replaced}
+    passed_over, shapes = {0, *map(_memory, nn.Module.parameters(module))}, {each.shape for each in replaced}
     candidates: dict[Tensor, Tensor] = {}
     for tensor in objects.tensors():
         # Torch refuses to read some tensors, such as an outdated view. Another thread may reshape one, but not this

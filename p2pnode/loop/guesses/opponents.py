@@ -14,7 +14,7 @@ def has_opponents(module: nn.Module) -> bool:
 
     It searches the process for optimizers, because a script gives `attach` only one of them.
     """
-    own = set(module.parameters())
+    own = set(nn.Module.parameters(module))
     parts = []
     for each in instances(Optimizer):
         # A wrapper that is not set up yet may raise any exception.

@@ -62,7 +62,9 @@ def candidates(module: nn.Module, unfreeze: Unfreeze) -> list[nn.Parameter]:
         named = {name: each for name, each in named.items() if f"{name}.".startswith(tuple(layers))}
     inside = set(named.values())
     return [
-        each for each in module.parameters() if each in inside and each.is_floating_point() and not each.requires_grad
+        each
+        for each in nn.Module.parameters(module)
+        if each in inside and each.is_floating_point() and not each.requires_grad
     ]
 
 
@@ -93,7 +95,7 @@ def _is_planned(model: LiveModel, frozen: Sequence[nn.Parameter], unfreeze: Unfr
         return False
     if unfreeze is not None:
         return bool(unfreeze)
-    adapted = any(hasattr(layer, "peft_config") for layer in model.module.modules())
+    adapted = any(hasattr(layer, "peft_config") for layer in nn.Module.modules(model.module))
     return not adapted and numbers <= GUESSED_MAX and _is_unfrozen_later(model.module)
 
 
@@ -105,12 +107,12 @@ def _is_unfrozen_later(module: nn.Module) -> bool:
     """
     known = [item for frame in own_frames() for item in {**frame.f_globals, **frame.f_locals}.items()]
     files = {frame.f_code.co_filename for frame in own_frames()}
-    for each in (*(value for _, value in known), *module.modules()):
+    for each in (*(value for _, value in known), *nn.Module.modules(module)):
         # An object may have no source file, or be a proxy that raises any exception.
         with suppress(Exception):
             files.add(file := inspect.getfile(each if isinstance(each, _DEFINED) else type(each)))
             known += vars(each).items() if is_own_file(file) else ()
-    parts = {id(each) for each in (*module.modules(), *module.parameters())}
+    parts = {id(each) for each in (*nn.Module.modules(module), *nn.Module.parameters(module))}
     words = _PARTS | {word for name, _ in module.named_parameters() for word in name.split(".")}
     words |= {name for name, value in known if id(value[0] if type(value) is list and value else value) in parts}
     nodes = list(_reachable({file: _parsed(file) for file in files if is_own_file(file)}))

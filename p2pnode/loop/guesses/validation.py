@@ -57,7 +57,7 @@ class ValidationDetector:
         self._layers = {
             layer: next((vars(each)["_parameters"], name, own) for each, name, own in _owned(layer) if own in exchanged)
             for layer in (*model.wrappers, *_entries(model.module))
-            if not exchanged.isdisjoint(layer.parameters()) and not isinstance(layer, torch.jit.ScriptModule)
+            if not exchanged.isdisjoint(nn.Module.parameters(layer)) and not isinstance(layer, torch.jit.ScriptModule)
         }
         """This maps each hooked layer to one of its parameters, with the dictionary and the name that hold it.
 
@@ -164,7 +164,7 @@ class ValidationDetector:
         if _TRACER in dict(place := _place()):
             return
         if place not in self._places or self._places[place][0] != self._steps:
-            trains = layer.training and (self._has_modes or any(map(_differs_in_training, layer.modules())))
+            trains = layer.training and (self._has_modes or any(map(_differs_in_training, nn.Module.modules(layer))))
             rare = self._is_rare(place) and not trains
             self._places[place], self._has_modes = (self._steps, rare), self._has_modes or (rare and not layer.training)
             self._validated = script_line() if rare or not layer.training else self._validated
@@ -246,7 +246,7 @@ class ValidationDetector:
             return "the model is sharded"
         if (outcome := self._swapper.outcome) is None:
             return "the node does not run"
-        followed = {each for layer in self._followed for each in layer.parameters()}
+        followed = {each for layer in self._followed for each in nn.Module.parameters(layer)}
         if not outcome.matches(*(index for index, each in enumerate(outcome.tensors) if each not in followed)):
             return "training uses weights outside the layers' calls, as torch.func, torch.compile and DataParallel do"
         if _OPTIMIZER in dict(place):
@@ -336,14 +336,16 @@ def _differs_in_training(layer: nn.Module) -> bool:
     A validation would have switched that mode off.
     """
     drops = isinstance(layer, nn.modules.dropout._DropoutNd) and layer.p > 0
-    return layer.training and (drops or any(each.is_floating_point() for each in layer.buffers(recurse=False)))
+    return layer.training and (
+        drops or any(each.is_floating_point() for each in nn.Module.buffers(layer, recurse=False))
+    )
 
 
 def _owned(layer: nn.Module) -> Iterator[tuple[nn.Module, str, nn.Parameter]]:
     """Yields each parameter of a layer and its sublayers, as the module that owns it, its name there, and the
     parameter.
     """
-    return ((each, *named) for each in layer.modules() for named in each.named_parameters(recurse=False))
+    return ((each, *named) for each in nn.Module.modules(layer) for named in each.named_parameters(recurse=False))
 
 
 def _entries(module: nn.Module, *, outermost: bool = True) -> Iterator[nn.Module]:
@@ -355,7 +357,7 @@ def _entries(module: nn.Module, *, outermost: bool = True) -> Iterator[nn.Module
     yield module
     holder = getattr_static(module, "forward", None) is nn.Module.forward
     if holder or (outermost and not type(module).__module__.startswith("torch.nn.")):
-        for child in module.children():
+        for child in nn.Module.children(module):
             yield from _entries(child, outermost=False)
 
 

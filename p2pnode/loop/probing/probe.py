@@ -11,6 +11,7 @@ from dataclasses import asdict, replace
 from itertools import pairwise
 
 import torch
+from torch import nn
 
 from p2pnode.config.site.home import Home, load_genesis
 from p2pnode.config.site.node_config import NodeConfig
@@ -140,7 +141,7 @@ class Probe(Backend):
 
     @property
     def _devices(self) -> set[torch.device]:
-        return {parameter.device for parameter in self._module.parameters()}
+        return {parameter.device for parameter in nn.Module.parameters(self._module)}
 
     def exchange(self, *, trains: bool) -> Position:
         seconds = [end - begin for begin, end in pairwise(self._times)]

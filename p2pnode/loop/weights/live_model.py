@@ -67,15 +67,19 @@ class LiveModel:
         self.shards = Shards(self.module)
         self.personal = personal = personal_part(personal)
         self.wrappers = [
-            each for each in model.modules() if hasattr(each, "_orig_mod") or type(each) is nn.DataParallel
+            each for each in nn.Module.modules(model) if hasattr(each, "_orig_mod") or type(each) is nn.DataParallel
         ]
         self.thawed_numbers = 0
-        self._parallel = [each for each in model.modules() if isinstance(each, nn.parallel.DistributedDataParallel)]
+        self._parallel = [
+            each for each in nn.Module.modules(model) if isinstance(each, nn.parallel.DistributedDataParallel)
+        ]
         self._find_trainable()
         self.norm_layers = list(norm_layers(self.module).values())
         self._layout = self._present_layout()
         self._transfers = ShardedTransfers(self.shards) if self.shards else Transfers()
-        self._first_devices = {each.device for each in (*self.module.parameters(), *self.module.buffers())}
+        self._first_devices = {
+            each.device for each in (*nn.Module.parameters(self.module), *nn.Module.buffers(self.module))
+        }
 
     def settle(self) -> None:
         """Blocks until the model's GPUs have finished the work of all their streams. On the CPU it does nothing.
@@ -135,7 +139,9 @@ class LiveModel:
 
         Each rank keeps its own sparse or quantized weights, as under DDP, and its own shards.
         """
-        return [each for each in (*self.module.parameters(), *self.module.buffers()) if is_dense(each)]
+        return [
+            each for each in (*nn.Module.parameters(self.module), *nn.Module.buffers(self.module)) if is_dense(each)
+        ]
 
     @property
     def constants(self) -> dict[str, Tensor]:
@@ -319,7 +325,7 @@ def _unwrapped(model: object) -> nn.Module:
         return _unwrapped(model.module)
     if isinstance(inner := getattr(model, "_orig_mod", None), nn.Module):
         return _unwrapped(inner)
-    kinds = {type(part).__name__ for part in (*model.modules(), *model.parameters())}
+    kinds = {type(part).__name__ for part in (*nn.Module.modules(model), *nn.Module.parameters(model))}
     if kinds & {"FullyShardedDataParallel", "FlatParameter", "DeepSpeedEngine"}:
         raise OTHER_SHARDS.reworded(f"model: {OTHER_SHARDS.text}")
     if lazy := next((name for name, each in model.named_buffers() if nn.parameter.is_lazy(each)), None):

@@ -17,6 +17,7 @@ from p2pnode.errors import Interrupted
 from p2pnode.sitedata.evaluation.comparison import Scores
 from p2pnode.training.datasets.batches import call, moved
 from p2pnode.training.evaluation.scoring import judge
+from p2pnode.training.parameters.methods import set_mode
 from p2pnode.training.rehearsal import tried_out
 from p2pnode.training.tasks.task import Task
 from p2pnode.training.trainer import EVALUATION_BATCH, LOCAL_SGD, Trainer
@@ -79,7 +80,8 @@ def score(
     Raises:
         Interrupted: if `stopped` returns True before a batch.
     """
-    device, values, classes = next(module.eval().parameters()).device, [], []
+    set_mode(module, training=False)
+    device, values, classes = next(nn.Module.parameters(module)).device, [], []
     for rows in unless_stopped(task.test.batches(batch), stopped):
         features, labels = moved(task.test.take(rows), device)
         with task.defaults_on(device):

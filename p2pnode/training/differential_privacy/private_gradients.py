@@ -290,7 +290,7 @@ def require_private(task: Task, model: FlatModel, recipe: Recipe) -> None:
         raise _not_covered(
             "the data hold a sample several times", remedy="give each sample once", code="privacy.repeated-sample"
         )
-    embeddings = [each for each in model.module.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag)]
+    embeddings = [each for each in nn.Module.modules(model.module) if isinstance(each, nn.Embedding | nn.EmbeddingBag)]
     if any(each.max_norm is not None for each in embeddings):
         raise _not_covered(
             "an embedding with max_norm rescales the rows of the tokens in the data",

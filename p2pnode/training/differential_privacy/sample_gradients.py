@@ -23,6 +23,7 @@ from p2pnode.training.differential_privacy.precision import true_float32
 from p2pnode.training.differential_privacy.private_gradients import PrivateSums
 from p2pnode.training.evaluation.scoring import BatchLoss
 from p2pnode.training.parameters.flat_model import FlatModel, require_scalar
+from p2pnode.training.parameters.methods import set_mode
 
 CHUNK_NUMBERS_MAX = 2**26
 """The gradients and activations of samples that are computed together may hold this many numbers (256 MiB)."""
@@ -168,7 +169,7 @@ class SampleGradients:
         """
         joined = _joined(samples)
         singles = list(samples if joined is None else _singles(joined))
-        self._model.module.eval()
+        set_mode(self._model.module, training=False)
         with noise(), self._model.unchanged():
             of_all, *apart = (self._loss_by(self._model.module, *batch).item() for batch in (whole, *singles))
         if not math.isclose(of_all, fmean(apart), rel_tol=_SAME_LOSS, abs_tol=_SAME_LOSS):

@@ -174,8 +174,8 @@ def vocabulary(module: nn.Module) -> int:
 
     A model counts as a language model if a linear layer has as many outputs as one of its embeddings has tokens.
     """
-    embedded = {layer.num_embeddings for layer in module.modules() if isinstance(layer, nn.Embedding)}
-    predicted = {layer.out_features for layer in module.modules() if isinstance(layer, nn.Linear)}
+    embedded = {layer.num_embeddings for layer in nn.Module.modules(module) if isinstance(layer, nn.Embedding)}
+    predicted = {layer.out_features for layer in nn.Module.modules(module) if isinstance(layer, nn.Linear)}
     return max(embedded & predicted, default=0)
 
 

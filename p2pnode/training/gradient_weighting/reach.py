@@ -29,7 +29,7 @@ class Reach(NamedTuple):
     """Holds the bounds of an optimizer's steps on the tensors of one parameter group. The defaults allow no move.
 
     Args:
-        longest: the bound of one weight's move in a step. It is infinite if the learning rate is unknown.
+        longest: the bound of one weight's move in a step. It is infinite if there is none, or it is unknown.
         typical: Adafactor's bound of the root mean square of a tensor's moves in a step, or 0 for other optimizers.
         decay: the share of a weight that weight decay takes in a step.
         least_scale: if this is positive, `longest` and `typical` are relative to the root mean square of the tensor's
@@ -93,6 +93,9 @@ def reach_of(group: Mapping[str, Any], *, may_wait: bool) -> Reach:
         least_scale = number(epsilons[-1]) if isinstance(epsilons, tuple | list) else 0.0
         return Reach(REACH * rate, typical, decay, least_scale if group.get("scale_parameter", True) else 0.0)
 
+    # Centered RMSprop divides by the gradient's deviation, which a steady gradient brings close to zero.
+    if group.get("centered") and rate:
+        return Reach(math.inf)
     betas = group.get("betas")
     first, second = map(number, betas[:2] if isinstance(betas, tuple | list) and betas[1:] else (0, group.get("alpha")))
     rates = max(REACH, _MARGIN * _adams_reach(first, second, nesterov="momentum_decay" in group))

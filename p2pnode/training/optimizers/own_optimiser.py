@@ -12,12 +12,11 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from p2pnode.errors import ConfigError
-from p2pnode.training import notices
 from p2pnode.training.devices import CPU
 from p2pnode.training.evaluation.scoring import Evaluation
 from p2pnode.training.gradient_weighting.observer import Observer
 from p2pnode.training.host_copies import split_like
-from p2pnode.training.optimizers import schedules
+from p2pnode.training.optimizers import memories, schedules
 from p2pnode.training.optimizers.common_epoch import CommonEpoch
 from p2pnode.training.optimizers.descent import MakeOptimiser
 from p2pnode.training.optimizers.rollback import SavedState, State, pack, unpack
@@ -74,6 +73,9 @@ class OwnOptimiser:
         names = " ".join(type(each.scheduler).__name__ for each in self._schedules)
         self._settings = f"{self._optimiser!r} {names or 'NoneType'}"
         self._number = 0
+        self._left_at: Tensor | None = None
+        """These are the weights that the optimizer's state assumes. They are kept only if that can become false."""
+        self._needs_mending = memories.memory_of(self._optimiser).mend is not None
         self.own_epoch = epoch if any(each.epochs for each in self._schedules) else None
         """This is the `epoch` of this site's data if a schedule counts epochs, and otherwise None."""
         self._steps, self._epoch, self._common = steps, epoch, common if self.own_epoch else None
@@ -96,6 +98,22 @@ class OwnOptimiser:
             self._optimiser.step()
         if self._observer is not None:
             self._observer.after_step(self._optimiser)
+        if self._needs_mending:
+            self._left_at = vector.clone()
+
+    def follow_exchange(self) -> None:
+        """Mends the optimizer's state if the node has moved the weights. It is a part of the step.
+
+        The weights that the state assumes are saved with it. So the result is the same after a rollback or a restart.
+        """
+        if self._left_at is None:
+            return
+        self._save()
+        model, parameters = self._model, list(self._model.named.values())
+        parts = zip(parameters, split_like(self._left_at.to(model.vector.device), parameters), strict=True)
+        with model.parameters_in(model.vector, model.gradient):
+            memories.mend(self._optimiser, {each: values.view(each.shape) for each, values in parts})
+        self._left_at = model.vector.clone()
 
     def follow_common_epoch(self) -> None:
         """Lets the schedules count by the sites' common epoch, as far as it is known now. It is a part of the step.
@@ -235,7 +253,8 @@ class OwnOptimiser:
         """Returns the uncopied present state of the optimizer and its schedules, with the last step's number."""
         of_schedules = [each.scheduler.state_dict() for each in self._schedules]
         epochs = {} if self._common is None else {"epoch": self._epoch, "peer_epochs": self._common.statements}
-        return {"number": self._number, "optimiser": self._optimiser.state_dict(), "schedules": of_schedules, **epochs}
+        state = {"number": self._number, "optimiser": self._optimiser.state_dict(), "schedules": of_schedules, **epochs}
+        return state if self._left_at is None else {**state, "left_at": self._left_at}
 
     def _load(self, read: Callable[[], State]) -> None:
         """Loads the state that `read` returns into the optimizer and its schedules, and makes it the committed state.
@@ -257,7 +276,7 @@ class OwnOptimiser:
         for schedule, of_schedule in zip(self._schedules, saved, strict=False):
             schedule.scheduler.load_state_dict(of_schedule)
         self._count_by(state.get("epoch", self._epoch))
-        self._number, self._adopted = state["number"], None
+        self._number, self._left_at, self._adopted = state["number"], state.get("left_at"), None
 
     def _try_out(self, steps: int) -> None:
         """Tests that the optimizer lasts for `steps` local steps and can resume.
@@ -288,7 +307,7 @@ class OwnOptimiser:
                 self._load(self._fresh.read)
                 rates = [rate_in(0)]
                 digest_after(0)
-                copies = list(notices.of_optimizer(self._optimiser))
+                copies = list(memories.unmended_copies(self._optimiser))
                 self.adopt()
                 self._adopted = SavedState(unpack(self.state(), copied=False)[1], self._folder)
                 stepped = digest_after(1)
@@ -338,7 +357,7 @@ def _without_hooks(optimiser: Optimizer) -> Iterator[None]:
 def _require_all_parameters(optimiser: Optimizer, module: nn.Module) -> None:
     """Raises ConfigError unless the optimizer holds all the module's trainable parameters, and no foreign ones."""
     held = {id(parameter) for group in optimiser.param_groups for parameter in group["params"]}
-    if held - {id(parameter) for parameter in module.parameters()}:
+    if held - {id(parameter) for parameter in nn.Module.parameters(module)}:
         raise ConfigError(
             "optimiser: it holds parameters that are not the module's",
             remedy="take them from the module that your function is given",

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError, NonFinite, ShapeMismatch, TrainingError
+from p2pnode.training.parameters.methods import invoke, set_mode
 from p2pnode.training.parameters.normalisation import kept_in_evaluation, norm_layers
 from p2pnode.training.parameters.personal import is_personal, require_parts
 from p2pnode.training.parameters.tensors import obstacle_to_exchange
@@ -51,7 +52,8 @@ class FlatModel:
             ConfigError: `personal` does not divide the model into a personal and an exchanged part.
             TrainingError: The module has no trainable parameter, or one that nodes cannot exchange.
         """
-        self.module = module.to(device)
+        invoke(module, "to", device)
+        self.module = module
         self.norm_layers = list(norm_layers(module).values())
         self.kept_in_evaluation = kept_in_evaluation(module)
         exchanged = exchanged_parameters(module, personal)
@@ -81,7 +83,7 @@ class FlatModel:
 
     def train(self) -> None:
         """Puts the module in training mode, except for the layers that the user keeps in evaluation mode."""
-        self.module.train()
+        set_mode(self.module, training=True)
         for layer in self.kept_in_evaluation:
             layer.training = False
 
@@ -173,7 +175,7 @@ class FlatModel:
             self.changes_itself |= bool(torch.stack([(one != other).any() for one, other in pairs]).any())
             self.load(before)
             if self.module.training:
-                self._resting.update(layer for layer in self.module.modules() if not layer.training)
+                self._resting.update(layer for layer in nn.Module.modules(self.module) if not layer.training)
 
     @contextmanager
     def parameters_in(self, vector: Tensor, gradient: Tensor) -> Iterator[None]:
@@ -201,7 +203,7 @@ class FlatModel:
         Unlike `torch.no_grad`, it still lets a model or loss differentiate with respect to its inputs, as models of
         forces and of physics do.
         """
-        trainable = [parameter for parameter in self.module.parameters() if parameter.requires_grad]
+        trainable = [parameter for parameter in nn.Module.parameters(self.module) if parameter.requires_grad]
         for parameter in trainable:
             parameter.requires_grad = False
         try:
@@ -292,7 +294,7 @@ def copied(module: nn.Module) -> nn.Module:
     Raises:
         ConfigError: The module cannot be copied.
     """
-    kept = [value for layer in module.modules() for value in vars(layer).values() if isinstance(value, Tensor)]
+    kept = [value for layer in nn.Module.modules(module) for value in vars(layer).values() if isinstance(value, Tensor)]
     try:
         made = copy.deepcopy(module, {id(value): value.detach().clone() for value in kept if not value.is_leaf})
     except (RuntimeError, TypeError) as error:
@@ -301,7 +303,7 @@ def copied(module: nn.Module) -> nn.Module:
             remedy="let copy.deepcopy(model) work, or give a function that makes the model, and name one device",
             code="model.not-copyable",
         ) from error
-    for own, new in zip(module.parameters(), made.parameters(), strict=True):
+    for own, new in zip(nn.Module.parameters(module), nn.Module.parameters(made), strict=True):
         if own.requires_grad:
             for hook in (own._backward_hooks or {}).values():
                 new.register_hook(hook)  # type: ignore[no-untyped-call]
@@ -366,7 +368,7 @@ def trainable_parameters(module: nn.Module) -> dict[str, nn.Parameter]:
 
 def unflatten(module: nn.Module) -> None:
     """Gives each trainable parameter its own memory again, as it had before `FlatModel`, and drops its gradient."""
-    for parameter in module.parameters():
+    for parameter in nn.Module.parameters(module):
         if parameter.requires_grad:
             parameter.data = parameter.data.clone()
             parameter.grad = None

@@ -89,7 +89,7 @@ def same_outputs(one: Sequence[str], other: Sequence[str]) -> bool:
 
 def _padding_indices(module: nn.Module, exchanged: set[nn.Parameter]) -> Iterator[tuple[str, object]]:
     for path, layer in module.named_modules():
-        if hasattr(layer, "padding_idx") and exchanged.intersection(layer.parameters(recurse=False)):
+        if hasattr(layer, "padding_idx") and exchanged.intersection(nn.Module.parameters(layer, recurse=False)):
             yield f"{path}.padding_idx".replace("_orig_mod.", "").lstrip("."), layer.padding_idx
 
 

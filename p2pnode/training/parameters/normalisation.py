@@ -9,6 +9,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
 from p2pnode.training.host_copies import on_host, uploaded
+from p2pnode.training.parameters.methods import set_mode
 from p2pnode.training.parameters.personal import is_personal
 
 _SHIFT_MAX = 0.5
@@ -105,8 +106,8 @@ def kept_in_evaluation(module: nn.Module) -> set[nn.Module]:
     A layer counts if the module's own `train` method leaves it in evaluation mode, or if it is in that mode now while
     the module as a whole is in training mode. So the modes must still be as the user set them.
     """
-    modes = {layer: layer.training for layer in module.modules()}
-    module.train()
+    modes = {layer: layer.training for layer in nn.Module.modules(module)}
+    set_mode(module, training=True)
     kept = {layer for layer, training in modes.items() if not layer.training or (modes[module] and not training)}
     set_modes(modes)
     return kept

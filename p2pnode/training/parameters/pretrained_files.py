@@ -88,7 +88,9 @@ def unmatched(module: nn.Module) -> Unmatched:
         own = missing & _frozen(match.model)
         if match.folders:
             lacking |= own
-            tokens = {layer.num_embeddings for layer in match.model.modules() if isinstance(layer, nn.Embedding)}
+            tokens = {
+                layer.num_embeddings for layer in nn.Module.modules(match.model) if isinstance(layer, nn.Embedding)
+            }
         else:
             tokens = set(_new_vocabularies(match.model))
         embeddings |= {each for each in own if each.shape[0] in tokens}
@@ -98,7 +100,7 @@ def unmatched(module: nn.Module) -> Unmatched:
 
 def pretrained_parameters(module: nn.Module) -> set[nn.Parameter]:
     """Returns the parameters that are part of a pretrained model in the module, whether or not its files hold them."""
-    return {each for model in _pretrained_models(module) for each in model.parameters()}
+    return {each for model in _pretrained_models(module) for each in nn.Module.parameters(model)}
 
 
 def are_small(parameters: Iterable[Tensor]) -> bool:
@@ -118,11 +120,11 @@ def is_plain(weight: Tensor) -> bool:
 
 
 def _pretrained_models(module: nn.Module) -> list[nn.Module]:
-    return [layer for layer in module.modules() if vars(layer).get("name_or_path")]
+    return [layer for layer in nn.Module.modules(module) if vars(layer).get("name_or_path")]
 
 
 def _frozen(model: nn.Module) -> set[nn.Parameter]:
-    return {each for each in model.parameters() if not each.requires_grad and is_plain(each)}
+    return {each for each in nn.Module.parameters(model) if not each.requires_grad and is_plain(each)}
 
 
 def _matches(module: nn.Module) -> list[_Match]:
@@ -133,19 +135,19 @@ def _matches(module: nn.Module) -> list[_Match]:
     models = _pretrained_models(module)
     folders = {name: candidate_folders(name) for name in {str(model.name_or_path) for model in models}}
     with_files = [model for model in models if any(folder.files for folder in folders[str(model.name_or_path)])]
-    parameters = dict.fromkeys(each for model in with_files for each in model.parameters() if is_plain(each))
+    parameters = dict.fromkeys(each for model in with_files for each in nn.Module.parameters(model) if is_plain(each))
     samples = {each: _sample(each) for each in parameters}
     held = {folder: _held(folder, samples) for candidates in folders.values() for folder in candidates}
     # A new layer may be full of one number, as a stored one is. Such a weight identifies no folder.
     distinctive = {each for each, sample in samples.items() if sample.min() != sample.max()}
     matches = []
     for model in models:
-        own = distinctive.intersection(model.parameters())
+        own = distinctive.intersection(nn.Module.parameters(model))
         # Frozen weights decide if there are any, because training changes the others.
         decisive = own & _frozen(model) or own
         scores = {each: len(held[each] & decisive) for each in folders[str(model.name_or_path)] if held[each] & own}
         best = [folder for folder, score in scores.items() if score == max(scores.values())]
-        found = held[best[0]].intersection(model.parameters()) if best else set()
+        found = held[best[0]].intersection(nn.Module.parameters(model)) if best else set()
         matches.append(_Match(model, _without_duplicates(best), found))
     return matches
 

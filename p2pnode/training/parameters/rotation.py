@@ -21,8 +21,8 @@ def model_basis(module: nn.Module, exchanged: Sequence[nn.Parameter], recipe: Re
     for parameter in exchanged:
         starts[parameter], length = length, length + parameter.numel()
     cuts = {*starts.values(), *slice_ends(recipe, length)}
-    for layer in module.modules():
-        for parameter in starts.keys() & layer.parameters(recurse=False):
+    for layer in nn.Module.modules(module):
+        for parameter in starts.keys() & nn.Module.parameters(layer, recurse=False):
             owners.setdefault(parameter, layer)
             cuts.update(starts[parameter] + end for end in _padding_row(layer, parameter))
     sizes = tuple(sum(one.numel() for one in group) for _, group in groupby(exchanged, owners.get))

@@ -35,6 +35,7 @@ from p2pnode.system.access import require_access
 from p2pnode.system.files import replace_file, write_all
 from p2pnode.system.formats import Format
 from p2pnode.training.parameters.flat_model import exchanged_parameters
+from p2pnode.training.parameters.methods import invoke
 from p2pnode.training.parameters.model_settings import meaning
 from p2pnode.training.parameters.normalisation import norm_layers
 from p2pnode.training.parameters.personal import CHECKPOINTED, frees_outputs, is_personal
@@ -654,7 +655,7 @@ def _weights(module: nn.Module) -> dict[str, Tensor]:
     Raises:
         ConfigError: One of the tensors is of a kind that no weights file can hold.
     """
-    named = {name: each for name, each in module.state_dict(keep_vars=True).items() if isinstance(each, Tensor)}
+    named = {name: each for name, each in _state_of(module).items() if isinstance(each, Tensor)}
     for name, tensor in named.items():
         if found := obstacle(tensor):
             raise ConfigError(f"model: {name} {found.text}", remedy=found.remedy, code=found.code)
@@ -672,7 +673,7 @@ def _unsaved(module: nn.Module) -> dict[str, Tensor]:
     `KEPT`.
     """
     found = {}
-    kept = {name: each for name, each in module.state_dict(keep_vars=True).items() if not isinstance(each, Tensor)}
+    kept = {name: each for name, each in _state_of(module).items() if not isinstance(each, Tensor)}
     for layer_name, layer in module.named_modules():
         buffers = {name: each for name, each in layer._buffers.items() if name in layer._non_persistent_buffers_set}
         for name, value in {**vars(layer), **buffers}.items():
@@ -722,3 +723,8 @@ def _running(module: nn.Module, *, wrapped: bool = False) -> set[str]:
     layers = norm_layers(module).items()
     paths = (f"{name}.{buffer}".lstrip(".") for name, layer in layers for buffer, _ in layer.named_buffers())
     return {_stored_name(path, wrapped) for path in paths}
+
+
+def _state_of(module: nn.Module) -> dict[str, object]:
+    state: dict[str, object] = invoke(module, "state_dict", keep_vars=True)
+    return state

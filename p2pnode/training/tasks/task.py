@@ -157,8 +157,8 @@ def _drawn_exactly(factory: Callable[[], nn.Module]) -> Callable[[], nn.Module]:
     def make() -> nn.Module:
         with torch.random.fork_rng(devices=[]):
             module = factory()
-        for layer in module.modules():
-            for parameter in layer.parameters(recurse=False):
+        for layer in nn.Module.modules(module):
+            for parameter in nn.Module.parameters(layer, recurse=False):
                 assert isinstance(layer, nn.Linear | nn.Conv2d)
                 bound = np.float32(1 / math.sqrt(layer.weight[0].numel()))
                 drawn = torch.rand(parameter.shape, dtype=torch.float32, device="cpu").numpy().astype(np.float64)

@@ -300,13 +300,13 @@ def unwrapped(module: nn.Module) -> nn.Module:
             sharding that these wrappers promise.
     """
     while True:
-        if any(hasattr(parameter, "grad_sample") for parameter in module.parameters()):
+        if any(hasattr(parameter, "grad_sample") for parameter in nn.Module.parameters(module)):
             raise ConfigError(
                 "model: Opacus made it private, but p2pnode trains with an optimiser of its own, which adds no noise",
                 remedy="give the model as it was before make_private, and create the network with --privacy",
                 code="model.wrapped-by-opacus",
             )
-        if any("FullyShardedDataParallel" in type(layer).__name__ for layer in module.modules()):
+        if any("FullyShardedDataParallel" in type(layer).__name__ for layer in nn.Module.modules(module)):
             raise ConfigError(
                 "model: its parameters are sharded, but each node needs all",
                 remedy="give it before FSDP",

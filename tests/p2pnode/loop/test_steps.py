@@ -11,6 +11,7 @@ from tests.loopback import until
 from tests.loops import Loop, a_model, codes_of, homes_for, results, started, warnings_of
 from tests.low_bit import LowBit
 from tests.raising import raises
+from tests.slow_weights import SlowWeights
 
 pytestmark = pytest.mark.long
 
@@ -48,11 +49,11 @@ def test_compiled_step_does_not_trace_the_node(loop):
 
 
 def test_optimizer_with_its_own_weights_is_reported(loop, home):
-    loop.optimizer = torch.optim.ASGD(loop.model.parameters())
+    loop.optimizer = SlowWeights(loop.model.parameters())
     loop.run(home)
     [text] = warnings_of(home)
     assert codes_of(home) == ["attach.optimizer-keeps-weights"]
-    assert "ASGD keeps a copy of the weights in 'ax'" in text
+    assert "SlowWeights keeps a copy of the weights in 'slow'" in text
 
 
 class BareMomentum(torch.optim.SGD):
@@ -62,7 +63,7 @@ class BareMomentum(torch.optim.SGD):
             weight.data -= 0.01 * self.state[weight]
 
 
-@pytest.mark.parametrize("make", [LowBit, BareMomentum])
+@pytest.mark.parametrize("make", [LowBit, BareMomentum, torch.optim.ASGD])
 def test_optimizer_with_an_unusual_state_trains_without_a_warning(loop, home, make):
     loop.optimizer = make(loop.model.parameters())
     assert loop.run(home).finished

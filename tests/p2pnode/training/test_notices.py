@@ -20,6 +20,7 @@ from p2pnode.training.tasks.user_task import same_task
 from tests.loops import homes_for
 from tests.own_code import found_own
 from tests.raising import raises
+from tests.slow_weights import SlowWeights
 from tests.small_trainer import X, Y, a_trainer, advance, net
 
 pytestmark = pytest.mark.long
@@ -127,7 +128,8 @@ class Lit(LightningModule):
     [
         ({}, id, []),
         ({"optimiser": lambda module: torch.optim.AdamW(module.parameters())}, id, []),
-        ({"optimiser": lambda module: torch.optim.ASGD(module.parameters())}, id, ["copy of the weights"]),
+        ({"optimiser": lambda module: torch.optim.ASGD(module.parameters())}, id, []),
+        ({"optimiser": lambda module: SlowWeights(module.parameters())}, id, ["copy of the weights"]),
         ({"data": Mixing(DATA)}, id, ["Mixing.__iter__"]),
         ({"factory": lambda: Lit(4, 2)}, id, ["not training_step", "optimizer=Lit.configure_optimizers"]),
         ({"factory": lambda: net().double(), "data": (X.double(), Y)}, id, ["float64"]),

@@ -8,6 +8,7 @@ import pytest
 import torch
 from torch import optim
 
+from benchmarks.quality.optimizers import OPTIMIZERS
 from p2pnode.training.gradient_weighting.reach import reach_of
 from tests.p2pnode.training.gradient_weighting.test_observer import WRITES, Site, transformers_adafactor
 
@@ -95,3 +96,14 @@ def test_reach_of_common_settings_is_that_of_the_manual():
     makers = optim.Adam, optim.Adagrad, optim.RMSprop, optim.NAdam, partial(optim.RMSprop, alpha=0.999)
     groups = [make([torch.zeros(1)], lr=1.0).param_groups[0] for make in makers]
     assert np.round([reach_of(each, may_wait=True).longest for each in groups]).tolist() == [12, 12, 12, 27, 35]
+
+
+@pytest.mark.parametrize("name", [name for name in OPTIMIZERS if name[:4] not in ("LBFG", "Muon")])
+def test_own_steps_of_each_optimizer_of_torch_are_no_writes_under_a_steady_gradient(name):
+    site = Site(OPTIMIZERS[name])
+    for _ in range(2):
+        for _ in range(300 if "centered" in name else 10):
+            site.step(
+                gradient=lambda each: torch.ones_like(each).to_sparse() if "Sparse" in name else torch.ones_like(each)
+            )
+        assert site.round(0).written == [False, False]
