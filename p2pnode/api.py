@@ -41,6 +41,7 @@ from p2pnode.training.devices import is_gpu, occupied_gpus, wait_for
 from p2pnode.training.evaluation.scoring import BatchLoss, Metric
 from p2pnode.training.optimizers.descent import MakeOptimiser
 from p2pnode.training.parameters.flat_model import unflatten
+from p2pnode.training.parameters.methods import invoke
 from p2pnode.training.parameters.normalisation import set_modes
 from p2pnode.training.parameters.personal import Personal
 from p2pnode.training.parameters.start_weights import Start
@@ -195,8 +196,8 @@ async def _fit(
             optimiser=optimiser,
             personal=personal,
         )
-    modes = {layer: layer.training for layer in model.modules()}
-    devices = {parameter.device for parameter in model.parameters()}
+    modes = {layer: layer.training for layer in nn.Module.modules(model)}
+    devices = {parameter.device for parameter in nn.Module.parameters(model)}
     placed = next(filter(is_gpu, devices), None) if len(devices) == 1 else None
     with home.lock(), ExitStack() as workers:
         printed = notices.Notices()
@@ -247,9 +248,9 @@ async def _fit(
             BUFFERS.clear()
             if len(devices) == 1:
                 device = devices.pop()
-                model.to(device)
+                invoke(model, "to", device)
                 if isinstance(loss, nn.Module):
-                    loss.to(device)
+                    invoke(loss, "to", device)
             unflatten(model)
             set_modes(modes)
     for finding in result.findings if console == "none" and result is not None else ():
@@ -275,11 +276,11 @@ def _handed_over(module: nn.Module) -> Iterator[None]:
 
     The caller may compute on a stream of its own, which nothing else orders with the streams of these threads.
     """
-    wait_for([*occupied_gpus(), *(each.device for each in module.parameters())])
+    wait_for([*occupied_gpus(), *(each.device for each in nn.Module.parameters(module))])
     try:
         yield
     finally:
-        wait_for(each.device for each in module.parameters())
+        wait_for(each.device for each in nn.Module.parameters(module))
 
 
 def _restore_threads(threads: int) -> None:

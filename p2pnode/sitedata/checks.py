@@ -6,12 +6,13 @@ from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.errors import ConfigError
 from p2pnode.training.datasets.batches import Batch, call, is_finite, map_tensors, moved, tensors_in
 from p2pnode.training.datasets.samples import Samples
+from p2pnode.training.parameters.methods import set_mode
 from p2pnode.training.parameters.normalisation import set_modes
 from p2pnode.training.tasks.task import Task
 
@@ -93,10 +94,15 @@ def first_not_finite(tensor: Tensor, rows: Tensor, columns: Sequence[str]) -> st
 @torch.no_grad()
 def _copes(task: Task, features: Batch, labels: Batch) -> bool:
     module = task.model(seed=0)
-    modes, device = {layer: layer.training for layer in module.modules()}, next(module.parameters()).device
+    modes, device = (
+        {layer: layer.training for layer in nn.Module.modules(module)},
+        next(nn.Module.parameters(module)).device,
+    )
     try:
         with task.defaults_on(device):
-            return is_finite(task.loss(call(module.eval(), moved(features, device)), moved(labels, device)))
+            return is_finite(
+                task.loss(call(set_mode(module, training=False), moved(features, device)), moved(labels, device))
+            )
     except RuntimeError:  # torch's losses of probabilities reject NaN
         return False
     finally:

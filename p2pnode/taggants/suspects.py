@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TypedDict
 
-from torch import Tensor
+from torch import Tensor, nn
 
 from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
@@ -13,6 +13,7 @@ from p2pnode.extensions.user_code import describe_error, import_object, is_code_
 from p2pnode.taggants.audit import audit
 from p2pnode.taggants.keys import Keys, commitment
 from p2pnode.training.datasets.batches import call
+from p2pnode.training.parameters.methods import set_mode
 
 Answer = Callable[[Tensor], Tensor]
 
@@ -71,8 +72,8 @@ def load_suspect(text: str, task: str | None, data_dir: Path | None) -> Answer:
         return _explained(service, text)
     path = Path(text)
     found = load_from_home(Home(path), task) if path.is_dir() else load_from_file(path, task, data_dir, "auto")
-    module = found.trainer.module.eval()
-    like = next(module.parameters())  # on its device, and of its dtype
+    module = set_mode(found.trainer.module, training=False)
+    like = next(nn.Module.parameters(module))  # on its device, and of its dtype
     return _explained(lambda features: call(module, features.to(like)), text)
 
 

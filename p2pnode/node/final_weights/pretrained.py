@@ -82,10 +82,10 @@ def describe(module: nn.Module, start: Path) -> Description | None:
         module: the trained module, which may be the model itself or a wrapper around it.
         start: the path of the network's file of initial weights. The file need not exist.
     """
-    trainable = {parameter for parameter in module.parameters() if parameter.requires_grad}
+    trainable = {parameter for parameter in nn.Module.parameters(module) if parameter.requires_grad}
     for name, layer in module.named_modules():
         classes = {each.__name__ for each in type(layer).__mro__}
-        if classes & {"PeftModel", "PreTrainedModel"} and trainable <= set(layer.parameters()):
+        if classes & {"PeftModel", "PreTrainedModel"} and trainable <= set(nn.Module.parameters(layer)):
             prefix = f"{name}." if name else ""
             # A model that cannot be described must not raise, because its weights must be saved all the same.
             with suppress(AttributeError, KeyError, TypeError, ValueError):
@@ -184,7 +184,7 @@ def _of_adapter(model: Any, prefix: str, start: Path) -> Description | None:  # 
     peft = sys.modules["peft"]
     saved = _adapter_weights(model, adapter)
     own = {id(tensor): prefix + name for name, tensor in weights.untied(model).items()}
-    trainable = {id(parameter) for parameter in model.parameters() if parameter.requires_grad}
+    trainable = {id(parameter) for parameter in nn.Module.parameters(model) if parameter.requires_grad}
     if not trainable <= set(map(id, saved.values())) <= own.keys():
         return None
     # After transformers' `add_adapter` the model has no peft wrapper, but peft's file expects the wrapper's prefix.
@@ -220,9 +220,9 @@ def _possibly_random(model: nn.Module, names: Mapping[int, str], start: Path) ->
     """
     missing, initial = unmatched(model), set(weights.Stored(start) if start.is_file() else ())
     loaded = pretrained_parameters(model)
-    unknown = missing.unexplained | {each for each in model.parameters() if not each.requires_grad} - loaded
+    unknown = missing.unexplained | {each for each in nn.Module.parameters(model) if not each.requires_grad} - loaded
     travelled = [each for each in unknown if weights.plain_name(names.get(id(each), "")) in initial]
-    buffers = [each for each in model.buffers() if id(each) in names]
+    buffers = [each for each in nn.Module.buffers(model) if id(each) in names]
     return [*missing.new, *(each for group in (travelled, buffers) if are_small(group) for each in group)]
 
 

@@ -7,6 +7,7 @@ from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError
 from p2pnode.node.steps.step_worker import Step
+from p2pnode.training.parameters.methods import invoke
 
 
 class TestResults(NamedTuple):
@@ -68,7 +69,7 @@ class EarlyStopping:
             self.best, self._since_best = results, 0
             self._weights = {
                 name: each.detach().clone() if isinstance(each, Tensor) else each
-                for name, each in self._model.state_dict(keep_vars=True).items()
+                for name, each in invoke(self._model, "state_dict", keep_vars=True).items()
                 if not isinstance(each, nn.Parameter) or each.requires_grad
             }
             return
@@ -79,4 +80,4 @@ class EarlyStopping:
     def restore(self) -> None:
         """Give the model the weights of the best step. Without any evaluation, it keeps its own."""
         if self.best is not None:
-            self._model.load_state_dict(self._weights, strict=False)  # without frozen parameters
+            invoke(self._model, "load_state_dict", self._weights, strict=False)  # without frozen parameters

@@ -351,7 +351,7 @@ def _refuse_other_dtype(module: nn.Module, personal: str | None, model: ModelFin
     """Name the dtypes of the trainable parameters, if they are all that differs."""
     for dtype in (torch.float32, torch.bfloat16, torch.float16, torch.float64):
         if weights.without_values(module, personal, trained_as=dtype).layout == model.layout:
-            own = " and ".join(sorted({str(each.dtype) for each in module.parameters() if each.requires_grad}))
+            own = " and ".join(sorted({str(each.dtype) for each in nn.Module.parameters(module) if each.requires_grad}))
             raise ConfigError(
                 f"model: it is another than the genesis': its trained weights are {own} here, and {dtype} there",
                 remedy="load them in the same dtype at all sites. Under mixed precision, the FSDP of Trainer and "

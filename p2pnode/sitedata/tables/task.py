@@ -37,6 +37,7 @@ from p2pnode.sitedata.trained_rows import Split, read_privacy
 from p2pnode.sitedata.wording import listed, outcome_names
 from p2pnode.training.datasets.samples import Samples
 from p2pnode.training.parameters import weights
+from p2pnode.training.parameters.methods import set_mode
 from p2pnode.training.tasks.task import Task
 from p2pnode.training.weighting import could_weight_by_size
 
@@ -65,7 +66,7 @@ class _Layers(nn.Sequential):
 
 
 def _layers_of(module: nn.Module) -> list[tuple[Numbers, Numbers]]:
-    parts = [part.detach().cpu().double().numpy() for part in module.parameters()]
+    parts = [part.detach().cpu().double().numpy() for part in nn.Module.parameters(module)]
     return list(zip(parts[::2], parts[1::2], strict=True))
 
 
@@ -194,7 +195,8 @@ class TableTask(SiteTask):
 
     @torch.no_grad()
     def _predictions(self, module: nn.Module, limit: int | None = None, samples: Samples | None = None) -> Numbers:
-        device, samples = next(module.eval().parameters()).device, samples or self.test
+        set_mode(module, training=False)
+        device, samples = next(nn.Module.parameters(module)).device, samples or self.test
         batches = samples.batches(_ROWS_AT_ONCE, limit)
         parts = [module(samples.take(rows)[0].to(device)).cpu() for rows in batches]
         outputs = torch.cat(parts).double().numpy()
@@ -216,11 +218,11 @@ class TableTask(SiteTask):
         genesis, schema = schedule.without_noise(self.site.genesis), self.schema
         if genesis.training.newton and not other:
             module = self.model(genesis.seed)
-            vector = parameters_to_vector(module.parameters()).detach().cpu()
+            vector = parameters_to_vector(nn.Module.parameters(module)).detach().cpu()
             fit_in_one_place(
                 schema, [site.site_model(module) for site in sites], vector.numpy(), genesis.training.steps
             )
-            vector_to_parameters(vector, module.parameters())
+            vector_to_parameters(vector, nn.Module.parameters(module))
             return module
         if other:
             schema = schema.with_model("mlp" if schema.model == "linear" else "linear")

@@ -15,6 +15,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.testbed.attacks.triggers import TARGET, labelled, trigger_of
 from p2pnode.testbed.attacks.vector_attacks import AttackContext
 from p2pnode.training.datasets.batches import Batch
+from p2pnode.training.parameters.methods import set_mode
 from p2pnode.training.tasks.task import Task
 from p2pnode.training.trainer import EVALUATION_BATCH, Trainer
 
@@ -74,7 +75,7 @@ def class_scores(name: str, module: nn.Module, features: Tensor) -> Tensor:
     Raises:
         ConfigError: The model returns something else, so the attack of this name cannot be judged.
     """
-    outputs = module.eval()(features.to(next(module.parameters()).device))
+    outputs = set_mode(module, training=False)(features.to(next(nn.Module.parameters(module)).device))
     if not isinstance(outputs, Tensor) or outputs.ndim != 2 or outputs.shape[1] < 2:
         raise ConfigError(
             f"attack = {name!r}: the model must return a score for each class",

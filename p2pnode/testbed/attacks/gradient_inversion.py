@@ -24,6 +24,7 @@ from p2pnode.training.datasets.batches import Batch, channels_last
 from p2pnode.training.datasets.randomness import seeded
 from p2pnode.training.datasets.samples import Samples
 from p2pnode.training.parameters.flat_model import copied
+from p2pnode.training.parameters.methods import set_mode
 
 AUXILIARY = 1000
 """Samples behind the attacker's estimate. A poison that is aimed at a small batch mostly opposes that batch's noise."""
@@ -86,7 +87,7 @@ class Poisoner:
     def _poison(self, module: nn.Module, features: Tensor, labels: Tensor) -> tuple[Tensor, Tensor]:
         if self.auxiliary is None:
             return self._invert(module, features, labels, features)
-        model = _checksum([*module.parameters(), torch.tensor(features.shape[1:], device="cpu")])
+        model = _checksum([*nn.Module.parameters(module), torch.tensor(features.shape[1:], device="cpu")])
         if (found := self._latest.get(model)) is None:
             with seeded(np.random.SeedSequence(model), features.device):
                 drawn, classes = self.auxiliary.take(torch.randperm(len(self.auxiliary), device="cpu")[: self.size])
@@ -131,7 +132,7 @@ class Poisoner:
 
 def _moments(module: nn.Module, features: Tensor, labels: Tensor) -> tuple[Tensor, Tensor]:
     """The mean of the samples' gradients, and their standard deviation up to a factor, (d,) each."""
-    parameters = [each for each in module.parameters() if each.requires_grad]
+    parameters = [each for each in nn.Module.parameters(module) if each.requires_grad]
     mean, square = features.new_zeros(2, sum(each.numel() for each in parameters), dtype=torch.float32)
     parts = max(1, min(_PARTS, len(labels) // 2))  # BatchNorm needs two samples
     for some, classes in zip(features.tensor_split(parts), labels.tensor_split(parts), strict=True):
@@ -146,12 +147,12 @@ def _moments(module: nn.Module, features: Tensor, labels: Tensor) -> tuple[Tenso
 
 def _neighbours(module: nn.Module, direction: Tensor) -> tuple[nn.Module, nn.Module, float]:
     """Two copies of the network, moved along the direction and against it, and the distance between them."""
-    parameters = [each.detach() for each in module.parameters() if each.requires_grad]
+    parameters = [each.detach() for each in nn.Module.parameters(module) if each.requires_grad]
     length = _MOVED * float(torch.stack([each.norm() for each in parameters]).norm())
     shifts = torch.split(length * nn.functional.normalize(direction, dim=0), [each.numel() for each in parameters])
-    copies = copied(module).eval(), copied(module).eval()
+    copies = set_mode(copied(module), training=False), set_mode(copied(module), training=False)
     for copy, sign in zip(copies, (1, -1), strict=True):
-        moved = [each for each in copy.parameters() if each.requires_grad]
+        moved = [each for each in nn.Module.parameters(copy) if each.requires_grad]
         for parameter, shift in zip(moved, shifts, strict=True):
             parameter.requires_grad_(False).add_(shift.view_as(parameter), alpha=sign)
     return *copies, 2 * length

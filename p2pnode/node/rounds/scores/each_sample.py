@@ -19,6 +19,7 @@ from p2pnode.sitedata.site_task import SiteTask
 from p2pnode.training.datasets.batches import Batch, call, moved
 from p2pnode.training.evaluation.scoring import BatchLoss, read_predictions
 from p2pnode.training.learner import Learner
+from p2pnode.training.parameters.methods import set_mode
 from p2pnode.training.tasks.task import Task
 from p2pnode.training.trainer import Trainer
 
@@ -53,7 +54,8 @@ def keep_sample_scores(trainer: Learner, log: Log, stopped: Callable[[], bool]) 
 @torch.no_grad()
 def of_classifier(module: nn.Module, task: Task, batch: int, stopped: Callable[[], bool]) -> SampleScores | None:
     """Returns each test sample's Brier score, or None unless the loss shows a probability of each class for it."""
-    device, errors, classes, right = next(module.eval().parameters()).device, [], [], 0
+    set_mode(module, training=False)
+    device, errors, classes, right = next(nn.Module.parameters(module)).device, [], [], 0
     for rows in unless_stopped(task.test.batches(batch), stopped):
         features, labels = moved(task.test.take(rows), device)
         with task.defaults_on(device):

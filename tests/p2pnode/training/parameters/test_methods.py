@@ -6,6 +6,7 @@ import pytest
 import torch
 from torch import nn
 
+import p2pnode
 from p2pnode.training.parameters import weights
 from p2pnode.training.parameters.methods import has_own_train, invoke, set_mode
 from p2pnode.training.parameters.normalisation import kept_in_evaluation
@@ -122,7 +123,7 @@ def test_attach_ends_with_the_same_model_whatever_the_names_mean(tmp_path):
         return {"loss": model(torch.ones(2, 4)).square().mean()}
 
     ends = []
-    for names in ((), NAMES[:-4]):
+    for names in ((), NAMES):
         torch.manual_seed(0)
         model = a_model(names, names, 1)
         model[0][2].p = 0
@@ -132,3 +133,11 @@ def test_attach_ends_with_the_same_model_whatever_the_names_mean(tmp_path):
         assert loop.run(home, evaluate=evaluate).result.certified
         ends.append(flat(model))
     assert torch.equal(*ends)
+
+
+@pytest.mark.long
+def test_fit_finishes_whatever_the_names_mean(tmp_path):
+    model, x = a_model(NAMES, NAMES), torch.randn(64, 4)
+    [home] = homes_for(model, tmp_path, **EXACT)
+    data = x, (x[:, 0] > 0).long()
+    assert p2pnode.fit(model, data, nn.functional.cross_entropy, home=home.path, test=data).finished
