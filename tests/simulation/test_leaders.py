@@ -49,7 +49,9 @@ def test_liars_keep_to_their_budget_and_no_honest_leader_is_charged(strategy, tu
 @pytest.mark.long
 def test_leader_whose_lock_blocks_a_successor_that_does_not_wait_is_charged(monkeypatch):
     monkeypatch.setattr(RoundBallots, "_wait_seconds", lambda _: 0.0)  # as in earlier releases
-    assert Attacked(HIDDEN_LOCK, 4).damage().stalls == 1
+    network = Attacked(HIDDEN_LOCK, 3)
+    network.run()
+    assert all(network._processes[member].rounds._leaders.budget.is_spent(3) for member in (0, 2))
 
 
 @pytest.mark.long
