@@ -135,19 +135,16 @@ def overlap_accuracy(
 
 
 class _Steps:
-    """Takes the place of `Learner.computing`, to wait for local steps."""
+    """Takes the place of `Learner.before_gradient`, to wait for local steps. A step that has begun is completed."""
 
     def __init__(self) -> None:
-        self._ended = Semaphore(0)
+        self._begun = Semaphore(0)
 
-    def __enter__(self) -> None:
-        pass
-
-    def __exit__(self, *_: object) -> None:
-        self._ended.release()
+    def __call__(self) -> None:
+        self._begun.release()
 
     def wait_for(self, steps: int) -> None:
-        if not all(self._ended.acquire(timeout=_STEP_S_MAX) for _ in range(steps)):
+        if not all(self._begun.acquire(timeout=_STEP_S_MAX) for _ in range(steps)):
             raise BenchFailed("a site stopped running ahead")
 
 
@@ -155,7 +152,7 @@ def _learn(task: Task, settings: RecipeSettings, training: Training, ahead: int,
     recipe, steps, sites = settings.recipe(Committee(SITES, 1)), _Steps(), []
     for site in range(SITES):
         trainer = Trainer(task, task.part(site, SITES, seed, training.alpha), seed, site, training, recipe, "cpu")
-        trainer.computing = steps
+        trainer.before_gradient = steps
         trainer.overlap(Overlap(ahead, training.steps))
         sites.append(
             LearningReplica(trainer, ReplicaConfig(RoundTerms(recipe, training, 1), SiteOptions(PeerId(site))))
