@@ -167,6 +167,8 @@ def together(
     kind: type[Script | Fitted], name: str, settings: RecipeSettings, parts: Sequence[Data], test: Data, steps: int
 ) -> float | None:
     """Returns the test loss of the sites' common model after so many optimizer steps, or None if they are refused."""
+    if name.startswith("LBFGS"):  # Such a script gets this default.
+        settings = settings.model_copy(update={"local_steps": 1})
     recipe = settings.for_new_network().recipe(Committee(len(parts), F))
     rounds, start = steps // recipe.local_steps, LiveModel(network())
     try:

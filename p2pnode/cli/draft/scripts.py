@@ -28,6 +28,9 @@ if TYPE_CHECKING:
 ROUNDS = 50
 """Of a script that does not tell its length."""
 
+_ITERATIONS_IN_A_ROUND = 20
+"""This is one step of torch's L-BFGS. After many more, each site is near its own minimum, and their mean is worse."""
+
 
 @dataclass(frozen=True)
 class Trial:
@@ -71,7 +74,13 @@ def script_spec(
             "[yellow]note[/]",
             f"--alpha has no effect unless the script reads {environment.ALPHA}: it did not call p2pnode.shard(labels)",
         )
-    local_steps = max(1, chosen.gradients)
+    if fewer := fewer_local_steps(found, chosen):
+        print_status(
+            "[yellow]note[/]",
+            f"a step of L-BFGS has up to {found.iterations} iterations, so the network gets --local-steps {fewer}. "
+            "With more, the sites drift apart",
+        )
+    local_steps = fewer or max(1, chosen.gradients)
     rounds = ROUNDS if found.steps is None else math.ceil(found.steps / local_steps)
     if chosen.steps is None:
         print_status("[bold]rounds[/]", f"{rounds}, of {local_steps} optimizer steps; see --steps and --local-steps")
@@ -94,6 +103,12 @@ def script_spec(
     spec = TaskSpec(defaults, None, found.model, start, own_optimiser=True, personal=found.personal, scoring=scoring)
     spec = replace(spec, planned=found.steps is not None, opponents=found.opponents, balanced=found.balanced)
     return replace(spec, public_bytes=found.public_bytes, running_statistics=found.running_statistics), found
+
+
+def fewer_local_steps(found: Description, chosen: Choices) -> int | None:
+    """Returns the default local steps of a script whose optimizer iterates in a step, or None for the usual ones."""
+    steps = max(math.ceil(_ITERATIONS_IN_A_ROUND / found.iterations), 2 if chosen.overlap else 1)
+    return steps if found.iterations > 1 and chosen.local_steps is None and steps < chosen.gradients else None
 
 
 def script_notes(

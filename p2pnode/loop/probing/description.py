@@ -69,6 +69,7 @@ class Description:
         peak_bytes: The script's process used at most this much memory.
         balanced: This is True if the script called `p2pnode.balance`.
         opponents: This is True if separate optimizers train parts of the model, as in a GAN.
+        iterations: One step of the script's optimizer has up to this many iterations, as that of L-BFGS does.
         wishes: It holds the fields of the script's `StoppingOptions`.
         thawed: This many frozen numbers are exchanged, since the script may unfreeze them.
         has_data: This is True if the script gave `attach` its data.
@@ -105,6 +106,7 @@ class Description:
     samples: int | None = None
     has_shards: bool = False
     warnings: Sequence[dict[str, Any]] = ()
+    iterations: int = 1
 
 
 def describe(

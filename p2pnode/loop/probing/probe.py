@@ -12,12 +12,14 @@ from itertools import pairwise
 
 import torch
 from torch import nn
+from torch.optim import LBFGS
 
 from p2pnode.config.site.home import Home, load_genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.loop import balancing, environment, shards
 from p2pnode.loop.background.start_warnings import about_precision
+from p2pnode.loop.guesses.objects import instances
 from p2pnode.loop.guesses.opponents import has_opponents
 from p2pnode.loop.probing.description import FILE, FIRST_RUN, Description, write_refusal
 from p2pnode.loop.requirements import require_loop_network
@@ -152,7 +154,15 @@ class Probe(Backend):
             wishes=asdict(self._stopping),
             thawed=self._thawed,
             opponents=has_opponents(self._module),
+            iterations=_iterations(self._module),
             devices=sorted(map(str, self._devices)),
         )
         (self._home.path / FILE).write_text(dump_json(asdict(found)), encoding="utf-8")
         return Position(State.PROBED)
+
+
+def _iterations(module: nn.Module) -> int:
+    """Returns the most iterations in one step of an L-BFGS that trains the module, or 1 if there is none."""
+    own = set(nn.Module.parameters(module))
+    groups = [group for each in instances(LBFGS) for group in getattr(each, "param_groups", ())]
+    return max([1, *(int(group["max_iter"]) for group in groups if not own.isdisjoint(group["params"]))])

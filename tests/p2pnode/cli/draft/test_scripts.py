@@ -40,6 +40,19 @@ def test_init_and_genesis_new_take_model_and_length_from_the_script(call, tmp_pa
 
 
 @pytest.mark.parametrize(
+    ("iterations", "options", "local_steps"),
+    [(20, (), 1), (5, (), 4), (2, (), 10), (20, ("--overlap",), 2), (20, ("--local-steps", 7), 7)],
+)
+def test_optimizer_that_iterates_in_a_step_gets_fewer_local_steps(
+    call, tmp_path, script, iterations, options, local_steps
+):
+    script[2].write_text(ANSWERS.replace("dict(", f"dict(iterations={iterations}, "), encoding="utf-8")
+    assert call("init", tmp_path / "net", "--address", "a=127.0.0.1:1", *options, *script)[0] == 0
+    genesis = Genesis.load(tmp_path / "net/genesis.json")
+    assert (genesis.resolved_recipe.local_steps, genesis.training.steps) == (local_steps, -(-65 // local_steps))
+
+
+@pytest.mark.parametrize(
     ("public_bytes", "options", "note"),
     [(2**30, (), "add --public-weights"), (2**20, (), None), (0, ("--public-weights",), "has no effect")],
 )
