@@ -210,8 +210,12 @@ _BLOCKS: list[str | list[Row]] = [
             "run.model-may-be-stale",
             "run.model-is-stale",
             "run.state-fetched",
-            "run.states-differ",
             "this site is slow, was away, or needs its peers' state",
+        ),
+        ("run.states-differ", "the members computed different states, and it is not known which is right"),
+        (
+            "run.miscalculated",
+            "this node computed a wrong state. If its peers outvoted it, the `former_code` is `run.state-fetched`",
         ),
         ("run.fault", "run.banned", "run.no-proof-of-a-change", "a peer broke the protocol"),
         ("run.key-in-use", "another process signs with this node's key"),

@@ -103,7 +103,11 @@ class Home(_Folder):
     description = _RunFile("model.json", "The configuration of a Hugging Face model, for `p2pnode export` to a folder.")
     base = _RunFile("base.json", "Where `p2pnode export` finds the frozen weights that the model leaves out.")
     outbox = _RunFile("outbox", "Folder of the node's own latest vectors, which it sends again after a crash.")
-    rounds = _RunFile("rounds", "Folder of the updates and votes of recent rounds, and the final model's signatures.")
+    rounds = _RunFile(
+        "rounds",
+        "Folder of the updates and votes of recent rounds, the final model's signatures, and the previous checkpoint "
+        "until the peers confirm the newer one.",
+    )
     evidence = _RunFile(
         "evidence",
         "Folder of proofs of equivocation, one for each Byzantine node, and the genesis that verifies it.",
