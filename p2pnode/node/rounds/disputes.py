@@ -54,7 +54,8 @@ class DisputeDriver(Driver):
                 self._is_computing = False
                 if self._has_tied_in(event.slot) and self._tally.tie != (tie := self._tie(event.slot, event.digest)):
                     self._tally.tie = tie
-                    self._report("miscalculated", f"computed {_named(event.slot)} twice, with different results")
+                    reason = self._count(f"computed {_named(event.slot)} twice, with different results")
+                    self._context.log.warning("miscalculated", reason=reason)
 
     def perform(self, action: Action) -> bool:
         match action:
@@ -62,8 +63,10 @@ class DisputeDriver(Driver):
                 self._is_computing = self._tally.tie is not None
                 return False
             case Outvoted(slot):
-                what = f"had another state than most of its peers after {_named(slot)}, and takes theirs"
-                self._report("state fetched", what, former_code="run.state-fetched")
+                reason = self._count(f"had another state than most of its peers after {_named(slot)}, and takes theirs")
+                self._context.log.warning(
+                    "state fetched", code="run.miscalculated", former_code="run.state-fetched", reason=reason
+                )
             case Tied():
                 self._is_tied = True
                 self._context.threads.spawn(self._end(action))
@@ -88,9 +91,10 @@ class DisputeDriver(Driver):
             worker.trainer.restore({name: torch.from_numpy(array) for name, array in arrays.items()})
         return None if own is None else own.step
 
-    def _report(self, event: str, what: str, **more: str) -> None:
+    def _count(self, what: str) -> str:
+        """Counts a miscalculation, and returns the reason for its warning."""
         self._context.status.record_miscalculation()
-        self._context.log.warning(event, code="run.miscalculated", reason=f"the node {what}. Remedy: {_CHECK}", **more)
+        return f"the node {what}. Remedy: {_CHECK}"
 
     async def _end(self, tied: Tied) -> None:
         error, is_first = self._error(tied), not self._has_tied_in(tied.slot)
