@@ -38,7 +38,15 @@ _HEAD = """# Keys of JSON
 
 This page lists every key of a status, a result, a history, a summary, a report and a study's estimates.
 `scripts/docs reference` writes it from the types in `p2pnode/outputs/`. A key that is marked as optional may be absent.
-A renamed key also appears under its former name, such as `aggregated` under `mixed` and `included` under `kept`."""
+A renamed key also appears under its former name, such as `aggregated` under `mixed` and `included` under `kept`.
+`a.b` is the key `b` of the object `a`, or of each object in the list `a`."""
+
+_IN_PLACE = {
+    *("WaitingJson", "LastMessageJson", "ProposalJson", "BestRoundJson", "LeftOutScoresJson", "PrivacyJson"),
+    *("FaultJson", "DiskJson", "TopJson", "SamplesJson", "VerdictJson", "EvaluationJson", "EvidenceFileJson"),
+    *("SetRunJson", "NewtonJson", "SplitJson", "JoiningJson", "AddsJson"),
+}
+"""Small parts that only one key has, and whose summary would repeat that key's meaning. Their rows follow its row."""
 
 _SIMPLE = {str: "text", int: "integer", float: "number", bool: "boolean", NoneType: "null", object: "any value"}
 
@@ -79,6 +87,8 @@ def _sections() -> Iterator[str]:
         if kind in OUTPUTS:
             yield f"## {kind.__name__}"
             yield f"{_summary(kind)} You find it in {OUTPUTS[kind]}."
+        elif kind.__name__ in _IN_PLACE:
+            continue
         else:
             yield f"### {kind.__name__}"
             yield _summary(kind)
@@ -105,18 +115,38 @@ def _table(kind: type, first_in: dict[str, type]) -> Iterator[str]:
 
     Keys with the same type and meaning share a row.
     """
-    described, optional = meanings(kind), vars(kind)["__optional_keys__"]
     rows: dict[str, list[str]] = {}
     repeated: dict[type, list[str]] = {}
-    for key, hint in get_type_hints(kind).items():
-        cells = f"{_words(hint)}{', optional' * (key in optional)} | {described[key]}"
-        first = ResultJson if _is_copied_from_result(kind, key) else first_in.setdefault(f"{key} | {cells}", kind)
-        (rows.setdefault(cells, []) if first is kind else repeated.setdefault(first, [])).append(f"`{key}`")
+    for key, hint, cells in _rows(kind):
+        from_result = _is_copied_from_result(kind, key) or cells.endswith(", as in the result.")
+        first = ResultJson if from_result else first_in.setdefault(f"{key} | {cells}", kind)
+        if first is not kind:
+            repeated.setdefault(first, []).append(f"`{key}`")
+            continue
+        rows.setdefault(cells, []).append(f"`{key}`")
+        for part in _parts_in_place(hint):
+            for inner, _, inner_cells in _rows(part):
+                rows.setdefault(inner_cells, []).append(f"`{key}.{inner}`")
     if rows:
         lines = (f"| {', '.join(keys)} | {cells} |" for cells, keys in rows.items())
         yield "\n".join(["| key | type | meaning |", "| --- | --- | --- |", *lines])
     for earlier, keys in repeated.items():
         yield f"As in {_words(earlier)}: {', '.join(keys)}."
+
+
+def _rows(kind: type) -> Iterator[tuple[str, object, str]]:
+    """Yield each key of a type with its own type, and with the further cells of its row."""
+    described, optional = meanings(kind), vars(kind)["__optional_keys__"]
+    for key, hint in get_type_hints(kind).items():
+        yield key, hint, f"{_words(hint)}{', optional' * (key in optional)} | {described[key]}"
+
+
+def _parts_in_place(hint: object) -> Iterator[type]:
+    """Yield the parts of a key's type that have no section of their own."""
+    if isinstance(hint, type) and hint.__name__ in _IN_PLACE:
+        yield hint
+    for inner in get_args(hint):
+        yield from _parts_in_place(inner)
 
 
 def _is_copied_from_result(kind: type, key: str) -> bool:
@@ -130,7 +160,7 @@ def _words(hint: object) -> str:
     """Return a type in the words of JSON, with a link to each table that it names."""
     origin, inner = get_origin(hint), get_args(hint)
     if isinstance(hint, type) and is_typeddict(hint):
-        return f"[{hint.__name__}](#{hint.__name__.lower()})"
+        return "object" if hint.__name__ in _IN_PLACE else f"[{hint.__name__}](#{hint.__name__.lower()})"
     if origin in (Union, UnionType):
         return (", or " if any(map(get_args, inner)) else " or ").join(map(_words, inner))
     if origin is Literal:
