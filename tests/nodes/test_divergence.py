@@ -120,6 +120,7 @@ SOUND = {
     "prices, trimmed": Script(unit=3e5, network=TRIMMED),
     "prices with a warm-up": Script(optimizer=partial(optim.Adam, lr=3e4), unit=3e5, warm_up=16),
     "prices in a network": Script("relu", partial(optim.Adam, lr=20.0), unit=3e5),
+    "prices by Rprop": Script(optimizer=partial(optim.Rprop, lr=100.0, step_sizes=(1e-6, 1e6)), unit=3e4),
     "late rate for prices, scored": Script("linear", partial(optim.SGD, lr=1e-9), setting(lr=0.2), 3e5, True),
 }
 
@@ -151,9 +152,10 @@ def test_large_weights_of_a_sound_run_are_a_success(tmp_path, way):
     results([started(site.run, home) for site, home in zip(sites, homes, strict=True)])
     assert sites[0].held_out()["loss"] < 0.3 * fresh.held_out()["loss"]
     assert not homes[0].sound_model.exists()
+    assert not homes[0].sound_state.exists()
 
 
-def test_task_fails_again_after_a_restart_and_its_sound_model_is_that_of_the_step_before(tmp_path, monkeypatch):
+def test_task_fails_again_after_a_restart_and_its_sound_model_is_that_of_the_step_before(tmp_path, monkeypatch, call):
     before = {}
 
     def step(trainer, t, honest=Trainer.step):
@@ -166,6 +168,7 @@ def test_task_fails_again_after_a_restart_and_its_sound_model_is_that_of_the_ste
         (result,) = uvloop.run(run_homes([home]))
         assert "after step 4, is in" in result.failure
         assert json.loads(home.result.read_text())["failure"] == result.failure
+    assert "this run has failed: training diverged" in call("export", home.path, tmp_path / "out.safetensors")[2]
     sound = load_file(home.sound_model)
     assert torch.equal(
         torch.cat([sound[name].flatten() for name in ("0.weight", "0.bias")]), before[4][: 65 * len(sound["0.bias"])]

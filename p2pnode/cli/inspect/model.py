@@ -19,6 +19,7 @@ from p2pnode.export import contribution_words, set_words
 from p2pnode.export.file_formats import ExportFormat, is_onnx, misleading_name, refuse_onnx
 from p2pnode.node.rounds.certified.unsigned_parts import remarks
 from p2pnode.outputs.export import CheckedSetJson, ExportJson, OnnxExportJson, UncheckedSetJson
+from p2pnode.storage.homes.run_files import about
 from p2pnode.system.json_text import finite
 from p2pnode.system.network_name import network_name
 
@@ -59,15 +60,17 @@ def export(
     """
     from p2pnode.export.set_export import export_with_set
 
-    folder = out.endswith("/") or Path(out).is_dir()
+    folder, chosen = out.endswith("/") or Path(out).is_dir(), _chosen_model(home, run, step)
+    if failure := about(chosen.result).get("failure"):
+        print_status("[yellow]warning[/]", f"this run has failed: {failure}")
     if file_format == "onnx":
         from p2pnode.export.onnx_export import export_onnx
 
         _require_one_whole_file(out, folder=folder, compact=compact)
-        print_result(export_onnx(_chosen_model(home, run, step), Path(out), task), _onnx_text, as_json=as_json)
+        print_result(export_onnx(chosen, Path(out), task), _onnx_text, as_json=as_json)
         _warn_of_name(out, file_format)
         return
-    result = export_with_set(_chosen_model(home, run, step), Path(out), task, folder=folder, compact=compact)
+    result = export_with_set(chosen, Path(out), task, folder=folder, compact=compact)
     if not folder:
         _warn_of_name(out, file_format)
     text = f"weights  {out}: {_which_model(result)}" + set_words.left_out_line(result.get("left_out"))

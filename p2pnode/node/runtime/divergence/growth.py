@@ -5,6 +5,7 @@ on prices needs weights of 10⁵. But such a model gets most of its size in the 
 divergence grows suddenly or exponentially. So each step is compared with earlier ones from the latter half of the run
 so far. Its limit is the largest size up to such a step, times `PER_LOCAL_STEP` for each optimizer step since then, and
 at least times `LEAP`. A run has diverged if a step has passed a limit, and its final model is still beyond it.
+But weights that grew without a leap, and then came to rest, have followed a rising learning rate to their optimum.
 
 Byzantine members cannot bring that about in a run that trains well. A robust rule moves the model by at most a few
 honest updates in a step. A step's size includes the honest update, whether or not the rule lets it through. So they can
@@ -38,6 +39,9 @@ _ONSET = 1.1
 _SURGE = 2
 """The weights surge if a step multiplies the largest size by this factor."""
 
+_CALM, _CALM_STEPS = 1.5, 3
+"""The weights are calm if their size grows by at most this factor, in at least so many steps."""
+
 _MARK_SPACING, _MARKS_IN_A_HALF = 1 + 1 / 16, 12
 """The steps of two marks have at least this ratio. So a million steps leave about 200 marks."""
 
@@ -67,10 +71,9 @@ class Growth:
         peak: The largest size up to the step `steps`, which is the last that the node has seen.
         marks: Some earlier steps, each with the largest size up to it.
         limit: The lowest limit that a step has passed.
-        has_leapt: Whether a step has passed the limit that its previous step set.
-        factor: By this factor, the last step exceeded the largest size before it.
-        growing, slowing: Whether the weights were growing in the last step, and whether that factor was falling.
-        kept: The size of the last model that `observe` wanted to be kept.
+        has_leapt: Whether a step after the first has multiplied the largest size by `GROWN`.
+        growing: Whether the weights were growing in the last step.
+        factor: The last step exceeded the largest size before it by this factor.
     """
 
     initial: float
@@ -79,10 +82,8 @@ class Growth:
     marks: list[tuple[int, float]] = field(default_factory=list)
     limit: float = math.inf
     has_leapt: bool = False
-    factor: float = 0.0
     growing: bool = False
-    slowing: bool = False
-    kept: float = math.inf
+    factor: float = 1.0
 
     def observe(self, steps: int, before: float, size: float, local_steps: int) -> bool:
         """Records a step, and returns whether the weights begin to grow in it, so that its first model should be kept.
@@ -96,36 +97,45 @@ class Growth:
         # A restart repeats steps, and a warm-up may begin with a rate of zero.
         if steps <= self.steps or (not self.marks and size == self.initial):
             return False
+        keeps = False
         if self.marks:
+            growing = size > _ONSET * self._peak_until(steps / _MARK_SPACING)
+            surges = size >= _SURGE * self.peak and self.factor < _ONSET**2
+            keeps = ((growing and not self.growing) or surges) and self._is_sound(before)
+            self.growing, self.factor = growing, size / max(self.peak, sys.float_info.min)
+            self.has_leapt |= has_grown(size, self.peak)
             self._check_limits(steps, size, local_steps)
-        keeps = self._begins_to_grow(steps, size) and before <= _ONSET * self.peak and not has_grown(before, self.kept)
         self.steps, self.peak = steps, max(self.initial, self.peak, size)
         if not self.marks or steps >= _MARK_SPACING * self.marks[-1][0]:
             self.marks.append((steps, self.peak))
-        if keeps:
-            self.kept = before
         return keeps
 
-    def _check_limits(self, steps: int, size: float, local_steps: int) -> None:
-        for step, peak in [*self.marks[-_MARKS_IN_A_HALF:], (self.steps, self.peak)]:
-            limit = max(LEAP, PER_LOCAL_STEP * local_steps * (steps - step)) * max(peak, LEAST_SIZE)
-            if 2 * step >= steps and size >= limit:
-                self.limit = min(self.limit, limit)
-                self.has_leapt |= step == steps - 1
+    def _peak_until(self, steps: float) -> float:
+        """Returns the largest size up to the last mark that is no later than this."""
+        return next((peak for step, peak in reversed(self.marks) if step <= steps), self.initial)
 
-    def _begins_to_grow(self, steps: int, size: float) -> bool:
-        """Notes a step's growth, and returns whether it follows a calm time, or is a surge in a slowing growth."""
-        recent = [peak for step, peak in self.marks[-_MARKS_IN_A_HALF:] if _MARK_SPACING * step <= steps]
-        factor = size / max(self.initial, self.peak, sys.float_info.min)
-        # The first step of many a sound run makes the weights a few times larger.
-        growing = size > _ONSET * recent[-1] if recent else has_grown(size, self.initial)
-        begins = (growing and not self.growing) or (factor >= _SURGE and self.slowing)
-        self.growing, self.slowing, self.factor = growing, factor <= self.factor and factor < _SURGE, factor
-        return begins and bool(self.marks)
+    def _is_sound(self, size: float) -> bool:
+        """Returns whether a model of this size follows a calm time, and no explosion."""
+        # Fewer steps may be calm by chance. The first ones of many a sound run make the weights a few times larger.
+        since = min(self.steps / 2, self.steps - _CALM_STEPS)
+        calm = _CALM * max(self._peak_until(since), LEAST_SIZE) * (_SURGE if since < 1 else 1)
+        return size <= calm and not self.has_leapt and self.limit == math.inf
+
+    def _check_limits(self, steps: int, size: float, local_steps: int) -> None:
+        latter_half = [(step, peak) for step, peak in self.marks[-_MARKS_IN_A_HALF:] if 2 * step >= steps]
+        for step, peak in [*latter_half, (self.steps, self.peak)]:
+            factor = max(LEAP, PER_LOCAL_STEP * local_steps * (steps - step))
+            # While a node is away for more than half of the run, a warm-up can multiply the updates, too.
+            limit = factor * max(1, steps / (2 * step)) ** 2 * max(peak, LEAST_SIZE)
+            if size >= limit:
+                self.limit = min(self.limit, limit)
 
     def has_diverged(self, final: float) -> bool:
         """Returns whether the weights alone show that a run with a final model of this size has diverged."""
-        return final >= min(self.limit, ABSURD * max(self.initial, LEAST_SIZE))
+        if final >= ABSURD * max(self.initial, LEAST_SIZE):
+            return True
+        is_at_rest = self.peak <= _CALM * min(self._peak_until(min(self.steps - 2, self.steps * 7 / 8)), final)
+        return final >= self.limit and (self.has_leapt or not is_at_rest)
 
     def dump(self) -> bytes:
         return json.dumps(asdict(self)).encode()

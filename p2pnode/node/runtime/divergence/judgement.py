@@ -12,8 +12,11 @@ from p2pnode.node.rounds.scores.verdicts import OTHER_ACCURACY, accuracy_lost
 from p2pnode.node.runtime.divergence.growth import Growth, has_grown
 from p2pnode.node.runtime.model_checks import AGAINST_DIVERGENCE
 
-_LOWER, _DOUBLED = -0.05 * WORST, WORST / 3
-"""The `change` to a loss that is a tenth lower, and to one that is twice as high."""
+_LOWER, _DOUBLED, _HUNDREDFOLD = -0.05 * WORST, WORST / 3, WORST * 99 / 101
+"""The `change` to a loss that is a tenth lower, twice as high, and a hundred times as high.
+
+A sound model may well double the loss of a site whose data are unlike the others'.
+"""
 
 
 def divergence_failure(growth: Growth, size: float, record: Record, score: Score | None) -> str | None:
@@ -35,7 +38,7 @@ def divergence_failure(growth: Growth, size: float, record: Record, score: Score
             return None
         if loss_change >= _DOUBLED:
             found += f", and this site's loss from {initial.loss:.3g} to {score.loss:.3g}"
-            diverged |= has_grown(size, growth.initial)
+            diverged |= loss_change >= _HUNDREDFOLD and has_grown(size, growth.initial)
     return f"training diverged: {found}. Remedy: {AGAINST_DIVERGENCE}" if diverged else None
 
 

@@ -66,14 +66,12 @@ class DivergenceWatch:
         """
         home, genesis, learner = self._home, self._genesis, self._learner
         home.sound_model.unlink(missing_ok=True)
-        sound = load_checkpoint(home.sound_state, genesis.first_network, mapped=(_MODEL,))
+        sound = load_checkpoint(home.sound_state, genesis.first_network, mapped=(_MODEL,)) if failed else None
         if sound is None:
+            home.sound_state.unlink(missing_ok=True)
             return None
         model = sound.tensors.pop(_MODEL).view(np.float32)
         if not has_grown(size_of(final), size_of(model)):
-            home.sound_state.unlink()
-            return None
-        if not failed:
             return None
         statistics = running_statistics(cast("Sequence[Any]", learner.norm_layers))
         with loaded_model(learner, model, sound.tensors, final.copy()):

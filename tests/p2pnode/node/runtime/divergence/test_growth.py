@@ -48,17 +48,40 @@ def test_attackers_that_hold_the_model_back_and_then_push_it_cause_no_divergence
         assert not growth.has_diverged(model), seed
 
 
-def test_explosion_after_any_steady_growth_is_a_divergence_and_the_kept_model_is_from_before_it():
+def test_explosion_after_any_steady_growth_is_a_divergence_and_the_kept_model_is_from_just_before_it():
     for seed in range(100):
         sizes = steady(draw := random.Random(seed))
-        sizes += [sizes[-1]] * (2 + len(sizes) // 8)
+        sizes += [sizes[-1]] * max(4, len(sizes))
         calm, steps = len(sizes) - 1, draw.choice([1, 3, len(sizes) // 2])
-        top = 1e5 * max(sizes[-1], 0.1)
+        top = 1e6 * max(sizes[-1], 0.1)
         sizes += [sizes[-1] * (top / sizes[-1]) ** (step / steps) for step in range(1, steps + 1)]
-        diverged, kept = followed(sizes + [top] * draw.choice([0, 50]))
+        diverged, kept = followed(sizes + [top] * draw.choice([0, 50]) * (steps <= 3))
         assert diverged, seed
-        assert sizes[kept[-1]] < 1.25 * sizes[calm], seed
-        assert calm <= kept[-1] or sizes[calm] >= 10 * sizes[kept[-1]], seed
+        assert calm <= kept[-1], seed
+        assert sizes[kept[-1]] <= 1.5 * max(sizes[calm], 0.1), seed
+
+
+def test_noisy_explosion_from_the_start_leaves_a_grown_model_only_after_a_chance_calm():
+    grown = []
+    for seed in range(100):
+        draw, sizes = random.Random(seed), [0.3]
+        for _ in range(30):
+            sizes.append(sizes[-1] * draw.lognormvariate(1, 0.7))
+        diverged, kept = followed(sizes)
+        assert diverged, seed
+        grown += [sizes[step] / sizes[0] for step in kept if sizes[step] > 5 * sizes[0]]
+    assert len(grown) <= 3
+    assert all(factor < 30 for factor in grown)
+
+
+def test_exponential_growth_is_no_divergence_if_it_comes_to_rest():
+    rising = [0.1 * 2**step for step in range(24)]
+    assert followed(rising, local_steps=1)[0]
+    assert not followed(rising + rising[-1:] * 4, local_steps=1)[0]
+
+
+def test_node_that_was_away_notices_an_explosion():
+    assert followed([0.2, 0.25, 0.26, *[1e7] * 30], seen=lambda step: not 2 < step < 27)[0]
 
 
 def test_model_that_returns_from_an_explosion_has_not_diverged():
@@ -66,8 +89,8 @@ def test_model_that_returns_from_an_explosion_has_not_diverged():
     assert not followed([0.2, 0.2, 0.21, 500, 0.3])[0]
 
 
-def test_surge_in_a_slowing_growth_keeps_the_model_before_it():
-    assert followed([0.1, 0.2, 0.3, 0.36, 0.41, 1.3, 9, 1e4]) == (True, [1, 4])
+def test_surge_in_a_slow_growth_keeps_the_model_before_it():
+    assert followed([0.2, 0.3, 0.35, 0.39, 0.44, 1.3, 9, 1e4]) == (True, [1, 4])
 
 
 def test_second_explosion_does_not_replace_the_kept_model():

@@ -27,14 +27,14 @@ def score(loss, accuracy=None):
         (EXPLODED, [score(2.3, 10), score(0.2, 90)], score(900, 30), True),
         (EXPLODED, [score(math.nan, 0.1)], score(math.nan, 0.9), False),
         (EXPLODED, [score(math.nan)], score(math.nan), True),
-        (GROWN, [score(2.3, 0.1)], score(80, 0.12), True),
-        (GROWN, [score(2.3)], score(2.6), False),
+        (GROWN, [score(2.3, 0.1)], score(800, 0.12), True),
+        (GROWN, [score(2.3)], score(80), False),
         (CALM, [score(0.01)], score(5), False),
     ],
 )
 def test_verdict(size, earlier, final, fails):
     record = Record({step: Entry(one) for step, one in enumerate(earlier)})
-    assert (divergence_failure(Growth(0.2, limit=20 * GROWN), size, record, final) is not None) is fails
+    assert (divergence_failure(Growth(0.2, peak=size, limit=20 * GROWN), size, record, final) is not None) is fails
 
 
 def test_accuracy_does_not_excuse_a_high_loss_after_a_leap():
