@@ -56,13 +56,17 @@ def _restart(state: dict[str, Any], _group: Mapping[str, Any], _move: Tensor | N
     state["n_iter"] = 0
 
 
-def _forget_signs(state: dict[str, Any], _group: Mapping[str, Any], _move: Tensor | None) -> None:
-    """Makes the next step of Rprop keep its step sizes.
+def _forget_signs(state: dict[str, Any], _group: Mapping[str, Any], move: Tensor | None) -> None:
+    """Makes the next step of Rprop keep the step size of each weight whose last step the exchange has mostly undone.
 
     Rprop lengthens a step if the gradient has kept its sign. Where the peers undo a site's steps, the sign never
     changes, and the steps would grow to their limit.
     """
-    state["prev"].zero_()
+    gradient = local(state["prev"])
+    if move is None:
+        gradient.zero_()
+    else:
+        gradient.masked_fill_(2 * move * gradient.sign() > local(state["step_size"]), 0)
 
 
 def _average_moved_weights(state: dict[str, Any], group: Mapping[str, Any], move: Tensor | None) -> None:

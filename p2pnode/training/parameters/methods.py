@@ -17,8 +17,8 @@ from torch import nn
 
 _Arguments: TypeAlias = tuple[tuple[object, ...], Mapping[str, object]]
 
-_MODE_NAMES = ("mode", "training", "train", "train_mode", "is_train", "is_training", "flag", "_")
-"""An argument of `train` without a default is taken for the mode if it has one of these names."""
+_MODE_NAMES = ("mode", "training", "train", "train_mode", "is_train", "is_training", "flag", "on", "_")
+"""An argument of `train` without torch's default is taken for the mode if it has one of these names."""
 
 _RECURSIVE = ("train", "state_dict", "children")
 """Torch calls these methods of the inner layers too."""
@@ -87,5 +87,5 @@ def _fits(method: object, name: str, call: _Arguments) -> bool:
 def _takes_mode(first: Parameter) -> bool:
     """Returns whether the first argument of a `train` is the mode, unlike that of `train(loader)`."""
     if first.default is not None and first.default is not Parameter.empty:
-        return isinstance(first.default, bool)
+        return first.default is True or (first.default is False and first.name in _MODE_NAMES)
     return first.kind is Parameter.VAR_POSITIONAL or first.name in _MODE_NAMES or first.annotation in (bool, "bool")

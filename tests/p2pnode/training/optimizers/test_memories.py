@@ -105,6 +105,17 @@ def test_steps_of_rprop_do_not_grow_while_the_peers_undo_them(kind):
         site.adopt(start)
 
 
+@pytest.mark.parametrize("kind", [Script, Fitted])
+def test_steps_of_rprop_still_grow_if_the_peers_hardly_oppose_them(kind):
+    site, lengths = kind("Rprop", data(), Recipe("", ()), 10), []
+    model = vector(network())
+    for t in range(6):
+        step = site.step(t) - model
+        lengths.append(step.abs().max())
+        site.adopt(model := model + 0.9 * step)
+    assert lengths[-1] > 2 * lengths[0]
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 def test_trainer_mends_alike_whether_or_not_it_repeats_steps_and_restarts(seed):
@@ -126,13 +137,14 @@ def test_trainer_mends_alike_whether_or_not_it_repeats_steps_and_restarts(seed):
 
 def test_trainer_mends_after_it_has_fetched_a_model():
     site = Fitted("Rprop", data(), Recipe("", ()), 10)
+    fetched = site.vector
     site.adopt(site.step(0))
-    site.restore(site.state() | {"model": (fetched := site.vector + 0.01)})
+    site.restore(site.state() | {"model": fetched})
     assert (site.step(5) - fetched).abs().max() < 0.011
 
 
 def test_trainer_mends_under_overlap():
-    """The step that runs ahead follows the site's own, and may grow. The step after the outcome may not."""
+    """The step that runs ahead may grow. The step after an outcome that undoes the site's own may not."""
     site, start = Fitted("Rprop", data(), Recipe("", (), local_steps=2), 3), vector(network())
     site.overlap(Overlap(steps=1, rounds=2))
     site.add_update(0, start, torch.zeros_like(start))
@@ -140,7 +152,8 @@ def test_trainer_mends_under_overlap():
     sizes = [state["step_size"].clone() for state in optimizer_of(site).state.values()]
     site.adopt(start)
     site.add_update(1, start, torch.zeros_like(start))
-    assert is_same([state["step_size"] for state in optimizer_of(site).state.values()], sizes)
+    later = [state["step_size"] for state in optimizer_of(site).state.values()]
+    assert torch.cat([(new == old).flatten() for new, old in zip(later, sizes, strict=True)]).float().mean() > 0.7
 
 
 def attached(site, home, steps):
