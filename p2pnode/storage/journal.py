@@ -127,7 +127,7 @@ class Journal(RecordFile):
             os.fchmod(fd, stat.S_IMODE(old.st_mode))
             write_all(fd, content)
 
-        replace_file(self.path, write)
+        replace_file(self.path.resolve(), write)  # A link to another disk stays one.
         return os.open(self.path, os.O_RDWR | os.O_APPEND)
 
 

@@ -14,7 +14,7 @@ from typing import Protocol
 from p2pnode.config.site.home import Home
 from p2pnode.errors import disk_errors
 from p2pnode.protocols.header import Slot
-from p2pnode.system.files import make_folder, sync
+from p2pnode.system.files import make_folder, replace_file, sync
 
 _NAME = re.compile(r"checkpoint\.([0-9]{1,19})\.([0-9]{1,3})-([0-9a-f]{64})")
 
@@ -67,7 +67,7 @@ class FallbackFile:
                 try:
                     path.hardlink_to(checkpoint)
                 except OSError:  # Some file systems have no hard links.
-                    shutil.copy(checkpoint, path)
+                    replace_file(path, partial(_copy, checkpoint))
         self.slot = saved
 
     def release(self) -> Callable[[], None]:
@@ -94,3 +94,8 @@ class FallbackFile:
 
     def _path(self, slot: Slot) -> Path:
         return self._home.rounds / f"checkpoint.{slot.step}.{slot.exchange}-{self._network}"
+
+
+def _copy(source: Path, fd: int) -> None:
+    with source.open("rb") as old, open(fd, "wb", closefd=False) as new:
+        shutil.copyfileobj(old, new)

@@ -9,7 +9,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from p2pnode.errors import DiskError, JournalCorrupt, JournalError, JournalMissing
-from p2pnode.storage.journal import RECORD_BYTES_MAX, SECTOR_BYTES, Journal
+from p2pnode.storage.journal import RECORD_BYTES_MAX, SECTOR_BYTES, Journal, read_records
 from p2pnode.system.files import make_folder
 from tests.machines import require_linux
 from tests.raising import raises
@@ -196,6 +196,15 @@ def test_start_and_rewrite_keep_the_mode_and_the_owner(path):
 
 def fail(*_args, **_kwargs):
     raise OSError("no power")
+
+
+def test_journal_behind_a_link_stays_there(path):
+    (link := path.with_name("link")).symlink_to(path)
+    journal = Journal(link)
+    journal.rewrite([b"one"])
+    journal.close()
+    assert link.is_symlink()
+    assert read_records(path) == [b"one"]
 
 
 def test_partial_writes_are_completed(path, monkeypatch):

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from p2pnode.config.site.home import Home
+from p2pnode.errors import DiskError
 from p2pnode.node.rounds.fallback import FallbackFile
 from p2pnode.protocols.header import Slot
 
@@ -35,6 +36,16 @@ def test_restore_after_a_restart_brings_back_what_was_kept(tmp_path, monkeypatch
     fallback.restore()
     assert (home.checkpoint.read_bytes() if home.checkpoint.exists() else None) == before
     assert (fallback.slot, list(home.rounds.iterdir())) == (None, [])
+
+
+def test_interrupted_copy_is_never_restored(tmp_path, monkeypatch):
+    monkeypatch.setattr(Path, "hardlink_to", refuse)
+    monkeypatch.setattr("shutil.copyfileobj", refuse)
+    save(home := Home(tmp_path), b"sound")
+    with pytest.raises(DiskError):
+        FallbackFile(home, NETWORK).keep(Slot(16, 1))
+    FallbackFile(home, NETWORK).restore()
+    assert home.checkpoint.read_bytes() == b"sound"
 
 
 def test_checkpoint_that_is_released_or_of_another_network_is_never_restored(tmp_path):
