@@ -69,6 +69,7 @@ def _accuracy(options: str, seed: int, data_dir: Path) -> float:
         paths = [f"--task={EXAMPLE}:task", f"--data-dir={data_dir}", f"--out={folder}/run"]
         command = [sys.executable, "-m", "p2pnode", "testnet", *paths, *common.split(), *options.split()]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
-    if done.returncode:
+    # An undefended run may fail by its divergence, and still has an accuracy.
+    if (accuracy := json.loads(done.stdout or "{}").get("accuracy_min")) is None:
         raise BenchFailed(f"testnet {options}: {done.stderr[-500:]}")
-    return float(json.loads(done.stdout)["accuracy_min"])
+    return float(accuracy)
