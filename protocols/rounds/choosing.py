@@ -89,9 +89,20 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
         self._answered: dict[PeerId, set[PeerId]] = {member: set() for member in party.committee.members}
         self._ignored: set[PeerId] = set()
 
-    def omissions(self, origin: PeerId) -> int:
-        """Returns how many of the lists that this member holds lack this origin's update."""
-        return sum(origin not in listed.origins for listed in self.lists.values())
+    @property
+    def lists_are_due(self) -> bool:
+        """Returns whether no honest, timely member can still be waiting for an update, as far as this member knows.
+
+        Until then, an honest leader may lack n−f lists, because Byzantine members can send theirs to the others only.
+        If this member has listed every update, its peers get the certificates from it, and stop waiting.
+        """
+        own = self.lists.get(self.party.me)
+        return own is not None and (len(own.origins) == self.party.committee.n or self.lists.keys() >= set(own.origins))
+
+    @property
+    def extra_wait_s(self) -> float:
+        """Returns the seconds by which a grown timeout lengthens the present leader's wait for locks."""
+        return max(0.0, self._wait_seconds() - OFFER_SHARE * self._usual_s)
 
     def leader_of_lock_before(self, ballot: int) -> PeerId | None:
         """Returns the leader of the last ballot that a quorum is known to have prepared, if it precedes `ballot`."""

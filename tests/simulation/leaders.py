@@ -3,7 +3,7 @@
 The liars run the real core in the simulator of rounds, with the real timeouts. A strategy says which links they keep,
 and which of their certificates, lists, offers, votes and wishes reach whom, and when. Each climb starts from random
 strategies, and keeps every random change that does no less harm. The worst strategy then runs for longer. The search
-fails if it exceeds the budget of the specification.
+fails if it exceeds the budget of the specification, or if any strategy gets an honest update left out.
 """
 
 import argparse
@@ -29,7 +29,7 @@ from p2pnode.testbed.simulation.sweep import Sweep
 STALL_S = 1.1
 """A round is stalled if its ballots take longer. The specification grants them a second, and messages need the rest."""
 
-MESSAGE_S, TRAINING_S = 0.002, 0.05
+MESSAGE_S, TRAINING_S, SLOW_TRAINING_S = 0.002, 0.05, 0.5
 MOMENTS = (0.0, 0.3, 0.49, 0.7, 0.9, 0.99, 1.2, 1.49, 1.9, 1.99, 1.995)
 """The seconds into a ballot at which the liars may act. Most are just short of a limit of the protocol."""
 
@@ -70,12 +70,21 @@ ROW_OF = {
 
 
 class Strategy(NamedTuple):
-    """The tactics for the ballots that a liar leads, and for the others. They alternate by turn and by ballot."""
+    """The tactics for the ballots that a liar leads, and for the others. They alternate by turn and by ballot.
+
+    Args:
+        hasty: Whether the liars list as soon as they have n−f updates.
+        slow: The honest members that train for longer, but well within the grace.
+        cut: The pairs of members that never have a link. The search draws none, since the budget assumes honest links.
+    """
 
     n: int
     liars: tuple[int, ...]
     leading: tuple[Tactic, ...]
     following: tuple[Tactic, ...]
+    hasty: bool = False
+    slow: tuple[int, ...] = ()
+    cut: tuple[tuple[int, int], ...] = ()
 
 
 class Damage(NamedTuple):
@@ -84,6 +93,7 @@ class Damage(NamedTuple):
     Args:
         stalls: The number of rounds whose ballots took longer than `STALL_S`.
         blamed: The number of honest members that an honest member has charged as leaders.
+        left_out: The number of honest updates that their rounds did not count.
         seconds: The time of all ballots, in each round from the last honest list to the last honest decision.
             Until all honest members have listed, a round waits for an update, which has its own budget.
         longest_s: The same for the worst round.
@@ -91,13 +101,14 @@ class Damage(NamedTuple):
 
     stalls: int
     blamed: int
+    left_out: int
     seconds: float
     longest_s: float
 
     @property
     def harm(self):
         """Returns what a climb raises. It counts short delays too, but not the one stall that any leader may cause."""
-        return self.blamed + self.seconds - self.longest_s
+        return self.blamed + self.left_out + self.seconds - self.longest_s
 
 
 def allowed(strategy, turns):
@@ -114,23 +125,28 @@ class Attacked(RoundNetwork):
         n, liars = strategy.n, strategy.liars
         sweep = Sweep(n, len(liars), (n - 1) // 3, "consensus", (("sign-flip",),), (TIMELY_SCHEDULE,), n * turns)
         super().__init__(replace(sweep.scenario(0), placed=liars, parameters=0), 0)
-        self.speeds = Speeds(MESSAGE_S, MESSAGE_S, dict.fromkeys(range(n), TRAINING_S), timely=True)
+        training_s = dict.fromkeys(range(n), TRAINING_S) | dict.fromkeys(strategy.slow, SLOW_TRAINING_S)
+        self.speeds = Speeds(MESSAGE_S, MESSAGE_S, training_s, timely=True)
         self._delays = SteadyDelays(self.random, 0.0)
         self.strategy = strategy
         self.blamed = set()
         self.deciders = {}
         """The leader of the ballot that decided each round."""
         self._listed, self._decided, self._began, self._rounds_of, self._closed = {}, {}, {}, {}, set()
+        for process in self._processes:
+            if strategy.hasty and process.member in liars:
+                process.rounds._patience.is_over = lambda *_: True
 
     def damage(self):
         self.run()
         listed = {slot: max(at.values()) for slot, at in self._listed.items() if len(at) == len(self._honest)}
         seconds = [self._decided[slot] - at for slot, at in listed.items()]
         stalls = sum(one > STALL_S for one in seconds)
-        return Damage(stalls, len(self.blamed), round(sum(seconds), 2), round(max(seconds, default=0.0), 2))
+        left_out = sum(len(self._honest - set(choice.origins)) for choice in self.round_checks.choices.values())
+        return Damage(stalls, len(self.blamed), left_out, round(sum(seconds), 2), round(max(seconds, default=0.0), 2))
 
     def connect(self, one, other):
-        if self._closed.isdisjoint({(one, other), (other, one)}):
+        if {(one, other), (other, one)}.isdisjoint({*self._closed, *self.strategy.cut}):
             super().connect(one, other)
 
     def _timely(self):
@@ -238,7 +254,9 @@ def drawn(random, n):
     link = "".join(NEVER if member == unlinked else NOW for member in range(n))
     votes = {row: drawn_row(random, n, honest) for row in ("offer", "prepare", "commit", "decision", "wish")}
     silent = Tactic(link=link, prepare=NEVER * n, commit=NEVER * n, wish=NEVER * n)
-    return Strategy(n, liars, (Tactic(random.choice(MOMENTS), link, **votes),), (silent,))
+    leading = Tactic(random.choice(MOMENTS), link, **votes)
+    hasty, slow = random.random() < 0.5, tuple(random.sample(honest, random.randint(0, 1)))
+    return Strategy(n, liars, (leading,), (silent,), hasty, slow)
 
 
 def climb(seed, n, tries, turns):
@@ -268,10 +286,12 @@ def main():
         found += tried
     print(f"{len(found)} strategies in {time.monotonic() - began:.0f} s")
     print(f"{sum(bool(damage.blamed) for damage, _ in found)} of them get an honest leader charged")
+    excluding = sum(bool(damage.left_out) for damage, _ in found)
+    print(f"{excluding} of them get an honest update left out")
     short, strategy = max(found, key=itemgetter(0))
     long, most = Attacked(strategy, LONG_TURNS).damage(), allowed(strategy, LONG_TURNS)
     print(f"the worst, in {LONG_TURNS} turns of each liar: {long}. The budget allows {most} stalls")
-    if long.stalls > most or short.stalls > allowed(strategy, options.turns):
+    if excluding or long.left_out or long.stalls > most or short.stalls > allowed(strategy, options.turns):
         raise SystemExit(1)
 
 

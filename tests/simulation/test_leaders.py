@@ -43,7 +43,24 @@ SHARED_DELAY = Strategy(7, (5, 6), (Tactic(0.99, link="-......", offer=NOBODY, w
 def test_liars_keep_to_their_budget_and_no_honest_leader_is_charged(strategy, turns):
     damage = Attacked(strategy, turns).damage()
     assert damage.stalls <= allowed(strategy, turns)
-    assert damage.blamed == 0
+    assert damage.blamed == damage.left_out == 0
+
+
+@pytest.mark.long
+def test_leader_that_seems_to_wait_for_a_missing_update_costs_one_timeout_in_each_turn():
+    """This is the limit of the budget: member 6 is absent, and member 5 withholds its list."""
+    leading = Tactic(listing=NOBODY, offer=NOBODY, wish=NOBODY)
+    strategy = Strategy(7, (5, 6), (leading,), (SILENT,), cut=tuple((6, member) for member in range(6)))
+    damage = Attacked(strategy, 2).damage()
+    assert damage.stalls <= 2
+    assert damage.longest_s < 2.6
+    assert damage.blamed == damage.left_out == 0
+
+
+def test_early_list_of_a_liar_does_not_end_the_wait_for_a_slow_member():
+    """Member 0 has no link to the slow member, so its list omits that update too."""
+    strategy = Strategy(4, (3,), (Tactic(),), (Tactic(),), hasty=True, slow=(2,), cut=((0, 2),))
+    assert Attacked(strategy, 1).damage().left_out == 0
 
 
 @pytest.mark.long

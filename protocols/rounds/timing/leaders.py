@@ -3,6 +3,10 @@
 A round is *stalled* if its ballots together take more than `FREE_SHARE` of a ballot's usual time. The member then
 charges the slowest leaders, until the other ballots fit into that time. So colluders cannot add up delays that are each
 too short for a charge, and the leader that ends a stall is not charged for it.
+
+No leader is charged for the time in which an honest member may still wait for an update. To end that wait instead would
+let Byzantine lists push honest updates out. So while one member's update is missing, another member can withhold its
+list, and stall without a charge. Its peers cannot tell it from an honest leader that waits for that update.
 """
 
 from typing import NamedTuple
@@ -37,7 +41,8 @@ class _Running(NamedTuple):
 class Leaders:
     """A record of how slowly each member has led its ballots, so that later rounds can pass over slow leaders.
 
-    It times each ballot whose timeout runs. A stall costs one unit of its leader's budget, however long it is.
+    It times each ballot whose timeout runs, once the lists are due. A stall costs one unit of its leader's budget,
+    however long it is.
     """
 
     def __init__(self, committee: Committee) -> None:
@@ -75,12 +80,13 @@ class Leaders:
         if (running := self._running) is not None:
             if running.ballot == ballots.ballot and is_open:
                 return
-            share = (now - running.since) / usual_s
+            share = max(0.0, now - running.since) / usual_s
             self._ended.append((share, running.leader))
             # An earlier lock may have blocked the offer. A member cannot tell which of the two leaders is at fault.
             if share > FREE_SHARE and (earlier := ballots.leader_of_lock_before(running.ballot)) is not None:
                 self._charge(earlier)
-        self._running = _Running(ballots.ballot, ballots.leader, now) if ballots.timed and is_open else None
+        counts = ballots.timed and is_open and ballots.lists_are_due
+        self._running = _Running(ballots.ballot, ballots.leader, now + ballots.extra_wait_s) if counts else None
         if ballots.done and self._ended:
             self._charge_slowest()
 

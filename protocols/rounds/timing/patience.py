@@ -176,14 +176,10 @@ class Patience:
         """Returns whether the member should stop waiting for more updates in this round. It starts the timers it needs.
 
         It gives up on a peer after the free part of the wait if that peer's budget is spent, and otherwise after the
-        whole wait. It does not wait for an update that n−2f lists omit.
+        whole wait.
         """
         attendance, times = self._attendance, self._times
         lacking = current.lacking(attendance.awaited(current.slot, current.announced)) - times.given_up
-        # With these lists and f Byzantine ones, a peer's ballot may be running. An honest leader needs this member's
-        # list to make its offer, and would be charged for the wait.
-        omitted = {one for one in lacking if current.ballots.omissions(one) >= current.party.committee.honest_in_gather}
-        lacking -= omitted
         if times.waiting is not None:
             times.waited |= dict.fromkeys(times.awaited, now - times.waiting)
         elif lacking & attendance.starting:
@@ -192,8 +188,6 @@ class Patience:
         else:
             times.waiting = now
         grace_s, patience_s = grace(self._plan, self._quorum_s), self._plan.patience(self._quorum_s)
-        # Peers whose timers ran out a moment earlier count a miss, and this member keeps in step with them.
-        times.given_up |= {one for one in omitted if times.waited.get(one, 0.0) > grace_s / 2}
         if lacking and self._waits.is_over(Wait.GRACE, grace_s):
             over = grace_s == patience_s or self._waits.is_over(Wait.PATIENCE, patience_s - grace_s)
             times.given_up |= {one for one in lacking if over or attendance.budget.is_spent(one)}
