@@ -188,6 +188,9 @@ class Ballots(ABC, Generic[C, N]):
         """
         return OFFER_SHARE * self._seconds()
 
+    def _leave(self, ballots: range) -> None:
+        """Takes note of the undecided ballots that the member leaves, before the timers of the next one start."""
+
     def _sign(self, request: SigningRequest) -> Signature | None:
         return self.party.signer.sign(request)
 
@@ -314,6 +317,7 @@ class Ballots(ABC, Generic[C, N]):
         said = self._say(Wish(wish)) if wish else []
         if ballot <= self.ballot:
             return said
+        self._leave(range(self.ballot, ballot))
         self.ballot = ballot
         self._may_offer = not self._wait_seconds()
         return [*said, *self._start_timers()]

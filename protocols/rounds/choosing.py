@@ -83,7 +83,7 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
         self._certificates = certificates
         self._stored = votes
         self._passed: set[int] = set()
-        """The ballots whose leaders the member wished to pass over."""
+        """The ballots that lengthen no timeout: those passed over, and those that ended before the lists were due."""
         self._abstains = False
         self._asked: dict[PeerId, set[PeerId]] = {member: set() for member in party.committee.members}
         self._answered: dict[PeerId, set[PeerId]] = {member: set() for member in party.committee.members}
@@ -278,6 +278,12 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
             return 0.0
         # Until the timeout grows, slow peers do not lengthen the wait, since leaders are judged by the usual time.
         return super()._wait_seconds() if self._seconds() > self.timeout_s else OFFER_SHARE * self._usual_s
+
+    def _leave(self, ballots: range) -> None:
+        # A ballot that fails for lack of lists is no sign of slow messages. But Byzantine members can withhold their
+        # lists for ever, so from ballot 2n on the timeout grows in any case.
+        if not self.lists_are_due:
+            self._passed.update(range(ballots.start, min(ballots.stop, 2 * self.party.committee.n)))
 
     def _start_timers(self) -> list[StartTimer]:
         return super()._start_timers() if self.timed else []

@@ -27,6 +27,9 @@ EARLY_CLOCKS = Strategy(
 )
 """The liar starts the clocks of two members by its list, while the third still waits for its update."""
 
+GROWN_TIMEOUT = EARLY_CLOCKS._replace(following=(Tactic(0.3, link="00..", certificate=".---"),))
+"""Ballots time out during that wait. The liar then stalls one whose timeout would have grown."""
+
 SHARED_DELAY = Strategy(7, (5, 6), (Tactic(0.99, link="-......", offer=NOBODY, wish="0" * 7),), (SILENT,))
 """Two adjacent leaders each end their ballot just before it alone would be charged."""
 
@@ -37,6 +40,7 @@ SHARED_DELAY = Strategy(7, (5, 6), (Tactic(0.99, link="-......", offer=NOBODY, w
         pytest.param(HIDDEN_LOCK, 4, id="hidden lock"),
         pytest.param(LATE_OFFER, 4, id="late offer", marks=pytest.mark.long),
         pytest.param(EARLY_CLOCKS, 8, id="early clocks", marks=pytest.mark.long),
+        pytest.param(GROWN_TIMEOUT, 4, id="grown timeout", marks=pytest.mark.long),
         pytest.param(SHARED_DELAY, 4, id="shared delay", marks=pytest.mark.long),
     ],
 )

@@ -116,6 +116,19 @@ def test_leader_that_takes_over_waits_for_locks_if_enough_members_have_listed(li
     assert isinstance(sent(effects)[0], UnionOffer)
 
 
+@pytest.mark.parametrize(("ballot", "timeouts"), [(2 * N, 1), (3 * N, N - F + 1)])
+def test_timeout_grows_late_but_surely_while_a_peer_may_wait_for_an_update(ballot, timeouts):
+    me = ballots(party(0, N, F), 0)
+    me.sign_list()
+    for peer in (1, 2, 3, 5):  # The list of member 4 is missing.
+        me.handle(peer, list_of(peer, UP, 0))
+    me.proceed(range(N))
+    for peer in UP[1:]:
+        me.handle(peer, Wish(ballot))
+    timers = {one.timer.what: one.seconds for one in me.proceed(range(N)) if isinstance(one, After)}
+    assert timers[BallotTimer(ballot, ends=True)] == timeouts * BALLOT_S
+
+
 def test_member_asks_once_for_the_certificates_that_a_list_names():
     me, longer = ballots(party(0, N, F), 0), list_of(1, (*UP, 6))
     [request] = me.handle(1, longer)
