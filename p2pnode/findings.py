@@ -29,7 +29,7 @@ class FindingJson(TypedDict):
     remedy: str
     """What you can do about it. It may be empty."""
     former_code: NotRequired[str]
-    """The code that earlier releases gave a [warning of `attach`](findings.md#warnings-of-attach-and-its-callbacks)."""
+    """The code that earlier releases gave this finding, if it was another."""
 
 
 @dataclass(frozen=True, slots=True)

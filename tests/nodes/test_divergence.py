@@ -166,7 +166,7 @@ def test_task_fails_again_after_a_restart_and_its_sound_model_is_that_of_the_ste
     _, (home,) = found_network(tmp_path, 1, steps=5, recipe={"local_steps": 10})
     for _ in range(2):
         (result,) = uvloop.run(run_homes([home]))
-        assert "after step 4, is in" in result.failure
+        assert "began to grow after step 4," in result.failure
         assert json.loads(home.result.read_text())["failure"] == result.failure
     assert "this run has failed: training diverged" in call("export", home.path, tmp_path / "out.safetensors")[2]
     sound = load_file(home.sound_model)

@@ -16,6 +16,7 @@ from p2pnode.config.identity.keys import NodeKey, PassphrasePrompt, no_passphras
 from p2pnode.config.site.home import Home, load_genesis, load_member
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import P2PNodeError
+from p2pnode.extensions.user_code import describe_error
 from p2pnode.findings import Finding, Verdict
 from p2pnode.monitoring.situation.state import RunState
 from p2pnode.network.diagnosis.survey import survey
@@ -127,11 +128,15 @@ class _Examination:
             self._find("task", "note", f"{model.parameters:,} parameters; {code}")
             return model.parameters
         me = next((i for i, member in enumerate(genesis.members) if member.name == config.name), 0)
-        task = self._try(
-            "task",
-            lambda: require_trainable(genesis, config, site_task(self._home, genesis, config, me=me)),
-            lambda one: f"{one.dimension:,} parameters",
-        )
+        try:
+            task = self._try(
+                "task",
+                lambda: require_trainable(genesis, config, site_task(self._home, genesis, config, me=me)),
+                lambda one: f"{one.dimension:,} parameters",
+            )
+        except Exception as error:  # of the user's code, such as a data set
+            self._find("task", "bad", describe_error(error), "mend the task's code or its data")
+            return None
         if task is None:
             return None
         counts = task.site.counts

@@ -66,7 +66,7 @@ class DivergenceWatch:
         """
         home, genesis, learner = self._home, self._genesis, self._learner
         home.sound_model.unlink(missing_ok=True)
-        sound = load_checkpoint(home.sound_state, genesis.first_network, mapped=(_MODEL,)) if failed else None
+        sound = load_checkpoint(home.sound_state, genesis.first_network) if failed else None
         if sound is None:
             home.sound_state.unlink(missing_ok=True)
             return None
@@ -78,4 +78,5 @@ class DivergenceWatch:
             learner.statistics()  # A task measures them anew for this model.
             write_tensors(home.sound_model, *final_content(home, genesis, learner.module, sound.step))
         learner.adopt_statistics(statistics)
-        return f"The model from before the growth, after step {sound.step}, is in {home.sound_model}"
+        unit = "step" if genesis.resolved_recipe.consensus is None else "round"
+        return f"The weights began to grow after {unit} {sound.step}, and {home.sound_model} has the model of that time"

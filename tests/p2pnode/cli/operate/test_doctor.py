@@ -308,3 +308,12 @@ def test_encrypted_key_needs_the_passphrase(network, monkeypatch):
     keys.NodeKey.load(home.key).resave(home.key, b"right")
     assert bad(examine(home, 0.2, lambda: b"right")) == {}
     assert "wrong passphrase" in bad(examine(home, 0.2, lambda: b"wrong"))["key"]
+
+
+def test_error_of_the_users_data_is_a_finding_with_its_notes(tmp_path, monkeypatch):
+    def unreadable(*_, **__):
+        (error := ValueError("corrupt record")).add_note("p2pnode was reading sample 137")
+        raise error
+
+    monkeypatch.setattr("p2pnode.cli.operate.doctor.site_task", unreadable)
+    assert "sample 137" in bad(examined(found_network(tmp_path, 1)[1][0]))["task"]
