@@ -13,6 +13,7 @@ from math import ceil
 from operator import itemgetter
 from random import Random
 from typing import NamedTuple
+from unittest.mock import patch
 
 from p2pnode.node.events import SetTimer
 from p2pnode.protocols.ballots import BallotTimer
@@ -124,7 +125,9 @@ class Attacked(RoundNetwork):
     def __init__(self, strategy, turns):
         n, liars = strategy.n, strategy.liars
         sweep = Sweep(n, len(liars), (n - 1) // 3, "consensus", (("sign-flip",),), (TIMELY_SCHEDULE,), n * turns)
-        super().__init__(replace(sweep.scenario(0), placed=liars, parameters=0), 0)
+        # The built-in attacker waits for all honest updates before it sends its own, so it could never list early.
+        with patch(f"{RoundNetwork.__module__}.round_attacker", return_value=None):
+            super().__init__(replace(sweep.scenario(0), placed=liars, parameters=0), 0)
         training_s = dict.fromkeys(range(n), TRAINING_S) | dict.fromkeys(strategy.slow, SLOW_TRAINING_S)
         self.speeds = Speeds(MESSAGE_S, MESSAGE_S, training_s, timely=True)
         self._delays = SteadyDelays(self.random, 0.0)
