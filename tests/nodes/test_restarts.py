@@ -157,7 +157,7 @@ def test_stop_saves_the_last_model_even_if_its_job_was_cancelled(tmp_path):
 
     async def work():
         driver, cancelled = make(home), threading.Event()
-        steps, threads = driver._drivers.all[0], driver._threads
+        steps, threads = driver._drivers.all[1], driver._threads
         compute_, shut_down = steps.perform, threads._worker.shutdown
 
         def computing(action):

@@ -58,7 +58,7 @@ class Setting:
             scores=None,
             privacy=None,
             lowered=[],
-            tally=SimpleNamespace(aggregated={}, included={}),
+            tally=SimpleNamespace(totals=SimpleNamespace(miscalculations=0), aggregated={}, included={}),
             work=SimpleNamespace(missed=(), taken=0),
         )
         phases = SimpleNamespace(seconds=dict)

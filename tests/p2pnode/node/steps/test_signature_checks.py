@@ -58,7 +58,7 @@ def test_only_valid_signatures_enter_the_cache(tmp_path, monkeypatch):
         return Certificate(SignedHeader(header, signatures[0]), tuple(enumerate(signatures[1:], start=1)))
 
     async def ahead(*certificates):
-        steps = driver._drivers.all[0]
+        steps = driver._drivers.all[1]
         await steps.prepare([Received(1, each) for each in certificates])
         return [[steps._verifier._keys.known(signed) for signed in each.signed_by()] for each in certificates]
 
