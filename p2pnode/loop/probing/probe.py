@@ -7,12 +7,13 @@ import json
 import os
 import statistics
 import time
+from contextlib import suppress
 from dataclasses import asdict, replace
 from itertools import pairwise
 
 import torch
 from torch import nn
-from torch.optim import LBFGS
+from torch.optim import LBFGS, Optimizer
 
 from p2pnode.config.site.home import Home, load_genesis
 from p2pnode.config.site.node_config import NodeConfig
@@ -162,7 +163,12 @@ class Probe(Backend):
 
 
 def _iterations(module: nn.Module) -> int:
-    """Returns the most iterations in one step of an L-BFGS that trains the module, or 1 if there is none."""
+    """Returns the iterations in one step of L-BFGS if no other kind of optimizer trains the module, and else 1."""
     own = set(nn.Module.parameters(module))
-    groups = [group for each in instances(LBFGS) for group in getattr(each, "param_groups", ())]
-    return max([1, *(int(group["max_iter"]) for group in groups if not own.isdisjoint(group["params"]))])
+    iterations = []
+    for each in instances(Optimizer):
+        # A wrapper that is not set up yet may raise any exception.
+        with suppress(Exception):
+            groups = (group for group in each.param_groups if not own.isdisjoint(group["params"]))
+            iterations += [int(group["max_iter"]) if isinstance(each, LBFGS) else 1 for group in groups]
+    return max(1, min(iterations, default=1))

@@ -5,11 +5,12 @@ on prices needs weights of 10⁵. But such a model gets most of its size in the 
 divergence grows suddenly or exponentially. So each step is compared with earlier ones from the latter half of the run
 so far. Its limit is the largest size up to such a step, times `PER_LOCAL_STEP` for each optimizer step since then, and
 at least times `LEAP`. A run has diverged if a step has passed a limit, and its final model is still beyond it.
-But weights that grew without a leap, and then came to rest, have followed a rising learning rate to their optimum.
+Weights that grew without a leap and then came to rest are spared: they may have followed a rising rate to an optimum.
 
-Byzantine members cannot bring that about in a run that trains well. A robust rule moves the model by at most a few
-honest updates in a step. A step's size includes the honest update, whether or not the rule lets it through. So they can
-add only a few sizes in each step, even if they first hold the model back, or cut the honest members' updates short.
+Byzantine members cannot push a run past a limit while the honest updates grow only steadily. A robust rule moves the
+model by at most a few honest updates in a step. A step's size includes the honest update, whether or not the rule lets
+it through. So they can add only a few sizes in each step, even if they first hold the model back, or cut the honest
+members' updates short. They may delay the rest of a run that has passed a limit by itself.
 """
 
 import json
@@ -71,7 +72,8 @@ class Growth:
         peak: The largest size up to the step `steps`, which is the last that the node has seen.
         marks: Some earlier steps, each with the largest size up to it.
         limit: The lowest limit that a step has passed.
-        has_leapt: Whether a step after the first has multiplied the largest size by `GROWN`.
+        has_leapt: Whether a step after the first has multiplied the largest size by `GROWN`, or passed the limit of
+            the last step that the node has seen.
         growing: Whether the weights were growing in the last step.
         factor: The last step exceeded the largest size before it by this factor.
     """
@@ -103,7 +105,7 @@ class Growth:
             surges = size >= _SURGE * self.peak and self.factor < _ONSET**2
             keeps = ((growing and not self.growing) or surges) and self._is_sound(before)
             self.growing, self.factor = growing, size / max(self.peak, sys.float_info.min)
-            self.has_leapt |= has_grown(size, self.peak)
+            self.has_leapt |= steps == self.steps + 1 and has_grown(size, self.peak)
             self._check_limits(steps, size, local_steps)
         self.steps, self.peak = steps, max(self.initial, self.peak, size)
         if not self.marks or steps >= _MARK_SPACING * self.marks[-1][0]:
@@ -129,12 +131,13 @@ class Growth:
             limit = factor * max(1, steps / (2 * step)) ** 2 * max(peak, LEAST_SIZE)
             if size >= limit:
                 self.limit = min(self.limit, limit)
+                self.has_leapt |= step == self.steps
 
     def has_diverged(self, final: float) -> bool:
         """Returns whether the weights alone show that a run with a final model of this size has diverged."""
         if final >= ABSURD * max(self.initial, LEAST_SIZE):
             return True
-        is_at_rest = self.peak <= _CALM * min(self._peak_until(min(self.steps - 2, self.steps * 7 / 8)), final)
+        is_at_rest = self.peak <= _CALM * self._peak_until(min(self.steps - 2, self.steps * 7 / 8))
         return final >= self.limit and (self.has_leapt or not is_at_rest)
 
     def dump(self) -> bytes:

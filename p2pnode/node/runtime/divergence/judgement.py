@@ -38,7 +38,7 @@ def divergence_failure(growth: Growth, size: float, record: Record, score: Score
             return None
         if loss_change >= _DOUBLED:
             found += f", and this site's loss from {initial.loss:.3g} to {score.loss:.3g}"
-            diverged |= loss_change >= _HUNDREDFOLD and has_grown(size, growth.initial)
+            diverged |= initial.loss > 0 and loss_change >= _HUNDREDFOLD and has_grown(size, growth.initial)
     return f"training diverged: {found}. Remedy: {AGAINST_DIVERGENCE}" if diverged else None
 
 

@@ -78,6 +78,7 @@ def test_exponential_growth_is_no_divergence_if_it_comes_to_rest():
     rising = [0.1 * 2**step for step in range(24)]
     assert followed(rising, local_steps=1)[0]
     assert not followed(rising + rising[-1:] * 4, local_steps=1)[0]
+    assert not followed(rising + rising[-1:] * 4, local_steps=1, seen=lambda step: not 10 < step < 14)[0]
 
 
 def test_node_that_was_away_notices_an_explosion():

@@ -29,6 +29,7 @@ def score(loss, accuracy=None):
         (EXPLODED, [score(math.nan)], score(math.nan), True),
         (GROWN, [score(2.3, 0.1)], score(800, 0.12), True),
         (GROWN, [score(2.3)], score(80), False),
+        (GROWN, [score(0.0)], score(5.7), False),
         (CALM, [score(0.01)], score(5), False),
     ],
 )
