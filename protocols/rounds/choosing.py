@@ -91,13 +91,16 @@ class RoundBallots(Ballots[Choice, UnionOffer]):
 
     @property
     def lists_are_due(self) -> bool:
-        """Returns whether no honest, timely member can still be waiting for an update, as far as this member knows.
+        """Returns whether this member has listed every update, or holds the lists of n−f members that it listed.
 
-        Until then, an honest leader may lack n−f lists, because Byzantine members can send theirs to the others only.
-        If this member has listed every update, its peers get the certificates from it, and stop waiting.
+        Until then, one Byzantine member can leave an honest leader without n−f lists: it makes one member wait for its
+        update, and sends its list to the others only. If this member has listed every update, its peers get the
+        certificates from it, and stop waiting.
         """
-        own = self.lists.get(self.party.me)
-        return own is not None and (len(own.origins) == self.party.committee.n or self.lists.keys() >= set(own.origins))
+        own, committee = self.lists.get(self.party.me), self.party.committee
+        if own is None:
+            return False
+        return len(own.origins) == committee.n or len(self.lists.keys() & own.origins) >= committee.gather_quorum
 
     @property
     def extra_wait_s(self) -> float:

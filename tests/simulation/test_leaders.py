@@ -51,12 +51,12 @@ def test_liars_keep_to_their_budget_and_no_honest_leader_is_charged(strategy, tu
 
 
 @pytest.mark.long
-def test_leader_that_seems_to_wait_for_a_missing_update_costs_one_timeout_in_each_turn():
-    """This is the limit of the budget: member 6 is absent, and member 5 withholds its list."""
+def test_leader_that_withholds_its_list_while_an_update_is_missing_is_charged():
+    """Member 6 is absent, and member 5 withholds its list."""
     leading = Tactic(listing=NOBODY, offer=NOBODY, wish=NOBODY)
     strategy = Strategy(7, (5, 6), (leading,), (SILENT,), cut=tuple((6, member) for member in range(6)))
     damage = Attacked(strategy, 2).damage()
-    assert damage.stalls <= 2
+    assert damage.stalls == 1
     assert damage.longest_s < 2.6
     assert damage.blamed == damage.left_out == 0
 

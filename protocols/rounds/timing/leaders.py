@@ -4,9 +4,9 @@ A round is *stalled* if its ballots together take more than `FREE_SHARE` of a ba
 charges the slowest leaders, until the other ballots fit into that time. So colluders cannot add up delays that are each
 too short for a charge, and the leader that ends a stall is not charged for it.
 
-No leader is charged for the time in which an honest member may still wait for an update. To end that wait instead would
-let Byzantine lists push honest updates out. So while one member's update is missing, another member can withhold its
-list, and stall without a charge. Its peers cannot tell it from an honest leader that waits for that update.
+Time counts once the lists are due, so no Byzantine member alone can get an honest leader charged. Two can: one makes
+that leader wait for its update, and the other withholds its list from it. Its peers cannot tell that from a stall, and
+to end the wait would let Byzantine lists push honest updates out.
 """
 
 from typing import NamedTuple
