@@ -81,7 +81,7 @@ def test_site_learns_that_the_model_without_a_harmful_member_is_better(tmp_path,
     first, *others = (start("run", home.path) for home in homes[:3])
     first.wait_for("prefer the model without node3")
     for node in (first, *others):
-        node.ends()
+        node.ends(1)  # The undefended main run has diverged.
     attacker.kill()
     key, found = next(iter(json.loads(homes[0].result.read_bytes()).items()))
     assert (key, found["without"], found["measure"], found["others"]) == ("preferred", "node3", "Brier score", "agree")
