@@ -209,7 +209,7 @@ def adds_no_noise_when_idle(patch):
         (takes_shares_from_one_origin, "foresee-coin", "random", 0, 1, "one coin"),
         (trusts_f_members_for_a_share, "steer-coin", "random", 0, 4, "one coin"),
         (does_not_turn, "aimed-noise", "random", 0, 1, "one sum"),
-        (serves_the_piece_of_the_gradients_alone, "no-noise", "random", 0, 1, "one sum"),
+        (serves_the_piece_of_the_gradients_alone, "no-noise", "random", 0, 1, "exact sum"),
         (never_repeats_its_shares, "steer-coin", "starve-one", 0, 2, "no veto"),
         (forgets_its_shares_in_a_restart, "steer-coin", "power-cut", 6, 2, "no veto"),
         (checks_only_the_proof_of_the_gradient, "false-length", "timely", 0, 2, "bound"),

@@ -55,7 +55,7 @@ class DisputeDriver(Driver):
                 if self._has_tied_in(event.slot) and self._tally.tie != (tie := self._tie(event.slot, event.digest)):
                     self._tally.tie = tie
                     reason = self._count(f"computed {_named(event.slot)} twice, with different results")
-                    self._context.log.warning("miscalculated", reason=reason)
+                    self._context.log.warning("miscalculated", code="run.miscalculated", reason=reason)
 
     def perform(self, action: Action) -> bool:
         match action:
