@@ -10,14 +10,20 @@ from p2pnode.loop.guesses.objects import instances
 
 
 def has_opponents(module: nn.Module) -> bool:
-    """Returns True if two optimizers of this process train disjoint parts of the module, as those of a GAN do.
+    """Returns True if two optimizers of this process train disjoint parts of the module, as those of a GAN do."""
+    return any(one.isdisjoint(other) for (_, one), (_, other) in combinations(optimizers_of(module), 2))
+
+
+def optimizers_of(module: nn.Module) -> list[tuple[Optimizer, set[nn.Parameter]]]:
+    """Returns each optimizer that trains a part of the module, with the parameters of that part.
 
     It searches the process for optimizers, because a script gives `attach` only one of them.
     """
     own = set(nn.Module.parameters(module))
-    parts = []
+    found = []
     for each in instances(Optimizer):
         # A wrapper that is not set up yet may raise any exception.
         with suppress(Exception):
-            parts.append(own.intersection(parameter for group in each.param_groups for parameter in group["params"]))
-    return any(one.isdisjoint(other) for one, other in combinations(filter(None, parts), 2))
+            if part := own.intersection(parameter for group in each.param_groups for parameter in group["params"]):
+                found.append((each, part))
+    return found

@@ -7,21 +7,19 @@ import json
 import os
 import statistics
 import time
-from contextlib import suppress
 from dataclasses import asdict, replace
 from itertools import pairwise
 
 import torch
 from torch import nn
-from torch.optim import LBFGS, Optimizer
+from torch.optim import LBFGS
 
 from p2pnode.config.site.home import Home, load_genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.loop import balancing, environment, shards
 from p2pnode.loop.background.start_warnings import about_precision
-from p2pnode.loop.guesses.objects import instances
-from p2pnode.loop.guesses.opponents import has_opponents
+from p2pnode.loop.guesses.opponents import has_opponents, optimizers_of
 from p2pnode.loop.probing.description import FILE, FIRST_RUN, Description, write_refusal
 from p2pnode.loop.requirements import require_loop_network
 from p2pnode.loop.site import Backend, Position, State
@@ -164,11 +162,8 @@ class Probe(Backend):
 
 def _iterations(module: nn.Module) -> int:
     """Returns the iterations in one step of L-BFGS if no other kind of optimizer trains the module, and else 1."""
-    own = set(nn.Module.parameters(module))
-    iterations = []
-    for each in instances(Optimizer):
-        # A wrapper that is not set up yet may raise any exception.
-        with suppress(Exception):
-            groups = (group for group in each.param_groups if not own.isdisjoint(group["params"]))
-            iterations += [int(group["max_iter"]) if isinstance(each, LBFGS) else 1 for group in groups]
+    iterations = (
+        int(each.param_groups[0].get("max_iter", 1)) if isinstance(each, LBFGS) else 1
+        for each, _ in optimizers_of(module)
+    )
     return max(1, min(iterations, default=1))
