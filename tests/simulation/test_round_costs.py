@@ -1,9 +1,11 @@
 """f members cost a bounded time and no honest update, and slow honest sites still count."""
 
+from math import inf
 from statistics import fmean
 
 import pytest
 
+from p2pnode.config.consensus import GROWN_PATIENCE_S
 from p2pnode.protocols.rounds.choosing import BALLOT_S
 from p2pnode.protocols.rounds.effects import ApplyChoice, Forget, SendRound, SendUpdate
 from p2pnode.protocols.rounds.messages import Lacks, RoundMessage
@@ -191,3 +193,29 @@ def test_first_ballot_decides_although_all_messages_are_slow(monkeypatch, messag
     assert fixed.wishes >= 3 * 7
     if message_s > BALLOT_S:  # Otherwise the first ballot still decides in spite of the wishes.
         assert sum(fixed.seconds) > sum(network.seconds)
+
+
+PAUSE_S = 100_000
+
+
+def seconds_after_a_pause(moment, attack):
+    """The machine of all four members stands still at that moment of a round that the attacker leads."""
+
+    class Paused(Sites):
+        def _plan_faults(self):
+            self._at_time(moment / (self.speeds.fault_scale * self.fault_stretch), self._pause)
+
+        def _pause(self):
+            self.now += PAUSE_S
+
+    network = run((0.01,) * 4, 1, (attack,), kind=Paused, wanted=lambda one: one._network[0] % 4 == 3)
+    return sum(network.seconds) - PAUSE_S
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("attack", "patience_s"), [("stall", 0), ("silent", GROWN_PATIENCE_S)])
+def test_pause_of_the_machine_is_not_taken_for_a_round_trip(monkeypatch, attack, patience_s):
+    delays = {moment: seconds_after_a_pause(moment / 1000, attack) for moment in range(1, 21, 2)}
+    assert max(delays.values()) < patience_s + 80
+    monkeypatch.setattr(pace, "RISE_MAX_S", inf)
+    assert seconds_after_a_pause(max(delays, key=delays.get) / 1000, attack) > PAUSE_S

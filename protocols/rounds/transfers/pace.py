@@ -29,6 +29,12 @@ The member's own link never counts as busy below this rate.
 ROUND_TRIPS = 6
 """The least length of a timeout, in measured round trips. A ballot is proven to need at most twelve message delays."""
 
+RISE_MAX_S = 10.0
+"""The most seconds by which one answer lengthens a peer's round trip.
+
+An answer that spans a pause of the machine is no sign of a slow link, and a timeout is several round trips long.
+"""
+
 _MEAN_S = 0.5
 """The time constant, in seconds, of the moving mean that estimates the download rate of the member's link."""
 
@@ -45,7 +51,7 @@ class DownloadSpeeds:
         self._rates: dict[PeerId, float] = {}
         """The rate of each peer's latest transfer, in bytes per second."""
         self._delays: dict[PeerId, float] = {}
-        """The seconds until the first bytes of each peer's latest transfer were reported."""
+        """Each peer's round trip: the seconds until the first bytes of its latest transfer were reported."""
         self._link = self._link_at = self._best = 0.0
 
     @property
@@ -71,7 +77,7 @@ class DownloadSpeeds:
         return self._link_rate(now) >= max(SLOW_SHARE * self._best, SLOW_BYTES_PER_S)
 
     def answered(self, peer: PeerId, seconds: float) -> None:
-        self._delays[peer] = seconds
+        self._delays[peer] = min(seconds, self._delays.get(peer, 0.0) + RISE_MAX_S)
 
     def measured(self, peer: PeerId, nbytes: int, seconds: float) -> None:
         """Records a peer's rate: its present transfer has brought `nbytes` in the `seconds` since it could begin."""
