@@ -12,8 +12,8 @@
 | `AveragedModel.update_parameters` | replaced method | averaging the common model |
 
 With `show_common=False`, the model has its hooks only inside `common_model()`. The model's hooks do nothing in
-replicas, or in other threads than the one that steps and those that run backward passes for a GPU. Each function that
-installs a hook is a context manager, or returns the function that removes the hook.
+replicas, and `guesses/validation.py` says what they do in which thread. Each function that installs a hook is a context
+manager, or returns the function that removes the hook.
 """
 
 import threading
@@ -48,9 +48,12 @@ def in_thread_of_gpu() -> bool:
     return in_backward() and isinstance(threading.current_thread(), threading._DummyThread)
 
 
-def acts_for(thread: int) -> bool:
-    """Returns True in the thread with this identifier, and in one that runs a backward pass for a GPU."""
-    return threading.get_ident() == thread or in_thread_of_gpu()
+def acts_for(thread: threading.Thread) -> bool:
+    """Returns True in this thread, and in one that runs a backward pass for a GPU.
+
+    An identifier would not do, since a new thread may get that of one that has ended.
+    """
+    return threading.current_thread() is thread or in_thread_of_gpu()
 
 
 outside_transforms = torch._C._DisableFuncTorch
@@ -113,11 +116,11 @@ def after_this_pass(layer: nn.Module, hook: Callable[[Any, Any, object], object]
     """
 
     def in_this_thread(_: nn.Module, arguments: Any, keywords: Any, output: object) -> object:  # noqa: ANN401
-        if threading.get_ident() != thread:
+        if threading.current_thread() is not thread:
             return output
         return hook(arguments, keywords, output)
 
-    thread = threading.get_ident()
+    thread = threading.current_thread()
     return layer.register_forward_hook(in_this_thread, with_kwargs=True, always_call=True).remove
 
 

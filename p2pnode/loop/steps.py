@@ -91,7 +91,7 @@ class Steps:
         observer: Observer | None = None,
         memories: Memories | None = None,
     ) -> None:
-        self._parameters, self._thread = set(nn.Module.parameters(module)), threading.get_ident()
+        self._parameters, self._thread = set(nn.Module.parameters(module)), threading.current_thread()
         self._attached, self._before, self._count, self._other = attached, before, count, other
         self.around_averaging, self._observer, self._memories = averaging, observer, memories
         self._counting: Optimizer | None = None

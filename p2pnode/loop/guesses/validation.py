@@ -4,14 +4,18 @@ A site's own weights fit its data better than the common model does, so its best
 one. A forward pass counts as a validation if it runs without gradients, from a place in the script that makes such
 passes at most twice in a round. It gets the common model only if the model will surely have its own weights back for
 training: see `ValidationDetector._obstacle`.
+
+Only the thread that took the last optimizer step gets the common model by a guess. A pass with gradients gets the own
+weights back in any thread. Other calls of other threads are ignored, until the stepping thread has ended: any thread
+may then be the one that continues the loop.
 """
 
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from inspect import getattr_static, getfile
-from threading import get_ident
 from traceback import walk_stack
 from typing import Any
 
@@ -40,8 +44,8 @@ _OPTIMIZER, _TRACER = getfile(torch.optim.Optimizer), getfile(torch.jit.TracerWa
 class ValidationDetector:
     """Guesses when a script validates or saves its model, and swaps in the network's common weights for that time.
 
-    Hooks tell it of the forward passes and the calls of `state_dict` that the training thread makes with the model
-    itself, and not with a copy.
+    Hooks tell it of the forward passes and the calls of `state_dict` that the script makes with the model itself,
+    and not with a copy.
 
     Args:
         model: The passes of this model are followed.
@@ -67,7 +71,7 @@ class ValidationDetector:
         self._probe = max(reversed(trainable), key=lambda each: each.ndim > 1)
         self._spaced = torch.empty(0, device="cpu")
         self._after_step: Tensor | list[float] = []
-        self._thread, self._steps, self._watched = get_ident(), 0, -1
+        self._thread, self._steps, self._watched = threading.current_thread(), 0, -1
         self._places: dict[Place, tuple[int, bool]] = {}
         self._unvalidated: set[Place] = set()
         self._called: set[nn.Module] = set()
@@ -112,7 +116,7 @@ class ValidationDetector:
             self._followed, self._called, self._functional = set() if self._functional else self._called, set(), False
         self._steps, self._gradient = self._steps + steps, None
         # An optimizer may step inside the backward pass.
-        self._thread = self._thread if hooks.in_thread_of_gpu() else get_ident()
+        self._thread = self._thread if hooks.in_thread_of_gpu() else threading.current_thread()
         self._swapper.at_outcome, self._validated = False, ""
         # Every step copies the sample, so this takes the cheapest way for its device.
         if self._guesses:
@@ -126,16 +130,20 @@ class ValidationDetector:
         """
         if not self._is_guessed(source) or self._swapper.at_outcome:
             return nullcontext()
-        if not self._is_rare(_place()) or self._is_replaced() or self._model.shards:
+        rare = hooks.acts_for(self._thread) and self._is_rare(_place())
+        if not rare or self._is_replaced() or self._model.shards:
             return self._swapper.holding(None)
         return self._swapper.holding(self._tell("averages the weights"))
 
     def _before_pass(self, layer: nn.Module, _: object) -> None:
+        if not is_compiling() and layer in self._layers and (torch.is_grad_enabled() or self._may_be_loop()):
+            with self._swapper.lock:
+                self._choose_for_pass(layer)
+
+    def _choose_for_pass(self, layer: nn.Module) -> None:
         """Chooses the weights for a layer's forward pass: the site's own for training, and the common ones for a
         validation.
         """
-        if is_compiling() or not hooks.acts_for(self._thread) or layer not in self._layers:
-            return
         swapper, (parameters, name, own) = self._swapper, self._layers[layer]
         foreign = not self._model.shards and (name not in parameters or parameters[name] is not own)
         if swapper.held or self._in_pass or not self._guesses or (swapper.shown is not None and torch.jit.is_tracing()):
@@ -198,11 +206,14 @@ class ValidationDetector:
             self._in_pass = None
 
     def _before_saving(self, layer: nn.Module, _: str, keep_vars: bool) -> None:
+        with self._swapper.lock:
+            if not keep_vars and self._is_guessed(layer):
+                self._choose_for_saving()
+
+    def _choose_for_saving(self) -> None:
         """Chooses the weights for a call of `state_dict`: the common ones if it follows a validation, and else the
         site's own.
         """
-        if keep_vars or not self._is_guessed(layer):
-            return
         rare, swapper, entry = self._is_rare(place := _place()), self._swapper, self._model.entry
         if not self._validated or (place in self._unvalidated and (self._loads or not rare)):
             # This place reads the weights for training, as a moving average or Reptile does.
@@ -244,6 +255,8 @@ class ValidationDetector:
         # Ranks that guessed differently would compute with a mixture of own and common shards.
         if self._model.shards:
             return "the model is sharded"
+        if not hooks.acts_for(self._thread):
+            return "another thread takes the optimizer's steps"
         if (outcome := self._swapper.outcome) is None:
             return "the node does not run"
         followed = {each for layer in self._followed for each in nn.Module.parameters(layer)}
@@ -264,11 +277,15 @@ class ValidationDetector:
     def _is_guessed(self, layer: nn.Module) -> bool:
         """Returns True if a guess may choose the weights for this layer's present call.
 
-        Guessing must be on, the call must come from the training thread and outside `torch.func`, and nobody may have
-        fixed the weights.
+        Guessing must be on, the call must come from the loop and outside `torch.func`, and nobody may have fixed the
+        weights.
         """
-        ours = layer in self._layers and hooks.acts_for(self._thread)
+        ours = layer in self._layers and self._may_be_loop()
         return ours and self._guesses and not self._swapper.held and not hooks.in_transform()
+
+    def _may_be_loop(self) -> bool:
+        """Returns True in the thread that took the last optimizer step, and in any thread once that one has ended."""
+        return hooks.acts_for(self._thread) or self._thread not in threading.enumerate()
 
     def _is_replaced(self) -> bool:
         """Returns True if the script has replaced most weights since its last optimizer step, judged by a small sample.

@@ -5,6 +5,7 @@ The script asks for this by `common_model()`, or `guesses.validation` decides wh
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from threading import RLock
 
 import torch
 from torch import Tensor
@@ -39,6 +40,7 @@ class WeightSwapper:
             swap them.
         passes_write: This is True once a forward pass has changed the common weights, as a constraint in `forward`
             does.
+        lock: A thread holds it while it decides on a swap or makes one, so that no other begins a pass halfway through.
     """
 
     def __init__(self, model: LiveModel, backend: Callable[[], Backend], *, keeps: bool) -> None:
@@ -46,7 +48,7 @@ class WeightSwapper:
         self.at_outcome = self.held = self.passes_write = False
         self.shown: Snapshot | None = None
         self._kept: Snapshot | None = None
-        self._showing = Snapshot([], [])
+        self._showing, self.lock = Snapshot([], []), RLock()
 
     @property
     def common(self) -> bool:
@@ -102,7 +104,7 @@ class WeightSwapper:
         """Saves the site's own weights, and gives the model the common weights until `hide` is called.
 
         It does nothing if the model has them already, or if they are not at hand. `line` names the place in the script
-        that caused the swap, for a later warning.
+        that caused the swap, for a later warning. The caller holds `lock`.
         """
         if self.common:
             return
@@ -120,13 +122,14 @@ class WeightSwapper:
         Numbers that the script has set in the meantime, as by pruning, keep their new values. That gives a warning,
         unless `trains` is False because the training has ended.
         """
-        if (own := self.shown) is None:
-            return
-        self.shown, common, self._showing = None, self._showing, Snapshot([], [])
-        with outside_transforms(), self._model.settled():
-            self._model.shards.reshard()
-            changed = not self.passes_write and _keep_writes(common, own)
-            own.restore()
+        with self.lock:
+            if (own := self.shown) is None:
+                return
+            self.shown, common, self._showing = None, self._showing, Snapshot([], [])
+            with outside_transforms(), self._model.settled():
+                self._model.shards.reshard()
+                changed = not self.passes_write and _keep_writes(common, own)
+                own.restore()
         if changed and trains:
             text = (
                 f"{self._line} got the common model, and the script then changed its weights. These numbers replace "
@@ -143,9 +146,10 @@ class WeightSwapper:
             line: If this names a place in the script, the model gets the common weights for it. If it is None, the
                 model gets the site's own weights.
         """
-        shown, held = self.shown is not None, self.held
-        self.show(line) if line else self.hide()
-        self.held = True
+        with self.lock:
+            shown, held = self.shown is not None, self.held
+            self.show(line) if line else self.hide()
+            self.held = True
         try:
             yield
         finally:

@@ -1,12 +1,16 @@
 import copy
 import pickle
+import random
 import re
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
 from torch import nn
 
-from tests.loops import Loop, a_model, codes_of, homes_for, notes_of, results, started, vector, warnings_of
+from p2pnode.loop.weights.snapshot import Snapshot
+from tests.loops import EXACT, Loop, a_model, codes_of, homes_for, notes_of, results, started, vector, warnings_of
 
 pytestmark = pytest.mark.long
 
@@ -92,6 +96,98 @@ def test_other_threads_and_copies_change_nothing(loop, home):
         results([started(checkpoint, loop.model)])
         checkpoint(loop.model._replicate_for_data_parallel())
         assert torch.equal(loop.vector, own)
+
+
+def in_new_thread(job, *arguments):
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(job, *arguments).result()
+
+
+def in_this_thread(job, *arguments):
+    return job(*arguments)
+
+
+def test_thread_with_the_id_of_the_ended_stepping_thread_does_not_get_the_common_model(loop, home):
+    def steps():
+        loop.train(3)
+        return threading.get_ident()
+
+    def look(wanted):
+        if threading.get_ident() == wanted:
+            return checkpoint(loop.model)
+        # This thread keeps its id taken, so that the next one gets another.
+        return in_new_thread(look, wanted) if threading.active_count() < 100 else checkpoint(loop.model)
+
+    with loop.attach(home):
+        ended, own = in_new_thread(steps), loop.vector
+        assert torch.equal(in_new_thread(look, ended), own)
+    assert "another thread takes the optimizer's steps" in warnings_of(home)[0]
+
+
+def test_loop_that_continues_in_a_new_thread_has_its_own_weights_also_without_gradients(loop, home):
+    def epoch():
+        for _ in range(3):
+            with torch.no_grad():
+                seen.append(loop.model(X))
+            loop.train()
+        validate(loop.model)
+
+    seen, alone = [], Loop(loop.model)
+    with loop.attach(home) as network:
+        in_new_thread(epoch)
+        assert network.common
+        epoch()
+    torch.testing.assert_close(seen[3], alone.train(3).model(X))
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_training_does_not_depend_on_the_threads_of_its_passes_steps_and_validations(tmp_path, seed):
+    def train(loop):
+        chance = random.Random(seed)
+        threads = [in_this_thread, in_new_thread, lambda *job: pool.submit(*job).result()]
+        home_thread = in_this_thread
+
+        def run(*job):
+            return (chance.choice(threads) if chance.random() < 0.3 else home_thread)(*job)
+
+        for step in range(1, 49):
+            look = chance.choice(("before", "between")) if step % 8 in (3, 7) else None
+            home_thread = chance.choice(threads) if step % 8 == 1 else home_thread
+            run(validate, loop.model) if look == "before" else None
+            for _ in range(2):
+                loss = run(loop.loss)
+                run(validate, loop.model) if look == "between" else None
+                run(loss.backward)
+            run(loop.optimizer.step)
+            loop.optimizer.zero_grad()
+        return loop.vector
+
+    torch.manual_seed(seed)
+    loop = Loop(a_model())
+    [home] = homes_for(loop.model, tmp_path, rounds=6, local_steps=8, outer_lr=1.0, **EXACT)
+    with ThreadPoolExecutor(1) as pool:
+        alone = train(Loop(loop.model))
+        with loop.attach(home):
+            train(loop)
+    torch.testing.assert_close(loop.vector, alone)
+
+
+def test_other_threads_are_locked_out_while_the_weights_are_swapped(loop, home, monkeypatch):
+    restore, entered = Snapshot.restore, []
+
+    def probed(snapshot):
+        entered.append(in_new_thread(lock.acquire, False))
+        restore(snapshot)
+
+    with loop.attach(home) as network, monkeypatch.context() as patch:
+        lock = network._exchange.swapper.lock
+        loop.train(3)
+        patch.setattr(Snapshot, "restore", probed)
+        validate(loop.model)
+        loop.model(X)
+        with network.common_model():
+            pass
+    assert entered == [False] * 4
 
 
 def test_parts_and_compiled_models_are_followed(tmp_path):
