@@ -6,10 +6,11 @@
 import inspect
 import re
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
+from typing import cast
 
 import torch
 from torch import nn
@@ -148,7 +149,7 @@ def task(
             better. None means the accuracy, if the loss calls one of torch's classification losses. See `fit` for
             several metrics and for streaming metrics.
         name: The task's name in the genesis. None takes the name of the model's class or function. If a function's name
-            is as vague as `model`, the name of its file is put before it.
+            is as vague as `model`, the name of its file is put before it. A lambda counts as `model`.
         shared: True if all nodes have this data set, and each trains on a part of it. False if each node has its own
             data.
         optimizer: A function that takes the module and returns a `torch.optim.Optimizer` for the local steps, or a pair
@@ -164,12 +165,8 @@ def task(
     """
     optimiser = either_spelling(optimizer, optimiser)
     if name is None:
-        plain = unwrapped(model) if isinstance(model, nn.Module) else model
-        name = _kebab(getattr(plain, "__name__", type(plain).__name__))
-        if inspect.isfunction(plain) and _VAGUE.fullmatch(name):
-            file = re.sub(r"\W", "_", Path(plain.__code__.co_filename).stem)
-            name = f"{_kebab(file)[:40]}.{name}"
-    if name in TASKS or not re.fullmatch(r"[\w.-]{1,64}", name):
+        name = _name_of(unwrapped(model) if isinstance(model, nn.Module) else model)
+    if not _is_free(name):
         raise ConfigError(
             f"name = {name!r}: built in, or invalid",
             remedy="choose another, of letters, digits and '-'",
@@ -183,6 +180,21 @@ def task(
         )
     defaults = TaskDefaults(name, "your own task", False, steps, local_batch, momentum, lr, lr_decay_every)
     return UserTask(defaults, _factory(model), loss, metric, data, test, shared, optimiser, personal_part(personal))
+
+
+def _name_of(model: object) -> str:
+    """Returns a valid task name for a model. One whose own name is invalid, such as a lambda, counts as `model`."""
+    name = _kebab(getattr(model, "__name__", type(model).__name__))
+    name = name if _is_free(name) else "model"
+    if inspect.isfunction(model) and _VAGUE.fullmatch(name):
+        file = re.sub(r"\W", "_", Path(model.__code__.co_filename).stem)
+        return f"{_kebab(file)[:40]}.{name}"
+    return name
+
+
+def _is_free(name: str) -> bool:
+    """Returns whether a user's task may have this name."""
+    return name not in TASKS and re.fullmatch(r"[\w.-]{1,64}", name) is not None
 
 
 def either_spelling(optimizer: MakeOptimiser | None, optimiser: MakeOptimiser | None) -> MakeOptimiser | None:
@@ -297,8 +309,14 @@ def unwrapped(module: nn.Module) -> nn.Module:
 
     Raises:
         ConfigError: Opacus or FSDP has wrapped the model. The built-in trainer would keep neither the privacy nor the
-            sharding that these wrappers promise.
+            sharding that these wrappers promise. Or the model is no module.
     """
+    if not isinstance(given := cast("object", module), nn.Module):
+        raise ConfigError(
+            f"model: a {type(given).__name__}, not a torch.nn.Module",
+            remedy="call it, and give the module that it makes" if callable(given) else "give a torch.nn.Module",
+            code="model.not-a-module",
+        )
     while True:
         if any(hasattr(parameter, "grad_sample") for parameter in nn.Module.parameters(module)):
             raise ConfigError(
@@ -318,6 +336,18 @@ def unwrapped(module: nn.Module) -> nn.Module:
             module = inner
         else:
             return module
+
+
+def _require_no_arguments(make: Callable[..., object]) -> None:
+    try:
+        with suppress(ValueError):  # A function of an extension may have no signature.
+            inspect.signature(make).bind()
+    except TypeError as error:
+        raise ConfigError(
+            f"model: p2pnode calls it without arguments to make the module, but it is {error}",
+            remedy="give the module itself, or a function such as lambda: nn.Linear(4, 1)",
+            code="model.not-a-module",
+        ) from error
 
 
 def _loaded(given: object, data_dir: Path | None) -> object:
@@ -344,12 +374,15 @@ def _loaded(given: object, data_dir: Path | None) -> object:
 
 
 def _factory(model: object) -> Callable[[], nn.Module]:
-    if isinstance(model, nn.Module):
-        return lambda: copied(unwrapped(model))
+    if isinstance(model, nn.Module) or not callable(model):
+        return lambda: copied(unwrapped(cast("nn.Module", model)))
 
     def make() -> nn.Module:
-        assert callable(model)
-        module = model()
+        try:
+            module = model()
+        except TypeError:
+            _require_no_arguments(model)
+            raise
         if not isinstance(module, nn.Module):
             raise ConfigError(
                 f"model: {model!r} returns a {type(module).__name__}",

@@ -102,6 +102,25 @@ def test_invalid_task_name_is_rejected(name):
         task(nn.Identity, (X, Y), functional.cross_entropy, name=name)
 
 
+@pytest.mark.parametrize("own_name", ["<lambda>", "digits", "_", "x" * 65])
+def test_model_whose_own_name_cannot_name_a_task_counts_as_model(own_name):
+    make = lambda: nn.Identity()  # noqa: E731
+    make.__name__ = own_name
+    made = task(make, (X, Y), functional.cross_entropy)
+    assert (made.defaults.name, type(made.factory())) == ("test-user-task.model", nn.Identity)
+    assert task(type(own_name, (nn.Identity,), {})(), (X, Y), functional.cross_entropy).defaults.name == "model"
+
+
+def test_model_that_makes_no_module_is_refused_with_a_remedy():
+    for given, words in ((lambda x: x, "without arguments.*'x'"), (nn.Linear, "in_features"), (3, "a int, not a")):
+        with raises("model.not-a-module", match=words):
+            task(given, (X, Y), functional.cross_entropy).factory()
+    with raises("model.not-a-module", match="a function.*call it"):
+        user_task.unwrapped(lambda: nn.Linear(4, 1))
+    with pytest.raises(TypeError, match="out_features"):
+        task(lambda: nn.Linear(4), (X, Y), functional.cross_entropy).factory()
+
+
 def test_learning_rate_beside_an_own_optimiser_is_refused():
     with raises("optimizer.settings-given-twice"):
         task(nn.Identity, (X, Y), functional.cross_entropy, optimiser=lambda _: None, lr=0.1)
