@@ -15,6 +15,12 @@ def left_out_line(member: str | None) -> str:
     return "" if member is None else f"\nleft out {member}: {not_the_networks(member)}"
 
 
+def failure_lines(found: ExportedSetJson | CheckedSetJson | None) -> str:
+    """Returns a line for each model of a set whose run has failed."""
+    failures = {} if found is None else found.get("failures", {})
+    return "".join(f"\nwarning  the run without {name} has failed: {failure}" for name, failure in failures.items())
+
+
 def after_export(found: ExportedSetJson | None) -> str:
     """Returns the lines that `export` adds for the entry `set` of its result."""
     if found is None:
@@ -58,4 +64,4 @@ def after_verification(found: CheckedSetJson | UncheckedSetJson | None) -> str:
     lines += [f"false    {problem}" for problem in found["false"]]
     lines += [f"{remark.label:<8} in the set, {remark}" for remark in remarks(valid.values())]
     counted = contribution_words.of_set({name: one["contributions"] for name, one in valid.items()})
-    return "".join(f"\n{line}" for line in lines) + counted
+    return "".join(f"\n{line}" for line in lines) + failure_lines(found) + counted

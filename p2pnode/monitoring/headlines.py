@@ -41,7 +41,7 @@ class Observation:
         silent_s: the age of that status.
         proofs: the proofs that it holds.
         finished: whether it has its result.
-        failure: the cause and the remedy if that result is a failure.
+        failure: the cause and the remedy if that result is a failure, or if an error has ended the node.
         has_left: whether its process has ended or has stored a result, so that it owes no answer.
     """
 

@@ -13,7 +13,8 @@ from p2pnode.outputs.result import ResultJson
 OPENED = "run opened"
 """The event with which a process names the network of all its further lines."""
 
-_NAMES_NETWORK = (OPENED, "node starts")  # homes of earlier releases have only the second
+STARTED = "node starts"
+"""The event with which a node begins to take part. Homes of earlier releases name the network only in this one."""
 
 CONCLUSIONS = ("verdict.", "usage.")
 """Codes that hold only if the result has them. A later step, or more steps, may overturn what the log says."""
@@ -54,7 +55,7 @@ def warnings_of(lines: Iterable[str], networks: Collection[str]) -> RunWarnings:
     ours, from_start, crowded = None, False, False
     for line in events_in(lines):
         event = str(line.get("event"))
-        if event in _NAMES_NETWORK:
+        if event in (OPENED, STARTED):
             ours = str(line.get("network")) in networks
             from_start |= ours and line.get("model_step") == 0
         elif ours and (finding := finding_of(line)) is not None:
@@ -75,8 +76,12 @@ def logged_warnings(home: Home, genesis: Genesis) -> RunWarnings:
         DiskError: if the log cannot be read.
     """
     with disk_errors(home.log):
-        networks = {genesis.network.hex(), genesis.first_network.hex(), *(file.name for file in home.changes.glob("*"))}
-        return warnings_of(read_log(home.log), networks)
+        return warnings_of(read_log(home.log), networks_of(home, genesis))
+
+
+def networks_of(home: Home, genesis: Genesis) -> set[str]:
+    """Returns the hashes by which the log names the run that ends with this genesis."""
+    return {genesis.network.hex(), genesis.first_network.hex(), *(file.name for file in home.changes.glob("*"))}
 
 
 def with_result(logged: Iterable[RunWarning], result: ResultJson) -> list[RunWarning]:

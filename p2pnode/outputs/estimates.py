@@ -1,7 +1,7 @@
 """The types of a study's estimates, which `p2pnode estimates --json` prints and the report shows."""
 
 import math
-from typing import Literal, TypedDict
+from typing import Literal, NotRequired, TypedDict
 
 from p2pnode.outputs.study import GroupJson
 
@@ -102,6 +102,8 @@ class EstimatesJson(TypedDict):
     """The rows of each site that has answered for the pooled fit, and last those of all sites."""
     notes: list[str]
     """What a reader must know, such as terms without an estimate, withheld rows, and sites that are missing."""
+    failure: NotRequired[str]
+    """The cause and the remedy, if the run has failed."""
 
 
 def side_of(estimate: EstimateJson) -> int:

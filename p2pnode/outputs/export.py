@@ -60,7 +60,14 @@ class RecordedJson(TypedDict, total=False):
     """The path of the record, if there is one."""
 
 
-class ModelJson(TypedDict):
+class FailureJson(TypedDict, total=False):
+    """Whether the run of a model has failed."""
+
+    failure: str
+    """The cause and the remedy, if a home at hand shows that the run has failed. An export alone never shows that."""
+
+
+class ModelJson(FailureJson):
     """Which model a file holds. A value is null if it is unknown."""
 
     task: str | None
@@ -95,6 +102,8 @@ class ExportedSetJson(TypedDict):
     """The path of each model, by the member that it leaves out."""
     missing: dict[str, MissingModelJson]
     """The models that it lacks, by the same names."""
+    failures: NotRequired[dict[str, str]]
+    """The cause and the remedy for each of its models whose run has failed here, by the same names."""
 
 
 class ExportJson(ModelJson, RecordedJson):
@@ -181,6 +190,8 @@ class CheckedSetJson(TypedDict):
     false: list[str]
     checked: Literal[True]
     complete: bool
+    failures: NotRequired[dict[str, str]]
+    """As in the export of a set, as far as a home at hand shows them."""
 
 
 @final
@@ -190,7 +201,7 @@ class UncheckedSetJson(TypedDict):
     checked: Literal[False]
 
 
-class MeasuredJson(TypedDict):
+class MeasuredJson(FailureJson):
     """A model's results on the whole test set. A figure is null if it is no finite number."""
 
     model: str

@@ -21,6 +21,8 @@ class ReportJson(TypedDict):
 
     report: str
     """The path of the HTML file."""
+    failure: NotRequired[str]
+    """The cause and the remedy, if the run has failed. Of a testnet's failures, it is the first."""
     preferred: NotRequired[dict[str, PreferredJson]]
     """For each site of the report whose test data clearly prefer a model without a site, that model."""
     csv: NotRequired[str]

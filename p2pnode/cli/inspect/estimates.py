@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from p2pnode.cli.console import answer, print_result, print_status
+from p2pnode.cli.failures import failure_of, warn_of
 from p2pnode.cli.inspect.runs import RunNumber, chosen_run, refuse_choice
 from p2pnode.cli.options import AsJson
 from p2pnode.cli.rendering.estimates import appears_without, estimate_tables, fails_without
@@ -78,9 +79,11 @@ def _read(folder: Path, run: int | None) -> tuple[EstimatesJson, Names]:
     if NetworkFolder(folder).summary.exists():
         refuse_choice(folder, run, None)
         testnet = TestnetFolder(folder)
-        return testnet.estimates(), testnet.names(testnet.genesis)
+        failed = warn_of(testnet.failure)
+        return {**testnet.estimates(), **failed}, testnet.names(testnet.genesis)
     home = chosen_run(folder, run or default_run(Home(folder)), None)
-    return read_estimates(home), names_of_home(folder, genesis_in(home.genesis))
+    failed = warn_of(failure_of(home))
+    return {**read_estimates(home), **failed}, names_of_home(folder, genesis_in(home.genesis))
 
 
 def _csv_lines(found: EstimatesJson, names: Names) -> Iterator[list[object]]:

@@ -9,6 +9,7 @@ import typer
 from p2pnode.cli import rendering
 from p2pnode.cli.agreement import began_as
 from p2pnode.cli.console import print_result, print_status
+from p2pnode.cli.failures import Outcome, failure_of, outcome_near, warn_of, warn_of_file
 from p2pnode.cli.inspect.runs import EndStep, RunNumber, chosen_run, refuse_choice
 from p2pnode.cli.options import AsJson, DataDir, HomeFolder, UserCode
 from p2pnode.config.genesis import Genesis
@@ -18,8 +19,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.export import contribution_words, set_words
 from p2pnode.export.file_formats import ExportFormat, is_onnx, misleading_name, refuse_onnx
 from p2pnode.node.rounds.certified.unsigned_parts import remarks
-from p2pnode.outputs.export import CheckedSetJson, ExportJson, OnnxExportJson, UncheckedSetJson
-from p2pnode.storage.homes.run_files import about
+from p2pnode.outputs.export import CheckedSetJson, ExportJson, MeasuredJson, OnnxExportJson, UncheckedSetJson
 from p2pnode.system.json_text import finite
 from p2pnode.system.network_name import network_name
 
@@ -58,19 +58,23 @@ def export(
 
       p2pnode export a first.safetensors --run 1
     """
-    from p2pnode.export.set_export import export_with_set
+    from p2pnode.export.set_export import export_with_set, set_of
 
     folder, chosen = out.endswith("/") or Path(out).is_dir(), _chosen_model(home, run, step)
-    if failure := about(chosen.result).get("failure"):
-        print_status("[yellow]warning[/]", f"this run has failed: {failure}")
+    failed = warn_of(failure_of(chosen))
     if file_format == "onnx":
         from p2pnode.export.onnx_export import export_onnx
 
         _require_one_whole_file(out, folder=folder, compact=compact)
-        print_result(export_onnx(chosen, Path(out), task), _onnx_text, as_json=as_json)
+        converted: OnnxExportJson = {**export_onnx(chosen, Path(out), task), **failed}
+        print_result(converted, _onnx_text, as_json=as_json)
         _warn_of_name(out, file_format)
         return
-    result = export_with_set(chosen, Path(out), task, folder=folder, compact=compact)
+    result: ExportJson = {**export_with_set(chosen, Path(out), task, folder=folder, compact=compact), **failed}
+    if "set" in result and (runs := set_of(chosen)) is not None:
+        ends = {name: failure_of(runs.begun[name].files) for name in result["set"]["models"]}
+        if failures := {name: failure for name, failure in ends.items() if failure}:
+            result["set"]["failures"] = failures
     if not folder:
         _warn_of_name(out, file_format)
     text = f"weights  {out}: {_which_model(result)}" + set_words.left_out_line(result.get("left_out"))
@@ -88,6 +92,7 @@ def export(
         text += f"\nunsigned {result['uncertified']}"
     text += _local_statistics(result)
     text += contribution_words.after_export(result) + set_words.after_export(result.get("set"))
+    text += set_words.failure_lines(result.get("set"))
     print_result(result, lambda _: text, as_json=as_json)
 
 
@@ -180,6 +185,8 @@ def verify_model(
 
     If the genesis has --leave-one-out, or a set lies beside the model, that set must be complete, too.
 
+    Signatures do not show that the run succeeded. If the genesis or the model lies in a home, it warns of a failed run.
+
     Examples:
 
       p2pnode verify-model model.safetensors --genesis genesis.json
@@ -202,17 +209,25 @@ def verify_model(
     checked = checked_contributions(file, network, certificate)
     record = None if checked is None else checked.as_json()
     result = {name: value for name, value in asdict(found).items() if value is not None} | {"contributions": record}
+    outcome = outcome_near(found.network, genesis, file)
+    if outcome.failure is not None:
+        result["failure"] = outcome.failure
     others = None
     of_set: CheckedSetJson | UncheckedSetJson | None = None
     if has_set(file, network, certificate):
         others = None if no_set else checked_set(file, network, certificate)
         of_set = UncheckedSetJson(checked=False) if others is None else others.as_json()
+        if of_set["checked"] is True:
+            ends = {name: outcome_near(one["network"], genesis, file) for name, one in of_set["valid"].items()}
+            if failures := {name: end.failure for name, end in ends.items() if end.failure}:
+                of_set["failures"] = failures
         result["set"] = of_set
     run = f"network {network_name(found.network)}"
     if found.main_network is not None:
         run = f"the run without {found.left_out}, which belongs to network {network_name(found.main_network)}"
     text = (
-        f"valid    {file}: {found.task} after {found.step} steps of {run}{set_words.left_out_line(found.left_out)}\n"
+        f"valid    {file}: {found.task} after {found.step} steps of {run}{_outcome_line(outcome)}"
+        f"{set_words.left_out_line(found.left_out)}\n"
         f"signed   by {len(found.signers)} of {found.members} members: {', '.join(found.signers)}"
     )
     if found.main_network is None and network.previous is not None:
@@ -230,6 +245,15 @@ def verify_model(
     print_result(result, lambda _: text, as_json=as_json)
     if others is not None:
         others.require_complete(". The network's model itself is valid; add --no-set to check only that")
+
+
+def _outcome_line(outcome: Outcome) -> str:
+    """Returns the line that keeps a reader from taking valid signatures for a sound model. A success needs none."""
+    if outcome.failure is not None:
+        return f"\nwarning  the signatures are valid, but this run has failed at {outcome.failure}"
+    if outcome.known:
+        return ""
+    return "\noutcome  unknown: members also sign a model that has diverged. `p2pnode runs HOME` shows a failed run"
 
 
 def _require_expected(file: Path, left_out: str | None, expected: str | None) -> None:
@@ -283,12 +307,15 @@ def evaluate(
                 remedy="leave it out, or change it there",
                 code="option.set-in-home",
             )
-        model = load_from_home(_chosen_model(what, run, step), task, device)
+        chosen = _chosen_model(what, run, step)
+        failed = warn_of(failure_of(chosen))
+        model = load_from_home(chosen, task, device)
     else:
         refuse_choice(what, run, step)
         refuse_onnx(what)
+        failed = warn_of_file(what)
         model = load_from_file(what, task, data_dir, device)
-    result = model.measured()
+    result: MeasuredJson = {**model.measured(), **failed}
     if "left_out" in result:
         result_of = f"{result['task']} without {result['left_out']}"
         print_status("[yellow]warning[/]", f"{what}: {set_words.not_the_networks(result['left_out'])}")

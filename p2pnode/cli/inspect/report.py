@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TypeAlias
 
 from p2pnode import compat
+from p2pnode.cli.failures import failure_of, logged_error, outcome_near
 from p2pnode.cli.inspect import (
     estimates_page,
     left_out,
@@ -34,6 +35,7 @@ from p2pnode.cli.rendering.names import Names
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home, NetworkFolder
 from p2pnode.errors import ConfigError, P2PNodeError
+from p2pnode.findings import Finding
 from p2pnode.monitoring.dashboard import ASSETS, plotly_file
 from p2pnode.outputs.comparison import RocJson
 from p2pnode.outputs.estimates import EstimatesJson
@@ -79,6 +81,7 @@ class _Study:
         no_estimates: the reason if a run on tables has none.
         curves: the ROC curves by the site whose test rows they are of.
         version: the version of p2pnode that ran the study, if that is known.
+        failure: the cause and the remedy if the run has failed.
     """
 
     genesis: Genesis | None = None
@@ -91,6 +94,7 @@ class _Study:
     curves: dict[str, list[RocJson]] = field(default_factory=dict)
     version: str | None = None
     newton: NewtonJson | None = None
+    failure: str | None = None
 
     def read_estimates(self, read: Callable[[], EstimatesJson], home: Home) -> None:
         """Keeps the estimates of a run on tables, or else the reason without the folders of `home`."""
@@ -182,6 +186,8 @@ def make(
             f"--out {out}: {error.strerror}", remedy="choose another file", code="file.not-writable"
         ) from error
     made: ReportJson = {"report": str(out)}
+    if found.failure is not None:
+        made["failure"] = found.failure
     if found.preferred:
         made["preferred"] = found.preferred
     if csv is not None:
@@ -218,9 +224,17 @@ def _load(folder: Path, home: Home) -> tuple[_Data, _Study]:
     if home.result.exists():
         return _site(folder, home)
     if home.config.exists():
-        remedy = f"run the node to its end{Runs(Home(folder)).or_finished()}"
+        text, remedy = "has not finished", f"run the node to its end{Runs(Home(folder)).or_finished()}"
+        if (error := logged_error(home)) is not None:
+            text, remedy = f"has failed: {error.text}", error.remedy or f"remove the cause, and {remedy}"
+        raise ConfigError(f"{home.result}: missing, as this run {text}", remedy=remedy, code="report.run-not-finished")
+    first = NetworkFolder(folder).genesis
+    if (genesis := genesis_in(first)) and (failure := outcome_near(genesis.network.hex(), first).failure):
+        stored = Finding.of("run.failed", "bad", failure)
         raise ConfigError(
-            f"{home.result}: missing, as this run has not finished", remedy=remedy, code="report.run-not-finished"
+            f"{summary}: missing, and the run has failed at {stored.text}",
+            remedy=stored.remedy or "remove the cause, and run the network again",
+            code="report.no-results",
         )
     raise ConfigError(
         f"{folder}: neither {summary.name} of a finished testnet nor {FILE} of an experiment",
@@ -233,7 +247,7 @@ def _site(folder: Path, home: Home) -> tuple[SiteReportJson, _Study]:
     from p2pnode.export.estimates import read_estimates
 
     genesis = genesis_in(home.genesis)
-    found = _Study(genesis, names_of_home(folder, genesis))
+    found = _Study(genesis, names_of_home(folder, genesis), failure=failure_of(home))
     found.read_estimates(lambda: read_estimates(home), home)
     content = site_report(home, found.estimates)
     found.table = content["study_table"]
@@ -261,7 +275,7 @@ def _site(folder: Path, home: Home) -> tuple[SiteReportJson, _Study]:
 def _testnet(testnet: TestnetFolder) -> tuple[TestnetReportJson, _Study]:
     summary = testnet.summary
     found = _Study(testnet.genesis, testnet.names(testnet.genesis), left_out=testnet.left_out())
-    found.preferred = preferred_page.of_homes(testnet.homes, testnet.genesis)
+    found.preferred, found.failure = preferred_page.of_homes(testnet.homes, testnet.genesis), testnet.failure
     found.read_estimates(testnet.estimates, Home(testnet.path))
     found.table = study.of_testnet(testnet.path, list(testnet.homes), found.estimates)
     found.version, found.newton = summary.get("version"), summary.get("newton")
@@ -392,6 +406,9 @@ def _page(data: _Data, found: _Study) -> str:
         words, state = site_page.outcome(site)
         if sections and state != "good":  # the section with these words comes after those of the study
             parts["HEADLINES"] += tag("p", tag("a", words, href="#summary-heading"), class_=f"state {state}")
+    elif found.failure is not None:
+        words = f"The run failed: {without_folders(Home(Path()))(found.failure).rstrip('.')}."
+        parts["HEADLINES"] = tag("p", words, class_="state banned") + parts["HEADLINES"]
     frame = (ASSETS / "report.html").read_text(encoding="utf-8")
     return re.sub(r"@([A-Z]+)@", lambda found: parts[found[1]], frame)
 

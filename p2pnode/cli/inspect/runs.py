@@ -9,6 +9,7 @@ from rich.filesize import decimal
 from rich.table import Table
 
 from p2pnode.cli.console import print_result, print_status
+from p2pnode.cli.failures import failure_of
 from p2pnode.cli.options import AsJson, HomeFolder
 from p2pnode.config.site.home import Home, load_genesis
 from p2pnode.config.site.node_config import NodeConfig
@@ -38,6 +39,8 @@ class RunJson(TypedDict):
     present: bool
     state: str
     """`running`, `finished`, `failed`, `stopped` or `overwritten`."""
+    failure: str | None
+    """The cause and the remedy if it has failed, at its end or by an error before."""
     network: str | None
     began: str | None
     task: str | None
@@ -134,17 +137,21 @@ def _described(run: Run) -> RunJson:
     files, genesis, began = run.files, run.genesis, run.entry.began
     result = about(files.result)
     network = (network_of(files.model) or run.entry.network) if genesis is None else genesis.network.hex()
+    failure = None
     if run.present and not run.finished and run.home.lock_owner_pid() is not None:
         state = "running"
-    elif run.finished:
-        state = "failed" if result.get("failure") else "finished"
+    elif run.entry.overwritten and not run.finished:
+        state = "overwritten"
+    elif failure := failure_of(files):
+        state = "failed"
     else:
-        state = "overwritten" if run.entry.overwritten else "stopped"
+        state = "finished" if run.finished else "stopped"
     on_disk = [*(run.home.path / name for name in run.at_top), *run.folder.rglob("*")]
     return {
         "run": run.number,
         "present": run.present,
         "state": state,
+        "failure": failure,
         "network": network,
         "began": None if began is None else datetime.fromtimestamp(began, UTC).isoformat(),
         "task": about(files.model).get("task") if genesis is None else genesis.training.task,
@@ -181,6 +188,8 @@ def _table(listing: RunsJson) -> Table | str:
         if run["earlier_ends"]
     ]
     for run in listing["runs"]:
+        if run["failure"] is not None:
+            notes.append(f"run {run['run']} has failed: {run['failure']}")
         if run["left_out"] is not None:
             notes.append(f"run {run['run']} leaves {run['left_out']} out")
         if run["best_round"] is not None:

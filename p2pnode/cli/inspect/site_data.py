@@ -9,6 +9,7 @@ import typer
 
 from p2pnode.cli.console import print_result, print_status
 from p2pnode.cli.draft.data_options import Data, Decimal, Encoding, Layout, check_tables, inferred_schema
+from p2pnode.cli.failures import warn_of_file
 from p2pnode.cli.flags import flatten_options
 from p2pnode.cli.inspect.comparison import coefficient_table
 from p2pnode.cli.inspect.comparison import joining as joining
@@ -80,7 +81,7 @@ def predict(
 
     refuse_onnx(model)
     loaded = TableModel.load(model)
-    left_out, others = _left_out(model), _set_of(model, loaded)
+    caveats, others = {**_left_out(model), **warn_of_file(model)}, _set_of(model, loaded)
     if calibrate is not None:
         loaded, note = predictions.calibrated(loaded, calibrate, decimal, encoding)
         others = others and others.calibrated(calibrate, decimal, encoding)
@@ -98,7 +99,7 @@ def predict(
         if warning := wrong_suffix(out, "CSV", ".csv", ".txt", ".tsv", ".xlsx", ".parquet"):
             print_status("[yellow]warning[/]", f"--out {warning}, or end its name with .xlsx or .parquet")
         rows = len(found.table)
-        result = {"predictions": str(out), "rows": rows, **left_out}
+        result = {"predictions": str(out), "rows": rows, **caveats}
         print_result(result, lambda _: f"{out}: {rows:,} rows", as_json=as_json)
     elif as_json:
         print(dump_json(found.table.to_pylist(), indent=2))
@@ -157,7 +158,7 @@ def coefficients(
             f"{model}: an MLP has no coefficients", remedy="train with --model linear", code="model.no-coefficients"
         )
     converged = None if loaded.outcome is None else loaded.outcome.converged
-    result = {"coefficients": found, "converged": converged, **_left_out(model)}
+    result = {"coefficients": found, "converged": converged, **_left_out(model), **warn_of_file(model)}
     print_result(result, lambda _: coefficient_table(found), as_json=as_json)
     notes = [_APPROXIMATE] if loaded.outcome is None else notes_on_model(loaded.schema, loaded.scaler, loaded.outcome)
     if loaded.outcome is not None and loaded.outcome.estimates is not None:

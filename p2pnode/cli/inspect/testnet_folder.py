@@ -42,6 +42,11 @@ class TestnetFolder:
         return next((run.genesis for run in runs), first)
 
     @property
+    def failure(self) -> str | None:
+        """Returns the first reason why the testnet has failed, or None if it has succeeded."""
+        return next(iter(self.summary.get("failures", ())), None)
+
+    @property
     def runs(self) -> list[Home]:
         """Returns a view of the testnet's run in each honest home that still has it."""
         runs = [Runs(home).of(self.genesis) for home in self.homes.values()] if self.genesis else []

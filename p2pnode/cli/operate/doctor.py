@@ -9,6 +9,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import TypeVar
 
+from p2pnode.cli.failures import logged_error
 from p2pnode.cli.operate.doctor_network import judge
 from p2pnode.cli.operate.home_situation import situation_of
 from p2pnode.config.genesis import Genesis
@@ -94,6 +95,10 @@ class _Examination:
             lambda one: f"number {one[0]} in the genesis",
         )
         self._check_checkpoint(genesis)
+        if not (self._runs or home.result.exists()) and (error := logged_error(home)) is not None:
+            self._find(
+                "run", "note", f"it has failed: {error.text}", error.remedy or "remove the cause, and run it again"
+            )
         self._check_admission(genesis, config)
         dimension = self._check_task(genesis, config)
         if dimension is not None:

@@ -10,7 +10,8 @@ import typer
 from p2pnode import compat
 from p2pnode.cli import options, rendering
 from p2pnode.cli.console import answer, print_result, print_status
-from p2pnode.cli.operate.finished import finished_node
+from p2pnode.cli.failures import last_error
+from p2pnode.cli.operate.finished import FinishedNode, finished_node
 from p2pnode.cli.operate.top import EVERY_S, homes_of
 from p2pnode.cli.operate.top import show as show_nodes
 from p2pnode.cli.options import one_of
@@ -173,24 +174,37 @@ def status(
 
       p2pnode status a --probe ready
     """
-    if probe is not None:
-        result = query_node(Home(home), PROBES[one_of("probe", probe, PROBES)])
-        print(dump_json(result))
-        raise typer.Exit(0 if result.get("ready", True) else EXIT_FAILED)
     try:
+        if probe is not None:
+            result = query_node(Home(home), PROBES[one_of("probe", probe, PROBES)])
+            print(dump_json(result))
+            raise typer.Exit(0 if result.get("ready", True) else EXIT_FAILED)
         found = node_status(Home(home))
     except NodeNotRunning as error:
-        if (node := finished_node(Home(home))) is None:
-            raise
-        if as_json:
-            text, remedy = f"the node of {home} has finished its run", f"see {Home(home).result}"
-            raise P2PNodeError(text, remedy=remedy, code=error.code) from error
+        node = finished_node(Home(home))
+        if node is None or as_json or probe is not None:
+            raise _why_not_running(Home(home), node, error) from None
         answer.print(Headlines(headlines([node.observation])), soft_wrap=True)
         answer.print(final_status(node.name, node.result, Home(home).result))
         raise typer.Exit(EXIT_FAILED) from None
     if not as_json:
         answer.print(Headlines(headlines([Observation.of(found, home=Home(home))])), soft_wrap=True)
     print_result(found, rendering.status, as_json=as_json)
+
+
+def _why_not_running(home: Home, node: FinishedNode | None, error: NodeNotRunning) -> P2PNodeError:
+    """Returns the error with what the home knows about the end of its node. The code stays that of `error`."""
+    if node is None:
+        if (ended := last_error(home)) is None:
+            return error
+        text = f"the node of {home.path} has ended with an error: {ended.text}"
+        remedy = ended.remedy or f"remove the cause, and start it again. {home.log} has the details"
+    elif failure := node.result.get("failure"):
+        stored = Finding.of("run.failed", "bad", failure)
+        text, remedy = f"the run of {home.path} has failed: {stored.text}", stored.remedy or f"see {home.result}"
+    else:
+        text, remedy = f"the node of {home.path} has finished its run", f"see {home.result}"
+    return P2PNodeError(text, remedy=remedy, code=error.code)
 
 
 @commands.command()

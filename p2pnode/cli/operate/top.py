@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TypeAlias, TypedDict, final
 
@@ -20,11 +20,13 @@ from rich.table import Table
 from rich.text import Text
 
 from p2pnode import compat
+from p2pnode.cli.failures import last_error
 from p2pnode.cli.operate.finished import FinishedNode, finished_node
 from p2pnode.cli.rendering import ID_DIGITS, few, number
 from p2pnode.cli.rendering.headlines import Headlines
 from p2pnode.config.site.home import Home
 from p2pnode.errors import EXIT_FAILED, ConfigError, P2PNodeError
+from p2pnode.findings import Finding
 from p2pnode.monitoring.client import NodeNotRunning, node_status
 from p2pnode.monitoring.headlines import HeadlineJson, Observation, headlines
 from p2pnode.outputs.status import LatePeerJson, MissingPeerJson, ProposalJson, StatusJson
@@ -145,6 +147,8 @@ class Watched:
         self._query = query
         self._status: StatusJson | None = None
         self._finished: FinishedNode | None = None
+        self._error: str | None = None
+        self._log_state: tuple[int, int] | None = None
         self._running = True
         self._answered = 0.0
         self._pending: Future[StatusJson | FinishedNode | None] | None = None
@@ -167,7 +171,17 @@ class Watched:
         try:
             return self._query(self.home)
         except NodeNotRunning:
-            return self._finished or finished_node(self.home)
+            if (finished := self._finished or finished_node(self.home)) is None:
+                self._read_error()
+            return finished
+
+    def _read_error(self) -> None:
+        """Notes the error that has ended the node. A log may be large, so it is read only after a change."""
+        with suppress(OSError):
+            file = self.home.log.stat()
+            if (state := (file.st_size, file.st_mtime_ns)) != self._log_state:
+                error = last_error(self.home)
+                self._log_state, self._error = state, None if error is None else error.message
 
     def _take(self, status: StatusJson, now: float) -> None:
         if self._trail and status["seconds"] < self._trail[-1][0]:  # the node restarted
@@ -178,9 +192,10 @@ class Watched:
     def observation(self, now: float) -> Observation:
         if self._finished is not None:
             return self._finished.observation
-        if self._status is None:
-            return Observation(self.home.path.name)
-        return Observation.of(self._status, now - self._answered, self.home, ended=not self._running)
+        seen = Observation(self.home.path.name)
+        if self._status is not None:
+            seen = Observation.of(self._status, now - self._answered, self.home, ended=not self._running)
+        return seen if self._running else replace(seen, failure=self._error or seen.failure)
 
     def row(self, now: float) -> RowJson:
         """Returns the node's row for the table."""
@@ -274,7 +289,7 @@ def show(homes: Sequence[Home], console: Console, every_s: float, *, once: bool,
         first = next(updates)
         overview = next(updates, first)  # the speed needs two samples
         if all(row["silent"] is None for row in overview.rows):
-            raise P2PNodeError("no node answers", remedy="start one with `p2pnode run HOME`", code="node.not-running")
+            raise _no_answer(overview)
         _print(overview, console, as_json=as_json)
         if not any(row["running"] and row["silent"] is not None for row in overview.rows):
             raise typer.Exit(EXIT_FAILED)
@@ -285,6 +300,18 @@ def show(homes: Sequence[Home], console: Console, every_s: float, *, once: bool,
                 _print(overview, console, as_json=True)
         else:
             _show_live(updates, console)
+
+
+def _no_answer(overview: Overview) -> P2PNodeError:
+    text, remedy = "no node answers", "start one with `p2pnode run HOME`"
+    for headline in overview.headlines:
+        if headline["kind"] == "failed":
+            stored = Finding.of("run.failed", "bad", headline["text"].rstrip("."))
+            text, remedy = (
+                f"{text}, after an error at {stored.text}",
+                stored.remedy or f"remove the cause, and {remedy}",
+            )
+    return P2PNodeError(text, remedy=remedy, code="node.not-running")
 
 
 def _show_live(updates: Iterator[Overview], console: Console) -> None:

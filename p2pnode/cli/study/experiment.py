@@ -152,9 +152,11 @@ def make_report(
 
       p2pnode report runs/testnet
     """
+    from p2pnode.cli.failures import warn_of
     from p2pnode.cli.inspect import report, study
 
     made = report.make(folder, out, run, step, csv)
+    warn_of(made.get("failure"))
     print_result(made, lambda _: made["report"], as_json=as_json)
     if csv is not None and not as_json:
         print_status("[bold]table[/]", f"{csv} has the study's first table")

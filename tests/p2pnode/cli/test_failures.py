@@ -1,0 +1,134 @@
+"""No command shows a failed run as a success, or as a mere stop."""
+
+import json
+import random
+import shutil
+
+import pytest
+
+from p2pnode.cli.failures import failure_of, last_error, outcome_near
+from p2pnode.node.rounds import disputes
+from p2pnode.node.runtime.process import run_node
+from p2pnode.storage.homes.run_changes import take_up
+from p2pnode.training.trainer import Trainer
+from p2pnode.updates.common_model import CommonModel
+from tests.loopback import PATIENCE_S, found_network
+from tests.loops import Loop, a_model, homes_for, started
+
+STEPS = 5
+
+
+def write_log(home, lines):
+    home.log.write_text("".join(f"{json.dumps(line)}\n" for line in lines))
+
+
+def error(event, reason):
+    return {"event": event, "level": "error", "reason": reason}
+
+
+def test_failure_lasts_until_the_node_takes_part_in_the_same_run_again(tmp_path):
+    genesis, [home] = found_network(tmp_path, 1)
+    take_up(home, genesis)
+    for seed in range(60):
+        draw, lines, failure, last = random.Random(seed), [], None, None
+        for start in range(draw.randrange(6)):
+            network = draw.choice([genesis.network.hex(), "another"])
+            takes_part, end = draw.random() < 0.5, draw.choice(["failed", "halted", "refused", None])
+            lines += [{"event": event, "network": network} for event in ("run opened", "node starts")[: 1 + takes_part]]
+            lines += [error("equivocation", "failed"), *([error(end, f"cause {start}")] if end else [])]
+            if network != "another":
+                failure, last = (None, None) if takes_part else (failure, last)
+                failure = f"cause {start}" if end in ("failed", "halted") else failure
+                last = f"cause {start}" if end else last
+        write_log(home, lines)
+        assert (failure_of(home), getattr(last_error(home), "text", None)) == (failure, last), seed
+
+
+def test_log_that_has_lost_its_start_is_of_the_present_run(tmp_path):
+    genesis, [home] = found_network(tmp_path, 1)
+    take_up(home, genesis)
+    write_log(home, [error("failed", "the cause")])
+    assert failure_of(home) == "the cause"
+    genesis.model_copy(update={"seed": genesis.seed + 1}).save(home.genesis)
+    assert failure_of(home) is None
+
+
+def test_outcome_is_that_of_the_models_own_run_also_if_another_has_followed(tmp_path):
+    genesis, [home] = found_network(tmp_path, 1)
+    take_up(home, genesis)
+    network = genesis.network.hex()
+    assert outcome_near(network, home.genesis) == (False, None)
+    home.result.write_text(json.dumps({"name": "node0", "failure": "the cause"}))
+    (later := genesis.model_copy(update={"seed": genesis.seed + 1})).save(home.genesis)
+    take_up(home, later)
+    home.result.write_text(json.dumps({"name": "node0", "failure": None}))
+    for file in (home.genesis, home.runs / "1" / "genesis.json", tmp_path / "genesis.json"):
+        assert outcome_near(network, file) == (True, "node0: the cause")
+        assert outcome_near(later.network.hex(), file) == (True, None)
+
+
+def silent_commands(call, home, cause):
+    """Returns the commands that do not state the cause, with their output."""
+    out = home.path.parent / "out" / "model.safetensors"
+    out.parent.mkdir(exist_ok=True)
+    commands = [["status"], ["top", "--once", "--every", 0.1], ["runs"], ["doctor", "--patience", 0.1], ["report"]]
+    commands = [[name, home.path, *more] for name, *more in (*commands, ["export", out], ["evaluate"], ["estimates"])]
+    if home.model_certificate.exists():
+        commands += [["verify-model", out, "--genesis", home.genesis], ["evaluate", home.model]]
+    silent = []
+    for words in commands:
+        for option in ([], ["--json"]):
+            code, answer, remarks = call(*words, *option)
+            # A program reads only standard output. After an error, the exit code has told it enough.
+            text = answer if option and code == 0 else answer + remarks
+            if words[0] == "doctor" and home.result.exists():
+                text = text.replace("it has failed", cause)
+            if cause not in " ".join(text.replace("│", " ").split()):
+                silent.append((words[0], option, text))
+    return silent
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("recipe", ["trimmed", "consensus"])
+def test_commands_state_an_error_of_the_users_code_until_the_run_goes_on(tmp_path, monkeypatch, call, recipe):
+    def unreadable(trainer, *, true=Trainer._new_step, left=iter(range(3)), **options):  # noqa: B008
+        if next(left, None) is None:
+            raise KeyError("no such image")
+        return true(trainer, **options)
+
+    _, [home] = found_network(tmp_path, 1, steps=STEPS, recipe={"name": recipe, "local_steps": 1})
+    with monkeypatch.context() as broken:
+        broken.setattr(Trainer, "_new_step", unreadable)
+        assert run_node(home) == 1
+    assert silent_commands(call, home, "no such image") == []
+    assert json.loads(call("runs", home.path, "--json")[1])["runs"][0]["state"] == "failed"
+    assert "no such image" in call("report", tmp_path)[2]
+    assert run_node(home) == 0
+    assert failure_of(home) is None
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("recipe", ["trimmed", "consensus"])
+def test_commands_state_a_divergence(tmp_path, call, recipe):
+    training = {"task": "digits", "lr": 1e3}
+    _, [home] = found_network(tmp_path, 1, steps=STEPS, recipe={"name": recipe, "local_steps": 2}, training=training)
+    assert run_node(home) == 1
+    assert silent_commands(call, home, "training diverged") == []
+    if recipe == "consensus":
+        elsewhere = shutil.copy(home.genesis, tmp_path / "out")
+        code, answer, _ = call("verify-model", tmp_path / "out" / "model.safetensors", "--genesis", elsewhere)
+        assert (code, [line[:16] for line in answer.splitlines()][1]) == (0, "outcome  unknown")
+
+
+@pytest.mark.long
+def test_commands_state_a_tie(tmp_path, monkeypatch, call):
+    def move(common, step, *arguments, true=CommonModel.move, flips=iter([1])):  # noqa: B008
+        true(common, step, *arguments)
+        common.vector[0] += next(flips, 0) if step == 1 else 0
+
+    monkeypatch.setattr(disputes, "STAY_S", 0.2)
+    monkeypatch.setattr(CommonModel, "move", move)
+    homes = homes_for(model := a_model(), tmp_path, 2)
+    for run in [started(Loop(model, seed).run, home) for seed, home in enumerate(homes)]:
+        assert run.exception(PATIENCE_S).code == "run.states-differ"
+    assert silent_commands(call, homes[0], "differ after round 2") == []
