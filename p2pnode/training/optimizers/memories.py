@@ -56,17 +56,18 @@ def _restart(state: dict[str, Any], _group: Mapping[str, Any], _move: Tensor | N
     state["n_iter"] = 0
 
 
-def _forget_signs(state: dict[str, Any], _group: Mapping[str, Any], move: Tensor | None) -> None:
-    """Makes the next step of Rprop keep the step size of each weight whose last step the exchange has mostly undone.
+def _cancel_growth(state: dict[str, Any], group: Mapping[str, Any], move: Tensor | None) -> None:
+    """Keeps the next step of Rprop from growing for each weight whose last step the exchange has mostly undone.
 
-    Rprop lengthens a step if the gradient has kept its sign. Where the peers undo a site's steps, the sign never
-    changes, and the steps would grow to their limit.
+    Rprop lengthens a step if the gradient has kept its sign. Where the peers undo a site's steps, that shows no
+    progress, and the steps would grow to their limit. So the step size is divided by the factor of growth in advance.
+    The sign stays, since without it Rprop could not shorten a step that overshoots. Only an unknown move erases it.
     """
-    gradient = local(state["prev"])
+    gradient, size = local(state["prev"]), local(state["step_size"])
     if move is None:
         gradient.zero_()
     else:
-        gradient.masked_fill_(2 * move * gradient.sign() > local(state["step_size"]), 0)
+        size.copy_(torch.where(2 * move * gradient.sign() > size, size / group["etas"][1], size))
 
 
 def _average_moved_weights(state: dict[str, Any], group: Mapping[str, Any], move: Tensor | None) -> None:
@@ -94,7 +95,7 @@ MEMORIES: Mapping[str, Memory] = {
     "NAdam": Memory((*_ADAM, "mu_product")),
     "RAdam": Memory(_ADAM),
     "RMSprop": Memory(("step", "square_avg", "grad_avg", "momentum_buffer")),
-    "Rprop": Memory(("step", "step_size"), ("prev",), _forget_signs),
+    "Rprop": Memory(("step",), ("step_size", "prev"), _cancel_growth),
     "SGD": Memory(("momentum_buffer",)),
     "SparseAdam": Memory(_ADAM),
 }

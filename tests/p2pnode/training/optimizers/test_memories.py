@@ -116,6 +116,24 @@ def test_steps_of_rprop_still_grow_if_the_peers_hardly_oppose_them(kind):
     assert lengths[-1] > 2 * lengths[0]
 
 
+@pytest.mark.parametrize("seed", range(4))
+def test_undone_step_of_rprop_keeps_its_size_with_the_same_sign_and_shrinks_with_the_other(seed):
+    draws, memories = torch.Generator().manual_seed(seed), Memories(replaced=False)
+    weights, etas = nn.Parameter(torch.zeros(64)), (0.5, 1.1 + 0.2 * seed)
+    optimizer = optim.Rprop([weights], lr=0.01, etas=etas, maximize=seed % 2 == 1)
+    first, second = torch.randn(2, 64, generator=draws)
+    memories.before_step(optimizer)
+    weights.grad = first
+    optimizer.step()
+    with memories.moving():
+        weights.detach().zero_()
+    weights.grad = second
+    optimizer.step()
+    sizes, same = optimizer.state[weights]["step_size"], first * second > 0
+    assert sizes[same].numpy() == pytest.approx(0.01)
+    assert sizes[~same].max() <= 0.01 * etas[0]
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 def test_trainer_mends_alike_whether_or_not_it_repeats_steps_and_restarts(seed):
