@@ -21,6 +21,7 @@ from p2pnode.config.site.home import Home, load_genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.extensions.user_code import user_code_errors
+from p2pnode.loop.ending import log_end
 from p2pnode.loop.host_output import decoupled_output
 from p2pnode.loop.left_out import end_script_if_left_out, require_started_by_command, unattended_runs
 from p2pnode.monitoring.levels import Console
@@ -217,6 +218,7 @@ async def _fit(
             with user_code_errors():
                 start.keep(load_start(home, genesis, plain, task.personal))
         ask = cache(passphrase_prompt())  # for each network that the node takes part in
+        has_started = False
         try:
             while True:
                 if signals is not None:
@@ -236,6 +238,7 @@ async def _fit(
                 if signals is not None:
                     signals.watch(node)
                     signals.call(node.stop)
+                has_started = True
                 with _handed_over(plain):
                     result = await node.run()
                 if not node.move_on():
@@ -244,6 +247,9 @@ async def _fit(
                 unflatten(model)
             if result is not None and not result.certified:  # else the node has saved it
                 save_final(home, genesis, plain, node.worker.model_step, compact=False)  # for a strict load_state_dict
+        except Exception as error:
+            log_end(log, error, refusal=isinstance(error, ConfigError) and not has_started)
+            raise
         finally:
             BUFFERS.clear()
             if len(devices) == 1:

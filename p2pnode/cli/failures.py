@@ -9,7 +9,6 @@ An export cannot tell how its run has ended: the members sign a model before eac
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
 
 from p2pnode.cli.console import print_status
 from p2pnode.config.site.home import Home, NetworkFolder
@@ -23,18 +22,6 @@ from p2pnode.storage.homes.runs import Runs
 
 _FAILURES = ("failed", "halted")
 """These events of the log end a process with an error. A refusal is not among them, as it leaves the run as it was."""
-
-
-class Outcome(NamedTuple):
-    """What the homes at hand know about the end of a run.
-
-    Args:
-        known: False if none of them has finished the run, or has failed in it.
-        failure: The cause and the remedy, if it has failed.
-    """
-
-    known: bool = False
-    failure: str | None = None
 
 
 def failure_of(files: Home) -> str | None:
@@ -71,21 +58,20 @@ def logged_error(files: Home, events: tuple[str, ...] = _FAILURES) -> Finding | 
     return None
 
 
-def outcome_near(network: str | None, *paths: Path) -> Outcome:
-    """Returns how the run of this network has ended, by the homes in which these files lie.
+def failure_near(network: str | None, *paths: Path) -> str | None:
+    """Returns a site and its failure in the run of this network, if a home in which these files lie knows of one.
 
-    A file may also lie beside the homes, as the genesis of a testnet does. A failure names its site.
+    A file may also lie beside the homes, as the genesis of a testnet does.
     """
-    known = False
     for folder in dict.fromkeys(path.absolute().parent for path in paths):
         with suppress(P2PNodeError, OSError):  # A damaged home must not prevent the use of a model.
-            summary = about(NetworkFolder(folder).summary)
+            # A testnet succeeds although the runs of its attackers fail, or those of a few absent nodes.
+            if about(NetworkFolder(folder).summary).get("failures") == []:
+                continue
             for files in _runs_in(folder, network):
-                # A testnet succeeds although the runs of its attackers fail, or those of a few absent nodes.
-                if summary.get("failures") != [] and (failure := failure_of(files)):
-                    return Outcome(True, f"{about(files.result).get('name', files.path.name)}: {failure}")
-                known |= files.result.exists()
-    return Outcome(known)
+                if failure := failure_of(files):
+                    return f"{about(files.result).get('name', files.path.name)}: {failure}"
+    return None
 
 
 def _runs_in(folder: Path, network: str | None) -> Iterator[Home]:
@@ -115,4 +101,4 @@ def warn_of(failure: str | None) -> FailureJson:
 
 def warn_of_file(model: Path) -> FailureJson:
     """Does as `warn_of` for a model's file, if a home that it lies in knows that its run has failed."""
-    return warn_of(outcome_near(about(model).get("network"), model).failure)
+    return warn_of(failure_near(about(model).get("network"), model))

@@ -9,7 +9,7 @@ import typer
 from p2pnode.cli import rendering
 from p2pnode.cli.agreement import began_as
 from p2pnode.cli.console import print_result, print_status
-from p2pnode.cli.failures import Outcome, failure_of, outcome_near, warn_of, warn_of_file
+from p2pnode.cli.failures import failure_near, failure_of, warn_of, warn_of_file
 from p2pnode.cli.inspect.runs import EndStep, RunNumber, chosen_run, refuse_choice
 from p2pnode.cli.options import AsJson, DataDir, HomeFolder, UserCode
 from p2pnode.config.genesis import Genesis
@@ -209,24 +209,25 @@ def verify_model(
     checked = checked_contributions(file, network, certificate)
     record = None if checked is None else checked.as_json()
     result = {name: value for name, value in asdict(found).items() if value is not None} | {"contributions": record}
-    outcome = outcome_near(found.network, genesis, file)
-    if outcome.failure is not None:
-        result["failure"] = outcome.failure
+    warning = ""
+    if (failure := failure_near(found.network, genesis, file)) is not None:
+        result["failure"] = failure
+        warning = f"\nwarning  the signatures are valid, but this run has failed at {failure}"
     others = None
     of_set: CheckedSetJson | UncheckedSetJson | None = None
     if has_set(file, network, certificate):
         others = None if no_set else checked_set(file, network, certificate)
         of_set = UncheckedSetJson(checked=False) if others is None else others.as_json()
         if of_set["checked"] is True:
-            ends = {name: outcome_near(one["network"], genesis, file) for name, one in of_set["valid"].items()}
-            if failures := {name: end.failure for name, end in ends.items() if end.failure}:
+            ends = {name: failure_near(one["network"], genesis, file) for name, one in of_set["valid"].items()}
+            if failures := {name: end for name, end in ends.items() if end}:
                 of_set["failures"] = failures
         result["set"] = of_set
     run = f"network {network_name(found.network)}"
     if found.main_network is not None:
         run = f"the run without {found.left_out}, which belongs to network {network_name(found.main_network)}"
     text = (
-        f"valid    {file}: {found.task} after {found.step} steps of {run}{_outcome_line(outcome)}"
+        f"valid    {file}: {found.task} after {found.step} steps of {run}{warning}"
         f"{set_words.left_out_line(found.left_out)}\n"
         f"signed   by {len(found.signers)} of {found.members} members: {', '.join(found.signers)}"
     )
@@ -245,15 +246,6 @@ def verify_model(
     print_result(result, lambda _: text, as_json=as_json)
     if others is not None:
         others.require_complete(". The network's model itself is valid; add --no-set to check only that")
-
-
-def _outcome_line(outcome: Outcome) -> str:
-    """Returns the line that keeps a reader from taking valid signatures for a sound model. A success needs none."""
-    if outcome.failure is not None:
-        return f"\nwarning  the signatures are valid, but this run has failed at {outcome.failure}"
-    if outcome.known:
-        return ""
-    return "\noutcome  unknown: members also sign a model that has diverged. `p2pnode runs HOME` shows a failed run"
 
 
 def _require_expected(file: Path, left_out: str | None, expected: str | None) -> None:

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TypeAlias
 
 from p2pnode import compat
-from p2pnode.cli.failures import failure_of, logged_error, outcome_near
+from p2pnode.cli.failures import failure_near, failure_of, logged_error
 from p2pnode.cli.inspect import (
     estimates_page,
     left_out,
@@ -229,7 +229,7 @@ def _load(folder: Path, home: Home) -> tuple[_Data, _Study]:
             text, remedy = f"has failed: {error.text}", error.remedy or f"remove the cause, and {remedy}"
         raise ConfigError(f"{home.result}: missing, as this run {text}", remedy=remedy, code="report.run-not-finished")
     first = NetworkFolder(folder).genesis
-    if (genesis := genesis_in(first)) and (failure := outcome_near(genesis.network.hex(), first).failure):
+    if (genesis := genesis_in(first)) and (failure := failure_near(genesis.network.hex(), first)):
         stored = Finding.of("run.failed", "bad", failure)
         raise ConfigError(
             f"{summary}: missing, and the run has failed at {stored.text}",

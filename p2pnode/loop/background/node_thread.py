@@ -22,7 +22,7 @@ from p2pnode.config.settings import split_address
 from p2pnode.config.site.home import Home, load_genesis, load_member
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import Interrupted, P2PNodeError, with_remedy
-from p2pnode.extensions.user_code import describe_error, import_object
+from p2pnode.extensions.user_code import import_object
 from p2pnode.findings import Finding
 from p2pnode.loop import balancing, environment
 from p2pnode.loop.background import start_warnings
@@ -31,6 +31,7 @@ from p2pnode.loop.background.learner import LoopLearner
 from p2pnode.loop.background.pace import StepsPerRound, steps_left
 from p2pnode.loop.background.progress import Progress
 from p2pnode.loop.background.reports import with_earlier_report, with_report
+from p2pnode.loop.ending import log_end
 from p2pnode.loop.evaluation import LoopExaminer
 from p2pnode.loop.host_output import decoupled_output
 from p2pnode.loop.left_out import require_started_by_command, unattended_runs
@@ -268,6 +269,10 @@ class NodeThread(Backend):
     def note(self, text: str) -> None:
         self._log.info("guessed", note=text)
 
+    def script_failed(self, error: Exception) -> None:
+        if self._failure is None and self.result is None:
+            log_end(self._log, error)
+
     def stop(self) -> None:
         if self._thread.is_alive():
             self._stopping = True
@@ -350,8 +355,7 @@ class NodeThread(Backend):
                     gc.collect()
         except BaseException as error:
             self._failure = error
-            reason = str(error) if isinstance(error, P2PNodeError) else describe_error(error)
-            self._log.error("failed", reason=reason)
+            log_end(self._log, error)
         finally:
             BUFFERS.clear()
             self._learner.node_ended()

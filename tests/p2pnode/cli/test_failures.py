@@ -2,11 +2,10 @@
 
 import json
 import random
-import shutil
 
 import pytest
 
-from p2pnode.cli.failures import failure_of, last_error, outcome_near
+from p2pnode.cli.failures import failure_near, failure_of, last_error
 from p2pnode.node.rounds import disputes
 from p2pnode.node.runtime.process import run_node
 from p2pnode.storage.homes.run_changes import take_up
@@ -53,18 +52,18 @@ def test_log_that_has_lost_its_start_is_of_the_present_run(tmp_path):
     assert failure_of(home) is None
 
 
-def test_outcome_is_that_of_the_models_own_run_also_if_another_has_followed(tmp_path):
+def test_failure_is_that_of_the_models_own_run_also_if_another_has_followed(tmp_path):
     genesis, [home] = found_network(tmp_path, 1)
     take_up(home, genesis)
     network = genesis.network.hex()
-    assert outcome_near(network, home.genesis) == (False, None)
+    assert failure_near(network, home.genesis) is None
     home.result.write_text(json.dumps({"name": "node0", "failure": "the cause"}))
     (later := genesis.model_copy(update={"seed": genesis.seed + 1})).save(home.genesis)
     take_up(home, later)
     home.result.write_text(json.dumps({"name": "node0", "failure": None}))
     for file in (home.genesis, home.runs / "1" / "genesis.json", tmp_path / "genesis.json"):
-        assert outcome_near(network, file) == (True, "node0: the cause")
-        assert outcome_near(later.network.hex(), file) == (True, None)
+        assert failure_near(network, file) == "node0: the cause"
+        assert failure_near(later.network.hex(), file) is None
 
 
 def silent_commands(call, home, cause):
@@ -114,10 +113,6 @@ def test_commands_state_a_divergence(tmp_path, call, recipe):
     _, [home] = found_network(tmp_path, 1, steps=STEPS, recipe={"name": recipe, "local_steps": 2}, training=training)
     assert run_node(home) == 1
     assert silent_commands(call, home, "training diverged") == []
-    if recipe == "consensus":
-        elsewhere = shutil.copy(home.genesis, tmp_path / "out")
-        code, answer, _ = call("verify-model", tmp_path / "out" / "model.safetensors", "--genesis", elsewhere)
-        assert (code, [line[:16] for line in answer.splitlines()][1]) == (0, "outcome  unknown")
 
 
 @pytest.mark.long

@@ -1,0 +1,29 @@
+"""The home's log keeps the error that has ended a script's node."""
+
+import pytest
+import torch
+
+import p2pnode
+from p2pnode.cli.failures import failure_of
+from tests.loops import Loop, a_model, homes_for
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("error", [KeyError("no such image"), KeyboardInterrupt()])
+def test_error_of_a_loop_fails_its_run_and_an_interrupt_only_stops_it(tmp_path, error):
+    [home] = homes_for(model := a_model(), tmp_path)
+    with pytest.raises(type(error)), Loop(model).attach(home):
+        raise error
+    assert (failure_of(home) or "none").startswith("KeyError: 'no such" if error.args else "none")
+
+
+@pytest.mark.long
+def test_error_during_fit_fails_its_run(tmp_path):
+    def on_step(*_):
+        raise KeyError("no such image")
+
+    [home] = homes_for(model := a_model(), tmp_path)
+    data, loss = (torch.randn(64, 4), torch.randn(64, 1)), torch.nn.functional.mse_loss
+    with pytest.raises(KeyError):
+        p2pnode.fit(model, data, loss, home.path, metric=loss, on_step=on_step)
+    assert "no such image" in failure_of(home)
