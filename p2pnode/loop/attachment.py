@@ -379,8 +379,8 @@ class Network:
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None = None, *_: object) -> None:
         explain_lost_rank(error)
-        if isinstance(cause := error or (kind and sys.exception()), Exception):  # The callbacks give only the kind.
-            self._exchange.backend.script_failed(cause)
+        if kind is not None and (cause := error or sys.exception()) is not None:  # The callbacks give only the kind.
+            self._exchange.backend.script_ended(cause)
         self._exchange.leave(failed=kind is not None)
         if kind is None:
             end_script_if_left_out()

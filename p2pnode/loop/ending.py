@@ -4,6 +4,16 @@ from p2pnode.errors import CalledBack, P2PNodeError
 from p2pnode.extensions.user_code import describe_error
 from p2pnode.monitoring.log import Log
 
+_BY_SIGNAL = range(129, 160)
+"""By convention, a process that a signal stops exits with 128 plus the signal's number."""
+
+
+def is_failure(error: BaseException) -> bool:
+    """Returns whether a script that ends by this exception has failed. An interrupt or a signal only stops it."""
+    if isinstance(error, SystemExit):
+        return bool(error.code) and error.code not in _BY_SIGNAL
+    return isinstance(error, Exception)
+
 
 def log_end(log: Log, error: BaseException, *, refusal: bool = False) -> None:
     """Logs the error that has ended a node. A `refusal` has kept the node from starting."""

@@ -150,8 +150,8 @@ class Backend:
     def note(self, text: str) -> None:
         """Tells the site's owner, as information and not as a warning, what `attach` has guessed about the script."""
 
-    def script_failed(self, error: Exception) -> None:
-        """Records that this error of the script ends the run."""
+    def script_ended(self, error: BaseException) -> None:
+        """Records the exception that ends the script's training, if that is a failure."""
 
     def stop(self) -> None:
         """Stops the backend and releases all that it holds. It may be called in any state, and more than once."""

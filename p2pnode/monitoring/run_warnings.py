@@ -1,7 +1,8 @@
 """Gathers the findings of one run, from its result and from the home's log, which all runs of the home share."""
 
+import re
 from collections.abc import Collection, Iterable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
@@ -15,6 +16,9 @@ OPENED = "run opened"
 
 STARTED = "node starts"
 """The event with which a node begins to take part. Homes of earlier releases name the network only in this one."""
+
+_PLACE = re.compile(r", raised in (?:.*[/\\])?(.+?, line \d+)")
+"""Finds the file's name and the line in the description of an exception; see `describe_error`."""
 
 CONCLUSIONS = ("verdict.", "usage.")
 """Codes that hold only if the result has them. A later step, or more steps, may overturn what the log says."""
@@ -59,6 +63,10 @@ def warnings_of(lines: Iterable[str], networks: Collection[str]) -> RunWarnings:
             ours = str(line.get("network")) in networks
             from_start |= ours and line.get("model_step") == 0
         elif ours and (finding := finding_of(line)) is not None:
+            # An exception's text may quote a site's data, and results and reports are passed on.
+            if event == "failed" and (place := _PLACE.search(finding.message)):
+                text = f"an exception in {place[1]}, ended the node"
+                finding = replace(finding, text=text, remedy="read its text in the home's log")
             if (known := found.get(finding)) is not None:
                 known.times += 1
             elif len(found) < WARNINGS_MAX:

@@ -16,6 +16,7 @@ import typer
 from p2pnode.cli.console import print_status
 from p2pnode.cli.draft.drafting import Draft
 from p2pnode.cli.draft.start_file import ANEW, Misfit, misfits, trained_on
+from p2pnode.cli.failures import failure_of, warn_of
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.config.genesis import Genesis, Training
 from p2pnode.config.settings import check
@@ -164,6 +165,7 @@ def draft_next(
         )
     assert drafted.spec is not None
     print_status("[bold]continues[/]", f"the certified model of run {model.number}")
+    warn_of(failure_of(model.files))
     return chosen, replace(drafted, spec=replace(drafted.spec, start=StartFile.of(model.start(), folder)))
 
 
@@ -191,7 +193,11 @@ def start_notes(home: Home, terms: Terms) -> list[Finding]:
     if (own := next((model for model in models if _is_offered(model, terms)), None)) is not None:
         later = f", though run {models[0].number} has a later one" * (own is not models[0])
         text = f"this continues the certified model of run {own.number}{later}"
-        return [Finding("start.certified", "good", text), *repetition_notes(home, terms)]
+        found = Finding("start.certified", "good", text)
+        if (failure := failure_of(own.files)) is not None:
+            text = f"{text}. That run has failed: {Finding.of('run.failed', 'bad', failure).text}"
+            found = Finding("start.certified", "note", text, f"unless that model is sound, propose anew and {_WITHOUT}")
+        return [found, *repetition_notes(home, terms)]
     if not draft.recipe.secure_aggregation:
         return []
     return [

@@ -5,6 +5,7 @@ import gc
 import json
 import math
 import os
+import sys
 import threading
 import weakref
 from collections.abc import Callable, Mapping
@@ -31,7 +32,7 @@ from p2pnode.loop.background.learner import LoopLearner
 from p2pnode.loop.background.pace import StepsPerRound, steps_left
 from p2pnode.loop.background.progress import Progress
 from p2pnode.loop.background.reports import with_earlier_report, with_report
-from p2pnode.loop.ending import log_end
+from p2pnode.loop.ending import is_failure, log_end
 from p2pnode.loop.evaluation import LoopExaminer
 from p2pnode.loop.host_output import decoupled_output
 from p2pnode.loop.left_out import require_started_by_command, unattended_runs
@@ -269,8 +270,8 @@ class NodeThread(Backend):
     def note(self, text: str) -> None:
         self._log.info("guessed", note=text)
 
-    def script_failed(self, error: Exception) -> None:
-        if self._failure is None and self.result is None:
+    def script_ended(self, error: BaseException) -> None:
+        if is_failure(error) and self._thread.is_alive() and self._failure is None and self.result is None:
             log_end(self._log, error)
 
     def stop(self) -> None:
@@ -412,7 +413,11 @@ class NodeThread(Backend):
 
 def _stop_all() -> None:
     """Stops every node that a script has started in this process."""
+    # Hugging Face's Trainer tells no callback of an exception. In an interactive shell, the last one may be long past.
+    uncaught = None if hasattr(sys, "ps1") else getattr(sys, "last_value", None)
     for node in list(_running):
+        if uncaught is not None:
+            node.script_ended(uncaught)
         node.stop()
 
 

@@ -83,6 +83,7 @@ class ValidationDetector:
         self._functional = self._loads = self._has_modes = False
         self._in_pass: Callable[[], None] | None = None
         """During a pass with the common weights, this function removes the hook that runs after that pass."""
+        self._pass_thread = self._thread
         self._gradient: object = None
         self._validated = ""
         self._told = set[str]()
@@ -146,7 +147,8 @@ class ValidationDetector:
         """
         swapper, (parameters, name, own) = self._swapper, self._layers[layer]
         foreign = not self._model.shards and (name not in parameters or parameters[name] is not own)
-        if swapper.held or self._in_pass or not self._guesses or (swapper.shown is not None and torch.jit.is_tracing()):
+        inside = self._in_pass and self._pass_thread is threading.current_thread()
+        if swapper.held or inside or not self._guesses or (swapper.shown is not None and torch.jit.is_tracing()):
             pass
         elif foreign or hooks.in_transform():
             self._functional |= torch.is_grad_enabled()
@@ -197,6 +199,7 @@ class ValidationDetector:
             self._swapper.hide()
             return layer.forward(*arguments, **keywords)
 
+        self._pass_thread = threading.current_thread()
         marks = partial(marks_of, self._model.exchanged, values=self._watched != self._steps)
         before, self._watched, self._in_pass = marks(), self._steps, hooks.after_this_pass(layer, after)
 

@@ -67,7 +67,12 @@ def _cancel_growth(state: dict[str, Any], group: Mapping[str, Any], move: Tensor
     if move is None:
         gradient.zero_()
     else:
-        size.copy_(torch.where(2 * move * gradient.sign() > size, size / group["etas"][1], size))
+        # A weight may take no step between two exchanges. Rprop reads only the sign of the last gradient, so the
+        # largest magnitude can mark a step whose growth is cancelled already.
+        mark = torch.finfo(gradient.dtype).max
+        undone = (2 * move * gradient.sign() > size) & (gradient.abs() != mark)
+        size.copy_(torch.where(undone, (size / group["etas"][1]).clamp(min=group["step_sizes"][0]), size))
+        gradient.copy_(torch.where(undone, gradient.sign() * mark, gradient))
 
 
 def _average_moved_weights(state: dict[str, Any], group: Mapping[str, Any], move: Tensor | None) -> None:

@@ -1,10 +1,14 @@
 """The home's log keeps the error that has ended a script's node."""
 
+import sys
+
 import pytest
 import torch
 
 import p2pnode
 from p2pnode.cli.failures import failure_of
+from p2pnode.loop.background import node_thread
+from p2pnode.loop.ending import is_failure
 from tests.loops import Loop, a_model, homes_for
 
 
@@ -26,4 +30,19 @@ def test_error_during_fit_fails_its_run(tmp_path):
     data, loss = (torch.randn(64, 4), torch.randn(64, 1)), torch.nn.functional.mse_loss
     with pytest.raises(KeyError):
         p2pnode.fit(model, data, loss, home.path, metric=loss, on_step=on_step)
+    assert "no such image" in failure_of(home)
+
+
+@pytest.mark.parametrize(("code", "fails"), [(None, False), (0, False), (143, False), (1, True), ("loss is NaN", True)])
+def test_exit_is_a_failure_unless_it_reports_success_or_a_signal(code, fails):
+    assert is_failure(SystemExit(code)) == fails
+
+
+@pytest.mark.long
+def test_uncaught_error_fails_the_run_of_a_script_that_never_leaves_its_block(tmp_path, monkeypatch):
+    [home] = homes_for(model := a_model(), tmp_path)
+    with pytest.raises(KeyboardInterrupt), Loop(model).attach(home):  # noqa: PT012
+        monkeypatch.setattr(sys, "last_value", KeyError("no such image"), raising=False)
+        node_thread._stop_all()
+        raise KeyboardInterrupt
     assert "no such image" in failure_of(home)

@@ -4,6 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from p2pnode.extensions.user_code import describe_error
 from p2pnode.findings import Finding
 from p2pnode.monitoring.run_warnings import OPENED, WARNINGS_MAX, RunWarning, warnings_of, with_result
 
@@ -41,6 +42,19 @@ def test_rotated_or_crowded_log_is_not_called_whole():
     assert not read([warning("whose?"), *start("a", 5)], "a").whole
     crowded = read([*start("a"), *(warning(str(i)) for i in range(WARNINGS_MAX + 1))], "a")
     assert (len(crowded.found), crowded.whole) == (WARNINGS_MAX, False)
+
+
+@pytest.mark.parametrize("text", ["a secret", "two\nsecret lines", "odd. Remedy: secret"])
+@pytest.mark.parametrize("before", ["", "the data set fails: "])
+def test_text_of_an_exception_stays_in_the_log(before, text):
+    error = ValueError(text)
+    error.add_note("The sample is secret")
+    with pytest.raises(ValueError, match="secret"):
+        raise error
+    failed = {"event": "failed", "level": "error", "reason": before + describe_error(error)}
+    [one] = read([*start("a"), failed], "a").found
+    assert one.finding.text.startswith("an exception in test_run_warnings.py, line ")
+    assert "secret" not in one.finding.message
 
 
 def test_result_overturns_conclusions_of_the_log_and_outlasts_it():

@@ -144,6 +144,9 @@ def test_built_in_task_keeps_a_given_start_but_no_continued_one(trained, propose
     assert call("export", a.path, "m")[0] == 0
     continued = propose(a, "--continue")
     assert codes(b, continued) == ["start.certified"]
+    b.result.write_text(json.dumps({"failure": "training diverged. Remedy: lower the rate"}))
+    [note] = start_notes(b, continued)
+    assert (note.verdict, note.text.rpartition(". ")[2]) == ("note", "That run has failed: training diverged")
     install(continued, a)
     torch.testing.assert_close(task_of(a).model(0).state_dict(), weights.read(b.model)[0], rtol=0, atol=0)
     assert propose(a, "--seed=1").draft.training.model is None

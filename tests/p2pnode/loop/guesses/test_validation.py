@@ -172,6 +172,26 @@ def test_training_does_not_depend_on_the_threads_of_its_passes_steps_and_validat
     torch.testing.assert_close(loop.vector, alone)
 
 
+def test_training_pass_gets_the_own_weights_while_a_reader_is_inside_its_pass(loop, home):
+    def epoch():
+        loop.train(3)
+        own = loop.vector
+        validate(loop.model)
+        return own
+
+    def train_meanwhile(*_):
+        handle.remove()
+        in_new_thread(loop.loss)
+        seen.append(loop.vector)
+
+    seen = []
+    with loop.attach(home):
+        own = in_new_thread(epoch)
+        handle = loop.model[-1].register_forward_hook(train_meanwhile)
+        validate(loop.model)
+    assert torch.equal(seen[0], own)
+
+
 def test_other_threads_are_locked_out_while_the_weights_are_swapped(loop, home, monkeypatch):
     restore, entered = Snapshot.restore, []
 

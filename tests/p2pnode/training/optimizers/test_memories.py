@@ -54,7 +54,7 @@ def test_exchange_changes_only_what_the_table_calls_false_and_only_if_it_moves_t
     site.adopt(own + 0.01)
     after = state_of(site.optimizer)
     changed = {key for at, state in before.items() for key in state if not is_same(state[key], after[at][key])}
-    assert changed == set(memory.false[:1])
+    assert changed == set(memory.false[: 2 if name.startswith("Rprop") else 1])
 
 
 def test_subclass_has_the_row_of_its_base_and_a_namesake_has_none():
@@ -132,6 +132,21 @@ def test_undone_step_of_rprop_keeps_its_size_with_the_same_sign_and_shrinks_with
     sizes, same = optimizer.state[weights]["step_size"], first * second > 0
     assert sizes[same].numpy() == pytest.approx(0.01)
     assert sizes[~same].max() <= 0.01 * etas[0]
+
+
+@pytest.mark.parametrize(("least", "size"), [(1e-6, 0.01 / 1.2), (0.009, 0.009)])
+def test_rprop_loses_its_growth_once_for_each_step_and_keeps_its_least_size(least, size):
+    weights, memories = nn.Parameter(torch.zeros(4)), Memories(replaced=False)
+    optimizer = optim.Rprop([weights], lr=0.01, step_sizes=(least, 50))
+    memories.before_step(optimizer)
+    weights.grad = torch.full((4,), 3.0)
+    optimizer.step()
+    for _ in range(5):
+        with memories.moving():
+            weights.detach().add_(0.01)
+    assert optimizer.state[weights]["step_size"].numpy() == pytest.approx(size)
+    optimizer.step()
+    assert optimizer.state[weights]["step_size"].numpy() == pytest.approx(1.2 * size)
 
 
 @pytest.mark.long
