@@ -17,7 +17,7 @@ OPENED = "run opened"
 STARTED = "node starts"
 """The event with which a node begins to take part. Homes of earlier releases name the network only in this one."""
 
-_PLACE = re.compile(r", raised in (?:.*[/\\])?(.+?, line \d+)")
+_PLACE = re.compile(r", raised in .*?([^/\\]+?, line \d+)")
 """Finds the file's name and the line in the description of an exception; see `describe_error`."""
 
 CONCLUSIONS = ("verdict.", "usage.")
@@ -64,7 +64,7 @@ def warnings_of(lines: Iterable[str], networks: Collection[str]) -> RunWarnings:
             from_start |= ours and line.get("model_step") == 0
         elif ours and (finding := finding_of(line)) is not None:
             # An exception's text may quote a site's data, and results and reports are passed on.
-            if event == "failed" and (place := _PLACE.search(finding.message)):
+            if line.get("level") == "error" and (place := _PLACE.search(finding.message)):
                 text = f"an exception in {place[1]}, ended the node"
                 finding = replace(finding, text=text, remedy="read its text in the home's log")
             if (known := found.get(finding)) is not None:

@@ -16,7 +16,7 @@ import typer
 from p2pnode.cli.console import print_status
 from p2pnode.cli.draft.drafting import Draft
 from p2pnode.cli.draft.start_file import ANEW, Misfit, misfits, trained_on
-from p2pnode.cli.failures import failure_of, warn_of
+from p2pnode.cli.failures import failure_of
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.config.genesis import Genesis, Training
 from p2pnode.config.settings import check
@@ -165,7 +165,6 @@ def draft_next(
         )
     assert drafted.spec is not None
     print_status("[bold]continues[/]", f"the certified model of run {model.number}")
-    warn_of(failure_of(model.files))
     return chosen, replace(drafted, spec=replace(drafted.spec, start=StartFile.of(model.start(), folder)))
 
 
@@ -260,6 +259,14 @@ def _to_continue(home: Home, chosen: Choices, script: Sequence[str]) -> Certifie
             remedy="finish a run of consensus or with --certify; or let a member that has the model propose; or give "
             "--start a file from `p2pnode export`",
             code="continue.no-certified-model",
+        )
+    # A run judges its model against its initial one, so it would not notice that both are ruined.
+    if failure := run_files.about(model.files.result).get("failure"):
+        raise ConfigError(
+            f"--continue: run {model.number} has failed: {Finding.of('run.failed', 'bad', failure).text}",
+            remedy=f"{_WITHOUT}. To keep earlier training, give --start that run's {model.files.sound_model.name}, "
+            f"if it has one, or a file from `p2pnode export {home.path} FILE --run NUMBER`",
+            code="continue.failed-run",
         )
     return model
 

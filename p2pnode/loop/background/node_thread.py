@@ -271,7 +271,7 @@ class NodeThread(Backend):
         self._log.info("guessed", note=text)
 
     def script_ended(self, error: BaseException) -> None:
-        if is_failure(error) and self._thread.is_alive() and self._failure is None and self.result is None:
+        if is_failure(error) and self._failure is None and self.result is None:
             log_end(self._log, error)
 
     def stop(self) -> None:
@@ -416,7 +416,7 @@ def _stop_all() -> None:
     # Hugging Face's Trainer tells no callback of an exception. In an interactive shell, the last one may be long past.
     uncaught = None if hasattr(sys, "ps1") else getattr(sys, "last_value", None)
     for node in list(_running):
-        if uncaught is not None:
+        if uncaught is not None and node._thread.is_alive():
             node.script_ended(uncaught)
         node.stop()
 

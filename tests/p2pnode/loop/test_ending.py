@@ -7,6 +7,7 @@ import torch
 
 import p2pnode
 from p2pnode.cli.failures import failure_of
+from p2pnode.errors import ConfigError
 from p2pnode.loop.background import node_thread
 from p2pnode.loop.ending import is_failure
 from tests.loops import Loop, a_model, homes_for
@@ -45,4 +46,15 @@ def test_uncaught_error_fails_the_run_of_a_script_that_never_leaves_its_block(tm
         monkeypatch.setattr(sys, "last_value", KeyError("no such image"), raising=False)
         node_thread._stop_all()
         raise KeyboardInterrupt
+    assert "no such image" in failure_of(home)
+
+
+@pytest.mark.long
+def test_error_that_stops_the_node_before_the_block_ends_fails_the_run(tmp_path):
+    def evaluate(*_):
+        raise KeyError("no such image")
+
+    [home] = homes_for(model := a_model(), tmp_path)
+    with pytest.raises(ConfigError), (loop := Loop(model)).attach(home, evaluate=evaluate):
+        loop.train(3)
     assert "no such image" in failure_of(home)

@@ -45,13 +45,13 @@ def test_rotated_or_crowded_log_is_not_called_whole():
 
 
 @pytest.mark.parametrize("text", ["a secret", "two\nsecret lines", "odd. Remedy: secret"])
-@pytest.mark.parametrize("before", ["", "the data set fails: "])
-def test_text_of_an_exception_stays_in_the_log(before, text):
+@pytest.mark.parametrize(("event", "before"), [("failed", ""), ("refused", "metric: it fails: ")])
+def test_text_of_an_exception_stays_in_the_log(event, before, text):
     error = ValueError(text)
-    error.add_note("The sample is secret")
+    error.add_note("The sample is in /data/secret.csv, line 3")
     with pytest.raises(ValueError, match="secret"):
         raise error
-    failed = {"event": "failed", "level": "error", "reason": before + describe_error(error)}
+    failed = {"event": event, "level": "error", "reason": before + describe_error(error)}
     [one] = read([*start("a"), failed], "a").found
     assert one.finding.text.startswith("an exception in test_run_warnings.py, line ")
     assert "secret" not in one.finding.message

@@ -139,7 +139,7 @@ def test_owner_learns_whether_the_start_is_its_own_model(tables, propose, call, 
     assert "has no certified model" in rejected("next", "propose", a.path, "--continue")
 
 
-def test_built_in_task_keeps_a_given_start_but_no_continued_one(trained, propose, call):
+def test_built_in_task_keeps_a_given_start_but_no_continued_one(trained, propose, rejected, call):
     a, b = trained("--task=regression")
     assert call("export", a.path, "m")[0] == 0
     continued = propose(a, "--continue")
@@ -147,6 +147,7 @@ def test_built_in_task_keeps_a_given_start_but_no_continued_one(trained, propose
     b.result.write_text(json.dumps({"failure": "training diverged. Remedy: lower the rate"}))
     [note] = start_notes(b, continued)
     assert (note.verdict, note.text.rpartition(". ")[2]) == ("note", "That run has failed: training diverged")
+    assert "run 1 has failed: training diverged" in rejected("next", "propose", b.path, "--continue")
     install(continued, a)
     torch.testing.assert_close(task_of(a).model(0).state_dict(), weights.read(b.model)[0], rtol=0, atol=0)
     assert propose(a, "--seed=1").draft.training.model is None
