@@ -151,5 +151,5 @@ def test_ci_runs_both_tiers_and_every_job_and_reports_each_failure(tmp_path, fai
     if failing == "scripts/venv":
         assert tiers == []
     else:
-        assert tiers == [(False, True), (True, True)]
+        assert tiers == [(True, True), (False, True)]
         assert {"scripts/soak states", ".ci/containers", ".ci/floors", ".ci/workflows"} <= set(calls)

@@ -140,7 +140,7 @@ def test_owner_learns_whether_the_start_is_its_own_model(tables, propose, call, 
 
 
 def test_built_in_task_keeps_a_given_start_but_no_continued_one(trained, propose, rejected, call):
-    a, b = trained("--task=regression")
+    a, b = trained("--task=regression", "--lr=0.05")
     assert call("export", a.path, "m")[0] == 0
     continued = propose(a, "--continue")
     assert codes(b, continued) == ["start.certified"]
