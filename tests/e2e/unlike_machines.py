@@ -23,7 +23,7 @@ from p2pnode.testbed.testnet.provider import free_ports
 from tests.machines import cpu_flags
 
 ROOT = Path(__file__).parents[2]
-LAST_RELEASE = "ec9eb0ee"
+LAST_RELEASE = "d84338d4"
 
 NETWORKS = {
     "trimmed": ("--recipe=trimmed",),
@@ -215,13 +215,10 @@ def main() -> None:
         (release := Path(folder, "release")).mkdir()
         archive = subprocess.check_output(["git", "archive", LAST_RELEASE, "p2pnode", "protocols"], cwd=ROOT)
         subprocess.run(["tar", "-x", "-C", release], input=archive, check=True)
-        machines = X86 | {"arm": Machine(python=python)}
+        machines = X86 | {"arm": Machine(python=python), "last-release": Machine(source=release)}
         for name in given.only:
-            # Without masks, a new genesis of a task has the setting `common_epoch`, which the last release refuses.
-            is_masked = name == "secure-aggregation"
-            fifth = {"last-release": Machine(source=release)} if is_masked else {"native2": Machine()}
             (network := Path(folder, name)).mkdir()
-            outcomes = run_network(network, machines | fifth, (*NETWORKS[name], "--f=1"), given.steps, 1800)
+            outcomes = run_network(network, machines, (*NETWORKS[name], "--f=1"), given.steps, 1800)
             found += [f"{name}: {fault}" for fault in faults(outcomes, given.steps)]
             print(f"{name}\n{_table(outcomes)}\n", flush=True)
     print("\n".join(found) or "All nodes started alike and took all steps, and none fetched a state.")

@@ -8,6 +8,8 @@ secure aggregation, on the task in its `tiny.py`: `masked` keeps the best round 
 members that use outer momentum. 5cfcf9a7 has `set`, four members with Adam, gradient weighting and `--leave-one-out`
 that stopped in their second run, and in `cox` a certified Cox model. ec9eb0ee has `memory`, four members whose rule
 keeps accounts; `trimmed`, five members with that recipe's default rule; and in `study` a finished logistic regression.
+d84338d4 has `rotated`, five members of `trimmed` with the rotated rule and a cooldown; `adam`, four of `consensus`; and
+in `failed` one home whose run has failed, with its log.
 `COMMIT.txt` lists the commands, flags, names, settings, signatures and imports, with their defaults.
 `COMMIT.keys` lists what `survey.py` found in the release's output.
 """
@@ -36,7 +38,8 @@ def release(request):
 @pytest.fixture
 def network(release):
     """The network that a test uses if the release has several, and the test names none."""
-    return {"e53cc0b": "masked", "8788f7f": "plain", "5cfcf9a7": "set", "ec9eb0ee": "memory"}.get(release)
+    usual = {"e53cc0b": "masked", "8788f7f": "plain", "5cfcf9a7": "set", "ec9eb0ee": "memory", "d84338d4": "adam"}
+    return usual.get(release)
 
 
 @pytest.fixture
@@ -48,13 +51,14 @@ def frozen(release, network, tmp_path, monkeypatch, modules_as_before):  # noqa:
 
 
 @pytest.fixture
-def homes(frozen):
-    """The honest homes, on free ports."""
+def homes(frozen, monkeypatch):
+    """The honest homes, on free ports. Some have hundreds of steps left, which take minutes on a busy machine."""
+    monkeypatch.setattr("tests.running_nodes.RUN_S", 480.0)
     names = [name for name in "abcde" if (frozen / name).exists() and not any(frozen.glob(f"a/evidence/{name}.*"))]
     found, ports = [Home(frozen / name) for name in names], free_ports(5)
     for home in found:
         for file in (home.genesis, home.config):
-            file.write_text(re.sub(r":231\d(\d)", lambda port: f":{ports[int(port[1])]}", file.read_text()))
+            file.write_text(re.sub(r":23[12]\d(\d)", lambda port: f":{ports[int(port[1])]}", file.read_text()))
         if "shutdown_grace_s" not in (settings := home.config.read_text()):
             home.config.write_text(settings + "linger_s = 1.0\n")
     return found

@@ -10,7 +10,7 @@ def resume(homes, rounds=40):
 
     async def work():
         nodes = [make(home) for home in homes]
-        assert all(8 <= node.worker.model_step < 20 for node in nodes)
+        assert all(8 <= node.worker.model_step < rounds / 2 for node in nodes)
         results = await run_all(*nodes)
         assert not any("file unusable" in dict(node._log.events) for node in nodes)
         return results

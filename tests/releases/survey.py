@@ -81,6 +81,9 @@ OFFLINE = {
     "verify-model of a set": "verify-model s.safetensors --genesis s/genesis.json",
     "estimates": "estimates ec9eb0ee/study/node0",
     "report of a study": "report ec9eb0ee/study/node0",
+    "runs after a failure": "runs d84338d4/failed/a",
+    "status after a failure": "status d84338d4/failed/a",
+    "report after a failure": "report d84338d4/failed/a",
 }
 
 found = set()
@@ -251,7 +254,7 @@ def main():
     gc.freeze()
     gc.enable()
     os.chdir(sys.argv[1])
-    for release in ("ed30eb0", "8ecb17f", "5cfcf9a7", "ec9eb0ee"):
+    for release in ("ed30eb0", "8ecb17f", "5cfcf9a7", "ec9eb0ee", "d84338d4"):
         shutil.unpack_archive(HERE / f"{release}.tar.gz")
     Path("e.toml").write_text(EXPERIMENT)
     Path("t.csv").write_text(TABLE)

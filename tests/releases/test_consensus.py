@@ -59,9 +59,10 @@ def test_certified_cox_model_is_accepted_and_predicts_the_same(frozen, call, mon
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("release", ["ec9eb0ee"])
-def test_network_whose_rule_keeps_accounts_resumes_to_the_same_loss(homes, frozen, call, full_rounds):
-    assert [result.loss for result in resume(homes, rounds=60)] == pytest.approx([0.07947] * 4, abs=1e-5)
+@pytest.mark.usefixtures("full_rounds")
+@pytest.mark.parametrize(("release", "rounds", "loss"), [("ec9eb0ee", 60, 0.07947), ("d84338d4", 100, 0.08940)])
+def test_network_whose_rule_keeps_accounts_resumes_to_the_same_loss(homes, frozen, call, rounds, loss):
+    assert [result.loss for result in resume(homes, rounds)] == pytest.approx([loss] * 4, abs=1e-5)
     assert_one_certified_model(homes, frozen, call)
 
 

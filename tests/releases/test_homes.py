@@ -38,6 +38,7 @@ STEP_SIZES = {
     "8788f7f": 0.2,
     "5cfcf9a7": 0.1,
     "ec9eb0ee": 0.1,
+    "d84338d4": 0.1,
 }
 
 of_trimmed = pytest.mark.parametrize("release", ["ed30eb0", "8267d2e"])
@@ -69,24 +70,35 @@ def test_genesis_keeps_hash_and_meaning_when_it_is_saved_again(frozen, release):
     assert genesis.training.step_size == pytest.approx(STEP_SIZES[release])
 
 
-@pytest.mark.parametrize(("release", "network"), [("ed30eb0", None), ("8267d2e", None), ("ec9eb0ee", "trimmed")])
-def test_genesis_of_trimmed_that_names_no_rule_keeps_the_trimmed_mean(frozen):
-    assert [one.rule for one in Genesis.load(frozen / "genesis.json").resolved_recipe.exchanges] == ["trimmed-mean"]
+@pytest.mark.parametrize(
+    ("release", "network", "rule"),
+    [
+        ("ed30eb0", None, "trimmed-mean"),
+        ("8267d2e", None, "trimmed-mean"),
+        ("ec9eb0ee", "trimmed", "trimmed-mean"),
+        ("d84338d4", "rotated", "rotated-trimmed-mean"),
+        ("d84338d4", "adam", "remembering-huber-mean"),
+    ],
+)
+def test_genesis_keeps_the_default_rule_of_its_release(frozen, rule):
+    assert [one.rule for one in Genesis.load(frozen / "genesis.json").resolved_recipe.exchanges] == [rule]
 
 
-@pytest.mark.long
-@pytest.mark.parametrize(("release", "network"), [("ec9eb0ee", "trimmed")])
-def test_network_of_trimmed_on_a_task_of_its_own_resumes_to_its_end(homes):
+@pytest.mark.parametrize(
+    ("release", "network", "stopped", "steps", "loss"),
+    [("ec9eb0ee", "trimmed", 40, 200, 0.078), ("d84338d4", "rotated", 81, 400, 0.079)],
+)
+def test_network_of_trimmed_on_a_task_of_its_own_resumes_to_its_end(homes, stopped, steps, loss):
     """The order of arrivals decides which four vectors a step takes, and so the last digits of the loss."""
 
     async def work():
         nodes = [make(home) for home in homes]
-        assert [node.worker.model_step for node in nodes] == pytest.approx([40] * 5, abs=2)
+        assert [node.worker.model_step for node in nodes] == pytest.approx([stopped] * 5, abs=2)
         return nodes, await run_all(*nodes)
 
     for node, result in zip(*uvloop.run(work()), strict=True):
         assert "file unusable" not in dict(node._log.events)
-        assert (result.steps, result.failure, result.loss) == (200, None, pytest.approx(0.078, abs=0.005))
+        assert (result.steps, result.failure, result.loss) == (steps, None, pytest.approx(loss, abs=0.005))
 
 
 @pytest.mark.parametrize(("release", "network"), [("8788f7f", "shared")])

@@ -54,3 +54,12 @@ def test_old_run_whose_genesis_is_lost_asks_for_it(frozen, call):
     assert (code, f"copy it from a backup or a peer to {wanted}" in error) == (2, True)
     first.save(wanted)
     assert call("export", home.path, frozen / "out", "--run", 1)[0] == 0
+
+
+@pytest.mark.parametrize(("release", "network"), [("d84338d4", "failed")])
+def test_failed_run_still_shows_as_failed_with_its_cause(frozen, call):
+    (run,) = json.loads(call("runs", frozen / "a", "--json")[1])["runs"]
+    assert (run["state"], run["step"]) == ("failed", 20)
+    for command in (["status"], ["export", frozen / "out.safetensors"]):
+        _, out, error = call(command[0], frozen / "a", *command[1:])
+        assert "discarded 19 of 20 steps" in " ".join((out + error).split()), command
