@@ -22,6 +22,7 @@ from p2pnode.node.events import (
     GraceOver,
     Leave,
     Log,
+    PatienceOver,
     PauseReading,
     Received,
     RequestVector,
@@ -38,11 +39,12 @@ from p2pnode.node.events import (
 )
 from p2pnode.node.steps.step_engine import STALLED_LOOKS, STRAGGLERS_EVERY_S, StepEngine
 from p2pnode.protocols.change import Change, Decision
-from p2pnode.protocols.effects import Echo, Evidence, Hello, Proposal, ReportFault, Send, SendAll
+from p2pnode.protocols.effects import Aggregate, Echo, Evidence, Hello, Proposal, ReportFault, Send, SendAll
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import Slot
 from p2pnode.protocols.reconfiguration import Memory, Reconfiguration
 from p2pnode.protocols.steps.deferred import DEFERRED_MAX
+from p2pnode.protocols.steps.pace import FIRST_WAIT_S
 from p2pnode.protocols.steps.sequence import StepProtocol
 from p2pnode.protocols.steps.skipping import DOUBT_S
 from p2pnode.protocols.steps.stale_model import ModelAge
@@ -66,7 +68,8 @@ class Node:
     """Member 0 of a small network with signed echoes, and a manual clock."""
 
     def __init__(self, n=5, f=1, steps=8, first_step=0, staleness=0, sign_batch=list, changes=None, **options):
-        recipe = Recipe("test", (Exchange("model", "signed-echo", "median", (1,)),), staleness=staleness)
+        waits = {name: options.pop(name) for name in ("patience_s", "patience_max_s") if name in options}
+        recipe = Recipe("test", (Exchange("model", "signed-echo", "median", (1,)),), staleness=staleness, **waits)
         self.protocol = StepProtocol(party(n=n, f=f), recipe.step_plan(steps), first_step=first_step)
         self.vectors = VectorStore(1)
         self.scores = PeerScores(n, f, BAN_S, 3600.0)
@@ -129,6 +132,59 @@ def test_node_trains_then_proposes_to_all():
     proposed = one.propose()
     assert any(isinstance(action, SendAll) and isinstance(action.message, Proposal) for action in proposed)
     assert {action.to for action in proposed if isinstance(action, VectorSend)} == set(one.peers)
+
+
+# The wait for the last member. These tests check that each event reaches `Patience`, which has tests of its own.
+
+
+def deliver(node, *members):
+    """Gives the node the certified vectors of these members, and returns its actions."""
+    actions = []
+    for member in members:
+        header = of(member)
+        actions += node.handle(Received(member, Proposal(header)), Received(member, certificate(header, [1, 2, 3, 4])))
+        actions += node.bring(header)
+    return actions
+
+
+def aggregated(actions):
+    """Returns the members of each aggregate that these actions ask for."""
+    jobs = (action.job for action in actions if isinstance(action, Compute))
+    return [{member for member, _ in job.gathered.values} for job in jobs if isinstance(job, Aggregate)]
+
+
+@pytest.fixture
+def patient():
+    started = Node(patience_s=7.0)
+    started.start()
+    return started
+
+
+@pytest.mark.parametrize("event", [Disconnected(4), TimerExpired(PatienceOver(FIRST))], ids=["link", "timer"])
+def test_wait_for_the_last_member_ends_with_its_link_or_with_the_timer(patient, event):
+    actions = deliver(patient, 1, 2, 3)
+    assert (aggregated(actions), timers(actions, PatienceOver)) == ([], [SetTimer(PatienceOver(FIRST), 7.0)])
+    assert aggregated(patient.handle(Disconnected(3))) == []
+    assert aggregated(patient.handle(event)) == [{0, 1, 2, 3}]
+
+
+def test_node_does_not_wait_for_a_member_whose_link_was_lost(patient):
+    patient.handle(Disconnected(4))
+    assert aggregated(deliver(patient, 1, 2, 3)) == [{0, 1, 2, 3}]
+
+
+def test_node_waits_for_a_member_whose_link_is_back(patient):
+    patient.handle(Disconnected(4), Connected(4))
+    assert aggregated(deliver(patient, 1, 2, 3, 4)) == [{0, 1, 2, 3, 4}]
+
+
+def test_first_wait_grows_with_the_time_of_the_nodes_own_first_update():
+    one = Node(patience_max_s=600.0)
+    one.now = 100.0
+    one.handle(Started(), *map(Connected, one.peers))
+    one.now += 20.0
+    one.propose()
+    assert timers(deliver(one, 1, 2, 3), PatienceOver) == [SetTimer(PatienceOver(FIRST), FIRST_WAIT_S + 2 * 20.0)]
 
 
 # Echoes that are held back, to be signed together.
