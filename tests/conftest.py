@@ -43,7 +43,7 @@ built_once = cache(get_command)
 for module in lazy_commands.MODULES.values():
     import_module(module)
 
-pytest_plugins = ["tests.tiers"]
+pytest_plugins = ["tests.tiers", "tests.slowest_files"]
 
 settings.register_profile("explore", settings.get_profile("ci"), derandomize=False)
 

@@ -1,4 +1,4 @@
-"""Each test is in one tier, the quick tier has the tests of safety, and the scripts and CI run what they should."""
+"""Each test is in one tier, each change runs the tests of the promises, and the scripts and CI run what they should."""
 
 import ast
 import os
@@ -7,11 +7,13 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import yaml
 
-from tests.tiers import STARTED_FIRST, is_long_file
+from tests import slowest_files
+from tests.tiers import STARTED_FIRST, latest_tier, tier_of_file
 
 ROOT = Path(__file__).parents[1]
 
@@ -40,24 +42,42 @@ NEVER_LONG = (
 )
 """These files and functions below `tests/` guard the safety of a node. They run for each change, whatever they cost."""
 
+NEVER_NIGHTLY = (
+    "search/test_*.py",
+    "releases/test_*.py",
+    "fuzz/test_*.py",
+    "nodes/test_restarts.py",
+    "nodes/test_rounds.py",
+    "e2e/test_testnet.py",
+    "e2e/test_perturb.py::test_nodes_recover_from_every_fault_in_the_file",
+    "e2e/test_tutorials.py",
+    "e2e/test_machines.py",
+    "e2e/test_hospitals.py",
+    "e2e/test_consortium.py",
+)
+"""These guard the other promises: they search states, open earlier releases, crash nodes, and follow the tutorials."""
+
 
 def functions_in(file):
-    """Returns for each test function of the file whether it is quick. It may have further cases that are long."""
-    return {
-        node.name: not is_long_file(file) and "pytest.mark.long" not in map(ast.unparse, node.decorator_list)
-        for node in ast.parse(file.read_text("utf-8")).body
-        if isinstance(node, ast.FunctionDef) and node.name.startswith("test_")
-    }
+    """Returns the tier of each test function of the file. It may have further cases in a later tier."""
+
+    def tier(function):
+        markers = (ast.unparse(one).removeprefix("pytest.mark.") for one in function.decorator_list)
+        return latest_tier({tier_of_file(file), *markers})
+
+    nodes = ast.parse(file.read_text("utf-8")).body
+    return {one.name: tier(one) for one in nodes if isinstance(one, ast.FunctionDef) and one.name.startswith("test_")}
 
 
-@pytest.mark.parametrize("tests", NEVER_LONG)
-def test_quick_tier_has_the_tests_of_safety(tests):
+@pytest.mark.parametrize("tests", [*NEVER_LONG, *NEVER_NIGHTLY])
+def test_tests_of_safety_are_quick_and_those_of_other_promises_run_for_each_change(tests):
+    allowed = {"quick"} if tests in NEVER_LONG else {"quick", "long"}
     pattern, _, function = tests.partition("::")
     files = list(ROOT.glob(f"tests/{pattern}"))
     assert files
     for file in files:
-        is_quick = functions_in(file)
-        assert [name for name in ([function] if function else is_quick) if not is_quick[name]] == [], file
+        tiers = functions_in(file)
+        assert [name for name in ([function] if function else tiers) if tiers[name] not in allowed] == [], file
 
 
 def test_quick_tier_has_tests_of_every_package():
@@ -65,7 +85,7 @@ def test_quick_tier_has_tests_of_every_package():
     folders = {file.parent for file in ROOT.glob("tests/p2pnode/**/test_*.py")} | {ROOT / "tests/benchmarks"}
     folders.remove(ROOT / "tests/p2pnode/node/final_weights")  # all its tests load Transformers
     for folder in folders:
-        assert any(any(functions_in(file).values()) for file in folder.glob("test_*.py")), folder
+        assert any("quick" in functions_in(file).values() for file in folder.glob("test_*.py")), folder
 
 
 def test_paths_that_start_first_exist():
@@ -75,13 +95,22 @@ def test_paths_that_start_first_exist():
 PROJECT = {
     "pytest.ini": "[pytest]\ntestpaths = tests",
     "tests/a/test_a.py": "import pytest\ndef test_plain(): pass\n@pytest.mark.long\ndef test_marked(): pass",
-    "tests/e2e/test_b.py": "import pytest\npytestmark = pytest.mark.long\nprint('imported')\ndef test_file(): pass",
+    "tests/e2e/test_b.py": "import pytest\npytestmark = pytest.mark.long\nprint('imported')\ndef test_file(): pass\n"
+    "@pytest.mark.parametrize('seed', [1, pytest.param(2, marks=pytest.mark.nightly)])\ndef test_seed(seed): pass",
+    "tests/test_c.py": "import pytest\npytestmark = [pytest.mark.nightly]\nprint('heavy')\n"
+    "@pytest.mark.long\ndef test_both(): pass",
 }
 
 
 @pytest.mark.parametrize(
     ("arguments", "names"),
-    [("", "plain"), ("--long", "file marked"), ("tests", "file plain marked"), ("--quick tests", "plain")],
+    [
+        ("", "plain"),
+        ("--long", "file seed[1] marked"),
+        ("--nightly", "seed[2] both"),
+        ("tests", "file seed[1] seed[2] plain marked both"),
+        ("--quick tests", "plain"),
+    ],
 )
 def test_markers_choose_the_tests_and_the_longest_files_start_first(tmp_path, arguments, names):
     for name, text in PROJECT.items():
@@ -91,14 +120,32 @@ def test_markers_choose_the_tests_and_the_longest_files_start_first(tmp_path, ar
     command = [sys.executable, "-m", "pytest", "--disable-plugin-autoload", "-srp", *arguments.split()]
     out = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True).stdout
     assert re.findall(r"^PASSED \S+::test_(\S+)", out, re.MULTILINE) == names.split()
-    assert ("imported" in out) == ("file" in names)
+    assert ("imported" in out, "heavy" in out) == ("seed" in names, "both" in names)
 
 
-def test_github_runs_both_tiers_for_every_push():
+def test_slowest_files_are_listed_with_the_time_of_their_fixtures(monkeypatch):
+    def report(test, when, seconds):
+        return pytest.TestReport(test, (test, 0, ""), {}, "passed", None, when, duration=seconds)
+
+    calls = [report("a.py::one", "call", 1), report("b.py::one", "call", 3), report("c.py::one", "call", 1)]
+    terminal = Mock(stats={"passed": calls, "": [report("c.py::two", "setup", 5)], "warnings": [object()]})
+    monkeypatch.setattr(slowest_files, "LISTED", 2)
+    slowest_files.pytest_terminal_summary(terminal)
+    assert [" ".join(call.args[0].split()) for call in terminal.line.mock_calls] == [
+        "6 s 60.0 % c.py",
+        "3 s 30.0 % b.py",
+    ]
+
+
+def test_github_runs_two_tiers_for_every_push_and_all_checks_each_night_and_for_a_release():
     workflow = yaml.load((ROOT / ".github/workflows/test.yml").read_text(), yaml.BaseLoader)
     assert not workflow["on"]["push"], "no filter leaves out a branch or a path"
     commands = [step.get("run") for step in workflow["jobs"]["test"]["steps"]]
     assert commands[-2:] == ["scripts/test", "scripts/test --long"]
+    everything = workflow["jobs"]["all"]
+    assert everything["steps"][-1]["run"] == ".ci/run --all"
+    assert workflow["on"]["schedule"][0]["cron"].endswith(" * * *")
+    assert {"github.event_name == 'schedule'", "github.ref_type == 'tag'"} <= set(everything["if"].split(" || "))
 
 
 LINTERS = ["lint-imports", "mypy", "ruff check", "ruff format --check"]
@@ -114,6 +161,7 @@ QUICK = "python -m pytest --numprocesses=2"
         ("--ignore tests/test_a.py", [*LINTERS, f"{QUICK} --ignore tests/test_a.py"]),
         ("--deselect tests/test_a.py::test_b", [*LINTERS, f"{QUICK} --deselect tests/test_a.py::test_b"]),
         ("--quick", [*LINTERS, f"{QUICK} --quick"]),
+        ("--nightly", ["python -m pytest --nightly"]),
         ("--long -x", ["python -m pytest --long -x"]),
         ("-x tests/test_a.py::test_b", ["python -m pytest --numprocesses=0 -x tests/test_a.py::test_b"]),
         ("./tests/test_a.py --quick", ["python -m pytest --numprocesses=0 ./tests/test_a.py --quick"]),
@@ -133,23 +181,38 @@ def test_script_runs_what_its_arguments_ask_for(tmp_path, arguments, calls):
     assert sorted((tmp_path / "calls").read_text().splitlines()) == sorted(calls)
 
 
-@pytest.mark.parametrize("failing", ["", "scripts/test --long", "scripts/soak", "scripts/venv"])
-def test_ci_runs_both_tiers_and_every_job_and_reports_each_failure(tmp_path, failing):
-    stub = '#!/bin/sh\necho "$0 $*" >> calls\n[ -z "$FAILING" ] || [ "${FAILING#* }" != "$1" -a "$FAILING" != "$0" ]\n'
+TIER_JOBS = ["scripts/test -x", "scripts/test --long -x", "scripts/test --nightly -x"]
+EACH_CHANGE = {*TIER_JOBS[:2], ".ci/workflows"}
+ALL_JOBS = {*EACH_CHANGE, *TIER_JOBS, "scripts/soak states", "scripts/devices", ".ci/containers", ".ci/floors"}
+
+
+@pytest.mark.parametrize(
+    ("arguments", "failing", "jobs"),
+    [
+        ("-x", "", EACH_CHANGE),
+        ("-x", ".ci/workflows", EACH_CHANGE),
+        ("-x", "scripts/test --long -x", EACH_CHANGE),
+        ("-x --all", "", ALL_JOBS),
+        ("--all -x", "scripts/venv dev,ray", set()),
+        ("--all -x", "scripts/test -x", {"scripts/test -x"}),
+        *(("--all -x", job, ALL_JOBS) for job in sorted(ALL_JOBS - {"scripts/test -x"})),
+    ],
+)
+def test_ci_begins_with_the_quick_checks_and_reports_each_failure(tmp_path, arguments, failing, jobs):
+    stub = """#!/bin/sh
+    call=$(echo "$0" "$@" | sed 's/ -p tests.skips --listed-skips-only//')
+    echo "$call" >> calls
+    [ "$call" != "$FAILING" ]
+    """
     scripts = [f"scripts/{name}" for name in ("venv", "docs", "test", "soak", "devices")]
     for name in (*scripts, ".ci/tools", ".ci/containers", ".ci/floors", ".ci/workflows", ".venv/a"):
         (program := tmp_path / name).parent.mkdir(exist_ok=True)
         program.write_text(stub)
         program.chmod(0o755)
-    shutil.copy(ROOT / ".ci/run", tmp_path / ".ci")
-    environment = os.environ | {"FAILING": failing}
-    done = subprocess.run([tmp_path / ".ci/run", "-x"], env=environment, capture_output=True, text=True, check=False)
+    command = [shutil.copy(ROOT / ".ci/run", tmp_path / ".ci"), *arguments.split()]
+    done = subprocess.run(command, env=os.environ | {"FAILING": failing}, capture_output=True, text=True, check=False)
     assert done.returncode == done.stdout.count("FAILED") == bool(failing)
     assert re.search(r"^ +\d+  libraries", done.stdout, re.MULTILINE)
-    calls = [line.strip() for line in (tmp_path / "calls").read_text().splitlines()]
-    tiers = [("--long" in call, call.endswith("-x")) for call in calls if call.startswith("scripts/test")]
-    if failing == "scripts/venv":
-        assert tiers == []
-    else:
-        assert tiers == [(True, True), (False, True)]
-        assert {"scripts/soak states", ".ci/containers", ".ci/floors", ".ci/workflows"} <= set(calls)
+    ran = [call for call in (tmp_path / "calls").read_text().splitlines() if call in ALL_JOBS]
+    assert sorted(ran) == sorted(jobs)
+    assert ran[:1] in ([], TIER_JOBS[:1])

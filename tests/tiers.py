@@ -1,8 +1,8 @@
-"""A pytest plugin that divides the tests into two tiers, by the marker `long`.
+"""A pytest plugin that divides the tests into three tiers, by the markers `long` and `nightly`.
 
-`scripts/test` runs the tests without this marker, and `scripts/test --long` runs those with it. A path selects all its
-tests, unless `--quick` or `--long` names a tier. `CONTRIBUTING.md` says which tests belong where, and
-`tests/test_tiers.py` keeps the tests of safety in the quick tier.
+`scripts/test` runs the tests without these markers, and `--long` and `--nightly` run the other tiers. A test
+with both markers is nightly. A path selects all its tests, unless an option names a tier. `CONTRIBUTING.md` says which
+tests belong where, and `tests/test_tiers.py` keeps the tests that guard a promise in the first two tiers.
 """
 
 import random
@@ -18,6 +18,7 @@ STARTED_FIRST = (
     "tests/stories/",
     "tests/releases/",
     "tests/search/",
+    "tests/benchmarks/papers/",
     "tests/p2pnode/testbed/experiments/",
     "tests/p2pnode/sitedata/",
     "tests/p2pnode/cli/",
@@ -32,41 +33,49 @@ STARTED_FIRST = (
 )
 """These paths have the longest files. They start in this order, so that no process is left to work alone at the end."""
 
-_MARKS_THE_FILE = re.compile(r"^pytestmark = .*pytest\.mark\.long\b", re.MULTILINE)
+TIERS = "quick", "long", "nightly"
+
+_MARKS_OF_FILE = re.compile(r"^pytestmark = .*", re.MULTILINE)
+
+
+def latest_tier(markers):
+    """Returns the tier of a test that has the markers of these names."""
+    return next((tier for tier in reversed(TIERS) if tier in markers), "quick")
 
 
 @cache
-def is_long_file(path):
-    """Returns whether the file marks all its tests as long, without importing it."""
-    return bool(_MARKS_THE_FILE.search(path.read_text("utf-8")))
+def tier_of_file(path):
+    """Returns the earliest tier in which the file can have tests, without importing it."""
+    marks = " ".join(_MARKS_OF_FILE.findall(path.read_text("utf-8")))
+    return latest_tier(re.findall(r"pytest\.mark\.(\w+)", marks))
 
 
 def tier_of(item):
-    return "long" if item.get_closest_marker("long") or is_long_file(item.path) else "quick"
+    return latest_tier({tier_of_file(item.path), *(marker.name for marker in item.iter_markers())})
 
 
 def chosen_tier(config):
-    """Returns the tier that this run is limited to, or None if it runs both."""
-    if config.getoption("long"):
-        return "long"
-    return "quick" if config.getoption("quick") or not config.getoption("file_or_dir") else None
+    """Returns the tier that this run is limited to, or None if it runs all."""
+    default = None if config.getoption("file_or_dir") else "quick"
+    return next(filter(config.getoption, TIERS), default)
 
 
 def pytest_addoption(parser):
-    parser.addoption("--quick", action="store_true", help="leave out the long tests, also at the given paths")
-    parser.addoption("--long", action="store_true", help="run only the long tests")
+    for tier in TIERS:
+        parser.addoption(f"--{tier}", action="store_true", help=f"run only the {tier} tests, also at the given paths")
 
 
 def pytest_configure(config):
-    config.addinivalue_line("markers", "long: `scripts/test --long` runs this test, and `scripts/test` does not")
-    if config.getoption("quick") and config.getoption("long"):
-        raise pytest.UsageError("--quick and --long exclude each other. To run all tests, name the folder `tests`.")
+    for tier in TIERS[1:]:
+        config.addinivalue_line("markers", f"{tier}: `scripts/test --{tier}` runs this test")
+    if len(given := [f"--{tier}" for tier in TIERS if config.getoption(tier)]) > 1:
+        raise pytest.UsageError(f"{' and '.join(given)} exclude each other. To run all tests, name the folder `tests`.")
 
 
 def pytest_ignore_collect(collection_path, config):
-    """The quick tier does not even import a long file, since some of them load large libraries."""
-    if chosen_tier(config) == "quick" and collection_path.match("test_*.py") and is_long_file(collection_path):
-        return True
+    """A tier does not even import the files of a later one, since some of them load large libraries."""
+    if (tier := chosen_tier(config)) and collection_path.match("test_*.py"):
+        return TIERS.index(tier_of_file(collection_path)) > TIERS.index(tier) or None
     return None
 
 

@@ -16,7 +16,7 @@ SITES = {"a": 1, "b": 2, "c": 3, "d": 4}
 
 
 @needs_nat
-@pytest.mark.parametrize("meeting", ["relay", "open member"])
+@pytest.mark.parametrize("meeting", ["relay", pytest.param("open member", marks=pytest.mark.nightly)])
 def test_two_commands_at_each_site_give_a_certified_model_and_two_more_the_next(forks, tmp_path, meeting):
     for name, number in SITES.items():
         write_table(tmp_path / f"{name}.csv", number)

@@ -86,6 +86,7 @@ def test_own_attack_ruins_a_mean(call):
     assert json.loads(out)["accuracy_min"] < 0.5
 
 
+@pytest.mark.nightly
 def test_own_rule_is_listed_and_aggregates_once_installed(tmp_path):
     """The files are those of `pip install`."""
     project = tomllib.loads((ROOT / "examples/own_rule/pyproject.toml").read_text())["project"]

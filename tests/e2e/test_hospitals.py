@@ -85,7 +85,8 @@ def test_training_and_use_of_the_model(call, warm, capsys):
     schema = re.sub(r'(name = "(chol|trestbps)"\n)(indicator.*\n)?', r'\1missing = ["0"]\nindicator = true\n', schema)
     Path("heart.toml").write_text(re.sub(r'.*\nname = "ca"\n(.+\n)*', "", schema))
 
-    summary = output(*typed("docs/train/tables.md", "testnet"), "--stall=240")
+    # The fit ends by itself. `--steps` shortens the MLP that each site then trains for comparison.
+    summary = output(*typed("docs/train/tables.md", "testnet"), "--stall=240", "--steps=24")
     assert_quoted("docs/train/tables.md", "worth joining", summary, r"(?m) (–.*|not measurably|yes) *$")
     verdicts = r"(?m) (–|\S+ to \S+) +(yes|no|–) *$|^cp = .* without .*"
     assert_quoted("docs/train/tables.md", "Adjusted odds", output("estimates", "runs/heart"), verdicts)

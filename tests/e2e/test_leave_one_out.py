@@ -75,6 +75,7 @@ def test_site_that_is_killed_in_the_third_run_comes_back_and_has_the_whole_set(t
     assert rest == [first] * 3
 
 
+@pytest.mark.nightly
 def test_site_learns_that_the_model_without_a_harmful_member_is_better(tmp_path, start, call):
     homes = four_sites(tmp_path, 4, {"rule": "mean", "local_steps": 10}, start_wait_s=100.0, shutdown_grace_s=0.0)
     attacker = start("run", homes[3].path, "--attack", "ipm=10")
@@ -91,6 +92,7 @@ def test_site_learns_that_the_model_without_a_harmful_member_is_better(tmp_path,
     assert (page.index("prefer the model without") < page.index("<main"), str(tmp_path) in page) == (True, False)
 
 
+@pytest.mark.nightly
 def test_site_that_was_away_for_a_whole_run_and_its_change_follows_its_peers(tmp_path, start, call):
     homes = four_sites(tmp_path, 1, {"patience": 1.0}, shutdown_grace_s=0.0)
     uvloop.run(run_homes(homes[:3]))
@@ -110,6 +112,7 @@ def test_site_that_was_away_for_a_whole_run_and_its_change_follows_its_peers(tmp
     assert (len(whole), own) == (5, {name: model for name, model in whole.items() if name})
 
 
+@pytest.mark.nightly
 def test_site_that_has_begun_the_set_returns_for_a_late_change_and_counts_in_the_new_set(tmp_path, start, call):
     homes = four_sites(tmp_path, 1, shutdown_grace_s=0.5)
     uvloop.run(run_homes(homes))
@@ -179,6 +182,7 @@ def test_removed_site_ends_after_its_usual_grace_and_begins_no_further_run(tmp_p
     assert (removed.move_on(), is_due(removed.home)) == (False, False)
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("warm")
 def test_finished_script_gets_its_set_by_one_approval_and_keeps_its_own_results(tmp_path, start):
     (tmp_path / "train.py").write_text(SCRIPT)

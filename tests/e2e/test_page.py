@@ -282,6 +282,7 @@ def test_hanging_node_does_not_delay_the_page(browser, tmp_path, monkeypatch, wi
     asyncio.run(work())
 
 
+@pytest.mark.nightly
 def test_no_text_is_cut_off_with_64_members_of_which_10_are_proven(browser):
     async def work(page, server, node):
         await page.js("document.querySelectorAll('details').forEach(one => one.open = true)")
@@ -299,6 +300,7 @@ def test_no_text_is_cut_off_with_64_members_of_which_10_are_proven(browser):
     looking(browser, work, node)
 
 
+@pytest.mark.nightly
 def test_controls_change_the_view(browser):
     async def work(page, server, node):
         assert await page.js("document.querySelector('#distance').data[1].x.length") == 60
@@ -346,6 +348,7 @@ def test_answer_that_arrives_after_a_pause_does_not_hide_it(browser, without_plo
     looking(browser, work, Node())
 
 
+@pytest.mark.nightly
 def test_unexamined_steps_are_left_out(browser):
     async def work(page, server, node):
         assert await page.js("document.querySelector('#distance').data[1].x") == list(range(0, 30, 3))
@@ -403,6 +406,7 @@ def test_page_contacts_only_its_own_server(browser):
     looking(browser, work)
 
 
+@pytest.mark.nightly
 def test_lost_connection_is_shown_until_the_node_answers_again(browser):
     async def work(page, server, node):
         await server.stop()
@@ -468,6 +472,7 @@ CONTRAST = """
 """
 
 
+@pytest.mark.nightly
 def test_text_has_enough_contrast_and_the_peer_table_fits_common_screens(browser):
     async def work(page, server, node):
         for scheme in ("light", "dark"):
@@ -487,6 +492,7 @@ def test_text_has_enough_contrast_and_the_peer_table_fits_common_screens(browser
     looking(browser, work)
 
 
+@pytest.mark.nightly
 def test_page_is_accessible_by_screen_reader_and_keyboard(browser):
     async def work(page, server, node):
         assert await page.js("document.documentElement.lang") == "en"
@@ -529,6 +535,7 @@ def test_tables_remain_without_plotly(browser, monkeypatch):
     looking(browser, work)
 
 
+@pytest.mark.nightly
 def test_testnet_page_shows_every_node_and_its_view(browser, tmp_path, warm):
     async def work():
         served, views = {name: Node() for name in NAMES[:2]}, []

@@ -176,6 +176,7 @@ def test_training_outlasts_a_stranger_idle_connections_and_a_killed_relay(nat, t
         assert not any(one.url.token in shown for one in relays)
 
 
+@pytest.mark.nightly
 @needs_nat
 def test_training_outlasts_a_relay_that_passes_heartbeats_but_no_vectors(nat, tmp_path):
     with meddling_relay(nat) as one, meddling_relay(nat) as other:
@@ -215,6 +216,7 @@ def test_relay_that_changes_replays_and_swaps_bytes_changes_no_model(nat, tmp_pa
     assert model(homes[0]).tobytes() == model(direct[0]).tobytes()
 
 
+@pytest.mark.nightly
 def test_member_joins_and_fetches_the_state_through_a_relay_and_all_move_to_another(tmp_path):
     async def work():
         async with relaying() as first, relaying() as second:

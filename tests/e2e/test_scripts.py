@@ -78,6 +78,7 @@ def torchrun(folder):
             site.terminate()
 
 
+@pytest.mark.nightly
 def test_member_of_two_ranks_learns_with_three_others_is_killed_and_comes_back(tmp_path, warm):
     model, rounds, allowed = a_model(), [0, 0, 0], [5]
     homes = homes_for(model, tmp_path, 4, 1, rounds=16, patience=PATIENCE_S, overlap=True)

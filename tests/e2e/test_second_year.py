@@ -17,7 +17,7 @@ from tests.nat import Nat, needs_nat
 from tests.quotations import form
 from tests.test_docs import ROOT
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.nightly
 
 
 PAGE = ROOT / "docs" / "operate" / "members.md"

@@ -5,7 +5,7 @@ import pytest
 from tests.e2e.unlike_machines import NETWORKS, X86, faults, run_network
 from tests.machines import needs_avx2
 
-pytestmark = [pytest.mark.long, needs_avx2]
+pytestmark = [pytest.mark.nightly, needs_avx2]
 
 STEPS = 3
 

@@ -16,7 +16,7 @@ from tests.exports.models import Case
 from tests.own_code import modules_as_before  # noqa: F401
 from tests.raising import raises
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.nightly
 
 
 REFUSED = "refused: export.folder-unsupported"

@@ -35,6 +35,7 @@ def test_model_is_the_same_whatever_the_left_out_site_has_or_sends(tmp_path, cas
     assert {found[one].sent for one in behaviours} == {ROUNDS}
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("case", "kind"), [(TABLE, OPENING), (TABLE, TRAINING), (TASK, CLOSING)], ids=["statistics", "updates", "BatchNorm"]
 )

@@ -119,6 +119,7 @@ def test_without_a_quorum_only_the_absent_members_are_missing(tmp_path):
     assert reason == "3 of 4 members that are waited for are here"
 
 
+@pytest.mark.nightly
 @of_both_engines
 def test_dashboard_shows_the_silent_member_as_late(tmp_path, recipe):
     async def work(browser):

@@ -5,7 +5,7 @@ import pytest
 from tests.oracle.empty import Case, judge
 from tests.oracle.verdicts import EQUAL, WEIGHED
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.nightly
 
 
 @pytest.mark.parametrize(

@@ -23,7 +23,7 @@ from tests.sharded_trainers import (
     train_batchnorm,
 )
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.nightly
 
 
 BEST = {"rounds": 8, "scoring": {"score_every": 1, "keep_best": True, "stop_after": 2}}

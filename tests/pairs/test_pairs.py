@@ -42,6 +42,7 @@ def test_every_option_of_the_testnet_is_varied_or_has_a_reason():
     assert flags == set(map(flag, known))
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", KINDS)
 def test_each_setting_and_some_pairs_are_accepted_or_truly_refused(creation, kind):
     alone = [creation.completed(row_of(kind, recipe, one)) for recipe in RECIPES for one in named(*OPTIONS)]
@@ -52,6 +53,7 @@ def test_each_setting_and_some_pairs_are_accepted_or_truly_refused(creation, kin
     assert any(len(chosen) == 2 for chosen in pairs)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("kind", "recipe", "names"),
     [

@@ -77,6 +77,7 @@ def lowers_f_without_a_proof(patch):
     patch.setattr(changes, "_require_same_trust", as_if_all_had_lied)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("mutate", "make_sweep", "guarantee", "first"),
     [

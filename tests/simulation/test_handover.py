@@ -56,7 +56,7 @@ def stalls(kind, seed):
     return False
 
 
-@pytest.mark.long
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("kind", "first", "fault"),
     [

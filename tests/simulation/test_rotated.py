@@ -19,7 +19,7 @@ def broken(seeds, recipe="trimmed", nodes=5, f=1, **options):
     return [str(one.found) for seed in seeds for one in run_one(sweep.checked(), seed).broken]
 
 
-@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 22), marks=pytest.mark.long)], ids=str)
+@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 22), marks=pytest.mark.nightly)], ids=str)
 @pytest.mark.parametrize(
     "settings",
     [

@@ -23,7 +23,9 @@ def run(seeds, attacks=ROUND_ATTACKS_IN_TURN, schedules=ALL_SCHEDULES, nodes=4, 
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("nodes", "f", "steps", "every"), [(4, 1, 4, 1), (7, 2, 3, 23)])
+@pytest.mark.parametrize(
+    ("nodes", "f", "steps", "every"), [(4, 1, 4, 5), (7, 2, 3, 23), pytest.param(4, 1, 4, 1, marks=pytest.mark.nightly)]
+)
 def test_rounds_keep_their_guarantees_under_all_attacks_and_schedules(nodes, f, steps, every):
     combinations = len(ROUND_ATTACKS_IN_TURN) * len(ALL_SCHEDULES)
     drawn = {"placements": PLACEMENTS_IN_TURN, "parameters": PARAMETERS_IN_TURN}

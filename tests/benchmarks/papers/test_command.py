@@ -13,7 +13,7 @@ from benchmarks.papers.runs import FOLDER, ROOT, Paper, settings_of
 from p2pnode.errors import ConfigError
 from tests.quotations import assert_quoted
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.nightly
 
 FILES = sorted(FOLDER.glob("*.toml"))
 

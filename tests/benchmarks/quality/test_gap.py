@@ -40,6 +40,7 @@ def results_of(**columns):
     return known
 
 
+@pytest.mark.nightly
 def test_real_nodes_with_adam_close_most_of_the_gap_only_with_gradient_weighting(quality, warm):
     (row,) = quality(f"--workloads={OWN_WORDS}", "--seed=2", "--columns=alone,pooled,unweighted,default")
     assert row["alone"] < 0.25

@@ -2,7 +2,7 @@ import pytest
 
 from benchmarks.quality import weighting_cost  # noqa: F401  registers its command
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.nightly
 
 
 def test_weighted_round_sends_the_sizes_beside_the_update(bench, warm):

@@ -4,7 +4,7 @@ import pytest
 
 from benchmarks.speed import relay  # noqa: F401  registers its commands
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.nightly
 
 
 @pytest.mark.skipif(shutil.which("socat") is None, reason="needs socat")

@@ -19,6 +19,7 @@ print(json.dumps([dataclasses.asdict(row) for row in rows]))
 """It runs in a process of its own, because the nodes are forks, and a test's process has threads."""
 
 
+@pytest.mark.nightly
 def test_real_nodes_of_guanyu_learn_and_send_three_vectors_for_one(warm):
     done = subprocess.run([sys.executable, "-c", RUN], stdout=subprocess.PIPE, check=True, timeout=300)
     plain, guanyu = json.loads(done.stdout)

@@ -12,6 +12,7 @@ IN_FLIGHT = 2 / (STEPS - 1)
 """The count begins and ends with a step. At each end, at most one step's messages are still on their way."""
 
 
+@pytest.mark.nightly
 def test_cost_of_a_real_node_matches_the_formulas(bench, monkeypatch):
     """The bounds hold for any order of arrivals. The simulator checks the formulas exactly, in `test_cost.py`."""
     monkeypatch.setitem(scale.STEPS, scale.QUICK_D, STEPS)

@@ -106,7 +106,7 @@ def test_accepted_recipes_are_live(name):
                     assert all(rounds >= 1 for exchange in recipe.exchanges for rounds in exchange.rounds)
 
 
-@pytest.mark.long
+@pytest.mark.nightly
 @pytest.mark.parametrize("broadcast", BROADCASTS)
 @pytest.mark.parametrize("rule", MODEL_RULES)
 def test_sub_rounds_of_the_largest_network_fit_two_bytes(broadcast, rule):

@@ -15,7 +15,7 @@ from p2pnode.sitedata.statistics import Scaler
 from p2pnode.training.datasets.samples import Samples
 from tests.raising import raises
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.nightly
 
 
 FEATURES = torch.randn(5, 2, generator=torch.Generator().manual_seed(0))

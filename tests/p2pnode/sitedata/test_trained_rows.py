@@ -97,7 +97,7 @@ HARMLESS = ("columns", "add", "sort", "reorder", "smaller")
 OTHERS = ("larger", "group", "edit", "new column", "remove", "test table", "one table")
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(one, marks=pytest.mark.nightly) for one in range(4, 12))])
 def test_shared_score_is_never_of_a_row_that_a_run_trained_on(life, seed):
     draw, table, test, schema, trained, harmless = random.Random(seed), EVERYONE[:200], None, {}, set(), True
     for number in range(7):

@@ -56,7 +56,7 @@ def test_search_finds_a_driver_that_takes_a_decision_without_verifying_it(monkey
     assert any("no quorum has decided" in broken(seed) for seed in range(7, 27))
 
 
-@pytest.mark.long
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("mutate", "found", "first"),
     [

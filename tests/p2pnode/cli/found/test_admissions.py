@@ -18,6 +18,7 @@ def proposal_of(command):
     return command.ends().wait_for(r"members approve HOME (\w+)")[1]
 
 
+@pytest.mark.nightly
 def test_finished_run_with_masks_goes_on_with_an_invited_site_at_a_moved_relay(sites):
     relay, url = sites.open_relay()
     sites.found("abc", f"--relay={url}", "--secure-aggregation", "--keep-best")

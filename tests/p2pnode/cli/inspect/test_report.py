@@ -146,6 +146,7 @@ def test_folder_without_results_is_rejected_with_a_remedy(tmp_path):
         report.write(an_experiment(tmp_path / "run"), tmp_path / "none" / "x.html")
 
 
+@pytest.mark.nightly
 def test_report_renders_without_network_requests(tmp_path):
     (tmp_path / "chromium").mkdir()
     files = [report.write(make(tmp_path / make.__name__)) for make in (a_testnet, an_experiment)]

@@ -138,6 +138,7 @@ def unequal(rng, site, size):
     return {"marker": rng.normal(size=size) + ill, "ill": ill}
 
 
+@pytest.mark.nightly
 def test_unequal_sites_get_the_risks_of_a_pooled_analysis(tables, done, tmp_path):
     from sklearn.linear_model import LogisticRegression
 

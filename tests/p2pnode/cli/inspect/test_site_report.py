@@ -126,6 +126,7 @@ def test_report_opens_with_the_result_and_needs_no_script(returned):
     assert (places[0], places) == (0, sorted(places))
 
 
+@pytest.mark.nightly
 def test_browser_shows_every_part(homes, returned, tmp_path):
     result = json.loads(homes[0].result.read_text())
     result["scores"]["final"]["sites"]["node1"]["metrics"]["constructor"] = 1.0  # every object of a script has one

@@ -33,6 +33,7 @@ def test_experiment_writes_plots_and_prints_a_table_or_json(call, learned, tmp_p
     assert result["plots"] == ["runs/rules/heatmap.png", "runs/rules/curves.png"]
 
 
+@pytest.mark.nightly
 def test_worst_attack_is_printed_as_an_option_that_gives_the_same_score(call, monkeypatch, tmp_path):
     monkeypatch.setattr("p2pnode.testbed.attacks.aiming.worst.ON_VECTORS", ("alie", "false-labels", "nan"))
     settings = 'name = "x"\n[base]\nnodes = 5\nbyzantine = 1\nsteps = 2\nattack = "{}"\n'

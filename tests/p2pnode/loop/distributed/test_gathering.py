@@ -22,7 +22,7 @@ from tests.sharded_loops import (
     validate_undeclared,
 )
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.nightly
 
 
 def network(folder, script, nodes=2, **settings):

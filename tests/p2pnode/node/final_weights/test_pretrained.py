@@ -107,6 +107,7 @@ def test_files_follow_the_trainable_parameters_and_from_pretrained_loads_the_fol
         torch.testing.assert_close(loaded.eval()(TOKENS).logits, module(TOKENS).logits)
 
 
+@pytest.mark.nightly
 def test_export_after_fit_loads_strictly_unless_it_is_compact(code, tmp_path, monkeypatch):
     monkeypatch.setattr("p2pnode.training.parameters.pretrained_files._SMALL_BYTES", 2**20)
     _, (home,) = found_own(tmp_path / "net", 1, task := f"{code}:task")

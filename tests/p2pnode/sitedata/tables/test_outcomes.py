@@ -109,6 +109,7 @@ def test_unlike_sites_reach_the_estimate_of_their_pooled_rows(init, table, optio
         assert age.odds_ratio is None
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("table", "options", "measure"), [(survival, COX, "C-index"), (counts, POISSON, "deviance")])
 def test_sites_and_testnet_compare_by_the_outcomes_own_measure(init, table, options, measure):
     homes = init([table(0), table(1, 800)], *options, "--steps=2", "--local-steps=20")

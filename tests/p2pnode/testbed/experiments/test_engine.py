@@ -122,6 +122,7 @@ def test_an_interrupted_experiment_continues_to_the_same_result(tmp_path):
     assert finished(again) == len(plan.trials) - 5
 
 
+@pytest.mark.nightly
 def test_a_killed_experiment_continues_to_the_same_result(tmp_path):
     plan = experiment(tmp_path)
     script = (

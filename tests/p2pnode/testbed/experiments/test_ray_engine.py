@@ -10,7 +10,7 @@ from tests.machines import needs_hosts
 from tests.raising import raises
 from tests.trials import experiment, learned
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.nightly
 
 
 @pytest.mark.parametrize(

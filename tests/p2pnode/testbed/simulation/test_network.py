@@ -58,7 +58,7 @@ def digests():
     ]
 
 
-@pytest.mark.long
+@pytest.mark.nightly
 def test_trace_does_not_depend_on_the_hash_seed():
     script = "from tests.p2pnode.testbed.simulation.test_network import digests; print('\\n'.join(digests()))"
     other = subprocess.run(

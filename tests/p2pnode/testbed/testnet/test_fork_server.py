@@ -145,6 +145,7 @@ ends = p2pnode.task(nn.Identity, lambda: [][Records()[1]], nn.CrossEntropyLoss()
 """
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("modules_as_before")
 @pytest.mark.parametrize(
     ("name", "shared", "report"),

@@ -308,6 +308,7 @@ def test_model_with_empty_shards_has_the_sizes_and_writes_of_the_unsharded_one(p
     assert_reads_as_unsharded(places[4,], shapes, [[Shard(0)]] * 2, written=1)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(20))
 def test_any_layout_has_the_sizes_and_writes_of_the_unsharded_model(places, seed):
     draw = random.Random(seed)

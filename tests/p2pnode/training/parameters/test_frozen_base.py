@@ -46,6 +46,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.nightly
 def test_site_on_another_processor_starts_with_the_founders_bits(tmp_path, monkeypatch):
     monkeypatch.setattr(weights, "_SAVING_MIN", 1)
     initial_weights.save_pretrained(tmp_path)
@@ -67,6 +68,7 @@ def test_site_on_another_processor_starts_with_the_founders_bits(tmp_path, monke
     assert not any(computed in site["built"].values() for site in sites), "the processors must round differently"
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("source", ["--task={}:model", f"-- {sys.executable} {{}}"], ids=["task", "script"])
 def test_large_base_of_an_unknown_file_stays_and_a_computed_table_beside_it_travels(tmp_path, call, source):
     save_file({"base": torch.arange(2.0**24 + 1)}, tmp_path / "base")

@@ -135,7 +135,7 @@ def test_all_global_randomness_is_seeded(draw):
     assert drawn(1) == drawn(1) != drawn(2)
 
 
-@pytest.mark.long
+@pytest.mark.nightly
 @needs_avx2
 def test_built_in_models_have_on_every_processor_the_bits_that_torch_draws_with_avx2():
     """Networks of earlier releases began with torch's own draws."""

@@ -223,7 +223,7 @@ def search(seeds):
     return met
 
 
-@pytest.mark.parametrize("seeds", [range(14), pytest.param(range(14, 140), marks=pytest.mark.long)], ids=str)
+@pytest.mark.parametrize("seeds", [range(14), pytest.param(range(14, 140), marks=pytest.mark.nightly)], ids=str)
 def test_no_statement_of_one_member_moves_a_safe_interval_or_earns_advice(seeds):
     met = search(seeds)
     assert {"safe interval", "move", "false estimate", "false gap", "advice on a gap", "refused mark"} <= met.keys()

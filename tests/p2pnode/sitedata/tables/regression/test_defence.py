@@ -244,7 +244,7 @@ def test_any_statements_of_f_liars_leave_the_honest_signs(seed):
         assert (kept * np.sign(honest[0]) > 0.0999 * np.abs(honest).min(axis=0)).all()
 
 
-@pytest.mark.parametrize("seed", [15, *(pytest.param(seed, marks=pytest.mark.long) for seed in (2, 21, 28, 4))])
+@pytest.mark.parametrize("seed", [15, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in (2, 21, 28, 4))])
 def test_searched_lies_reverse_no_clear_effect_and_stay_within_the_safe_interval(seed):
     found = examine(seed, tries=4)
     assert (found.reverses, found.marks, found.intervals.misses) == (False, False, False)

@@ -140,6 +140,7 @@ def confounded(kind):
     return table_of("", kind, np.arange(450) // 150, columns, outcome_of(kind, age, random, visits=1000))
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", ["logistic", "poisson", "cox"])
 @pytest.mark.parametrize("code", [1e3, 1e5, 1e7, 1e8, 1e10, 1e15, 1e29])
 def test_outliers_take_no_confounder_out_of_a_fit(kind, code):
@@ -171,6 +172,7 @@ def coded(seed):
     return table_of("", "linear", sites, {"a": x[0], "b": x[1], "drug": drug}, [y])
 
 
+@pytest.mark.nightly
 def test_no_code_for_a_missing_value_makes_a_confounder_look_redundant():
     """No column of these tables follows from the others. So a fit has all estimates, or none."""
     outcomes = []
@@ -316,6 +318,7 @@ def test_no_false_statistics_change_the_fit_without_the_liar(kind):
     assert moved >= 6
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", KINDS)
 def test_no_unit_or_origin_of_a_column_changes_a_p_value(kind):
     table, random = with_empty_doses(kind), np.random.default_rng(0)

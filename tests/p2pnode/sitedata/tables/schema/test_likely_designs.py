@@ -24,7 +24,9 @@ def sets_of(size, sets=60):
     return pd.DataFrame({"k": of_rows + 1, "exposed": rng.integers(2, size=len(member)), "y": 1 * (member == 0)})
 
 
-@pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 25), marks=pytest.mark.long)], ids=["few", "many"])
+@pytest.mark.parametrize(
+    "seeds", [range(3), pytest.param(range(3, 25), marks=pytest.mark.nightly)], ids=["few", "many"]
+)
 @pytest.mark.parametrize("design", EXPECTED, ids=lambda design: design.__name__)
 def test_seeded_search_finds_no_miss_and_no_false_note(path, design, seeds):
     found = search(design, seeds, path)

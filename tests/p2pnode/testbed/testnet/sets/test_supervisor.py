@@ -151,6 +151,7 @@ def test_run_that_an_honest_node_lacks_makes_the_set_incomplete(tmp_path):
     assert [Genesis.load(node.home.genesis).left_out for node in net.nodes] == [None] * 4
 
 
+@pytest.mark.nightly
 def test_set_under_attack_survives_a_kill_and_reports_its_alarms(call, warm, tmp_path):
     (tmp_path / "faults.toml").write_text(KILL_IN_THIRD_RUN)
     options = ["--nodes", 4, "--steps", 5, "--local-steps", 2, "--evaluations", 1, "--patience", 60, "--stall", 240]
