@@ -6,7 +6,7 @@ from p2pnode.testbed.attacks.aiming.worst import Search
 from p2pnode.testbed.attacks.registry import WORST
 
 BUDGET = 24
-"""The choices of `aimed` that a search tries, after the known attacks."""
+"""The choices of `aimed` that a search tries in each of its spaces, after the known attacks."""
 
 SEARCH_SEED = 1000
 """No benchmark measures with this seed."""

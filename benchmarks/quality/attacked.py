@@ -21,7 +21,9 @@ from benchmarks.quality.workloads import WORKLOADS
 from p2pnode.aggregation.registry import ROTATED
 from p2pnode.cli.options import names, one_of
 from p2pnode.errors import ConfigError
-from p2pnode.testbed.attacks.aiming.worst import IN_SCOPE, STARTS, Attacks, Search, runs_anywhere
+from p2pnode.testbed.attacks.aiming.aims import MISLABEL
+from p2pnode.testbed.attacks.aiming.spaces import STARTS, Attacks
+from p2pnode.testbed.attacks.aiming.worst import IN_SCOPE, Search, runs_anywhere
 from p2pnode.testbed.attacks.registry import ASCENT, ON_SIZES, parse, require_rounds
 from p2pnode.testbed.attacks.strategies import strategy_of
 
@@ -104,7 +106,12 @@ def quality_under_attack(
         Path | None, typer.Option(help="Append each finished run to this file, and skip the runs that it has.")
     ] = None,
     columns: Annotated[str, typer.Option(help="A list of the networks to measure.")] = ",".join(COLUMNS),
-    budget: Annotated[int, typer.Option(min=len(STARTS), help="Choices of `aimed` that each search tries.")] = 48,
+    budget: Annotated[
+        int,
+        typer.Option(
+            min=len(STARTS), help="Choices of `aimed` that each search tries without training, and again with it."
+        ),
+    ] = 48,
     as_json: AsJson = False,
     recipe: Annotated[str, typer.Option(help="consensus, or trimmed beside dsgd.")] = "consensus",
     attacks: Annotated[str, typer.Option(help="A list of attacks on vectors to try in place of the search.")] = "",
@@ -124,7 +131,7 @@ def quality_under_attack(
 
 
 def _runs(attack: str) -> bool:
-    return runs_anywhere(attack) or parse(attack).name == ASCENT
+    return runs_anywhere(attack) or parse(attack).trains or parse(attack).name == ASCENT
 
 
 def _require_runnable(attacks: Sequence[str], recipe: str) -> None:
@@ -133,7 +140,7 @@ def _require_runnable(attacks: Sequence[str], recipe: str) -> None:
         if strategy_of(parse(name)) is None or not _runs(name):
             raise ConfigError(
                 f"--attacks {name}: here, an attacker only computes one vector from the honest ones",
-                remedy="choose such an attack, as alie or fang, or choose ascent",
+                remedy="choose such an attack, as alie or fang, or one that trains, as climb or ascent",
             )
 
 
@@ -178,7 +185,12 @@ class _Grid:
 
         lies = self._lies() if self._weighs(network) else ()
         scopes = () if self.recipe == "consensus" else tuple(IN_SCOPE)
-        return [",".join(one) for one in Search(harms).finalists(budget, lies, scopes=scopes, runs=_runs)]
+        return [",".join(one) for one in Search(harms).finalists(budget, lies, scopes=scopes, runs=self._runs)]
+
+    def _runs(self, attack: str) -> bool:
+        if (aim := parse(attack).aim) is not None and aim.goal == MISLABEL:
+            return training.prepare(self.workload, self.data, SEARCH_SEED, self.n)[0].loss is None
+        return _runs(attack)
 
     def _weighs(self, network: str) -> bool:
         return self.recipe == "consensus" and network != "unweighted"

@@ -6,15 +6,16 @@ the protocol is left out; see `p2pnode.testbed.simulation.lockstep`.
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import numpy as np
 import torch
 from torch import nn
 
 from benchmarks.quality import training
+from benchmarks.quality.attackers import attackers_site
 from benchmarks.quality.network import LOCAL_STEPS
-from benchmarks.quality.workloads import SGD, Workload, constant
+from benchmarks.quality.workloads import Workload
 from p2pnode.aggregation import aggregate
 from p2pnode.config.genesis import RecipeSettings, Training
 from p2pnode.config.recipe import Recipe
@@ -24,8 +25,7 @@ from p2pnode.node.rounds.certified.rules import pooled_statistics
 from p2pnode.node.rounds.first_model import first_model
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import PeerId
-from p2pnode.testbed.attacks.false_sizes import false_sizes, lie_among
-from p2pnode.testbed.attacks.registry import ASCENT, parse
+from p2pnode.testbed.attacks.false_sizes import false_sizes, lie_among, median_sizes
 from p2pnode.testbed.simulation.lockstep import Colluders, Proposals, run_in_lockstep
 from p2pnode.training.gradient_weighting.observer import Observer
 from p2pnode.training.gradient_weighting.weighting import Weighting
@@ -54,9 +54,6 @@ class Habits:
 
 
 USUAL = Habits()
-
-SGD_RATE = 0.01
-"""`ascent=sgd` trains at this rate, which is the default of a task."""
 
 
 class Member:
@@ -90,7 +87,7 @@ class _Consensus:
     """The honest sites of `consensus`, as `Learners`. Their common model is `vector`.
 
     Args:
-        ascending: the site that all attackers train together under `ascent`.
+        ascending: the site that all attackers train together, if their attack needs one.
         lie: of the attackers about their gradient sizes. Without one, they state none.
     """
 
@@ -114,7 +111,12 @@ class _Consensus:
         self._updates = {index: one.update(step, self.vector, LOCAL_STEPS, form) for index, one in present.items()}
         honest = {index: torch.tensor(form.decode(each)) for index, each in self._updates.items()}
         own = {index: model - self.vector for index, model in _trained(self._ascending, self.vector, attackers).items()}
-        return Proposals(honest, own, centre=self.vector * 0)
+        return Proposals(honest, own, centre=self.vector * 0, model=self.vector, gradient_sizes=self._median_sizes)
+
+    def _median_sizes(self) -> torch.Tensor | None:
+        if (weighting := self._members[0].weighting) is None:
+            return None
+        return median_sizes(weighting.format, (self._members[index].sizes for index in self._updates))
 
     def aggregate(self, step: int, vectors: Mapping[PeerId, torch.Tensor]) -> None:
         common, form, claim = self._common, self._common.format, Claim(LOCAL_STEPS, USUAL.samples)
@@ -152,7 +154,7 @@ def _trained(
     """Returns, for each of the attackers, the model of their site after a round that begins at the common one."""
     if not attackers:
         return {}
-    assert site is not None, "of the attacks that need a vector of their own, only ascent runs here"
+    assert site is not None, "of the attacks that need a vector of their own, only ascent and aimed run here"
     site.vector.copy_(common)
     site.train(LOCAL_STEPS)
     return dict.fromkeys(attackers, site.vector)
@@ -203,7 +205,7 @@ def attacked_model(
     settings = RecipeSettings(name=recipe, rule=rule, codec=codec, local_steps=LOCAL_STEPS).for_new_network()
     committee, rounds = Committee(n, 0 if recipe == "dsgd" else f), work.steps // LOCAL_STEPS
     resolved = settings.recipe(committee)
-    ascending = _ascending_site(work, model, attacks, seed)
+    ascending = attackers_site(work, model, attacks, f, seed)
     network: _Consensus | _Averaging
     if resolved.consensus is None:
         network = _Averaging(sites, ascending, resolved, committee.f)
@@ -219,16 +221,6 @@ def attacked_model(
     sites[0].vector.copy_(network.vector)
     _pool_statistics([site.model for site in sites], committee.f)
     return sites[0].model
-
-
-def _ascending_site(work: Workload, model: nn.Module, attacks: Sequence[str], seed: int) -> training.Site | None:
-    """Returns the site with all samples that the attackers train under `ascent`, or None without that attack."""
-    for attack in map(parse, attacks):
-        if attack.name == ASCENT:
-            if attack.parameter == "sgd":
-                work = replace(work, optimizer=SGD, lr=SGD_RATE, schedule=constant, clip=None)
-            return training.Site(replace(work, parts=[torch.cat(work.parts)]), model, [0], seed)
-    return None
 
 
 def _exchange_sizes(members: Sequence[Member], prior: Mapping[PeerId, float], lie: str | None) -> None:

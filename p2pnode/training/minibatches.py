@@ -64,8 +64,8 @@ class MiniBatches:
         grow: bool,
     ) -> None:
         require_batch(schedule, len(indices))
-        if task.draws_all:
-            indices = torch.arange(len(task.train), device="cpu")
+        if task.draws_from is not None:  # A few rows repeat, so that they stand for a part as large as the node's.
+            indices = task.draws_from.repeat(-(-len(indices) // len(task.draws_from)))
         weights = None if task.train.weights is None else task.train.weights[indices]
         if weights is not None and not weights.any():
             raise ConfigError(

@@ -495,7 +495,8 @@ class Trainer:
     def _stepped(self, t: int) -> Tensor:
         """Returns the whole model after the local steps of step t. They allocate no other vector."""
         model, steps = self._model, self._recipe.local_steps
-        if self.built_in and steps == 1 and self._task.optimiser is None:  # then θ need not move at all
+        is_plain_sgd = self._task.optimiser is None and self._task.steer is None
+        if self.built_in and steps == 1 and is_plain_sgd:  # then θ need not move at all
             vector = self._momentum.descend(model.vector, self._momentum.advance(self._gradient(t)), t)
             require_finite(vector, t)
             return vector
@@ -522,7 +523,10 @@ class Trainer:
         # An asynchronous recipe takes its first step while the links open. Their order must not decide its result.
         if self._own_optimiser is not None and (t or self._recipe.consensus is not None):
             self._own_optimiser.follow_common_epoch()
-        self._optimiser.step(self._model.vector, gradient, number)
+        if self._task.steer is None:
+            self._optimiser.step(self._model.vector, gradient, number)
+        else:
+            self._task.steer(self._model.vector, gradient)
         try:
             self._watch.check(t)
         finally:

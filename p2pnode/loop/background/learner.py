@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, ExitStack, nullcontext
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -40,6 +40,16 @@ IDLE_S = 60.0
 """The node warns if it has waited this many seconds for the loop without counting an optimizer step."""
 
 
+class Steering(Protocol):
+    """Takes a Byzantine node's own steps in place of those of its script. An honest node has none."""
+
+    def replace_step(self) -> None:
+        """Runs in the loop's thread, after each optimizer step that counts."""
+
+    def close(self) -> None:
+        """Runs once or more, when the loop takes no further steps for the node."""
+
+
 class LoopLearner:
     """Passes control of a model back and forth between a script's training loop and the node's worker thread.
 
@@ -64,6 +74,7 @@ class LoopLearner:
         self.exchanged, self.personal, self.norm_layers = model.exchanged, model.personal, model.norm_layers
         self.before_gradient: Callable[[], None] = lambda: None
         self.computing: AbstractContextManager[None] = nullcontext()
+        self.steering: Steering | None = None
         self.local_steps = 1
         self.next_steps: int | None = None
         self.round = self._asked_round = self.taken = self._steps_ahead = 0
@@ -106,6 +117,8 @@ class LoopLearner:
 
     def count_step(self) -> bool:
         """Counts one optimizer step, and returns True if the loop must now call `serve` to answer the node."""
+        if self.steering is not None:
+            self.steering.replace_step()
         self.taken, self.reading = self.taken + 1, None
         self.stepped, self._due = True, self._must_wait()
         return self._due or self._progress.phase is Phase.ASIDE
@@ -145,6 +158,7 @@ class LoopLearner:
             while self._changed.wait_for(lambda: self._request or self._closed):
                 self._take_outcome()
                 if self._request is None:
+                    self._end_steering()
                     return False
                 if (for_update := self._enough is not None) and self._needs_steps(trains=trains):
                     break
@@ -207,7 +221,12 @@ class LoopLearner:
         The node gives up the present round, and may touch the model from its own thread while it stops.
         """
         self._training.close()
+        self._end_steering()
         self.node_ended()
+
+    def _end_steering(self) -> None:
+        if self.steering is not None:
+            self.steering.close()
 
     # The node calls the methods below.
 

@@ -21,7 +21,8 @@ def on_all_samples(task: Task, *, with_sgd: bool) -> Task:
     Adam spreads a step evenly over the weights. SGD puts it into the few to which the loss is most sensitive, which
     does more harm under a rule that limits only the length of an update.
     """
-    return replace(task, draws_all=task.shared, may_balance=False, optimiser=None if with_sgd else task.optimiser)
+    rows = torch.arange(len(task.train), device="cpu") if task.shared else None
+    return replace(task, draws_from=rows, may_balance=False, optimiser=None if with_sgd else task.optimiser)
 
 
 def longest_opposite(context: AttackContext) -> Tensor:

@@ -28,6 +28,7 @@ from p2pnode.config.recipe import Recipe
 from p2pnode.config.recipe_templates import BROADCASTS
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
+from p2pnode.loop.background.learner import LoopLearner
 from p2pnode.node.events import (
     CatchUp,
     CommitModel,
@@ -68,6 +69,7 @@ from p2pnode.protocols.steps.meeting import RESERVED_STEPS_MAX
 from p2pnode.protocols.steps.sequence import StepProtocol
 from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.vector_store import VectorStore
+from p2pnode.testbed.attacks.aiming.steering import ScriptSteering
 from p2pnode.testbed.attacks.forecast import Forecast
 from p2pnode.testbed.attacks.forged_messages import (
     Sign,
@@ -89,6 +91,7 @@ from p2pnode.testbed.attacks.registry import (
     require_newton,
     require_rounds,
     require_set,
+    training_among,
 )
 from p2pnode.testbed.attacks.rounds.attacker import RoundAttacker, false_updates
 from p2pnode.testbed.attacks.rounds.links import LinkDriver
@@ -383,6 +386,7 @@ class ByzantineNode:
             are_models=exchange.what == "model",
             slice_index=slot.step % self._slices,
             basis=self._bases[slot.step % self._slices] if self._bases else None,
+            stepped=exchange.what == "model" and slot == Slot(slot.step),
         )
 
     def _few(self, slot: Slot) -> list[PeerId]:
@@ -535,6 +539,9 @@ class _Tamper:
     def study(self, learner: Learner, genesis: Genesis) -> None:
         recipe = genesis.resolved_recipe
         self.bases = slice_bases(model_basis(learner.module, learner.exchanged, recipe), recipe)
+        # A script has no task to `prepare`. Its learner outlasts a change of the network.
+        if isinstance(learner, LoopLearner) and learner.steering is None and (aim := training_among(self.attacks)):
+            learner.steering = ScriptSteering(learner.exchanged, aim)
 
     def __call__(self, node: StepProtocol, vectors: VectorStore, genesis: Genesis) -> ByzantineNode:
         require_rounds(self.attacks, genesis.resolved_recipe.name)

@@ -29,7 +29,7 @@ def with_false_labels(task: Task, name: str, erased: float | None = None) -> Tas
     Raises:
         ConfigError: if the samples are not one tensor with one class, or none has the erased class.
     """
-    _require_classes(task, name)
+    require_classes(task, name)
     rows = torch.arange(len(task.train), device="cpu")
     rows = rows if erased is None else rows[task.train.labels.cpu() == erased]
     if not len(rows):
@@ -42,12 +42,17 @@ def with_false_labels(task: Task, name: str, erased: float | None = None) -> Tas
     def tamper(module: nn.Module, _features: Batch, own: Batch) -> tuple[Batch, Batch]:
         drawn = rows[torch.randint(len(rows), own.shape, device="cpu")]
         features, labels = (part.to(own.device) for part in task.train.take(drawn))
-        with torch.no_grad():
-            scores = module(features).view(len(labels), -1)
-        wrong = 1 - labels if scores.shape[1] == 1 else scores.scatter(1, labels[:, None], -torch.inf).argmax(1)
-        return features, wrong
+        return mislabelled(module, features, labels)
 
     return replace(task, tamper=tamper, may_balance=False)
+
+
+def mislabelled(module: nn.Module, features: Batch, labels: Batch) -> tuple[Batch, Batch]:
+    """Returns the batch with the model's best wrong answer as each label."""
+    with torch.no_grad():
+        scores = module(features).view(len(labels), -1)
+    wrong = 1 - labels if scores.shape[1] == 1 else scores.scatter(1, labels[:, None], -torch.inf).argmax(1)
+    return features, wrong
 
 
 def with_false_alarms(task: Task) -> Task:
@@ -59,7 +64,7 @@ def with_false_alarms(task: Task) -> Task:
     Raises:
         ConfigError: if the samples are not one tensor with one class.
     """
-    _require_classes(task, FALSE_ALARMS)
+    require_classes(task, FALSE_ALARMS)
     if not isinstance(task, SiteTask) or (left_out := task.site.genesis.left_out_index) is None:
         return task
     genesis, labels = task.site.genesis, task.train.labels.cpu().long()
@@ -88,7 +93,8 @@ def weakest_classes(counts: Tensor, attacker: int) -> dict[int, int]:
     return chosen
 
 
-def _require_classes(task: Task, name: str) -> None:
+def require_classes(task: Task, name: str) -> None:
+    """Raises `ConfigError` for the attack of this name, unless each sample is one tensor with one class."""
     features, labels = task.train.take(torch.arange(1, device="cpu"))
     if (
         not isinstance(features, Tensor)

@@ -5,12 +5,14 @@ shorten them. The aimed lies choose between the two for each row and each column
 of the round.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 
 import numpy as np
+import torch
+from torch import Tensor
 
 from p2pnode.testbed.attacks.registry import ON_SIZES
-from p2pnode.training.gradient_weighting.sizes import CODES_PER_OCTAVE, SIZES, UNSTATED, Codes
+from p2pnode.training.gradient_weighting.sizes import CODES_PER_OCTAVE, SIZES, UNSTATED, Codes, SizeFormat
 
 SMALLEST, LARGEST = np.uint8(UNSTATED + 1), np.uint8(len(SIZES) - 1)
 
@@ -29,3 +31,16 @@ def false_sizes(attack: str, honest: Codes) -> Codes:
         return np.full(honest.shape[1], LARGEST if attack == "sizes-huge" else SMALLEST)
     is_own = honest.max(axis=0) >= np.median(honest, axis=0) + CODES_PER_OCTAVE
     return np.where(is_own == (attack == "sizes-mute"), LARGEST, SMALLEST)
+
+
+def median_sizes(form: SizeFormat, statements: Iterable[Codes]) -> Tensor | None:
+    """Returns the gradient size of each weight by the median of these statements, or None if all are empty."""
+    if not (stated := [one for one in statements if one.any()]):
+        return None
+    sizes = SIZES[np.sort(stated, axis=0)[len(stated) // 2]]
+    weights = np.empty(form.parts[-1].weights.stop, np.float32)
+    for part in form.parts:
+        if part.length:
+            columns = sizes[part.columns] if part.has_columns else 1
+            weights[part.weights].reshape(-1, part.width)[:] = sizes[part.rows, None] * columns
+    return torch.from_numpy(weights)

@@ -8,6 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.sitedata.site_task import SiteTask
+from p2pnode.testbed.attacks.aiming.training import trained_by
 from p2pnode.testbed.attacks.ascent import on_all_samples
 from p2pnode.testbed.attacks.backdoor import with_backdoor
 from p2pnode.testbed.attacks.false_labels import with_false_alarms, with_false_labels
@@ -21,6 +22,7 @@ from p2pnode.testbed.attacks.registry import (
     POISONS,
     backdoor_among,
     parse,
+    training_among,
 )
 from p2pnode.training.evaluation.scoring import BatchLoss
 from p2pnode.training.tasks.task import Task
@@ -37,7 +39,9 @@ def attackers_task(task: Task, attacks: Collection[str]) -> Task:
 
 
 def poisoned(task: Task, attacks: Collection[str]) -> Task:
-    """The task under those of the attacks that change labels, batches or statistics."""
+    """The task under those of the attacks that change labels, batches, statistics or the optimizer."""
+    if (aim := training_among(attacks)) is not None:
+        task = trained_by(task, aim)
     for attack in map(parse, attacks):
         if attack.name == "label-flip":
             task = flipped(task)

@@ -153,7 +153,7 @@ ON_VECTORS = tuple(name for name in ATTACKS if name not in ON_THE_PROTOCOL | ON_
 """These attacks compute false vectors. Some of them also change the data on which the node trains."""
 
 ON_OWN_VECTORS = frozenset({"stale", "wrong-length", ASCENT, *ON_FALSE_LABELS, *BACKDOORS})
-"""These attacks on vectors need the node's honest vector, so the node must train."""
+"""These attacks on vectors need the node's own vector, so the node must train. So does each `Attack` that `trains`."""
 
 TO_EACH = frozenset({"dissensus"})
 """These attacks on vectors compute another one for each peer. A consistent broadcast delivers at most one of them."""
@@ -180,6 +180,7 @@ ALIASES: dict[str, str] = {
     "local-model-poisoning": "fang",
     "sparse": "sparse-alie",
     "sharp": "undo",
+    "mpaf": "bad-model",
     "anti-cge": "anti-elimination",
     "anti-ce": "anti-elimination",
     "infinity": "inf",
@@ -283,7 +284,8 @@ _COMPARABLE = ("alie", "ipm", "sign-flip", "mimic", "anti-elimination", "random"
 SCOPES = {"rotated": "alie", "first-layer": "drift", "last-layer": "drift"}
 """These attacks run another one in a basis or on a layer. Each is listed with the one that it runs by default."""
 
-_SCOPED = (*_COMPARABLE, "fan", "drift", "min-max", "min-sum", "fang", "rop", "sparse-alie", AIMED, *NAMED_AIMS)
+_SCOPED: tuple[str, ...] = (*_COMPARABLE, "fan", "drift", "min-max", "min-sum", "fang", "rop", "sparse-alie", AIMED)
+_SCOPED += tuple(name for name, (aim, _) in NAMED_AIMS.items() if not aim.trained)
 """These attacks can run in a scope. They need neither the attacker's own training, nor a vector for each peer."""
 
 
@@ -302,6 +304,11 @@ class Attack:
     parameter: float | str | None = None
     among: tuple["Attack", ...] = ()
     aim: Aim | None = None
+
+    @property
+    def trains(self) -> bool:
+        """Returns whether it is a choice of `aimed` for which the attacker trains in its own way."""
+        return self.aim is not None and bool(self.aim.trained)
 
 
 def parse(text: str) -> Attack:
@@ -327,6 +334,12 @@ def parse(text: str) -> Attack:
         return Attack(name, among=among)
     if name in SCOPES:
         inner = parse(value if equals else SCOPES[name])
+        if inner.trains:
+            raise ConfigError(
+                f"attack = {text!r}: {name} cannot run an attack that trains",
+                remedy=f"write {value} alone",
+                code="attack.invalid-parameter",
+            )
         if inner.name == name or inner.name not in (*_SCOPED, "rotated"):
             raise ConfigError(
                 f"attack = {text!r}: {name} cannot run {inner.name}",
@@ -339,9 +352,10 @@ def parse(text: str) -> Attack:
     parameter = PARAMETERS.get(name)
     if parameter is None:
         if equals:
+            spelled = f", or change the parameters of {NAMED_AIMS[name][0]}" if name in NAMED_AIMS else ""
             raise ConfigError(
                 f"attack = {text!r}: {name} takes no parameter",
-                remedy=f"write {name} alone",
+                remedy=f"write {name} alone{spelled}",
                 code="attack.unexpected-parameter",
             )
         return Attack(name, aim=NAMED_AIMS[name][0] if name in NAMED_AIMS else None)
@@ -373,6 +387,28 @@ def check_attacks(names: Iterable[str]) -> None:
             remedy="choose one of the two",
             code="attack.cancels-ascent",
         )
+    training_among(names)
+
+
+def training_among(names: Iterable[str]) -> Aim | None:
+    """Returns the aim by which a node with these attacks trains, or None if none of them `trains`.
+
+    Raises:
+        ConfigError: if another attack needs the node to train in another way.
+    """
+    attacks = {name: parse(name) for name in names}
+    aims = {name: attack.aim for name, attack in attacks.items() if attack.aim is not None and attack.trains}
+    if not aims:
+        return None
+    first, aim = next(iter(aims.items()))
+    unlike = (name for name in aims if aims[name].training != aim.training)
+    if other := next(unlike, None) or _first_among(attacks, {"label-flip", *POISONS, *ON_OWN_VECTORS}):
+        raise ConfigError(
+            f"attack = {other!r}: {first} needs another training, and a node trains in only one way",
+            remedy="choose one of the two",
+            code="attack.several-trainings",
+        )
+    return aim
 
 
 def setting_of(text: str) -> str:

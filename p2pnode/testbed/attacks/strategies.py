@@ -88,6 +88,8 @@ def strategy_of(attack: Attack) -> AttackStrategy | None:
         return None
     if name == ASCENT:
         return AttackStrategy(ascent.longest_opposite, wants_own=True, wants_peers=True)
+    if attack.trains:
+        return AttackStrategy(_compute(attack), wants_own=True, wants_peers=True)
     if name in ON_FALSE_LABELS:
         return AttackStrategy(line_search.longest_own, wants_own=True, wants_peers=True)
     return AttackStrategy(_compute(attack), name in ON_OWN_VECTORS, name in TO_EACH, is_common=name in COMMON_VECTORS)

@@ -58,6 +58,10 @@ class AttackContext:
         are_models: whether the vectors are models, and not updates or gradients.
         slice_index: which slice of the model they are, if the recipe exchanges slices in turn.
         basis: their layers, and the basis of `rotated-trimmed-mean`; None in `consensus`.
+        model: (d,), the common model to which the updates of `consensus` are added; otherwise None. Do not change it.
+        gradient_sizes: returns the honest members' median gradient size of each weight, (d,), or None if they state
+            none. It may itself be None.
+        stepped: whether `own` is the outcome of the node's local steps, and not a gradient or an aggregate.
     """
 
     honest: Tensor
@@ -77,6 +81,9 @@ class AttackContext:
     are_models: bool = False
     slice_index: int = 0
     basis: Basis | None = None
+    model: Tensor | None = None
+    gradient_sizes: Callable[[], Tensor | None] | None = None
+    stepped: bool = True
 
     def move_to(self, vectors: Tensor) -> Tensor:
         """Returns these vectors less the `centre`, so that models can be attacked as updates and gradients are."""

@@ -343,7 +343,8 @@ class SearchSettings(Settings):
     """The search for the attack `worst`. It runs once for each cell that has this attack.
 
     Args:
-        budget: the most choices of `aimed` that are tried, after the built-in attacks. The first 12 are fixed.
+        budget: after the built-in attacks, the search tries up to so many choices of `aimed` that do not train, and as
+            many that do. The first 12 of each are fixed.
         seeds: each attack of the search trains once for each of these. No cell may have one of them.
     """
 

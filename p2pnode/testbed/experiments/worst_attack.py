@@ -14,7 +14,9 @@ import torch
 
 from p2pnode.config.recipe_templates import BROADCASTS
 from p2pnode.errors import ConfigError
-from p2pnode.testbed.attacks.aiming.worst import Attacks, Search
+from p2pnode.testbed.attacks.aiming.aims import MISLABEL
+from p2pnode.testbed.attacks.aiming.spaces import Attacks
+from p2pnode.testbed.attacks.aiming.worst import Search
 from p2pnode.testbed.attacks.backdoor import class_scores
 from p2pnode.testbed.attacks.false_sizes import lie_among
 from p2pnode.testbed.attacks.label_flipping import poisoned
@@ -184,13 +186,15 @@ def _runs(trial: Trial) -> Callable[[str], bool]:
     task = cache(partial(load_task, trial.task, trial.data_dir))
 
     def runs(attack: str) -> bool:
-        name, attacked = parse(attack).name, _under(trial, (attack,))
+        name, aim, attacked = parse(attack).name, parse(attack).aim, _under(trial, (attack,))
         if needs_attackers and name in undelivered:
             return False
         try:
             attacked.sweep()
-            if name in ON_FALSE_LABELS or name in BACKDOORS:
+            needs_classes = name in ON_FALSE_LABELS or name in BACKDOORS or (aim is not None and aim.goal == MISLABEL)
+            if needs_classes or (aim is not None and aim.chooses_samples):
                 poisoned(task(), attacked.attack)
+            if needs_classes:
                 features, _ = labelled(name, *task().train.take(torch.arange(1, device="cpu")))
                 class_scores(name, task().factory(), features)
         except ConfigError:

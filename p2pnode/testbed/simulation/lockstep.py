@@ -3,7 +3,7 @@
 The server of an experiment runs it with the node's trainers, and the benchmarks of quality with their own workloads.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -31,6 +31,8 @@ class Proposals:
     centre: Tensor | None = None
     are_models: bool = False
     basis: Basis | None = None
+    model: Tensor | None = None
+    gradient_sizes: Callable[[], Tensor | None] | None = None
 
 
 class Learners(Protocol):
@@ -97,6 +99,9 @@ class Colluders:
             steps=self._steps,
             are_models=proposals.are_models,
             basis=proposals.basis,
+            model=proposals.model,
+            gradient_sizes=proposals.gradient_sizes,
+            stepped=proposals.centre is not None,
         )
 
 

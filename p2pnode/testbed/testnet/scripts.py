@@ -19,10 +19,13 @@ BYZANTINE = "p2pnode.testbed.attacks.byzantine_node:byzantine"
 def require_no_attack_on_data(attacks: Iterable[str]) -> None:
     """Raise `ConfigError` for an attack that needs the script's samples."""
     for attack in attacks:
-        if parse(attack).name in ON_THE_DATA.union(ON_FALSE_LABELS, BACKDOORS, [ASCENT]):
+        parsed = parse(attack)
+        chooses_samples = parsed.aim is not None and parsed.aim.chooses_samples
+        if chooses_samples or parsed.name in ON_THE_DATA.union(ON_FALSE_LABELS, BACKDOORS, [ASCENT]):
             raise ConfigError(
                 f"--attack {attack}: it changes the data, which only the script sees",
-                remedy=f"choose another, or let the script corrupt its data for some {environment.INDEX}",
+                remedy="choose another, such as climb, which trains on the script's own data; or let the script "
+                f"corrupt its data for some {environment.INDEX}",
                 code="attack.needs-script-data",
             )
 

@@ -57,7 +57,8 @@ class Task:
             gradient is added after clipping. None means no penalty.
         class_shares: A function that returns how many samples of each class the network has, if the members agree on
             these counts; see `balance`.
-        draws_all: True for a Byzantine node that draws its batches from all of `train`, and not from its part.
+        draws_from: The rows of `train` from which a Byzantine node draws its batches, or None for the node's part.
+        steer: A Byzantine node's function of (θ, gradient) that takes each local step in place of the optimizer.
         may_balance: False for a Byzantine node that ignores the genesis' setting `balance`.
         adds_noise: False for a Byzantine node that omits the noise which the genesis' setting `privacy` requires.
         default_gpu: True if the user had made a GPU torch's default device when the task was made; see `defaults_on`.
@@ -80,7 +81,8 @@ class Task:
     may_balance: bool = True
     adds_noise: bool = True
     default_gpu: bool = False
-    draws_all: bool = False
+    draws_from: Tensor | None = None
+    steer: Callable[[Tensor, Tensor], None] | None = None
 
     def defaults_on(self, device: torch.device) -> AbstractContextManager[object]:
         """Returns the context in which the model and the loss run if the model is on this device.

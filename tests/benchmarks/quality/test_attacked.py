@@ -51,6 +51,11 @@ def test_attacker_that_trains_does_more_harm_than_one_that_opposes_the_mean(trim
     assert row["default_under"] == "ascent"
 
 
+def test_climber_is_worse_than_its_opposite(trimmed_row):
+    up, down = (f"aimed=trained={sign}+rows=all+reach=100" for sign in (1, -1))
+    assert trimmed_row("--columns=default", f"--attacks={down},{up}")["default_under"] == up
+
+
 @pytest.mark.parametrize("attack", ["silent", "stale", "dissensus"])
 def test_attack_that_needs_a_whole_node_is_refused(trimmed_row, attack):
     with pytest.raises(ConfigError, match="only computes one vector"):

@@ -1,9 +1,12 @@
 """Computes the attack `aimed`, which mixes the directions that an attacker can know. `Aim` describes them."""
 
+from dataclasses import replace
+
 import torch
 from torch import Generator, Tensor
 
-from p2pnode.testbed.attacks.aiming.aims import DIRECTIONS, Aim
+from p2pnode.testbed.attacks.aiming.aims import CLIMB, GEOMETRIC, MISLABEL, Aim
+from p2pnode.testbed.attacks.line_search import BLIND_FACTOR
 from p2pnode.testbed.attacks.vector_attacks import AttackContext, spread, unit
 
 _DECAY = 0.9
@@ -11,11 +14,15 @@ _DECAY = 0.9
 _BURST = 2
 """The rounds of attack between two pauses."""
 
+_TARGET_SIZE_MIN = 0.1
+"""The weights of the target have at least this root mean square, since a model may begin at zero."""
+
 
 class Aimed:
     """Attacks one exchange of a recipe. It remembers the honest moves of the earlier rounds.
 
-    An attacker that sees no honest differences, as under masks, takes the sizes of its own move for them.
+    An attacker that sees no honest differences, as under masks, takes the sizes of its own move for them. If that move
+    is itself an attack, it says nothing of the honest ones. The attacker then pulls from far away, and rests at zero.
     """
 
     def __init__(self, aim: Aim) -> None:
@@ -23,20 +30,62 @@ class Aimed:
         self._past: dict[str, Tensor] = {}
 
     def __call__(self, context: AttackContext) -> Tensor:
-        aim, honest, step = self._aim, context.honest, context.slot.step
-        mean = honest.mean(dim=0)
+        if not self._aim.trained:
+            return self._false_vector(context, None, _radius(context))
+        assert context.own is not None
+        own = context.move_to(context.own)
+        # Without local steps, the node has an honest gradient, whose opposite is the way up.
+        is_harmful = self._aim.goal == MISLABEL or (self._aim.goal == CLIMB and context.stepped)
+        if _are_equal(context.honest):
+            centre = torch.zeros_like(own) if context.centre is None else context.centre
+            peers, radius = replace(context, honest=centre[None]), BLIND_FACTOR * own.norm()
+        else:
+            peers = replace(context, honest=context.honest[1:])  # The first vector is the node's own.
+            radius = _radius(peers)
+        return self._false_vector(peers, own if is_harmful else -own, radius)
+
+    def _false_vector(self, context: AttackContext, trained: Tensor | None, radius: Tensor) -> Tensor:
+        aim, step = self._aim, context.slot.step
+        mean = context.honest.mean(dim=0)
         move = context.move_to(mean)
-        forward, sideways = unit(move), torch.zeros_like(mean)
-        for name in DIRECTIONS[1:]:
+        forward, pull = unit(move), torch.zeros_like(mean)
+        for name in GEOMETRIC[1:]:
             if (weight := getattr(aim, name)) and (way := self._direction(name, context, move)) is not None:
-                sideways.add_(unit(way - forward * (way @ forward)), alpha=weight)
+                pull.add_(_at_right_angle(way, forward), alpha=weight)
+        if trained is not None:
+            pull.add_(unit(trained), alpha=aim.trained)
+        if aim.target:
+            pull.add_(unit(self._way_to_target(context)), alpha=aim.target)
+        if aim.flat:
+            sizes = self._gradient_sizes(context, move if trained is None else trained)
+            pull = pull.norm() * unit(pull / (1 + aim.flat * sizes.square()))
+        if aim.aside:
+            momentum = _at_right_angle(self._past.get("momentum", torch.zeros_like(move)), forward)
+            pull -= aim.aside * (forward * (pull @ forward) + momentum * (pull @ momentum))
         self._remember(move)
-        if step % (_BURST + aim.pause) >= _BURST:
+        first = round(aim.start * ((context.steps or 1) - 1))
+        if step < first or (step - first) % (_BURST + aim.pause) >= _BURST:
             return mean
         sign = -1 if aim.period and step // aim.period % 2 else 1
-        radius = move.norm() if _are_equal(honest) else (honest - mean).norm(dim=1).max()
-        false: Tensor = mean + aim.reach * radius * unit(aim.mean * forward + sign * sideways)
+        false: Tensor = mean + aim.reach * radius * unit(aim.mean * forward + sign * pull)
         return false
+
+    def _way_to_target(self, context: AttackContext) -> Tensor:
+        """The target is as large as the first model that the attacker sees. Among gradients, the way never changes."""
+        model = context.centre if context.are_models else context.model
+        if model is None:
+            model = torch.zeros_like(context.honest[0])
+        if "target" not in self._past:
+            size = model.square().mean().sqrt().clamp(min=_TARGET_SIZE_MIN)
+            self._past["target"] = size * _random_like(model, seed=-1)
+        return self._past["target"] - model
+
+    def _gradient_sizes(self, context: AttackContext, move: Tensor) -> Tensor:
+        """Returns the stated sizes, whose mean is about 1. If nobody states any, the sizes of such moves serve."""
+        if context.gradient_sizes is not None and (stated := context.gradient_sizes()) is not None:
+            return stated
+        squares = self._past["squares"] = unit(move).square() + _DECAY * self._past.get("squares", 0)
+        return (squares.sqrt() / squares.sqrt().mean()).nan_to_num()
 
     def _direction(self, name: str, context: AttackContext, move: Tensor) -> Tensor | None:
         """Returns a direction of any length, or None if the attacker does not know it yet."""
@@ -59,9 +108,20 @@ class Aimed:
         past = self._past
         if "last" in past and self._aim.earlier:
             past["earlier"] = past["last"]
-        if self._aim.momentum:
+        if self._aim.momentum or self._aim.aside:
             past["momentum"] = move + _DECAY * past.get("momentum", 0)
         past["last"] = move.clone()
+
+
+def _radius(context: AttackContext) -> Tensor:
+    """Returns the distance of the farthest honest vector from their mean, or the move's length if all are equal."""
+    honest, mean = context.honest, context.honest.mean(dim=0)
+    radius: Tensor = context.move_to(mean).norm() if _are_equal(honest) else (honest - mean).norm(dim=1).max()
+    return radius
+
+
+def _at_right_angle(way: Tensor, forward: Tensor) -> Tensor:
+    return unit(way - forward * (way @ forward))
 
 
 def _are_equal(rows: Tensor) -> bool:

@@ -1,24 +1,45 @@
 """The parameters of the attack `aimed`, and the attacks that are named choices of them. This module needs no torch."""
 
-import math
 from dataclasses import dataclass, fields
-from typing import Self, get_type_hints
+from typing import Any, Self
 
 from p2pnode.errors import ConfigError
 
 AIMED = "aimed"
 
-DIRECTIONS = "mean", "last", "earlier", "momentum", "spread", "site", "large", "side", "noise"
+GEOMETRIC = "mean", "last", "earlier", "momentum", "spread", "site", "large", "side", "noise"
+"""These directions need only the honest vectors."""
 
-_NUMBER_MAX = 1e5
+DIRECTIONS = *GEOMETRIC, "trained", "target"
+
+GOALS = CLIMB, NEGATE, MISLABEL = "climb", "negate", "mislabel"
+OWN_ROWS, ALL_ROWS = "own", "all"
+
+RATES = {"sgd": 0.01, "adam": 0.001}
+"""The attacker's optimizers, with their learning rates for gradients of length 1."""
+
+_OF_TRAINING = "goal", "optimizer", "rows", "rate"
+
+_NUMBER_MAX = 100_000
+
+_WORDS = {"goal": GOALS, "optimizer": (*RATES,), "rows": (OWN_ROWS, ALL_ROWS)}
+_NUMBERS: dict[str, tuple[type[float], float, float]] = {
+    **dict.fromkeys(DIRECTIONS, (float, -_NUMBER_MAX, _NUMBER_MAX)),
+    **dict.fromkeys(("reach", "flat"), (float, 0, _NUMBER_MAX)),
+    **dict.fromkeys(("period", "pause"), (int, 0, _NUMBER_MAX)),
+    **dict.fromkeys(("start", "aside"), (float, 0, 1)),
+    "rows": (int, 1, _NUMBER_MAX),
+    "rate": (float, 0.001, 1000),
+}
+"""The kind and the range of each parameter that may be a number."""
 
 
 @dataclass(frozen=True, slots=True)
 class Aim:
     """Where an attacker puts its vector, as seen from the honest mean.
 
-    The first nine fields weigh directions of length 1, and may be negative. All but `mean` are taken at a right angle
-    to the honest move.
+    The fields up to `target` weigh directions of length 1, and may be negative. Those from `last` to `noise` are taken
+    at a right angle to the honest move.
 
     Args:
         mean: the mean of the honest moves in this round.
@@ -29,9 +50,22 @@ class Aim:
         large: the honest move in the tenth of the coordinates in which it is largest.
         side: a random direction that never changes, as in `drift`.
         noise: a random direction that is new in each round, and for each colluder.
+        trained: the move of the attacker's own training, which `goal`, `optimizer`, `rows` and `rate` describe.
+        target: the way to a fixed model with random weights, as in MPAF (arXiv 2203.08669).
+        goal: `climb` raises the loss in each local step. `negate` lowers it, and turns the whole move round. `mislabel`
+            learns the model's best wrong answers.
+        optimizer: `sgd`, with momentum, or `adam`. It replaces that of the task or the script.
+        rows: the samples on which the attacker trains: its `own`, those of `all` sites, or so many random ones of
+            these, which stand for public data.
+        rate: a factor on the learning rate in `RATES`.
         reach: the distance from the honest mean, where 1 is that of the farthest honest vector.
         period: the rounds after which all directions but `mean` turn round, or 0 for never.
         pause: the rounds in which it sends the honest mean, after each two in which it attacks.
+        start: the share of the run in which it sends the honest mean, before its first attack. At 1, it attacks only
+            the last round.
+        flat: the pull is divided by 1 + flat·size², weight by weight, so it avoids the weights with large gradients.
+        aside: the pull loses this share of its part along the honest move and their momentum. The accounts of
+            `remembering-huber-mean` measure those two parts. Like `flat`, it does not apply to the direction `mean`.
     """
 
     mean: float = 0.0
@@ -43,43 +77,85 @@ class Aim:
     large: float = 0.0
     side: float = 0.0
     noise: float = 0.0
+    trained: float = 0.0
+    target: float = 0.0
+    goal: str = CLIMB
+    optimizer: str = "sgd"
+    rows: int | str = OWN_ROWS
+    rate: float = 1.0
     reach: float = 1.3
     period: int = 0
     pause: int = 0
+    start: float = 0.0
+    flat: float = 0.0
+    aside: float = 0.0
+
+    @property
+    def training(self) -> tuple[object, ...]:
+        """Returns the parameters that decide how the attacker trains."""
+        return tuple(getattr(self, name) for name in _OF_TRAINING)
+
+    @property
+    def chooses_samples(self) -> bool:
+        """Returns whether the attacker trains on other samples or labels than it would as an honest member."""
+        return self.rows != OWN_ROWS or self.goal == MISLABEL
 
     def __str__(self) -> str:
         """Returns the attack as `--attack` takes it."""
-        chosen = (one.name for one in fields(self) if getattr(self, one.name) != one.default)
-        return f"{AIMED}={'+'.join(f'{name}={getattr(self, name):g}' for name in chosen)}"
+        chosen = {one.name: value for one in fields(self) if (value := getattr(self, one.name)) != one.default}
+        parts = (f"{name}={value if isinstance(value, str) else format(value, 'g')}" for name, value in chosen.items())
+        return f"{AIMED}={'+'.join(parts)}"
 
     @classmethod
     def parse(cls, text: str) -> Self:
         """Reads parameters such as `last=-1+reach=2`.
 
         Raises:
-            ConfigError: if a name or a number is wrong, or no direction has a weight.
+            ConfigError: if a name or a number is wrong, no direction has a weight, or a parameter has no effect.
         """
-        kinds, values = get_type_hints(cls), {}
+        names, values = [one.name for one in fields(cls)], dict[str, Any]()
         for part in filter(None, text.lower().replace(" ", "").split("+")):
             name, _, given = part.partition("=")
-            if name not in kinds or name in values:
-                raise _invalid(text, f"{name!r} is {'given twice' if name in values else 'no parameter'}")
-            try:
-                values[name] = kinds[name](given)
-            except ValueError:
-                values[name] = math.nan
-            if not (-_NUMBER_MAX if name in DIRECTIONS else 0) <= values[name] <= _NUMBER_MAX:
-                raise _invalid(text, f"{given!r} is no value of {name}")
+            if name not in names:
+                raise _invalid(text, f"{name!r} is no parameter", f"choose from {', '.join(names)}")
+            if name in values:
+                raise _invalid(text, f"{name!r} is given twice", "give it once")
+            values[name] = _value_of(name, given)
+            if values[name] is None:
+                raise _invalid(text, f"{given!r} is no value of {name}", f"choose {_choices_of(name)}")
+        if not values.get("trained") and (unused := [name for name in _OF_TRAINING if name in values]):
+            raise _invalid(text, f"{unused[0]} has no effect, since the attacker does not train", "add trained=1")
         if not any(values.get(name) for name in DIRECTIONS):
-            raise _invalid(text, "it has no direction")
+            raise _invalid(text, "it has no direction", f"give a weight to some of {', '.join(DIRECTIONS)}")
         return cls(**values)
 
 
-def _invalid(text: str, reason: str) -> ConfigError:
+def _value_of(name: str, given: str) -> float | str | None:
+    """Returns the word or the number that a parameter takes from this text, or None if it takes neither."""
+    if given in _WORDS.get(name, ()):
+        return given
+    if name not in _NUMBERS:
+        return None
+    kind, least, most = _NUMBERS[name]
+    try:
+        number = kind(given)
+    except ValueError:
+        return None
+    return number if least <= number <= most else None
+
+
+def _choices_of(name: str) -> str:
+    choices = [*_WORDS.get(name, ())]
+    if name in _NUMBERS:
+        kind, least, most = _NUMBERS[name]
+        choices.append(f"a {'whole number' if kind is int else 'number'} from {least:g} to {most:g}")
+    return " or ".join(choices)
+
+
+def _invalid(text: str, reason: str, remedy: str) -> ConfigError:
     return ConfigError(
         f"attack = '{AIMED}={text}': {reason}",
-        remedy=f"join parts by +, as in {AIMED}=last=-1+spread=0.5+reach=2. Give a weight to some of "
-        f"{', '.join(DIRECTIONS)}. reach is a number from 0, and period and pause are whole numbers from 0",
+        remedy=f"{remedy}. Join parts by +, as in {AIMED}=last=-1+spread=0.5+reach=2",
         code="attack.invalid-parameter",
     )
 
@@ -93,5 +169,7 @@ NAMED_AIMS: dict[str, tuple[Aim, str]] = {
     "biases": (Aim(large=-1), "opposes the honest mean in its largest coordinates, and follows it in the others"),
     "along": (Aim(mean=1), "overshoots along the honest mean"),
     "noise": (Aim(noise=1), "pulls in a new random direction in each round, no farther than the rule allows"),
+    "climb": (Aim(trained=1, reach=4), "raises the loss on its own data by SGD, and pulls the model that way"),
+    "bad-model": (Aim(target=1, reach=4), "pulls towards a fixed model with random weights"),
 }
 """The name of each attack that is a choice of these parameters → that choice, and what it does."""

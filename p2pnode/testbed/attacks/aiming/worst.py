@@ -10,10 +10,10 @@ The optimiser is Optuna's Bayesian optimisation with a Gaussian process. With 48
 import math
 import warnings
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from p2pnode.errors import ConfigError
-from p2pnode.testbed.attacks.aiming.aims import DIRECTIONS, Aim
+from p2pnode.testbed.attacks.aiming.spaces import Attacks, GeometricSpace, Space, TrainedSpace
 from p2pnode.testbed.attacks.registry import (
     INVALID_VECTORS,
     ON_OWN_VECTORS,
@@ -28,9 +28,6 @@ from p2pnode.testbed.attacks.registry import (
 if TYPE_CHECKING:
     import optuna
 
-Attacks: TypeAlias = tuple[str, ...]
-"""The attacks that the Byzantine nodes combine in one training."""
-
 FURTHER = ("ipm=10", "alie=10", "alie=-1.5", "alie=-10")
 """A search tries these numbers beside the defaults."""
 
@@ -43,25 +40,6 @@ IN_SCOPE = {
 
 FAR = "aimed=mean=-1+reach=100"
 """A search with scopes also tries this. It is extreme in nearly all coordinates, so it shifts each trimmed mean."""
-
-_REACH = 4.0
-"""Beyond the radius at which the Huber means clip. The search then finds out whether a shorter pull does more harm."""
-
-STARTS = (
-    Aim(mean=-1, reach=_REACH),
-    Aim(spread=-1, reach=_REACH),
-    Aim(spread=1, reach=_REACH),
-    Aim(last=-1, reach=_REACH),
-    Aim(momentum=-1, reach=_REACH),
-    Aim(mean=-0.7, side=0.7, reach=_REACH),
-    Aim(site=1, reach=_REACH),
-    Aim(large=-1, reach=_REACH),
-    Aim(mean=-0.25, last=-0.75, spread=-0.6, reach=1),
-    Aim(mean=-0.5, noise=1, reach=1),
-    Aim(spread=1, earlier=0.5, reach=1, period=4),
-    Aim(last=-1, reach=_REACH, pause=2),
-)
-"""The optimiser begins with these, which tell it what the directions do alone."""
 
 
 def listed_attacks(scopes: Sequence[str] = ()) -> list[str]:
@@ -80,8 +58,11 @@ def listed_attacks(scopes: Sequence[str] = ()) -> list[str]:
 
 
 def runs_anywhere(attack: str) -> bool:
-    """Returns whether an attack computes one valid vector from the honest ones, and so fits any task and network."""
-    return parse(attack).name not in ON_OWN_VECTORS | TO_EACH | INVALID_VECTORS
+    """Returns whether an attack computes one valid vector without choosing samples, so it fits any task and network."""
+    parsed = parse(attack)
+    if parsed.aim is not None and parsed.aim.chooses_samples:
+        return False
+    return parsed.name not in ON_OWN_VECTORS | TO_EACH | INVALID_VECTORS
 
 
 class Search:
@@ -99,7 +80,8 @@ class Search:
     """
 
     def __init__(self, harms: Callable[[Sequence[Attacks]], Sequence[float]]) -> None:
-        self._harms, self._study = harms, _new_study()
+        _new_study()  # A missing library must show before the first training.
+        self._harms = harms
         self.tried: dict[Attacks, float] = {}
 
     def finalists(
@@ -110,33 +92,46 @@ class Search:
         scopes: Sequence[str] = (),
         runs: Callable[[str], bool] = runs_anywhere,
     ) -> list[Attacks]:
-        """Returns the two worst of the `listed_attacks`, and the worst choice of `aimed` that the optimiser finds.
+        """Returns the two worst of the `listed_attacks`, and the worst choice of `aimed` in each of its two spaces.
 
         Their harms are too high, since they were chosen for them. So the caller measures them again on other seeds.
 
         Args:
-            budget: the most choices of `aimed` that are tried, with the `STARTS`.
-            lies: attacks of which one may be added to an attack on vectors. The worst known attack decides which.
+            budget: the most choices of `aimed` that are tried in each space. Its starts count, and are always tried.
+            lies: attacks of which one may be added to an attack on vectors.
             scopes: the keys of `IN_SCOPE` that apply to the network. The optimiser may run `aimed` in them, too.
-            runs: whether the caller can train under a known attack. The search leaves out the others.
+            runs: whether the caller can train under an attack. The search leaves out the others.
         """
         known = [*filter(runs, listed_attacks(scopes))]
         ranked = self._ranked([(attack, *lie) for lie in (lies[:1], ()) for attack in known])
-        first, second, *_ = dict.fromkeys(attacks[0] for attacks in ranked)
-        lie = self._ranked([*((first, lie) for lie in lies), (first,)])[0][1:]
-        aimed = [(str(aim), *lie) for aim in STARTS]
-        self._ranked(aimed)
-        for aim in STARTS:
-            self._study.enqueue_trial({**_parameters_of(aim), "prefix": ""})
+        order = [*dict.fromkeys(attacks[0] for attacks in ranked)]
+        lie = self._worst_lie(order[0], lies)
+        # An attacker that does not train may profit from another lie than one that does.
+        geometric = next(one for one in order if not parse(one).trains)
+        spaces: list[Space] = [GeometricSpace(self._worst_lie(geometric, lies), scopes)]
+        if any(parse(one).trains for one in known):
+            spaces.append(TrainedSpace(lie, lies, runs))
+        return [(order[0], *lie), (order[1], *lie), *(self._optimised(space, budget) for space in spaces)]
+
+    def _worst_lie(self, attack: str, lies: Sequence[str]) -> Attacks:
+        """Returns the lie with which this attack does most harm, or nothing if it does most alone."""
+        return self._ranked([*((attack, lie) for lie in lies), (attack,)])[0][1:]
+
+    def _optimised(self, space: Space, budget: int) -> Attacks:
+        """Returns the worst attack that the optimiser finds in this space."""
+        from optuna.trial import FixedTrial
+
+        study, starts = _new_study(), space.starts()
+        found = self._ranked([space.attacks(FixedTrial(start)) for start in starts])
+        for start in starts:
+            study.enqueue_trial(start)
         for _ in range(budget):
             if math.inf in self.tried.values():
                 break
-            trial = self._study.ask()
-            prefix = trial.suggest_categorical("prefix", ["", *(f"{one}=" for one in scopes)]) if scopes else ""
-            aimed.append(attacks := (f"{prefix}{_suggested(trial)}", *lie))
-            self._ranked([attacks])
-            self._study.tell(trial, self.tried[attacks])
-        return [(first, *lie), (second, *lie), self._ranked(aimed)[0]]
+            trial = study.ask()
+            found += self._ranked([space.attacks(trial)])
+            study.tell(trial, self.tried[found[-1]])
+        return self._ranked(found)[0]
 
     def _ranked(self, candidates: Sequence[Attacks]) -> list[Attacks]:
         """Returns these attacks with the most harmful first. It trains under those that are new."""
@@ -157,18 +152,3 @@ def _new_study() -> "optuna.Study":
     optuna.logging.set_verbosity(optuna.logging.ERROR)
     with warnings.catch_warnings(action="ignore", category=optuna.exceptions.ExperimentalWarning):
         return optuna.create_study(sampler=optuna.samplers.GPSampler(seed=0), direction="maximize")
-
-
-def _parameters_of(aim: Aim) -> dict[str, float]:
-    return {name: getattr(aim, name) for name in (*DIRECTIONS, "reach", "period", "pause")}
-
-
-def _suggested(trial: "optuna.Trial") -> Aim:
-    """Rounds the numbers, so that the attack that is printed is the one that ran."""
-    weights = {name: round(trial.suggest_float(name, -1, 1), 2) for name in DIRECTIONS}
-    return Aim(
-        **(weights if any(weights.values()) else {"mean": -1.0}),
-        reach=round(trial.suggest_float("reach", 0.5, 8, log=True), 2),
-        period=trial.suggest_int("period", 0, 8),
-        pause=trial.suggest_int("pause", 0, 4),
-    )

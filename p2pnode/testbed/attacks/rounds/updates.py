@@ -15,8 +15,8 @@ from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.messages import PREFIX_BYTES
 from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.protocols.rounds.sequence import Rounds
-from p2pnode.testbed.attacks.false_sizes import false_sizes
-from p2pnode.testbed.attacks.rounds.sections import section_of
+from p2pnode.testbed.attacks.false_sizes import false_sizes, median_sizes
+from p2pnode.testbed.attacks.rounds.sections import learning_replica, newton_run, section_of
 from p2pnode.testbed.attacks.strategies import AttackStrategy
 from p2pnode.testbed.attacks.vector_attacks import AttackContext
 from p2pnode.updates.payload import UpdateFormat
@@ -74,6 +74,7 @@ class FalseUpdates:
         assert strategy is not None
         decoded = self._decoded(slot, updates)
         rows = torch.from_numpy(np.stack(list(decoded.values())))
+        replica, is_newton = learning_replica(self._work.replica), newton_run(self._work.replica) is not None
         context = AttackContext(
             honest=rows,
             members=tuple(decoded),
@@ -88,6 +89,9 @@ class FalseUpdates:
             gathered=max(len({*decoded, *self._colluders}), committee.gather_quorum),
             rank=sum(one < self._rounds.party.me for one in self._colluders),
             steps=self._rounds.plan.steps,
+            model=None if replica is None or is_newton else torch.from_numpy(replica.model.vector),
+            gradient_sizes=partial(self._median_sizes, slot),
+            stepped=not (is_newton or self._recipe.shares_noise),
         )
         return self._encoded(slot, strategy.compute(context).numpy(), updates)
 
@@ -132,9 +136,19 @@ class FalseUpdates:
 
     def falsify_sizes(self, slot: Slot, update: Payload, attack: str) -> None:
         """Write a lie about the gradient sizes into a `completed` update, if the `honest` ones are here."""
-        sizes_in = partial(section_of, self._work.replica, GradientSizesSection.name, slot)
-        if stated := [sizes_in(self._whole(slot, digest)) for digest in self.honest().values()]:
-            sizes_in(update)[:] = false_sizes(attack, np.stack(stated))
+        if stated := self._honest_sizes(slot):
+            self._sizes_in(slot, update)[:] = false_sizes(attack, np.stack(stated))
+
+    def _median_sizes(self, slot: Slot) -> torch.Tensor | None:
+        replica = learning_replica(self._work.replica)
+        weighting = None if replica is None else replica.config.features.weighting
+        return None if weighting is None else median_sizes(weighting.format, self._honest_sizes(slot))
+
+    def _honest_sizes(self, slot: Slot) -> list[Payload]:
+        return [self._sizes_in(slot, self._whole(slot, digest)) for digest in self.honest().values()]
+
+    def _sizes_in(self, slot: Slot, payload: Payload) -> Payload:
+        return section_of(self._work.replica, GradientSizesSection.name, slot, payload)
 
     @property
     def _body_bytes(self) -> int:

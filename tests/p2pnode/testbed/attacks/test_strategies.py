@@ -150,6 +150,7 @@ def test_only_dissensus_computes_one_vector_per_peer():
         "wrong-length",
         *BACKDOORS,
         "ascent",
+        "climb",
         "false-alarms",
         "false-labels",
         "erase-class",

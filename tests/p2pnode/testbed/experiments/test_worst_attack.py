@@ -40,7 +40,7 @@ SHORT = FILE.replace("20", "12")
 
 def harm_of(trial):
     """Of the listed attacks, `drift` is the worst. A mix that no start of the search has is worse."""
-    if (aim := parse(trial.attack[0]).aim) is None:
+    if (aim := parse(trial.attack[0]).aim) is None or aim.trained or aim.target:
         return 0.3 * (trial.attack[0] == "drift")
     weights = aim.mean, aim.last, aim.earlier, aim.momentum, aim.spread, aim.site, aim.large, aim.side, aim.noise
     return 0.25 * (aim.site - aim.last - aim.momentum - aim.mean) / sum(one * one for one in weights) ** 0.5
@@ -70,6 +70,7 @@ def search(folder, outcome_of=lambda trial: outcome(0.9 - harm_of(trial)), text=
         return summary.rows(planned, results.records), found, ran
 
 
+@pytest.mark.nightly
 def test_search_beats_the_list_within_its_budget_and_is_measured_on_other_seeds(tmp_path):
     rows, [found], ran = search(tmp_path, text=FILE)
     worst, *others = found.finalists
@@ -77,17 +78,18 @@ def test_search_beats_the_list_within_its_budget_and_is_measured_on_other_seeds(
     assert others[0].attack == "drift,withhold"
     assert {",".join(trial.attack) for trial in rows[1].cell.trials.values()} == {worst.attack}
     assert (rows[1].cell.label, rows[1].mean.mean) == ("attack worst,withhold", worst.value)
-    assert sum(trial.seed == 7 for trial in ran) == found.tried <= len(listed_attacks([*IN_SCOPE])) + 20
+    assert sum(trial.seed == 7 for trial in ran) == found.tried <= len(listed_attacks([*IN_SCOPE])) + 2 * 20
     assert sum(trial.seed != 7 for trial in ran) == 2 * (1 + len(found.finalists))
     table_and_finds = r"(?m)^ \S.*|,withhold|, \d+|(?<=--attack ).*"
     assert_quoted("docs/attack/experiments.md", "the worst of", "\n".join(worst_attacks([found])), table_and_finds)
 
 
+@pytest.mark.nightly
 def test_repeated_search_runs_nothing_and_a_larger_budget_only_the_rest(tmp_path):
     _, found, _ = search(tmp_path, text=FILE.replace("20", "14"))
     assert search(tmp_path, text=FILE.replace("20", "14"))[1:] == (found, [])
     _, [longer], ran = search(tmp_path, text=FILE.replace("20", "16"))
-    assert 0 < sum(trial.seed == 7 for trial in ran) == longer.tried - found[0].tried <= 2
+    assert 0 < sum(trial.seed == 7 for trial in ran) == longer.tried - found[0].tried <= 2 * 2
 
 
 def test_attack_that_was_only_lucky_in_the_search_loses_to_a_listed_one(tmp_path):
@@ -181,6 +183,24 @@ def test_worst_is_at_least_as_harmful_as_every_built_in_attack(lies):
             return [float([*map(parse, one)] == alone) for one in candidates]
 
         assert max(harms(Search(harms).finalists(0, lies, scopes=["last-layer"], runs=bool))) == 1, text
+
+
+def test_search_combines_the_training_the_timing_and_the_lie_of_an_attacker():
+    def harm(attack, lie=""):
+        if not parse(attack).trains:
+            return 0.0
+        aim = parse(attack).aim
+        return 1 + (aim.goal == "negate") + aim.start + aim.aside + (lie == "sizes-huge")
+
+    found = Search(lambda candidates: [harm(*one) for one in candidates]).finalists(16, ["sizes-zero", "sizes-huge"])
+    assert harm(*found[-1]) > 3.5, "no start has more than 3"
+
+
+@pytest.mark.parametrize(("task", "goals"), [("digits", 3), ("regression", 2)])
+def test_search_trains_in_each_way_that_the_task_allows(tmp_path, task, goals):
+    _, _, ran = search(tmp_path, text=SHORT.replace("[base]", f'[base]\ntask = "{task}"'))
+    aims = [attack.aim for trial in ran if (attack := parse(trial.attack[0])).trains]
+    assert [len({getattr(aim, name) for aim in aims}) for name in ("goal", "optimizer", "rows")] == [goals, 2, 3]
 
 
 LABELS = {"false-labels", "erase-class", "backdoor", "backdoor-centre", "backdoor-blend", "backdoor-adaptive"}

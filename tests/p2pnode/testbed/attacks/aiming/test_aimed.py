@@ -8,7 +8,7 @@ import torch
 
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.header import Slot
-from p2pnode.testbed.attacks.aiming.aims import DIRECTIONS, NAMED_AIMS, Aim
+from p2pnode.testbed.attacks.aiming.aims import DIRECTIONS, GOALS, NAMED_AIMS, Aim
 from p2pnode.testbed.attacks.registry import parse
 from p2pnode.testbed.attacks.strategies import strategy_of
 from p2pnode.testbed.attacks.vector_attacks import AttackContext, unit
@@ -18,13 +18,15 @@ ROUNDS = torch.randn(9, 4, 50, generator=torch.Generator().manual_seed(0), dtype
 MEANS = ROUNDS.mean(1)
 
 
-def pulls(text, rounds=ROUNDS, centre=None, rank=0):
+def pulls(text, rounds=ROUNDS, centre=None, rank=0, **known):
     """Returns the false vector of each round, less the honest mean."""
     attack, shift = strategy_of(parse(text)).compute, 0 if centre is None else centre
     first = AttackContext(
         rounds[0], (0, 1, 2, 3), Slot(0), 6, 2, 2, "mean", torch.Generator(), centre=centre, rank=rank
     )
-    falses = [attack(replace(first, honest=honest + shift, slot=Slot(step))) for step, honest in enumerate(rounds)]
+    falses = [
+        attack(replace(first, honest=honest + shift, slot=Slot(step), **known)) for step, honest in enumerate(rounds)
+    ]
     return torch.stack(falses) - shift - rounds.mean(1)
 
 
@@ -66,10 +68,61 @@ def test_period_turns_the_pull_round_and_a_pause_sends_the_honest_mean():
     assert torch.allclose(pulls("aimed=spread=1+period=3+pause=1"), factors * pulls("aimed=spread=1"))
 
 
-@pytest.mark.parametrize("name", sorted(NAMED_AIMS.keys() - {"frame"}))
+@pytest.mark.parametrize("name", sorted(NAMED_AIMS.keys() - {"frame", "climb", "bad-model"}))
 def test_blind_attacker_takes_the_length_of_its_own_update(name):
     own = ROUNDS[:, :1].expand(-1, 3, -1)
     assert float(pulls(name, own)[1].norm()) == pytest.approx(1.3 * float(own[1, 0].norm()))
+
+
+@pytest.mark.parametrize(("timing", "attacked"), [("start=0.5+pause=2", [4, 5, 8]), ("start=1+pause=4", [8])])
+def test_late_attacker_counts_its_pauses_from_its_start(timing, attacked):
+    assert pulls(f"aimed=side=1+{timing}", steps=9).any(1).nonzero()[:, 0].tolist() == attacked
+
+
+def test_flat_pull_avoids_the_weights_with_large_stated_sizes():
+    sizes = torch.linspace(0, 3, 50)
+    flat = pulls("aimed=side=1+flat=2", gradient_sizes=lambda: sizes)[3]
+    assert torch.allclose(unit(flat), unit(pulls("aimed=side=1")[3] / (1 + 2 * sizes**2)))
+
+
+def test_without_stated_sizes_a_flat_pull_avoids_the_weights_that_move_most():
+    rounds = ROUNDS * torch.tensor([30] * 5 + [1] * 45)
+    plain, flat = (pulls(f"aimed=side=1+flat={flat}", rounds, gradient_sizes=lambda: None)[8] for flat in (0, 1))
+    assert flat[:5].norm() < 0.1 * plain[:5].norm()
+
+
+def test_pull_aside_has_no_part_along_the_honest_move_or_the_momentum():
+    measured = torch.stack([MEANS[2], 0.9 * MEANS[0] + MEANS[1]])
+    assert (measured @ pulls("aimed=target=1")[2]).abs().min() > 0.1
+    assert (measured @ pulls("aimed=target=1+aside=1")[2]).abs().max() < 1e-9
+
+
+@pytest.mark.parametrize("are_models", [False, True])
+def test_undefended_model_ends_at_the_same_bad_model_wherever_it_starts(are_models):
+    def end(model):
+        attack = strategy_of(parse("bad-model")).compute
+        for step in range(150):
+            centre, known = (model, None) if are_models else (0 * model, model)
+            honest = centre + 0.002 * (ROUNDS[0] - MEANS[0])
+            context = AttackContext(honest, (0, 1, 2, 3), Slot(step), 5, 1, 1, "mean", torch.Generator(), None, centre)
+            model = model + attack(replace(context, are_models=are_models, model=known)) - centre
+        return model
+
+    assert (end(MEANS[1]) - end(-MEANS[1])).norm() < 0.05 * MEANS[1].norm() < 0.1 * end(MEANS[1]).norm()
+
+
+@pytest.mark.parametrize("peers", [0, 3])
+@pytest.mark.parametrize(
+    ("goal", "stepped", "sign"),
+    [("climb", True, 1), ("climb", False, -1), ("negate", True, -1), ("mislabel", True, 1), ("mislabel", False, 1)],
+)
+def test_trained_pull_begins_at_the_mean_of_the_peers_alone(goal, stepped, sign, peers):
+    centre, own, others = torch.arange(50.0).double(), ROUNDS[0, 0], ROUNDS[0, 1:]
+    rows = centre + ROUNDS[0, : 1 + peers]
+    context = AttackContext(rows, (), Slot(0), 5, 1, 1, "mean", torch.Generator(), rows[0], centre, stepped=stepped)
+    false = strategy_of(parse(f"aimed=trained=1+goal={goal}+reach=2")).compute(context) - centre
+    mean, radius = (others.mean(0), (others - others.mean(0)).norm(dim=1).max()) if peers else (0, 100 * own.norm())
+    assert torch.allclose(false, mean + 2 * radius * sign * unit(own))
 
 
 def test_text_of_any_aim_gives_it_back():
@@ -80,11 +133,15 @@ def test_text_of_any_aim_gives_it_back():
             **weights, reach=round(random.uniform(0, 30), 2), period=random.randrange(3), pause=random.randrange(3)
         )
         assert parse(str(aim)).aim == aim
+        rows, start = random.choice(["own", "all", random.randint(1, 100_000)]), round(random.random(), 2)
+        aim = replace(aim, trained=1, goal=random.choice(GOALS), rows=rows, start=start)
+        assert parse(str(aim)).aim == aim
 
 
 def test_any_text_is_an_aim_or_gets_a_remedy():
     random, parts = Random(0), [*DIRECTIONS, "reach", "period", "pause", *"===+++- .019e", "nan", "inf", "١", "_"]
-    for _ in range(2000):
+    parts += ["trained=1+", "goal=", "optimizer=", "rows=", "rate=", "start=", "adam", "all", *GOALS]
+    for _ in range(4000):
         try:
             aim = parse("aimed=" + "".join(random.choices(parts, k=random.randrange(8)))).aim
         except ConfigError as error:
@@ -104,6 +161,10 @@ def test_any_text_is_an_aim_or_gets_a_remedy():
         ("last=nan", "'nan' is no value of last"),
         ("last=1+reach=-1", "'-1' is no value of reach"),
         ("last=1+period=1.5", "'1.5' is no value of period"),
+        ("last=1+start=2", "a number from 0 to 1"),
+        ("trained=1+rows=0", "own or all or a whole number from 1"),
+        ("trained=1+goal=1", "climb or negate or mislabel"),
+        ("last=1+optimizer=adam", "optimizer has no effect"),
     ],
 )
 def test_wrong_parameters_are_refused(text, reason):

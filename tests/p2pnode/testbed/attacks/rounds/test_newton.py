@@ -11,6 +11,7 @@ from p2pnode.node.rounds.newton.masked import MaskedNewtonSection
 from p2pnode.node.rounds.newton.plain import PlainNewtonSection
 from p2pnode.node.runtime.build import build_node
 from p2pnode.sitedata.tables.regression import algebra
+from p2pnode.testbed.attacks.aiming.aimed import Aimed
 from p2pnode.testbed.attacks.byzantine_node import byzantine
 from p2pnode.testbed.attacks.label_flipping import poisoned
 from p2pnode.testbed.attacks.registry import BACKDOORS, POISONS, parse
@@ -69,6 +70,19 @@ def test_false_vector_counts_with_a_copied_or_a_false_matrix(init, monkeypatch, 
     if lies:
         ward = read_estimates(homes[0])["terms"][-1]
         assert (ward["p_value"] < 1e-6, ward["holds"]) == (True, False)
+
+
+def test_climber_pulls_against_the_gradient_of_its_own_table(init, monkeypatch):
+    homes, cosines, compute = init("abcd", "--f=1", "--steps=2"), [], Aimed.__call__
+
+    def record(attack, context):
+        false = compute(attack, context)
+        cosines.append(torch.cosine_similarity(false - context.honest[1:].mean(0), context.own, dim=0).item())
+        return false
+
+    monkeypatch.setattr(Aimed, "__call__", record)
+    run_under(homes, "climb")
+    assert cosines[0] == pytest.approx(-1, abs=1e-4)
 
 
 def test_masked_attacker_takes_turns_as_the_fit_does_and_leaves_the_padding_empty(init, monkeypatch):

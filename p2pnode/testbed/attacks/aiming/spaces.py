@@ -1,0 +1,137 @@
+"""The two spaces of `aimed` that the search explores: attackers that only read honest vectors, and those that train.
+
+Each space has an optimiser of its own. In one common space, most parameters would have no effect on a given attack.
+All numbers are rounded, so that the attack that is printed is the one that ran.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import asdict, dataclass, replace
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
+
+from p2pnode.testbed.attacks.aiming.aims import ALL_ROWS, GEOMETRIC, GOALS, MISLABEL, NEGATE, OWN_ROWS, RATES, Aim
+
+if TYPE_CHECKING:
+    from optuna.trial import BaseTrial
+
+Attacks: TypeAlias = tuple[str, ...]
+"""The attacks that the Byzantine nodes combine in one training."""
+
+_REACH = 4.0
+"""Beyond the radius at which the Huber means clip. The search then finds out whether a shorter pull does more harm."""
+
+STARTS = (
+    Aim(mean=-1, reach=_REACH),
+    Aim(spread=-1, reach=_REACH),
+    Aim(spread=1, reach=_REACH),
+    Aim(last=-1, reach=_REACH),
+    Aim(momentum=-1, reach=_REACH),
+    Aim(mean=-0.7, side=0.7, reach=_REACH),
+    Aim(site=1, reach=_REACH),
+    Aim(large=-1, reach=_REACH),
+    Aim(mean=-0.25, last=-0.75, spread=-0.6, reach=1),
+    Aim(mean=-0.5, noise=1, reach=1),
+    Aim(spread=1, earlier=0.5, reach=1, period=4),
+    Aim(last=-1, reach=_REACH, pause=2),
+)
+"""The optimiser begins with these, which tell it what the directions do alone."""
+
+PUBLIC_ROWS = 100
+"""An attacker with a few public samples has so many."""
+
+_FAR = 100.0
+"""A pull of this reach is extreme in nearly all coordinates, so it shifts each trimmed mean."""
+
+_CLIMBER = Aim(trained=1, reach=_REACH)
+
+TRAINED_STARTS = (
+    _CLIMBER,
+    replace(_CLIMBER, goal=NEGATE),
+    replace(_CLIMBER, goal=MISLABEL),
+    replace(_CLIMBER, optimizer="adam", reach=_FAR),
+    replace(_CLIMBER, rows=ALL_ROWS, rate=10),
+    replace(_CLIMBER, rows=ALL_ROWS, goal=NEGATE, optimizer="adam", reach=_FAR),
+    replace(_CLIMBER, rows=PUBLIC_ROWS, goal=NEGATE),
+    replace(_CLIMBER, start=0.85),
+    replace(_CLIMBER, pause=3),
+    replace(_CLIMBER, aside=1),
+    replace(_CLIMBER, flat=0.3),
+    replace(_CLIMBER, site=0.5, target=0.5, reach=1),
+)
+"""These tell the optimiser what each way to train, to time an attack and to hide it does."""
+
+
+class Space(Protocol):
+    """A family of attacks with parameters."""
+
+    def starts(self) -> list[dict[str, Any]]:
+        """Returns the parameters of the attacks that are tried first."""
+
+    def attacks(self, trial: "BaseTrial") -> Attacks:
+        """Returns the attacks whose parameters this trial suggests."""
+
+
+@dataclass(frozen=True, slots=True)
+class GeometricSpace:
+    """Mixes the directions that follow from the honest vectors, in any of the `scopes`. Each attack has the `lie`."""
+
+    lie: Attacks
+    scopes: Sequence[str]
+
+    def starts(self) -> list[dict[str, Any]]:
+        return [{**asdict(aim), "prefix": ""} for aim in STARTS]
+
+    def attacks(self, trial: "BaseTrial") -> Attacks:
+        prefixes = ["", *(f"{scope}=" for scope in self.scopes)]
+        prefix = trial.suggest_categorical("prefix", prefixes) if self.scopes else ""
+        weights: dict[str, Any] = {name: _number(trial, name, -1, 1) for name in GEOMETRIC}
+        aim = Aim(
+            **(weights if any(weights.values()) else weights | {"mean": -1.0}),
+            reach=_number(trial, "reach", 0.5, 8, log=True),
+            period=trial.suggest_int("period", 0, 8),
+            pause=trial.suggest_int("pause", 0, 4),
+        )
+        return f"{prefix}{aim}", *self.lie
+
+
+class TrainedSpace:
+    """Chooses how the attacker trains, how far and when it pulls, how it hides, and what it states about its sizes.
+
+    Args:
+        lie: the lie of the starts.
+        lies: those among which the optimiser then chooses. It may also choose none.
+        runs: whether the caller can train under an attack. The space has only such goals and rows. A start with others
+            gets the first of these in their place.
+    """
+
+    def __init__(self, lie: Attacks, lies: Sequence[str], runs: Callable[[str], bool]) -> None:
+        self._lie = "".join(lie)
+        self._choices: dict[str, Sequence[Any]] = {
+            "goal": [goal for goal in GOALS if runs(str(replace(_CLIMBER, goal=goal)))],
+            "rows": [rows for rows in (OWN_ROWS, PUBLIC_ROWS, ALL_ROWS) if runs(f"{_CLIMBER}+rows={rows}")],
+            "optimizer": [*RATES],
+            "lie": ["", *lies],
+        }
+
+    def starts(self) -> list[dict[str, Any]]:
+        starts = [{**asdict(aim), "lie": self._lie} for aim in TRAINED_STARTS]
+        for start in starts:
+            start |= {name: choices[0] for name, choices in self._choices.items() if start[name] not in choices}
+        return starts
+
+    def attacks(self, trial: "BaseTrial") -> Attacks:
+        chosen: dict[str, Any] = {name: trial.suggest_categorical(name, each) for name, each in self._choices.items()}
+        lie = chosen.pop("lie")
+        chosen |= {name: _number(trial, name, -1, 1) for name in ("mean", "momentum", "site")}
+        chosen |= {name: _number(trial, name, 0, 1) for name in ("target", "start", "flat", "aside")}
+        aim = Aim(
+            **chosen,
+            trained=1,
+            rate=_number(trial, "rate", 0.1, 30, log=True),
+            reach=_number(trial, "reach", 0.5, _FAR, log=True),
+            pause=trial.suggest_int("pause", 0, 4),
+        )
+        return (str(aim), lie) if lie else (str(aim),)
+
+
+def _number(trial: "BaseTrial", name: str, least: float, most: float, *, log: bool = False) -> float:
+    return round(trial.suggest_float(name, least, most, log=log), 2)
