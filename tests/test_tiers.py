@@ -49,7 +49,7 @@ NEVER_NIGHTLY = (
     "nodes/test_restarts.py",
     "nodes/test_rounds.py",
     "e2e/test_testnet.py",
-    "e2e/test_perturb.py::test_nodes_recover_from_every_fault_in_the_file",
+    "e2e/test_perturb.py",
     "e2e/test_tutorials.py",
     "e2e/test_machines.py",
     "e2e/test_hospitals.py",

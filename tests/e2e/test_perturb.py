@@ -87,7 +87,6 @@ class Forgetful(PerturbedTestnet):
         super()._start(node)
 
 
-@pytest.mark.nightly
 def test_consensus_certifies_one_model_after_faults_and_forgotten_rounds_are_noticed(tmp_path, warm):
     """Each fault leaves no quorum, so few rounds pass while it lasts."""
     faults = (

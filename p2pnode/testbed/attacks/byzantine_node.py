@@ -157,6 +157,8 @@ class ByzantineNode:
         self._strategies = [strategies_of(attacks) for _ in range(self._slices)]
         self._colluders = frozenset(colluders) | {self._me}
         self._random, self._generator = _randomness(seed, self._me)
+        self._trains = training_among(attacks) is not None
+        """Such a node proposes as soon as it has trained, so it always needs a forecast."""
         self._earlier = Forecast(self._slices)
         self._seen: dict[Slot, dict[PeerId, Digest]] = {}
         self._proposed: dict[Slot, list[FalseProposal]] = {}
@@ -300,7 +302,7 @@ class ByzantineNode:
         return [SendVector(header, peer) for peer in self._peers if header and peer not in self._forged_for]
 
     def _prune(self, limits: PruneVectors) -> None:
-        for slot in [slot for slot in self._seen if slot < limits.before and self._slices > 1]:
+        for slot in [slot for slot in self._seen if slot < limits.before and (self._slices > 1 or self._trains)]:
             self._earlier.keep(slot, self._honest(slot))
         for table, oldest in ((self._seen, limits.before), (self._proposed, limits.own), (self._echoed, limits.own)):
             for slot in [slot for slot in table if slot < oldest]:
@@ -308,8 +310,8 @@ class ByzantineNode:
         self._delayed = {key: header for key, header in self._delayed.items() if header.slot >= limits.own}
 
     def _forecast(self, step: int) -> dict[PeerId, Vector]:
-        """The expected honest vectors of this step. Empty if all members wait for this node: it can wait for theirs."""
-        if self._is_awaited(Slot(step)):
+        """The expected honest vectors of this step. Empty if all members wait for this node and it for them."""
+        if self._is_awaited(Slot(step)) and not self._trains:
             return {}
         last = Slot(step - self._slices)
         honest = self._honest(last) if last in self._seen else self._earlier.kept(last)

@@ -22,7 +22,8 @@ class Aimed:
     """Attacks one exchange of a recipe. It remembers the honest moves of the earlier rounds.
 
     An attacker that sees no honest differences, as under masks, takes the sizes of its own move for them. If that move
-    is itself an attack, it says nothing of the honest ones. The attacker then pulls from far away, and rests at zero.
+    is itself an attack, it says nothing of the honest ones. The attacker then pulls from far away, rests at zero, and
+    takes the last move of the common model for the honest one.
     """
 
     def __init__(self, aim: Aim) -> None:
@@ -31,23 +32,28 @@ class Aimed:
 
     def __call__(self, context: AttackContext) -> Tensor:
         if not self._aim.trained:
-            return self._false_vector(context, None, _radius(context))
+            return self._false_vector(context, None, *_honest_move_and_radius(context))
         assert context.own is not None
         own = context.move_to(context.own)
         # Without local steps, the node has an honest gradient, whose opposite is the way up.
         is_harmful = self._aim.goal == MISLABEL or (self._aim.goal == CLIMB and context.stepped)
-        if _are_equal(context.honest):
-            centre = torch.zeros_like(own) if context.centre is None else context.centre
-            peers, radius = replace(context, honest=centre[None]), BLIND_FACTOR * own.norm()
-        else:
-            peers = replace(context, honest=context.honest[1:])  # The first vector is the node's own.
-            radius = _radius(peers)
-        return self._false_vector(peers, own if is_harmful else -own, radius)
+        trained = own if is_harmful else -own
+        if not _are_equal(context.honest):
+            context = replace(context, honest=context.honest[1:])  # The first vector is the node's own.
+        elif context.stepped and context.centre is not None:
+            blind = replace(context, honest=context.centre[None])
+            return self._false_vector(blind, trained, self._last_common_move(context), BLIND_FACTOR * own.norm())
+        return self._false_vector(context, trained, *_honest_move_and_radius(context))
 
-    def _false_vector(self, context: AttackContext, trained: Tensor | None, radius: Tensor) -> Tensor:
+    def _last_common_move(self, context: AttackContext) -> Tensor:
+        """Returns how the common model has moved since the last call, which masks do not hide. It is zero at first."""
+        model = _model_of(context).clone()
+        before, self._past["model"] = self._past.get("model", model), model
+        return model - before
+
+    def _false_vector(self, context: AttackContext, trained: Tensor | None, move: Tensor, radius: Tensor) -> Tensor:
         aim, step = self._aim, context.slot.step
         mean = context.honest.mean(dim=0)
-        move = context.move_to(mean)
         forward, pull = unit(move), torch.zeros_like(mean)
         for name in GEOMETRIC[1:]:
             if (weight := getattr(aim, name)) and (way := self._direction(name, context, move)) is not None:
@@ -72,9 +78,7 @@ class Aimed:
 
     def _way_to_target(self, context: AttackContext) -> Tensor:
         """The target is as large as the first model that the attacker sees. Among gradients, the way never changes."""
-        model = context.centre if context.are_models else context.model
-        if model is None:
-            model = torch.zeros_like(context.honest[0])
+        model = _model_of(context)
         if "target" not in self._past:
             size = model.square().mean().sqrt().clamp(min=_TARGET_SIZE_MIN)
             self._past["target"] = size * _random_like(model, seed=-1)
@@ -113,11 +117,17 @@ class Aimed:
         past["last"] = move.clone()
 
 
-def _radius(context: AttackContext) -> Tensor:
-    """Returns the distance of the farthest honest vector from their mean, or the move's length if all are equal."""
+def _honest_move_and_radius(context: AttackContext) -> tuple[Tensor, Tensor]:
+    """The radius is the distance of the farthest honest vector from the mean, or the move's length if all are equal."""
     honest, mean = context.honest, context.honest.mean(dim=0)
-    radius: Tensor = context.move_to(mean).norm() if _are_equal(honest) else (honest - mean).norm(dim=1).max()
-    return radius
+    move = context.move_to(mean)
+    return move, move.norm() if _are_equal(honest) else (honest - mean).norm(dim=1).max()
+
+
+def _model_of(context: AttackContext) -> Tensor:
+    """Returns the model before this step, or zeros if the attacker does not know it."""
+    model = context.centre if context.are_models else context.model
+    return torch.zeros_like(context.honest[0]) if model is None else model
 
 
 def _at_right_angle(way: Tensor, forward: Tensor) -> Tensor:

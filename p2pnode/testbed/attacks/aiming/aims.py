@@ -61,8 +61,8 @@ class Aim:
         reach: the distance from the honest mean, where 1 is that of the farthest honest vector.
         period: the rounds after which all directions but `mean` turn round, or 0 for never.
         pause: the rounds in which it sends the honest mean, after each two in which it attacks.
-        start: the share of the run in which it sends the honest mean, before its first attack. At 1, it attacks only
-            the last round.
+        start: the share of the planned rounds in which it sends the honest mean, before its first attack. At 1, it
+            attacks only the last one.
         flat: the pull is divided by 1 + flat·size², weight by weight, so it avoids the weights with large gradients.
         aside: the pull loses this share of its part along the honest move and their momentum. The accounts of
             `remembering-huber-mean` measure those two parts. Like `flat`, it does not apply to the direction `mean`.
@@ -170,6 +170,6 @@ NAMED_AIMS: dict[str, tuple[Aim, str]] = {
     "along": (Aim(mean=1), "overshoots along the honest mean"),
     "noise": (Aim(noise=1), "pulls in a new random direction in each round, no farther than the rule allows"),
     "climb": (Aim(trained=1, reach=4), "raises the loss on its own data by SGD, and pulls the model that way"),
-    "bad-model": (Aim(target=1, reach=4), "pulls towards a fixed model with random weights"),
+    "bad-model": (Aim(target=1, reach=100), "pulls from far away towards a fixed model with random weights"),
 }
 """The name of each attack that is a choice of these parameters → that choice, and what it does."""

@@ -194,7 +194,7 @@ def test_honest_nodes_finish_under_every_schedule(name, recipe, attacks, chosen)
         assert network.finished == set(network.scenario.honest)
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 @pytest.mark.parametrize(("recipe", "in_turn"), [("trimmed", ATTACKS_IN_TURN), ("consensus", ROUND_ATTACKS_IN_TURN)])
 def test_guarantees_hold_when_the_attackers_rush(recipe, in_turn):
     for seed, attacks in enumerate(in_turn):

@@ -100,7 +100,7 @@ def test_pull_aside_has_no_part_along_the_honest_move_or_the_momentum():
 @pytest.mark.parametrize("are_models", [False, True])
 def test_undefended_model_ends_at_the_same_bad_model_wherever_it_starts(are_models):
     def end(model):
-        attack = strategy_of(parse("bad-model")).compute
+        attack = strategy_of(parse("aimed=target=1+reach=4")).compute
         for step in range(150):
             centre, known = (model, None) if are_models else (0 * model, model)
             honest = centre + 0.002 * (ROUNDS[0] - MEANS[0])
@@ -121,8 +121,16 @@ def test_trained_pull_begins_at_the_mean_of_the_peers_alone(goal, stepped, sign,
     rows = centre + ROUNDS[0, : 1 + peers]
     context = AttackContext(rows, (), Slot(0), 5, 1, 1, "mean", torch.Generator(), rows[0], centre, stepped=stepped)
     false = strategy_of(parse(f"aimed=trained=1+goal={goal}+reach=2")).compute(context) - centre
-    mean, radius = (others.mean(0), (others - others.mean(0)).norm(dim=1).max()) if peers else (0, 100 * own.norm())
+    alone = (0, 100 * own.norm()) if stepped else (own, own.norm())
+    mean, radius = (others.mean(0), (others - others.mean(0)).norm(dim=1).max()) if peers else alone
     assert torch.allclose(false, mean + 2 * radius * sign * unit(own))
+
+
+def test_under_masks_a_trained_pull_hides_from_the_last_move_of_the_common_model():
+    attack, own = strategy_of(parse("aimed=trained=1+aside=1")).compute, MEANS[0]
+    first = AttackContext(own[None], (), Slot(0), 5, 1, 1, "mean", torch.Generator(), own, 0 * own, model=MEANS[1])
+    assert torch.allclose(unit(attack(first)), unit(own))
+    assert torch.allclose(unit(attack(replace(first, slot=Slot(1), model=MEANS[1] + MEANS[2]))), aside(own, 2))
 
 
 def test_text_of_any_aim_gives_it_back():

@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from p2pnode.config.genesis import Training
+from p2pnode.testbed.attacks.aiming.aimed import Aimed
 from p2pnode.testbed.attacks.aiming.aims import Aim
 from p2pnode.testbed.attacks.aiming.training import AttackerOptimizer
 from p2pnode.testbed.attacks.false_sizes import median_sizes
@@ -116,3 +117,17 @@ def test_climber_raises_the_loss_and_its_opposite_lowers_it(recipe, settings):
     up, down = (perform(replace(trial, attack=(f"aimed=trained={sign}+reach=4",))) for sign in (1, -1))
     assert up.reached == down.reached == 1
     assert up.loss > down.loss
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("recipe", "f"), [("multi-krum", 1), ("jungle-mda", 1), ("dsgd", 0)])
+def test_attacker_forecasts_its_peers_also_with_several_exchanges_or_if_all_wait_for_it(monkeypatch, recipe, f):
+    rows, compute = {}, Aimed.__call__
+
+    def record(attack, context):
+        rows.setdefault(context.slot.step, len(context.honest))
+        return compute(attack, context)
+
+    monkeypatch.setattr(Aimed, "__call__", record)
+    perform(Trial("digits", recipe, 7, 1, f, ("climb",), "rushing", steps=3, beyond_the_bound=not f))
+    assert rows[2] > 3
