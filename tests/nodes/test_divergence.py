@@ -1,6 +1,7 @@
 """A run whose weights explode fails although they stay finite, and keeps its last sound model. No sound run fails."""
 
 import copy
+import itertools
 import json
 from dataclasses import dataclass, field
 from functools import partial
@@ -173,3 +174,18 @@ def test_task_fails_again_after_a_restart_and_its_sound_model_is_that_of_the_ste
     assert torch.equal(
         torch.cat([sound[name].flatten() for name in ("0.weight", "0.bias")]), before[4][: 65 * len(sound["0.bias"])]
     )
+
+
+def test_node_of_consensus_remembers_a_leap_from_before_its_restart(tmp_path):
+    steps = itertools.count()
+
+    def leap_and_stop(site):
+        setting(lr=1e3)(site)
+        if next(steps) > 2 * LOCAL_STEPS:
+            raise InterruptedError
+
+    (home,) = homes_for(model := MODELS["relu"](4), tmp_path, rounds=ROUNDS + 1)
+    with pytest.raises(InterruptedError):
+        Site(Script("relu", ADAM, leap_and_stop, None), model, 0).run(home)
+    with pytest.raises(RunFailed, match="training diverged"):
+        Site(Script("relu", ADAM, unit=None), model, 0).run(home)

@@ -43,6 +43,7 @@ from p2pnode.protocols.effects import Aggregate, Echo, Evidence, Hello, Proposal
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import Slot
 from p2pnode.protocols.reconfiguration import Memory, Reconfiguration
+from p2pnode.protocols.rounds.effects import RoundReceived
 from p2pnode.protocols.steps.deferred import DEFERRED_MAX
 from p2pnode.protocols.steps.pace import FIRST_WAIT_S
 from p2pnode.protocols.steps.sequence import StepProtocol
@@ -335,6 +336,14 @@ def test_straggler_is_reported_once(node):
     assert [action.peer for action in actions if isinstance(action, Log)] == [1, 2, 3, 4]
     assert actions[-1] == SetTimer(CheckStragglers(), STRAGGLERS_EVERY_S)
     assert not [action for action in node.handle(TimerExpired(CheckStragglers())) if isinstance(action, Log)]
+
+
+def test_banned_peer_is_not_reported_as_a_straggler(node):
+    actions = node.handle(*[RoundReceived(4, None)] * 5)
+    assert Disconnect(4, BAN_S) in actions
+    node.now = FIRST_S + 0.5
+    actions = node.handle(TimerExpired(CheckStragglers()))
+    assert [action.peer for action in actions if isinstance(action, Log)] == [1, 2, 3]
 
 
 def test_missing_vector_of_a_straggler_is_requested_from_others_once_per_slot():
