@@ -311,7 +311,7 @@ class ByzantineNode:
 
     def _forecast(self, step: int) -> dict[PeerId, Vector]:
         """The expected honest vectors of this step. Empty if all members wait for this node and it for them."""
-        if self._is_awaited(Slot(step)) and not self._trains:
+        if self._is_awaited(Slot(step)) and (self._colludes(Slot(step)) or not self._trains):
             return {}
         last = Slot(step - self._slices)
         honest = self._honest(last) if last in self._seen else self._earlier.kept(last)

@@ -21,9 +21,9 @@ _TARGET_SIZE_MIN = 0.1
 class Aimed:
     """Attacks one exchange of a recipe. It remembers the honest moves of the earlier rounds.
 
-    An attacker that sees no honest differences, as under masks, takes the sizes of its own move for them. If that move
-    is itself an attack, it says nothing of the honest ones. The attacker then pulls from far away, rests at zero, and
-    takes the last move of the common model for the honest one.
+    An attacker that sees no honest differences, as under masks, takes the sizes of its own move for them. One that
+    trains cannot do so. It then pulls from far away, rests at zero, and takes the last move of the common model for the
+    honest one.
     """
 
     def __init__(self, aim: Aim) -> None:
@@ -40,7 +40,8 @@ class Aimed:
         trained = own if is_harmful else -own
         if not _are_equal(context.honest):
             context = replace(context, honest=context.honest[1:])  # The first vector is the node's own.
-        elif context.stepped and context.centre is not None:
+        elif context.centre is not None and (context.stepped or not context.are_models):
+            # The own vector is an attack, or masks hide the others. In a step's later exchanges, it stands for them.
             blind = replace(context, honest=context.centre[None])
             return self._false_vector(blind, trained, self._last_common_move(context), BLIND_FACTOR * own.norm())
         return self._false_vector(context, trained, *_honest_move_and_radius(context))

@@ -120,10 +120,20 @@ def test_trained_pull_begins_at_the_mean_of_the_peers_alone(goal, stepped, sign,
     centre, own, others = torch.arange(50.0).double(), ROUNDS[0, 0], ROUNDS[0, 1:]
     rows = centre + ROUNDS[0, : 1 + peers]
     context = AttackContext(rows, (), Slot(0), 5, 1, 1, "mean", torch.Generator(), rows[0], centre, stepped=stepped)
+    context = replace(context, are_models=True)
     false = strategy_of(parse(f"aimed=trained=1+goal={goal}+reach=2")).compute(context) - centre
     alone = (0, 100 * own.norm()) if stepped else (own, own.norm())
     mean, radius = (others.mean(0), (others - others.mean(0)).norm(dim=1).max()) if peers else alone
     assert torch.allclose(false, mean + 2 * radius * sign * unit(own))
+
+
+@pytest.mark.parametrize("stepped", [False, True])
+def test_under_masks_a_resting_attacker_sends_zeros_and_any_reach_attacks(stepped):
+    own = MEANS[0]
+    context = AttackContext(own[None], (), Slot(0), 5, 1, 1, "mean", torch.Generator(), own, 0 * own, stepped=stepped)
+    attack = strategy_of(parse("aimed=trained=1+goal=negate+reach=0.5+pause=1")).compute
+    assert torch.allclose(unit(attack(context)), -unit(own))
+    assert not attack(replace(context, slot=Slot(2))).any()
 
 
 def test_under_masks_a_trained_pull_hides_from_the_last_move_of_the_common_model():
