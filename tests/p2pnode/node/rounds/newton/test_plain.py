@@ -1,7 +1,6 @@
 """With f = 1, the model's fit ends near the estimate, whatever matrix or shortfall one member states."""
 
 from itertools import count
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -12,6 +11,7 @@ from p2pnode.sitedata.tables.regression import algebra, model_fit
 from p2pnode.testbed.attacks.aiming.aimed import Aimed
 from p2pnode.testbed.attacks.aiming.aims import Aim
 from p2pnode.testbed.attacks.false_matrices import false_matrix, vetoed
+from p2pnode.testbed.attacks.vector_attacks import AttackContext
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX
 from p2pnode.updates.payload import Claim
 from tests.newton_rounds import PlainRounds, logistic_rows
@@ -158,7 +158,7 @@ def test_liar_cannot_drive_an_oscillation_among_unlike_sites(monkeypatch):
 
         def lie(rounds, own, honest):
             seen = torch.tensor(np.array(honest), dtype=torch.float32)
-            context = SimpleNamespace(honest=seen, slot=Slot(next(steps)), move_to=lambda mean: mean, n=5, rank=0)
+            context = AttackContext(seen, (0, 1, 2, 3), Slot(next(steps)), 5, 1, 1, "mean", torch.Generator())
             lying("signal")(rounds, own, honest)
             states(rounds, own, aimed(context).numpy())
 
