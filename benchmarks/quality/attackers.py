@@ -1,17 +1,22 @@
 """The site that the attackers of a workload train together. Their own rows are those of all f of them."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
+from benchmarks.quality.network import LOCAL_STEPS
 from benchmarks.quality.training import Site
 from benchmarks.quality.workloads import SGD, Workload, constant, cross_entropy
+from p2pnode.aggregation.gradient_sizes import Codes
 from p2pnode.errors import ConfigError
+from p2pnode.protocols.header import PeerId
 from p2pnode.testbed.attacks.aiming.aims import MISLABEL, OWN_ROWS, Aim
 from p2pnode.testbed.attacks.aiming.training import AttackerOptimizer, rows_among
 from p2pnode.testbed.attacks.false_labels import mislabelled
+from p2pnode.testbed.attacks.false_sizes import false_sizes
 from p2pnode.testbed.attacks.registry import ASCENT, parse, training_among
 
 SGD_RATE = 0.01
@@ -57,3 +62,16 @@ def _steered_site(work: Workload, model: nn.Module, aim: Aim, f: int, seed: int)
 
 def _loss_of_false_labels(model: nn.Module, x: Tensor, y: Tensor) -> Tensor:
     return cross_entropy(model, *mislabelled(model, x, y))
+
+
+def stated_sizes(honest: Sequence[Codes], senders: Iterable[PeerId], lie: str | None) -> dict[PeerId, Codes]:
+    """Returns the statement of each sender. The honest members come first. An attacker without a lie states none."""
+    false = np.zeros_like(honest[0]) if lie is None else false_sizes(lie, np.stack(honest))
+    return {index: honest[index] if index < len(honest) else false for index in senders}
+
+
+def trained_model(site: Site, common: Tensor) -> Tensor:
+    """Returns the model of the attackers' site after a round that begins at the common one."""
+    site.vector.copy_(common)
+    site.train(LOCAL_STEPS)
+    return site.vector

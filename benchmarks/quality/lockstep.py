@@ -5,18 +5,20 @@ the protocol is left out; see `p2pnode.testbed.simulation.lockstep`.
 """
 
 import math
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 import torch
 from torch import nn
 
 from benchmarks.quality import training
-from benchmarks.quality.attackers import attackers_site
+from benchmarks.quality.attackers import attackers_site, stated_sizes, trained_model
+from benchmarks.quality.masked import MaskedConsensus
+from benchmarks.quality.members import USUAL, Habits, Member
 from benchmarks.quality.network import LOCAL_STEPS
 from benchmarks.quality.workloads import Workload
 from p2pnode.aggregation import aggregate
+from p2pnode.aggregation.gradient_sizes import Statements
 from p2pnode.config.genesis import RecipeSettings, Training
 from p2pnode.config.recipe import Recipe
 from p2pnode.config.settings.defaults import SMALL_MODEL
@@ -25,68 +27,21 @@ from p2pnode.node.rounds.certified.rules import pooled_statistics
 from p2pnode.node.rounds.first_model import first_model
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import PeerId
-from p2pnode.testbed.attacks.false_sizes import false_sizes, lie_among, median_sizes
+from p2pnode.testbed.attacks.false_sizes import lie_among, median_sizes
 from p2pnode.testbed.simulation.lockstep import Colluders, Proposals, run_in_lockstep
-from p2pnode.training.gradient_weighting.observer import Observer
 from p2pnode.training.gradient_weighting.weighting import Weighting
 from p2pnode.training.parameters.normalisation import load_statistics, norm_layers, running_statistics
 from p2pnode.training.parameters.rotation import model_basis
-from p2pnode.training.parameters.transfers import Transfers
 from p2pnode.updates.codecs.codec import Bytes
-from p2pnode.updates.payload import Claim, UpdateFormat
-
-
-@dataclass(frozen=True, slots=True)
-class Habits:
-    """How a site differs from one that runs the workload's script in every round.
-
-    Args:
-        pace: It takes this share of a round's local steps.
-        misses: Whether it sends no update in a round.
-        samples: It states this number of samples, where the others state one.
-        script: It changes the workload for this site, such as its optimizer.
-    """
-
-    pace: float = 1.0
-    misses: Callable[[int], bool] = lambda step: False
-    samples: int = 1
-    script: Callable[[Workload], Workload] = lambda work: work
-
-
-USUAL = Habits()
-
-
-class Member:
-    """An honest site, with the state that its node would keep."""
-
-    def __init__(self, site: training.Site, weighting: Weighting | None, habits: Habits) -> None:
-        self.site, self.weighting, self._residual = site, weighting, torch.zeros_like(site.vector)
-        self.habits = habits
-        self._observer = observer = Observer(site.weights)
-        if weighting is not None:
-            self.sizes = np.zeros(weighting.format.nbytes, np.uint8)
-            site.optimizer.register_step_pre_hook(lambda optimizer, *_: observer.before_step(optimizer))
-
-    def update(self, step: int, common: torch.Tensor, local_steps: int, form: UpdateFormat) -> Bytes:
-        """Takes a round's steps from the common model, and returns the encoded update."""
-        site, factors = self.site, None
-        site.done, local_steps = step * local_steps, round(self.habits.pace * local_steps)
-        site.vector.copy_(common)
-        self._observer.accept()
-        for _ in range(local_steps):
-            site.train(1)
-            self._observer.after_step(site.optimizer)
-        if self.weighting is not None:
-            factors = self.weighting.factors(step, self._observer.read())
-            self.weighting.state_sizes(self.sizes, trained=True)
-        Transfers().add_difference([site.vector], common, self._residual, step, factors)
-        return form.take(self._residual.numpy(), Claim(local_steps, self.habits.samples))
+from p2pnode.updates.common_model import CommonModel
+from p2pnode.updates.payload import Claim
 
 
 class _Consensus:
     """The honest sites of `consensus`, as `Learners`. Their common model is `vector`.
 
     Args:
+        weightings: that of each member, or none if the network has no gradient weighting.
         ascending: the site that all attackers train together, if their attack needs one.
         lie: of the attackers about their gradient sizes. Without one, they state none.
     """
@@ -94,38 +49,43 @@ class _Consensus:
     def __init__(
         self,
         members: Sequence[Member],
+        weightings: Sequence[Weighting],
         ascending: training.Site | None,
         lie: str | None,
-        recipe: Recipe,
-        f: int,
-        rounds: int,
+        common: CommonModel,
     ) -> None:
-        self.vector, self._members, self._ascending, self._lie = members[0].site.vector.clone(), members, ascending, lie
-        agreed = Training(steps=rounds, local_batch=1, momentum=0.9, lr=1.0, average_samples=1)
-        self._common = first_model(self.vector.numpy(), recipe, agreed, f)
+        self.vector, self._common, self._ascending, self._lie = torch.from_numpy(common.vector), common, ascending, lie
+        self._members, self._weightings = members, weightings
+        self._sizes = [np.zeros(one.format.nbytes, np.uint8) for one in weightings]
         self._updates: dict[PeerId, Bytes] = {}
 
     def propose(self, step: int, attackers: Sequence[PeerId]) -> Proposals:
         form = self._common.format
         present = {PeerId(index): one for index, one in enumerate(self._members) if not one.habits.misses(step)}
-        self._updates = {index: one.update(step, self.vector, LOCAL_STEPS, form) for index, one in present.items()}
+        self._updates = {index: form.take(*one.update(step, self.vector)) for index, one in present.items()}
+        for index in present if self._weightings else ():
+            self._weightings[index].state_sizes(self._sizes[index], trained=True)
         honest = {index: torch.tensor(form.decode(each)) for index, each in self._updates.items()}
         own = {index: model - self.vector for index, model in _trained(self._ascending, self.vector, attackers).items()}
         return Proposals(honest, own, centre=self.vector * 0, model=self.vector, gradient_sizes=self._median_sizes)
 
     def _median_sizes(self) -> torch.Tensor | None:
-        if (weighting := self._members[0].weighting) is None:
+        if not self._weightings:
             return None
-        return median_sizes(weighting.format, (self._members[index].sizes for index in self._updates))
+        return median_sizes(self._weightings[0].format, (self._sizes[index] for index in self._updates))
 
     def aggregate(self, step: int, vectors: Mapping[PeerId, torch.Tensor]) -> None:
         common, form, claim = self._common, self._common.format, Claim(LOCAL_STEPS, USUAL.samples)
         false = {index: form.encode(one.numpy(), claim) for index, one in vectors.items() if index not in self._updates}
-        updates = self._updates | false
-        common.advance(step, {index: each for index, each in updates.items() if form.is_valid(each)})
-        if self._members[0].weighting is not None:
-            prior = common.prior([form.claim(each) for each in updates.values()])
-            _exchange_sizes(self._members, dict(zip(updates, prior.tolist(), strict=True)), self._lie)
+        updates = {index: each for index, each in (self._updates | false).items() if form.is_valid(each)}
+        if not self._weightings:
+            common.advance(step, updates)
+            return
+        stated = stated_sizes(self._sizes, updates, self._lie)
+        common.advance(step, updates, Statements(self._weightings[0].format.parts, stated))
+        prior = common.prior([form.claim(each) for each in updates.values()])
+        for weighting in self._weightings:
+            weighting.receive(stated, dict(zip(updates, prior.tolist(), strict=True)))
 
 
 class _Averaging:
@@ -155,9 +115,7 @@ def _trained(
     if not attackers:
         return {}
     assert site is not None, "of the attacks that need a vector of their own, only ascent and aimed run here"
-    site.vector.copy_(common)
-    site.train(LOCAL_STEPS)
-    return dict.fromkeys(attackers, site.vector)
+    return dict.fromkeys(attackers, trained_model(site, common))
 
 
 def attacked_score(
@@ -170,10 +128,13 @@ def attacked_score(
     recipe: str = "consensus",
     rule: str | None = None,
     first: Habits = USUAL,
+    masks: bool = False,
 ) -> float:
     """Returns the score of the `attacked_model`, or NaN if its training diverges."""
     try:
-        model = attacked_model(work, seed, f, attacks, weighs=weighs, own={0: first}, recipe=recipe, rule=rule)
+        model = attacked_model(
+            work, seed, f, attacks, weighs=weighs, own={0: first}, recipe=recipe, rule=rule, masks=masks
+        )
     except NonFinite:
         return math.nan
     return work.score(model)
@@ -189,11 +150,13 @@ def attacked_model(
     own: Mapping[int, Habits],
     recipe: str = "consensus",
     rule: str | None = None,
+    masks: bool = False,
 ) -> nn.Module:
     """Returns the model of a network whose last f sites run these attacks.
 
     Without attacks, all sites are honest. The recipe is `consensus`, `trimmed` or `dsgd`, which tolerates no attacker.
-    Only `consensus` has gradient weighting, and honest sites with their `own` habits.
+    Only `consensus` has gradient weighting, and honest sites with their `own` habits. With `masks` it has
+    neither, and `weighs` stands for `--tensor-sizes`.
 
     Raises:
         NonFinite: The training diverges.
@@ -201,36 +164,30 @@ def attacked_model(
     model, n = training.initial_model(work, seed), len(work.parts)
     habits = [own.get(part, USUAL) for part in range(n - f if attacks else n)]
     sites = [training.Site(one.script(work), model, [part], seed) for part, one in enumerate(habits)]
-    codec = "float32" if recipe == "consensus" and len(sites[0].vector) <= SMALL_MODEL else None
-    settings = RecipeSettings(name=recipe, rule=rule, codec=codec, local_steps=LOCAL_STEPS).for_new_network()
+    codec = "float32" if recipe == "consensus" and not masks and len(sites[0].vector) <= SMALL_MODEL else None
+    settings = RecipeSettings(name=recipe, rule=rule, codec=codec, local_steps=LOCAL_STEPS, secure_aggregation=masks)
     committee, rounds = Committee(n, 0 if recipe == "dsgd" else f), work.steps // LOCAL_STEPS
-    resolved = settings.recipe(committee)
+    resolved = settings.for_new_network().recipe(committee)
     ascending = attackers_site(work, model, attacks, f, seed)
-    network: _Consensus | _Averaging
+    network: _Consensus | MaskedConsensus | _Averaging
     if resolved.consensus is None:
         network = _Averaging(sites, ascending, resolved, committee.f)
     else:
-        members = [
-            Member(site, Weighting(site.weights, PeerId(index), f, rounds) if weighs else None, habits[index])
-            for index, site in enumerate(sites)
-        ]
-        network = _Consensus(members, ascending, lie_among(attacks), resolved, f, rounds)
+        agreed, lie = Training(steps=rounds, local_batch=1, momentum=0.9, lr=1.0, average_samples=1), lie_among(attacks)
+        common = first_model(sites[0].vector.numpy().copy(), resolved, agreed, f)
+        if masks:
+            attacking = ascending or (training.Site(work, model, [n - 1], seed) if attacks else None)
+            network = MaskedConsensus(sites, attacking, lie, common, committee, states_sizes=weighs)
+        else:
+            weightings = [Weighting(one.weights, PeerId(index), f, rounds) for index, one in enumerate(sites) if weighs]
+            members = [Member(one, weightings[at] if weighs else None, habits[at]) for at, one in enumerate(sites)]
+            network = _Consensus(members, weightings, ascending, lie, common)
     colluders = Colluders(attacks, n - len(sites), committee, resolved.exchanges[0].rule, rounds, seed)
     for _ in run_in_lockstep(network, colluders, rounds):
         pass
     sites[0].vector.copy_(network.vector)
     _pool_statistics([site.model for site in sites], committee.f)
     return sites[0].model
-
-
-def _exchange_sizes(members: Sequence[Member], prior: Mapping[PeerId, float], lie: str | None) -> None:
-    """Gives each honest member the statements of all in `prior`. An attacker without a lie states no sizes."""
-    honest = np.stack([member.sizes for member in members])
-    false = np.zeros_like(honest[0]) if lie is None else false_sizes(lie, honest)
-    stated = {index: honest[index] if index < len(honest) else false for index in prior}
-    for member in members:
-        assert member.weighting is not None
-        member.weighting.receive(stated, prior)
 
 
 def _pool_statistics(models: Sequence[nn.Module], f: int) -> None:

@@ -10,7 +10,8 @@ from torch import nn
 
 from benchmarks.quality.attackers import SGD_RATE
 from benchmarks.quality.data import Samples
-from benchmarks.quality.lockstep import Habits, attacked_model
+from benchmarks.quality.lockstep import attacked_model
+from benchmarks.quality.members import Habits
 from benchmarks.quality.workloads import SGD, SITES, Workload, constant, split, text
 from benchmarks.support.non_iid import ALPHA, EXAMPLE
 from p2pnode.extensions.user_code import import_object

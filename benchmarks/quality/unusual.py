@@ -14,7 +14,8 @@ from benchmarks.quality import workloads
 from benchmarks.quality.attacked import FORMER_RULE
 from benchmarks.quality.data import LAYOUT
 from benchmarks.quality.gap import SEEDS
-from benchmarks.quality.lockstep import USUAL, Habits, attacked_score
+from benchmarks.quality.lockstep import attacked_score
+from benchmarks.quality.members import USUAL, Habits
 from benchmarks.quality.workloads import SGD, SITES, Workload
 from p2pnode.cli.options import names, one_of
 

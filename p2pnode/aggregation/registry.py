@@ -181,6 +181,14 @@ _RULES = (
         summary="narrow-huber-mean that, in consensus, lowers the weights of up to f that keep opposing the training",
     ),
     Rule(
+        name="sized-huber-mean",
+        aliases=("sized-huber",),
+        kernel="clipping:floored_huber_mean",
+        arguments=("f",),
+        **_unproven(MAJORITY, "centred clipping, arXiv 2012.10333, in two norms and with our own accounts"),
+        summary="remembering-huber-mean that, in consensus, also measures each pull by the sites' gradient sizes",
+    ),
+    Rule(
         name="krum",
         kernel="krum:krum",
         arguments=("f",),

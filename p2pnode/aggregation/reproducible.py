@@ -22,6 +22,15 @@ With q points of which f are Byzantine, each iteration leaves about f/(q−f) of
 MEDIAN_STEPS = 50
 """The number of iterations of Weiszfeld's algorithm for the geometric median, which starts from the Huber mean."""
 
+SECOND_ROOM = 1.5
+"""In the norm of the gradient sizes, a pull may be so many times as long as the (f+1)-th longest.
+
+A site that alone has some classes needs all of that room. With 1, it loses nearly half of its accuracy.
+"""
+
+_OUTWEIGHED = 0.75
+"""Among few points, that room shrinks until f pulls that fill it have only this share of the others' strength."""
+
 _SMOOTHING = 1e-6
 """The smallest distance that Weiszfeld's algorithm divides by, as a share of the (f+1)-th largest distance from the
 Huber mean.
@@ -163,11 +172,42 @@ def _grouped(products: Array, f: int, prior: Array, rank: int, least: float = 0.
     for _ in range(HUBER_STEPS):
         distances = distances_from(products, weights)
         factors = clipping(distances, max(least, np.sort(distances)[max(f, len(prior) - rank)]))
-        pulls = factors * distances
-        support = np.sort(_alignment(products, weights, distances) * pulls)[:, 1 - f :]
-        groups = pulls + total(support.T)
+        groups = _group_pulls(_alignment(products, weights, distances), factors * distances, f)
         weights = _reweighted(prior * factors, groups, np.sort(groups)[-1 - f])
     return weights
+
+
+def _group_pulls(alignment: Array, pulls: Array, f: int) -> Array:
+    """Returns each point's pull, plus what the f−1 others that pull most in its direction add there. It needs f ≥ 2."""
+    return pulls + total(np.sort(alignment * pulls)[:, 1 - f :].T)
+
+
+def clipped_again(weights: Array, products: Array, f: int, prior: Array) -> Array:
+    """Returns the weights of a Huber mean after its pulls were also clipped in a second norm.
+
+    In that norm, no pull may be longer than `SECOND_ROOM` times the (f+1)-th longest, and neither may a group's pull;
+    see `group_huber_weights`. The pulls are measured from the resulting mean. From the given one, the honest pulls
+    would grow with the distance by which an attacker has moved it, and so would the attacker's room.
+
+    Args:
+        weights: those of the Huber mean in the first norm.
+        products: the points' inner products in the second norm.
+        f: the number of points that may be Byzantine, at least 1.
+        prior: the weights in a plain mean, from which `weights` were computed.
+    """
+    room = min(SECOND_ROOM, max(1.0, _OUTWEIGHED * (len(prior) - f) / f))
+    kept, clipped = weights / prior, _most_central(products, f)
+    for _ in range(HUBER_STEPS):
+        distances = distances_from(products, clipped)
+        pulls = kept * distances
+        factors = clipping(pulls, room * np.sort(pulls)[-1 - f])
+        if f > 1:
+            groups = _group_pulls(_alignment(products, clipped, distances), factors * pulls, f)
+            factors *= clipping(groups, room * np.sort(groups)[-1 - f])
+        # A first radius of zero leaves weights of zero, and these may be the only ones that are not clipped.
+        is_clipped = factors.min() < 1 and total(weights * factors) > 0
+        clipped = weights * factors / total(weights * factors) if is_clipped else weights
+    return clipped
 
 
 def median_weights(products: Array, f: int, prior: Array) -> Array:

@@ -17,11 +17,13 @@ CODECS = ("int4", "int8", "float32", "sparse")
 
 COORDINATE_RULES = ("trimmed-mean", "median")
 
-REMEMBERING_RULE = "remembering-huber-mean"
-"""The one rule that has a state from round to round; see `p2pnode.updates.accounts`."""
+SIZED_RULE = "sized-huber-mean"
+REMEMBERING_RULES = SIZED_RULE, "remembering-huber-mean"
+"""The rules that have a state from round to round; see `p2pnode.updates.accounts`."""
 
 RULES = (
-    *(REMEMBERING_RULE, "narrow-huber-mean", "group-huber-mean", "huber-mean", "geometric-median", "mean"),
+    *REMEMBERING_RULES,
+    *("narrow-huber-mean", "group-huber-mean", "huber-mean", "geometric-median", "mean"),
     *COORDINATE_RULES,
 )
 PRE_AGGREGATIONS = ("arc", "nnm", "clip")
@@ -102,7 +104,7 @@ def collusion_risk(rule: str, f: int) -> str | None:
         return None
     return (
         f"if the sites' data differ much, {f} colluding members can stop {rule} from learning. "
-        f"Remedy: create a new genesis with --rule {REMEMBERING_RULE}"
+        f"Remedy: create a new genesis with --rule {SIZED_RULE}"
     )
 
 

@@ -143,10 +143,10 @@ class RecipeSettings(RecipeFields):
     def _one_slice_is_the_default(cls, slices: int | None) -> int | None:
         return None if slices == 1 else slices
 
-    @field_validator("gradient_weighting")
+    @field_validator("gradient_weighting", "tensor_sizes")
     @classmethod
     def _no_weighting_is_not_stated(cls, weighs: bool | None) -> bool | None:
-        """Earlier releases refuse the key, but can join a network that does not weigh."""
+        """Earlier releases refuse these keys, but can join a network that states no sizes."""
         return weighs or None
 
     @property

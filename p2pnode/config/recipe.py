@@ -10,7 +10,7 @@ import p2pnode.aggregation.registry as rules
 from p2pnode.aggregation.rule import Rule
 from p2pnode.config.circles import check_circle, resolve_circle
 from p2pnode.config.consensus import (
-    REMEMBERING_RULE,
+    REMEMBERING_RULES,
     Consensus,
     require_quorums,
     require_reproducible,
@@ -332,7 +332,7 @@ def default_patience_max(name: str, patience: float | None, redundancy: int | No
 
 
 def _check_memory(recipe: str, rule: Rule) -> None:
-    if rule.name.endswith(REMEMBERING_RULE) and not rule.is_foreign:
+    if rule.name.endswith(REMEMBERING_RULES) and not rule.is_foreign:
         raise ConfigError(
             f"rule = {rule.name!r}: its memory needs a common model, and the nodes of {recipe} have none",
             remedy="choose --recipe consensus, or --rule narrow-huber-mean",

@@ -58,7 +58,7 @@ class Position(NamedTuple):
             overlaps the exchange.
         written: This is 1 if the node has just changed the weights, so that the other ranks must copy them.
         stops_early: This is 1 if the network ends when its scores stop improving.
-        weighs: This is 1 if the network weighs the sites' updates by their gradient sizes.
+        weighs: This is 1 if the network needs the sites' gradient sizes.
     """
 
     state: int

@@ -46,7 +46,7 @@ class LoweredJson(TypedDict):
     mean: float
     """The mean factor of these rounds."""
     cause: str
-    """The account that last lowered the factor: `sway` or `setback`."""
+    """The account that last lowered the factor: `sway`, `setback` or `winning`."""
 
 
 class VerdictJson(TypedDict):

@@ -11,7 +11,7 @@ from p2pnode.training.overlap import Overlap
 
 if TYPE_CHECKING:
     from p2pnode.training.differential_privacy.private_gradients import PrivateSums
-    from p2pnode.training.gradient_weighting.weighting import Weighting
+    from p2pnode.training.gradient_weighting.weighting import SizeReader
 
 
 class ScriptEntry(Protocol):
@@ -106,7 +106,7 @@ class Learner(Protocol):
             NonFinite: if θ' has NaN or infinity; `into` is unchanged.
         """
 
-    def weigh_by(self, weighting: "Weighting") -> None:
+    def weigh_by(self, weighting: "SizeReader") -> None:
         """From now on, give each round's gradient sizes to `weighting`, and weigh the update by its factors."""
 
     def overlap(self, overlap: Overlap | None) -> None:

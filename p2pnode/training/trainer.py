@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from p2pnode.training.differential_privacy.private_gradients import PrivateSums
     from p2pnode.training.differential_privacy.sample_gradients import SampleGradients
     from p2pnode.training.gradient_weighting.observer import Observer
-    from p2pnode.training.gradient_weighting.weighting import Weighting
+    from p2pnode.training.gradient_weighting.weighting import SizeReader
     from p2pnode.training.optimizers.common_epoch import CommonEpoch
     from p2pnode.training.optimizers.own_optimiser import OwnOptimiser
 
@@ -155,7 +155,7 @@ class Trainer:
         """Called before each gradient. It may raise to give up the step, which leaves `state` unchanged."""
         self.computing: AbstractContextManager[None] = nullcontext()
         self._ahead: RunAhead | None = None
-        self._weighting: Weighting | None = None
+        self._weighting: SizeReader | None = None
         self._observer: Observer | None = None
         self._transfers = Transfers()
         self._watch = DivergenceWatch(self._model.vector)
@@ -378,7 +378,7 @@ class Trainer:
         self._note_own_write()
         return taken
 
-    def weigh_by(self, weighting: "Weighting") -> None:
+    def weigh_by(self, weighting: "SizeReader") -> None:
         """See `Learner.weigh_by`. The built-in SGD has no second moment, so it states no sizes and is not weighed."""
         if self._own_optimiser is not None:
             self._weighting, self._observer = weighting, self._own_optimiser.observed(self.exchanged)

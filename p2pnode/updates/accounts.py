@@ -1,13 +1,16 @@
-"""The memory of `remembering-huber-mean`: it lowers the weight of a member whose pulls keep opposing the training.
+"""The memory of `sized-huber-mean` and `remembering-huber-mean`: it lowers the weights of members that keep doing harm.
 
 A member's *pull* is its update minus the round's aggregate, clipped to the radius of the Huber mean, in units of that
 radius. The Huber mean must leave room for honest noise, which points somewhere new in each round. An attacker aims all
-of that room. So each member has two accounts, which are running means of a part of its pulls:
+of that room. So each member has accounts, which are running means of a part of its pulls:
 
 - Its *sway* is the size of the part along the aggregate. An attacker that cancels or steers the aggregate has much.
 - Its *setback* is the part against the outer momentum. An attacker that undoes earlier rounds' progress has much.
+- Its *winning* is the part along that momentum, in the norm of the gradient sizes. An honest pull fades when the model
+  follows it, because the site's loss has a floor. The pull of an attacker that raises a loss does not. Only
+  `sized-huber-mean` keeps this account.
 
-Both compare a pull with the way that the model really takes. They do not ask how long a member's pulls add up to be,
+All compare a pull with the way that the model really takes. They do not ask how long a member's pulls add up to be,
 or whether its peers undo them. By those measures, a site that alone has a class looks worse than most attackers. So an
 attacker that pulls steadily aside, as such a site does, keeps its weight.
 
@@ -22,14 +25,14 @@ from typing import Literal, NamedTuple, TypeAlias
 import numpy as np
 from blake3 import blake3
 
-from p2pnode.aggregation.reproducible import Array, clipping, distances_from, total
+from p2pnode.aggregation.reproducible import Array, clipped_again, clipping, distances_from, total
 from p2pnode.protocols.committee import honest_majority_quorum
 from p2pnode.protocols.rounds.plan import ROUND_MEMBERS_MAX
 
-Cause: TypeAlias = Literal["sway", "setback"]
-CAUSES: tuple[Cause, ...] = "sway", "setback"
+Cause: TypeAlias = Literal["sway", "setback", "winning"]
+CAUSES: tuple[Cause, ...] = "sway", "setback", "winning"
 
-SWAY_DECAY, SETBACK_DECAY = 0.8, 0.95
+SWAY_DECAY, SETBACK_DECAY, WINNING_DECAY = 0.8, 0.95, 0.8
 """The share of each account that a round keeps.
 
 A site with classes of its own opposes the momentum for some rounds, while its peers unlearn these classes. The setback
@@ -42,11 +45,14 @@ OWN_SWAY = 0.7
 A slow site sends a short update, whose pull is nearly the whole aggregate, turned round.
 """
 
+OWN_WINNING = 0.08
+"""A member's winning may exceed the usual ones by so much. A site that trains by SGD among sites with Adam needs it."""
+
 CHANCE = 2.0
 """Among d parameters, a pull has about 1/√d of its length along any direction. Each account has room for so many times
 that, so the members of a model with a few parameters are never suspect."""
 
-SHARED_SWAY, SHARED_SETBACK = 0.03, 0.07
+SHARED_SWAY, SHARED_SETBACK, SHARED_WINNING = 0.03, 0.07, 0.07
 """All members that are beyond their own limits share this further room, so colluders cannot each use it."""
 
 RECOVERY = 1.05
@@ -61,10 +67,11 @@ HEAVIEST_MAX = 0.4
 The lowered members may be honest, and the Huber mean follows the others as they near a half of the weight.
 """
 
-_ROWS = _SWAY, _SETBACK, _LENGTH, _DEBT, _CAUSE, _LOST, _ROUNDS, _LOST_IN_ALL, _OWNER = range(9)
-"""The rows of the table. They hold the two accounts, and the running mean of the aggregate's length; 1 minus the
+_ROWS = _SWAY, _SETBACK, _LENGTH, _DEBT, _CAUSE, _LOST, _ROUNDS, _LOST_IN_ALL, _OWNER, _WINNING = range(10)
+"""The rows of the table. They hold two accounts, and the running mean of the aggregate's length; 1 minus the
 standing, and the index of its cause in `CAUSES`; the share of the weight that the last round took, the number of rounds
-that took any, and the sum of these shares; and a number that stands for the member's name."""
+that took any, and the sum of these shares; a number that stands for the member's name; and the third account, if the
+rule has it."""
 
 _DECAYS = np.array([[SWAY_DECAY], [SETBACK_DECAY], [SWAY_DECAY]])
 
@@ -73,6 +80,19 @@ _RAISE = 1.05
 
 _OWNER_BYTES = 6
 """A float64 holds so many bytes of a name's hash exactly."""
+
+
+class Geometry(NamedTuple):
+    """The inner products of a round's q updates, in one norm.
+
+    Args:
+        products: those of the updates with each other, of shape (q, q).
+        momentum: the q products of the updates with the outer momentum, and then its own with itself. They are zeros
+            if there is no momentum.
+    """
+
+    products: Array
+    momentum: Array
 
 
 class Lowered(NamedTuple):
@@ -100,14 +120,16 @@ class Accounts:
         length: the number of the model's parameters.
         names: the members' names, in the order of their indices. An account follows its name through a change of the
             members. A network that never changes needs no names.
+        is_sized: whether the rule is `sized-huber-mean`.
 
     Attributes:
         table: the whole state, with a column for each index that a member can have. It is zero in a new network. It
             keeps its size and its bytes when the members change; the next round sorts its columns anew.
     """
 
-    def __init__(self, length: int, names: Sequence[str] = ()) -> None:
-        self.table = np.zeros((len(_ROWS), ROUND_MEMBERS_MAX))
+    def __init__(self, length: int, names: Sequence[str] = (), *, is_sized: bool = False) -> None:
+        self.is_sized = is_sized
+        self.table = np.zeros((len(_ROWS) if is_sized else _WINNING, ROUND_MEMBERS_MAX))
         self._chance = CHANCE / math.sqrt(max(1, length))
         self._owners = np.zeros(ROUND_MEMBERS_MAX)
         self._owners[: len(names)] = [int.from_bytes(blake3(name.encode()).digest(_OWNER_BYTES)) for name in names]
@@ -125,8 +147,8 @@ class Accounts:
         self,
         members: Sequence[int],
         weigh: Callable[[Array, int, Array], Array],
-        products: Array,
-        momentum: Array,
+        plain: Geometry,
+        sized: Geometry | None,
         f: int,
         prior: Array,
     ) -> Array:
@@ -137,13 +159,17 @@ class Accounts:
 
         Args:
             members: the senders of the updates.
-            weigh: returns the weights of a robust mean, from `products`, `f` and the weights in a plain mean.
-            products: the (q, q) inner products of the updates.
-            momentum: the q inner products of the updates with the outer momentum, and then its own with itself. They
-                are zeros if there is no momentum.
+            weigh: returns the weights of a robust mean, from inner products, `f` and the weights in a plain mean.
+            plain: the updates' Euclidean inner products.
+            sized: those in the norm of the gradient sizes, in which the pulls are then clipped again.
             f: the number of updates that may be Byzantine.
             prior: the updates' weights in a plain mean.
         """
+
+        def clipped(prior: Array) -> Array:
+            weights = weigh(plain.products, f, prior)
+            return weights if sized is None else clipped_again(weights, sized.products, f, prior)
+
         self.table[:] = self._in_order()
         own = self.table[:, members]
         factors = np.ones(len(members))
@@ -151,24 +177,33 @@ class Accounts:
             # Here all members weigh alike. One that states many samples could else cancel the aggregate, choose the
             # direction of the rest, and so make an honest member sway.
             alike = factors / len(members)
-            weights = weigh(products, f, alike * _factors(1 - own[_DEBT], f, alike))
-            self._enter(own, _entries(products, momentum, weights, f), f)
+            lowered = alike * _factors(1 - own[_DEBT], f, alike)
+            weights = clipped(lowered)
+            own[:_DEBT] = _DECAYS * own[:_DEBT] + (1 - _DECAYS) * _entries(*plain, weights, f)
+            if self.is_sized:
+                # The account never falls below zero, so a member cannot save up for an attack by losing first.
+                winning = 0 if sized is None else _winning(*sized, weights, lowered)
+                own[_WINNING] = np.maximum(WINNING_DECAY * own[_WINNING] + (1 - WINNING_DECAY) * winning, 0)
+            self._judge(own, f)
             factors = _factors(1 - own[_DEBT], f, prior)
         own[_LOST] = 1 - factors
         own[_ROUNDS] += factors < 1
         own[_LOST_IN_ALL] += own[_LOST]
         self.table[:, members] = own
-        return weigh(products, f, prior * factors)
+        return clipped(prior * factors)
 
-    def _enter(self, own: Array, entries: Array, f: int) -> None:
-        """Adds a round's entries to these columns of the table, and changes their standings."""
-        own[:_DEBT] = _DECAYS * own[:_DEBT] + (1 - _DECAYS) * entries
-        sway = _excess(own[_SWAY], f, self._chance + OWN_SWAY * own[_LENGTH].max(), SHARED_SWAY)
-        setback = _excess(own[_SETBACK], f, self._chance, SHARED_SETBACK)
+    def _judge(self, own: Array, f: int) -> None:
+        """Changes the standings in these columns of the table, by their accounts."""
+        excesses = [
+            _excess(own[_SWAY], f, self._chance + OWN_SWAY * own[_LENGTH].max(), SHARED_SWAY),
+            _excess(own[_SETBACK], f, self._chance, SHARED_SETBACK),
+        ]
+        if self.is_sized:
+            excesses.append(_excess(own[_WINNING], f, self._chance + OWN_WINNING, SHARED_WINNING))
         # The fourth power makes it useless to exceed a limit. Squares have the same bits everywhere, but `pow` has not.
-        allowed, recovered = 1 / np.square(np.square(np.maximum(sway, setback))), RECOVERY * (1 - own[_DEBT])
+        allowed, recovered = 1 / np.square(np.square(np.max(excesses, axis=0))), RECOVERY * (1 - own[_DEBT])
         own[_DEBT] = 1 - np.maximum(np.minimum(allowed, recovered), STANDING_MIN)
-        own[_CAUSE] = np.where(allowed < np.minimum(recovered, 1), setback > sway, own[_CAUSE])
+        own[_CAUSE] = np.where(allowed < np.minimum(recovered, 1), np.argmax(excesses, axis=0), own[_CAUSE])
 
     def _in_order(self) -> Array:
         """Returns the table with the columns of the present members, in their order. A new member gets zeros."""
@@ -223,6 +258,22 @@ def _entries(products: Array, momentum: Array, weights: Array, f: int) -> Array:
     entries = np.clip(entries, -1, 1)
     entries[_LENGTH] = min(length / radius, 2)
     return entries
+
+
+def _winning(products: Array, momentum: Array, weights: Array, prior: Array) -> Array:
+    """Returns the part of each clipped pull along the momentum, less that of the aggregate, as a share of the pull.
+
+    A site with a higher rate or with larger batches leads where the others follow. The aggregate then moves that way
+    too, and so excuses it. A pull that is shorter than the median one counts as a share of that.
+    """
+    kept = weights / prior
+    kept /= kept.max()
+    pulls = kept * distances_from(products, weights)
+    lengths = np.maximum(pulls, np.sort(pulls)[len(pulls) // 2]) * np.sqrt(momentum[-1])
+    forward = total(weights * momentum[:-1])
+    ahead = np.clip(kept * (momentum[:-1] - forward) - np.maximum(forward, 0), -lengths, lengths)
+    shares: Array = np.divide(ahead, lengths, out=np.zeros_like(lengths), where=lengths > 0)
+    return shares
 
 
 def _excess(accounts: Array, f: int, own_room: float, shared_room: float) -> Array:

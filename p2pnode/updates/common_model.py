@@ -4,6 +4,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
+from p2pnode.aggregation.gradient_sizes import Statements
 from p2pnode.aggregation.reproducible import Array, PlainRule
 from p2pnode.arrays.vectors import Vector
 from p2pnode.config.round_settings import Consensus
@@ -70,24 +71,30 @@ class CommonModel:
         self.accounts = accounts
         self.before_move: Callable[[int, float], None] = lambda step, usual_length: None
 
-    def advance(self, step: int, updates: Mapping[PeerId, Bytes]) -> dict[PeerId, Contribution]:
+    def advance(
+        self, step: int, updates: Mapping[PeerId, Bytes], stated: Statements | None = None
+    ) -> dict[PeerId, Contribution]:
         """Aggregates the valid, encoded updates of round `step`, and moves the model by the outer step.
 
         Returns the contribution of each member that trained and whose update was aggregated. If too few members took a
         local step, the model does not change and the result is empty; see `counted`. An honest member that took no
-        local step sends zeros.
+        local step sends zeros. `stated` has the gradient sizes of the same members, if the network sends any.
         """
         claims = {member: self.format.claim(update) for member, update in updates.items()}
         if not (members := self.counted(claims)):
             return {}
-        aggregate = self.aggregate(step, [updates[one] for one in members], {one: claims[one] for one in members})
+        aggregate = self.aggregate(
+            step, [updates[one] for one in members], {one: claims[one] for one in members}, stated
+        )
         self.move(step, aggregate, aggregate.usual_length)
         with kernels.ieee_arithmetic():
             shares = [share if math.isfinite(share) else None for share in aggregate.shares.tolist()]
         used = zip(members, map(Contribution, shares, aggregate.distances.tolist()), strict=True)
         return {member: contribution for member, contribution in used if claims[member].steps}
 
-    def aggregate(self, step: int, updates: Sequence[Bytes], claims: Mapping[PeerId, Claim]) -> Aggregate:
+    def aggregate(
+        self, step: int, updates: Sequence[Bytes], claims: Mapping[PeerId, Claim], stated: Statements | None = None
+    ) -> Aggregate:
         """Applies the aggregation rule to the updates of round `step`, and returns the aggregate without moving the
         model.
 
@@ -97,9 +104,11 @@ class CommonModel:
         """
         momentum = self.momentum if self._outer.needs_products(step) else None
         accounts = None if self.accounts is None else (self.accounts, [*claims])
+        is_sized = self._f > 0 and self.accounts is not None and self.accounts.is_sized
+        sizes = stated.median([*claims]) if is_sized and stated is not None else None
         with kernels.ieee_arithmetic():
             prior = self.prior([*claims.values()])
-            return Aggregate(self.format, updates, self._rule, self._f, prior, momentum, accounts)
+            return Aggregate(self.format, updates, self._rule, self._f, prior, momentum, accounts, sizes)
 
     def counted(self, claims: Mapping[PeerId, Claim]) -> list[PeerId]:
         """Returns the members whose updates go into a round's aggregate, or none if too few state that they took a

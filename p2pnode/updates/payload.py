@@ -6,10 +6,12 @@ follow.
 
 import struct
 from collections.abc import Callable, Iterator, Sequence
+from functools import cached_property
 from typing import NamedTuple
 
 import numpy as np
 
+from p2pnode.aggregation.gradient_sizes import WeightSizes
 from p2pnode.aggregation.kernels import threads
 from p2pnode.aggregation.reproducible import Array, total
 from p2pnode.arrays import scratch
@@ -105,23 +107,27 @@ class UpdateFormat:
             reader.decode(span, vector[span.start : padded(span.stop)])
         return vector[: self.length]
 
-    def products(self, payloads: Sequence[Bytes], plain: Vector | None = None) -> Array:
+    def products(
+        self, payloads: Sequence[Bytes], plain: Vector | None = None, sizes: WeightSizes | None = None
+    ) -> Array:
         """Returns the (n, n) matrix of the inner products between all pairs of these encoded updates.
 
         If `plain` is given, this unencoded vector counts as one more, last row. It must be padded to whole blocks. The
         products of the vectors' chunks are added from first to last, whichever thread has computed them, so the result
-        has the same bits for any number of threads.
+        has the same bits for any number of threads. With `sizes`, each coordinate is first multiplied by its size.
         """
         n = len(payloads) + (plain is not None)
         summed = np.zeros((n, n))
         at_once = SPAN * max(PRODUCTS_BYTES // (summed.nbytes * SPAN // CHUNK), threads.PARTS_MIN * threads.granted())
         for wave in chunks(self.length, at_once):
-            table = self._products_of_chunks(payloads, plain, wave)
+            table = self._products_of_chunks(payloads, plain, sizes, wave)
             table[0] += summed
             summed = total(table)
         return summed
 
-    def _products_of_chunks(self, payloads: Sequence[Bytes], plain: Vector | None, wave: slice) -> Array:
+    def _products_of_chunks(
+        self, payloads: Sequence[Bytes], plain: Vector | None, sizes: WeightSizes | None, wave: slice
+    ) -> Array:
         """Returns the updates' inner products within each chunk of the coordinates `wave`, of shape (chunks, n, n).
 
         If `plain` is given, this unencoded vector is the last of the n rows.
@@ -133,7 +139,7 @@ class UpdateFormat:
             reader = Reader(self, payloads)
             for part in left:
                 span = slice(wave.start + part.start, wave.start + part.stop)
-                reader.products(span, table[part.start // CHUNK : -(-part.stop // CHUNK)], plain)
+                reader.products(span, table[part.start // CHUNK : -(-part.stop // CHUNK)], plain, sizes)
 
         threads.share(multiply, spans(wave.stop - wave.start))
         return table
@@ -200,15 +206,22 @@ class Reader:
         """
         self._read(self._decoder.weighted_sum, span, weights, out)
 
-    def products(self, span: slice, out: Array, plain: Vector | None) -> None:
+    def products(self, span: slice, out: Array, plain: Vector | None, sizes: WeightSizes | None) -> None:
         """Writes the updates' inner products within each chunk of `span` into `out`, of shape (chunks, n, n).
 
         If `plain` is given, this whole, unencoded vector is the last of the n rows.
         """
         part = None if plain is None else plain[span.start : padded(span.stop)]
-        self._read(self._decoder.products, span, out, part)
+        factors = None
+        if sizes is not None:
+            sizes.read(span, factors := self._sizes[: padded(span.stop) - span.start])
+        self._read(self._decoder.products, span, out, part, factors)
         if part is not None:
             scratch.touched(part)
+
+    @cached_property
+    def _sizes(self) -> Vector:
+        return span_buffer(self._form.length)
 
     def _read(self, kernel: Callable[..., None], span: slice, *arguments: object) -> None:
         blocks = [self._form.blocks(payload, span) for payload in self._payloads]

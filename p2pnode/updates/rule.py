@@ -1,7 +1,9 @@
 """Applies an aggregation rule to a round's encoded updates, with the same bits on every machine.
 
 A first pass over the updates computes their inner products. Clipping, mixing and the weights of a robust mean follow
-from these alone. A second pass adds the updates up. No update is ever decoded as a whole, which saves memory.
+from these alone. A last pass adds the updates up. No update is ever decoded as a whole, which saves memory.
+
+`sized-huber-mean` also needs the inner products in the norm of the gradient sizes, which take one more pass.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -10,6 +12,7 @@ from functools import partial
 import numpy as np
 
 from p2pnode.aggregation import influence, reproducible
+from p2pnode.aggregation.gradient_sizes import WeightSizes
 from p2pnode.aggregation.reproducible import (
     Array,
     PlainPreAggregation,
@@ -24,7 +27,7 @@ from p2pnode.arrays.vectors import Vector
 from p2pnode.protocols.committee import all_but_faulty, honest_majority_quorum, one_honest_quorum
 from p2pnode.protocols.header import PeerId
 from p2pnode.updates import kernels
-from p2pnode.updates.accounts import Accounts
+from p2pnode.updates.accounts import Accounts, Geometry
 from p2pnode.updates.codecs.codec import Bytes
 from p2pnode.updates.outer_step import Products
 from p2pnode.updates.payload import Reader, UpdateFormat
@@ -40,6 +43,7 @@ _WEIGHTS = {
     "group-huber-mean": reproducible.group_huber_weights,
     "narrow-huber-mean": reproducible.narrow_huber_weights,
     "remembering-huber-mean": reproducible.floored_huber_weights,
+    "sized-huber-mean": reproducible.floored_huber_weights,
 }
 
 
@@ -93,9 +97,10 @@ class Aggregate:
         f: the number of updates that may be Byzantine.
         prior: the updates' weights in a plain mean, of shape (q,), positive and of sum 1. The trimmed mean and the
             median need equal weights.
-        momentum: the outer momentum, if the caller wants `products`. Without it, the accounts get no setback.
+        momentum: the outer momentum, if the caller wants `products`. Without it, the accounts get only a sway.
         accounts: for a rule with a memory, the accounts, and the senders of the updates. The constructor enters the
             updates into them.
+        sizes: for `sized-huber-mean` with f ≥ 1, the members' median gradient sizes, if they state any.
 
     Attributes:
         usual_length: the median Euclidean norm of the updates. It lies between the norms of two honest updates.
@@ -114,6 +119,7 @@ class Aggregate:
         prior: Array,
         momentum: Vector | None = None,
         accounts: tuple[Accounts, Sequence[PeerId]] | None = None,
+        sizes: WeightSizes | None = None,
     ) -> None:
         self._form, self._payloads, self._prior = form, payloads, prior
         q, name = len(payloads), rule.name
@@ -133,10 +139,8 @@ class Aggregate:
             of_points = prior if name == "mean" else weigh(products, f, prior)
         else:
             kept, members = accounts
-            with_momentum = np.zeros(q + 1)
-            if momentum is not None:
-                with_momentum[:q], with_momentum[q] = total(self._points.T * whole[:q, q:]), whole[q, q]
-            of_points = kept.weights(members, weigh, products, with_momentum, f, prior)
+            sized = None if sizes is None else self._geometry(form.products(payloads, momentum, sizes))
+            of_points = kept.weights(members, weigh, Geometry(products, self._with_momentum(whole)), sized, f, prior)
         self._weights = total(self._points * of_points[:, None])
 
         self.distances = reproducible.distances_from(given, self._weights)
@@ -151,6 +155,16 @@ class Aggregate:
             self.products = Products(
                 max(0.0, float(total(along[:q] * self._weights))), float(along[q]), float(whole[q, q])
             )
+
+    def _geometry(self, whole: Array) -> Geometry:
+        """Returns the inner products of the rule's inputs, from those of the updates and of any momentum."""
+        q = len(self._payloads)
+        return Geometry(product(product(self._points, whole[:q, :q]), self._points.T), self._with_momentum(whole))
+
+    def _with_momentum(self, whole: Array) -> Array:
+        """Returns `Geometry.momentum` of the rule's inputs."""
+        q = len(self._payloads)
+        return np.append(total(self._points.T * whole[:q, q:]), whole[q, q]) if len(whole) > q else np.zeros(q + 1)
 
     @property
     def shares(self) -> Array:

@@ -8,6 +8,7 @@ from p2pnode.sitedata.wording import counted
 _CAUSES = {
     "sway": "cancelled or steered the aggregate far more than the others’ did",
     "setback": "undid the progress of earlier rounds far more than the others’ did",
+    "winning": "kept drawing the most sensitive weights their way, far more than the others’ did",
 }
 
 

@@ -318,7 +318,7 @@ def _plan(
     require_set(attacks, leave_one_out=bool(values.get("leave_one_out")))
     require_masks(attacks, masked=chosen.secure_aggregation, shared_noise=chosen.shared_noise)
     require_newton(attacks, fits=bool(values["training"].get("newton")), estimates=not chosen.secure_aggregation)
-    require_sizes(attacks, stated=bool(values["recipe"]["gradient_weighting"]))
+    require_sizes(attacks, stated=bool(values["recipe"]["gradient_weighting"] or values["recipe"]["tensor_sizes"]))
     if committee.attack is not None and not byzantine:
         text = f"--attack {committee.attack}: it has no effect, as no node starts Byzantine"
         print_status("[yellow]note[/]", Finding("conflict.attack.byzantine", "note", text, "add --byzantine 1"))

@@ -147,6 +147,15 @@ def weighs_by_default(c: Choices) -> bool:
     return bool(c.rounds and c.facts.coded and not (c.secure_aggregation or c.privacy or trims))
 
 
+def tensor_sizes(c: Choices, _tell: Tell) -> bool | None:
+    return True if states_tensor_sizes_by_default(c) else None
+
+
+def states_tensor_sizes_by_default(c: Choices) -> bool:
+    """The sizes only limit attackers. So they leave no site of a network that tolerates none."""
+    return bool(c.rounds and c.secure_aggregation and c.facts.coded and c.facts.f and not c.privacy)
+
+
 def average_samples(c: Choices, tell: Tell) -> float | None:
     """Unequal tables get weights where that is exact and weakens no defence, else a note."""
     rows, f = c.facts.rows, c.facts.f

@@ -38,6 +38,19 @@ from p2pnode.protocols.committee import MEMBERS_MAX
 _ONE_MODEL = "choose a --recipe of one gradient and one exchange of models a step, as trimmed or monna"
 _CONSISTENT = [name for name, broadcast in BROADCASTS.items() if broadcast.consistent]
 _ALL_MEMBERS = "it waits for all members until its patience is over"
+_STATED_SIZES = (
+    Need(
+        "privacy",
+        lambda c: not c.privacy,
+        "each site would state the sizes of its gradients, which the noise of --privacy does not cover",
+        ("leave --privacy out",),
+    ),
+    effect(
+        "optimizer",
+        lambda c: c.facts.coded is not False,
+        "tables and built-in tasks train by SGD, whose steps follow the gradients' size already",
+    ),
+)
 
 
 def _with_masks(old: Choices, new: Choices) -> bool:
@@ -49,6 +62,12 @@ def _keeps_weighting(old: Choices, new: Choices) -> bool:
     is_chosen = bool(old.gradient_weighting) != defaults.weighs_by_default(old)
     may_not_apply = new.secure_aggregation or new.privacy or (old.gradient_weighting and "task" in new.given)
     return is_chosen and with_recipe(old, new) and not may_not_apply
+
+
+def _keeps_tensor_sizes(old: Choices, new: Choices) -> bool:
+    """As with the weighting, only a choice against the default is inherited."""
+    is_chosen = bool(old.tensor_sizes) != defaults.states_tensor_sizes_by_default(old)
+    return is_chosen and _with_masks(old, new) and not new.privacy
 
 
 def _trains(c: Choices) -> bool:
@@ -467,17 +486,7 @@ class RecipeFields(Growing):
                     "each site would state the sizes of its gradients, which --secure-aggregation hides",
                     ("leave --secure-aggregation out",),
                 ),
-                Need(
-                    "privacy",
-                    lambda c: not c.privacy,
-                    "each site would state the sizes of its gradients, which the noise of --privacy does not cover",
-                    ("leave --privacy out",),
-                ),
-                effect(
-                    "optimizer",
-                    lambda c: c.facts.coded is not False,
-                    "tables and built-in tasks train by SGD, whose steps follow the gradients' size already",
-                ),
+                *_STATED_SIZES,
             ),
             default=defaults.gradient_weighting,
             on_by_default=True,
@@ -535,6 +544,34 @@ class RecipeFields(Growing):
             ),
             simulated=True,
             planned=True,
+        ),
+    ] = None
+
+    tensor_sizes: Annotated[
+        bool | None,
+        Setting(
+            "With --secure-aggregation, each site that trains with Adam or the like states one gradient size for each "
+            "tensor, so that an attacker cannot spend the whole bound on the most sensitive ones. Default: on for a "
+            "script or a task of your own, if f ≥ 1 and there is no --privacy.",
+            Panel.PRIVACY,
+            example=True,
+            idle=False,
+            needs=(
+                COMMON_MODEL,
+                Need("masks", lambda c: c.secure_aggregation, "no update is masked", ("add --secure-aggregation",)),
+                *_STATED_SIZES,
+            ),
+            default=defaults.tensor_sizes,
+            on_by_default=True,
+            inherit=_keeps_tensor_sizes,
+            weakens=(
+                Weakening(
+                    "tensor-sizes",
+                    lambda old, new: new.tensor_sizes and not (old.tensor_sizes or old.gradient_weighting),
+                    "this site now states one gradient size for each tensor, if it trains with Adam or the like",
+                ),
+            ),
+            simulated=True,
         ),
     ] = None
 

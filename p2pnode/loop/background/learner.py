@@ -32,7 +32,7 @@ from p2pnode.training.parameters.tensors import assign
 from p2pnode.training.parameters.transfers import Scaling
 
 if TYPE_CHECKING:
-    from p2pnode.training.gradient_weighting.weighting import Reading, Weighting
+    from p2pnode.training.gradient_weighting.weighting import Reading, SizeReader
 
 Answer = TypeVar("Answer")
 
@@ -80,7 +80,7 @@ class LoopLearner:
         self.round = self._asked_round = self.taken = self._steps_ahead = 0
         self.reported: Evaluation | None = None
         self.reading: Reading | None = None
-        self._weighting: Weighting | None = None
+        self._weighting: SizeReader | None = None
         self.base: Tensor | None = None
         self.stepped = self.written = self._due = self._closed = False
         self._own = self._own_at_update = self._copy_own()
@@ -246,7 +246,7 @@ class LoopLearner:
     def vector(self) -> Tensor:
         return self.ask(self._model.read)
 
-    def weigh_by(self, weighting: "Weighting") -> None:
+    def weigh_by(self, weighting: "SizeReader") -> None:
         self._weighting = weighting
 
     def overlap(self, overlap: Overlap | None) -> None:

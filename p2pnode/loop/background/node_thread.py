@@ -288,7 +288,7 @@ class NodeThread(Backend):
         """Returns the position that tells the loop this state after `step` rounds, with the network's present
         scoring.
         """
-        weighs = bool(self._genesis.recipe.gradient_weighting)
+        weighs = bool(self._genesis.recipe.gradient_weighting or self._genesis.recipe.tensor_sizes)
         position = Position(state, step, self._genesis.training.steps, self._learner.local_steps, weighs=weighs)
         if (scores := self._scores) is None:
             return position

@@ -16,6 +16,7 @@ from p2pnode.training.extra_round import ExtraRound
 if TYPE_CHECKING:
     from p2pnode.node.rounds.masked.updates import MaskedUpdates
     from p2pnode.node.rounds.newton.run import NewtonRun
+    from p2pnode.training.gradient_weighting.tensor_sizes import TensorSizes
     from p2pnode.training.gradient_weighting.weighting import Weighting
 
 
@@ -81,6 +82,7 @@ class Features:
         masked: masks the node's updates for secure aggregation.
         weighting: weighs the node's updates by gradient sizes.
         newton: fits a table's linear model in place of the learner.
+        tensor_sizes: states the sizes that choose the norm of the masks' bound.
     """
 
     opening: ExtraRound | None = None
@@ -89,6 +91,7 @@ class Features:
     masked: "MaskedUpdates | None" = None
     weighting: "Weighting | None" = None
     newton: "NewtonRun | None" = None
+    tensor_sizes: "TensorSizes | None" = None
 
 
 @dataclass(frozen=True, slots=True)

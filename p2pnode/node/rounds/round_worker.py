@@ -42,6 +42,7 @@ from p2pnode.training.parameters.weights import tensor_digest
 if TYPE_CHECKING:
     from p2pnode.node.rounds.masked.updates import MaskedUpdates
     from p2pnode.node.rounds.newton.run import NewtonRun
+    from p2pnode.training.gradient_weighting.tensor_sizes import TensorSizes
     from p2pnode.training.gradient_weighting.weighting import Weighting
 
 _HURRIED_ROUNDS = 5
@@ -55,6 +56,15 @@ def _weighting(genesis: Genesis, learner: Learner, me: PeerId) -> "Weighting | N
     from p2pnode.training.gradient_weighting.weighting import Weighting
 
     return Weighting(learner.exchanged, me, genesis.f, genesis.training.steps)
+
+
+def _tensor_sizes(genesis: Genesis, learner: Learner) -> "TensorSizes | None":
+    """The member's part in choosing the norm of the masks' bound, if the network does that."""
+    if not genesis.recipe.tensor_sizes or genesis.training.newton:
+        return None
+    from p2pnode.training.gradient_weighting.tensor_sizes import TensorSizes
+
+    return TensorSizes(learner.exchanged)
 
 
 def _newton(member: AdmittedMember, learner: Learner) -> "NewtonRun | None":
@@ -115,6 +125,7 @@ class RoundWorker(Worker):
             masked=masked,
             weighting=_weighting(genesis, learner, member.me),
             newton=_newton(member, learner),
+            tensor_sizes=_tensor_sizes(genesis, learner),
         )
         site = self._site_options(member, allocate)
         self.replica = LearningReplica(learner, ReplicaConfig(RoundTerms.of(genesis), site, features))

@@ -6,13 +6,26 @@ of the round.
 """
 
 from collections.abc import Collection, Iterable
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from p2pnode.aggregation.gradient_sizes import (
+    CODE_OF_ONE,
+    CODES_PER_OCTAVE,
+    SIZES,
+    UNSTATED,
+    Codes,
+    WeightSizes,
+    median_codes,
+)
 from p2pnode.testbed.attacks.registry import ON_SIZES
-from p2pnode.training.gradient_weighting.sizes import CODES_PER_OCTAVE, SIZES, UNSTATED, Codes, SizeFormat
+from p2pnode.training.gradient_weighting.sizes import SizeFormat
+
+if TYPE_CHECKING:
+    from p2pnode.masking.norm import TensorNorm
 
 SMALLEST, LARGEST = np.uint8(UNSTATED + 1), np.uint8(len(SIZES) - 1)
 
@@ -37,10 +50,13 @@ def median_sizes(form: SizeFormat, statements: Iterable[Codes]) -> Tensor | None
     """Returns the gradient size of each weight by the median of these statements, or None if all are empty."""
     if not (stated := [one for one in statements if one.any()]):
         return None
-    sizes = SIZES[np.sort(stated, axis=0)[len(stated) // 2]]
     weights = np.empty(form.parts[-1].weights.stop, np.float32)
-    for part in form.parts:
-        if part.length:
-            columns = sizes[part.columns] if part.has_columns else 1
-            weights[part.weights].reshape(-1, part.width)[:] = sizes[part.rows, None] * columns
+    WeightSizes(form.parts, median_codes(stated)).read(slice(0, len(weights)), weights)
     return torch.from_numpy(weights)
+
+
+def sizes_in_norm(norm: "TensorNorm") -> Tensor | None:
+    """Returns the gradient size of each weight as the masks' bound takes it, or None if that is Euclidean."""
+    if (norm.codes == CODE_OF_ONE).all():
+        return None
+    return torch.from_numpy(SIZES.take(norm.codes).repeat([tensor.stop - tensor.start for tensor in norm.tensors]))

@@ -514,9 +514,9 @@ def require_sizes(names: Iterable[str], *, stated: bool) -> None:
     """
     if not stated and (name := _first_among(names, ON_SIZES)):
         raise ConfigError(
-            f"attack = {name!r}: the sites do not weigh their updates by gradient sizes",
-            remedy="train a script or a task of your own with Adam, without masks, privacy, a trimming --rule and "
-            "--no-gradient-weighting; or choose another attack",
+            f"attack = {name!r}: the sites state no gradient sizes",
+            remedy="train a script or a task of your own with Adam, without privacy, a trimming --rule, "
+            "--no-gradient-weighting and --no-tensor-sizes; or choose another attack",
             code="attack.needs-gradient-weighting",
         )
 

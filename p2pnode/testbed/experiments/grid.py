@@ -59,7 +59,7 @@ from p2pnode.testbed.attacks.registry import (
 from p2pnode.testbed.experiments.provenance import provenance
 from p2pnode.testbed.simulation.schedules import RUSHING_SCHEDULE, SCHEDULES
 from p2pnode.testbed.simulation.server import require_server_attacks, require_server_rule, require_server_settings
-from p2pnode.testbed.simulation.sweep import simulated_choices, would_weigh
+from p2pnode.testbed.simulation.sweep import simulated_choices, would_state_sizes
 from p2pnode.testbed.simulation.trial import Trial
 from p2pnode.training.tasks.user_task import defaults_of, own
 
@@ -297,7 +297,7 @@ class TrialSettings(_Shared):
         require_set(named, leave_one_out=False)
         require_masks(named, masked=chosen.secure_aggregation, shared_noise=chosen.shared_noise)
         require_newton(named, fits=False, estimates=False)
-        require_sizes(named, stated=is_code_reference(self.task) and would_weigh(chosen, own_task=True))
+        require_sizes(named, stated=is_code_reference(self.task) and would_state_sizes(chosen, self.f, own_task=True))
 
 
 def _items_of(attack: str) -> tuple[str, ...]:

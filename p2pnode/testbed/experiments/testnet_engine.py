@@ -89,8 +89,8 @@ def _plan(trial: Trial, out: Path) -> TestnetConfig:
     recipe |= {"broadcast": trial.broadcast, "sub_rounds": trial.sub_rounds}
     is_own = is_code_reference(trial.task)
     spec = describe_task(trial.task, trial.data_dir, trial.seed, None, near=out) if is_own else None
-    if spec is not None and spec.own_optimiser and trial.sweep().weighs:
-        recipe["gradient_weighting"] = True
+    if spec is not None and spec.own_optimiser and trial.sweep().states_sizes:
+        recipe["tensor_sizes" if dict(trial.options).get("secure_aggregation") else "gradient_weighting"] = True
     values = {
         "seed": trial.seed,
         "f": trial.f,

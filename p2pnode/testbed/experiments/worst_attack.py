@@ -206,7 +206,7 @@ def _runs(trial: Trial) -> Callable[[str], bool]:
 
 def _lies(trial: Trial) -> list[str]:
     """Returns the lies about gradient sizes, if real nodes would state sizes and the trial names no such lie."""
-    if lie_among(trial.attack) or not _under(trial, ("zero",)).sweep().weighs:
+    if lie_among(trial.attack) or not _under(trial, ("zero",)).sweep().states_sizes:
         return []
     return sorted(ON_SIZES, reverse=True) if load_task(trial.task, trial.data_dir).optimiser is not None else []
 

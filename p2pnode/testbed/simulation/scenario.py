@@ -53,7 +53,7 @@ class Scenario:
         change: a key of `p2pnode.testbed.simulation.rounds.proposals.CHANGES`. About `steps` rounds follow it,
             unless it comes at the end of the run.
         keep_best: as in a genesis, with `train`.
-        weighs: whether the sites weigh their updates by gradient sizes, if their task has an optimizer of its own.
+        states_sizes: whether the sites state gradient sizes, if their task has an optimizer of its own.
         fits_batch: whether the batch of `train` is a default, so that a node with fewer samples takes them all.
     """
 
@@ -73,7 +73,7 @@ class Scenario:
     parameters: int = 0
     change: str | None = None
     keep_best: bool = False
-    weighs: bool = False
+    states_sizes: bool = False
     fits_batch: bool = False
 
     @property

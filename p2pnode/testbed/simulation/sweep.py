@@ -204,18 +204,18 @@ class Sweep:
             placed=tuple(map(PeerId, sorted(placed))),
             parameters=parameters,
             keep_best=self.keep_best,
-            weighs=self.weighs,
+            states_sizes=self.states_sizes,
             fits_batch=self.fits_batch,
             change=random.choice(self.changes) if self.changes else None,
         )
 
     @property
-    def weighs(self) -> bool:
-        """Whether the sites weigh their updates by gradient sizes: as the options say, or as a new network would."""
+    def states_sizes(self) -> bool:
+        """Whether the sites state gradient sizes: as the options say, or as a new network would."""
         if self.train is None or self.recipe in BROADCASTS:
             return False
         chosen = choose(recipe=self.recipe, rule=self.rule, privacy=self.train.privacy) | dict(self.options)
-        return would_weigh(chosen, own_task=self.source is not None)
+        return would_state_sizes(chosen, self.f, own_task=self.source is not None)
 
     def checked(self) -> "Sweep":
         """Return self, if every choice is valid.
@@ -277,7 +277,7 @@ class Sweep:
         require_set(named, leave_one_out=False)
         require_masks(named, masked=self.plan().collusion > 0, shared_noise=self.plan().shares_noise)
         require_newton(named, fits=False, estimates=False)
-        require_sizes(named, stated=self.weighs)
+        require_sizes(named, stated=self.states_sizes)
         self._check_shared_noise()
         self._check_options_of_rounds()
         return self
@@ -381,10 +381,14 @@ def simulated_choices(recipe: str, **values: object) -> Choices:
     return choose(recipe=recipe, score_every=1 if values.get("keep_best") and recipe == "consensus" else None, **values)
 
 
-def would_weigh(chosen: Choices, *, own_task: bool) -> bool:
-    """Whether a network with these choices weighs updates by gradient sizes, once its task has its own optimizer."""
-    stated = chosen.gradient_weighting
-    return defaults.weighs_by_default(chosen | {"facts": Facts(coded=own_task)}) if stated is None else bool(stated)
+def would_state_sizes(chosen: Choices, f: int, *, own_task: bool) -> bool:
+    """Whether the sites of a network with these choices state gradient sizes, once its task has its own optimizer."""
+    chosen |= {"facts": Facts(coded=own_task, f=f)}
+    if chosen.secure_aggregation:
+        stated, default = chosen.tensor_sizes, defaults.states_tensor_sizes_by_default(chosen)
+    else:
+        stated, default = chosen.gradient_weighting, defaults.weighs_by_default(chosen)
+    return default if stated is None else bool(stated)
 
 
 @cache

@@ -11,8 +11,9 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from p2pnode.aggregation.gradient_sizes import SIZES, UNSTATED, Codes, Part, next_to_largest
 from p2pnode.training.devices import CPU
-from p2pnode.training.gradient_weighting.sizes import SIZES, UNSTATED, Codes, Part, SizeFormat
+from p2pnode.training.gradient_weighting.sizes import SizeFormat
 
 LONGEST = 1.5
 """A weighed update is at most so many times as long as it was.
@@ -150,18 +151,8 @@ def _winsorized(stated: Codes, f: int) -> Codes:
     Only stated codes count. Where they are too few to leave a range, the peers get the first statement's code.
     """
     # Negating a byte reverses the order of the stated codes, and keeps `UNSTATED` below them all.
-    highest, lowest = _next_to_largest(stated, f), -_next_to_largest(-stated, f)
+    highest, lowest = next_to_largest(stated, f), -next_to_largest(-stated, f)
     has_range = (lowest != UNSTATED) & (lowest <= highest)
     codes: Codes = np.where(has_range, np.minimum(np.maximum(stated, lowest), highest), stated[0])
     codes[0] = stated[0]
     return codes
-
-
-def _next_to_largest(stated: Codes, f: int) -> Codes:
-    """Returns the (f+1)-th largest code at each place of these statements, or `UNSTATED` if there is none."""
-    largest = np.zeros((f + 1, stated.shape[1]), np.uint8)
-    for codes in stated:
-        for kept in largest:
-            kept[:], codes = np.maximum(kept, codes), np.minimum(kept, codes)
-    next_one: Codes = largest[-1]
-    return next_one

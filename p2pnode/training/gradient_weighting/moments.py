@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from p2pnode.training.gradient_weighting.sizes import Part
+from p2pnode.aggregation.gradient_sizes import Part
 from p2pnode.training.parameters.sharded import is_sharded, local
 
 _WHOLE = ("exp_avg_sq", "square_avg", "sum", "variance")

@@ -7,56 +7,15 @@ are a valid statement, so a receiver has nothing to check.
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
 from itertools import compress
-from typing import TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 
-Codes: TypeAlias = NDArray[np.uint8]
-
-UNSTATED = 0
-"""A row with this code has no size, because the site does not know its optimizer's second moment."""
-
-CODES_PER_OCTAVE, CODE_OF_ONE = 8, 176
-SIZES = np.exp2((np.arange(256) - CODE_OF_ONE) / CODES_PER_OCTAVE).astype(np.float32)
-"""The size for which each code stands. The scale runs from 2⁻²² to nearly 2¹⁰, in steps of 9 %."""
+from p2pnode.aggregation.gradient_sizes import CODE_OF_ONE, CODES_PER_OCTAVE, SIZES, UNSTATED, Codes, Part
 
 WEIGHTS_PER_BYTE, SMALL_BYTES = 98, 200_000
 """The sizes take at most one byte for so many weights, or else `SMALL_BYTES`. That is 2 % of an update in `int4`."""
-
-
-@dataclass(frozen=True, slots=True)
-class Part:
-    """Says where one tensor lies in the model's flat vector, and where its sizes lie in a statement.
-
-    Args:
-        weights: the tensor's slice of the flat vector.
-        width: the number of weights in one of its rows.
-        rows: the slice with the sizes of its rows. A single size stands for all rows.
-        columns: the slice with the sizes of its columns, relative to the tensor's. If it is empty, all are 1.
-    """
-
-    weights: "slice[int, int]"
-    width: int
-    rows: "slice[int, int]"
-    columns: "slice[int, int]"
-
-    @property
-    def length(self) -> int:
-        """The number of the tensor's weights."""
-        return self.weights.stop - self.weights.start
-
-    @property
-    def has_rows(self) -> bool:
-        """Whether the tensor's rows have different sizes."""
-        return self.rows.stop - self.rows.start > 1
-
-    @property
-    def has_columns(self) -> bool:
-        """Whether the tensor's columns have different sizes."""
-        return self.columns.stop > self.columns.start
 
 
 class SizeFormat:
@@ -101,8 +60,8 @@ class SizeFormat:
             columns[:] = columns / usual if usual else 1
             total += part.length * sizes[part.rows].mean() * (columns.mean() if part.has_columns else 1)
         for part in parts if total else ():
-            codes[part.rows] = _coded(sizes[part.rows] * (length / total))
-            codes[part.columns] = _coded(sizes[part.columns])
+            codes[part.rows] = coded(sizes[part.rows] * (length / total))
+            codes[part.columns] = coded(sizes[part.columns])
         return codes
 
     def aligned(self, stated: Codes) -> Codes:
@@ -150,7 +109,7 @@ def _parts(shapes: Sequence[Sequence[int]], least: int) -> list[Part]:
     return parts
 
 
-def _coded(sizes: NDArray[np.float64]) -> Codes:
+def coded(sizes: NDArray[np.float64]) -> Codes:
     """Returns the codes that are nearest to these sizes."""
     octaves = np.log2(sizes.clip(SIZES[UNSTATED + 1], SIZES[-1]))
     codes: Codes = np.rint(CODE_OF_ONE + CODES_PER_OCTAVE * octaves).astype(np.uint8)

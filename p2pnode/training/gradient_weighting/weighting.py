@@ -1,15 +1,16 @@
 """Keeps the gradient sizes that the sites have stated, and turns them into the factors of this site's next update."""
 
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
+from p2pnode.aggregation.gradient_sizes import UNSTATED, Codes
 from p2pnode.protocols.header import PeerId
 from p2pnode.training.gradient_weighting.factors import Factors
-from p2pnode.training.gradient_weighting.sizes import UNSTATED, Codes, SizeFormat
+from p2pnode.training.gradient_weighting.sizes import SizeFormat
 
 _PRIOR = np.dtype("<f8")
 
@@ -27,6 +28,13 @@ class Reading(NamedTuple):
     sizes: Codes
     written: Sequence[bool]
     may_constrain: bool = False
+
+
+class SizeReader(Protocol):
+    """Receives a learner's gradient sizes."""
+
+    def factors(self, step: int, reading: Reading | None) -> Factors | None:
+        """Takes the site's reading at the end of a round, and returns its update's factors, or None if all are 1."""
 
 
 class Weighting:

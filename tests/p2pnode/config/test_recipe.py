@@ -5,14 +5,14 @@ from fractions import Fraction
 import pytest
 
 from p2pnode.aggregation.registry import RULES
-from p2pnode.config.consensus import REMEMBERING_RULE
+from p2pnode.config.consensus import REMEMBERING_RULES
 from p2pnode.config.recipe import PRECISION_MAX, Exchange, Recipe, build_recipe, contraction
 from p2pnode.config.recipe_templates import BROADCASTS, RECIPES, SLICES_MAX
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
 from tests.raising import raises
 
-MODEL_RULES = [name for name, rule in RULES.items() if not rule.wants_centre and name != REMEMBERING_RULE]
+MODEL_RULES = [name for name, rule in RULES.items() if not rule.wants_centre and name not in REMEMBERING_RULES]
 
 ASYNCHRONOUS = [name for name, template in RECIPES.items() if not template.consensus]
 

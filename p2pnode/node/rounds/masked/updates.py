@@ -7,6 +7,7 @@ import numpy as np
 
 from p2pnode.arrays.vectors import Vector
 from p2pnode.config.genesis import Training
+from p2pnode.masking.norm import TensorNorm
 from p2pnode.masking.opening import Sum
 from p2pnode.masking.scheme import NoisyScheme
 from p2pnode.node.rounds.masked.member import MaskingMember
@@ -35,6 +36,7 @@ class MaskedUpdates:
 
     Attributes:
         bound: (1,), β. It is part of the common state.
+        norm: in which β bounds an update. It is the Euclidean one, unless the members state the sizes of their tensors.
         opened: of the round that is about to be applied; None if too few members trained. `MaskedWork` sets it.
         kept: the share of this member's weighted update that the bound left in the last round; None if it had none.
     """
@@ -46,6 +48,7 @@ class MaskedUpdates:
         self.member = member
         self.nbytes = member.scheme.nbytes
         self.bound = np.zeros(1, np.float64)
+        self.norm = TensorNorm()
         self.opened: Opened | None = None
         self.kept: float | None = None
         self._average_samples = average_samples
@@ -66,6 +69,7 @@ class MaskedUpdates:
         The weight applies before the rounding, so the integers of all members have one unit. The claim is not sent.
         """
         np.clip(update, -MAGNITUDE_MAX, MAGNITUDE_MAX, out=update)
+        self.norm.multiply(update)
         if not claim.steps:
             update.fill(0)
         elif self._average_samples is not None and claim.samples:
@@ -80,7 +84,7 @@ class MaskedUpdates:
         if (opened := self.opened) is None:
             return {}
         self.kept = self._kept_in(step, opened.total.median)
-        mean = opened.total.mean(float(self.bound[0]))
+        mean = self.norm.divide(opened.total.mean(float(self.bound[0])))
         model.move(step, Chunks(mean), opened.total.median)
         self.bound[0] = opened.total.next_bound
         return dict.fromkeys(opened.members, UNKNOWN)

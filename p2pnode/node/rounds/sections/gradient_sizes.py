@@ -1,8 +1,9 @@
-"""The section in which each member states the sizes of its gradients, by which the next updates are weighed."""
+"""The section in which each member states the sizes of its gradients."""
 
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from p2pnode.aggregation.gradient_sizes import Statements
 from p2pnode.node.rounds.local_training import LocalTraining
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.node.rounds.sections.section import AgreedRound, Arrays, Section
@@ -15,7 +16,10 @@ if TYPE_CHECKING:
 
 
 class GradientSizesSection(Section):
-    """Carries the statements of `Weighting`. They are no common state: a node that missed them weighs nothing."""
+    """Carries the statements of `Weighting`, for this round's rule and for the next round's factors.
+
+    They are no common state: a node that missed them does not weigh its next update.
+    """
 
     name = "gradient_sizes"
 
@@ -29,6 +33,7 @@ class GradientSizesSection(Section):
         self._weighting.state_sizes(out, trained=self._training.steps_taken > 0)
 
     def receive(self, agreed: AgreedRound) -> None:
+        self._updates.stated = Statements(self._weighting.format.parts, agreed.parts(self))
         self._weighting.receive(agreed.parts(self), self._updates.priors_of_trained(agreed))
 
     def own_state(self) -> Arrays:

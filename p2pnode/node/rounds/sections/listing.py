@@ -6,7 +6,7 @@ from p2pnode.node.rounds.sections.extra_round import ExtraRoundSection
 from p2pnode.node.rounds.sections.gradient_sizes import GradientSizesSection
 from p2pnode.node.rounds.sections.scores import ScoresSection
 from p2pnode.node.rounds.sections.section import Section
-from p2pnode.node.rounds.sections.update import PlainUpdateSection, UpdateSection
+from p2pnode.node.rounds.sections.update import PlainUpdateSection
 from p2pnode.protocols.rounds.plan import CLOSING, OPENING
 from p2pnode.updates.common_model import CommonModel
 
@@ -16,7 +16,7 @@ def list_sections(config: ReplicaConfig, model: CommonModel, training: LocalTrai
     terms, site, features = config.terms, config.site, config.features
     sections: list[Section]
     if features.newton is None:
-        sections = [_update_section(config, model, training)]
+        sections = _update_sections(config, model, training)
     else:
         from p2pnode.node.rounds.newton.listing import newton_sections  # Other networks never load it.
 
@@ -28,18 +28,19 @@ def list_sections(config: ReplicaConfig, model: CommonModel, training: LocalTrai
         sections.append(ExtraRoundSection("closing", kind, features.closing, terms.f, site))
     if features.weighting is not None:
         update = sections[0]
-        assert isinstance(update, PlainUpdateSection), "under masks, no size may leave a site"
+        assert isinstance(update, PlainUpdateSection), "under masks, no size of a row may leave a site"
         sections.append(GradientSizesSection(features.weighting, training, update))
     if features.scores is not None:
         sections.append(ScoresSection(features.scores, training, model))
     return sections
 
 
-def _update_section(config: ReplicaConfig, model: CommonModel, training: LocalTraining) -> UpdateSection:
+def _update_sections(config: ReplicaConfig, model: CommonModel, training: LocalTraining) -> list[Section]:
     if (masked := config.features.masked) is None:
         assert not training.shares_noise, "a share of the noise hides nothing without masks"
-        return PlainUpdateSection(model, training, config.site)
+        return [PlainUpdateSection(model, training, config.site)]
     from p2pnode.node.rounds.masked.section import MaskedUpdateSection  # Other networks never load the masks.
 
     assert config.terms.left_out is None, "a masked update cannot be taken out of the sum"
-    return MaskedUpdateSection(model, training, config.site, masked)
+    update = MaskedUpdateSection(model, training, config.site, masked, config.features.tensor_sizes)
+    return [update] if update.sizes is None else [update, update.sizes]

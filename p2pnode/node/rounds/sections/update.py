@@ -5,6 +5,7 @@ from collections.abc import Callable
 
 import numpy as np
 
+from p2pnode.aggregation.gradient_sizes import Statements
 from p2pnode.arrays import scratch
 from p2pnode.node.rounds.local_training import LocalTraining
 from p2pnode.node.rounds.replica import Payload
@@ -63,12 +64,16 @@ class PlainUpdateSection(UpdateSection):
     """Sends the update in the clear, and aggregates the members' updates by the network's robust rule.
 
     It keeps the rounding error of the last update, and adds it to the next one. A restart loses this residual.
+
+    Attributes:
+        stated: the gradient sizes of the round that it receives next. Their own section leaves them here.
     """
 
     def __init__(self, model: CommonModel, training: LocalTraining, site: SiteOptions) -> None:
         super().__init__(model, model.format.nbytes)
         self._training, self._timed = training, site.timed
         self._residual = site.allocate(len(model.vector))
+        self.stated: Statements | None = None
 
     def write(self, slot: Slot, hurry: Callable[[], bool], out: Payload) -> None:
         with self._timed():
@@ -83,7 +88,8 @@ class PlainUpdateSection(UpdateSection):
         return self._model.format.is_valid(part)
 
     def receive(self, agreed: AgreedRound) -> None:
-        self.contributions = self._model.advance(agreed.slot.step, agreed.parts(self))
+        stated, self.stated = self.stated, None
+        self.contributions = self._model.advance(agreed.slot.step, agreed.parts(self), stated)
 
     def forget(self) -> None:
         scratch.clear(self._residual)

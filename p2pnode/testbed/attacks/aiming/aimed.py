@@ -66,6 +66,8 @@ class Aimed:
         if aim.flat:
             sizes = self._gradient_sizes(context, move if trained is None else trained)
             pull = pull.norm() * unit(pull / (1 + aim.flat * sizes.square()))
+        if aim.even:
+            pull = pull.norm() * unit(pull.sign() * pull.abs() ** (1 - aim.even))
         if aim.aside:
             momentum = _at_right_angle(self._past.get("momentum", torch.zeros_like(move)), forward)
             pull -= aim.aside * (forward * (pull @ forward) + momentum * (pull @ momentum))

@@ -27,7 +27,7 @@ _NUMBERS: dict[str, tuple[type[float], float, float]] = {
     **dict.fromkeys(DIRECTIONS, (float, -_NUMBER_MAX, _NUMBER_MAX)),
     **dict.fromkeys(("reach", "flat"), (float, 0, _NUMBER_MAX)),
     **dict.fromkeys(("period", "pause"), (int, 0, _NUMBER_MAX)),
-    **dict.fromkeys(("start", "aside"), (float, 0, 1)),
+    **dict.fromkeys(("start", "aside", "even"), (float, 0, 1)),
     "rows": (int, 1, _NUMBER_MAX),
     "rate": (float, 0.001, 1000),
 }
@@ -65,7 +65,8 @@ class Aim:
             attacks only the last one.
         flat: the pull is divided by 1 + flat·size², weight by weight, so it avoids the weights with large gradients.
         aside: the pull loses this share of its part along the honest move and their momentum. The accounts of
-            `remembering-huber-mean` measure those two parts. Like `flat`, it does not apply to the direction `mean`.
+            the rule measure those two parts. Like `flat` and `even`, it does not apply to the direction `mean`.
+        even: each number of the pull is raised to the power 1 − even, and keeps its sign. So no few weights stand out.
     """
 
     mean: float = 0.0
@@ -89,6 +90,7 @@ class Aim:
     start: float = 0.0
     flat: float = 0.0
     aside: float = 0.0
+    even: float = 0.0
 
     @property
     def training(self) -> tuple[object, ...]:

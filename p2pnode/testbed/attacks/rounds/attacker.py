@@ -14,6 +14,7 @@ from p2pnode.config.recipe import Recipe
 from p2pnode.node.rounds.masked.work import MaskedWork
 from p2pnode.node.rounds.payloads import PEER_UPDATE, RoundWork, own_update
 from p2pnode.node.rounds.replica import Payload
+from p2pnode.node.rounds.sections.gradient_sizes import GradientSizesSection
 from p2pnode.protocols.broadcasts.signed_echo import SignedEchoBroadcast
 from p2pnode.protocols.effects import Certificate, Echo, Proposal, ReportFault, SendAll, UncertifiedHeader
 from p2pnode.protocols.header import DIGEST_BYTES, Digest, PeerId, Slot
@@ -68,7 +69,9 @@ def false_updates(
     """
     require_masks(attacks, masked=isinstance(work, MaskedWork), shared_noise=recipe.shares_noise)
     replica = learning_replica(work.replica)
-    require_sizes(attacks, stated=replica is not None and replica.config.features.weighting is not None)
+    require_sizes(
+        attacks, stated=replica is not None and any(one.name == GradientSizesSection.name for one in replica.sections)
+    )
     is_newton = newton_run(work.replica) is not None
     if isinstance(work, MaskedWork):
         make = FalseMaskedNewtonUpdates if is_newton else FalseMaskedUpdates

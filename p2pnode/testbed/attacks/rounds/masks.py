@@ -19,6 +19,7 @@ from p2pnode.masking.rounding import rounded
 from p2pnode.masking.scheme import USUAL_ENTRY, VOTES
 from p2pnode.masking.seeds import Random as RandomBytes
 from p2pnode.node.rounds.masked.member import MaskingMember
+from p2pnode.node.rounds.masked.updates import MaskedUpdates
 from p2pnode.node.rounds.masked.work import MaskedWork
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.protocols.effects import Certificate, Echo, Proposal
@@ -34,6 +35,7 @@ from p2pnode.protocols.rounds.effects import (
 from p2pnode.protocols.rounds.messages import Body, Fetch, Listing, Pieces, RoundMessage, Seeds, WantSeeds
 from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.protocols.rounds.sequence import Rounds
+from p2pnode.testbed.attacks.false_sizes import sizes_in_norm
 from p2pnode.testbed.attacks.rounds.updates import FalseUpdates
 from p2pnode.testbed.attacks.strategies import AttackStrategy
 from p2pnode.testbed.attacks.vector_attacks import AttackContext, VectorAttack
@@ -50,6 +52,12 @@ _WRAPPING = (2**32, 2**54, 1 - 2**55)
 
 OWN = AttackStrategy(lambda context: context.honest[0], wants_own=True)
 """Keeps the node's own update, for the attacks that change only how it is masked."""
+
+
+def up_to_the_bound(vector: torch.Tensor, masked: MaskedUpdates) -> torch.Tensor:
+    """The bound replaces the peers' lengths. Their noise may make it far longer than any multiple tried blindly."""
+    bound, length = float(masked.bound[0]), float(torch.from_numpy(masked.norm.multiply(vector.numpy().copy())).norm())
+    return vector * (bound / length) if 0 < length < bound else vector
 
 
 @dataclass(frozen=True)
@@ -108,13 +116,15 @@ class FalseMaskedUpdates(FalseUpdates):
         return self._masked.nbytes
 
     def _up_to_the_bound(self, attack: VectorAttack, context: AttackContext) -> torch.Tensor:
-        """The bound replaces the peers' lengths. Their noise may make it far longer than any multiple tried blindly."""
-        vector, bound = attack(context), float(self._masked.bound[0])
-        length = float(vector.norm())
-        return vector * (bound / length) if 0 < length < bound else vector
+        return up_to_the_bound(attack(context), self._masked)
+
+    def _median_sizes(self, slot: Slot) -> torch.Tensor | None:
+        return sizes_in_norm(self._masked.norm)
 
     def _own(self) -> Vector:
-        return self._member.last[0] if self._member.last else np.ones(self._member.scheme.length, np.float32)
+        if not self._member.last:
+            return np.ones(self._member.scheme.length, np.float32)
+        return self._masked.norm.divide(self._member.last[0].copy())
 
     def _decoded(self, slot: Slot, updates: dict[PeerId, Digest]) -> dict[PeerId, Vector]:
         if self._member.me in updates:
@@ -127,7 +137,7 @@ class FalseMaskedUpdates(FalseUpdates):
         assert self._shown is not None
         assert payload is not None
         x = self._shown(payload)
-        return (x[scheme.update] * self._unit(x)).astype(np.float32)
+        return self._masked.norm.divide((x[scheme.update] * self._unit(x)).astype(np.float32))
 
     def _unit(self, x: NDArray[np.int64]) -> float:
         radius = self._member.scheme.radius
@@ -138,7 +148,7 @@ class FalseMaskedUpdates(FalseUpdates):
         scheme = self._member.scheme
         if len(vector) != scheme.length or not np.isfinite(vector).all():
             return np.full(scheme.nbytes + len(vector) - scheme.length, 255, np.uint8)
-        return self._payload(slot, vector.clip(-MAGNITUDE_MAX, MAGNITUDE_MAX), updates)
+        return self._payload(slot, self._masked.norm.multiply(vector.clip(-MAGNITUDE_MAX, MAGNITUDE_MAX)), updates)
 
     def _payload(self, slot: Slot, vector: Vector, updates: dict[PeerId, Digest]) -> Payload:
         member = self._member

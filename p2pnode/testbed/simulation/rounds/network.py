@@ -78,6 +78,7 @@ from p2pnode.testbed.simulation.scenario import Scenario
 from p2pnode.testbed.simulation.schedules import FAULTLESS_SCHEDULES, TIMELY_SCHEDULE
 from p2pnode.testbed.simulation.scores import scoreboard
 from p2pnode.testbed.simulation.speeds import Speeds, draw_timely
+from p2pnode.training.gradient_weighting.tensor_sizes import TensorSizes
 from p2pnode.training.gradient_weighting.weighting import Weighting
 from p2pnode.updates.payload import UpdateFormat
 
@@ -313,11 +314,13 @@ class RoundNetwork(PacedNetwork):
 
         assert isinstance(learner, SimulatedTrainer)
         masked = None if self.mask_checks is None else masked_updates(self.mask_checks.members[member], scenario.train)
-        weighs = scenario.weighs and learner.trainer.task.optimiser is not None  # the built-in SGD states no sizes
+        states = scenario.states_sizes and learner.trainer.task.optimiser is not None  # the built-in SGD states none
+        exchanged = learner.trainer.exchanged
         features = Features(
             scores=scoreboard(scenario, member, learner.trainer),
             masked=masked,
-            weighting=Weighting(learner.trainer.exchanged, member, scenario.f, scenario.steps) if weighs else None,
+            weighting=Weighting(exchanged, member, scenario.f, scenario.steps) if states and masked is None else None,
+            tensor_sizes=TensorSizes(exchanged) if states and masked is not None else None,
         )
         terms = RoundTerms(scenario.recipe, scenario.train, scenario.f, self._network)
         replica = LearningReplica(learner.trainer, ReplicaConfig(terms, SiteOptions(member, store=store), features))

@@ -277,4 +277,4 @@ def test_summary_contains_all_counts():
 
 @pytest.mark.parametrize(("rule", "weighs"), [(None, True), ("median", False), ("cwtm", False), ("nnm+cwmed", False)])
 def test_rule_that_trims_turns_weighting_off_under_any_of_its_names(rule, weighs):
-    assert sweeping.would_weigh(sweeping.simulated_choices("consensus", rule=rule), own_task=True) == weighs
+    assert sweeping.would_state_sizes(sweeping.simulated_choices("consensus", rule=rule), 1, own_task=True) == weighs

@@ -7,9 +7,10 @@ import numpy as np
 import pytest
 import torch
 
+from p2pnode.aggregation.gradient_sizes import CODE_OF_ONE, SIZES, UNSTATED
 from p2pnode.training.gradient_weighting import sizes
 from p2pnode.training.gradient_weighting.factors import LONGEST, Factors
-from p2pnode.training.gradient_weighting.sizes import CODE_OF_ONE, SIZES, UNSTATED, SizeFormat
+from p2pnode.training.gradient_weighting.sizes import SizeFormat
 
 
 def weighed(form, stated, update, f=1, prior=None, written=None, cuts=()):

@@ -10,9 +10,10 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
+from p2pnode.aggregation.gradient_sizes import CODES_PER_OCTAVE, UNSTATED
 from p2pnode.training.gradient_weighting import writes
 from p2pnode.training.gradient_weighting.observer import Observer
-from p2pnode.training.gradient_weighting.sizes import CODES_PER_OCTAVE, UNSTATED, SizeFormat
+from p2pnode.training.gradient_weighting.sizes import SizeFormat
 from p2pnode.training.gradient_weighting.writes import sample_of
 from p2pnode.training.parameters.sharded import box_of, local
 from tests.low_bit import Quantized

@@ -4,7 +4,8 @@ import random
 import numpy as np
 import pytest
 
-from p2pnode.training.gradient_weighting.sizes import CODE_OF_ONE, SIZES, UNSTATED, SizeFormat, bytes_max
+from p2pnode.aggregation.gradient_sizes import CODE_OF_ONE, SIZES, UNSTATED
+from p2pnode.training.gradient_weighting.sizes import SizeFormat, bytes_max
 from p2pnode.updates.payload import UpdateFormat
 
 

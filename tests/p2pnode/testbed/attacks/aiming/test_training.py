@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import torch
 
+from p2pnode.aggregation.gradient_sizes import CODE_OF_ONE, CODES_PER_OCTAVE
 from p2pnode.config.genesis import Training
 from p2pnode.testbed.attacks.aiming.aimed import Aimed
 from p2pnode.testbed.attacks.aiming.aims import Aim
@@ -16,7 +17,7 @@ from p2pnode.testbed.attacks.label_flipping import poisoned
 from p2pnode.testbed.attacks.registry import check_attacks
 from p2pnode.testbed.attacks.vector_attacks import unit
 from p2pnode.testbed.simulation.trial import Trial, perform
-from p2pnode.training.gradient_weighting.sizes import CODE_OF_ONE, CODES_PER_OCTAVE, SizeFormat
+from p2pnode.training.gradient_weighting.sizes import SizeFormat
 from p2pnode.training.tasks.task import build
 from p2pnode.training.trainer import Trainer
 from tests.raising import raises
