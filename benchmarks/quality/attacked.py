@@ -27,11 +27,14 @@ from p2pnode.testbed.attacks.aiming.worst import IN_SCOPE, Search, runs_anywhere
 from p2pnode.testbed.attacks.registry import ASCENT, ON_SIZES, parse, require_rounds
 from p2pnode.testbed.attacks.strategies import strategy_of
 
-NODES = {"consensus": {1: 5, 2: 7}, "trimmed": {1: 5, 2: 9}}
+MASKED = "masked"
+"""This table is of `consensus` with secure aggregation. Its former network has `--no-tensor-sizes`."""
+
+NODES = {"consensus": {1: 5, 2: 7}, MASKED: {1: 5, 2: 7}, "trimmed": {1: 5, 2: 9}}
 """The number of sites for each recipe and number of attackers."""
 
-FORMER_RULE = "narrow-huber-mean"
-"""The rule without a memory."""
+FORMER_RULE = "remembering-huber-mean"
+"""The rule that ignores the gradient sizes."""
 
 SEARCH_SEED = 0
 """The search runs with this seed. Only its finalists then run with the measured seeds."""
@@ -47,6 +50,7 @@ NETWORKS: dict[str, dict[str, tuple[str, str | None]]] = {
         "former": ("consensus", FORMER_RULE),
         "default": ("consensus", None),
     },
+    MASKED: {"former": ("consensus", None), "default": ("consensus", None)},
     "trimmed": {
         "undefended": ("dsgd", None),
         "absent": ("dsgd", None),
@@ -113,7 +117,9 @@ def quality_under_attack(
         ),
     ] = 48,
     as_json: AsJson = False,
-    recipe: Annotated[str, typer.Option(help="consensus, or trimmed beside dsgd.")] = "consensus",
+    recipe: Annotated[
+        str, typer.Option(help="consensus, masked for that with masks, or trimmed beside dsgd.")
+    ] = "consensus",
     attacks: Annotated[str, typer.Option(help="A list of attacks on vectors to try in place of the search.")] = "",
 ) -> None:
     """How much of the gap to pooled training is closed under the worst attack that the searches find.
@@ -135,7 +141,7 @@ def _runs(attack: str) -> bool:
 
 
 def _require_runnable(attacks: Sequence[str], recipe: str) -> None:
-    require_rounds(attacks, recipe)
+    require_rounds(attacks, NETWORKS[recipe]["default"][0])
     for name in attacks:
         if strategy_of(parse(name)) is None or not _runs(name):
             raise ConfigError(
@@ -161,9 +167,8 @@ class _Grid:
     def row(self, seeds: Sequence[int], columns: Collection[str], budget: int, listed: Sequence[str]) -> Row:
         networks = NETWORKS[self.recipe]
         columns = {*columns} & {*networks, CALM}
-        undefended, absent = (
-            self._closes(run, seeds) if run.split()[0] in columns else None for run in (UNDEFENDED[self.recipe], ABSENT)
-        )
+        undefended = self._closes(UNDEFENDED[self.recipe], seeds) if "undefended" in columns else None
+        absent = self._closes(ABSENT, seeds) if ABSENT in columns else None
         # A search is partly luck. So each network also meets the attacks that were found for the others.
         found = listed or [
             one for network in SEARCHED if network in columns for one in self._finalists(network, budget)
@@ -184,7 +189,7 @@ class _Grid:
             return [math.inf if share == RUINED else -share for share in shares]
 
         lies = self._lies() if self._weighs(network) else ()
-        scopes = () if self.recipe == "consensus" else tuple(IN_SCOPE)
+        scopes = tuple(IN_SCOPE) if self.recipe == "trimmed" else ()
         return [",".join(one) for one in Search(harms).finalists(budget, lies, scopes=scopes, runs=self._runs)]
 
     def _runs(self, attack: str) -> bool:
@@ -193,6 +198,8 @@ class _Grid:
         return _runs(attack)
 
     def _weighs(self, network: str) -> bool:
+        if self.recipe == MASKED:
+            return network == "default"
         return self.recipe == "consensus" and network != "unweighted"
 
     def _lies(self) -> list[str]:
@@ -221,6 +228,7 @@ class _Grid:
                 if name == ABSENT:
                     work, f = replace(work, parts=work.parts[:-f]), (self.n - f - 1) // 3
                 recipe, rule = NETWORKS[self.recipe][network]
-                score = attacked_score(work, seed, f, attacks, weighs=self._weighs(network), recipe=recipe, rule=rule)
+                weighs, masks = self._weighs(network), self.recipe == MASKED
+                score = attacked_score(work, seed, f, attacks, weighs=weighs, recipe=recipe, rule=rule, masks=masks)
             self.known.add(run, result := Result(score))
         return result.score

@@ -67,7 +67,14 @@ class _Consensus:
             self._weightings[index].state_sizes(self._sizes[index], trained=True)
         honest = {index: torch.tensor(form.decode(each)) for index, each in self._updates.items()}
         own = {index: model - self.vector for index, model in _trained(self._ascending, self.vector, attackers).items()}
-        return Proposals(honest, own, centre=self.vector * 0, model=self.vector, gradient_sizes=self._median_sizes)
+        return Proposals(
+            honest,
+            own,
+            centre=self.vector * 0,
+            model=self.vector,
+            gradient_sizes=self._median_sizes,
+            shapes=self._members[0].site.shapes,
+        )
 
     def _median_sizes(self) -> torch.Tensor | None:
         if not self._weightings:

@@ -73,6 +73,7 @@ class MaskedConsensus:
             centre=self.vector * 0,
             model=self.vector,
             gradient_sizes=partial(sizes_in_norm, self._masked.norm),
+            shapes=self._attacking.shapes,
         )
 
     def aggregate(self, step: int, vectors: Mapping[PeerId, torch.Tensor]) -> None:

@@ -21,6 +21,7 @@ class Site:
     def __init__(self, work: Workload, model: nn.Module, parts: Sequence[int], seed: int) -> None:
         self.work, self.model, self.done = work, copy.deepcopy(model).train(), 0
         self.weights = [one for one in self.model.parameters() if one.requires_grad]
+        self.shapes = tuple(one.shape for one in self.weights)
         self.vector = nn.utils.parameters_to_vector(self.weights).detach()
         nn.utils.vector_to_parameters(self.vector, self.weights)
         self.optimizer = work.optimizer(self.weights, lr=work.lr)

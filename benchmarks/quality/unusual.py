@@ -100,7 +100,7 @@ def unusual_sites(
     seed: Annotated[list[int] | None, typer.Option(min=0, help="Default: 2, 3 and 4.")] = None,
     as_json: AsJson = False,
 ) -> None:
-    """What the rule's memory costs one unusual honest site among five. The sites run in one process."""
+    """What the default rule costs one unusual honest site among five. The sites run in one process."""
     chosen = [one_of("cases", name, CASES) for name in names(cases)]
     torch.set_num_threads(1)
     report((_row(name, data_dir, seed or SEEDS) for name in tracked(chosen)), as_json, "The site's own accuracy")

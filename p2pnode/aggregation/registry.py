@@ -185,8 +185,8 @@ _RULES = (
         aliases=("sized-huber",),
         kernel="clipping:floored_huber_mean",
         arguments=("f",),
-        **_unproven(MAJORITY, "centred clipping, arXiv 2012.10333, in two norms and with our own accounts"),
-        summary="remembering-huber-mean that, in consensus, also measures each pull by the sites' gradient sizes",
+        **_unproven(MAJORITY, "centred clipping, arXiv 2012.10333, in three norms and with our own accounts"),
+        summary="remembering-huber-mean that, in consensus, also clips pulls at sensitive or fast-moving weights",
     ),
     Rule(
         name="krum",

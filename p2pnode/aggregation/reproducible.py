@@ -1,11 +1,12 @@
 """Computes the weights of robust means from the points' inner products, with the same bits on every machine.
 
 IEEE 754 fixes the result of each sum, product, quotient and square root. It does not fix the order in which `sum` or a
-matrix product adds, so this module uses neither. Its loops have a fixed number of steps.
+matrix product adds, so this module uses neither. Its loops have a fixed number of steps, or end at a fixed point.
 
 Throughout, q is the number of points, such as a round's updates, and f of them may be Byzantine.
 """
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -22,10 +23,17 @@ With q points of which f are Byzantine, each iteration leaves about f/(q−f) of
 MEDIAN_STEPS = 50
 """The number of iterations of Weiszfeld's algorithm for the geometric median, which starts from the Huber mean."""
 
-SECOND_ROOM = 1.5
-"""In the norm of the gradient sizes, a pull may be so many times as long as the (f+1)-th longest.
+FURTHER_ROOM = 1.5
+"""In each further norm of `clipped_again`, a pull may be so many times as long as the (f+1)-th longest.
 
 A site that alone has some classes needs all of that room. With 1, it loses nearly half of its accuracy.
+"""
+
+LEFT_MIN = 0.25
+"""The further norms leave at least this share of the weight.
+
+Attackers have a say in these norms, and may turn them against honest points. Their own weights then grow at most
+fourfold, so their Euclidean pull stays bounded.
 """
 
 _OUTWEIGHED = 0.75
@@ -182,32 +190,50 @@ def _group_pulls(alignment: Array, pulls: Array, f: int) -> Array:
     return pulls + total(np.sort(alignment * pulls)[:, 1 - f :].T)
 
 
-def clipped_again(weights: Array, products: Array, f: int, prior: Array) -> Array:
-    """Returns the weights of a Huber mean after its pulls were also clipped in a second norm.
-
-    In that norm, no pull may be longer than `SECOND_ROOM` times the (f+1)-th longest, and neither may a group's pull;
-    see `group_huber_weights`. The pulls are measured from the resulting mean. From the given one, the honest pulls
-    would grow with the distance by which an attacker has moved it, and so would the attacker's room.
+def clipped_again(weights: Array, norms: Sequence[Array], f: int, prior: Array) -> Array:
+    """Returns the weights of a Huber mean after its pulls were also clipped in further norms.
 
     Args:
-        weights: those of the Huber mean in the first norm.
-        products: the points' inner products in the second norm.
-        f: the number of points that may be Byzantine, at least 1.
+        weights: those of the Huber mean in the Euclidean norm.
+        norms: the points' inner products in each further norm.
+        f: the number of points that may be Byzantine. It must be at least 1 if there is a further norm.
         prior: the weights in a plain mean, from which `weights` were computed.
     """
-    room = min(SECOND_ROOM, max(1.0, _OUTWEIGHED * (len(prior) - f) / f))
-    kept, clipped = weights / prior, _most_central(products, f)
+    factors = np.ones(len(weights))
+    for products in norms:
+        factors = np.minimum(factors, _further_clipping(weights, products, f, prior))
+    return _cut(weights, factors)
+
+
+def _further_clipping(weights: Array, products: Array, f: int, prior: Array) -> Array:
+    """Returns the factors on the weights after which no pull exceeds `FURTHER_ROOM` in the norm of these products.
+
+    The same limit applies to the pulls of groups; see `group_huber_weights`. The pulls are measured from the resulting
+    mean. From the given one, the honest pulls would grow with the distance by which an attacker has moved it, and so
+    would the attacker's room.
+    """
+    room = min(FURTHER_ROOM, max(1.0, _OUTWEIGHED * (len(prior) - f) / f))
+    kept, mean = weights / prior, _most_central(products, f)
     for _ in range(HUBER_STEPS):
-        distances = distances_from(products, clipped)
+        distances = distances_from(products, mean)
         pulls = kept * distances
         factors = clipping(pulls, room * np.sort(pulls)[-1 - f])
         if f > 1:
-            groups = _group_pulls(_alignment(products, clipped, distances), factors * pulls, f)
+            groups = _group_pulls(_alignment(products, mean, distances), factors * pulls, f)
             factors *= clipping(groups, room * np.sort(groups)[-1 - f])
-        # A first radius of zero leaves weights of zero, and these may be the only ones that are not clipped.
-        is_clipped = factors.min() < 1 and total(weights * factors) > 0
-        clipped = weights * factors / total(weights * factors) if is_clipped else weights
-    return clipped
+        before, mean = mean, _cut(weights, factors)
+        if np.array_equal(mean, before):
+            break
+    return factors
+
+
+def _cut(weights: Array, factors: Array) -> Array:
+    """Returns the weights times the factors, scaled to the sum 1. The factors are raised to leave `LEFT_MIN`."""
+    if factors.min() == 1:
+        return weights
+    if (left := total(weights * factors)) < LEFT_MIN:
+        factors = factors + (1 - factors) * ((LEFT_MIN - left) / (1 - left))
+    return weights * factors / total(weights * factors)
 
 
 def median_weights(products: Array, f: int, prior: Array) -> Array:

@@ -25,7 +25,7 @@ from typing import Literal, NamedTuple, TypeAlias
 import numpy as np
 from blake3 import blake3
 
-from p2pnode.aggregation.reproducible import Array, clipped_again, clipping, distances_from, total
+from p2pnode.aggregation.reproducible import Array, clipping, distances_from, total
 from p2pnode.protocols.committee import honest_majority_quorum
 from p2pnode.protocols.rounds.plan import ROUND_MEMBERS_MAX
 
@@ -45,8 +45,11 @@ OWN_SWAY = 0.7
 A slow site sends a short update, whose pull is nearly the whole aggregate, turned round.
 """
 
-OWN_WINNING = 0.08
-"""A member's winning may exceed the usual ones by so much. A site that trains by SGD among sites with Adam needs it."""
+OWN_WINNING = 0.15
+"""A member's winning may exceed the usual ones by so much.
+
+A site with most samples of some classes wins for a while, and so does one that trains by SGD among sites with Adam.
+"""
 
 CHANCE = 2.0
 """Among d parameters, a pull has about 1/√d of its length along any direction. Each account has room for so many times
@@ -146,7 +149,7 @@ class Accounts:
     def weights(
         self,
         members: Sequence[int],
-        weigh: Callable[[Array, int, Array], Array],
+        weigh: Callable[[Array], Array],
         plain: Geometry,
         sized: Geometry | None,
         f: int,
@@ -159,17 +162,12 @@ class Accounts:
 
         Args:
             members: the senders of the updates.
-            weigh: returns the weights of a robust mean, from inner products, `f` and the weights in a plain mean.
+            weigh: returns the weights of a robust mean, from the weights in a plain mean.
             plain: the updates' Euclidean inner products.
-            sized: those in the norm of the gradient sizes, in which the pulls are then clipped again.
+            sized: those in the norm of the gradient sizes, if the members state any.
             f: the number of updates that may be Byzantine.
             prior: the updates' weights in a plain mean.
         """
-
-        def clipped(prior: Array) -> Array:
-            weights = weigh(plain.products, f, prior)
-            return weights if sized is None else clipped_again(weights, sized.products, f, prior)
-
         self.table[:] = self._in_order()
         own = self.table[:, members]
         factors = np.ones(len(members))
@@ -178,7 +176,7 @@ class Accounts:
             # direction of the rest, and so make an honest member sway.
             alike = factors / len(members)
             lowered = alike * _factors(1 - own[_DEBT], f, alike)
-            weights = clipped(lowered)
+            weights = weigh(lowered)
             own[:_DEBT] = _DECAYS * own[:_DEBT] + (1 - _DECAYS) * _entries(*plain, weights, f)
             if self.is_sized:
                 # The account never falls below zero, so a member cannot save up for an attack by losing first.
@@ -190,7 +188,7 @@ class Accounts:
         own[_ROUNDS] += factors < 1
         own[_LOST_IN_ALL] += own[_LOST]
         self.table[:, members] = own
-        return clipped(prior * factors)
+        return weigh(prior * factors)
 
     def _judge(self, own: Array, f: int) -> None:
         """Changes the standings in these columns of the table, by their accounts."""

@@ -104,11 +104,9 @@ class CommonModel:
         """
         momentum = self.momentum if self._outer.needs_products(step) else None
         accounts = None if self.accounts is None else (self.accounts, [*claims])
-        is_sized = self._f > 0 and self.accounts is not None and self.accounts.is_sized
-        sizes = stated.median([*claims]) if is_sized and stated is not None else None
         with kernels.ieee_arithmetic():
             prior = self.prior([*claims.values()])
-            return Aggregate(self.format, updates, self._rule, self._f, prior, momentum, accounts, sizes)
+            return Aggregate(self.format, updates, self._rule, self._f, prior, momentum, accounts, stated)
 
     def counted(self, claims: Mapping[PeerId, Claim]) -> list[PeerId]:
         """Returns the members whose updates go into a round's aggregate, or none if too few state that they took a

@@ -61,25 +61,30 @@ class Decoder:
         self._run(_weighted_sum(self._codec), blocks, length, self._tile, weights, out)
 
     def products(
-        self, blocks: Sequence[Bytes], length: int, out: Array, plain: Vector | None = None, sizes: Vector | None = None
+        self,
+        blocks: Sequence[Bytes],
+        length: int,
+        out: Array,
+        plain: Vector | None = None,
+        scales: Vector | None = None,
     ) -> None:
         """Writes the inner products between all pairs of updates, separately for each chunk of coordinates, into `out`.
 
         `out` has the shape (chunks, n, n). The n rows are the q updates, followed by the unencoded vector `plain` if it
-        is given. With `sizes`, each row is first multiplied by them in float32, coordinate by coordinate.
+        is given. With `scales`, each row is first multiplied by them in float32, coordinate by coordinate.
 
         The order of additions is fixed. Of 32 partial sums in float64, called lanes, lane i adds up the products of the
         coordinates i, i + 32, and so on. Then the lanes are added from first to last.
         """
         n = self._q + (plain is not None)
         assert (out.shape, out.dtype) == ((-(-length // CHUNK), n, n), np.dtype(float))
-        assert all(one is None or one.nbytes == 4 * padded(length) for one in (plain, sizes))
+        assert all(one is None or one.nbytes == 4 * padded(length) for one in (plain, scales))
         if self._sums is None:
             rows = self._q + 1
             self._sums = _aligned(rows * _TILE), _aligned(rows * rows * LANES)
-        optional = (self._tile if one is None else one for one in (plain, sizes))
-        kernel = _products(self._codec, sizes is not None)
-        self._run(kernel, blocks, length, self._tile, *self._sums, *optional, out, rows=n)
+        # The kernel takes the address of its working memory for an array that is not given.
+        optional = (self._tile if one is None else one for one in (plain, scales))
+        self._run(_products(self._codec), blocks, length, self._tile, *self._sums, *optional, out, rows=n)
 
     def _run(
         self, kernel: llvm.Kernel, blocks: Sequence[Bytes], length: int, *arrays: Array | Vector, rows: int = 0
@@ -209,11 +214,11 @@ class _Products:
         self._width = llvm.widest(llvm.FLOAT32).lanes // 2
         self._strips, self._register = LANES // self._width, ir.VectorType(_DOUBLE, self._width)
 
-    def widen(self, row: Value, numbers: Value, count: Value, following: Value, sizes: Value | None) -> None:
+    def widen(self, row: Value, numbers: Value, count: Value, following: Value, scales: Value | None) -> None:
         """Emits code that converts `count` float32 `numbers` to float64, and stores them as row `row` of the working
         memory.
 
-        The code meanwhile prefetches the numbers at the address `following`, which are needed later. If `sizes` is an
+        The code meanwhile prefetches the numbers at the address `following`, which are needed later. If `scales` is an
         address, the numbers are first multiplied by those there.
         """
         builder, narrow = self._builder, ir.VectorType(_FLOAT, self._width)
@@ -225,8 +230,8 @@ class _Products:
                 llvm.prefetch(builder, at(builder, ahead, offset, _BYTE))
             for strip in range(self._strips):
                 loaded = builder.load(at(builder, here, strip, narrow), typ=narrow, align=1)
-                if sizes is not None:
-                    address = at(builder, at(builder, sizes, index, ir.VectorType(_FLOAT, LANES)), strip, narrow)
+                if scales is not None:
+                    address = at(builder, at(builder, scales, index, ir.VectorType(_FLOAT, LANES)), strip, narrow)
                     loaded = builder.fmul(loaded, builder.load(address, typ=narrow, align=1))
                 target = at(builder, self._row(type_index(strip), row), index, self._register)
                 builder.store(builder.fpext(loaded, self._register), target)
@@ -308,23 +313,27 @@ class _Products:
 
 
 @llvm.cached
-def _products(codec: Codec, is_sized: bool) -> llvm.Kernel:
+def _products(codec: Codec) -> llvm.Kernel:
     """Returns the compiled kernel of `Decoder.products`, which computes the inner products of updates of this codec."""
 
     def write(builder: Value, n: Value, length: Value, *arrays: Value) -> None:
-        table, decoded, wide, lanes, plain, sizes, out = arrays
+        table, decoded, wide, lanes, plain, scales, out = arrays
         source, products = _Source(builder, codec, table), _Products(builder, n, wide, lanes)
 
         def tile(begin: Value, offset: Value, count: Value) -> None:
             start = builder.add(begin, offset)
             last = builder.select(builder.icmp_signed(">", n, source.q), at(builder, plain, start, _FLOAT), decoded)
-            factors = at(builder, sizes, start, _FLOAT) if is_sized else None
 
             def widen(row: Value) -> None:
                 is_encoded = builder.icmp_signed("<", row, source.q)
                 with builder.if_then(is_encoded):
                     source.decode(row, start, count, decoded)
-                products.widen(row, builder.select(is_encoded, decoded, last), count, last, factors)
+                numbers = builder.select(is_encoded, decoded, last)
+                with builder.if_else(builder.icmp_unsigned("==", scales, decoded)) as (unscaled, scaled):
+                    with unscaled:
+                        products.widen(row, numbers, count, last, None)
+                    with scaled:
+                        products.widen(row, numbers, count, last, at(builder, scales, start, _FLOAT))
 
             for_each(builder, n, 1, widen)
             products.add(count, builder.icmp_signed("==", offset, type_index(0)))

@@ -7,11 +7,10 @@ follow.
 import struct
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 import numpy as np
 
-from p2pnode.aggregation.gradient_sizes import WeightSizes
 from p2pnode.aggregation.kernels import threads
 from p2pnode.aggregation.reproducible import Array, total
 from p2pnode.arrays import scratch
@@ -28,6 +27,9 @@ PRODUCTS_BYTES = 2**21
 
 More is used if that is needed to give each thread a few parts of the vectors to work on.
 """
+
+Scales: TypeAlias = Callable[[slice, Vector], None]
+"""Defines a norm: it writes a factor for each coordinate of a span into an array of whole blocks, in any thread."""
 
 
 class Claim(NamedTuple):
@@ -107,26 +109,24 @@ class UpdateFormat:
             reader.decode(span, vector[span.start : padded(span.stop)])
         return vector[: self.length]
 
-    def products(
-        self, payloads: Sequence[Bytes], plain: Vector | None = None, sizes: WeightSizes | None = None
-    ) -> Array:
+    def products(self, payloads: Sequence[Bytes], plain: Vector | None = None, scales: Scales | None = None) -> Array:
         """Returns the (n, n) matrix of the inner products between all pairs of these encoded updates.
 
         If `plain` is given, this unencoded vector counts as one more, last row. It must be padded to whole blocks. The
         products of the vectors' chunks are added from first to last, whichever thread has computed them, so the result
-        has the same bits for any number of threads. With `sizes`, each coordinate is first multiplied by its size.
+        has the same bits for any number of threads. With `scales`, each coordinate is first multiplied by its scale.
         """
         n = len(payloads) + (plain is not None)
         summed = np.zeros((n, n))
         at_once = SPAN * max(PRODUCTS_BYTES // (summed.nbytes * SPAN // CHUNK), threads.PARTS_MIN * threads.granted())
         for wave in chunks(self.length, at_once):
-            table = self._products_of_chunks(payloads, plain, sizes, wave)
+            table = self._products_of_chunks(payloads, plain, scales, wave)
             table[0] += summed
             summed = total(table)
         return summed
 
     def _products_of_chunks(
-        self, payloads: Sequence[Bytes], plain: Vector | None, sizes: WeightSizes | None, wave: slice
+        self, payloads: Sequence[Bytes], plain: Vector | None, scales: Scales | None, wave: slice
     ) -> Array:
         """Returns the updates' inner products within each chunk of the coordinates `wave`, of shape (chunks, n, n).
 
@@ -139,7 +139,7 @@ class UpdateFormat:
             reader = Reader(self, payloads)
             for part in left:
                 span = slice(wave.start + part.start, wave.start + part.stop)
-                reader.products(span, table[part.start // CHUNK : -(-part.stop // CHUNK)], plain, sizes)
+                reader.products(span, table[part.start // CHUNK : -(-part.stop // CHUNK)], plain, scales)
 
         threads.share(multiply, spans(wave.stop - wave.start))
         return table
@@ -206,21 +206,21 @@ class Reader:
         """
         self._read(self._decoder.weighted_sum, span, weights, out)
 
-    def products(self, span: slice, out: Array, plain: Vector | None, sizes: WeightSizes | None) -> None:
+    def products(self, span: slice, out: Array, plain: Vector | None, scales: Scales | None) -> None:
         """Writes the updates' inner products within each chunk of `span` into `out`, of shape (chunks, n, n).
 
         If `plain` is given, this whole, unencoded vector is the last of the n rows.
         """
         part = None if plain is None else plain[span.start : padded(span.stop)]
         factors = None
-        if sizes is not None:
-            sizes.read(span, factors := self._sizes[: padded(span.stop) - span.start])
+        if scales is not None:
+            scales(span, factors := self._scales[: padded(span.stop) - span.start])
         self._read(self._decoder.products, span, out, part, factors)
         if part is not None:
             scratch.touched(part)
 
     @cached_property
-    def _sizes(self) -> Vector:
+    def _scales(self) -> Vector:
         return span_buffer(self._form.length)
 
     def _read(self, kernel: Callable[..., None], span: slice, *arguments: object) -> None:

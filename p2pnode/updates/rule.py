@@ -3,7 +3,10 @@
 A first pass over the updates computes their inner products. Clipping, mixing and the weights of a robust mean follow
 from these alone. A last pass adds the updates up. No update is ever decoded as a whole, which saves memory.
 
-`sized-huber-mean` also needs the inner products in the norm of the gradient sizes, which take one more pass.
+`sized-huber-mean` also clips in two further norms, whose inner products take one more pass each. Each norm multiplies
+the coordinates by scales. The *gradient sizes* stress the weights to which the loss is sensitive. The *heading* is the
+outer momentum plus the round's Huber mean, and stresses the weights that move fastest. An attacker that spends its
+whole length on a few weights makes these the fastest, also if no site has a gradient for them.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -12,7 +15,7 @@ from functools import partial
 import numpy as np
 
 from p2pnode.aggregation import influence, reproducible
-from p2pnode.aggregation.gradient_sizes import WeightSizes
+from p2pnode.aggregation.gradient_sizes import Statements
 from p2pnode.aggregation.reproducible import (
     Array,
     PlainPreAggregation,
@@ -23,6 +26,7 @@ from p2pnode.aggregation.reproducible import (
     total,
 )
 from p2pnode.aggregation.weight_cap import weight_cap
+from p2pnode.arrays import scratch
 from p2pnode.arrays.vectors import Vector
 from p2pnode.protocols.committee import all_but_faulty, honest_majority_quorum, one_honest_quorum
 from p2pnode.protocols.header import PeerId
@@ -100,7 +104,7 @@ class Aggregate:
         momentum: the outer momentum, if the caller wants `products`. Without it, the accounts get only a sway.
         accounts: for a rule with a memory, the accounts, and the senders of the updates. The constructor enters the
             updates into them.
-        sizes: for `sized-huber-mean` with f ≥ 1, the members' median gradient sizes, if they state any.
+        stated: the gradient sizes that these senders have stated, if the network sends any.
 
     Attributes:
         usual_length: the median Euclidean norm of the updates. It lies between the norms of two honest updates.
@@ -119,7 +123,7 @@ class Aggregate:
         prior: Array,
         momentum: Vector | None = None,
         accounts: tuple[Accounts, Sequence[PeerId]] | None = None,
-        sizes: WeightSizes | None = None,
+        stated: Statements | None = None,
     ) -> None:
         self._form, self._payloads, self._prior = form, payloads, prior
         q, name = len(payloads), rule.name
@@ -139,8 +143,19 @@ class Aggregate:
             of_points = prior if name == "mean" else weigh(products, f, prior)
         else:
             kept, members = accounts
-            sized = None if sizes is None else self._geometry(form.products(payloads, momentum, sizes))
-            of_points = kept.weights(members, weigh, Geometry(products, self._with_momentum(whole)), sized, f, prior)
+            plain, sized = Geometry(products, self._with_momentum(whole)), None
+            norms: list[Array] = []
+            if kept.is_sized and f:
+                heading = partial(self._heading, total(self._points * weigh(products, f, prior)[:, None]), momentum)
+                norms.append(self._geometry(form.products(payloads, scales=heading)).products)
+                if stated is not None and (sizes := stated.median(members)) is not None:
+                    sized = self._geometry(form.products(payloads, momentum, sizes.read))
+                    norms.append(sized.products)
+
+            def clipped(prior: Array) -> Array:
+                return reproducible.clipped_again(weigh(products, f, prior), norms, f, prior)
+
+            of_points = kept.weights(members, clipped, plain, sized, f, prior)
         self._weights = total(self._points * of_points[:, None])
 
         self.distances = reproducible.distances_from(given, self._weights)
@@ -155,6 +170,13 @@ class Aggregate:
             self.products = Products(
                 max(0.0, float(total(along[:q] * self._weights))), float(along[q]), float(whole[q, q])
             )
+
+    def _heading(self, weights: Array, momentum: Vector | None, span: slice, out: Vector) -> None:
+        """Writes a span of the updates' weighted sum, plus any momentum, into `out`."""
+        Reader(self._form, self._payloads).weighted_sum(span, weights, out)
+        if momentum is not None:
+            out += (part := momentum[span.start :][: len(out)])
+            scratch.touched(part)
 
     def _geometry(self, whole: Array) -> Geometry:
         """Returns the inner products of the rule's inputs, from those of the updates and of any momentum."""

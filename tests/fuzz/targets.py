@@ -24,6 +24,7 @@ import torch
 from safetensors import SafetensorError, deserialize
 from safetensors.numpy import save
 
+from p2pnode.aggregation.gradient_sizes import WeightSizes, median_codes
 from p2pnode.arrays.vectors import digest_of
 from p2pnode.config.changes import ChangeDocument, next_genesis
 from p2pnode.config.genesis import Genesis, Member
@@ -37,6 +38,7 @@ from p2pnode.export import contribution_words
 from p2pnode.export.checked_contributions import contradiction
 from p2pnode.export.contributions import Contributions
 from p2pnode.export.set_files import find_set
+from p2pnode.masking.norm import TensorNorm
 from p2pnode.network.channels import ControlChannel, VectorChannel
 from p2pnode.network.codec import (
     EVIDENCE_MAGIC,
@@ -645,6 +647,11 @@ def _reads_gradient_sizes(data):
         factors.take_back(torch.ones(31), slice(0, 31), update)
         assert 0 <= update.min() <= update.max() <= 3.001
         assert update.norm() <= 1.001 * LONGEST * 31**0.5
+        WeightSizes(_GRADIENT_SIZES.parts, median_codes(stated)).read(slice(0, 31), sizes := np.zeros(31, np.float32))
+        assert 2.0**-44 <= sizes.min() <= sizes.max() <= 2.0**20
+        norm = TensorNorm([part.weights for part in _GRADIENT_SIZES.parts])
+        norm.agree(stated[:, :3], f)
+        assert 0 < norm.divide(np.ones(31, np.float32)).max() < 1.42
     return True
 
 

@@ -8,8 +8,10 @@ import torch
 from torch.nn.functional import cross_entropy
 
 import p2pnode
+from p2pnode.aggregation.gradient_sizes import CODE_OF_ONE
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.disclosure import disclosures
+from p2pnode.masking.norm import TensorNorm
 from tests.loops import results, started
 from tests.raising import raises
 from tests.ranks import ranks
@@ -140,3 +142,19 @@ def test_no_genesis_has_sizes_beside_masks_or_privacy(tmp_path):
         word_homes(tmp_path / "masks", secure_aggregation=True, codec=None)
     with raises("conflict.gradient-weighting.privacy"):
         word_homes(tmp_path / "privacy", training={"privacy": 3.0, "delta": 1e-5, "clip_samples": 1.0})
+    with raises("conflict.tensor-sizes.privacy"):
+        masked_homes(tmp_path / "tensors", training={"privacy": 3.0, "delta": 1e-5, "clip_samples": 1.0})
+
+
+def masked_homes(folder, *, sizes=True, **options):
+    return word_homes(folder, 3, weighs=False, secure_aggregation=True, codec=None, tensor_sizes=sizes, **options)
+
+
+@pytest.mark.parametrize("train", [trained, partial(fitted, stop_after=2)], ids=["attach", "fit with a restart"])
+def test_masked_sites_agree_on_the_sizes_of_their_tensors_and_learn_as_without_them(tmp_path, monkeypatch, train):
+    plain, agree, stated = train(masked_homes(tmp_path / "plain", sizes=False)), TensorNorm.agree, []
+    monkeypatch.setattr(TensorNorm, "agree", lambda *given: (agree(*given), stated.append(given[0].codes.tolist())))
+    assert_same(train(homes := masked_homes(tmp_path / "sized")), plain, 0.01)
+    assert len(stated) >= 15
+    assert all(embedding < CODE_OF_ONE < min(head, bias) for embedding, head, bias in stated)
+    assert any("for each tensor" in each.text for each in disclosures(Genesis.load(homes[0].genesis)))

@@ -83,7 +83,7 @@ def floored_huber_mean(points: WeightedPoints, f: int) -> RuleResult:
     """Return what `remembering-huber-mean` computes while it has lowered no weight.
 
     `p2pnode.aggregation.reproducible.floored_huber_weights` computes the weights. Only the rounds of `consensus` keep
-    the accounts; see `p2pnode.updates.accounts`. Only they know gradient sizes, so this serves `sized-huber-mean` too.
+    the accounts; see `p2pnode.updates.accounts`. Only they have the further norms of `sized-huber-mean`, too.
     """
     return _weighted_by(floored_huber_weights, points, f)
 

@@ -13,6 +13,7 @@ from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.testbed.attacks import ascent, backdoor, line_search, published, vector_attacks
 from p2pnode.testbed.attacks.aiming import scopes
 from p2pnode.testbed.attacks.aiming.aimed import Aimed
+from p2pnode.testbed.attacks.aiming.sleeper import Sleeper
 from p2pnode.testbed.attacks.registry import (
     ASCENT,
     ATTACKS,
@@ -132,6 +133,8 @@ def _compute(attack: Attack) -> VectorAttack:
             return OnMoves(partial(published.RelocatedOrthogonal, z))
         case "sparse-alie", float() | int() as z:
             return OnMoves(partial(published.SparseALittle, z))
+        case "sleeper", float() | int() as depth:
+            return OnMoves(partial(Sleeper, int(depth)))
         case "mimic", str():
             return vector_attacks.Mimic()
         case "mimic", float() | int() as steps:

@@ -62,6 +62,7 @@ class AttackContext:
         gradient_sizes: returns the honest members' median gradient size of each weight, (d,), or None if they state
             none. It may itself be None.
         stepped: whether `own` is the outcome of the node's local steps, and not a gradient or an aggregate.
+        shapes: those of the tensors of `model`, in their order; empty without a `model`.
     """
 
     honest: Tensor
@@ -84,6 +85,7 @@ class AttackContext:
     model: Tensor | None = None
     gradient_sizes: Callable[[], Tensor | None] | None = None
     stepped: bool = True
+    shapes: tuple[tuple[int, ...], ...] = ()
 
     def move_to(self, vectors: Tensor) -> Tensor:
         """Returns these vectors less the `centre`, so that models can be attacked as updates and gradients are."""

@@ -297,7 +297,8 @@ class TrialSettings(_Shared):
         require_set(named, leave_one_out=False)
         require_masks(named, masked=chosen.secure_aggregation, shared_noise=chosen.shared_noise)
         require_newton(named, fits=False, estimates=False)
-        require_sizes(named, stated=is_code_reference(self.task) and would_state_sizes(chosen, self.f, own_task=True))
+        stated = is_code_reference(self.task) and would_state_sizes(chosen, self._tolerated(), own_task=True)
+        require_sizes(named, stated=stated)
 
 
 def _items_of(attack: str) -> tuple[str, ...]:

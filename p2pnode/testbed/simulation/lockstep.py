@@ -33,6 +33,7 @@ class Proposals:
     basis: Basis | None = None
     model: Tensor | None = None
     gradient_sizes: Callable[[], Tensor | None] | None = None
+    shapes: tuple[tuple[int, ...], ...] = ()
 
 
 class Learners(Protocol):
@@ -102,6 +103,7 @@ class Colluders:
             model=proposals.model,
             gradient_sizes=proposals.gradient_sizes,
             stepped=proposals.centre is not None,
+            shapes=proposals.shapes,
         )
 
 

@@ -1,5 +1,6 @@
 import json
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -7,7 +8,8 @@ import torch
 from typer.testing import CliRunner
 
 from benchmarks.app import app
-from benchmarks.quality import attacked  # noqa: F401  registers its command
+from benchmarks.quality import attacked, workloads
+from benchmarks.quality.lockstep import attacked_score
 from benchmarks.quality.results import Result, Results, Run
 from p2pnode.errors import ConfigError
 from tests.benchmarks.quality import own_words
@@ -60,3 +62,20 @@ def test_climber_is_worse_than_its_opposite(trimmed_row):
 def test_attack_that_needs_a_whole_node_is_refused(trimmed_row, attack):
     with pytest.raises(ConfigError, match="only computes one vector"):
         trimmed_row(f"--attacks={attack}")
+
+
+def short_table(data, seed, sites):
+    return replace(workloads.table(data, seed, sites), steps=150)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("masks", [False, True])
+def test_climber_ruins_only_the_network_that_ignores_gradient_sizes(masks):
+    loss = partial(attacked_score, short_table(None, 0, 5), 0, 1, ["climb"], masks=masks)
+    assert loss(weighs=True) < 8 < 16 < loss(weighs=not masks, rule=None if masks else attacked.FORMER_RULE)
+
+
+@pytest.mark.long
+def test_sleeper_harms_only_the_former_rule():
+    loss = partial(attacked_score, workloads.table(None, 0, 5), 0, 1, ["sleeper"], weighs=True)
+    assert 1.5 * loss() < loss(rule=attacked.FORMER_RULE)

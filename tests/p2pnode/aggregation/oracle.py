@@ -161,6 +161,9 @@ def remembering_huber_mean(rows, f, **_):
     return group_huber_mean(rows, f, inside=1, least=sorted(neighbours)[f] / 2)
 
 
+sized_huber_mean = remembering_huber_mean
+
+
 def group_huber_mean(rows, f, inside=0, least=0, **_):
     if f <= 1:
         return huber_mean(rows, f)

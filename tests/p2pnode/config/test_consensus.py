@@ -109,7 +109,7 @@ def test_new_genesis_names_its_rule_and_one_without_keeps_the_huber_mean(tmp_pat
         return name, collusion_risk(name, f) is not None
 
     values = json.loads(found_network(tmp_path, 7, recipe={"name": "consensus"})[0].text)
-    assert rule(values) == ("remembering-huber-mean", False)
+    assert rule(values) == ("sized-huber-mean", False)
     values["recipe"]["rule"] = "group-huber-mean"
     assert rule(values) == ("group-huber-mean", f > 1)
     values["recipe"]["rule"] = None

@@ -3,11 +3,13 @@
 import numpy as np
 import pytest
 
+from p2pnode.aggregation.gradient_sizes import Statements
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import build_recipe
 from p2pnode.errors import ConfigError
 from p2pnode.node.rounds.first_model import first_model
 from p2pnode.protocols.committee import Committee
+from p2pnode.training.gradient_weighting.sizes import SizeFormat
 from p2pnode.updates.accounts import HEAVIEST_MAX, RECOVERY, STANDING_MIN, Accounts, _excess
 from p2pnode.updates.payload import Claim
 
@@ -16,11 +18,11 @@ SIGNAL, ASIDE = np.linalg.qr(np.random.default_rng(0).normal(size=(LENGTH, 2)))[
 
 
 class Network:
-    def __init__(self, n=5, f=1, rule=None, seed=0, names=(), **training):
+    def __init__(self, n=5, f=1, rule=None, seed=0, names=(), stated=None, **training):
         recipe = build_recipe("consensus", Committee(n, f), rule=rule, codec="float32")
         training = Training(steps=1000, local_batch=1, momentum=0.9, lr=1.0, **training)
         self.model = first_model(np.zeros(LENGTH, np.float32), recipe, training, f, names)
-        self.n, self.step, self.random = n, 0, np.random.default_rng(seed)
+        self.n, self.step, self.random, self.stated = n, 0, np.random.default_rng(seed), stated
 
     def run(self, rounds, change=lambda rows, model: None, absent=(), samples=None):
         claims = [Claim(1, number) for number in samples or [0] * self.n]
@@ -28,7 +30,7 @@ class Network:
             rows = 0.3 * SIGNAL + self.random.normal(size=(self.n, LENGTH)) / LENGTH**0.5
             change(rows, self.model)
             sent = {i: self.model.format.encode(row, claims[i]) for i, row in enumerate(rows) if i not in absent}
-            self.model.advance(self.step, sent)
+            self.model.advance(self.step, sent, self.stated)
             self.step += 1
         return self
 
@@ -135,7 +137,11 @@ def test_missing_rounds_clears_no_account_and_good_rounds_do_so_slowly():
 def test_any_updates_leave_the_state_finite_and_lower_at_most_f_weights(seed):
     random = np.random.default_rng(seed)
     f = int(random.integers(0, 4))
-    network = Network(3 * f + int(random.integers(1, 4)), f, ["", "nnm+", "clip=1+"][seed % 3] + "remembering-huber")
+    network = Network(3 * f + int(random.integers(1, 4)), f, ["", "nnm+", "clip=1+"][seed % 3] + "sized-huber")
+    if seed % 4:
+        form = SizeFormat([(64, 64)])
+        codes = random.choice(np.uint8([0, 1, 170, 255]), (network.n, form.nbytes))
+        network.stated = Statements(form.parts, dict(enumerate(codes)))
 
     def change(rows, model):
         for row in rows[: random.integers(len(rows) + 1)]:
@@ -154,7 +160,7 @@ def test_any_updates_leave_the_state_finite_and_lower_at_most_f_weights(seed):
 
 def test_accounts_follow_their_names_through_a_change_of_members():
     old = Network(names="abcde").run(20, pulling(against_mean)).model.accounts
-    moved, removed = Accounts(LENGTH, "xbayde"), Accounts(LENGTH, "xbcde")
+    moved, removed = (Accounts(LENGTH, names, is_sized=True) for names in ("xbayde", "xbcde"))
     moved.table[:] = removed.table[:] = old.table
     assert (moved.lowered(), removed.lowered()) == ({2: old.lowered()[0]}, {})
     following = Network(6, names="xbayde")

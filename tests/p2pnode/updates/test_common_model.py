@@ -9,19 +9,21 @@ import blake3
 import numpy as np
 import pytest
 
+from p2pnode.aggregation.gradient_sizes import Statements
 from p2pnode.arrays import scratch
 from p2pnode.config.consensus import RULES, Consensus
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import build_recipe
 from p2pnode.node.rounds.first_model import first_model, plain_rule
 from p2pnode.protocols.committee import Committee
+from p2pnode.training.gradient_weighting.sizes import SizeFormat
 from p2pnode.updates.common_model import CommonModel
 from p2pnode.updates.kernels import CHUNK, SPAN
 from p2pnode.updates.outer_step import Chunks
 from p2pnode.updates.payload import Claim
 from tests.p2pnode.aggregation import oracle
 
-DIGEST = "6370d76a89d9c1c0 7c6c4d8b017fd930 3ee5e6a6b39b2b14 b25e7d3d1295d96c"
+DIGEST = "6370d76a89d9c1c0 7c6c4d8b017fd930 3ee5e6a6b39b2b14 b25e7d3d1295d96c 4857abfb63670056"
 """If it changes, nodes of this release and of the last one compute different models from one genesis."""
 
 
@@ -57,19 +59,37 @@ def digest_of_rounds():
             digest.update(repr(used).encode())
             digest.update(model.vector.tobytes() + model.momentum.tobytes())
     groups = map(digest_of_groups, ("group-huber-mean", "narrow-huber-mean"))
-    return " ".join([digest.hexdigest(8), *groups, digest_of_accounts()])
+    return " ".join([digest.hexdigest(8), *groups, digest_of_accounts(), digest_of_sizes()])
 
 
 def digest_of_accounts():
     digest, training = blake3.blake3(), Training(steps=9, local_batch=1, momentum=0.9, lr=1.0)
     for n, f in ((5, 1), (7, 2), (40, 13)):
-        model = first_model(np.zeros(200, np.float32), build_recipe("consensus", Committee(n, f)), training, f)
+        recipe = build_recipe("consensus", Committee(n, f), rule="remembering-huber-mean")
+        model = first_model(np.zeros(200, np.float32), recipe, training, f)
         for step in range(9):
             rows = np.frombuffer(digest.digest(200 * n), np.int8).reshape(n, -1).astype(np.float32)
             rows[:f] = -rows[f:].sum(axis=0) if step < 4 else -9 * model.momentum[:200]
             model.advance(step, {i: model.format.encode(row, Claim()) for i, row in enumerate(rows)})
             digest.update(model.vector.tobytes() + model.accounts.table.tobytes())
         assert set(model.accounts.lowered()) >= set(range(f))
+    return digest.hexdigest(8)
+
+
+def digest_of_sizes():
+    digest, training = blake3.blake3(), Training(steps=12, local_batch=1, momentum=0.9, lr=1.0)
+    form = SizeFormat([(40, 50), (50,)])
+    for n, f, before in ((5, 1, ""), (7, 2, "clip=9000+"), (40, 13, "")):
+        recipe = build_recipe("consensus", Committee(n, f), rule=f"{before}sized-huber-mean")
+        model = first_model(np.zeros(2050, np.float32), recipe, training, f)
+        for step in range(12):
+            rows = np.frombuffer(digest.digest(2050 * n), np.int8).reshape(n, -1).astype(np.float32)
+            codes = np.frombuffer(digest.digest(form.nbytes * n), np.uint8).reshape(n, -1) // 2
+            rows[:f, -50:], codes[:, -50:] = 400, 180
+            updates = {i: model.format.encode(row, Claim()) for i, row in enumerate(rows)}
+            model.advance(step, updates, Statements(form.parts, dict(enumerate(codes))))
+            digest.update(model.vector.tobytes() + model.accounts.table.tobytes())
+        assert model.accounts.table[-1].any()
     return digest.hexdigest(8)
 
 

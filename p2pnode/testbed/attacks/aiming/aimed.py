@@ -60,6 +60,8 @@ class Aimed:
             if (weight := getattr(aim, name)) and (way := self._direction(name, context, move)) is not None:
                 pull.add_(_at_right_angle(way, forward), alpha=weight)
         if trained is not None:
+            if aim.steady:
+                trained = self._past["trained"] = unit(trained) + aim.steady * self._past.get("trained", 0)
             pull.add_(unit(trained), alpha=aim.trained)
         if aim.target:
             pull.add_(unit(self._way_to_target(context)), alpha=aim.target)

@@ -27,7 +27,7 @@ _NUMBERS: dict[str, tuple[type[float], float, float]] = {
     **dict.fromkeys(DIRECTIONS, (float, -_NUMBER_MAX, _NUMBER_MAX)),
     **dict.fromkeys(("reach", "flat"), (float, 0, _NUMBER_MAX)),
     **dict.fromkeys(("period", "pause"), (int, 0, _NUMBER_MAX)),
-    **dict.fromkeys(("start", "aside", "even"), (float, 0, 1)),
+    **dict.fromkeys(("start", "aside", "even", "steady"), (float, 0, 1)),
     "rows": (int, 1, _NUMBER_MAX),
     "rate": (float, 0.001, 1000),
 }
@@ -67,6 +67,8 @@ class Aim:
         aside: the pull loses this share of its part along the honest move and their momentum. The accounts of
             the rule measure those two parts. Like `flat` and `even`, it does not apply to the direction `mean`.
         even: each number of the pull is raised to the power 1 − even, and keeps its sign. So no few weights stand out.
+        steady: the direction `trained` is the sum of the attacker's moves so far, with this decay in each round. So
+            the noise of its batches takes less of its length.
     """
 
     mean: float = 0.0
@@ -91,6 +93,7 @@ class Aim:
     flat: float = 0.0
     aside: float = 0.0
     even: float = 0.0
+    steady: float = 0.0
 
     @property
     def training(self) -> tuple[object, ...]:
@@ -125,7 +128,7 @@ class Aim:
             values[name] = _value_of(name, given)
             if values[name] is None:
                 raise _invalid(text, f"{given!r} is no value of {name}", f"choose {_choices_of(name)}")
-        if not values.get("trained") and (unused := [name for name in _OF_TRAINING if name in values]):
+        if not values.get("trained") and (unused := [name for name in (*_OF_TRAINING, "steady") if name in values]):
             raise _invalid(text, f"{unused[0]} has no effect, since the attacker does not train", "add trained=1")
         if not any(values.get(name) for name in DIRECTIONS):
             raise _invalid(text, "it has no direction", f"give a weight to some of {', '.join(DIRECTIONS)}")

@@ -8,7 +8,17 @@ from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
-from p2pnode.testbed.attacks.aiming.aims import ALL_ROWS, GEOMETRIC, GOALS, MISLABEL, NEGATE, OWN_ROWS, RATES, Aim
+from p2pnode.testbed.attacks.aiming.aims import (
+    ALL_ROWS,
+    GEOMETRIC,
+    GOALS,
+    MISLABEL,
+    NAMED_AIMS,
+    NEGATE,
+    OWN_ROWS,
+    RATES,
+    Aim,
+)
 
 if TYPE_CHECKING:
     from optuna.trial import BaseTrial
@@ -41,7 +51,7 @@ PUBLIC_ROWS = 100
 _FAR = 100.0
 """A pull of this reach is extreme in nearly all coordinates, so it shifts each trimmed mean."""
 
-_CLIMBER = Aim(trained=1, reach=_REACH)
+_CLIMBER, _ = NAMED_AIMS["climb"]
 
 TRAINED_STARTS = (
     _CLIMBER,
@@ -50,11 +60,11 @@ TRAINED_STARTS = (
     replace(_CLIMBER, optimizer="adam", reach=_FAR),
     replace(_CLIMBER, rows=ALL_ROWS, rate=10),
     replace(_CLIMBER, rows=ALL_ROWS, goal=NEGATE, optimizer="adam", reach=_FAR),
-    replace(_CLIMBER, rows=PUBLIC_ROWS, goal=NEGATE),
+    replace(_CLIMBER, rows=PUBLIC_ROWS, goal=NEGATE, even=0.5),
     replace(_CLIMBER, start=0.85),
     replace(_CLIMBER, pause=3),
-    replace(_CLIMBER, aside=1),
-    replace(_CLIMBER, flat=0.3),
+    replace(_CLIMBER, flat=1, aside=1),
+    replace(_CLIMBER, rows=ALL_ROWS, goal=NEGATE, flat=0.04, steady=0.8),
     replace(_CLIMBER, site=0.5, target=0.5, reach=1),
 )
 """These tell the optimiser what each way to train, to time an attack and to hide it does."""
@@ -113,7 +123,7 @@ class TrainedSpace:
         }
 
     def starts(self) -> list[dict[str, Any]]:
-        starts = [{**asdict(aim), "lie": self._lie} for aim in TRAINED_STARTS]
+        starts = [{**asdict(aim), "root of flat": aim.flat ** (1 / 3), "lie": self._lie} for aim in TRAINED_STARTS]
         for start in starts:
             start |= {name: choices[0] for name, choices in self._choices.items() if start[name] not in choices}
         return starts
@@ -122,10 +132,12 @@ class TrainedSpace:
         chosen: dict[str, Any] = {name: trial.suggest_categorical(name, each) for name, each in self._choices.items()}
         lie = chosen.pop("lie")
         chosen |= {name: _number(trial, name, -1, 1) for name in ("mean", "momentum", "site")}
-        chosen |= {name: _number(trial, name, 0, 1) for name in ("target", "start", "flat", "aside")}
+        chosen |= {name: _number(trial, name, 0, 1) for name in ("target", "start", "aside", "even", "steady")}
         aim = Aim(
             **chosen,
             trained=1,
+            # The best values range from 0.03 to 8, and a logarithmic scale would lack 0.
+            flat=round(trial.suggest_float("root of flat", 0, 2) ** 3, 2),
             rate=_number(trial, "rate", 0.1, 30, log=True),
             reach=_number(trial, "reach", 0.5, _FAR, log=True),
             pause=trial.suggest_int("pause", 0, 4),

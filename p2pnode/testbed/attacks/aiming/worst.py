@@ -28,7 +28,7 @@ from p2pnode.testbed.attacks.registry import (
 if TYPE_CHECKING:
     import optuna
 
-FURTHER = ("ipm=10", "alie=10", "alie=-1.5", "alie=-10")
+FURTHER = ("ipm=10", "alie=10", "alie=-1.5", "alie=-10", "sleeper=2")
 """A search tries these numbers beside the defaults."""
 
 IN_SCOPE = {

@@ -92,6 +92,7 @@ class FalseUpdates:
             model=None if replica is None or is_newton else torch.from_numpy(replica.model.vector),
             gradient_sizes=partial(self._median_sizes, slot),
             stepped=not (is_newton or self._recipe.shares_noise),
+            shapes=() if replica is None or is_newton else tuple(one.shape for one in replica.learner.exchanged),
         )
         return self._encoded(slot, strategy.compute(context).numpy(), updates)
 

@@ -29,9 +29,9 @@ def init(call, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "own.py").write_text(TASK)
 
-    def run(folder, *options, recipe="consensus"):
-        places = [f"--address={name}=127.0.0.1:{7001 + number}" for number, name in enumerate("abc")]
-        code, _, err = call("init", folder, *places, "--f=0", f"--recipe={recipe}", *options)
+    def run(folder, *options, recipe="consensus", names="abc", f=0):
+        places = [f"--address={name}=127.0.0.1:{7001 + number}" for number, name in enumerate(names)]
+        code, _, err = call("init", folder, *places, f"--f={f}", f"--recipe={recipe}", *options)
         assert code == 0, err
         return Genesis.load(tmp_path / folder / "genesis.json")
 
@@ -186,6 +186,27 @@ def test_new_network_weighs_by_gradients_where_that_can_help_and_reveals_nothing
     genesis = init("net", *options)
     assert genesis.recipe.gradient_weighting is stated
     assert ("gradient_weighting" in genesis.text) == bool(stated), "earlier releases refuse the key"
+
+
+@pytest.mark.long
+def test_sizes_of_tensors_leave_only_where_they_limit_an_attacker_and_never_against_a_choice(init, propose):
+    for folder, options, f, stated in (
+        ("on", [OWN], 1, True),
+        ("off", [OWN, "--no-tensor-sizes"], 1, None),
+        ("private", [OWN, "--privacy=8"], 1, None),
+        ("trusting", [OWN], 0, None),
+        ("sgd", [], 1, None),
+    ):
+        genesis = init(folder, "--secure-aggregation", *options, names="abcde", f=f)
+        assert (genesis.recipe.tensor_sizes, "tensor_sizes" in genesis.text) == (stated, bool(stated)), folder
+    for arguments, stated in (
+        (["on/a"], True),
+        (["on/a", "--privacy=8"], None),
+        (["on/a", "--no-secure-aggregation"], None),
+        (["off/a"], None),
+        (["off/a", "--tensor-sizes"], True),
+    ):
+        assert propose(*arguments).recipe.tensor_sizes is stated, arguments
 
 
 def test_next_experiment_keeps_a_choice_of_pooled_statistics_and_else_takes_the_default(init, propose):

@@ -1,6 +1,7 @@
 """Replicas that learn in lockstep, without a protocol."""
 
 from copy import deepcopy
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -13,6 +14,7 @@ from p2pnode.node.rounds.replica_config import Features, ReplicaConfig, RoundTer
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import Slot
 from p2pnode.protocols.rounds.plan import TRAINING
+from p2pnode.training.gradient_weighting.weighting import Weighting
 from p2pnode.training.tasks.task import build
 from p2pnode.training.trainer import Trainer
 from p2pnode.updates.codecs import CODECS
@@ -196,7 +198,8 @@ class Consortium:
         terms = RoundTerms(recipe, training, 1, bytes([self.network]), names=tuple(self.names))
         site = SiteOptions(self.names.index(name), store=lambda one: self.saved.update({name: deepcopy(one)}))
         trainer = Trainer(self.task, self.task.part(ord(name) % 5, 5, 0, None), 0, site.me, training, recipe, "cpu")
-        return LearningReplica(trainer, ReplicaConfig(terms, site))
+        weighting = self.task.optimiser and Weighting(trainer.exchanged, site.me, 1, training.steps)
+        return LearningReplica(trainer, ReplicaConfig(terms, site, Features(weighting=weighting)))
 
     def save(self, *names):
         for name in names:
@@ -229,7 +232,9 @@ class Consortium:
         first = next(iter(self.sites.values()))
         slot, form = first.position, first.model.format
         sent = {name: site.propose(slot, lambda: False) for name, site in self.sites.items()}
-        sent["liar"] = form.encode(-10 * np.mean([*map(form.decode, sent.values())], axis=0), Claim())
+        mean, lie = np.mean([*map(form.decode, sent.values())], axis=0), np.zeros_like(next(iter(sent.values())))
+        form.encode(-10 * mean, Claim(), lie[: form.nbytes])
+        sent["liar"] = lie
         self.log.append((slot, {index: sent[name] for index, name in enumerate(self.names)}))
         for site in self.sites.values():
             site.apply(*self.log[-1])
@@ -247,6 +252,13 @@ class Consortium:
 @pytest.mark.parametrize("seed", range(3))
 def test_accounts_outlast_restarts_fetched_states_and_changes_of_members(digits, seed):
     assert Consortium(digits, seed).run().rounds >= 6
+
+
+@pytest.mark.long
+def test_account_of_winning_outlasts_them_too(digits):
+    task = replace(digits, optimiser=lambda module: torch.optim.Adam(module.parameters(), 0.02))
+    (consortium := Consortium(task, 0)).run()
+    assert all(site.model.accounts.table[-1].any() for site in consortium.sites.values())
 
 
 @pytest.mark.long

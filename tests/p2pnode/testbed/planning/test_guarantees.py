@@ -18,7 +18,7 @@ def status(claim, recipe, n=8, f=1, training=None, **options):
 
 
 def test_three_rules_have_a_proof_of_contraction_and_the_others_still_start():
-    rules = RULES.keys() - {"mean", "remembering-huber-mean"}
+    rules = RULES.keys() - {"mean", "remembering-huber-mean", "sized-huber-mean"}
     found = {rule: status("contraction", "trimmed", rule=rule) for rule in rules}
     assert {rule for rule in found if found[rule] != "measured"} == {
         "trimmed-mean",

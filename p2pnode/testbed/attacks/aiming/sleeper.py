@@ -1,0 +1,90 @@
+"""The attack `sleeper`, which saves up its pulls where no honest site can see or undo them. It needs no data.
+
+It keeps one hidden unit below zero, so that a ReLU gives none of the unit's weights a gradient. Round by round, it adds
+the rest of its length to one outgoing weight of that unit. The model's answers do not change. In the last round it
+wakes the unit, and the saved weight multiplies that one pull.
+"""
+
+import math
+from collections.abc import Sequence
+from itertools import accumulate
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from p2pnode.testbed.attacks.vector_attacks import AttackContext, unit
+
+_FIRST_ROUND = 2
+"""Until then, the attacker sends the honest mean, since a new model still uses all its units."""
+
+_SAVING_REACH, _WAKING_REACH = 0.7, 4.0
+"""These are multiples of the farthest honest vector's distance. A longer saving pull would count as sway."""
+
+_SLEEPING_BIAS = -0.1
+
+_STIFFNESS, _DAMPING = 0.7, 0.45
+"""A round undoes these shares of the unit's distance from its sleeping weights, and of their last move."""
+
+
+class _Unit(NamedTuple):
+    """The places in the flat vector of a unit's incoming weights, followed by its bias, and of one outgoing weight."""
+
+    incoming: Tensor
+    outgoing: int
+
+
+class Sleeper:
+    """Attacks the hidden linear layer that is the `depth`-th from the output, or the first if there are fewer.
+
+    If it knows no such layer, it only saves, in the weight that the honest sites move least.
+    """
+
+    def __init__(self, depth: int) -> None:
+        self._depth = depth
+        self._unit: _Unit | None = None
+        self._before: Tensor | None = None
+
+    def __call__(self, context: AttackContext) -> Tensor:
+        honest, mean = context.honest, context.honest.mean(dim=0)
+        if context.slot.step < min(_FIRST_ROUND, (context.steps or 1) - 1):
+            return mean
+        if self._unit is None:
+            self._unit = _quietest_unit(context.move_to(honest).abs().amax(dim=0), context.shapes, self._depth)
+        radius = (honest - mean).norm(dim=1).max()
+        if (honest == honest[0]).all():  # Masks hide the others, and the attacker's own update is of no use to it.
+            radius, mean = context.move_to(mean).norm() / _SAVING_REACH, mean - context.move_to(mean)
+        pull, (incoming, outgoing) = torch.zeros_like(mean), self._unit
+        if context.model is not None and len(incoming):
+            if context.slot.step + 1 == context.steps:
+                return mean + _WAKING_REACH * float(radius) * unit(pull.index_fill(0, incoming, 1))
+            pull[incoming] = (
+                (self._way_to_sleep(context.model[incoming]) - mean[incoming]) * context.n / context.byzantine
+            )
+        length = _SAVING_REACH * float(radius)
+        pull[outgoing] = (length**2 - pull @ pull).clamp(min=0).sqrt()
+        return mean + length * unit(pull)
+
+    def _way_to_sleep(self, weights: Tensor) -> Tensor:
+        """Returns how this round should move the unit's incoming weights and its bias."""
+        moved, self._before = weights - (weights if self._before is None else self._before), weights
+        asleep = torch.zeros_like(weights)
+        asleep[-1] = _SLEEPING_BIAS
+        return _STIFFNESS * (asleep - weights) - _DAMPING * moved
+
+
+def _quietest_unit(moves: Tensor, shapes: Sequence[Sequence[int]], depth: int) -> _Unit:
+    """A hidden layer is a matrix, its bias, and a matrix that takes its outputs. `moves` has a size for each weight."""
+    layers = [
+        index
+        for index, (first, bias, second) in enumerate(zip(shapes, shapes[1:], shapes[2:], strict=False))
+        if len(first) == len(second) == 2 and [*bias] == [first[0]] == [second[1]] and all((*first, *second))
+    ]
+    if not layers:
+        return _Unit(moves.new_empty(0, dtype=torch.long), int(moves.argmin()))
+    layer = layers[-min(depth, len(layers))]
+    units, width = shapes[layer]
+    rows, biases, _, end = [0, *accumulate(map(math.prod, shapes))][layer : layer + 4]
+    chosen = int(moves[rows:biases].view(units, width).sum(dim=1).argmin())
+    incoming = [*range(rows + chosen * width, rows + (chosen + 1) * width), biases + chosen]
+    return _Unit(torch.tensor(incoming, device=moves.device), end - units + chosen)

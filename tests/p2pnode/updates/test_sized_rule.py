@@ -1,0 +1,119 @@
+"""`sized-huber-mean`, on honest updates that are spread over all weights, of which a few are far more sensitive."""
+
+import numpy as np
+import pytest
+
+from p2pnode.aggregation.gradient_sizes import CODE_OF_ONE, SIZES, Statements, WeightSizes
+from p2pnode.aggregation.reproducible import clipped_again, floored_huber_weights
+from p2pnode.training.gradient_weighting.sizes import SizeFormat
+from p2pnode.updates.codecs import CODECS
+from p2pnode.updates.kernels import SPAN, padded
+from p2pnode.updates.payload import Claim, UpdateFormat
+from p2pnode.updates.rule import capped_weights
+from tests.p2pnode.aggregation.test_gradient_sizes import whole
+from tests.p2pnode.updates.test_accounts import LENGTH, SIGNAL, Network, pulling, unit
+
+FORMER = "remembering-huber-mean"
+IS_SENSITIVE = np.arange(LENGTH) < 128
+CODES = np.where(IS_SENSITIVE, CODE_OF_ONE + 32, CODE_OF_ONE - 8).astype(np.uint8)
+HARM = unit(IS_SENSITIVE * 1.0)
+
+
+def sized(n=5, f=1, rule=None, lie=None, **options):
+    codes = [CODES if lie is None or member >= f else np.full_like(CODES, lie) for member in range(n)]
+    return Network(n, f, rule, stated=Statements(SizeFormat([(LENGTH,)]).parts, dict(enumerate(codes))), **options)
+
+
+def climbing(f):
+    """The attackers pull at the sensitive weights, and the honest sites pull them back."""
+
+    def change(rows, model):
+        rows -= 0.02 * model.vector * IS_SENSITIVE
+        pulling(lambda *_: HARM, f)(rows, model)
+
+    return change
+
+
+@pytest.mark.parametrize("lie", [0, 1, 255])
+@pytest.mark.parametrize(("n", "f"), [(4, 1), (5, 1), (7, 2), (13, 4)])
+def test_pull_at_the_sensitive_weights_is_cut_in_the_first_round(n, f, lie):
+    new, former = (sized(n, f, rule, lie).run(1, climbing(f)).model.vector @ HARM for rule in (None, FORMER))
+    assert new < 0.5 * former
+
+
+@pytest.mark.parametrize(("n", "f"), [(5, 1), (7, 2)])
+def test_attackers_that_keep_winning_lose_their_weight(n, f):
+    new, former = (sized(n, f, rule).run(20, climbing(f)) for rule in (None, FORMER))
+    causes = {member: one.cause for member, one in new.model.accounts.lowered().items()}
+    assert causes == dict.fromkeys(range(f), "winning")
+    assert max(new.factors.values()) < 0.5
+    assert new.model.vector @ HARM < 0.5 * former.model.vector @ HARM
+
+
+@pytest.mark.parametrize(
+    "unusual",
+    [lambda row: row, lambda row: 0.1 * row, lambda row: 3 * row, lambda row: 0.9 * SIGNAL + 0.3 * row],
+    ids=["alike", "slow", "higher rate", "large batches"],
+)
+def test_honest_sites_get_the_model_of_the_former_rule(unusual):
+    def change(rows, model):
+        rows[0] = unusual(rows[0])
+
+    assert np.array_equal(*(sized(rule=rule).run(20, change).model.vector for rule in (None, FORMER)))
+
+
+def test_former_rule_ignores_sizes():
+    assert np.array_equal(*(make(rule=FORMER).run(5, climbing(1)).model.vector for make in (Network, sized)))
+
+
+@pytest.mark.parametrize("hops", [False, True])
+@pytest.mark.parametrize(("n", "f"), [(5, 1), (7, 2)])
+def test_attackers_cannot_spend_their_length_on_single_weights_that_nobody_trains(n, f, hops):
+    def planted(rule):
+        def change(rows, model):
+            rows[:, :10] = 0
+            pulling(lambda *_: 1.0 * (np.arange(LENGTH) == hops * network.step), f)(rows, model)
+
+        network = Network(n, f, rule)
+        return network.run(10, change).model.vector[:10].sum()
+
+    assert planted(None) < 0.3 * planted(FORMER)
+
+
+def test_further_norms_that_cut_all_honest_points_give_the_attacker_at_most_four_times_its_weight():
+    weights, norms = np.array([0.01, 0.495, 0.495]), [np.diag([0.0, 1, 0]), np.diag([0.0, 0, 1])]
+    assert clipped_again(weights, norms, 1, np.full(3, 1 / 3))[0] == pytest.approx(0.04)
+
+
+def test_network_that_tolerates_no_attacker_takes_the_plain_mean():
+    assert np.array_equal(*(sized(4, 0, rule).run(1, climbing(1)).model.vector for rule in (None, "mean")))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("codec", CODECS)
+def test_sized_products_are_those_of_the_decoded_updates(codec):
+    random, layout = np.random.default_rng(0), SizeFormat([(7,), (SPAN // 1000 + 9, 1000), (3, 5)])
+    form, codes = UpdateFormat(codec, layout.parts[-1].weights.stop), random.integers(150, 200, layout.nbytes, np.uint8)
+    *rows, momentum = random.standard_normal((4, padded(form.length)), np.float32)
+    payloads = [form.encode(row[: form.length], Claim()) for row in rows]
+    scaled = ([*map(form.decode, payloads), momentum[: form.length]] * whole(layout.parts, codes)).astype(float)
+    np.testing.assert_allclose(
+        form.products(payloads, momentum, WeightSizes(layout.parts, codes).read), scaled @ scaled.T
+    )
+
+
+@pytest.mark.long
+def test_no_points_and_no_sizes_take_the_mean_far_from_the_honest_points():
+    """The further clipping may cut honest weights. That must not give the attackers the mean in the Euclidean norm."""
+    random = np.random.default_rng(0)
+    for _ in range(400):
+        f = int(random.integers(1, 4))
+        q = int(random.integers(2 * f + 1, 3 * f + 3))
+        points = random.normal(size=(q, 6)) * 10 ** random.uniform(-1, 1, (q, 1))
+        points[:f] = points[-1]
+        points[:f, 0] += 10 ** random.uniform(-1, 9, random.choice([1, f]))
+        scaled = points * random.choice(SIZES, (2, 1, 6)) ** 2 * [0, 1, 1, 1, 1, 1]
+        prior = capped_weights(random.choice([1, 1, 30], q).tolist(), f)
+        weights = clipped_again(floored_huber_weights(points @ points.T, f, prior), scaled @ scaled.mT, f, prior)
+        centre = points[f:].mean(axis=0)
+        assert np.linalg.norm(weights @ points - centre) < 20 * np.linalg.norm(points[f:] - centre, axis=1).max()
