@@ -8,11 +8,12 @@ from typing import Annotated
 
 import torch
 import typer
+from torch import nn
 
 from benchmarks.app import AsJson, app, report, tracked
 from benchmarks.quality import workloads
 from benchmarks.quality.attacked import FORMER_RULE
-from benchmarks.quality.data import LAYOUT
+from benchmarks.quality.data import LAYOUT, Samples
 from benchmarks.quality.gap import SEEDS
 from benchmarks.quality.lockstep import attacked_score
 from benchmarks.quality.members import USUAL, Habits
@@ -49,10 +50,28 @@ def _own_rows(data: Path, seed: int) -> Workload:
     return _with_classes(workloads.text(data, seed), 15, seed, others_too=False)
 
 
+def _own_feature(data: Path, seed: int) -> Workload:
+    """Half of the first site's rows have a category with a large effect. No other site has that category."""
+    random = torch.Generator().manual_seed(seed)
+    effects = torch.randn(20, generator=random).index_fill(0, torch.tensor(0), 6)
+
+    def rows(sites: int) -> Samples:
+        x = torch.randn(2000 * sites, len(effects), generator=random)
+        x[:, 0] = torch.arange(len(x)) < 1000
+        return x, (x @ effects + torch.randn(len(x), generator=random) > 0).long()
+
+    def model() -> nn.Module:
+        return nn.Sequential(nn.Linear(len(effects), 64), nn.ReLU(), nn.Linear(64, 2))
+
+    parts = list(torch.arange(2000 * SITES).chunk(SITES))
+    return Workload(model, rows(SITES), rows(1), parts, workloads.Adam, 3e-3, workloads.constant, 400, 32)
+
+
 CASES: dict[str, tuple[Callable[[Path, int], Workload], Habits]] = {
     "rare-class": (_rare_class, USUAL),
     "rare-class-sgd": (_rare_class_with_sgd, USUAL),
     "own-rows": (_own_rows, USUAL),
+    "own-feature": (_own_feature, USUAL),
     "slow": (workloads.text, Habits(pace=0.2)),
     "large": (workloads.text, Habits(samples=20, script=lambda work: replace(work, batch=8 * work.batch))),
     "among-small-sites": (_among_small_sites, Habits(samples=100)),

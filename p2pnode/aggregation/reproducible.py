@@ -23,26 +23,32 @@ With q points of which f are Byzantine, each iteration leaves about f/(q−f) of
 MEDIAN_STEPS = 50
 """The number of iterations of Weiszfeld's algorithm for the geometric median, which starts from the Huber mean."""
 
-FURTHER_ROOM = 1.5
-"""In each further norm of `clipped_again`, a pull may be so many times as long as the (f+1)-th longest.
-
-A site that alone has some classes needs all of that room. With 1, it loses nearly half of its accuracy.
-"""
-
 LEFT_MIN = 0.25
-"""The further norms leave at least this share of the weight.
+"""The further norms of `clipped_again` leave at least this share of the weight.
 
 Attackers have a say in these norms, and may turn them against honest points. Their own weights then grow at most
 fourfold, so their Euclidean pull stays bounded.
 """
 
 _OUTWEIGHED = 0.75
-"""Among few points, that room shrinks until f pulls that fill it have only this share of the others' strength."""
+"""Among few points, a norm's room shrinks until f pulls that fill it have only this share of the others' strength."""
 
 _SMOOTHING = 1e-6
 """The smallest distance that Weiszfeld's algorithm divides by, as a share of the (f+1)-th largest distance from the
 Huber mean.
 """
+
+
+class Norm(NamedTuple):
+    """A further norm in which pulls are clipped.
+
+    Args:
+        products: the (q, q) inner products of the points in this norm.
+        room: a pull may be so many times as long as the (f+1)-th longest.
+    """
+
+    products: Array
+    room: float
 
 
 class PlainPreAggregation(NamedTuple):
@@ -190,29 +196,29 @@ def _group_pulls(alignment: Array, pulls: Array, f: int) -> Array:
     return pulls + total(np.sort(alignment * pulls)[:, 1 - f :].T)
 
 
-def clipped_again(weights: Array, norms: Sequence[Array], f: int, prior: Array) -> Array:
+def clipped_again(weights: Array, norms: Sequence[Norm], f: int, prior: Array) -> Array:
     """Returns the weights of a Huber mean after its pulls were also clipped in further norms.
 
     Args:
         weights: those of the Huber mean in the Euclidean norm.
-        norms: the points' inner products in each further norm.
+        norms: each weight gets the lowest factor that any of them asks for.
         f: the number of points that may be Byzantine. It must be at least 1 if there is a further norm.
         prior: the weights in a plain mean, from which `weights` were computed.
     """
     factors = np.ones(len(weights))
-    for products in norms:
-        factors = np.minimum(factors, _further_clipping(weights, products, f, prior))
+    for norm in norms:
+        factors = np.minimum(factors, _further_clipping(weights, norm, f, prior))
     return _cut(weights, factors)
 
 
-def _further_clipping(weights: Array, products: Array, f: int, prior: Array) -> Array:
-    """Returns the factors on the weights after which no pull exceeds `FURTHER_ROOM` in the norm of these products.
+def _further_clipping(weights: Array, norm: Norm, f: int, prior: Array) -> Array:
+    """Returns the factors on the weights after which no pull exceeds its room in this norm.
 
     The same limit applies to the pulls of groups; see `group_huber_weights`. The pulls are measured from the resulting
     mean. From the given one, the honest pulls would grow with the distance by which an attacker has moved it, and so
     would the attacker's room.
     """
-    room = min(FURTHER_ROOM, max(1.0, _OUTWEIGHED * (len(prior) - f) / f))
+    products, room = norm.products, min(norm.room, max(1.0, _OUTWEIGHED * (len(prior) - f) / f))
     kept, mean = weights / prior, _most_central(products, f)
     for _ in range(HUBER_STEPS):
         distances = distances_from(products, mean)

@@ -14,7 +14,7 @@ All compare a pull with the way that the model really takes. They do not ask how
 or whether its peers undo them. By those measures, a site that alone has a class looks worse than most attackers. So an
 attacker that pulls steadily aside, as such a site does, keeps its weight.
 
-All numbers follow from the inner products that a round computes anyway, in a fixed order of operations. They have the
+All numbers follow from the inner products that the clipping needs anyway, in a fixed order of operations. They have the
 same bits at every node, and need no memory that grows with the model.
 """
 

@@ -5,8 +5,8 @@ from these alone. A last pass adds the updates up. No update is ever decoded as 
 
 `sized-huber-mean` also clips in two further norms, whose inner products take one more pass each. Each norm multiplies
 the coordinates by scales. The *gradient sizes* stress the weights to which the loss is sensitive. The *heading* is the
-outer momentum plus the round's Huber mean, and stresses the weights that move fastest. An attacker that spends its
-whole length on a few weights makes these the fastest, also if no site has a gradient for them.
+round's Huber mean, plus the outer momentum if the round uses it. It stresses the weights that move fastest. An attacker
+that spends its whole length on a few weights makes these the fastest, also if no site has a gradient for them.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -18,6 +18,7 @@ from p2pnode.aggregation import influence, reproducible
 from p2pnode.aggregation.gradient_sizes import Statements
 from p2pnode.aggregation.reproducible import (
     Array,
+    Norm,
     PlainPreAggregation,
     PlainRule,
     clipping,
@@ -40,6 +41,18 @@ SAMPLED_MAX = 2048
 """The most coordinates that are sampled to estimate each update's weight in a trimmed mean or a median.
 
 The estimate is only reported. The model never depends on it.
+"""
+
+SIZES_ROOM, HEADING_ROOM = 1.5, 2.0
+"""In each further norm, a pull may be so many times as long as the (f+1)-th longest.
+
+A site that alone has some classes needs all of the first room, and one that alone has a feature all of the second.
+"""
+
+HEADING_LENGTH_MIN = 1000
+"""A model with fewer parameters is not clipped along its heading.
+
+There, an honest site that alone has a feature spends much of its length on one weight, just as an attacker would.
 """
 
 _WEIGHTS = {
@@ -143,14 +156,14 @@ class Aggregate:
             of_points = prior if name == "mean" else weigh(products, f, prior)
         else:
             kept, members = accounts
+            norms: list[Norm] = []
             plain, sized = Geometry(products, self._with_momentum(whole)), None
-            norms: list[Array] = []
-            if kept.is_sized and f:
+            if kept.is_sized and f and form.length >= HEADING_LENGTH_MIN:
                 heading = partial(self._heading, total(self._points * weigh(products, f, prior)[:, None]), momentum)
-                norms.append(self._geometry(form.products(payloads, scales=heading)).products)
-                if stated is not None and (sizes := stated.median(members)) is not None:
-                    sized = self._geometry(form.products(payloads, momentum, sizes.read))
-                    norms.append(sized.products)
+                norms.append(Norm(self._geometry(form.products(payloads, scales=heading)).products, HEADING_ROOM))
+            if kept.is_sized and f and stated is not None and (sizes := stated.median(members)) is not None:
+                sized = self._geometry(form.products(payloads, momentum, sizes.read))
+                norms.append(Norm(sized.products, SIZES_ROOM))
 
             def clipped(prior: Array) -> Array:
                 return reproducible.clipped_again(weigh(products, f, prior), norms, f, prior)

@@ -211,7 +211,6 @@ EXEMPT = {
         "p2pnode/updates/rule.py _pre_aggregation",
         "p2pnode/training/local_step.py _median_rule",
         *(f"p2pnode/updates/accounts.py {function}" for function in ("_entries", "_excess", "_factors")),
-        "p2pnode/training/gradient_weighting/factors.py _next_to_largest",
         "p2pnode/training/optimizers/common_epoch.py CommonEpoch.length",
         "p2pnode/node/rounds/scores/claims.py is_better",
         "p2pnode/node/rounds/newton/plain.py PlainNewtonSection._aggregate",

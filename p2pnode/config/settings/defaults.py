@@ -152,8 +152,9 @@ def tensor_sizes(c: Choices, _tell: Tell) -> bool | None:
 
 
 def states_tensor_sizes_by_default(c: Choices) -> bool:
-    """The sizes only limit attackers. So they leave no site of a network that tolerates none."""
-    return bool(c.rounds and c.secure_aggregation and c.facts.coded and c.facts.f and not c.privacy)
+    """The sizes only limit attackers. So no site sends them with f = 0, or after `--no-gradient-weighting`."""
+    is_refused = c.privacy or c.gradient_weighting is False
+    return bool(c.rounds and c.secure_aggregation and c.facts.coded and c.facts.f and not is_refused)
 
 
 def average_samples(c: Choices, tell: Tell) -> float | None:

@@ -67,7 +67,8 @@ def _keeps_weighting(old: Choices, new: Choices) -> bool:
 def _keeps_tensor_sizes(old: Choices, new: Choices) -> bool:
     """As with the weighting, only a choice against the default is inherited."""
     is_chosen = bool(old.tensor_sizes) != defaults.states_tensor_sizes_by_default(old)
-    return is_chosen and _with_masks(old, new) and not new.privacy
+    may_not_apply = new.privacy or (old.tensor_sizes and "task" in new.given)
+    return is_chosen and _with_masks(old, new) and not may_not_apply
 
 
 def _trains(c: Choices) -> bool:

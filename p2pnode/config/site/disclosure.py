@@ -141,9 +141,9 @@ def _of_updates(genesis: Genesis) -> Iterator[tuple[str, str]]:
         yield (
             "gradients",
             "In each round, if this site trains with Adam or the like: one size of its gradients for each tensor, "
-            "without a mask. They show which layers its data use most. If a class, a word or a task has a tensor of "
-            "its own, they show whether this site has it. A network that is created with `--no-tensor-sizes` sends "
-            "none.",
+            "without a mask. They show which layers its data use most, and roughly how its update is spread over "
+            "them. If a class, a word or a task has a tensor of its own, they show whether this site has it. A network "
+            "that is created with `--no-tensor-sizes` sends none.",
         )
     if t or training.newton:
         yield "counts", "Whether this site trained in each round."

@@ -31,7 +31,7 @@ ATTACKS: dict[str, str] = {
     "sparse-alie": "alie with a large z in the 0.5 % most sensitive coordinates, and a small one in all others",
     AIMED: "mixes directions by weights, as in aimed=last=-1+spread=0.5+reach=2; an experiment can search them",
     **{name: summary for name, (_, summary) in NAMED_AIMS.items()},
-    "sleeper": "silences a hidden unit, makes one of its weights huge unseen, and wakes the unit in the last round",
+    "sleeper": "makes an unused weight huge; in consensus, it then wakes that weight's unit of a hidden linear layer",
     "mimic": "copies one honest peer, so that its data outweigh the others'",
     "anti-elimination": "opposes the sum of the honest vectors that elimination keeps, just short enough to be kept",
     "dissensus": "sends each peer a vector that drives it away from the others",
@@ -517,8 +517,8 @@ def require_sizes(names: Iterable[str], *, stated: bool) -> None:
     if not stated and (name := _first_among(names, ON_SIZES)):
         raise ConfigError(
             f"attack = {name!r}: the sites state no gradient sizes",
-            remedy="train a script or a task of your own with Adam, without privacy, a trimming --rule, "
-            "--no-gradient-weighting and --no-tensor-sizes; or choose another attack",
+            remedy="train a script or a task of your own with Adam, and give --gradient-weighting, or --tensor-sizes "
+            "with masks; or choose another attack",
             code="attack.needs-gradient-weighting",
         )
 

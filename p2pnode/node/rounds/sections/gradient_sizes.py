@@ -28,12 +28,12 @@ class GradientSizesSection(Section):
         self.lengths = {TRAINING: weighting.format.nbytes}
         self._weighting, self._training, self._updates = weighting, training, updates
         training.learner.weigh_by(weighting)
+        updates.sizes_in = lambda agreed: Statements(weighting.format.parts, agreed.parts(self))
 
     def write(self, slot: Slot, hurry: Callable[[], bool], out: Payload) -> None:
         self._weighting.state_sizes(out, trained=self._training.steps_taken > 0)
 
     def receive(self, agreed: AgreedRound) -> None:
-        self._updates.stated = Statements(self._weighting.format.parts, agreed.parts(self))
         self._weighting.receive(agreed.parts(self), self._updates.priors_of_trained(agreed))
 
     def own_state(self) -> Arrays:

@@ -66,14 +66,14 @@ class PlainUpdateSection(UpdateSection):
     It keeps the rounding error of the last update, and adds it to the next one. A restart loses this residual.
 
     Attributes:
-        stated: the gradient sizes of the round that it receives next. Their own section leaves them here.
+        sizes_in: returns the gradient sizes that a round has. Their own section sets it, if the network sends any.
     """
 
     def __init__(self, model: CommonModel, training: LocalTraining, site: SiteOptions) -> None:
         super().__init__(model, model.format.nbytes)
         self._training, self._timed = training, site.timed
         self._residual = site.allocate(len(model.vector))
-        self.stated: Statements | None = None
+        self.sizes_in: Callable[[AgreedRound], Statements | None] = lambda _: None
 
     def write(self, slot: Slot, hurry: Callable[[], bool], out: Payload) -> None:
         with self._timed():
@@ -88,8 +88,7 @@ class PlainUpdateSection(UpdateSection):
         return self._model.format.is_valid(part)
 
     def receive(self, agreed: AgreedRound) -> None:
-        stated, self.stated = self.stated, None
-        self.contributions = self._model.advance(agreed.slot.step, agreed.parts(self), stated)
+        self.contributions = self._model.advance(agreed.slot.step, agreed.parts(self), self.sizes_in(agreed))
 
     def forget(self) -> None:
         scratch.clear(self._residual)

@@ -68,6 +68,9 @@ class Aimed:
         if aim.flat:
             sizes = self._gradient_sizes(context, move if trained is None else trained)
             pull = pull.norm() * unit(pull / (1 + aim.flat * sizes.square()))
+        if aim.quiet:
+            squares = unit(move + self._recent_moves(context)).square() * len(move)
+            pull = pull.norm() * unit(pull / (1 + aim.quiet * squares))
         if aim.even:
             pull = pull.norm() * unit(pull.sign() * pull.abs() ** (1 - aim.even))
         if aim.aside:
@@ -80,6 +83,13 @@ class Aimed:
         sign = -1 if aim.period and step // aim.period % 2 else 1
         false: Tensor = mean + aim.reach * radius * unit(aim.mean * forward + sign * pull)
         return false
+
+    def _recent_moves(self, context: AttackContext) -> Tensor:
+        """Returns the sum of the model's moves, each of which counts half as much as the next one."""
+        model = _model_of(context)
+        behind = self._past.get("behind", model)
+        self._past["behind"] = (behind + model) / 2
+        return model - behind
 
     def _way_to_target(self, context: AttackContext) -> Tensor:
         """The target is as large as the first model that the attacker sees. Among gradients, the way never changes."""

@@ -25,9 +25,10 @@ _NUMBER_MAX = 100_000
 _WORDS = {"goal": GOALS, "optimizer": (*RATES,), "rows": (OWN_ROWS, ALL_ROWS)}
 _NUMBERS: dict[str, tuple[type[float], float, float]] = {
     **dict.fromkeys(DIRECTIONS, (float, -_NUMBER_MAX, _NUMBER_MAX)),
-    **dict.fromkeys(("reach", "flat"), (float, 0, _NUMBER_MAX)),
+    **dict.fromkeys(("reach", "flat", "quiet"), (float, 0, _NUMBER_MAX)),
     **dict.fromkeys(("period", "pause"), (int, 0, _NUMBER_MAX)),
-    **dict.fromkeys(("start", "aside", "even", "steady"), (float, 0, 1)),
+    **dict.fromkeys(("start", "aside", "steady"), (float, 0, 1)),
+    "even": (float, -1, 1),
     "rows": (int, 1, _NUMBER_MAX),
     "rate": (float, 0.001, 1000),
 }
@@ -65,10 +66,12 @@ class Aim:
             attacks only the last one.
         flat: the pull is divided by 1 + flat·size², weight by weight, so it avoids the weights with large gradients.
         aside: the pull loses this share of its part along the honest move and their momentum. The accounts of
-            the rule measure those two parts. Like `flat` and `even`, it does not apply to the direction `mean`.
-        even: each number of the pull is raised to the power 1 − even, and keeps its sign. So no few weights stand out.
+            the rule measure those two parts. Like `flat`, `even` and `quiet`, it spares the direction `mean`.
+        even: each number of the pull is raised to the power 1 − even, and keeps its sign. A positive value spreads
+            the pull over more weights, and a negative one gathers it in fewer.
         steady: the direction `trained` is the sum of the attacker's moves so far, with this decay in each round. So
             the noise of its batches takes less of its length.
+        quiet: as `flat`, with the recent moves of the model for the sizes. So it avoids the weights that move fastest.
     """
 
     mean: float = 0.0
@@ -94,6 +97,7 @@ class Aim:
     aside: float = 0.0
     even: float = 0.0
     steady: float = 0.0
+    quiet: float = 0.0
 
     @property
     def training(self) -> tuple[object, ...]:

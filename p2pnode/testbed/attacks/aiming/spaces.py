@@ -55,7 +55,7 @@ _CLIMBER, _ = NAMED_AIMS["climb"]
 
 TRAINED_STARTS = (
     _CLIMBER,
-    replace(_CLIMBER, goal=NEGATE),
+    replace(_CLIMBER, goal=NEGATE, quiet=0.1, steady=0.8),
     replace(_CLIMBER, goal=MISLABEL),
     replace(_CLIMBER, optimizer="adam", reach=_FAR),
     replace(_CLIMBER, rows=ALL_ROWS, rate=10),
@@ -131,8 +131,8 @@ class TrainedSpace:
     def attacks(self, trial: "BaseTrial") -> Attacks:
         chosen: dict[str, Any] = {name: trial.suggest_categorical(name, each) for name, each in self._choices.items()}
         lie = chosen.pop("lie")
-        chosen |= {name: _number(trial, name, -1, 1) for name in ("mean", "momentum", "site")}
-        chosen |= {name: _number(trial, name, 0, 1) for name in ("target", "start", "aside", "even", "steady")}
+        chosen |= {name: _number(trial, name, -1, 1) for name in ("mean", "momentum", "site", "even")}
+        chosen |= {name: _number(trial, name, 0, 1) for name in ("target", "start", "aside", "steady", "quiet")}
         aim = Aim(
             **chosen,
             trained=1,

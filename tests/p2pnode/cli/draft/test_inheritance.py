@@ -193,6 +193,7 @@ def test_sizes_of_tensors_leave_only_where_they_limit_an_attacker_and_never_agai
     for folder, options, f, stated in (
         ("on", [OWN], 1, True),
         ("off", [OWN, "--no-tensor-sizes"], 1, None),
+        ("unweighted", [OWN, "--no-gradient-weighting"], 1, None),
         ("private", [OWN, "--privacy=8"], 1, None),
         ("trusting", [OWN], 0, None),
         ("sgd", [], 1, None),

@@ -188,3 +188,21 @@ def test_any_text_is_an_aim_or_gets_a_remedy():
 def test_wrong_parameters_are_refused(text, reason):
     with raises("attack.invalid-parameter", match=reason):
         parse(f"aimed={text}")
+
+
+@pytest.mark.parametrize(("even", "power"), [(1, 0), (0.5, 0.5), (-1, 2)])
+def test_even_raises_each_number_to_a_power(even, power):
+    expected = unit(WAYS["site"].sign() * WAYS["site"].abs() ** power)
+    torch.testing.assert_close(unit(pulls(f"aimed=site=1+even={even}")[2]), expected)
+
+
+def test_quiet_avoids_the_weights_that_move():
+    expected = unit(WAYS["site"] / (1 + MEANS[2].square() / MEANS[2].square().mean()))
+    torch.testing.assert_close(unit(pulls("aimed=site=1+quiet=1")[2]), expected)
+
+
+def test_steady_attacker_pulls_along_the_sum_of_its_moves():
+    attack = strategy_of(parse("aimed=trained=1+steady=0.5")).compute
+    for step, rows in enumerate(ROUNDS[:2]):
+        false = attack(AttackContext(rows, (0, 1, 2, 3), Slot(step), 4, 1, 1, "mean", torch.Generator(), own=rows[0]))
+    torch.testing.assert_close(unit(false - rows[1:].mean(0)), unit(unit(rows[0]) + 0.5 * unit(ROUNDS[0, 0])))

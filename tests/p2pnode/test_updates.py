@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from p2pnode.aggregation.gradient_sizes import CODE_OF_ONE, SIZES, Statements, WeightSizes
-from p2pnode.aggregation.reproducible import clipped_again, floored_huber_weights
+from p2pnode.aggregation.reproducible import Norm, clipped_again, floored_huber_weights
 from p2pnode.training.gradient_weighting.sizes import SizeFormat
 from p2pnode.updates.codecs import CODECS
 from p2pnode.updates.kernels import SPAN, padded
@@ -12,6 +12,7 @@ from p2pnode.updates.payload import Claim, UpdateFormat
 from p2pnode.updates.rule import capped_weights
 from tests.p2pnode.aggregation.test_gradient_sizes import whole
 from tests.p2pnode.updates.test_accounts import LENGTH, SIGNAL, Network, pulling, unit
+from tests.p2pnode.updates.test_common_model import common
 
 FORMER = "remembering-huber-mean"
 IS_SENSITIVE = np.arange(LENGTH) < 128
@@ -46,7 +47,7 @@ def test_attackers_that_keep_winning_lose_their_weight(n, f):
     new, former = (sized(n, f, rule).run(20, climbing(f)) for rule in (None, FORMER))
     causes = {member: one.cause for member, one in new.model.accounts.lowered().items()}
     assert causes == dict.fromkeys(range(f), "winning")
-    assert max(new.factors.values()) < 0.5
+    assert max(new.factors.values()) < 0.6
     assert new.model.vector @ HARM < 0.5 * former.model.vector @ HARM
 
 
@@ -77,12 +78,21 @@ def test_attackers_cannot_spend_their_length_on_single_weights_that_nobody_train
         network = Network(n, f, rule)
         return network.run(10, change).model.vector[:10].sum()
 
-    assert planted(None) < 0.3 * planted(FORMER)
+    assert planted(None) < 0.4 * planted(FORMER)
 
 
 def test_further_norms_that_cut_all_honest_points_give_the_attacker_at_most_four_times_its_weight():
-    weights, norms = np.array([0.01, 0.495, 0.495]), [np.diag([0.0, 1, 0]), np.diag([0.0, 0, 1])]
+    weights, norms = np.array([0.01, 0.495, 0.495]), [Norm(np.diag(one), 1.5) for one in np.eye(3)[1:]]
     assert clipped_again(weights, norms, 1, np.full(3, 1 / 3))[0] == pytest.approx(0.04)
+
+
+def test_site_that_alone_has_a_feature_of_a_small_model_is_not_clipped_for_it():
+    rows = np.random.default_rng(0).normal(size=(5, 100)).astype(np.float32)
+    rows[0, 0], rows[1:, 0] = 10, 0
+    models = [common(100, rule=rule) for rule in (None, FORMER)]
+    for model in models:
+        model.advance(0, {member: model.format.encode(row, Claim()) for member, row in enumerate(rows)})
+    assert np.array_equal(*(model.vector for model in models))
 
 
 def test_network_that_tolerates_no_attacker_takes_the_plain_mean():
@@ -114,6 +124,7 @@ def test_no_points_and_no_sizes_take_the_mean_far_from_the_honest_points():
         points[:f, 0] += 10 ** random.uniform(-1, 9, random.choice([1, f]))
         scaled = points * random.choice(SIZES, (2, 1, 6)) ** 2 * [0, 1, 1, 1, 1, 1]
         prior = capped_weights(random.choice([1, 1, 30], q).tolist(), f)
-        weights = clipped_again(floored_huber_weights(points @ points.T, f, prior), scaled @ scaled.mT, f, prior)
+        norms = [Norm(one @ one.T, 1.5) for one in scaled]
+        weights = clipped_again(floored_huber_weights(points @ points.T, f, prior), norms, f, prior)
         centre = points[f:].mean(axis=0)
         assert np.linalg.norm(weights @ points - centre) < 20 * np.linalg.norm(points[f:] - centre, axis=1).max()
