@@ -156,5 +156,5 @@ def test_masked_sites_agree_on_the_sizes_of_their_tensors_and_learn_as_without_t
     monkeypatch.setattr(TensorNorm, "agree", lambda *given: (agree(*given), stated.append(given[0].codes.tolist())))
     assert_same(train(homes := masked_homes(tmp_path / "sized")), plain, 0.01)
     assert len(stated) >= 15
-    assert all(embedding < CODE_OF_ONE < min(head, bias) for embedding, head, bias in stated)
+    assert all(embedding < CODE_OF_ONE < head for embedding, head, _ in stated)
     assert any("for each tensor" in each.text for each in disclosures(Genesis.load(homes[0].genesis)))

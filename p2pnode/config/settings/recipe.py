@@ -66,7 +66,8 @@ def _keeps_weighting(old: Choices, new: Choices) -> bool:
 
 def _keeps_tensor_sizes(old: Choices, new: Choices) -> bool:
     """As with the weighting, only a choice against the default is inherited."""
-    is_chosen = bool(old.tensor_sizes) != defaults.states_tensor_sizes_by_default(old)
+    # A genesis with masks never weighs, so its lack of weighting is no choice.
+    is_chosen = bool(old.tensor_sizes) != defaults.states_tensor_sizes_by_default(old | {"gradient_weighting": None})
     may_not_apply = new.privacy or (old.tensor_sizes and "task" in new.given)
     return is_chosen and _with_masks(old, new) and not may_not_apply
 

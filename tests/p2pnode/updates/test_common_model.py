@@ -359,4 +359,4 @@ def test_each_pass_releases_what_it_has_used_of_files(revision, released, tmp_pa
     assert form.is_valid(payload)
     assert released(payload) == [1]
     model.advance(1, dict.fromkeys(range(3), payload))
-    assert released(payload, momentum) == [6, 2]
+    assert released(payload, momentum) == [12, 2 if revision < 5 else 3]
