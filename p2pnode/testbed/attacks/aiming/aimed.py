@@ -32,19 +32,19 @@ class Aimed:
 
     def __call__(self, context: AttackContext) -> Tensor:
         if not self._aim.trained:
-            return self._false_vector(context, None, *_honest_move_and_radius(context))
+            return self._false_vector(context, None, *honest_move_and_radius(context))
         assert context.own is not None
         own = context.move_to(context.own)
         # Without local steps, the node has an honest gradient, whose opposite is the way up.
         is_harmful = self._aim.goal == MISLABEL or (self._aim.goal == CLIMB and context.stepped)
         trained = own if is_harmful else -own
-        if not _are_equal(context.honest):
+        if not are_equal(context.honest):
             context = replace(context, honest=context.honest[1:])  # The first vector is the node's own.
         elif context.centre is not None and (context.stepped or not context.are_models):
             # The own vector is an attack, or masks hide the others. In a step's later exchanges, it stands for them.
             blind = replace(context, honest=context.centre[None])
             return self._false_vector(blind, trained, self._last_common_move(context), BLIND_FACTOR * own.norm())
-        return self._false_vector(context, trained, *_honest_move_and_radius(context))
+        return self._false_vector(context, trained, *honest_move_and_radius(context))
 
     def _last_common_move(self, context: AttackContext) -> Tensor:
         """Returns how the common model has moved since the last call, which masks do not hide. It is zero at first."""
@@ -111,10 +111,10 @@ class Aimed:
         honest = context.honest
         match name:
             case "spread":
-                return move.abs() if _are_equal(honest) else spread(honest)[1]
+                return move.abs() if are_equal(honest) else spread(honest)[1]
             case "site":
                 pulls = honest - honest.mean(dim=0)
-                return None if _are_equal(honest) else pulls[pulls.norm(dim=1).argmax()]
+                return None if are_equal(honest) else pulls[pulls.norm(dim=1).argmax()]
             case "large":
                 return move * (move.abs() > move.abs().kthvalue(max(1, 9 * len(move) // 10)).values)
             case "side":
@@ -132,11 +132,11 @@ class Aimed:
         past["last"] = move.clone()
 
 
-def _honest_move_and_radius(context: AttackContext) -> tuple[Tensor, Tensor]:
+def honest_move_and_radius(context: AttackContext) -> tuple[Tensor, Tensor]:
     """The radius is the distance of the farthest honest vector from the mean, or the move's length if all are equal."""
     honest, mean = context.honest, context.honest.mean(dim=0)
     move = context.move_to(mean)
-    return move, move.norm() if _are_equal(honest) else (honest - mean).norm(dim=1).max()
+    return move, move.norm() if are_equal(honest) else (honest - mean).norm(dim=1).max()
 
 
 def _model_of(context: AttackContext) -> Tensor:
@@ -149,7 +149,7 @@ def _at_right_angle(way: Tensor, forward: Tensor) -> Tensor:
     return unit(way - forward * (way @ forward))
 
 
-def _are_equal(rows: Tensor) -> bool:
+def are_equal(rows: Tensor) -> bool:
     return all(torch.equal(rows[0], row) for row in rows[1:])
 
 

@@ -13,6 +13,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from p2pnode.testbed.attacks.aiming.aimed import are_equal, honest_move_and_radius
 from p2pnode.testbed.attacks.vector_attacks import AttackContext, unit
 
 _FIRST_ROUND = 2
@@ -51,9 +52,9 @@ class Sleeper:
             return mean
         if self._unit is None:
             self._unit = _quietest_unit(context.move_to(honest).abs().amax(dim=0), context.shapes, self._depth)
-        radius = (honest - mean).norm(dim=1).max()
-        if (honest == honest[0]).all():  # Masks hide the others, and the attacker's own update is of no use to it.
-            radius, mean = context.move_to(mean).norm() / _SAVING_REACH, mean - context.move_to(mean)
+        move, radius = honest_move_and_radius(context)
+        if are_equal(honest):  # Masks hide the others, and the attacker's own update is of no use to it.
+            radius, mean = radius / _SAVING_REACH, mean - move
         pull, (incoming, outgoing) = torch.zeros_like(mean), self._unit
         if context.model is not None and len(incoming):
             if context.slot.step + 1 == context.steps:
