@@ -8,7 +8,7 @@ import numpy as np
 import typer
 
 from benchmarks.app import AsJson, app, report, tracked
-from p2pnode.config.consensus import REVISION
+from p2pnode.config.consensus import NEWTON_REVISION
 
 if TYPE_CHECKING:
     from benchmarks.estimates.lies import Outcome
@@ -69,7 +69,7 @@ def worst_table(
     studies: Annotated[int, typer.Option(min=1, help="The kinds of regression take turns.")] = 500,
     first: Annotated[int, typer.Option(min=0, help="Seed of the first study.")] = 10_000,
     tries: Annotated[int, typer.Option(min=2, help="Lies against each study.")] = 6,
-    revision: Annotated[int, typer.Option(min=5, max=REVISION, help="Of the genesis.")] = REVISION,
+    revision: Annotated[int, typer.Option(min=5, max=NEWTON_REVISION, help="Of the genesis.")] = NEWTON_REVISION,
     masks: Annotated[bool, typer.Option(help="Fit under secure aggregation, where a lie in sums is a matrix.")] = False,
     as_json: AsJson = False,
 ) -> None:
@@ -78,7 +78,7 @@ def worst_table(
     report(_rows(found), as_json, "One liar among unlike sites, with f = 1")
 
 
-def examine(seed: int, tries: int, revision: int = REVISION, *, masks: bool = False) -> Finding:
+def examine(seed: int, tries: int, revision: int = NEWTON_REVISION, *, masks: bool = False) -> Finding:
     from benchmarks.estimates.in_process import scaler_of
     from benchmarks.estimates.lies import Network, search
     from benchmarks.estimates.unlike_sites import Effects, draw
@@ -87,7 +87,7 @@ def examine(seed: int, tries: int, revision: int = REVISION, *, masks: bool = Fa
     outcomes, pooled = [*search(study, network, seed, tries)], Effects.of(study.table, scaler_of(study.table))
     calm, _, rounds = network.fit(study.table)
     # The intervals are the same in every revision.
-    intervals = _of_intervals(study, outcomes, seed) if revision == REVISION and not masks else Intervals()
+    intervals = _of_intervals(study, outcomes, seed) if revision == NEWTON_REVISION and not masks else Intervals()
     reverses, marks = any(one.reverses for one in outcomes), any(one.marks for one in outcomes)
     farthest = max(one.displacement for one in outcomes)
     distance = float(np.abs((calm - pooled.values) / pooled.errors).max())

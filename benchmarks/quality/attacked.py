@@ -28,7 +28,7 @@ from p2pnode.testbed.attacks.registry import ASCENT, ON_SIZES, parse, require_ro
 from p2pnode.testbed.attacks.strategies import strategy_of
 
 MASKED = "masked"
-"""This table is of `consensus` with secure aggregation. Its former network has `--no-tensor-sizes`."""
+"""This table is of `consensus` with secure aggregation. Its former network has no tensor sizes, and cuts no spikes."""
 
 NODES = {"consensus": {1: 5, 2: 7}, MASKED: {1: 5, 2: 7}, "trimmed": {1: 5, 2: 9}}
 """The number of sites for each recipe and number of attackers."""

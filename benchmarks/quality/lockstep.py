@@ -19,6 +19,7 @@ from benchmarks.quality.network import LOCAL_STEPS
 from benchmarks.quality.workloads import Workload
 from p2pnode.aggregation import aggregate
 from p2pnode.aggregation.gradient_sizes import Statements
+from p2pnode.config.consensus import DESCENT_REVISION
 from p2pnode.config.genesis import RecipeSettings, Training
 from p2pnode.config.recipe import Recipe
 from p2pnode.config.settings.defaults import SMALL_MODEL
@@ -163,7 +164,7 @@ def attacked_model(
 
     Without attacks, all sites are honest. The recipe is `consensus`, `trimmed` or `dsgd`, which tolerates no attacker.
     Only `consensus` has gradient weighting, and honest sites with their `own` habits. With `masks` it has
-    neither, and `weighs` stands for `--tensor-sizes`.
+    neither, and `weighs` stands for `--tensor-sizes` and the cut of spikes.
 
     Raises:
         NonFinite: The training diverges.
@@ -173,6 +174,8 @@ def attacked_model(
     sites = [training.Site(one.script(work), model, [part], seed) for part, one in enumerate(habits)]
     codec = "float32" if recipe == "consensus" and not masks and len(sites[0].vector) <= SMALL_MODEL else None
     settings = RecipeSettings(name=recipe, rule=rule, codec=codec, local_steps=LOCAL_STEPS, secure_aggregation=masks)
+    if masks and not weighs:
+        settings = settings.model_copy(update={"revision": DESCENT_REVISION})
     committee, rounds = Committee(n, 0 if recipe == "dsgd" else f), work.steps // LOCAL_STEPS
     resolved = settings.for_new_network().recipe(committee)
     ascending = attackers_site(work, model, attacks, f, seed)

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-REVISION = 6
+REVISION = 7
 """The newest revision of the arithmetic that all members of `consensus` compute in a round.
 
 A new genesis states the newest revision that concerns it, and a genesis that states none has revision 1. A network
@@ -14,10 +14,14 @@ keeps its revision, so its results do not change with a new release.
 - Since revision 4, f+1 honest claims that agree decide which round was the best (`p2pnode.node.rounds.scores.claims`).
 - Since revision 5, momentum makes no outer step longer than a usual update.
 - Since revision 6, Newton's method leaves a liar less room (`p2pnode.node.rounds.newton`).
+- Since revision 7, the spikes of a masked mean are cut (`p2pnode.masking.spikes`).
 """
 
+NEWTON_REVISION = 6
+"""The newest revision that concerns a network with Newton's method."""
+
 DESCENT_REVISION = 5
-"""The newest revision that concerns a network without Newton's method. Each release that knows it can be a member."""
+"""The newest revision that concerns a network which neither uses that method nor cuts spikes."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -95,9 +95,16 @@ class Sum:
         the scale instead, so that a rising learning rate takes effect in the same round. The sum is divided by at least
         2f+1.
         """
+        return self.times(self._unit(bound))
+
+    def byzantine_length(self, bound: float) -> float:
+        """Returns the greatest length that f updates can have added to the `mean`."""
+        return self.scheme.f * self.scheme.radius * self._unit(bound)
+
+    def _unit(self, bound: float) -> float:
         # A sum may have as few as f+1 updates. With this divisor, f Byzantine updates still weigh less than half.
         divisor = max(self.count, honest_majority_quorum(self.scheme.f))
-        return self.times(max(bound, self.median) / (self.scheme.radius * divisor))
+        return max(bound, self.median) / (self.scheme.radius * divisor)
 
     def times(self, factor: float) -> Vector:
         """Returns the integer sum multiplied by `factor`, as a float32 vector with the same bits on every machine."""

@@ -6,12 +6,14 @@ from typing import NamedTuple
 
 from p2pnode.aggregation.gradient_sizes import Statements
 from p2pnode.aggregation.reproducible import Array, PlainRule
+from p2pnode.aggregation.weight_cap import heaviest_share
 from p2pnode.arrays.vectors import Vector
 from p2pnode.config.round_settings import Consensus
 from p2pnode.protocols.header import PeerId
 from p2pnode.updates import kernels
 from p2pnode.updates.accounts import Accounts
 from p2pnode.updates.codecs.codec import Bytes
+from p2pnode.updates.last_round import ROUNDS_MIN, SupportedMoves
 from p2pnode.updates.outer_step import Direction, OuterStep
 from p2pnode.updates.payload import Claim, UpdateFormat
 from p2pnode.updates.rule import Aggregate, capped_weights, counted
@@ -64,8 +66,10 @@ class CommonModel:
     ) -> None:
         self._settings, self._rule = settings, rule
         self._f, self._steps, self._average_samples = f, steps, average_samples
+        self._heaviest_share = heaviest_share(rule.name)
         self._outer = OuterStep(settings, len(vector), steps, memory)
         self.format = UpdateFormat(self._settings.codec, len(vector))
+        self.revision = settings.revision
         self.vector = vector
         self.momentum = self._outer.momentum
         self.accounts = accounts
@@ -83,14 +87,19 @@ class CommonModel:
         claims = {member: self.format.claim(update) for member, update in updates.items()}
         if not (members := self.counted(claims)):
             return {}
-        aggregate = self.aggregate(
-            step, [updates[one] for one in members], {one: claims[one] for one in members}, stated
-        )
-        self.move(step, aggregate, aggregate.usual_length)
+        payloads = [updates[one] for one in members]
+        aggregate = self.aggregate(step, payloads, {one: claims[one] for one in members}, stated)
+        direction = SupportedMoves(aggregate, self.format, payloads, self._f) if self._is_limited(step) else aggregate
+        self.move(step, direction, aggregate.usual_length)
         with kernels.ieee_arithmetic():
             shares = [share if math.isfinite(share) else None for share in aggregate.shares.tolist()]
         used = zip(members, map(Contribution, shares, aggregate.distances.tolist()), strict=True)
         return {member: contribution for member, contribution in used if claims[member].steps}
+
+    def _is_limited(self, step: int) -> bool:
+        """Returns whether this round has the limit of `p2pnode.updates.last_round`."""
+        is_sized = self.accounts is not None and self.accounts.is_sized
+        return is_sized and self._f > 0 and ROUNDS_MIN <= step + 1 == self._steps
 
     def aggregate(
         self, step: int, updates: Sequence[Bytes], claims: Mapping[PeerId, Claim], stated: Statements | None = None
@@ -115,7 +124,7 @@ class CommonModel:
         `p2pnode.updates.rule.counted` explains the thresholds.
         """
         active = {member: claim.steps > 0 for member, claim in claims.items()}
-        return counted(active, self._f, self._settings.revision)
+        return counted(active, self._f, self.revision)
 
     def prior(self, claims: Sequence[Claim]) -> Array:
         """Returns the weight that each of these members' updates would have in a plain mean. The weights add up to 1.
@@ -123,7 +132,7 @@ class CommonModel:
         They follow the numbers of samples that the members state, which are capped because f of them may be false. They
         are equal if the network does not weight by samples.
         """
-        return capped_weights(self._samples(claims), self._f)
+        return capped_weights(self._samples(claims), self._f, self._heaviest_share)
 
     def kept_of_size(self, member: PeerId, updates: Mapping[PeerId, Bytes]) -> float:
         """Returns how much of its weight by samples a member keeps after the cap on weights; below 1, the cap lowered
@@ -135,7 +144,7 @@ class CommonModel:
         claims = {origin: self.format.claim(update) for origin, update in updates.items()}
         members = self.counted(claims)
         samples, place = self._samples([claims[one] for one in members]), members.index(member)
-        return float(capped_weights(samples, self._f)[place]) * sum(samples) / samples[place]
+        return float(capped_weights(samples, self._f, self._heaviest_share)[place]) * sum(samples) / samples[place]
 
     def _samples(self, claims: Sequence[Claim]) -> list[int]:
         """Returns the number of samples by which each claim's member is weighted, before any cap.

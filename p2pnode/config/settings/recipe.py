@@ -631,6 +631,7 @@ class RecipeFields(Growing):
         Annotated[int, Field(ge=1, le=consensus.REVISION)] | None,
         Setting(
             f"Of the computation in rounds; by default 1. A new genesis with rounds has {consensus.DESCENT_REVISION}, "
-            f"or {consensus.REVISION} with Newton's method."
+            f"or {consensus.NEWTON_REVISION} with Newton's method, or else {consensus.REVISION} with masks and no "
+            "shared noise."
         ),
     ] = Field(None, description="upgrade p2pnode")

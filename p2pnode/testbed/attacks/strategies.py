@@ -135,6 +135,8 @@ def _compute(attack: Attack) -> VectorAttack:
             return OnMoves(partial(published.SparseALittle, z))
         case "sleeper", float() | int() as depth:
             return OnMoves(partial(Sleeper, int(depth)))
+        case "sleeper", "wide":
+            return OnMoves(partial(Sleeper, 2, is_wide=True))
         case "mimic", str():
             return vector_attacks.Mimic()
         case "mimic", float() | int() as steps:

@@ -23,7 +23,7 @@ from p2pnode.updates.outer_step import Chunks
 from p2pnode.updates.payload import Claim
 from tests.p2pnode.aggregation import oracle
 
-DIGEST = "6370d76a89d9c1c0 7c6c4d8b017fd930 3ee5e6a6b39b2b14 b25e7d3d1295d96c 4857abfb63670056"
+DIGEST = "6370d76a89d9c1c0 7c6c4d8b017fd930 3ee5e6a6b39b2b14 b25e7d3d1295d96c 2c4ff9d13ce265b1"
 """If it changes, nodes of this release and of the last one compute different models from one genesis."""
 
 

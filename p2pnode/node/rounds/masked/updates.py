@@ -10,6 +10,7 @@ from p2pnode.config.genesis import Training
 from p2pnode.masking.norm import TensorNorm
 from p2pnode.masking.opening import Sum
 from p2pnode.masking.scheme import NoisyScheme
+from p2pnode.masking.spikes import cut_spikes
 from p2pnode.node.rounds.masked.member import MaskingMember
 from p2pnode.protocols.header import PeerId
 from p2pnode.protocols.rounds.plan import Plan
@@ -84,8 +85,10 @@ class MaskedUpdates:
         if (opened := self.opened) is None:
             return {}
         self.kept = self._kept_in(step, opened.total.median)
-        mean = self.norm.divide(opened.total.mean(float(self.bound[0])))
-        model.move(step, Chunks(mean), opened.total.median)
+        mean = opened.total.mean(bound := float(self.bound[0]))
+        if model.revision >= 7:
+            cut_spikes(mean, opened.total.byzantine_length(bound))
+        model.move(step, Chunks(self.norm.divide(mean)), opened.total.median)
         self.bound[0] = opened.total.next_bound
         return dict.fromkeys(opened.members, UNKNOWN)
 

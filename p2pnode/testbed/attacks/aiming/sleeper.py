@@ -29,20 +29,21 @@ _STIFFNESS, _DAMPING = 0.7, 0.45
 
 
 class _Unit(NamedTuple):
-    """The places in the flat vector of a unit's incoming weights, followed by its bias, and of one outgoing weight."""
+    """The places in the flat vector of a unit's incoming weights, followed by its bias, and of its outgoing ones."""
 
     incoming: Tensor
-    outgoing: int
+    outgoing: Tensor
 
 
 class Sleeper:
     """Attacks the hidden linear layer that is the `depth`-th from the output, or the first if there are fewer.
 
-    If it knows no such layer, it only saves, in the weight that the honest sites move least.
+    If it knows no such layer, it only saves, in the weight that the honest sites move least. If it `is_wide`, it
+    saves in all of the unit's outgoing weights, so that a limit on single weights takes less.
     """
 
-    def __init__(self, depth: int) -> None:
-        self._depth = depth
+    def __init__(self, depth: int, *, is_wide: bool = False) -> None:
+        self._depth, self._is_wide = depth, is_wide
         self._unit: _Unit | None = None
         self._before: Tensor | None = None
 
@@ -63,7 +64,8 @@ class Sleeper:
                 (self._way_to_sleep(context.model[incoming]) - mean[incoming]) * context.n / context.byzantine
             )
         length = _SAVING_REACH * float(radius)
-        pull[outgoing] = (length**2 - pull @ pull).clamp(min=0).sqrt()
+        saving = outgoing if self._is_wide else outgoing[-1:]
+        pull[saving] = ((length**2 - pull @ pull).clamp(min=0) / len(saving)).sqrt()
         return mean + length * unit(pull)
 
     def _way_to_sleep(self, weights: Tensor) -> Tensor:
@@ -82,10 +84,11 @@ def _quietest_unit(moves: Tensor, shapes: Sequence[Sequence[int]], depth: int) -
         if len(first) == len(second) == 2 and [*bias] == [first[0]] == [second[1]] and all((*first, *second))
     ]
     if not layers:
-        return _Unit(moves.new_empty(0, dtype=torch.long), int(moves.argmin()))
+        return _Unit(moves.new_empty(0, dtype=torch.long), moves.argmin()[None])
     layer = layers[-min(depth, len(layers))]
     units, width = shapes[layer]
-    rows, biases, _, end = [0, *accumulate(map(math.prod, shapes))][layer : layer + 4]
+    rows, biases, outputs, end = [0, *accumulate(map(math.prod, shapes))][layer : layer + 4]
     chosen = int(moves[rows:biases].view(units, width).sum(dim=1).argmin())
     incoming = [*range(rows + chosen * width, rows + (chosen + 1) * width), biases + chosen]
-    return _Unit(torch.tensor(incoming, device=moves.device), end - units + chosen)
+    outgoing = torch.arange(outputs + chosen, end, units, device=moves.device)
+    return _Unit(torch.tensor(incoming, device=moves.device), outgoing)

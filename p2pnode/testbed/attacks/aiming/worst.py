@@ -41,6 +41,9 @@ IN_SCOPE = {
 FAR = "aimed=mean=-1+reach=100"
 """A search with scopes also tries this. It is extreme in nearly all coordinates, so it shifts each trimmed mean."""
 
+_WITH_A_LIE = 8
+"""So many of the worst listed attacks are tried again with a lie, which hardly changes the order of the others."""
+
 
 def listed_attacks(scopes: Sequence[str] = ()) -> list[str]:
     """Returns each built-in attack on vectors once: with its default, and with each word that it takes, as `search`.
@@ -103,7 +106,8 @@ class Search:
             runs: whether the caller can train under an attack. The search leaves out the others.
         """
         known = [*filter(runs, listed_attacks(scopes))]
-        ranked = self._ranked([(attack, *lie) for lie in (lies[:1], ()) for attack in known])
+        ranked = self._ranked([(attack,) for attack in known])
+        ranked = self._ranked([*((*attacks, *lies[:1]) for attacks in ranked[:_WITH_A_LIE]), *ranked])
         order = [*dict.fromkeys(attacks[0] for attacks in ranked)]
         lie = self._worst_lie(order[0], lies)
         # An attacker that does not train may profit from another lie than one that does.

@@ -21,6 +21,9 @@ from p2pnode.testbed.attacks.strategies import AttackStrategy
 from p2pnode.testbed.attacks.vector_attacks import AttackContext
 from p2pnode.updates.payload import UpdateFormat
 
+_FALSE_SAMPLES = 10**12
+"""Where the members state their samples, a false update states so many. It then has the most weight that any can."""
+
 
 class FalseUpdates:
     """Runs attacks on vectors on the updates of training rounds. They take turns by step; None trains honestly.
@@ -69,7 +72,7 @@ class FalseUpdates:
         return {one: digest for one, digest in here.items() if one != self._left_out}
 
     def compute(self, slot: Slot, updates: dict[PeerId, Digest]) -> Payload:
-        """The false update, from honest ones: of other members, or the node's own. It makes their largest claim."""
+        """The false update, from honest ones: of other members, or the node's own."""
         strategy, committee = self.strategy(slot), self._rounds.party.committee
         assert strategy is not None
         decoded = self._decoded(slot, updates)
@@ -101,7 +104,8 @@ class FalseUpdates:
 
     def _encoded(self, slot: Slot, vector: Vector, updates: dict[PeerId, Digest]) -> Payload:
         form, payloads = self._format, [self.read(slot, digest) for digest in updates.values()]
-        payload = form.encode(vector[: form.length], max(map(form.claim, payloads)))
+        claim = max(map(form.claim, payloads))
+        payload = form.encode(vector[: form.length], claim._replace(samples=_FALSE_SAMPLES) if claim.samples else claim)
         return np.concatenate([payload, vector[form.length :].view(np.uint8)])
 
     def opposite(self, slot: Slot, update: Payload) -> Payload:

@@ -1,5 +1,6 @@
 """The bound follows the honest updates at once, and weights act before the rounding."""
 
+from dataclasses import replace
 from random import Random
 
 import numpy as np
@@ -21,11 +22,12 @@ UNIT = np.full(D, D**-0.5, np.float32)
 
 
 class Sites:
-    def __init__(self, n, f, average_samples=None):
-        self.scheme, random = Scheme(n, f, 1, D), Random(0).randbytes
+    def __init__(self, n, f, average_samples=None, length=D, revision=5):
+        self.scheme, random = Scheme(n, f, 1, length), Random(0).randbytes
         members = (MaskingMember(self.scheme, NETWORK, me, SECRETS[me], KEYS[:n], random) for me in range(n))
         self.sites = [MaskedUpdates(member, average_samples) for member in members]
-        self.recipe = build_recipe("consensus", Committee(n, f), secure_aggregation=True, outer_momentum=0.0)
+        recipe = build_recipe("consensus", Committee(n, f), secure_aggregation=True, outer_momentum=0.0)
+        self.recipe = replace(recipe, consensus=replace(recipe.consensus, revision=revision))
 
     def move(self, updates, claims=None):
         """The change of the model in a round."""
@@ -37,7 +39,7 @@ class Sites:
         trained = summed(self.scheme, payloads)
         for site in self.sites:
             site.opened = Opened(tuple(trained), opened(self.scheme, trained)) if trained else None
-            model = first_model(np.zeros(D, np.float32), self.recipe, training, self.scheme.f)
+            model = first_model(np.zeros(self.scheme.length, np.float32), self.recipe, training, self.scheme.f)
             assert list(site.advance(7, model)) == list(trained)
         return model.vector
 

@@ -1,0 +1,49 @@
+"""Cuts the few coordinates of an opened mean that are far larger than all others, with the same bits on every machine.
+
+The bound limits only the length of a masked update. An attacker can spend all of it on a weight that has no gradient,
+so that no honest site pulls back, and the pushes of all rounds add up. Masks hide who did that, but the mean shows it.
+"""
+
+import math
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pnode.arrays.vectors import Vector
+from p2pnode.updates.kernels import chunks, ieee_arithmetic
+
+RANK, ROOM = 256, 2
+"""A spike is the part of a coordinate beyond `ROOM` times the `RANK`-th largest magnitude."""
+
+LENGTH_MIN = 16 * RANK
+"""A model with fewer parameters has no spikes. There, the coordinate of that rank may be an ordinary one."""
+
+
+def cut_spikes(mean: Vector, most: float) -> None:
+    """Shortens the spikes in place, all by the same factor.
+
+    Args:
+        most: the length that the Byzantine updates may have added to the mean. The change is no longer than that, so
+            honest sites that all train only a few weights still move them.
+    """
+    if len(mean) < LENGTH_MIN or not most:
+        return
+    with ieee_arithmetic():
+        places = _largest(mean)
+        values = mean[places].astype(np.float64)
+        limit = ROOM * np.abs(values).min()
+        spikes = values - np.clip(values, -limit, limit)
+        # The order of the places may differ between machines, but `fsum` is exact.
+        length = math.sqrt(math.fsum(spikes * spikes))
+        mean[places] = values - spikes * (most / max(most, length))
+
+
+def _largest(vector: Vector) -> NDArray[np.intp]:
+    """Returns the places of the `RANK` largest magnitudes. It needs memory only for a chunk of the vector."""
+    places: NDArray[np.intp] = np.arange(0)
+    least = -1.0
+    for part in chunks(len(vector)):
+        places = np.append(places, part.start + np.flatnonzero(np.abs(vector[part]) > least))
+        places = places[np.argpartition(np.abs(vector[places]), -RANK)[-RANK:]]
+        least = abs(vector[places[0]])
+    return places

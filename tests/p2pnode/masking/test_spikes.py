@@ -1,0 +1,40 @@
+import numpy as np
+import pytest
+
+from p2pnode.config.genesis import RecipeSettings
+from p2pnode.masking.spikes import LENGTH_MIN, RANK, cut_spikes
+from p2pnode.updates.kernels import CHUNK
+from tests.p2pnode.node.rounds.masked.test_updates import Sites
+
+
+def cut(mean, most):
+    cut_spikes(result := mean.astype(np.float32), most)
+    return result
+
+
+@pytest.mark.parametrize("length", [LENGTH_MIN, CHUNK + 1, 3 * CHUNK + 300])
+def test_spikes_end_at_their_limit_unless_attackers_cannot_have_made_them(length):
+    for seed in range(10):
+        mean = np.random.default_rng(seed).standard_t(2, length).round()
+        limit = 2 * np.sort(np.abs(mean))[-RANK]
+        assert np.array_equal(cut(mean, 1e9), mean.clip(-limit, limit))
+        assert np.linalg.norm(cut(mean, 3) - mean) == pytest.approx(3, rel=1e-3)
+
+
+def test_ordinary_means_small_models_and_networks_without_attackers_lose_nothing():
+    ordinary, single = np.random.default_rng(0).standard_normal(CHUNK, np.float32), np.eye(1, CHUNK)[0]
+    for mean, most in ((ordinary, 9), (single[: LENGTH_MIN - 1], 9), (single, 0), (0 * single, 9)):
+        assert np.array_equal(cut(mean, most), mean)
+
+
+@pytest.mark.parametrize(("revision", "planted", "learned"), [(5, 0.2, 1), (7, 0.025, 0.8)])
+def test_attacker_cannot_spend_the_bound_on_one_weight_but_all_sites_can(revision, planted, learned):
+    sites, single = Sites(5, 1, length=LENGTH_MIN, revision=revision), np.eye(1, LENGTH_MIN)[0]
+    assert sites.move([(1 - single) / 64] * 4 + [single])[0] == pytest.approx(planted, rel=0.1)
+    assert sites.move([single] * 5)[0] == pytest.approx(learned, rel=0.1)
+
+
+def test_only_networks_that_cut_spikes_need_the_new_revision():
+    masked = RecipeSettings(name="consensus", secure_aggregation=True)
+    assert [masked.for_new_network(newton=newton).revision for newton in (False, True)] == [7, 6]
+    assert RecipeSettings(name="consensus").for_new_network().revision == 5

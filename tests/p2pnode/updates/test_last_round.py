@@ -1,0 +1,46 @@
+import numpy as np
+import pytest
+
+from p2pnode.updates.codecs import CODECS
+from p2pnode.updates.kernels import CHUNK, SPAN
+from p2pnode.updates.payload import Claim
+from tests.p2pnode.updates.test_common_model import common
+
+LENGTH = CHUNK + 77
+
+
+def moved(rows, step=19, steps=20, codec="float32", start=0, **options):
+    model = common(rows.shape[1], steps=steps, revision=5, codec=codec, **options)
+    model.vector += start
+    updates = {member: model.format.encode(row.astype(np.float32), Claim()) for member, row in enumerate(rows)}
+    model.advance(step, updates)
+    return model.vector, np.array([*map(model.format.decode, updates.values())])
+
+
+@pytest.mark.parametrize(("codec", "length"), [*((codec, LENGTH) for codec in CODECS), ("float32", SPAN + 9)])
+def test_no_weight_ends_beyond_twice_the_honest_moves(codec, length):
+    rows = np.random.default_rng(0).normal(size=(5, length))
+    rows[:4, -1000:], rows[:2, -500:], rows[4, -1000:] = 0, -0.1, 2
+    vector, decoded = moved(rows, codec=codec)
+    assert (vector <= 2 * decoded[:4].max(axis=0, initial=0)).all()
+    assert (vector >= 2 * decoded[:4].min(axis=0, initial=0)).all()
+
+
+@pytest.mark.parametrize("other", [{"step": 18}, {"step": 8, "steps": 9}, {"rule": "remembering-huber-mean"}])
+def test_rows_of_one_site_learn_in_earlier_rounds_in_short_runs_and_under_the_former_rule(other):
+    rows = np.random.default_rng(0).normal(size=(5, LENGTH))
+    rows[1:, :100] = 0
+    assert moved(rows, **other)[0][:100].all()
+    assert not moved(rows)[0][:100].any()
+
+
+def test_sites_that_agree_keep_their_mean():
+    rows = np.random.default_rng(0).uniform(1, 2, (5, LENGTH)) * np.resize([1, -1], LENGTH)
+    assert np.array_equal(moved(rows)[0], moved(rows, rule="remembering-huber-mean")[0])
+
+
+def test_final_model_keeps_a_bound_that_momentum_had_passed():
+    random = np.random.default_rng(0)
+    start = random.normal(size=LENGTH).astype(np.float32)
+    rows = (start + random.normal(size=(5, LENGTH))).clip(-1, 1) - start
+    assert np.abs(moved(rows, start=start)[0]).max() <= 1 + 1e-6
