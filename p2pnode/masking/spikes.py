@@ -15,6 +15,9 @@ from p2pnode.updates.kernels import chunks, ieee_arithmetic
 RANK, ROOM = 256, 2
 """A spike is the part of a coordinate beyond `ROOM` times the `RANK`-th largest magnitude."""
 
+LEFT_MIN = 1 / 4
+"""A coordinate always keeps this share of what f updates can add, so that one site can still teach a sparse model."""
+
 LENGTH_MIN = 16 * RANK
 """A model with fewer parameters has no spikes. There, the coordinate of that rank may be an ordinary one."""
 
@@ -31,7 +34,7 @@ def cut_spikes(mean: Vector, most: float) -> None:
     with ieee_arithmetic():
         places = _largest(mean)
         values = mean[places].astype(np.float64)
-        limit = ROOM * np.abs(values).min()
+        limit = max(ROOM * np.abs(values).min(), LEFT_MIN * most)
         spikes = values - np.clip(values, -limit, limit)
         # The order of the places may differ between machines, but `fsum` is exact.
         length = math.sqrt(math.fsum(spikes * spikes))

@@ -1,6 +1,6 @@
 """Limits the last round of `sized-huber-mean` to the moves that more than f members make.
 
-The honest sites undo the harm of a round in the next one. So an attacker saves up weights behind a unit that no site
+The honest sites undo most harm of a round in the next one. So an attacker saves up weights behind a unit that no site
 uses, and brings that unit into use when no round is left. No norm tells these savings from the rows that one honest
 site alone trains. But such a site loses little if just one of its many rounds does not count for these rows.
 """

@@ -20,7 +20,7 @@ Momentum treats every change as a gradient step, but solvers converge, and scrip
 weights. So since revision 3 the step is plain averaging, θ ← θ + g, in these cases:
 
 - The round is the last one. The final model is then an average of the sites' models, and keeps their convex
-  constraints.
+  constraints, unless `p2pnode.updates.last_round` shortens some of its coordinates.
 - The round is a *jump*: it is the first one, or its aggregate is much longer than the momentum. The momentum is then
   reset to zero.
 - The sites left a weight unchanged, or set it to zero. Only this weight is then averaged, and it loses its momentum.

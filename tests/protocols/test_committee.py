@@ -209,6 +209,7 @@ EXEMPT = {
     "A robust rule cuts off or selects values by their rank. That defines the rule, and is no quorum.": (
         "p2pnode/aggregation/",
         "p2pnode/updates/rule.py _pre_aggregation",
+        "p2pnode/updates/last_round.py SupportedMoves.reader.read",
         "p2pnode/training/local_step.py _median_rule",
         *(f"p2pnode/updates/accounts.py {function}" for function in ("_entries", "_excess", "_factors")),
         "p2pnode/training/optimizers/common_epoch.py CommonEpoch.length",
@@ -218,6 +219,7 @@ EXEMPT = {
         "p2pnode/sitedata/tables/regression/defence/clear_effects.py keep_signs",
     ),
     "They bound the length of what f members can add to a sum. That is no count of members.": (
+        "p2pnode/masking/opening.py Sum.byzantine_length",
         "p2pnode/node/rounds/newton/masked.py MaskedNewtonSection._take",
         "p2pnode/sitedata/tables/regression/matrices.py ceiling",
         *(f"p2pnode/sitedata/tables/regression/defence/false_curvature.py Ridge.{one}" for one in ("begin", "follow")),
@@ -239,6 +241,7 @@ EXEMPT = {
         "p2pnode/config/genesis.py Genesis.committee",
         "p2pnode/config/recipe.py _stragglers_allowed",
         "p2pnode/config/secure_aggregation.py resolve_collusion",
+        "p2pnode/config/settings/training.py TrainingFields",
     ),
 }
 """Each reason, with the folders or functions that may compute with f or t for that reason."""

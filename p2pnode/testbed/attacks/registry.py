@@ -263,7 +263,7 @@ PARAMETERS: dict[str, Parameter] = {
     "dissensus": Parameter("ε; at 1 a peer's mean stays where it is", 1.5),
     "random": Parameter("standard deviation", 200),
     "huge": Parameter("the number", 1e30),
-    "sleeper": Parameter("the hidden layer, counted from the output", 1, ("wide",), whole=True),
+    "sleeper": Parameter("the hidden layer, counted from the output", 1, ("wide", "early"), whole=True),
     "stale": Parameter("steps", 5, whole=True),
     **dict.fromkeys(POISONS, Parameter("the share of poisons among its samples", 1, most=1)),
     **dict.fromkeys(BACKDOORS, Parameter("the factor of its update", 5, most=1e6)),

@@ -135,8 +135,8 @@ def _compute(attack: Attack) -> VectorAttack:
             return OnMoves(partial(published.SparseALittle, z))
         case "sleeper", float() | int() as depth:
             return OnMoves(partial(Sleeper, int(depth)))
-        case "sleeper", "wide":
-            return OnMoves(partial(Sleeper, 2, is_wide=True))
+        case "sleeper", "wide" | "early" as form:
+            return OnMoves(partial(Sleeper, 2, is_wide=True, waking_rounds=2 if form == "early" else 1))
         case "mimic", str():
             return vector_attacks.Mimic()
         case "mimic", float() | int() as steps:

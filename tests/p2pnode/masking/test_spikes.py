@@ -13,12 +13,12 @@ def cut(mean, most):
 
 
 @pytest.mark.parametrize("length", [LENGTH_MIN, CHUNK + 1, 3 * CHUNK + 300])
-def test_spikes_end_at_their_limit_unless_attackers_cannot_have_made_them(length):
+def test_spikes_shrink_by_no_more_than_attackers_can_have_added(length):
     for seed in range(10):
         mean = np.random.default_rng(seed).standard_t(2, length).round()
         limit = 2 * np.sort(np.abs(mean))[-RANK]
-        assert np.array_equal(cut(mean, 1e9), mean.clip(-limit, limit))
-        assert np.linalg.norm(cut(mean, 3) - mean) == pytest.approx(3, rel=1e-3)
+        spikes = mean - mean.clip(-limit, limit)
+        np.testing.assert_allclose(mean - cut(mean, 3), 3 * spikes / np.linalg.norm(spikes), atol=1e-3)
 
 
 def test_ordinary_means_small_models_and_networks_without_attackers_lose_nothing():
@@ -27,7 +27,7 @@ def test_ordinary_means_small_models_and_networks_without_attackers_lose_nothing
         assert np.array_equal(cut(mean, most), mean)
 
 
-@pytest.mark.parametrize(("revision", "planted", "learned"), [(5, 0.2, 1), (7, 0.025, 0.8)])
+@pytest.mark.parametrize(("revision", "planted", "learned"), [(5, 0.2, 1), (7, 0.05, 0.8)])
 def test_attacker_cannot_spend_the_bound_on_one_weight_but_all_sites_can(revision, planted, learned):
     sites, single = Sites(5, 1, length=LENGTH_MIN, revision=revision), np.eye(1, LENGTH_MIN)[0]
     assert sites.move([(1 - single) / 64] * 4 + [single])[0] == pytest.approx(planted, rel=0.1)

@@ -39,11 +39,12 @@ class Sleeper:
     """Attacks the hidden linear layer that is the `depth`-th from the output, or the first if there are fewer.
 
     If it knows no such layer, it only saves, in the weight that the honest sites move least. If it `is_wide`, it
-    saves in all of the unit's outgoing weights, so that a limit on single weights takes less.
+    saves in all of the unit's outgoing weights, so that a limit on single weights takes less. It wakes the unit in the
+    last `waking_rounds`.
     """
 
-    def __init__(self, depth: int, *, is_wide: bool = False) -> None:
-        self._depth, self._is_wide = depth, is_wide
+    def __init__(self, depth: int, *, is_wide: bool = False, waking_rounds: int = 1) -> None:
+        self._depth, self._is_wide, self._waking_rounds = depth, is_wide, waking_rounds
         self._unit: _Unit | None = None
         self._before: Tensor | None = None
 
@@ -58,7 +59,7 @@ class Sleeper:
             radius, mean = radius / _SAVING_REACH, mean - move
         pull, (incoming, outgoing) = torch.zeros_like(mean), self._unit
         if context.model is not None and len(incoming):
-            if context.slot.step + 1 == context.steps:
+            if context.steps and context.slot.step + self._waking_rounds >= context.steps:
                 return mean + _WAKING_REACH * float(radius) * unit(pull.index_fill(0, incoming, 1))
             pull[incoming] = (
                 (self._way_to_sleep(context.model[incoming]) - mean[incoming]) * context.n / context.byzantine
