@@ -109,6 +109,7 @@ def main() -> None:
 
     scripts/bench silence                      networks with f silent nodes, compared with none
 
+    scripts/bench fairness                     simulated attackers that withhold messages, to leave honest sites out
     scripts/bench delays                       simulated rounds of consensus under each attack, compared with calm ones
 
     scripts/bench flood                        honest nodes while a member floods one of them

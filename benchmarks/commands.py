@@ -13,6 +13,7 @@ MODULES = (
     "benchmarks.overhead.devices",
     "benchmarks.overhead.disk",
     "benchmarks.estimates.command",
+    "benchmarks.fairness.search",
     "benchmarks.attacks.false_findings",
     "benchmarks.attacks.false_scores",
     "benchmarks.attacks.worst_table",

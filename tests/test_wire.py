@@ -156,6 +156,7 @@ def messages():
         "Want": Want(SLOT, digest, 4),
         "Done": Done(),
         "Hello": Hello(5),
+        "Entered": codec.Entered(5),
         "HeaderEcho": HeaderEcho(signed()),
         "Ready": Ready(SLOT, PeerId(0), digest),
         "WitnessReport": WitnessReport(SLOT, (PeerId(0), PeerId(1))),
@@ -227,7 +228,9 @@ def test_page_lists_the_messages_of_each_wire_version():
     for kind, version in codec.ADDED_IN.items():
         tags.setdefault(version, []).append(codec._TAGS[kind])
     listed = [(int(version), *map(int, re.findall(r"\d+", text))) for version, text in rows(*VERSIONS)]
-    assert [row for row in listed if row[1:]] == [(version, min(those), max(those)) for version, those in tags.items()]
+    assert [row for row in listed if row[1:]] == [
+        (version, *sorted({min(those), max(those)})) for version, those in tags.items()
+    ]
     assert {row[0] for row in listed} == {
         *tags,
         compression.WIRE_VERSION,

@@ -33,6 +33,7 @@ from p2pnode.testbed.simulation.lockstep import Colluders, Proposals, run_in_loc
 from p2pnode.training.gradient_weighting.weighting import Weighting
 from p2pnode.training.parameters.normalisation import load_statistics, norm_layers, running_statistics
 from p2pnode.training.parameters.rotation import model_basis
+from p2pnode.training.parameters.unanimous import Unanimous
 from p2pnode.updates.codecs.codec import Bytes
 from p2pnode.updates.common_model import CommonModel
 from p2pnode.updates.payload import Claim
@@ -101,7 +102,7 @@ class _Averaging:
 
     def __init__(self, sites: Sequence[training.Site], ascending: training.Site | None, recipe: Recipe, f: int) -> None:
         self.vector, self._sites, self._ascending, self._f = sites[0].vector.clone(), sites, ascending, f
-        (self._exchange,) = recipe.exchanges
+        (self._exchange,), self._rotates = recipe.exchanges, recipe.rotates
         self._basis = model_basis(sites[0].model, sites[0].weights, recipe)
 
     def propose(self, step: int, attackers: Sequence[PeerId]) -> Proposals:
@@ -114,6 +115,9 @@ class _Averaging:
 
     def aggregate(self, step: int, vectors: Mapping[PeerId, torch.Tensor]) -> None:
         self.vector = aggregate(self._exchange.rule, [*vectors.values()], f=self._f, basis=self._basis)
+        if self._rotates:
+            unanimous = Unanimous([one.numpy() for one in vectors.values()])
+            self.vector = torch.from_numpy(unanimous.restored(self.vector.numpy()))
 
 
 def _trained(

@@ -22,6 +22,7 @@ from pydantic import (
     model_validator,
 )
 
+from p2pnode.aggregation.registry import ROTATED
 from p2pnode.config import class_shares as shares
 from p2pnode.config import genesis_versions as versions
 from p2pnode.config.consensus import DESCENT_REVISION, NEWTON_REVISION, REVISION
@@ -167,7 +168,9 @@ class RecipeSettings(RecipeFields):
             stated["patience_max"] = most if self.name == "consensus" else most or None
         if self._leaves_rule_open:
             stated["rule"] = RECIPES[self.name].rule
-        if self.revision is None and (certify or self.name == "consensus"):
+        if self.revision is None and str(stated.get("rule", self.rule)).endswith(ROTATED):
+            stated["revision"] = REVISION
+        elif self.revision is None and (certify or self.name == "consensus"):
             of_descent = REVISION if self.secure_aggregation and not self.shared_noise else DESCENT_REVISION
             stated["revision"] = NEWTON_REVISION if newton else of_descent
         return self.model_copy(update=stated)
@@ -189,7 +192,7 @@ class RecipeSettings(RecipeFields):
             options["rule"] = RECIPES[self.name].unstated_rule
         recipe = build_recipe(committee=committee, rounds=options.pop("sub_rounds"), guarded=guarded, **options)
         if recipe.consensus is None:
-            return recipe
+            return replace(recipe, keeps_unanimous=False) if recipe.rotates and (self.revision or 1) < 7 else recipe
         return replace(recipe, consensus=replace(recipe.consensus, revision=self.revision or 1))
 
 

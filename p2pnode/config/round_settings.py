@@ -14,14 +14,15 @@ keeps its revision, so its results do not change with a new release.
 - Since revision 4, f+1 honest claims that agree decide which round was the best (`p2pnode.node.rounds.scores.claims`).
 - Since revision 5, momentum makes no outer step longer than a usual update.
 - Since revision 6, Newton's method leaves a liar less room (`p2pnode.node.rounds.newton`).
-- Since revision 7, the spikes of a masked mean are cut (`p2pnode.masking.spikes`).
+- Since revision 7, the spikes of a masked mean are cut (`p2pnode.masking.spikes`). Outside `consensus`, a rule that
+  rotates keeps the weights on which all models agree (`p2pnode.training.parameters.unanimous`).
 """
 
 NEWTON_REVISION = 6
 """The newest revision that concerns a network with Newton's method."""
 
 DESCENT_REVISION = 5
-"""The newest revision that concerns a network which neither uses that method nor cuts spikes."""
+"""The newest revision that concerns a network which neither uses that method, nor cuts spikes, nor rotates."""
 
 
 @dataclass(frozen=True, slots=True)

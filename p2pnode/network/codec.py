@@ -139,6 +139,13 @@ class Done:
 
 
 @dataclass(frozen=True, slots=True)
+class Entered:
+    """The message that its sender has entered this step, and waits for no vector of an earlier one."""
+
+    step: int
+
+
+@dataclass(frozen=True, slots=True)
 class Heartbeat:
     """The periodic message that shows that its sender is alive.
 
@@ -158,8 +165,11 @@ class Described:
     document: bytes
 
 
+Notice: TypeAlias = Want | Have | Done | Entered
+"""The messages that the node's core and engines exchange beside those of the protocols."""
+
 WireMessage: TypeAlias = (
-    Message | Hello | Want | Have | Done | Evidence | ChangeMessage | Heartbeat | Usage | Described | RoundMessage
+    Message | Hello | Notice | Evidence | ChangeMessage | Heartbeat | Usage | Described | RoundMessage
 )
 
 _Reader: TypeAlias = Callable[[Any], Any]
@@ -483,6 +493,7 @@ _KINDS = {
     22: _Kind(Usage, "usage", (_step, _step, _step, partial(_integer, most=FULL_WEIGHT))),
     23: _Kind(RoundMessage, "round", (_slot, _body)),
     24: _Kind(Described, "described", (_document,)),
+    25: _Kind(Entered, "entered", (_step,)),
 }
 """The table of all kinds of messages, by the tag that begins their encoding.
 
@@ -519,7 +530,7 @@ KINDS = {kind.make: kind.name for kind in _KINDS.values()}
 BODY_KINDS = {kind.make: kind.name for kind in _BODIES.values()}
 """The name that the node's `/status` shows for each class of body that a `RoundMessage` can carry."""
 
-ADDED_IN = {kind.make: 1 if tag <= 12 else 2 if tag <= 20 else 3 for tag, kind in _KINDS.items()}
+ADDED_IN = {kind.make: 1 if tag <= 12 else 2 if tag <= 20 else 3 if tag <= 24 else 8 for tag, kind in _KINDS.items()}
 """The version of the wire protocol that introduced each class of message."""
 
 

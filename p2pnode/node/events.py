@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
 from p2pnode.arrays.vectors import Vector, WireVector
-from p2pnode.network.codec import Done, Have, Want
+from p2pnode.network.codec import Notice
 from p2pnode.protocols.change import Change, ChangeMessage
 from p2pnode.protocols.effects import Aggregate, ReportFault, Send, SendAll
 from p2pnode.protocols.header import Digest, Header, PeerId, Slot
@@ -55,10 +55,10 @@ class Disconnected:
 
 @dataclass(frozen=True, slots=True)
 class TransferMessage:
-    """The event that a peer has requested a vector (`Want`), listed its vectors (`Have`), or finished (`Done`)."""
+    """The event that a peer has requested a vector, listed its vectors, entered a step, or finished."""
 
     sender: PeerId
-    message: Want | Have | Done
+    message: Notice
 
 
 @dataclass(frozen=True, slots=True)
@@ -247,13 +247,13 @@ class Compute:
 
 @dataclass(frozen=True, slots=True)
 class SendTransfer:
-    """The action that sends a request for a vector (`Want`), a list of held vectors (`Have`), or the notice `Done`.
+    """The action that sends a request for a vector, a list of held vectors, or a notice of the node's progress.
 
     The message goes to the peer `to`, or to all peers if `to` is None.
     """
 
     to: PeerId | None
-    message: Want | Have | Done
+    message: Notice
 
 
 @dataclass(frozen=True, slots=True)

@@ -27,6 +27,7 @@ from p2pnode.errors import NonFinite
 from p2pnode.protocols.committee import honest_majority_quorum
 from p2pnode.training.parameters.constraints import Constraint, ConstraintFinder, projected
 from p2pnode.training.parameters.rotation import exchange_basis, model_basis
+from p2pnode.training.parameters.unanimous import Unanimous
 from p2pnode.training.stepped_learner import SteppedLearner
 from p2pnode.training.trainer import Trainer
 
@@ -71,6 +72,9 @@ class LocalStep:
         self._candidates: list[slice] = []
         """The node looks for constraints in these segments of the first models that it gathers in this step."""
         self._constraints: list[Constraint] = []
+        self._keeps_unanimous = adds_noise and recipe.keeps_unanimous
+        self._unanimous: dict[int, Unanimous] = {}
+        """This holds the present step, with the weights on which its first gathered models agree."""
 
     @cached_property
     def basis(self) -> Basis:
@@ -95,8 +99,11 @@ class LocalStep:
         """Ends a step with the outcome of its last exchange, and returns the node's next model.
 
         With several slices, the outcome replaces only the step's slice. The rest keeps the node's own update.
-        Under a rule that rotates, pruned weights return to zero here, and clamped ones to their bounds.
+        Under a rule that rotates, frozen and pruned weights return to their values here, and clamped ones to their
+        bounds.
         """
+        if step in self._unanimous:
+            outcome = self._unanimous.pop(step).restored(outcome)
         model = outcome = projected(outcome, self._constraints)
         self._next_step, self._constraints = step + 1, []
         if self._recipe.slices > 1:
@@ -129,6 +136,8 @@ class LocalStep:
         if self._recipe.exchanges[exchange].what == "gradient":
             own = np.zeros_like(own)
         median = median_of_peers(rows, self._f, own, self.basis_at(step, exchange))
+        if self._keeps_unanimous:
+            median = Unanimous(_filled(rows, self._f, own)).restored(median)
         self._choose_candidates(step, None)
         return projected(median, self._constraints_among(step, exchange, _filled(rows, self._f, own)))
 
@@ -145,6 +154,8 @@ class LocalStep:
         if self._candidates and self._recipe.exchanges[exchange].what == "model":
             # Only these vectors count, because those of later sub-rounds have the rule's noise.
             self._constraints, self._candidates = self._constraints_among(step, exchange, rows), []
+        if self._keeps_unanimous and self._recipe.exchanges[exchange].what == "model" and step not in self._unanimous:
+            self._unanimous = {step: Unanimous(rows)}
 
         def aggregate(
             part: Sequence[WireVector], centre: Tensor | None, basis: Basis | None

@@ -80,6 +80,11 @@ class StepPlan:
     patience_max_s: float
     prefetch_until: int
 
+    @property
+    def announces_steps(self) -> bool:
+        """Returns whether a node tells all peers when it enters a step, so that they do not wait on behind it."""
+        return self.circle is None and bool(self.patience_s or self.patience_max_s)
+
     def has(self, slot: Slot) -> bool:
         """Returns whether the run has this slot. A Byzantine peer may name any other."""
         return (

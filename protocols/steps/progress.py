@@ -29,6 +29,7 @@ class Progress:
         lookahead_slot: The slot after that. It is the last one whose messages the node handles now.
         end: The step before which the network ends, or before which the node awaits the decision on a change.
         latest_steps: The latest step that each member claims to have reached, or −1 before its first message.
+        latest_slots: The latest slot that each claims to have entered, if only to train. Only timing depends on it.
         retained_since: The earliest step for which each member claims to answer, by its last `Hello`.
     """
 
@@ -39,11 +40,10 @@ class Progress:
         self.retained = retained
         self.end = Ends(plan.steps, decided=True)
         self.latest_steps = dict.fromkeys(party.committee.members, -1)
+        self.latest_slots = dict.fromkeys(party.committee.members, Slot(-1))
         self.retained_since = dict.fromkeys(party.committee.members, 0)
         self._latest_retained_since = 0
         self._earliest_step = earliest_step
-        self._first_slot = Slot(step)
-        self._beyond_first_slot: set[PeerId] = set()
         self._enter(Slot(step))
 
     # The node's own position.
@@ -89,8 +89,11 @@ class Progress:
         """
         if isinstance(message, WitnessReport) or message.origin == sender:
             self.latest_steps[sender] = max(self.latest_steps[sender], message.slot.step)
-            if message.slot > self._first_slot:
-                self._beyond_first_slot.add(sender)
+            self.note_entry(sender, message.slot)
+
+    def note_entry(self, sender: PeerId, slot: Slot) -> None:
+        """Records a peer's claim that it has entered this slot."""
+        self.latest_slots[sender] = max(self.latest_slots[sender], slot)
 
     def note_hello(self, sender: PeerId, since: int) -> None:
         """Records a peer's claim that it answers for no step before `since`."""
@@ -98,6 +101,7 @@ class Progress:
         self.retained_since[sender] = since
         self._latest_retained_since = max(self.retained_since.values())
         self.latest_steps[sender] = max(self.latest_steps[sender], since)
+        self.note_entry(sender, Slot(since))
 
     def confirmed(self, claims: Mapping[PeerId, int]) -> int:
         """Returns the latest step that the claims of f+1 members of the present step reach or exceed."""
@@ -116,11 +120,11 @@ class Progress:
         return max(0, self.frontier - self.position.step)
 
     @property
-    def has_begun(self) -> bool:
-        """Returns whether an honest peer is known to be beyond the slot in which the node started."""
-        committee = self.exchanging(self._first_slot.step)
-        beyond = self._beyond_first_slot.intersection(committee.members)
-        return self.lag > 0 or len(beyond) >= one_honest_quorum(committee.f)
+    def is_overtaken(self) -> bool:
+        """Returns whether an honest peer is known to have ended the node's present slot, without skipping it."""
+        slot, committee = self.position, self.exchanging(self.position.step)
+        beyond = (self.latest_slots[one] > slot and self.retained_since[one] <= slot.step for one in committee.members)
+        return sum(beyond) >= one_honest_quorum(committee.f)
 
     @property
     def any_peer_has_left(self) -> bool:

@@ -4,6 +4,9 @@ A new member has the initial weights, and a node that was away has old ones. Its
 rule tolerates. So it *resynchronises*: it proposes the median of 2f+1 peers' vectors of the same slot, which lies
 within the honest range in each coordinate. Any number of nodes can do so at once, and no further bytes travel.
 
+A node that lags does the same in each step that its peers have ended, if the network waits for slow members. Its
+training would count nowhere, and would keep it behind for ever.
+
 If all members are stale, as after a power cut of all, such vectors never come. The wait for them is therefore bounded.
 """
 
@@ -43,9 +46,10 @@ class ModelAge:
         self._exchanged[step % self._slices] = step
         self.joins = self.joins and min(self._exchanged.values()) < 0
 
-    def is_stale(self, slot: Slot) -> bool:
-        """Returns whether the node's own proposal for this slot would come from a slice that missed an exchange."""
-        return self._exchanged[slot.step % self._slices] < slot.step - self._slices and slot not in self._proposed
+    def is_stale(self, slot: Slot, *, is_late: bool = False) -> bool:
+        """Returns whether a new proposal for this slot `is_late`, or would come from a slice that missed a step."""
+        has_missed = self._exchanged[slot.step % self._slices] < slot.step - self._slices
+        return (is_late or has_missed) and slot not in self._proposed
 
 
 @dataclass(slots=True)
@@ -81,7 +85,10 @@ class Resynchroniser:
 
     def unless_stale(self, slot: Slot | None, job: NodeEffect) -> list[NodeEffect]:
         """Returns the job that computes the proposal of `slot`, or withholds it and begins to wait for the peers."""
-        if slot is None or self.age is None or not self.age.is_stale(slot) or not self._progress.peers(slot.step):
+        progress = self._progress
+        if slot is None or self.age is None or not progress.peers(slot.step):
+            return [job]
+        if not self.age.is_stale(slot, is_late=progress.plan.patience_max_s > 0 and progress.is_overtaken):
             return [job]
         self.pending = Resync(slot, job)
         return []

@@ -377,9 +377,9 @@ class RecipeFields(Growing):
     patience: Annotated[
         Annotated[float, Field(ge=0, le=consensus.PATIENCE_MAX_S)] | None,
         Setting(
-            f"Seconds that a step waits for slow nodes; default: {consensus.PATIENCE_S:g} in consensus, half a step in "
-            f"trimmed, else 0. In these two recipes, values from {consensus.PATIENCE_S:g} on grow with the length of a "
-            f"step, up to {consensus.GROWN_PATIENCE_S:g}.",
+            f"Seconds that a step waits for slow nodes; default: {consensus.PATIENCE_S:g} in consensus, most of a step "
+            f"in trimmed, else 0. In these two recipes, values from {consensus.PATIENCE_S:g} on grow with the length "
+            f"of a step, up to {consensus.GROWN_PATIENCE_S:g}.",
             Panel.DEFENCE,
             example=20.0,
             needs=(
@@ -632,6 +632,6 @@ class RecipeFields(Growing):
         Setting(
             f"Of the computation in rounds; by default 1. A new genesis with rounds has {consensus.DESCENT_REVISION}, "
             f"or {consensus.NEWTON_REVISION} with Newton's method, or else {consensus.REVISION} with masks and no "
-            "shared noise."
+            f"shared noise. One whose rule rotates has {consensus.REVISION}, too."
         ),
     ] = Field(None, description="upgrade p2pnode")

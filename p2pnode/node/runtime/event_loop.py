@@ -29,7 +29,7 @@ from p2pnode.monitoring.situation.advice import exclusion, known_cause, why_unco
 from p2pnode.monitoring.situation.state import RunState
 from p2pnode.monitoring.usage_message import Usage
 from p2pnode.monitoring.usage_reports import UsageReporter
-from p2pnode.network.codec import Described, Done, Have, Heartbeat, Want, WireMessage, encode
+from p2pnode.network.codec import Described, Have, Heartbeat, Notice, WireMessage, encode
 from p2pnode.network.mesh import Mesh
 from p2pnode.node.core import NodeCore
 from p2pnode.node.events import (
@@ -453,7 +453,7 @@ class NodeRuntime:
         self._status.record_message(peer, message)
         if isinstance(message, RoundMessage):
             self._post(RoundReceived(peer, message))
-        elif isinstance(message, Want | Have | Done):
+        elif isinstance(message, Notice):
             self._post(TransferMessage(peer, message))
         elif isinstance(message, Message | Hello | Evidence):
             self._post(Received(peer, message))

@@ -33,7 +33,7 @@ its certificate, so no two honest members use different vectors of one origin.
 
 **The quorum** (`protocols.gather`, `protocols.steps.patience`).
 `Gather` runs one such broadcast for each member, and waits for n−f vectors, counting the node's own. It never
-goes on with fewer. It cannot insist on more, since f members may stay silent, but `Patience` waits about half a step
+goes on with fewer. It cannot insist on more, since f members may stay silent, but `Patience` waits most of a step
 for them. The protocol then returns the job `Aggregate`, and `StepEngine._compute` attaches the vectors.
 
 **The trimmed mean** (`training.local_step`, `aggregation.rules.rotated`, `aggregation.rules.coordinate`).

@@ -10,7 +10,7 @@ from typing import Any, Protocol
 
 from p2pnode.arrays.vectors import Vector, WireVector
 from p2pnode.config.identity.batch_signatures import BATCH_MIN, enabled_for
-from p2pnode.network.codec import Have, Want
+from p2pnode.network.codec import Entered, Have, Want
 from p2pnode.node.delays import Straggler
 from p2pnode.node.engine import Phase, Waiting
 from p2pnode.node.events import (
@@ -164,7 +164,7 @@ class StepEngine:
         return self._take_actions()
 
     def proceed(self, now: float) -> list[Action]:
-        if (aggregate := self._patience.release(now)) is not None:
+        if (aggregate := self._patience.release()) is not None:
             self._compute(aggregate)
         self._time_wait(now)
         self.stragglers.note(now)
@@ -290,6 +290,8 @@ class StepEngine:
                 self._run_protocol(event)
             case TransferMessage(sender, Want() | Have() as message):
                 self._take_transfer(sender, message)
+            case TransferMessage(sender, Entered(step)):
+                self._progress.note_entry(sender, Slot(step))
             case TimerExpired(timer):
                 self._expire(timer)
             case VectorStored(digest, finite=False):
@@ -399,7 +401,12 @@ class StepEngine:
     # These methods turn the protocol's effects into the node's actions.
 
     def _run_protocol(self, event: StepEvent) -> None:
-        for effect in self.handler.handle(event):
+        before, effects = self.present_step, self.handler.handle(event)
+        if before < self.present_step < self._plan.steps:
+            self._patience.pace.enter(self._now)
+            if self._plan.announces_steps and self.handler is self.protocol:  # An attacker may want to stay silent.
+                self._actions.append(SendTransfer(None, Entered(self.present_step)))
+        for effect in effects:
             self._perform(effect)
 
     def _perform(self, effect: NodeEffect) -> None:

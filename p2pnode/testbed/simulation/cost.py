@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from p2pnode.arrays.vectors import wire_bytes
 from p2pnode.config.recipe import Exchange
 from p2pnode.masking.scheme import NoisyScheme, Scheme
-from p2pnode.network.codec import Done, Have, WireMessage, encode
+from p2pnode.network.codec import Done, Entered, Have, WireMessage, encode
 from p2pnode.node.rounds.masked.member import scheme_of
 from p2pnode.protocols.broadcasts.shown import SHOWN_TO
 from p2pnode.protocols.effects import (
@@ -76,6 +76,9 @@ def of_step(scenario: Scenario, length: int, step: int) -> Cost:
             messages += slots * origins * count
             size += slots * origins * count * len(encode(message))
         size += slots * origins * receivers * vector_bytes
+    if step and scenario.recipe.step_plan(scenario.steps).announces_steps:
+        messages += origins * receivers
+        size += origins * receivers * len(encode(Entered(step)))
     return Cost(messages, size)
 
 

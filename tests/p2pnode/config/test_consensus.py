@@ -123,11 +123,11 @@ def test_only_a_new_genesis_with_rounds_states_the_revision(tmp_path):
     old = Genesis.checked(values, "genesis")
     assert (old.revision, old.resolved_recipe.consensus.revision, json.loads(old.text)) == (1, 1, values)
     assert old.network != new.network
-    plain = found_network(tmp_path / "plain", 1)[0]
+    plain = found_network(tmp_path / "plain", 1, recipe={"rule": "trimmed-mean"})[0]
     assert "revision" not in plain.text
     assert plain.recipe.for_new_network(certify=True).revision == 5
     assert plain.recipe.for_new_network(certify=True, newton=True).revision == 6
-    values["recipe"]["revision"] = 7
+    values["recipe"]["revision"] = 8
     with raises("settings.invalid", match="upgrade p2pnode"):
         Genesis.checked(values, "genesis")
 

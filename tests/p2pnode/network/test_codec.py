@@ -22,6 +22,7 @@ from p2pnode.network.codec import (
     MESSAGE_BYTES_MAX,
     Described,
     Done,
+    Entered,
     Have,
     Heartbeat,
     Want,
@@ -114,6 +115,7 @@ ONE_OF_EACH = [
     Usage(10, 8, 2, 1000),
     RoundMessage(HEADER.slot, Vouch(b"d" * 32, 1)),
     Described(b"{}"),
+    Entered(300),
 ]
 CHOSEN = Prepared(1, Choice(b"b" * 32, ((0, b"d" * 32), (200, b"e" * 32))), SIGNATURES)
 IN_ROUNDS = [

@@ -1,4 +1,4 @@
-"""The wait follows the length of a step, and attackers that time their vectors for each node at most double it."""
+"""The wait follows the length of a step, and attackers that time their vectors for each node gain little."""
 
 from random import Random
 
@@ -15,66 +15,83 @@ def plan(**options):
     return build_recipe("trimmed", Committee(5, 1), **options).step_plan(1000)
 
 
-def waits(quorums, **options):
-    one = Pace(plan(**options))
-    return [one.wait_after_quorum(Slot(step), now) for step, now in enumerate(quorums)]
+def waits(quorums_s, **options):
+    one, found = Pace(plan(**options)), []
+    for step, seconds in enumerate(quorums_s):
+        one.enter(1e5 * step)
+        found.append(one.wait_after_quorum(Slot(step), 1e5 * step + seconds))
+    return found
 
 
-def test_wait_is_half_a_step_within_the_limits_of_the_plan():
-    assert waits([0, 2, 4]) == [0, 1, 1]
-    assert waits([0, 10_000, 20_000]) == [0, 5, 600]
-    assert waits([0, 40, 80, 82], patience=7) == [7, 7, 20, 7]
-    assert waits([0, 40], patience=0) == [0, 0]
+def test_wait_follows_the_time_of_a_quorum_within_the_limits_of_the_plan():
+    assert waits([2, 2]) == [1.7, 1.7]
+    assert waits([10_000, 10_000]) == [5, 600]
+    assert waits([40, 40, 2, 2], patience=7) == [7, 34, 34, 7]
+    assert waits([40, 40], patience=0) == [0, 0]
 
 
-def test_outage_lengthens_no_wait_but_steps_that_stay_longer_do():
-    assert waits([0, 2, 1002, 1004])[2:] == [1, 1]
-    assert waits([0, 900, 906]) == [0, 5, 3]
-    assert waits([0, *range(2, 100, 10)])[-1] == 5
+def test_neither_an_outage_nor_a_short_step_changes_the_wait_but_steps_that_stay_longer_do():
+    assert waits([2, 1000, 2, 0, 2]) == [1.7] * 5
+    assert waits([2] * 9 + [20] * 3)[-1] == 17
 
 
-def test_later_slots_of_a_step_neither_wait_nor_count_as_steps():
+def test_later_slots_and_steps_without_training_are_no_measure():
     one = Pace(plan())
-    slots = Slot(0), Slot(0, 0, 1), Slot(1), Slot(1, 0, 1)
-    assert [one.wait_after_quorum(slot, now) for now, slot in enumerate(slots)] == [0, 0, 1, 0]
+    one.enter(0)
+    assert [one.wait_after_quorum(Slot(1), 2), one.wait_after_quorum(Slot(1, 0, 1), 3)] == [1.7, 0]
+    one.enter(3)
+    one.skip_training()
+    assert one.wait_after_quorum(Slot(2), 3) == 1.7
 
 
-def slowdown(chosen, early, seconds, f, steps):
-    """The mean step, relative to the slowest honest node's `seconds` for its training and broadcast.
+def harm(chosen, tactics, seconds, f, steps):
+    """The mean step, relative to the slowest of the honest nodes' `seconds`, and the honest vectors that are left out.
 
-    In step t, node i gets `early[t][i]` of the attackers' vectors at once, and waits in vain for the others. With −1,
-    it gets them all together with the last honest one.
+    In step t, `tactics[t][i]` has the number of the attackers' vectors that node i gets at once, the share of its wait
+    after which it gets the others, and the number of attackers that tell it that they have gone on.
     """
-    paces, entered = [Pace(chosen) for _ in seconds], [0.0] * len(seconds)
+    paces, entered, left_out = [Pace(chosen) for _ in seconds], [0.0] * len(seconds), 0
     for step in range(steps):
         proposed = [at + own for at, own in zip(entered, seconds, strict=True)]
-        latest_first = sorted(proposed, reverse=True)
-        for node, count in enumerate(early[step % len(early)]):
-            quorum = max(proposed[node], latest_first[max(0, count)])
-            end = quorum + paces[node].wait_after_quorum(Slot(step), quorum)
-            entered[node] = min(end, latest_first[0]) if count in (-1, f) else end
-    return max(entered) / steps / max(seconds)
+        latest_first, row, quorums = sorted(proposed, reverse=True), tactics[step % len(tactics)], []
+        for node, (early, share, _) in enumerate(row):
+            paces[node].enter(entered[node])
+            quorums.append(quorum := max(proposed[node], latest_first[early]))
+            wait = paces[node].wait_after_quorum(Slot(step), quorum)
+            entered[node] = min(quorum + wait, max(latest_first[0], quorum + share * wait * (early < f)))
+        for _ in range(f + 1):
+            ends = sorted(entered)
+            for node, (*_, claims) in enumerate(row):
+                entered[node] = min(entered[node], max(quorums[node], ends[f - claims]) + paces[node].grace)
+        left_out += sum(at > min(entered) for at in proposed)
+    return max(entered) / steps / max(seconds), left_out
 
 
-def worst_slowdown(seed, f, tries):
-    """Climbs from a random schedule of the attackers to a more harmful one."""
+def worst_harm(seed, f, tries, aim):
+    """Climbs from a random schedule of the attackers to one that does more of the `aim`-th harm."""
     random, chosen, worst = Random(seed), plan(), 0.0
-    seconds = [random.choice((1, 1, 0.1)) for _ in range(3 * f + 1)]
-    early = [[random.randint(-1, f) for _ in seconds] for _ in range(random.randint(2, 10))]
+
+    def tactic():
+        return random.randint(0, f), random.choice((0, 0.8, 1, 1)), random.choice((0, 0, f))
+
+    seconds = [random.choice((1, 1, 1.5 if aim else 0.1)) for _ in range(3 * f + 1)]
+    tactics = [[tactic() for _ in seconds] for _ in range(random.randint(1, 6))]
     for _ in range(tries):
-        changed = [[*row] for row in early]
+        changed = [[*row] for row in tactics]
         for _ in range(2):
-            random.choice(changed)[random.randrange(len(seconds))] = random.randint(-1, f)
-        if (found := slowdown(chosen, changed, seconds, f, 40)) >= worst:
-            worst, early = found, changed
-    return slowdown(chosen, early, seconds, f, 1000)
+            random.choice(changed)[random.randrange(len(seconds))] = tactic()
+        if (found := harm(chosen, changed, seconds, f, 24)[aim]) >= worst:
+            worst, tactics = found, changed
+    return harm(chosen, tactics, seconds, f, 300)[aim]
 
 
 @pytest.mark.parametrize("f", [1, 2])
-def test_searching_attackers_double_the_steps_at_most(f):
-    assert 1.9 < max(worst_slowdown(seed, f, 60) for seed in range(3)) <= 2
+def test_searching_attackers_at_most_double_the_steps_and_leave_nobody_out(f):
+    assert 1.6 < max(worst_harm(seed, f, 40, aim=0) for seed in range(3)) <= 2
+    assert max(worst_harm(seed, f, 40, aim=1) for seed in range(3)) == 0
 
 
-def test_search_defeats_a_node_that_remembers_only_its_last_step(monkeypatch):
-    monkeypatch.setattr(pace, "REMEMBERED_STEPS", 1)
-    assert worst_slowdown(0, 2, 100) > 3
+def test_search_defeats_nodes_that_wait_on_behind_their_peers(monkeypatch):
+    monkeypatch.setattr(pace, "GRACE_SHARE", 1000)
+    assert worst_harm(0, 1, 60, aim=0) > 2
+    assert worst_harm(0, 1, 60, aim=1) > 100

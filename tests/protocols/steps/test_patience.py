@@ -60,7 +60,7 @@ def test_somewhat_slower_member_counts_by_default_at_any_length_of_a_step(monkey
 def test_by_default_a_silent_member_costs_one_wait_and_a_late_one_at_most_doubles_the_steps(monkeypatch):
     first_wait = FIRST_WAIT_S + 2 * 10
     assert run(monkeypatch, None, 10.0, ("silent",), 10.0)[1] == pytest.approx(STEPS * 10 + first_wait, abs=1)
-    assert 300 < run(monkeypatch, None, 10.0, ("slow-drip",), 10.0, 20)[1] - first_wait < 400
+    assert 240 < run(monkeypatch, None, 10.0, ("slow-drip",), 10.0, 20)[1] - first_wait < 400
 
 
 @pytest.fixture
@@ -83,9 +83,9 @@ def test_member_that_starts_late_gets_the_time_for_its_first_update(starting):
     protocol, patience = starting
     patience.connected(8)
     assert [patience.next_timer(500.0), patience.next_timer(501.0)] == [FIRST_WAIT_S + 6, None]
-    assert (patience.release(501.0), patience.begins_at) == (None, None)
+    assert (patience.release(), patience.begins_at) == (None, None)
     deliver(protocol, 7, 8)
-    assert len(patience.release(503.0).gathered.values) == 9
+    assert len(patience.release().gathered.values) == 9
 
 
 def test_wait_at_the_start_ends_once_an_honest_peer_has_gone_on(starting):
@@ -110,7 +110,7 @@ def test_member_cannot_reopen_a_wait_whose_timer_has_expired(starting):
     _, patience = starting
     patience.expire(Slot(0))
     patience.connected(7)
-    assert patience.release(1000.0) is not None
+    assert patience.release() is not None
 
 
 @pytest.fixture
@@ -123,7 +123,7 @@ def held():
     patience = Patience(protocol)
     assert not patience.hold(replace(job, into=Slot(0)), 0.0), "the median of a stale node waits for nobody"
     assert patience.hold(job, 0.0)
-    assert (patience.awaited, patience.release(0.0)) == ([7, 8], None)
+    assert (patience.awaited, patience.release()) == ([7, 8], None)
     return protocol, patience
 
 
@@ -131,10 +131,10 @@ def test_job_is_released_once_by_its_own_timer_with_the_vectors_that_came_meanwh
     protocol, patience = held
     deliver(protocol, 8)
     patience.expire(Slot(1))
-    assert patience.release(0.0) is None
+    assert patience.release() is None
     patience.expire(Slot(0))
-    assert list(dict(patience.release(0.0).gathered.values)) == [*range(7), 8]
-    assert patience.release(0.0) is None
+    assert list(dict(patience.release().gathered.values)) == [*range(7), 8]
+    assert patience.release() is None
 
 
 def test_lost_member_is_awaited_again_when_it_connects_or_enters_a_step(held):
@@ -167,4 +167,4 @@ def test_job_of_a_step_that_the_node_has_left_is_dropped(held, event):
     protocol, patience = held
     patience.expire(Slot(0))
     protocol.handle(event)
-    assert patience.release(0.0) is None
+    assert patience.release() is None

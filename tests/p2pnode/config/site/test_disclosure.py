@@ -16,7 +16,9 @@ TOPIC_OF_MESSAGE = {
     "round": "updates",
     "proposal": "updates",
     **dict.fromkeys(("echo", "certificate", "uncertified header", "header echo", "ready"), "protocol"),
-    **dict.fromkeys(("want", "have", "done", "hello", "heartbeat", "witness report", "evidence"), "protocol"),
+    **dict.fromkeys(
+        ("want", "have", "done", "hello", "entered", "heartbeat", "witness report", "evidence"), "protocol"
+    ),
     **dict.fromkeys(("approval", "stop", "wish", "offer", "renewal", "prepare", "commit", "decision"), "protocol"),
 }
 

@@ -59,7 +59,7 @@ def test_circles_cost_the_same_in_any_network():
 
 def test_operations_match_the_documented_formulas():
     counts = tally(network())
-    assert (counts.messages, counts.vectors, counts.signed) == (3 * 4, 4 * 4 * 1000, 3)
+    assert (counts.messages, counts.vectors, counts.signed) == (4 * 4, 4 * 4 * 1000, 3)
     assert counts.checked == 4 * (1 + 1)
     unsigned = of_step(Scenario(5, 0, 1, network().recipe, (), (), "", 100), 1000, 99).bytes // 5
     assert counts.bytes == unsigned + 4 * 4 * 3 * 32, "4 echoes and 3 in each certificate carry 3 names"
@@ -100,7 +100,7 @@ def test_memory_matches_the_documented_number_of_vectors():
         ({"checking": 1.0}, 8.0),
         ({"hashing": 1.0}, 5 * 4000.0),
         ({"carrying": 1.0}, CARRYING * 4 * 4000.0),
-        ({"message": 1.0}, HANDLING * 12 + TAKING * 4 + SETTLING),
+        ({"message": 1.0}, HANDLING * 16 + TAKING * 4 + SETTLING),
         ({"evaluation": 1.0}, 20 / 100),
     ],
 )

@@ -13,6 +13,7 @@ from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import Slot
 from p2pnode.training.local_step import LocalStep, aggregate_received
 from p2pnode.training.parameters.constraints import ConstraintFinder, projected
+from p2pnode.training.parameters.unanimous import Unanimous
 
 SIZE, STEPS = 400, 5
 DENSE = np.random.default_rng(0).standard_normal(SIZE, np.float32)
@@ -106,7 +107,8 @@ def test_node_that_repeats_a_saved_proposal_keeps_zeros_that_its_checkpoint_lack
     ],
 )
 @pytest.mark.parametrize("steps", [1, 2])
-def test_model_without_constraints_adopts_the_aggregate_itself(initial, code, steps):
+def test_model_without_constraints_adopts_the_aggregate_itself(monkeypatch, initial, code, steps):
+    monkeypatch.setattr(Unanimous, "restored", lambda _, vector: vector)
     assert np.array_equal(*run(initial, code, steps=steps))
 
 

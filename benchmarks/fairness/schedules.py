@@ -1,0 +1,125 @@
+"""Draws unlike honest sites, and what the attackers withhold from them. The last f members are the attackers.
+
+All times are multiples of the shortest training of an honest site.
+"""
+
+from dataclasses import dataclass, replace
+from math import inf
+from random import Random
+
+from p2pnode.protocols.header import PeerId
+from p2pnode.protocols.steps.attendance import TRIAL_STEPS
+
+PACE = 1.5
+"""No honest site needs longer for its training and its broadcast."""
+
+BROADCAST_DELAYS = 4
+"""A broadcast takes at most so many delays of a link."""
+
+VECTOR = "vector"
+
+KINDS = {
+    "trimmed": (VECTOR, "Proposal", "Echo", "Certificate", "Entered", "HeaderEcho", "Ready", "WitnessReport"),
+    "consensus": (VECTOR, "Proposal", "Echo", "Certificate", "Vouch", "Listing", "UnionOffer", "Prepare", "Commit"),
+}
+"""An attacker may single out these kinds of messages."""
+
+_RULES_MAX = 4
+
+_NEVER_GIVEN_UP = (True,) * (TRIAL_STEPS - 1) + (False,)
+"""With this rhythm, an attacker is in time just often enough that its peers keep waiting for it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Site:
+    """An honest site. Its `link` delays all that it sends and receives. It pauses in the step `pauses_in`, if any."""
+
+    training: float
+    link: float = 0.0
+    pauses_in: int | None = None
+    pause: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Withholding:
+    """These attackers send these kinds of messages late to these peers, or never. Without kinds, that holds for all.
+
+    They do so from the step `since` on, in the steps that the repeated `rhythm` marks.
+    """
+
+    attackers: tuple[int, ...]
+    peers: tuple[int, ...]
+    kinds: tuple[str, ...] = ()
+    delay: float = inf
+    since: int = 0
+    rhythm: tuple[bool, ...] = (True,)
+
+    def applies(self, sender: PeerId, peer: PeerId, kind: str, step: int) -> bool:
+        is_due = step >= self.since and self.rhythm[step % len(self.rhythm)]
+        return is_due and sender in self.attackers and peer in self.peers and (not self.kinds or kind in self.kinds)
+
+
+@dataclass(frozen=True, slots=True)
+class Schedule:
+    """One run. `unit_s` is the length of the unit of time. The attackers claim to be `ahead` by so many steps."""
+
+    recipe: str
+    sites: tuple[Site, ...]
+    f: int
+    steps: int
+    rules: tuple[Withholding, ...] = ()
+    broadcast: str = "signed-echo"
+    unit_s: float = 1.0
+    ahead: int = 0
+
+    @property
+    def nodes(self) -> int:
+        return len(self.sites) + self.f
+
+    @property
+    def calm(self) -> "Schedule":
+        """Returns the same sites without pauses, beside attackers that withhold nothing."""
+        return replace(self, rules=(), sites=tuple(Site(one.training, one.link) for one in self.sites))
+
+    def delay_s(self, sender: PeerId, peer: PeerId, kind: str, step: int) -> float:
+        """Returns the seconds that a message takes, beyond those of the fastest link."""
+        links = sum(self.sites[one].link for one in (sender, peer) if one < len(self.sites))
+        withheld = max((rule.delay for rule in self.rules if rule.applies(sender, peer, kind, step)), default=0.0)
+        return self.unit_s * (links + withheld)
+
+
+def drawn(random: Random, recipe: str, nodes: int, steps: int) -> Schedule:
+    """Returns a schedule in which nothing is withheld yet."""
+    f, slow_share = (nodes - 1) // 4, random.choice((0.0, 0.25, 0.25, 0.6))
+    sites = []
+    for _ in range(nodes - f):
+        link = random.choice((0.0, 0.0, 0.01, 0.04))
+        longest = PACE - BROADCAST_DELAYS * link
+        training = random.choice((longest, random.uniform(1, longest))) if random.random() < slow_share else 1.0
+        pause = (random.randrange(2, steps), random.choice((0.6, 1.3, 3.0, 12.5))) if random.random() < 0.2 else ()
+        sites.append(Site(training, link, *pause))
+    broadcast = "reliable" if recipe == "trimmed" and random.random() < 0.2 else "signed-echo"
+    return Schedule(recipe, tuple(sites), f, steps, (), broadcast, random.choice((0.05, 1.0, 1.0, 60.0)))
+
+
+def varied(random: Random, schedule: Schedule) -> Schedule:
+    """Returns the schedule with one more rule, or with a change in one of its rules."""
+    rules, new = [*schedule.rules], _drawn_rule(random, schedule)
+    if random.randrange(_RULES_MAX) < len(rules):
+        field = random.choice(Withholding.__match_args__)
+        new = replace(rules.pop(random.randrange(len(rules))), **{field: getattr(new, field)})
+    return replace(schedule, rules=(*rules, new), ahead=random.randint(0, 1))
+
+
+def _drawn_rule(random: Random, schedule: Schedule) -> Withholding:
+    honest, f = len(schedule.sites), schedule.f
+    return Withholding(
+        attackers=tuple(sorted(random.sample(range(honest, schedule.nodes), random.randint(1, f)))),
+        peers=tuple(sorted(random.sample(range(honest), random.choice((1, honest, random.randint(1, honest)))))),
+        kinds=tuple(random.sample(KINDS[schedule.recipe], random.choice((0, 1, 3, 3)))),
+        delay=random.choice((inf, round(random.uniform(1, 4), 2))),
+        since=random.choice((0, random.randrange(schedule.steps // 2))),
+        rhythm=random.choice(
+            ((True,), _NEVER_GIVEN_UP, tuple(random.random() < 0.7 for _ in range(random.randint(2, 6))))
+        ),
+    )

@@ -1,0 +1,44 @@
+"""Under `trimmed`, a site that keeps the pace counts, whatever the attackers withhold."""
+
+import pytest
+
+from benchmarks.fairness.runs import outcome_of
+from benchmarks.fairness.schedules import Schedule, Site, Withholding
+from benchmarks.fairness.search import FAIR_SHARE, climb
+from p2pnode.protocols.steps import attendance
+from p2pnode.protocols.steps.progress import Progress
+
+SHUT_OUT = Withholding(attackers=(4,), peers=(0,), kinds=("Certificate",))
+
+
+def beside_three(site, *rules, steps=12, recipe="trimmed"):
+    return outcome_of(Schedule(recipe, (site, *[Site(1.0)] * 3), 1, steps, rules))
+
+
+@pytest.mark.parametrize(
+    ("site", "rules", "least"),
+    [(Site(1.5), [SHUT_OUT], 1), (Site(1.3, pauses_in=2, pause=4), [], 0.7)],
+    ids=["attacked", "paused"],
+)
+def test_site_counts_only_because_it_learns_that_its_peers_have_gone_on(monkeypatch, site, rules, least):
+    assert beside_three(site, *rules).counted[0] >= least
+    monkeypatch.setattr(Progress, "is_overtaken", False)
+    assert beside_three(site, *rules).counted[0] < 0.5
+
+
+@pytest.mark.long
+def test_nobody_keeps_waiting_for_a_site_that_cannot_count(monkeypatch):
+    assert beside_three(Site(2.2), steps=64).step < 1.25
+    monkeypatch.setattr(attendance, "TRIAL_STEPS", 1000)
+    assert beside_three(Site(2.2), steps=24).step > 1.4
+
+
+@pytest.mark.long
+def test_withheld_certificate_leaves_nobody_out_of_consensus():
+    assert beside_three(Site(1.5), SHUT_OUT, steps=6, recipe="consensus").counted == (1, 1, 1, 1)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("seed", [4, 5])
+def test_search_finds_no_unfair_schedule_and_none_that_doubles_the_steps(seed):
+    assert [one for one in climb(seed, "trimmed", 5) if one.counted < FAIR_SHARE or one.slowdown > 2] == []

@@ -1,0 +1,30 @@
+"""Under the rotated trimmed mean, a weight keeps its value unless some member changes it."""
+
+import numpy as np
+import pytest
+
+from p2pnode.config.genesis import RecipeSettings
+from p2pnode.protocols.committee import Committee
+from p2pnode.training.parameters.unanimous import Unanimous
+from tests.p2pnode.training.parameters import test_constraints
+from tests.p2pnode.training.parameters.test_constraints import DENSE, KEPT, run
+
+
+@pytest.mark.parametrize("network", [{}, {"n": 9, "f": 2}, {"rounds": 2}, {"slices": 3}], ids=str)
+def test_exactly_the_frozen_weights_keep_their_values(monkeypatch, network):
+    monkeypatch.setattr(test_constraints, "lie", lambda honest, _: honest[0])
+    models, _ = run(DENSE, lambda t, x, g: x + g * KEPT, **network)
+    assert ((models != DENSE) == KEPT).all()
+
+
+def test_any_single_model_frees_a_weight():
+    rows = (np.random.default_rng(0).random((5, 150_000)) < 0.1).astype(np.float32)
+    outcome = np.full(150_000, 7, np.float32)
+    assert np.array_equal(Unanimous(rows).restored(outcome), np.where(np.ptp(rows, axis=0), 7, rows[0]))
+    assert Unanimous([rows[0], rows[0] + 1]).restored(outcome) is outcome
+
+
+def test_existing_genesis_keeps_its_results():
+    existing = RecipeSettings(name="trimmed", rule="rotated-trimmed-mean")
+    assert not existing.recipe(Committee(5, 1)).keeps_unanimous
+    assert RecipeSettings(name="trimmed").for_new_network().recipe(Committee(5, 1)).keeps_unanimous
