@@ -32,12 +32,17 @@ _NEVER_GIVEN_UP = (True,) * (TRIAL_STEPS - 1) + (False,)
 
 @dataclass(frozen=True, slots=True)
 class Site:
-    """An honest site. Its `link` delays all that it sends and receives. It pauses in the step `pauses_in`, if any."""
+    """An honest site. Its `link` delays all that it sends and receives. It pauses in the step `pauses_in`, if any.
+
+    The vectors that it sends take `upload` longer, and those that it receives `download`.
+    """
 
     training: float
     link: float = 0.0
     pauses_in: int | None = None
     pause: float = 0.0
+    upload: float = 0.0
+    download: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,11 +84,12 @@ class Schedule:
     @property
     def calm(self) -> "Schedule":
         """Returns the same sites without pauses, beside attackers that withhold nothing."""
-        return replace(self, rules=(), sites=tuple(Site(one.training, one.link) for one in self.sites))
+        return replace(self, rules=(), sites=tuple(replace(one, pauses_in=None, pause=0.0) for one in self.sites))
 
     def delay_s(self, sender: PeerId, peer: PeerId, kind: str, step: int) -> float:
         """Returns the seconds that a message takes, beyond those of the fastest link."""
-        links = sum(self.sites[one].link for one in (sender, peer) if one < len(self.sites))
+        source, target = (self.sites[one] if one < len(self.sites) else Site(0.0) for one in (sender, peer))
+        links = source.link + target.link + max(source.upload, target.download) * (kind == VECTOR)
         withheld = max((rule.delay for rule in self.rules if rule.applies(sender, peer, kind, step)), default=0.0)
         return self.unit_s * (links + withheld)
 
@@ -97,7 +103,8 @@ def drawn(random: Random, recipe: str, nodes: int, steps: int) -> Schedule:
         longest = PACE - BROADCAST_DELAYS * link
         training = random.choice((longest, random.uniform(1, longest))) if random.random() < slow_share else 1.0
         pause = (random.randrange(2, steps), random.choice((0.6, 1.3, 3.0, 12.5))) if random.random() < 0.2 else ()
-        sites.append(Site(training, link, *pause))
+        site, transfer = Site(training, link, *pause), random.choice((0, 0, 0.5, 1)) * (longest - training)
+        sites.append(replace(site, upload=transfer) if random.random() < 0.6 else replace(site, download=transfer))
     broadcast = "reliable" if recipe == "trimmed" and random.random() < 0.2 else "signed-echo"
     return Schedule(recipe, tuple(sites), f, steps, (), broadcast, random.choice((0.05, 1.0, 1.0, 60.0)))
 

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 REVISION = 7
-"""The newest revision of the arithmetic that all members of `consensus` compute in a round.
+"""The newest revision of the arithmetic that all members compute in a round or a step.
 
 A new genesis states the newest revision that concerns it, and a genesis that states none has revision 1. A network
 keeps its revision, so its results do not change with a new release.

@@ -130,7 +130,7 @@ class LocalStep:
         return self._checked(step, model) if self._recipe.exchanges[-1].what == "model" else model
 
     def resynchronise(self, step: int, exchange: int, rows: Sequence[WireVector]) -> Vector:
-        """Returns the median of the peers' vectors, which a node proposes if its own model is stale."""
+        """Returns the median of the peers' vectors, which a node proposes if it is late or its model is stale."""
         self._resynchronised_step, self._updated = step, None
         own = self._exchanged_model(step).numpy()
         if self._recipe.exchanges[exchange].what == "gradient":

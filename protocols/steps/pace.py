@@ -40,16 +40,19 @@ class Pace:
     def __init__(self, plan: StepPlan) -> None:
         self._plan = plan
         self._training_s = 0.0
+        self._own_s = 0.0
+        """The node's own work in this step. T is at least that, since a step may be long for all, as by a test."""
         self._entered: float | None = None
         self._quorums_s = deque[float](maxlen=REMEMBERED_STEPS)
 
-    def trained(self, since_start_s: float) -> None:
+    def trained(self, started_at: float, now: float) -> None:
         """Records that the node has computed an update. A member that starts late needs as long for its first one."""
-        self._training_s = self._training_s or since_start_s
+        self._training_s = self._training_s or now - started_at
+        self._own_s = 0.0 if self._entered is None else now - self._entered
 
     def enter(self, now: float) -> None:
         """Records that the node has gone on to another step."""
-        self._entered = now
+        self._entered, self._own_s = now, 0.0
 
     def skip_training(self) -> None:
         """Records that the node does not train in this step, whose time thus says nothing about the next ones."""
@@ -74,7 +77,7 @@ class Pace:
             return self._plan.patience_s
         if self._entered is not None:
             self._quorums_s.append(now - self._entered)
-        seconds = self._within_plan(WAIT_SHARE * median_low(self._quorums_s or [0.0]))
+        seconds = self._within_plan(WAIT_SHARE * max(self._own_s, median_low(self._quorums_s or [0.0])))
         # A single time may include an outage, or a peer's wait at the start.
         return seconds if len(self._quorums_s) > 1 else min(seconds, self.first_wait)
 

@@ -14,6 +14,7 @@ from math import inf
 from p2pnode.protocols.effects import Aggregate
 from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.protocols.steps.attendance import Attendance
+from p2pnode.protocols.steps.download_lag import DownloadLag
 from p2pnode.protocols.steps.pace import Pace
 from p2pnode.protocols.steps.sequence import StepProtocol
 
@@ -29,6 +30,7 @@ class Patience:
         begins_at: The time at which the wait at the start ends at the latest, or None outside that wait.
         seconds: The limit of the latest other wait.
         pace: The measure of the node's steps, which gives that limit.
+        downloads: The measure of its link, which lengthens the grace.
     """
 
     def __init__(self, protocol: StepProtocol, start_wait_s: float = 0.0) -> None:
@@ -36,6 +38,7 @@ class Patience:
         self.seconds = protocol.plan.patience_s
         self._protocol = protocol
         self.pace = Pace(protocol.plan)
+        self.downloads = DownloadLag(protocol.progress)
         self._start_wait_s = start_wait_s
         self._first_slot = protocol.position if start_wait_s else Slot(0)
         self._held: Aggregate | None = None
@@ -60,11 +63,17 @@ class Patience:
     def not_started(self) -> list[PeerId]:
         """Returns the members for which the node is in its wait at the start."""
         progress = self._protocol.progress
-        if not self._start_wait_s or progress.position != self._first_slot or progress.lag or progress.is_overtaken:
+        if not self._start_wait_s or progress.position != self._first_slot or progress.lag or self._is_overtaken:
             return []
         if 0 < progress.position.step == progress.end.step - 1:  # No later slot would show that the peers have gone on.
             return []
         return [peer for peer in self.awaited if peer not in self._started]
+
+    @property
+    def _is_overtaken(self) -> bool:
+        """A peer ends its step while it still uploads. So its word counts only once its own vector is here."""
+        protocol = self._protocol
+        return protocol.progress.is_overtaken_by(protocol.agreements.received_from(protocol.position))
 
     def connected(self, peer: PeerId) -> None:
         """Makes the node wait for this peer again, because a link to it has opened."""
@@ -98,7 +107,9 @@ class Patience:
         self.begins_at = None
         if self._held is None:
             return None
-        seconds = min(self.seconds, self.pace.grace) if self._protocol.progress.is_overtaken else self.seconds
+        seconds = self.seconds
+        if self._is_overtaken:  # The limit on the lag keeps one congested step from undoing the grace of later ones.
+            seconds = min(seconds, self.pace.grace + min(self.downloads.seconds, seconds / 2))
         if now + seconds >= self._ends_at:
             return None
         self._ends_at = now + seconds

@@ -29,7 +29,7 @@ class Progress:
         lookahead_slot: The slot after that. It is the last one whose messages the node handles now.
         end: The step before which the network ends, or before which the node awaits the decision on a change.
         latest_steps: The latest step that each member claims to have reached, or −1 before its first message.
-        latest_slots: The latest slot that each claims to have entered, if only to train. Only timing depends on it.
+        latest_slots: The latest slot that each claims to have entered, if only to train.
         retained_since: The earliest step for which each member claims to answer, by its last `Hello`.
     """
 
@@ -119,12 +119,11 @@ class Progress:
         """Returns the number of steps by which an honest peer is known to be ahead of the node."""
         return max(0, self.frontier - self.position.step)
 
-    @property
-    def is_overtaken(self) -> bool:
-        """Returns whether an honest peer is known to have ended the node's present slot, without skipping it."""
-        slot, committee = self.position, self.exchanging(self.position.step)
-        beyond = (self.latest_slots[one] > slot and self.retained_since[one] <= slot.step for one in committee.members)
-        return sum(beyond) >= one_honest_quorum(committee.f)
+    def is_overtaken_by(self, peers: Collection[PeerId]) -> bool:
+        """Returns whether an honest one of these peers is known to have ended, and not skipped, the present slot."""
+        slot = self.position
+        beyond = sum(self.latest_slots[one] > slot and self.retained_since[one] <= slot.step for one in peers)
+        return beyond >= one_honest_quorum(self.exchanging(slot.step).f)
 
     @property
     def any_peer_has_left(self) -> bool:

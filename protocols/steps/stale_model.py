@@ -5,7 +5,7 @@ rule tolerates. So it *resynchronises*: it proposes the median of 2f+1 peers' ve
 within the honest range in each coordinate. Any number of nodes can do so at once, and no further bytes travel.
 
 A node that lags does the same in each step that its peers have ended, if the network waits for slow members. Its
-training would count nowhere, and would keep it behind for ever.
+training would count at no peer, and would keep it behind for ever.
 
 If all members are stale, as after a power cut of all, such vectors never come. The wait for them is therefore bounded.
 """
@@ -86,9 +86,9 @@ class Resynchroniser:
     def unless_stale(self, slot: Slot | None, job: NodeEffect) -> list[NodeEffect]:
         """Returns the job that computes the proposal of `slot`, or withholds it and begins to wait for the peers."""
         progress = self._progress
-        if slot is None or self.age is None or not progress.peers(slot.step):
+        if slot is None or self.age is None or not (peers := progress.peers(slot.step)):
             return [job]
-        if not self.age.is_stale(slot, is_late=progress.plan.patience_max_s > 0 and progress.is_overtaken):
+        if not self.age.is_stale(slot, is_late=progress.plan.patience_max_s > 0 and progress.is_overtaken_by(peers)):
             return [job]
         self.pending = Resync(slot, job)
         return []

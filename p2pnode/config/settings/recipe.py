@@ -630,7 +630,7 @@ class RecipeFields(Growing):
     revision: Annotated[
         Annotated[int, Field(ge=1, le=consensus.REVISION)] | None,
         Setting(
-            f"Of the computation in rounds; by default 1. A new genesis with rounds has {consensus.DESCENT_REVISION}, "
+            f"Of the common computation; by default 1. A new genesis with rounds has {consensus.DESCENT_REVISION}, "
             f"or {consensus.NEWTON_REVISION} with Newton's method, or else {consensus.REVISION} with masks and no "
             f"shared noise. One whose rule rotates has {consensus.REVISION}, too."
         ),

@@ -286,7 +286,10 @@ class StepEngine:
             case Received(sender):
                 self._senders.add(sender)
                 self._run_protocol(event)
-            case VectorReceived() | VectorInvalid() | Aggregated() | ModelReady() | GradientReady() | Ends():
+            case VectorReceived(digest):
+                self._patience.downloads.received(digest, self._now)
+                self._run_protocol(event)
+            case VectorInvalid() | Aggregated() | ModelReady() | GradientReady() | Ends():
                 self._run_protocol(event)
             case TransferMessage(sender, Want() | Have() as message):
                 self._take_transfer(sender, message)
@@ -319,7 +322,7 @@ class StepEngine:
                 self._run_protocol(event)
                 self._actions.append(SetTimer(CheckStragglers(), self._stragglers_every_s))
             case UpdateReady(step, digest):
-                self._patience.pace.trained(self._now - self._started_at)
+                self._patience.pace.trained(self._started_at, self._now)
                 self._prefetch(step, digest)
                 self._run_protocol(event)
             case RoundReceived(sender):
@@ -427,6 +430,7 @@ class StepEngine:
                 if self.vectors.expect(header):
                     self._follow_ups.append(VectorReceived(header.digest))
                 else:
+                    self._patience.downloads.confirmed(header, self._now)
                     self._batcher.prioritize(header.digest)
                     self._request_later(header, holders)
             case PruneVectors(before, own):

@@ -53,6 +53,9 @@ _CHECKED_STEP = 20
 In earlier steps, the peers may have left a parameter unchanged merely because none of their batches has used it yet.
 """
 
+_UNTRAINED_MIN, _UNTRAINED_SHARE = 2, 0.1
+"""A node may skip its training in so many steps, or in this share of all, before it warns."""
+
 
 @dataclass(frozen=True, slots=True)
 class Computed:
@@ -99,6 +102,7 @@ class ComputeWorker(Worker):
         self._own_scores: OwnScores | None = None
         if isinstance(trainer, Trainer) and member.config.evaluate_every:
             self._own_scores = OwnScores(Terms.of(genesis, member.config), self._measure, checkpoint)
+        self._untrained_steps = 0
         self._check_due = f > 0 and genesis.training.has_coded_model and trainer.private is None
         if harm := weighting_harm(trainer.samples, genesis.training.average_samples, f):
             log.warning("weights slow learning", reason=harm)
@@ -188,11 +192,23 @@ class ComputeWorker(Worker):
             self._log.warning("model is stale", model_step=self.model_step, reason=self.work.failure)
 
     def _resynchronise(self, slot: Slot, rows: list[WireVector]) -> Vector:
-        """Returns the median of these peers' vectors, which the node proposes because its own model is stale."""
+        """Returns the median of these peers' vectors, which the node proposes because it is late or stale."""
         self._begin(slot.step)
+        self._note_untrained(slot.step)
         self._log.info("resynchronises", step=slot.step, model_step=self.model_step, peers=len(rows))
         with self._phases.during("aggregation"):
             return self._local.resynchronise(slot.step, slot.exchange, rows)
+
+    def _note_untrained(self, step: int) -> None:
+        """Counts a step in which the node does not train, and warns once if these are a notable part of the run."""
+        self._untrained_steps += 1
+        if self._untrained_steps == self._recipe.slices + max(_UNTRAINED_MIN, int(_UNTRAINED_SHARE * self._steps)):
+            reason = (
+                f"this site has not trained in {self._untrained_steps} steps so far, because its peers were ahead. Its "
+                "personal layers, and a schedule that counts its own steps, fall behind. Remedy: give it a faster "
+                "machine or link, or raise --patience in the next run"
+            )
+            self._log.warning("fewer local steps", step=step, reason=reason)
 
     def _aggregate(self, gathered: Gathered, rows: list[WireVector]) -> Vector:
         """Returns the aggregate of the gathered vectors by the network's rule, and records which members counted."""

@@ -22,8 +22,17 @@ def beside_three(site, *rules, steps=12, recipe="trimmed"):
 )
 def test_site_counts_only_because_it_learns_that_its_peers_have_gone_on(monkeypatch, site, rules, least):
     assert beside_three(site, *rules).counted[0] >= least
-    monkeypatch.setattr(Progress, "is_overtaken", False)
+    monkeypatch.setattr(Progress, "is_overtaken_by", lambda *_: False)
     assert beside_three(site, *rules).counted[0] < 0.5
+
+
+def test_site_that_still_uploads_does_not_end_the_wait_for_itself():
+    assert beside_three(Site(1.0, upload=0.4), steps=5).counted[0] == 1
+
+
+def test_site_with_a_slow_download_waits_for_the_last_vector_although_its_peers_have_it():
+    sites = Site(1.0, download=0.25), Site(1.4), Site(1.0), Site(1.0)
+    assert outcome_of(Schedule("trimmed", sites, 1, 5)).counted == (1, 1, 1, 1)
 
 
 @pytest.mark.long

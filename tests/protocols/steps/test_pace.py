@@ -35,6 +35,14 @@ def test_neither_an_outage_nor_a_short_step_changes_the_wait_but_steps_that_stay
     assert waits([2] * 9 + [20] * 3)[-1] == 17
 
 
+def test_step_in_which_the_node_itself_works_long_has_a_long_wait():
+    one = Pace(plan())
+    for step, seconds in enumerate((2, 2, 20, 2)):
+        one.enter(100 * step)
+        one.trained(0, 100 * step + seconds)
+        assert one.wait_after_quorum(Slot(step), 100 * step + seconds) == 0.85 * seconds
+
+
 def test_later_slots_and_steps_without_training_are_no_measure():
     one = Pace(plan())
     one.enter(0)

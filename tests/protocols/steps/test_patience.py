@@ -72,7 +72,7 @@ def starting():
     [job] = only(Aggregate, deliver(protocol, *range(1, 7)))
     patience = Patience(protocol, 900.0)
     patience.connected(7)
-    patience.pace.trained(3.0)
+    patience.pace.trained(0.0, 3.0)
     assert patience.hold(job, 100.0)
     assert [patience.next_timer(100.0), patience.next_timer(101.0)] == [900, None]
     assert (patience.not_started, patience.begins_at) == ([8], 1000)
