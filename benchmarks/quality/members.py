@@ -22,13 +22,13 @@ class Habits:
     Args:
         pace: It takes this share of a round's local steps.
         misses: Whether it sends no update in a round.
-        samples: It states this number of samples.
+        samples: It states this number of samples, where the others state one.
         script: It changes the workload for this site, such as its optimizer.
     """
 
     pace: float = 1.0
     misses: Callable[[int], bool] = lambda step: False
-    samples: int = 100
+    samples: int = 1
     script: Callable[[Workload], Workload] = lambda work: work
 
 

@@ -73,11 +73,8 @@ CASES: dict[str, tuple[Callable[[Path, int], Workload], Habits]] = {
     "own-rows": (_own_rows, USUAL),
     "own-feature": (_own_feature, USUAL),
     "slow": (workloads.text, Habits(pace=0.2)),
-    "large": (
-        workloads.text,
-        Habits(samples=20 * USUAL.samples, script=lambda work: replace(work, batch=8 * work.batch)),
-    ),
-    "among-small-sites": (_among_small_sites, Habits(samples=100 * USUAL.samples)),
+    "large": (workloads.text, Habits(samples=20, script=lambda work: replace(work, batch=8 * work.batch))),
+    "among-small-sites": (_among_small_sites, Habits(samples=100)),
     "late": (workloads.text, Habits(misses=lambda step: step < 15 or step % 3 == 0)),
     "other-optimizer": (workloads.text, Habits(script=lambda work: replace(work, optimizer=SGD, lr=1.0))),
     "higher-rate": (workloads.text, Habits(script=lambda work: replace(work, lr=3 * work.lr))),

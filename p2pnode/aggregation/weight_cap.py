@@ -10,20 +10,14 @@ It is about the share that f members have among 3f+1 equal ones. Near a half, th
 bound.
 """
 
-SIZED_SHARE = Fraction(1, 4)
-"""That share under `sized-huber-mean`. With a third, one attacker that trains ruins the model of five sites."""
 
+def weight_cap(samples: Sequence[int], f: int) -> int:
+    """Returns the highest cap on the members' numbers of samples with which no f members weigh more than a third
+    together.
 
-def heaviest_share(rule: str) -> Fraction:
-    """Returns the largest share of the total weight that any f members may have under the rule of this name."""
-    return SIZED_SHARE if rule.endswith("sized-huber-mean") else HEAVIEST_SHARE
-
-
-def weight_cap(samples: Sequence[int], f: int, share: Fraction = HEAVIEST_SHARE) -> int:
-    """Returns the highest cap on the members' numbers of samples with which no f members weigh more than this share.
-
-    A member's weight is its number of samples, cut at the cap; each number must be at least 1. Where f members exceed
-    the share even among equals, the cap is the smallest number, so all members weigh the same.
+    A member's weight is its number of samples, cut at the cap; each number must be at least 1. The third is
+    `HEAVIEST_SHARE`. Where f members exceed that share even among equals, the cap is the smallest number, so all
+    members weigh the same.
     """
     ordered = sorted(samples, reverse=True)
     low, high = ordered[-1], ordered[0]
@@ -31,5 +25,5 @@ def weight_cap(samples: Sequence[int], f: int, share: Fraction = HEAVIEST_SHARE)
     while low < high:
         cap = (low + high + 1) // 2
         capped = [min(number, cap) for number in ordered]
-        low, high = (cap, high) if sum(capped[:f]) <= share * sum(capped) else (low, cap - 1)
+        low, high = (cap, high) if sum(capped[:f]) <= HEAVIEST_SHARE * sum(capped) else (low, cap - 1)
     return low

@@ -6,7 +6,6 @@ from typing import NamedTuple
 
 from p2pnode.aggregation.gradient_sizes import Statements
 from p2pnode.aggregation.reproducible import Array, PlainRule
-from p2pnode.aggregation.weight_cap import heaviest_share
 from p2pnode.arrays.vectors import Vector
 from p2pnode.config.round_settings import Consensus
 from p2pnode.protocols.header import PeerId
@@ -66,7 +65,6 @@ class CommonModel:
     ) -> None:
         self._settings, self._rule = settings, rule
         self._f, self._steps, self._average_samples = f, steps, average_samples
-        self._heaviest_share = heaviest_share(rule.name)
         self._outer = OuterStep(settings, len(vector), steps, memory)
         self.format = UpdateFormat(self._settings.codec, len(vector))
         self.revision = settings.revision
@@ -132,7 +130,7 @@ class CommonModel:
         They follow the numbers of samples that the members state, which are capped because f of them may be false. They
         are equal if the network does not weight by samples.
         """
-        return capped_weights(self._samples(claims), self._f, self._heaviest_share)
+        return capped_weights(self._samples(claims), self._f)
 
     def kept_of_size(self, member: PeerId, updates: Mapping[PeerId, Bytes]) -> float:
         """Returns how much of its weight by samples a member keeps after the cap on weights; below 1, the cap lowered
@@ -144,7 +142,7 @@ class CommonModel:
         claims = {origin: self.format.claim(update) for origin, update in updates.items()}
         members = self.counted(claims)
         samples, place = self._samples([claims[one] for one in members]), members.index(member)
-        return float(capped_weights(samples, self._f, self._heaviest_share)[place]) * sum(samples) / samples[place]
+        return float(capped_weights(samples, self._f)[place]) * sum(samples) / samples[place]
 
     def _samples(self, claims: Sequence[Claim]) -> list[int]:
         """Returns the number of samples by which each claim's member is weighted, before any cap.

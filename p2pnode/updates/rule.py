@@ -10,7 +10,6 @@ that spends its whole length on a few weights makes these the fastest, also if n
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from fractions import Fraction
 from functools import partial
 
 import numpy as np
@@ -27,7 +26,7 @@ from p2pnode.aggregation.reproducible import (
     squared_distances,
     total,
 )
-from p2pnode.aggregation.weight_cap import HEAVIEST_SHARE, weight_cap
+from p2pnode.aggregation.weight_cap import weight_cap
 from p2pnode.arrays import scratch
 from p2pnode.arrays.vectors import Vector
 from p2pnode.protocols.committee import all_but_faulty, honest_majority_quorum, one_honest_quorum
@@ -91,13 +90,13 @@ def counted(active: Mapping[PeerId, bool], f: int, revision: int) -> list[PeerId
     return sorted(filled[:needed]) if len(members) >= one_honest_quorum(f) and len(filled) >= needed else []
 
 
-def capped_weights(samples: Sequence[int], f: int, share: Fraction = HEAVIEST_SHARE) -> Array:
+def capped_weights(samples: Sequence[int], f: int) -> Array:
     """Returns the members' weights in a mean, in proportion to their numbers of samples after these were capped.
 
     The weights add up to 1. Each number must be at least 1. Up to f numbers may be false, so all are first cut at
-    `weight_cap`, so that no f members together weigh more than this `share`.
+    `weight_cap`, which limits what any f members weigh together.
     """
-    cap = weight_cap(samples, f, share)
+    cap = weight_cap(samples, f)
     weights = np.array([float(min(number, cap)) for number in samples])
     return weights / total(weights)
 

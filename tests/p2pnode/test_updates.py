@@ -128,9 +128,3 @@ def test_no_points_and_no_sizes_take_the_mean_far_from_the_honest_points():
         weights = clipped_again(floored_huber_weights(points @ points.T, f, prior), norms, f, prior)
         centre = points[f:].mean(axis=0)
         assert np.linalg.norm(weights @ points - centre) < 20 * np.linalg.norm(points[f:] - centre, axis=1).max()
-
-
-@pytest.mark.parametrize(("rule", "share"), [(None, 1 / 4), ("clip=9+sized-huber-mean", 1 / 4), (FORMER, 1 / 3)])
-def test_false_number_of_samples_gains_little_weight(rule, share):
-    claims = [Claim(1, 10**12), *[Claim(1, 300)] * 4]
-    assert common(9, average_samples=300, rule=rule).prior(claims)[0] == pytest.approx(share)

@@ -241,7 +241,6 @@ EXEMPT = {
         "p2pnode/config/genesis.py Genesis.committee",
         "p2pnode/config/recipe.py _stragglers_allowed",
         "p2pnode/config/secure_aggregation.py resolve_collusion",
-        "p2pnode/config/settings/training.py TrainingFields",
     ),
 }
 """Each reason, with the folders or functions that may compute with f or t for that reason."""

@@ -1,14 +1,13 @@
 """The defaults of a new network that follow from its model or data, and what the owner is told of them."""
 
 from collections.abc import Sequence
-from fractions import Fraction
 from statistics import median_high
 
 from p2pnode.aggregation import registry as rules
-from p2pnode.aggregation.weight_cap import heaviest_share, weight_cap
+from p2pnode.aggregation.weight_cap import weight_cap
 from p2pnode.config import class_shares as shares
 from p2pnode.config import newton
-from p2pnode.config.consensus import COORDINATE_RULES, SIZED_RULE
+from p2pnode.config.consensus import COORDINATE_RULES
 from p2pnode.config.settings.declaration import Choices, Tell
 from p2pnode.findings import Finding
 from p2pnode.protocols.committee import agreement_members_min
@@ -179,22 +178,21 @@ def average_samples(c: Choices, tell: Tell) -> float | None:
         return float(average)
     remedy = _CALIBRATE
     text = f"{sizes}, but count alike, so predictions lean towards small sites"
-    share = heaviest_share(c.rule or SIZED_RULE)
-    if weighable and f and not _weights_help(rows, f, share, masked=c.secure_aggregation):
+    if weighable and f and not _weights_help(rows, f, masked=c.secure_aggregation):
         limit = "no site outweighs the median site under masks" if c.secure_aggregation else "large sites are capped"
         text += f". --average-samples would change little, as with f = {f} {limit}"
     elif weighable:
         largest = "no site gets" if f == 1 else f"no {f} sites together get"
-        limit = f", but {largest} more than {share} of the total weight" if f else ""
+        limit = f", but {largest} more than a third of the total weight" if f else ""
         limit = ", but none more than the median site" if f and c.secure_aggregation else limit
         remedy = f"--average-samples {average} counts sites by their rows{limit}. Or {remedy}"
     tell(Finding("default.unweighted", "note", text, remedy))
     return None
 
 
-def _weights_help(rows: Sequence[int], f: int, share: Fraction, *, masked: bool) -> bool:
+def _weights_help(rows: Sequence[int], f: int, *, masked: bool) -> bool:
     """Whether capped weights at least halve the distance from equal weights to the sites' shares of the rows."""
-    cap = median_high(rows) if masked else weight_cap(rows, f, share)
+    cap = median_high(rows) if masked else weight_cap(rows, f)
     capped = [min(count, cap) for count in rows]
 
     def distance(weights: Sequence[float]) -> float:

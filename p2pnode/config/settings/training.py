@@ -5,9 +5,8 @@ from typing import Annotated
 from pydantic import Field
 
 from p2pnode.aggregation import registry as rules
-from p2pnode.aggregation.weight_cap import heaviest_share
 from p2pnode.config import class_shares as shares
-from p2pnode.config.consensus import COORDINATE_RULES, SIZED_RULE
+from p2pnode.config.consensus import COORDINATE_RULES
 from p2pnode.config.data_schema import is_of_tables
 from p2pnode.config.genesis_versions import Growing
 from p2pnode.config.newton import COEFFICIENTS_MAX, MASKED_ROUNDS_MIN, NARROWER, is_linear_table
@@ -348,15 +347,6 @@ class TrainingFields(Growing):
                 ),
                 effect(
                     "newton", lambda c: not c.newton, "Newton's method counts each site by its rows, as far as f allows"
-                ),
-                effect(
-                    "cap",
-                    lambda c: (
-                        not (c.rounds and c.facts.members and not c.secure_aggregation)
-                        or c.facts.f < c.facts.members * heaviest_share(c.rule or SIZED_RULE)
-                    ),
-                    "a site could lie about its size, and so {c.facts.members} members with f = {c.facts.f} all "
-                    "count alike",
                 ),
                 effect(
                     "parts",

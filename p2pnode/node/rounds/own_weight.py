@@ -1,6 +1,6 @@
 """Notices when a site of a network with `average_samples` counts for less than its samples.
 
-Two limits can cause that in `consensus`. In the clear, the weights are capped so that no f members weigh too much.
+Two limits can cause that in `consensus`. In the clear, the weights are capped so that no f members exceed a third.
 Under masks, each site scales its own update, and the common bound then cuts it: to the median length if f ≥ 1. The site
 measures either effect from what it has anyway, and sends nothing.
 """

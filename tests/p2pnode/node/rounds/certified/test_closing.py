@@ -58,7 +58,7 @@ def test_untrained_models_are_never_certified(tmp_path):
 
     async def work():
         nodes = [make(home) for home in homes]
-        for replica in (node.worker.replica for node in nodes[2:]):
+        for replica in (node.worker.replica for node in nodes[1:]):
             replica.propose = lambda *job, true=replica.propose: true(*job) * 0
         for result in await run_all(*nodes):
             assert result.certified is False
