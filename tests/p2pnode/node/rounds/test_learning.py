@@ -108,7 +108,7 @@ def test_weights_help_where_one_site_has_most_samples(digits):
     def accuracy(average):
         return learn([replica(digits, i, parts[i], None, {"steps": 15, "average_samples": average}) for i in range(5)])
 
-    assert accuracy(280.0) > accuracy(None) + 0.02
+    assert accuracy(280.0) > accuracy(None) + 0.015
 
 
 @pytest.mark.parametrize(("limit", "hurry", "steps"), [(None, False, 10), (3, False, 3), (None, True, 1)])

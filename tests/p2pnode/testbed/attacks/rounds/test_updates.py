@@ -12,6 +12,7 @@ from p2pnode.testbed.attacks.rounds import masks
 from p2pnode.testbed.experiments.grid import Options, TrialSettings
 from p2pnode.testbed.simulation.trial import perform
 from p2pnode.updates.common_model import CommonModel
+from p2pnode.updates.payload import Claim, UpdateFormat
 
 pytestmark = pytest.mark.long
 
@@ -129,3 +130,17 @@ def test_searches_aim_at_as_many_vectors_as_the_nodes_await(recipe, options, gat
     settings = TrialSettings(recipe=recipe, byzantine=1, attack="false-labels", steps=2, beyond_the_bound=True)
     perform(replace(settings.trial(), options=options))
     assert known == {gathered}
+
+
+def test_false_update_overstates_its_samples_where_the_members_state_any(monkeypatch):
+    samples, advance, take = [], CommonModel.advance, UpdateFormat.take
+
+    def record(model, step, updates, stated):
+        samples.append([model.format.claim(updates[one]).samples for one in sorted(updates)])
+        return advance(model, step, updates, stated)
+
+    monkeypatch.setattr(CommonModel, "advance", record)
+    monkeypatch.setattr(UpdateFormat, "take", lambda form, update, _, *rest: take(form, update, Claim(1, 9), *rest))
+    options = Options(local_steps=1)
+    perform(TrialSettings(recipe="consensus", nodes=4, byzantine=1, attack="ipm", steps=1, options=options).trial())
+    assert samples[0] == [9, 9, 9, 10**12]
