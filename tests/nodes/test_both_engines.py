@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import p2pnode
-from p2pnode.config.consensus import DESCENT_REVISION
+from p2pnode.config.consensus import REVISION
 from p2pnode.config.genesis import RecipeSettings
 from p2pnode.config.settings.needs import ROUNDS_CODE
 from p2pnode.config.settings.table import OPTIONS, SETTINGS
@@ -39,7 +39,7 @@ def test_each_setting_without_a_flag_is_read_by_code_that_steps_run():
 
 
 def test_closing_round_of_a_new_network_has_the_latest_revision():
-    assert RecipeSettings(name="trimmed").for_new_network(certify=True).revision >= DESCENT_REVISION
+    assert RecipeSettings(name="trimmed").for_new_network(certify=True).revision == REVISION
 
 
 @pytest.mark.parametrize("recipe", ["consensus", "trimmed"])
