@@ -11,7 +11,7 @@ from p2pnode.protocols.header import PeerId
 from p2pnode.protocols.steps.attendance import TRIAL_STEPS
 
 PACE = 1.5
-"""No honest site needs longer for its training and its broadcast."""
+"""No honest site needs longer for its training and its own link. A peer's slow download may add to that."""
 
 BROADCAST_DELAYS = 4
 """A broadcast takes at most so many delays of a link."""
@@ -85,6 +85,12 @@ class Schedule:
     def calm(self) -> "Schedule":
         """Returns the same sites without pauses, beside attackers that withhold nothing."""
         return replace(self, rules=(), sites=tuple(replace(one, pauses_in=None, pause=0.0) for one in self.sites))
+
+    def reaches_all_in_time(self, index: int) -> bool:
+        """Returns whether a site keeps the pace even if the slowest download of an honest peer counts against it."""
+        site, peers = self.sites[index], self.sites[:index] + self.sites[index + 1 :]
+        transfer = max(site.upload, *(peer.download for peer in peers))
+        return round(site.training + transfer + BROADCAST_DELAYS * site.link, 6) <= PACE
 
     def delay_s(self, sender: PeerId, peer: PeerId, kind: str, step: int) -> float:
         """Returns the seconds that a message takes, beyond those of the fastest link."""

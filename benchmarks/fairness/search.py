@@ -25,10 +25,14 @@ _CALM_STEPS = 6
 
 
 class Tried(NamedTuple):
-    """A schedule, the lowest share of the steps in which a site has counted, and a step's length beside a calm one."""
+    """A schedule, the lowest share of the steps in which a site has counted, and a step's length beside a calm one.
+
+    `counted_in_reach` is that share among the sites whose vectors reach all honest peers within the pace.
+    """
 
     schedule: Schedule
     counted: float
+    counted_in_reach: float
     slowdown: float
 
 
@@ -41,6 +45,7 @@ class Row:
     schedules: int
     unfair: int
     least_counted: float
+    least_counted_in_reach: float
     most_slowdown: float
     least_fair: str
     slowest: str
@@ -53,7 +58,8 @@ def climb(seed: int, recipe: str, nodes: int, steps: int = STEPS) -> Iterator[Tr
     calm = outcome_of(replace(best.calm, steps=_CALM_STEPS))
     for _ in range(TRIES):
         outcome = outcome_of(schedule := varied(random, best))
-        yield Tried(schedule, min(outcome.counted), outcome.step / calm.step)
+        in_reach = (share for site, share in enumerate(outcome.counted) if schedule.reaches_all_in_time(site))
+        yield Tried(schedule, min(outcome.counted), min(in_reach, default=1.0), outcome.step / calm.step)
         if (harm := outcome.step if seed % 2 else -min(outcome.counted)) >= most:
             best, most = schedule, harm
 
@@ -78,5 +84,6 @@ def _row(recipe: str, nodes: int, schedules: int, first_seed: int, steps: int) -
     tried = [*islice((one for seed in count(first_seed) for one in climb(seed, recipe, nodes, steps)), schedules)]
     least_fair, slowest = min(tried, key=lambda one: one.counted), max(tried, key=lambda one: one.slowdown)
     unfair = sum(one.counted < FAIR_SHARE for one in tried)
-    worst = least_fair.counted, slowest.slowdown, str(least_fair.schedule), str(slowest.schedule)
+    in_reach = min(one.counted_in_reach for one in tried)
+    worst = least_fair.counted, in_reach, slowest.slowdown, str(least_fair.schedule), str(slowest.schedule)
     return Row(recipe, nodes, schedules, unfair, *worst)

@@ -2,43 +2,64 @@
 
 A broadcast confirms a vector once a quorum has it. A node on a slow link then still lacks the bytes. Its peers thus go
 on earlier, and it needs that much more grace, or it would always drop the last vector.
+
+Few steps show the whole lag, because batches of echoes delay the confirmations too. So a lag does not expire. It
+shrinks by as much as the member's downloads have become faster since.
 """
+
+from dataclasses import dataclass
+from math import inf
 
 from p2pnode.protocols.committee import one_honest_quorum
 from p2pnode.protocols.header import Digest, Header, PeerId
 from p2pnode.protocols.steps.progress import Progress
 
-_KEPT_STEPS = 32
-"""A lag counts for so many steps. Not each step shows it, because batches of echoes delay the confirmations too."""
+
+@dataclass(slots=True)
+class _Download:
+    digest: Digest
+    announced_at: float
+    confirmed_at: float = inf
+
+
+@dataclass(slots=True)
+class _Lag:
+    """One member's downloads have lagged by `longest_s` when its vector took `quorum_s` to reach a quorum."""
+
+    longest_s: float = 0.0
+    quorum_s: float = 0.0
+    latest_s: float = 0.0
+
+    def note(self, download: _Download, now: float) -> None:
+        self.latest_s = max(0.0, min(self.longest_s, now - download.announced_at - self.quorum_s))
+        if now - download.confirmed_at > self.latest_s:
+            self.longest_s = self.latest_s = now - download.confirmed_at
+            self.quorum_s = download.confirmed_at - download.announced_at
 
 
 class DownloadLag:
-    """Keeps, for each member, the latest vector that was confirmed before its bytes were here."""
+    """Follows the latest vector of each member from its header to its last byte."""
 
     def __init__(self, progress: Progress) -> None:
         self._progress = progress
-        self._lacking: dict[PeerId, tuple[Header, float]] = {}
-        self._lags: dict[PeerId, tuple[int, float]] = {}
-        """The step and the seconds of each member's longest recent lag."""
+        self._downloads: dict[PeerId, _Download] = {}
+        self._lags = {member: _Lag() for member in progress.party.committee.members}
+
+    def announced(self, header: Header, now: float) -> None:
+        if header.origin not in self._downloads or self._downloads[header.origin].digest != header.digest:
+            self._downloads[header.origin] = _Download(header.digest, now)
 
     def confirmed(self, header: Header, now: float) -> None:
-        self._lacking[header.origin] = header, now
+        self.announced(header, now)
+        download = self._downloads[header.origin]
+        download.confirmed_at = min(download.confirmed_at, now)
 
     def received(self, digest: Digest, now: float) -> None:
-        for origin, (header, since) in [*self._lacking.items()]:
-            if header.digest == digest:
-                if now - since >= self._lag_of(origin):
-                    self._lags[origin] = header.slot.step, now - since
-                del self._lacking[origin]
+        for origin in [origin for origin, one in self._downloads.items() if one.digest == digest]:
+            self._lags[origin].note(self._downloads.pop(origin), now)
 
     @property
     def seconds(self) -> float:
-        """Returns the lag that f+1 members have lately had, so attackers cannot stretch it."""
-        step = self._progress.position.step
-        lags = sorted(map(self._lag_of, self._lags), reverse=True)
-        rank = one_honest_quorum(self._progress.exchanging(step).f)
-        return lags[rank - 1] if len(lags) >= rank else 0.0
-
-    def _lag_of(self, member: PeerId) -> float:
-        step, seconds = self._lags.get(member, (0, 0.0))
-        return seconds if self._progress.position.step <= step + _KEPT_STEPS else 0.0
+        """Returns the lag that f+1 members have, so attackers cannot stretch it."""
+        lags = sorted((one.latest_s for one in self._lags.values()), reverse=True)
+        return lags[one_honest_quorum(self._progress.exchanging(self._progress.position.step).f) - 1]

@@ -142,6 +142,8 @@ class StepEngine:
         self._paused: set[PeerId] = set()
         self._senders: set[PeerId] = set()
         """The peers that have sent a message in the present batch of events."""
+        self._arrived: list[Digest] = []
+        """The vectors that have arrived in that batch, also if their echoes are held back."""
         self._actions: list[Action] = []
         self._follow_ups: list[Event] = []
         self._now = self._started_at = 0.0
@@ -164,6 +166,8 @@ class StepEngine:
         return self._take_actions()
 
     def proceed(self, now: float) -> list[Action]:
+        while self._arrived:
+            self._patience.downloads.received(self._arrived.pop(), now)
         if (aggregate := self._patience.release()) is not None:
             self._compute(aggregate)
         self._time_wait(now)
@@ -265,6 +269,7 @@ class StepEngine:
 
     def _vector_here(self, digest: Digest) -> list[VectorReceived]:
         """Gives a vector to the batcher, sets the timer of each new batch, and returns the vectors that may pass."""
+        self._arrived.append(digest)
         ready, held = self._batcher.vector_received(digest)
         for slot in held:
             self._actions.append(SetTimer(FlushEchoes(slot), self.stragglers.deadline(slot)))
@@ -286,10 +291,7 @@ class StepEngine:
             case Received(sender):
                 self._senders.add(sender)
                 self._run_protocol(event)
-            case VectorReceived(digest):
-                self._patience.downloads.received(digest, self._now)
-                self._run_protocol(event)
-            case VectorInvalid() | Aggregated() | ModelReady() | GradientReady() | Ends():
+            case VectorReceived() | VectorInvalid() | Aggregated() | ModelReady() | GradientReady() | Ends():
                 self._run_protocol(event)
             case TransferMessage(sender, Want() | Have() as message):
                 self._take_transfer(sender, message)
@@ -424,6 +426,7 @@ class StepEngine:
                 self._actions += self._transfers.stream(header, to)
             case AcceptVector(header):
                 self._batcher.expect(header)
+                self._patience.downloads.announced(header, self._now)
                 if self.vectors.expect(header):
                     self._follow_ups += self._vector_here(header.digest)
             case FetchVector(header, holders):
