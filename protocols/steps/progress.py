@@ -120,7 +120,12 @@ class Progress:
         return max(0, self.frontier - self.position.step)
 
     def is_overtaken_by(self, peers: Collection[PeerId]) -> bool:
-        """Returns whether an honest one of these peers is known to have ended, and not skipped, the present slot."""
+        """Returns whether an honest one of these peers is known to have ended, and not skipped, the present slot.
+
+        That is never so in circles. A neighbour has another circle, which may lack the member that this node awaits.
+        """
+        if self.plan.circle is not None:
+            return False
         slot = self.position
         beyond = sum(self.latest_slots[one] > slot and self.retained_since[one] <= slot.step for one in peers)
         return beyond >= one_honest_quorum(self.exchanging(slot.step).f)

@@ -2,7 +2,10 @@
 
 from p2pnode.config.recipe import build_recipe
 from p2pnode.protocols.committee import Committee
+from p2pnode.protocols.header import Slot
 from p2pnode.protocols.steps.circles import next_step_with_circle
+from p2pnode.protocols.steps.progress import Progress
+from tests.ideal import party
 
 ALL, NETWORK, SLICES = Committee(20, 1), b"n" * 32, 4
 RECIPE = build_recipe("circles", ALL, circle=8, slices=SLICES)
@@ -30,3 +33,10 @@ def test_node_goes_on_in_the_latest_circle_in_which_an_honest_member_speaks():
 
 def test_members_of_the_same_circle_that_are_ahead_are_waited_for():
     assert goes_on_at(0, latest=dict.fromkeys(neighbours(0), 3)) == 0
+
+
+def test_neighbours_that_go_on_do_not_end_the_wait_for_a_slow_member():
+    progress = Progress(party(0, 20, 1), RECIPE.step_plan(99), 0, 0, 1)
+    for peer in progress.peers(0):
+        progress.note_entry(peer, Slot(1))
+    assert not progress.is_overtaken_by(progress.peers(0))
