@@ -9,6 +9,7 @@ import math
 from collections.abc import Iterator, Sequence
 
 import numpy as np
+from numpy.typing import NDArray
 
 from p2pnode.aggregation.gradient_sizes import CODE_OF_ONE, SIZES, Codes, median_codes
 from p2pnode.arrays.vectors import Vector
@@ -46,6 +47,13 @@ class TensorNorm:
         for tensor, factor in self._factors():
             update[tensor] *= factor
         return update
+
+    def multiplied_at(self, vector: Vector, places: NDArray[np.intp]) -> Vector:
+        """Returns the numbers that `multiply` would leave at these places, without changing the vector."""
+        values = vector[places]
+        for tensor, factor in self._factors():
+            values[(tensor.start <= places) & (places < tensor.stop)] *= factor
+        return values
 
     def divide(self, mean: Vector) -> Vector:
         """Undoes `multiply` in place, with the same bits on every machine, and returns the vector."""

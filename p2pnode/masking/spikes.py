@@ -5,6 +5,7 @@ so that no honest site pulls back, and the pushes of all rounds add up. Masks hi
 """
 
 import math
+from collections.abc import Callable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,12 +23,14 @@ LENGTH_MIN = 16 * RANK
 """A model with fewer parameters has no spikes. There, the coordinate of that rank may be an ordinary one."""
 
 
-def cut_spikes(mean: Vector, most: float) -> None:
+def cut_spikes(mean: Vector, most: float, weights_at: Callable[[NDArray[np.intp]], Vector]) -> None:
     """Shortens the spikes in place, all by the same factor.
 
     Args:
         most: the length that the Byzantine updates may have added to the mean. The change is no longer than that, so
             honest sites that all train only a few weights still move them.
+        weights_at: returns the model's weights at some places, in the units of the mean. A weight's way to zero is no
+            spike: scripts prune and clamp, and such moves cannot add up.
     """
     if len(mean) < LENGTH_MIN or not most:
         return
@@ -35,7 +38,8 @@ def cut_spikes(mean: Vector, most: float) -> None:
         places = _largest(mean)
         values = mean[places].astype(np.float64)
         limit = max(ROOM * np.abs(values).min(), LEFT_MIN * most)
-        spikes = values - np.clip(values, -limit, limit)
+        to_zero = -weights_at(places).astype(np.float64)
+        spikes = values - np.clip(values, np.minimum(to_zero, -limit), np.maximum(to_zero, limit))
         # The order of the places may differ between machines, but `fsum` is exact.
         length = math.sqrt(math.fsum(spikes * spikes))
         mean[places] = values - spikes * (most / max(most, length))

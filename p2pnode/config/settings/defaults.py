@@ -183,7 +183,8 @@ def average_samples(c: Choices, tell: Tell) -> float | None:
         text += f". --average-samples would change little, as with f = {f} {limit}"
     elif weighable:
         largest = "no site gets" if f == 1 else f"no {f} sites together get"
-        limit = f", but {largest} more than a third of the total weight" if f else ""
+        risk = "That is enough for an attacker that overstates its rows to ruin the model"
+        limit = f", but {largest} more than a third of the total weight. {risk}" if f else ""
         limit = ", but none more than the median site" if f and c.secure_aggregation else limit
         remedy = f"--average-samples {average} counts sites by their rows{limit}. Or {remedy}"
     tell(Finding("default.unweighted", "note", text, remedy))

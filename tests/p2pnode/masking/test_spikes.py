@@ -2,13 +2,14 @@ import numpy as np
 import pytest
 
 from p2pnode.config.genesis import RecipeSettings
+from p2pnode.masking.norm import TensorNorm
 from p2pnode.masking.spikes import LENGTH_MIN, RANK, cut_spikes
 from p2pnode.updates.kernels import CHUNK
 from tests.p2pnode.node.rounds.masked.test_updates import Sites
 
 
 def cut(mean, most):
-    cut_spikes(result := mean.astype(np.float32), most)
+    cut_spikes(result := mean.astype(np.float32), most, np.zeros(len(mean), np.float32).take)
     return result
 
 
@@ -32,6 +33,15 @@ def test_attacker_cannot_spend_the_bound_on_one_weight_but_all_sites_can(revisio
     sites, single = Sites(5, 1, length=LENGTH_MIN, revision=revision), np.eye(1, LENGTH_MIN)[0]
     assert sites.move([(1 - single) / 64] * 4 + [single])[0] == pytest.approx(planted, rel=0.1)
     assert sites.move([single] * 5)[0] == pytest.approx(learned, rel=0.1)
+
+
+@pytest.mark.parametrize(("move", "left"), [(-1, 0), (-0.5, 0.5), (1, 1.8)], ids=["pruned", "clamped", "grown"])
+def test_way_of_a_weight_towards_zero_is_no_spike(move, left):
+    sites, single = Sites(5, 1, length=LENGTH_MIN, revision=7), np.eye(1, LENGTH_MIN)[0]
+    for site in sites.sites:
+        site.norm = TensorNorm([slice(0, 9), slice(9, LENGTH_MIN)])
+        site.norm.codes[0] += 20
+    assert sites.move([move * single] * 5, start=1)[0] == pytest.approx(left, abs=0.04)
 
 
 def test_only_networks_that_cut_spikes_need_the_new_revision():

@@ -2,6 +2,7 @@
 
 import math
 from dataclasses import dataclass, replace
+from functools import partial
 
 import numpy as np
 
@@ -87,7 +88,7 @@ class MaskedUpdates:
         self.kept = self._kept_in(step, opened.total.median)
         mean = opened.total.mean(bound := float(self.bound[0]))
         if model.revision >= 7:
-            cut_spikes(mean, opened.total.byzantine_length(bound))
+            cut_spikes(mean, opened.total.byzantine_length(bound), partial(self.norm.multiplied_at, model.vector))
         model.move(step, Chunks(self.norm.divide(mean)), opened.total.median)
         self.bound[0] = opened.total.next_bound
         return dict.fromkeys(opened.members, UNKNOWN)

@@ -29,8 +29,8 @@ class Sites:
         recipe = build_recipe("consensus", Committee(n, f), secure_aggregation=True, outer_momentum=0.0)
         self.recipe = replace(recipe, consensus=replace(recipe.consensus, revision=revision))
 
-    def move(self, updates, claims=None):
-        """The change of the model in a round."""
+    def move(self, updates, claims=None, start=0):
+        """The model after a round in which all its weights begin at `start`."""
         payloads, training = {}, Training(steps=9, local_batch=1, momentum=0.0, lr=1.0)
         for site, update, claim in zip(self.sites, updates, claims or [Claim()] * len(updates), strict=True):
             data = site.take(7, left := update.astype(np.float32), claim)
@@ -39,7 +39,7 @@ class Sites:
         trained = summed(self.scheme, payloads)
         for site in self.sites:
             site.opened = Opened(tuple(trained), opened(self.scheme, trained)) if trained else None
-            model = first_model(np.zeros(self.scheme.length, np.float32), self.recipe, training, self.scheme.f)
+            model = first_model(np.full(self.scheme.length, start, np.float32), self.recipe, training, self.scheme.f)
             assert list(site.advance(7, model)) == list(trained)
         return model.vector
 
