@@ -44,7 +44,9 @@ class MaskedUpdateSection(UpdateSection):
         assert masked.shares_noise == training.shares_noise
         super().__init__(model, masked.nbytes)
         self._training, self._timed, self._masked = training, site.timed, masked
-        self.sizes = None if sizes is None else TensorSizesSection(sizes, training, masked)
+        self.sizes = None if sizes is None else TensorSizesSection(sizes, training)
+        if sizes is not None:
+            masked.norm = TensorNorm(sizes.tensors)
 
     def write(self, slot: Slot, hurry: Callable[[], bool], out: Payload) -> None:
         with self._timed():
@@ -87,11 +89,10 @@ class TensorSizesSection(Section):
 
     name = GradientSizesSection.name
 
-    def __init__(self, sizes: TensorSizes, training: LocalTraining, masked: MaskedUpdates) -> None:
+    def __init__(self, sizes: TensorSizes, training: LocalTraining) -> None:
         assert training.learner.private is None, "the noise does not cover the sizes"
         self.lengths = {TRAINING: len(sizes.tensors)}
         self._sizes, self._statement = sizes, np.zeros(len(sizes.tensors), np.uint8)
-        masked.norm = TensorNorm(sizes.tensors)
         training.learner.weigh_by(sizes)
 
     def measure(self, update: Vector) -> None:
