@@ -30,7 +30,7 @@ def cut_spikes(mean: Vector, most: float, weights_at: Callable[[NDArray[np.intp]
         most: the length that the Byzantine updates may have added to the mean. The change is no longer than that, so
             honest sites that all train only a few weights still move them.
         weights_at: returns the model's weights at some places, in the units of the mean. A weight's way to zero is no
-            spike: scripts prune and clamp, and such moves cannot add up.
+            spike: scripts prune and clamp, and such pushes end at zero, apart from the outer momentum.
     """
     if len(mean) < LENGTH_MIN or not most:
         return

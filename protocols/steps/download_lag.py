@@ -4,7 +4,8 @@ A broadcast confirms a vector once a quorum has it. A node on a slow link then s
 on earlier, and it needs that much more grace, or it would always drop the last vector.
 
 Few steps show the whole lag, because batches of echoes delay the confirmations too. So a lag does not expire. It
-shrinks by as much as the member's downloads have become faster since, and returns if they slow down again.
+shrinks by as much as the member's downloads have become faster since, and returns if they slow down again. A new
+measurement that exceeds the shrunken lag replaces it, so an outage does not stay the record.
 """
 
 from dataclasses import dataclass

@@ -5,7 +5,7 @@ rule tolerates. So it *resynchronises*: it proposes the median of 2f+1 peers' ve
 within the honest range in each coordinate. Any number of nodes can do so at once, and no further bytes travel.
 
 A node that lags does the same in each step that its peers have ended, if the network waits for slow members. Its
-training would count at no peer, and would keep it behind for ever.
+training would count at no peer, and would keep it behind for ever. That does not apply in circles.
 
 If all members are stale, as after a power cut of all, such vectors never come. The wait for them is therefore bounded.
 """
