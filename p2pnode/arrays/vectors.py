@@ -14,7 +14,7 @@ differences between honest models.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import blake3
 import numpy as np
@@ -50,6 +50,22 @@ _BLOCK, _SCALE_BYTES = 128, 4
 
 _SCALE_MAX = np.finfo(np.float32).max / 128
 """This is the largest valid scale of an int8 block. With a larger one, the integer -128 would overflow float32."""
+
+
+NO_VECTOR: WireVector = np.empty(0, np.float32)
+"""This stands for the vector of an event that has none, as in the replay of a recording."""
+
+
+class Codes(NamedTuple):
+    """The bytes that turn the vector with the digest `base` into a proposal; see `p2pnode.updates.differences`.
+
+    `digest` and `nbytes` are those of these bytes.
+    """
+
+    base: Digest
+    digest: Digest
+    nbytes: int
+    data: NDArray[np.uint8]
 
 
 def wire_bytes(length: int, dtype: int) -> int:

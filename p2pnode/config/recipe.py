@@ -30,7 +30,7 @@ from p2pnode.config.recipe_templates import (
     Wire,
 )
 from p2pnode.config.secure_aggregation import MASKED_RULE, resolve_collusion
-from p2pnode.config.settings import require_known
+from p2pnode.config.settings import differences, require_known
 from p2pnode.config.settings.table import choose, require_compatible, require_limits
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.circle import circle_of
@@ -93,6 +93,7 @@ class Recipe:
         consensus: None for the asynchronous recipes. Else a step is a round on one common model.
         patience_max_s: in long steps or rounds, the patience grows up to this.
         keeps_unanimous: whether a weight on which all models agree keeps its value under a rule that rotates.
+        codec: that of the differences in which the proposals of `trimmed` travel; None if they travel whole.
     """
 
     name: str
@@ -109,6 +110,7 @@ class Recipe:
     consensus: Consensus | None = None
     patience_max_s: float = 0.0
     keeps_unanimous: bool = True
+    codec: str | None = None
 
     @property
     def dtype(self) -> int:
@@ -240,6 +242,7 @@ class Recipe:
             patience_s=self.patience_s,
             patience_max_s=self.patience_max_s,
             prefetch_until=self.gradient_steps(steps) if self.staleness else 0,
+            chained=self.codec is not None,
         )
 
 
@@ -323,6 +326,7 @@ def build_recipe(
         dealt,
         chosen.patience or 0.0,
         patience_max_s=patience_max_s,
+        codec=differences.resolved_codec(chosen.codec, committee.f),
     )
     return recipe.with_gradients_only() if committee.f else recipe
 

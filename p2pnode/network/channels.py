@@ -238,11 +238,16 @@ class ControlChannel(Channel, asyncio.Protocol):
 class IncomingVector:
     """A vector that is being received: its memory, how many bytes arrived, and their hash.
 
-    It outlives its channel: another one can receive the rest. `folders` is that of `PartialTransfers`.
+    It outlives its channel: another one can receive the rest. The options are those of `PartialTransfers`.
     """
 
-    def __init__(self, nbytes: int, folders: Mapping[int, Path | None] | None = None) -> None:
-        self.vector = scratch.empty(nbytes, folders[nbytes]) if folders and nbytes in folders else BUFFERS.take(nbytes)
+    def __init__(
+        self, nbytes: int, folders: Mapping[int, Path | None] | None = None, reused_bytes_min: int = 0
+    ) -> None:
+        if folders and nbytes in folders:
+            self.vector = scratch.empty(nbytes, folders[nbytes])
+        else:
+            self.vector = BUFFERS.take(nbytes) if nbytes >= reused_bytes_min else np.empty(nbytes, np.uint8)
         self.filled = 0
         self.senders: set[PeerId] = set()
         self._hasher = blake3.blake3()
@@ -492,7 +497,7 @@ class VectorChannel(Channel, asyncio.BufferedProtocol):
             # A liar may have begun an update under the digest of a state.
             self._incoming = part if part is not None and part.vector.nbytes == length else None
         elif wanted:
-            self._incoming = IncomingVector(length, self._partials.folders)
+            self._incoming = IncomingVector(length, self._partials.folders, self._partials.reused_bytes_min)
         if self._incoming is None:
             self._throttle(self.limiter.charge_discarded(time.monotonic()))
             self._buffer = memoryview(bytearray(min(self._left, _SCRATCH_BYTES)))

@@ -146,6 +146,38 @@ class Entered:
 
 
 @dataclass(frozen=True, slots=True)
+class Available:
+    """The message that its sender's proposal with this digest is ready, and will travel only on request.
+
+    Args:
+        base: the digest of the earlier proposal from which codes lead to this one.
+        codes, nbytes: the digest and the size of these codes. A size of 0 means that the vector has none.
+    """
+
+    slot: Slot
+    digest: Digest
+    base: Digest = bytes(DIGEST_BYTES)
+    codes: Digest = bytes(DIGEST_BYTES)
+    nbytes: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Pull:
+    """The message that asks for the vector or the codes of an `Available`, by their digest, from byte `offset` on."""
+
+    slot: Slot
+    digest: Digest
+    offset: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Gone:
+    """The message that its sender no longer has the requested bytes with this digest."""
+
+    digest: Digest
+
+
+@dataclass(frozen=True, slots=True)
 class Heartbeat:
     """The periodic message that shows that its sender is alive.
 
@@ -165,7 +197,7 @@ class Described:
     document: bytes
 
 
-Notice: TypeAlias = Want | Have | Done | Entered
+Notice: TypeAlias = Want | Have | Done | Entered | Available | Pull | Gone
 """The messages that the node's core and engines exchange beside those of the protocols."""
 
 WireMessage: TypeAlias = (
@@ -494,6 +526,9 @@ _KINDS = {
     23: _Kind(RoundMessage, "round", (_slot, _body)),
     24: _Kind(Described, "described", (_document,)),
     25: _Kind(Entered, "entered", (_step,)),
+    26: _Kind(Available, "available", (_slot, _digest, _digest, _digest, _nbytes)),
+    27: _Kind(Pull, "pull", (_slot, _digest, _nbytes)),
+    28: _Kind(Gone, "gone", (_digest,)),
 }
 """The table of all kinds of messages, by the tag that begins their encoding.
 

@@ -7,8 +7,8 @@ their digests. The vectors themselves are in the node's `VectorStore`.
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
-from p2pnode.arrays.vectors import Vector, WireVector
-from p2pnode.network.codec import Notice
+from p2pnode.arrays.vectors import NO_VECTOR, Vector, WireVector
+from p2pnode.network.codec import Available, Notice
 from p2pnode.protocols.change import Change, ChangeMessage
 from p2pnode.protocols.effects import Aggregate, ReportFault, Send, SendAll
 from p2pnode.protocols.header import Digest, Header, PeerId, Slot
@@ -55,7 +55,7 @@ class Disconnected:
 
 @dataclass(frozen=True, slots=True)
 class TransferMessage:
-    """The event that a peer has requested a vector, listed its vectors, entered a step, or finished."""
+    """The event that a peer has offered or requested a vector, listed its vectors, entered a step, or finished."""
 
     sender: PeerId
     message: Notice
@@ -109,6 +109,26 @@ class VectorStored:
 
     digest: Digest
     finite: bool = True
+    vector: WireVector = field(default_factory=NO_VECTOR.view, compare=False, repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class CodesArrived:
+    """The event that the codes with this digest have arrived. The node does not know yet which vector they give."""
+
+    sender: PeerId
+    digest: Digest
+    codes: WireVector = field(default_factory=NO_VECTOR.view, compare=False, repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class Decoded:
+    """The result of `Decode`. If the codes were `valid`, the vector is finite, and has the digest of the offer."""
+
+    sender: PeerId
+    offer: Available
+    valid: bool
+    vector: WireVector = field(default_factory=NO_VECTOR.view, compare=False, repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,6 +172,13 @@ class RequestVector:
 
 
 @dataclass(frozen=True, slots=True)
+class GrantCredit:
+    """The timer after which the peers may request another whole vector, if the node is still in this step."""
+
+    step: int
+
+
+@dataclass(frozen=True, slots=True)
 class CheckStragglers:
     """The periodic timer at which the node checks which peers' vectors are late."""
 
@@ -181,6 +208,7 @@ class PeersGone:
 Timer: TypeAlias = (
     FlushEchoes
     | RequestVector
+    | GrantCredit
     | CheckStragglers
     | PatienceOver
     | GraceOver
@@ -207,6 +235,8 @@ Event: TypeAlias = (
     | ChangeDecided
     | PeersFinished
     | VectorStored
+    | CodesArrived
+    | Decoded
     | VectorIncomplete
     | ResultReady
     | TimerExpired
@@ -239,10 +269,26 @@ class Compute:
         job: the computation to run.
         vectors: the input vectors of the job. The action carries them, because the store may drop them before the job
             begins.
+        exact: whether the node must propose the result without a codec, because its peers will compute the same one.
     """
 
     job: Job
     vectors: tuple[WireVector | Vector, ...] = field(default=(), compare=False, repr=False)
+    exact: bool = field(default=False, compare=False, repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class Decode:
+    """The action that applies a peer's codes to their base, beside the node's other jobs."""
+
+    sender: PeerId
+    offer: Available
+    base: WireVector = field(compare=False, repr=False)
+    codes: WireVector = field(compare=False, repr=False)
+
+    def result(self, vector: Vector | None) -> Decoded:
+        """Returns the event that reports the decoded vector, which is None if the codes were false."""
+        return Decoded(self.sender, self.offer, vector is not None, NO_VECTOR if vector is None else vector)
 
 
 @dataclass(frozen=True, slots=True)
@@ -265,6 +311,14 @@ class VectorSend:
     digest: Digest
     vector: WireVector = field(compare=False, repr=False)
     offset: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class OfferVector:
+    """The action that sends these offers in place of a transfer. A peer of an earlier release gets the transfer."""
+
+    transfer: VectorSend
+    offers: tuple[Available, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -328,6 +382,8 @@ Action: TypeAlias = (
     | SendAll
     | SendTransfer
     | VectorSend
+    | OfferVector
+    | Decode
     | PauseReading
     | Disconnect
     | SetTimer

@@ -37,9 +37,11 @@ class PartialTransfers(Generic[P]):
         folders: a map from a vector's size in bytes to the place where a link receives vectors of that size. Such a
             vector arrives in a scratch file in the given folder (see `p2pnode.arrays.scratch`), or for None in memory
             that returns to the system afterwards. Vectors of other sizes arrive in buffers that are reused.
+        reused_bytes_min: the size below which no buffer is reused. Codes differ in size, so theirs would pile up.
     """
 
-    def __init__(self, folders: Mapping[int, Path | None] | None = None) -> None:
+    def __init__(self, folders: Mapping[int, Path | None] | None = None, reused_bytes_min: int = 0) -> None:
+        self.reused_bytes_min = reused_bytes_min
         self.folders = folders or {}
         self._parts: dict[Digest, tuple[PeerId, P]] = {}
         self._rejected: set[Digest] = set()

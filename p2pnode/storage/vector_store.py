@@ -14,9 +14,15 @@ from weakref import WeakValueDictionary
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pnode.arrays.vectors import ARRAYS, Vector, WireVector, digest_of, is_finite, wire_bytes
+from p2pnode.arrays.vectors import ARRAYS, Codes, Vector, WireVector, digest_of, is_finite, wire_bytes
 from p2pnode.protocols.header import FLOAT32, Digest, Header, PeerId, Slot
 from p2pnode.storage.spill_file import SpillFile
+
+CODES_VECTORS_MAX = 2
+"""Codes outlive their vector until the later ones take the memory of so many whole vectors.
+
+While a peer receives one whole vector, the node may send as many bytes in codes. That peer needs them all to catch up.
+"""
 
 
 class Admission(Enum):
@@ -74,6 +80,8 @@ class VectorStore:
         self._spare = spare
         self._held: dict[Digest, tuple[Slot, WireVector]] = {}
         self._own: dict[Digest, tuple[Slot, WireVector]] = {}
+        self.codes: dict[tuple[Slot, Digest], Codes] = {}
+        """The codes of the node's own recent proposals, by the slot and the digest of each, the oldest first."""
         self._read_own = read_own
         self._on_disk: dict[Digest, Slot] = {}
         self._spill = spill
@@ -98,16 +106,20 @@ class VectorStore:
         """Returns whether an array is flat, and has the length and the dtype of the network's vectors."""
         return (vector.ndim, vector.nbytes, vector.dtype) == (1, self.nbytes, self.array)
 
-    def put(self, slot: Slot, digest: Digest, vector: WireVector) -> None:
-        """Stores the node's own vector, which it proposes in `slot`.
+    def put(self, slot: Slot, digest: Digest, vector: WireVector, codes: Codes | None = None) -> None:
+        """Stores the node's own vector, which it proposes in `slot`, with its codes if it has any.
 
         The caller must not change the array afterwards.
         """
         assert self.fits(vector)
         self.revision += 1
         _keep(self._own, slot, digest, vector)
+        if codes is not None:
+            self.codes[slot, digest] = codes
 
-    def keep_computed(self, into: Slot | None, digest: Digest, vector: WireVector | Vector) -> None:
+    def keep_computed(
+        self, into: Slot | None, digest: Digest, vector: WireVector | Vector, codes: Codes | None = None
+    ) -> None:
         """Stores a vector that the node has computed, either as its proposal for the slot `into` or as a local result.
 
         If `into` is None, the vector is the float32 outcome of an exchange. The store keeps only the latest outcome,
@@ -115,7 +127,7 @@ class VectorStore:
         to a peer that guesses its digest. Only `local_result` returns it.
         """
         if into is not None:
-            self.put(into, digest, vector)
+            self.put(into, digest, vector, codes)
             return
         assert vector.shape == (self.length,)
         assert vector.dtype == np.float32
@@ -181,6 +193,10 @@ class VectorStore:
         """Returns whether `origin` has announced a vector for this slot. Slots that have left the window give False."""
         return any(peer == origin and at == slot for (peer, _), at in self._announced.items())
 
+    def is_settled(self, origin: PeerId, slot: Slot, digest: Digest) -> bool:
+        """Returns whether the header of this proposal has come, or would now come too late."""
+        return slot < self._oldest or slot <= self._announced.get((origin, digest), Slot(-1))
+
     def wants(self, digest: Digest, peer: PeerId | None = None) -> bool:
         """Returns whether the vector with this digest is announced and still missing.
 
@@ -211,7 +227,7 @@ class VectorStore:
             # The vector must be kept for the sender's slot and for the header's, so both must be in the window.
             if max(slot, wanted.header.slot) > self._horizon:
                 return Admission.WAIT
-            self._evict()
+            self.make_room()
             return Admission.TAKE
         if slot < self._oldest:
             return Admission.DISCARD
@@ -241,6 +257,14 @@ class VectorStore:
         _keep(self._held, wanted.header.slot if wanted is not None else self._oldest, digest, vector)
         return True
 
+    def supply(self, digest: Digest, vector: WireVector) -> bool:
+        """Stores a finite vector that the node has decoded or computed, if it is missing. Returns whether it was."""
+        wanted = self._wanted.pop(digest, None)
+        if wanted is not None:
+            self.revision += 1
+            _keep(self._held, wanted.header.slot, digest, vector)
+        return wanted is not None
+
     def set_window(self, before: Slot, own: Slot, horizon: Slot, current: Slot | None = None) -> None:
         """Moves the window of slots for which the store keeps and admits vectors, and forgets older vectors.
 
@@ -269,6 +293,15 @@ class VectorStore:
         if self._spill is not None:
             self._spill.forget(before)
         self._wanted = {digest: wanted for digest, wanted in self._wanted.items() if wanted.header.slot >= own}
+        self._forget_codes()
+
+    def _forget_codes(self) -> None:
+        nbytes = 0
+        for (slot, digest), codes in reversed([*self.codes.items()]):
+            is_base = slot.sub_round == 0
+            nbytes += codes.nbytes * is_base
+            if slot < self._oldest and not (is_base and nbytes <= CODES_VECTORS_MAX * self.nbytes):
+                del self.codes[slot, digest]
 
     def _keep_here(self, slot: Slot, digest: Digest) -> bool:
         """Marks a stored vector as needed for this slot too, so that it stays as long as that slot does.
@@ -305,7 +338,7 @@ class VectorStore:
             return self._read_own(slot)
         return self._spill.get(digest) if self._spill is not None else None
 
-    def _evict(self) -> None:
+    def make_room(self) -> None:
         """Evicts the oldest of the peers' vectors of finished slots from memory, if there are more than `spare`.
 
         The vector moves to the spill file if the store has one. `admit` calls this before a new vector takes memory.

@@ -68,6 +68,7 @@ class StepPlan:
         patience_max_s: That wait grows with the length of a step, up to these seconds.
         prefetch_until: The node computes the gradient of each step before this one while it still waits in the step
             before. It is 0 unless the network allows stale gradients.
+        chained: Whether a proposal travels as its difference from the sender's earlier one.
     """
 
     steps: int
@@ -79,6 +80,7 @@ class StepPlan:
     patience_s: float
     patience_max_s: float
     prefetch_until: int
+    chained: bool = False
 
     @property
     def announces_steps(self) -> bool:

@@ -96,6 +96,7 @@ from tests.p2pnode.node.rounds.certified import test_certificate
 from tests.p2pnode.sitedata import test_description
 from tests.p2pnode.sitedata.tables import test_predictions, test_rows
 from tests.p2pnode.system import test_toml_places
+from tests.p2pnode.updates import test_differences
 
 NETWORK = b"n" * 32
 IDENTITY = NodeKey.of_seed(b"the key that fuzzing signs with.")
@@ -632,6 +633,11 @@ def _reads_update(data):
     return bool(valid)
 
 
+def _reads_differences(data):
+    codes, base = np.frombuffer(data, np.uint8), np.linspace(-1, 1, 200, dtype=np.float32)
+    return any(test_differences.is_read_as_specified(codec, codes, base) for codec in test_differences.CODECS)
+
+
 _GRADIENT_SIZES = SizeFormat([(5, 4), (3,), (2, 2, 2)])
 
 
@@ -801,6 +807,11 @@ TARGETS = {
     "description": Target(_reads_description, lambda: [test_description.OTHER], _JSON),
     "update": Target(
         _reads_update, lambda: [form.encode(VECTOR, Claim()).tobytes() for form in _UPDATES], (b"\x80\x7f", b"\xff" * 8)
+    ),
+    "differences": Target(
+        _reads_differences,
+        lambda: [test_differences.sample(codec)[2].tobytes() for codec in test_differences.CODECS],
+        (b"\x80\x7f", b"\0", b"\0" * 4, b"\x0f"),
     ),
     "masked-update": Target(masks.reads_payload, masks.payloads, masks.WORDS, masks.of_full_length),
     "sealed-seeds": Target(masks.reads_answer, masks.answers, masks.WORDS, masks.boxed),

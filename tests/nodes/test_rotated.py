@@ -39,7 +39,7 @@ def constraining(model):
 
     def after(*_):
         model.zeroed.weight.data.triu_()
-        model.clamped.weight.data.clamp_(-0.125, 0.125)
+        model.clamped.weight.data.mul_(1.1).clamp_(-0.125, 0.125)  # Many weights must reach the bound.
 
     optimizer = torch.optim.SGD([one for one in model.parameters() if one.requires_grad], 0.05)
     optimizer.register_step_pre_hook(before)
@@ -54,8 +54,9 @@ task = p2pnode.task(
 
 
 @pytest.mark.long
-def test_attacked_task_keeps_its_exact_values(tmp_path):
-    recipe = {"rule": ROTATED, "patience": 30}
+@pytest.mark.parametrize("codec", [None, "int4"])
+def test_attacked_task_keeps_its_exact_values(tmp_path, codec):
+    recipe = {"rule": ROTATED, "patience": 30, "codec": codec}
     _, (*homes, last) = found_own(tmp_path, 5, f"{__name__}:task", f=1, recipe=recipe, start_wait_s=30)
 
     async def work():

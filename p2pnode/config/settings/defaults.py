@@ -8,6 +8,7 @@ from p2pnode.aggregation.weight_cap import weight_cap
 from p2pnode.config import class_shares as shares
 from p2pnode.config import newton
 from p2pnode.config.consensus import COORDINATE_RULES
+from p2pnode.config.settings import differences
 from p2pnode.config.settings.declaration import Choices, Tell
 from p2pnode.findings import Finding
 from p2pnode.protocols.committee import agreement_members_min
@@ -111,7 +112,9 @@ def steps(c: Choices, tell: Tell) -> int | None:
 
 def codec(c: Choices, _tell: Tell) -> str | None:
     is_small = c.facts.parameters is not None and c.facts.parameters <= SMALL_MODEL
-    return "float32" if c.rounds and is_small and not c.secure_aggregation else None
+    if not c.rounds:
+        return None if is_small or c.facts.parameters is None else differences.default_codec(c)
+    return "float32" if is_small and not c.secure_aggregation else None
 
 
 def outer_momentum(c: Choices, tell: Tell) -> float | None:

@@ -21,7 +21,7 @@ from p2pnode.config.recipe_templates import (
     Wire,
 )
 from p2pnode.config.secure_aggregation import MASKED_RULE
-from p2pnode.config.settings import defaults
+from p2pnode.config.settings import defaults, differences
 from p2pnode.config.settings.declaration import Choices, Need, Panel, Setting, Weakening, with_recipe
 from p2pnode.config.settings.needs import (
     ALL_AWAITED,
@@ -55,6 +55,11 @@ _STATED_SIZES = (
 
 def _with_masks(old: Choices, new: Choices) -> bool:
     return with_recipe(old, new) and old.secure_aggregation == new.secure_aggregation
+
+
+def _keeps_codec(old: Choices, new: Choices) -> bool:
+    """In `trimmed`, the codec gives way to a newly chosen wire, to slices and to circles."""
+    return _with_masks(old, new) and (new.rounds or ("wire" not in new.given and differences.allows(new)))
 
 
 def _keeps_weighting(old: Choices, new: Choices) -> bool:
@@ -403,11 +408,12 @@ class RecipeFields(Growing):
         str | None,
         Setting(
             f"Encoding of updates in consensus: {', '.join(consensus.CODECS)}; default: {consensus.Consensus().codec}. "
-            "A new network with a small model has float32.",
+            "In trimmed, of a model's difference from the sender's last one: int4, or int8 if f > 1; float32 sends "
+            "whole models. A new network with a small model has float32.",
             Panel.ROUNDS,
             example="int8",
             needs=(
-                COMMON_MODEL,
+                *differences.NEEDS,
                 Need(
                     "masks",
                     lambda c: not c.secure_aggregation,
@@ -416,7 +422,7 @@ class RecipeFields(Growing):
                 ),
             ),
             default=defaults.codec,
-            inherit=_with_masks,
+            inherit=_keeps_codec,
             simulated=True,
             planned=True,
         ),

@@ -213,7 +213,8 @@ def _assemble(
     if any((recovered := counts(stores.kept)).values()):
         member.log.info("rounds recovered", **recovered)
     sign_batch = _batch_signing(stores.signer, phases) if batch_signatures.enabled_for(genesis.committee.n) else None
-    partials: PartialTransfers[Any] = PartialTransfers(None if work is None else work.folders)
+    reused_bytes_min = vectors.nbytes if genesis.resolved_recipe.codec else 0
+    partials: PartialTransfers[Any] = PartialTransfers(None if work is None else work.folders, reused_bytes_min)
     corrupt = None
     if work is not None and isinstance(tamper, CorruptsRounds):
         corrupt = partial(tamper.corrupt, work=work, genesis=genesis)

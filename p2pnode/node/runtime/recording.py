@@ -16,7 +16,7 @@ from typing import IO, Any
 
 import numpy as np
 
-from p2pnode.arrays.vectors import ARRAYS, WireVector
+from p2pnode.arrays.vectors import ARRAYS, Codes, WireVector
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.identity import batch_signatures
 from p2pnode.config.identity.keys import SignatureVerifier
@@ -28,6 +28,7 @@ from p2pnode.node import events
 from p2pnode.node.assembly import assemble, bans_max
 from p2pnode.node.core import NodeCore
 from p2pnode.node.core_start import CoreStart, RoundsStart
+from p2pnode.node.steps.delivery import may_offer
 from p2pnode.protocols import effects, faults, header
 from p2pnode.protocols.header import Digest, Slot
 from p2pnode.protocols.rounds import effects as round_effects
@@ -42,8 +43,8 @@ LINE_BYTES_MAX = 2**26
 
 FORMAT = f"p2pnode recording {RECORDING.version}"
 
-_EARLIER_FORMATS = ("p2pnode recording 1", "p2pnode recording 2")
-"""Their releases sent each echo and each decision of a round at once."""
+_EARLIER_FORMATS = ("p2pnode recording 1", "p2pnode recording 2", "p2pnode recording 3")
+"""Their releases neither announced steps nor offered vectors. The first two also timed a round's messages otherwise."""
 
 _INPUTS = {
     "core": ("handle", "admit"),
@@ -60,7 +61,7 @@ _TYPES: dict[str, type] = {
     for module in (codec, effects, events, faults, header, round_effects)
     for name, value in vars(module).items()
     if isinstance(value, type) and (is_dataclass(value) or issubclass(value, Enum | tuple))
-} | {"Admission": Admission, "CoreStart": CoreStart, "Plan": Plan, "RoundsStart": RoundsStart}
+} | {"Admission": Admission, "Codes": Codes, "CoreStart": CoreStart, "Plan": Plan, "RoundsStart": RoundsStart}
 
 
 def to_json(value: Any) -> Any:  # noqa: ANN401
@@ -181,11 +182,11 @@ def replay(path: Path) -> Replay:
             if name == "signer":
                 replayed.signer.answers.append((method, arguments, result))
                 continue
-            found = to_json(replayed.call(name, method, from_json(arguments), from_json(result)))
+            found = to_json(replayed.call(name, method, from_json(arguments), result))
             calls, actions = calls + 1, actions + (len(result) if method == "handle" else 0)
-            if found != result and kind in _EARLIER_FORMATS and replayed.has_rounds:
+            if found != result and replayed.has_changed_since(kind):
                 raise ConfigError(
-                    f"{path}: an earlier release has recorded it, and timed the messages of its rounds otherwise",
+                    f"{path}: an earlier release has recorded it, and timed its messages otherwise",
                     remedy="replay it with that release",
                     code="recording.earlier-release",
                 )
@@ -223,7 +224,10 @@ class _Replayed:
     def __init__(self, genesis: Genesis, start: CoreStart, folder: Path) -> None:
         recipe, committee = genesis.resolved_recipe, genesis.committee
         self.vectors = _NamedVectors(start, recipe.dtype, recipe.total, folder)
-        self.has_rounds = start.rounds is not None
+        self._has_rounds = start.rounds is not None
+        steps = genesis.training.steps
+        offers = recipe.slots(steps) > len(recipe.exchanges) and may_offer(self.vectors.nbytes, chained=False)
+        self._has_new_notices = recipe.consensus is None and (offers or recipe.step_plan(steps).announces_steps)
         self.signer = _RecordedSigner()
         self.partials: PartialTransfers[Any] = PartialTransfers()
         keys = SignatureVerifier([bytes.fromhex(member.public_key) for member in genesis.members])
@@ -243,13 +247,18 @@ class _Replayed:
             sign_batch,  # type: ignore[arg-type]
         ).core
 
+    def has_changed_since(self, kind: str) -> bool:
+        """Whether the release that wrote this format may have decided otherwise in this network."""
+        return (self._has_rounds and kind in _EARLIER_FORMATS[:2]) or (self._has_new_notices and kind != FORMAT)
+
     def call(self, name: str, method: str, arguments: Any, result: Any) -> Any:  # noqa: ANN401
         match method:
             case "take":
                 return self.vectors.take(arguments[0], self.vectors.announced_vector, finite=result)
             case "keep_computed":
-                into, digest = arguments[:2]
-                return self.vectors.keep_computed(into, digest, self.vectors.of(into))
+                into, digest, _, *codes = arguments
+                blank = [one._replace(data=np.broadcast_to(np.uint8(0), one.nbytes)) for one in codes if one]
+                return self.vectors.keep_computed(into, digest, self.vectors.of(into), *blank)
             case _:
                 return getattr(getattr(self, name), method)(*arguments)
 
@@ -266,6 +275,9 @@ class _NamedVectors(VectorStore):
 
     def of(self, into: Slot | None) -> WireVector:
         return np.broadcast_to(np.zeros((), np.float32), (self.length,)) if into is None else self.announced_vector
+
+    def supply(self, digest: Digest, vector: WireVector) -> bool:
+        return super().supply(digest, self.announced_vector)
 
     def _read_announced(self, slot: Slot) -> WireVector:
         return self.announced_vector

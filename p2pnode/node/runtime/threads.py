@@ -62,7 +62,7 @@ class Threads:
             await self.in_journal(job)
 
     def read(self, job: Callable[[], Outcome]) -> asyncio.Future[Outcome]:
-        """Read from disk what a peer asked for. No step waits for this thread."""
+        """Read from disk what a peer asked for, or decode what it has sent. This thread waits for no training."""
         return asyncio.get_running_loop().run_in_executor(self._reader, job)
 
     async def cancel(self) -> None:

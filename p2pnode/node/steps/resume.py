@@ -17,6 +17,9 @@ from p2pnode.protocols.header import Slot
 from p2pnode.protocols.rounds import plan
 from p2pnode.storage.vector_store import VectorStore
 from p2pnode.training.learner import Learner
+from p2pnode.training.parameters.rotation import model_basis
+from p2pnode.updates.chain import Chain
+from p2pnode.updates.differences import DifferenceFormat
 
 
 def resume_steps(context: WorkerContext, learner: Learner, stores: Stores, vectors: VectorStore) -> Resumed:
@@ -26,8 +29,14 @@ def resume_steps(context: WorkerContext, learner: Learner, stores: Stores, vecto
     whichever is latest. An older checkpoint gives a stale model, which the step's exchanges replace.
     """
     member, signer = context.member, stores.signer
-    genesis, dtype = member.genesis, member.genesis.resolved_recipe.dtype
-    proposals = ProposalStore(stores.outbox, vectors, signer.is_reserved, dtype, context.phases, member.log)
+    genesis, recipe = member.genesis, member.genesis.resolved_recipe
+    chain = differences = None
+    if recipe.codec is not None:
+        chain = Chain(recipe.codec, vectors.length, model_basis(learner.module, learner.exchanged, recipe).segments)
+        differences = DifferenceFormat(recipe.codec, vectors.length)
+    proposals = ProposalStore(
+        stores.outbox, vectors, signer.is_reserved, recipe.dtype, context.phases, member.log, chain
+    )
     worker = ComputeWorker(context, learner, proposals, stores.checkpoint(member))
     min_step = signer.min_step
     # Peers must not wait for a proposal that the signer refuses to sign again.
@@ -38,7 +47,7 @@ def resume_steps(context: WorkerContext, learner: Learner, stores: Stores, vecto
 
     def step_driver(engines: Assembly, keys: VerificationCache, runtime: DriverContext) -> Driver:
         assert engines.steps is not None
-        return StepDriver(worker, engines.steps, keys, runtime)
+        return StepDriver(worker, engines.steps, keys, runtime, differences)
 
     if (closing := worker.replica) is None:  # The network ends without a round that certifies one model.
         return Resumed(worker, first_step, None, [step_driver], proposed, wait_s)

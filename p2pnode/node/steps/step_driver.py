@@ -10,13 +10,16 @@ from functools import partial
 
 from p2pnode.arrays.vectors import Vector, WireVector
 from p2pnode.config.identity.keys import VerificationCache
-from p2pnode.node.events import Action, CommitModel, Compute, Event, VectorStored
+from p2pnode.network.buffer_pool import BUFFERS
+from p2pnode.network.codec import ADDED_IN, Available
+from p2pnode.node.events import Action, CodesArrived, CommitModel, Compute, Decode, Event, OfferVector, VectorStored
 from p2pnode.node.runtime.driver import Driver, DriverContext
 from p2pnode.node.steps.signature_checks import ParallelVerifier
 from p2pnode.node.steps.step_engine import StepEngine
 from p2pnode.node.steps.step_worker import Computed, ComputeWorker
 from p2pnode.protocols.header import Digest, PeerId
 from p2pnode.protocols.steps.reserved_steps import ReservedSteps
+from p2pnode.updates.differences import DifferenceFormat
 
 
 class StepDriver(Driver):
@@ -27,11 +30,18 @@ class StepDriver(Driver):
         engine: The engine that asks for these jobs.
         keys: The cache through which the engine verifies signatures.
         context: The parts of the running node that a driver may use.
+        differences: Decodes the peers' codes, in a network with a codec.
     """
 
     def __init__(
-        self, worker: ComputeWorker, engine: StepEngine, keys: VerificationCache, context: DriverContext
+        self,
+        worker: ComputeWorker,
+        engine: StepEngine,
+        keys: VerificationCache,
+        context: DriverContext,
+        differences: DifferenceFormat | None = None,
     ) -> None:
+        self._differences = differences
         self._engine = engine
         self._verifier = ParallelVerifier(keys, context.phases)
         self._worker = worker
@@ -47,14 +57,34 @@ class StepDriver(Driver):
         await self._verifier.verify_ahead(events, self._engine.protocol)
 
     def perform(self, action: Action) -> bool:
-        """Queues a job for the worker's thread, and returns False if the action is no job."""
-        if not isinstance(action, Compute):
-            return False
-        if isinstance(action.job, CommitModel):
-            self._context.record_step(action.job.step)
-            self._latest_model = action.job.step + 1, action.vectors[0]
-        self._context.threads.in_worker(partial(self._worker.perform, action), self._computed)
+        """Queues a job for a thread, or sends offers. It returns False for any other action."""
+        match action:
+            case Compute(job, vectors):
+                if isinstance(job, CommitModel):
+                    self._context.record_step(job.step)
+                    self._latest_model = job.step + 1, vectors[0]
+                self._context.threads.in_worker(partial(self._worker.perform, action), self._computed)
+            case Decode():
+                self._context.threads.spawn(self._decode(action))
+            case OfferVector(transfer) if (self._context.mesh.wire_version(transfer.to) or 0) < ADDED_IN[Available]:
+                self._context.stream(transfer)
+            case OfferVector(transfer, offers):
+                for offer in offers:
+                    self._context.mesh.send(transfer.to, offer)
+            case _:
+                return False
         return True
+
+    async def _decode(self, job: Decode) -> None:
+        """Decodes beside the worker, because a peer's echo must not wait for this node's training."""
+
+        def decode() -> Vector | None:
+            assert self._differences is not None
+            out = BUFFERS.take(job.base.nbytes).view(job.base.dtype)
+            with self._context.phases.during("hash"):
+                return self._differences.decode(job.codes, job.base, job.offer.digest, out)
+
+        self._context.post(job.result(await self._context.threads.read(decode)))
 
     def batch_ended(self) -> None:
         """Records in the journal that the node may sign in its next steps, so that no signature waits for the disk.
@@ -76,10 +106,13 @@ class StepDriver(Driver):
     def take_vector(self, peer: PeerId, digest: Digest, vector: WireVector) -> bool:
         """Stores a peer's vector unless it contains NaN or infinity, and reports the outcome to the engine."""
         context, vectors = self._context, self._engine.vectors
-        finite = vectors.take(digest, vector.view(vectors.array))
+        if vector.nbytes < vectors.nbytes:
+            context.post(CodesArrived(peer, digest, vector))
+            return True
+        finite = vectors.take(digest, vector := vector.view(vectors.array))
         if not finite:
             context.log.info("vector not finite", peer=context.names[peer])
-        context.post(VectorStored(digest, finite))
+        context.post(VectorStored(digest, finite, vector))
         return True
 
     def close(self) -> None:
@@ -100,6 +133,6 @@ class StepDriver(Driver):
     def _computed(self, computed: Computed | None) -> None:
         """Stores the vector that a job has produced, if any, before the engine learns its digest."""
         if computed is not None:
-            self._engine.vectors.keep_computed(computed.into, computed.digest, computed.vector)
+            self._engine.vectors.keep_computed(computed.into, computed.digest, computed.vector, computed.codes)
             self._context.post(computed.event)
         self._context.job_done()

@@ -1,8 +1,8 @@
 """Implements the `Engine` of the asynchronous recipes, which connects the protocol of steps to a node's core.
 
 The protocol, `StepProtocol`, knows vectors only by their digests, and has no timers. The engine adds both: it finds the
-vectors in the node's store, requests missing ones, and sets the timers of echoes, patience and stragglers. It does no
-I/O, and reads no clock.
+vectors in the node's store, has `Delivery` move them, and sets the timers of echoes, patience and stragglers. It does
+no I/O, and reads no clock.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -10,7 +10,7 @@ from typing import Any, Protocol
 
 from p2pnode.arrays.vectors import Vector, WireVector
 from p2pnode.config.identity.batch_signatures import BATCH_MIN, enabled_for
-from p2pnode.network.codec import Entered, Have, Want
+from p2pnode.network.codec import Entered
 from p2pnode.node.delays import Straggler
 from p2pnode.node.engine import Phase, Waiting
 from p2pnode.node.events import (
@@ -39,7 +39,6 @@ from p2pnode.node.events import (
     PrefetchGradient,
     PruneVectors,
     Received,
-    RequestVector,
     SendTransfer,
     SetTimer,
     SkipToEnd,
@@ -50,13 +49,12 @@ from p2pnode.node.events import (
     TimerExpired,
     TransferMessage,
     UpdateReady,
-    VectorIncomplete,
     VectorInvalid,
     VectorReceived,
     VectorStored,
 )
+from p2pnode.node.steps.delivery import Delivery
 from p2pnode.node.steps.stragglers import StragglerDetector
-from p2pnode.node.steps.transfers import VectorTransfers
 from p2pnode.protocols.effects import (
     AcceptVector,
     Aggregate,
@@ -69,7 +67,7 @@ from p2pnode.protocols.effects import (
     SendVector,
 )
 from p2pnode.protocols.faults import Fault
-from p2pnode.protocols.header import Digest, Header, PeerId, SignBatch, Slot
+from p2pnode.protocols.header import Digest, PeerId, SignBatch, Slot
 from p2pnode.protocols.rounds.effects import RoundReceived
 from p2pnode.protocols.rounds.timing.loading import QUIET_S, why_waiting
 from p2pnode.protocols.steps.echo_batching import EchoBatcher
@@ -83,9 +81,6 @@ STRAGGLERS_EVERY_S = 0.2
 
 STALLED_LOOKS = 25
 """The number of checks for stragglers, 5 s in all, for which a node must lack a quorum before it may skip its step."""
-
-_BACKOFF_MAX = 8
-"""A node waits at most this many usual delays before it asks the next holder. A third of them may be Byzantine."""
 
 
 class EventHandler(Protocol):
@@ -128,7 +123,7 @@ class StepEngine:
         self._plan = protocol.plan
         self._progress = protocol.progress
         self._banned = banned
-        self._transfers = VectorTransfers(vectors, partials)
+        self._delivery = Delivery(protocol.progress, vectors, partials, self.stragglers.deadline)
         committee = protocol.party.committee
         self._batcher = EchoBatcher(protocol.plan if sign_batch and enabled_for(committee.n) else None, committee)
         self._start_wait_s = start_wait_s
@@ -155,8 +150,8 @@ class StepEngine:
         If the protocol asks for a vector that the store already has, an event for that vector follows in this batch.
         """
         self._follow_ups = [ready for event in events for ready in self._release_echoes(event)]
-        while self._follow_ups:
-            batch, self._follow_ups = self._follow_ups, []
+        while batch := self._follow_ups or self._pull():
+            self._follow_ups = []
             self._sign_echoes(batch)
             yield from batch
 
@@ -175,20 +170,12 @@ class StepEngine:
         if self.protocol.deferred or self._paused:
             self._apply_backpressure(self._senders)
         self._senders.clear()
-        for peer, want in self._transfers.retry_skipped():
+        for peer, want in self._delivery.transfers.retry_skipped():
             self._actions.append(SendTransfer(peer, want))
         return self._take_actions()
 
     def admit(self, peer: PeerId, slot: Slot, digest: Digest, nbytes: int) -> Admission:
-        """Decides whether the node receives a vector now. A vector whose header is still on its way must wait.
-
-        So must a vector of a later slot. But if it blocks the link for a vector that the node has requested, the node
-        discards it, and requests it again later.
-        """
-        admission = self.vectors.admit(peer, slot, digest, nbytes)
-        if admission is not Admission.WAIT or slot <= self._progress.lookahead_slot:
-            return admission
-        return Admission.DISCARD if self._transfers.should_skip(peer, digest) else Admission.WAIT
+        return self._delivery.admit(peer, slot, digest, nbytes)
 
     @property
     def revision(self) -> int:
@@ -260,12 +247,19 @@ class StepEngine:
     def _release_echoes(self, event: Event) -> Sequence[Event]:
         """Returns the vectors that this event releases from the batcher, or the event itself if it is unrelated."""
         match event:
-            case VectorStored(digest, finite=True):
-                return self._vector_here(digest)
+            case VectorStored(digest, finite):
+                self._delivery.note_stored(event)
+                return self._vector_here(digest) if finite else (event,)
             case TimerExpired(FlushEchoes(slot)):
                 return [VectorReceived(digest) for digest in self._batcher.flush(slot)]
             case _:
                 return (event,)
+
+    def _pull(self) -> list[Event]:
+        """Requests what the node lacks of its peers' offers, and returns the events of those that it has by now."""
+        found, requests = self._delivery.pull()
+        self._actions += requests
+        return [ready for digest in found for ready in self._vector_here(digest)]
 
     def _vector_here(self, digest: Digest) -> list[VectorReceived]:
         """Gives a vector to the batcher, sets the timer of each new batch, and returns the vectors that may pass."""
@@ -293,24 +287,21 @@ class StepEngine:
                 self._run_protocol(event)
             case VectorReceived() | VectorInvalid() | Aggregated() | ModelReady() | GradientReady() | Ends():
                 self._run_protocol(event)
-            case TransferMessage(sender, Want() | Have() as message):
-                self._take_transfer(sender, message)
             case TransferMessage(sender, Entered(step)):
                 self._progress.note_entry(sender, Slot(step))
-            case TimerExpired(timer):
+            case TimerExpired(CheckStragglers() | PatienceOver() | SkipToEnd() as timer):
                 self._expire(timer)
             case VectorStored(digest, finite=False):
                 self._run_protocol(VectorInvalid(digest))
-            case VectorIncomplete(sender, digest):
-                self._request(sender, digest, offset=0)
             case Disconnected(peer):
+                self._actions += self._delivery.take(event)
                 self._connected.discard(peer)
                 self._patience.lost(peer)
             case Connected(peer):
                 self._connected.add(peer)
                 self._patience.connected(peer)
                 self._paused.discard(peer)
-                self._actions.append(SendTransfer(peer, self._transfers.connected(peer)))
+                self._actions += self._delivery.take(event)
                 self._run_protocol(event)
                 self._apply_backpressure((peer,))
             case ChangeDecided():
@@ -329,24 +320,11 @@ class StepEngine:
                 self._run_protocol(event)
             case RoundReceived(sender):
                 self._actions.append(ReportFault(sender, Fault.OUT_OF_TURN))
-
-    def _take_transfer(self, peer: PeerId, message: Want | Have) -> None:
-        """Sends a peer the vectors that it requests, or that are missing from its list of those that it holds."""
-        match message:
-            case Want(slot):
-                self._actions += self._transfers.peer_wants(peer, message)
-                if slot.step < self._progress.oldest_retained_step:  # The vector may be gone, so the peer must jump.
-                    self._actions.append(Send(peer, Hello(self._progress.oldest_retained_step)))
-            case Have():
-                self._actions += self._transfers.peer_has(peer, message)
-                if self._transfers.pruned(peer):  # The peer would wait for these vectors forever, so it must jump.
-                    self._actions.append(Send(peer, Hello(self._progress.oldest_retained_step)))
+            case _:
+                self._actions += self._delivery.take(event)
 
     def _expire(self, timer: Timer) -> None:
         match timer:
-            case RequestVector(header, holders, attempt):
-                if self._request(holders[0], header.digest):
-                    self._request_later(header, holders[1:], attempt + 1)
             case CheckStragglers():
                 self._check_stragglers()
             case PatienceOver(slot):
@@ -370,7 +348,7 @@ class StepEngine:
         for late in self.stragglers.new_stragglers(self._banned(self._now), self._now):
             self._actions.append(late.report)
         for header, holders in self.stragglers.missing(self._connected):
-            self._request_later(header, holders)
+            self._actions += self._delivery.request_later(header, holders)
         if self.stragglers.stalled(self._now):
             if self._change_decided:
                 self._run_protocol(Ends(self.protocol.position.step, decided=True))
@@ -418,14 +396,15 @@ class StepEngine:
         match effect:
             case Send(to, message):
                 if isinstance(message, Hello):
-                    self._transfers.hello_sent(to)
+                    self._delivery.transfers.hello_sent(to)
                 self._actions.append(effect)
             case SendAll() | ReportFault():
                 self._actions.append(effect)
             case SendVector(header, to):
-                self._actions += self._transfers.stream(header, to)
+                self._actions += self._delivery.send(header, to)
             case AcceptVector(header):
                 self._batcher.expect(header)
+                self._delivery.accord.note(header)
                 self._patience.downloads.announced(header, self._now)
                 if self.vectors.expect(header):
                     self._follow_ups += self._vector_here(header.digest)
@@ -435,11 +414,11 @@ class StepEngine:
                 else:
                     self._patience.downloads.confirmed(header, self._now)
                     self._batcher.prioritize(header.digest)
-                    self._request_later(header, holders)
+                    self._actions += self._delivery.request_later(header, holders)
             case PruneVectors(before, own):
                 self.vectors.set_window(before, own, self._progress.lookahead_slot, self.protocol.position)
                 self._batcher.forget(own)
-                self._transfers.prune()
+                self._actions += self._delivery.prune(own)
                 self._apply_backpressure(self._connected)
             case CatchUp(step):
                 self._actions.append(Log("left behind", {"step": step}, warning=True))
@@ -457,32 +436,19 @@ class StepEngine:
     def _compute(self, job: Job) -> None:
         """Queues a job together with its input vectors, because the store may drop them before the job begins."""
         vectors: tuple[WireVector | Vector, ...] = ()
+        exact = False
         match job:
-            case Aggregate(gathered):
+            case Aggregate(gathered, into):
+                exact = into is not None and self._delivery.accord.is_expected(into)
                 vectors = tuple(_here(self.vectors.get(digest)) for _, digest in gathered.values)
             case ApplyGradient() | ComputeGradient() | CommitModel():
                 vectors = (_here(self.vectors.local_result(job.digest)),)
-        self._actions.append(Compute(job, vectors))
+        self._actions.append(Compute(job, vectors, exact))
 
     def _prefetch(self, step: int, digest: Digest) -> None:
         """Asks for the next step's gradient at the model just proposed, if the network allows stale gradients."""
         if step == self.protocol.position.step and step + 1 < self._plan.prefetch_until:
             self._actions.append(Compute(PrefetchGradient(step + 1), (_here(self.vectors.get(digest)),)))
-
-    # These methods request missing vectors, and apply back-pressure.
-
-    def _request_later(self, header: Header, holders: tuple[PeerId, ...], attempt: int = 0) -> None:
-        """Sets the timer for asking the next holder. The pauses grow, because the vector may still arrive unasked."""
-        if holders:
-            pause = self.stragglers.deadline(header.slot) * min(2**attempt, _BACKOFF_MAX)
-            self._actions.append(SetTimer(RequestVector(header, holders, attempt), pause))
-
-    def _request(self, peer: PeerId, digest: Digest, offset: int | None = None) -> bool:
-        """Asks a peer for a vector if the node still needs it, and returns whether it does."""
-        want = self._transfers.request(digest, peer, offset)
-        if want is not None:
-            self._actions.append(SendTransfer(peer, want))
-        return want is not None
 
     def _apply_backpressure(self, peers: Collection[PeerId]) -> None:
         """Stops reading from each of these peers that has too many deferred messages, and resumes for the others."""

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from numpy.typing import NDArray
 
-from p2pnode.arrays.vectors import Vector, WireVector
+from p2pnode.arrays.vectors import Codes, Vector, WireVector
 from p2pnode.node.events import (
     Aggregated,
     ApplyGradient,
@@ -66,12 +66,14 @@ class Computed:
         into: The slot in which the node will propose the vector, or None if no peer will get it.
         digest: The name by which the event refers to the vector.
         vector: The vector of shape (d,), rounded as it will be sent.
+        codes: Its difference from an earlier proposal, in a network with a codec.
     """
 
     event: ComputeEvent
     into: Slot | None
     digest: Digest
     vector: WireVector | Vector
+    codes: Codes | None = None
 
 
 class ComputeWorker(Worker):
@@ -141,7 +143,7 @@ class ComputeWorker(Worker):
                 return self._propose(into, vector, lambda digest: Aggregated(gathered.slot, digest))
             case Aggregate(gathered, into):
                 vector = self._aggregate(gathered, list(action.vectors))
-                return self._propose(into, vector, lambda digest: Aggregated(gathered.slot, digest))
+                return self._propose(into, vector, lambda digest: Aggregated(gathered.slot, digest), exact=action.exact)
             case ApplyGradient(slot, _, into):
                 with self._phases.during("gradient"):
                     vector = self._local.descend(slot.step, action.vectors[0])
@@ -165,7 +167,9 @@ class ComputeWorker(Worker):
         with self._phases.during("aggregation"):
             before, self._size = self._size, size_of(vector)
             self._watch.before_step(steps - 1, lambda: self.exchanged_model, before, max(self._size, self._own_size))
-            self._local.adopt(steps - 1, vector)
+            model = self._local.adopt(steps - 1, vector)
+        if self.proposals.chain is not None:
+            self.proposals.chain.note_adopted(steps, model)
         self.model_step = steps
 
     def save_checkpoint(self) -> None:
@@ -248,9 +252,11 @@ class ComputeWorker(Worker):
                 self._own_scores.add(steps, seen)
         return seen
 
-    def _propose(self, into: Slot | None, vector: Vector, event: Callable[[Digest], ComputeEvent]) -> Computed:
-        digest, announced = self.proposals.prepare(into, vector)
-        return Computed(event(digest), into, digest, announced)
+    def _propose(
+        self, into: Slot | None, vector: Vector, event: Callable[[Digest], ComputeEvent], *, exact: bool = False
+    ) -> Computed:
+        digest, announced, codes = self.proposals.prepare(into, vector, exact=exact)
+        return Computed(event(digest), into, digest, announced, codes)
 
     def _commit(self, steps: int, vector: Vector) -> None:
         self.load_model(steps, vector)

@@ -7,6 +7,8 @@ slot order, without those the peer holds.
 The order prevents a deadlock. A vector of a slot that the receiver has not reached blocks the link, and everything
 behind it. If the vectors that the receiver needs first were behind it, both nodes would wait forever. So a node that
 requested a vector skips the blocking ones, and requests them again when their slot begins.
+
+`p2pnode.node.steps.delivery` replaces some of these transfers by an offer.
 """
 
 from collections import deque

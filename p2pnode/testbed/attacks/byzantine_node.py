@@ -103,6 +103,7 @@ from p2pnode.testbed.attacks.vector_attacks import AttackContext
 from p2pnode.training.learner import Learner
 from p2pnode.training.parameters.rotation import model_basis, slice_bases
 from p2pnode.training.tasks.task import Task
+from p2pnode.updates.chain import Chain
 
 SEEN_MIN = 2
 """Honest vectors that an attack without a forecast waits for. With more, its vector would come too late."""
@@ -129,6 +130,8 @@ class FalseProposal:
 class ByzantineNode:
     """A `StepProtocol` that attacks, together with all `colluders`. Attacks may aim at the `bases` of the slices.
 
+    In a network with a `codec`, it sends its false vectors as differences too. Whole ones would come too late.
+
     Raises:
         ConfigError: if an attack is unknown, or a plug-in's and unusable.
     """
@@ -142,7 +145,9 @@ class ByzantineNode:
         colluders: Collection[PeerId],
         seed: int,
         bases: Sequence[Basis] = (),
+        codec: str | None = None,
     ) -> None:
+        self._chain = Chain(codec, vectors.length, bases[0].segments) if codec and bases else None
         self._node = node
         self._bases = bases
         self._vectors = vectors
@@ -401,9 +406,14 @@ class ByzantineNode:
     def _propose(self, slot: Slot, false: torch.Tensor, receivers: Sequence[PeerId]) -> list[NodeEffect]:
         party = self._party
         vector = to_wire(false.contiguous().numpy(), party.dtype, slot)
+        codes, chain = None, self._chain if self._vectors.fits(vector) and slot not in self._proposed else None
+        if chain is not None:
+            vector, codes = chain.round(slot, vector)
         digest = digest_of(vector)
+        if chain is not None:
+            chain.note_proposed(slot, digest, vector)
         if self._vectors.fits(vector):
-            self._vectors.put(slot, digest, vector)
+            self._vectors.put(slot, digest, vector, codes)
         else:
             # `put` refuses a wrong length. The header declares it in every other step.
             self._vectors._own[digest] = (slot, vector)
@@ -547,8 +557,8 @@ class _Tamper:
 
     def __call__(self, node: StepProtocol, vectors: VectorStore, genesis: Genesis) -> ByzantineNode:
         require_rounds(self.attacks, genesis.resolved_recipe.name)
-        colluders = self._colluders(genesis)
-        return ByzantineNode(node, vectors, self._sign, self.attacks, colluders, genesis.seed, self.bases)
+        colluders, codec = self._colluders(genesis), genesis.resolved_recipe.codec
+        return ByzantineNode(node, vectors, self._sign, self.attacks, colluders, genesis.seed, self.bases, codec)
 
     def corrupt(self, rounds: Rounds, work: RoundWork, genesis: Genesis) -> RoundAttacker:
         recipe, colluders = genesis.resolved_recipe, self._colluders(genesis)

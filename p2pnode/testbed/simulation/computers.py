@@ -40,6 +40,7 @@ from p2pnode.testbed.simulation.outcome import Arrivals
 from p2pnode.testbed.simulation.process import Learner, Process
 from p2pnode.testbed.simulation.scenario import Scenario
 from p2pnode.testbed.simulation.speeds import Speeds
+from p2pnode.updates.chain import Chain
 
 COMPUTE_S = 0.2
 """Mean virtual seconds of a compute job."""
@@ -157,7 +158,7 @@ class NodeComputers:
                 return self._keep(process, into, vector, partial(Aggregated, gathered.slot))
             case Aggregate(gathered, into):
                 vector = self._aggregate(process, gathered, vectors)
-                return self._keep(process, into, vector, partial(Aggregated, gathered.slot))
+                return self._keep(process, into, vector, partial(Aggregated, gathered.slot), exact=action.exact)
             case ApplyGradient(slot, _, into):
                 return self._keep(process, into, learner.descend(slot.step, vectors[0]), partial(ModelReady, slot))
             case ComputeGradient(slot, _, into):
@@ -185,6 +186,8 @@ class NodeComputers:
         if honest:
             self._checks.completed(step)
         model = process.learner.adopt(step, model)
+        if (chain := self._chain(process)) is not None:
+            chain.note_adopted(step + 1, model)
         if self._saves(step + 1):
             process.saved_state = process.learner.state()
         if honest and self.training is None:
@@ -196,13 +199,29 @@ class NodeComputers:
         return self._scenario.recipe.needs_checkpoint(steps, self._scenario.steps, self._save_every)
 
     def _keep(
-        self, process: Process, into: Slot | None, vector: Vector, event: Callable[[Digest], ComputeEvent]
+        self,
+        process: Process,
+        into: Slot | None,
+        vector: Vector,
+        event: Callable[[Digest], ComputeEvent],
+        *,
+        exact: bool = False,
     ) -> Event:
-        """Store a computed vector. A vector to propose is first rounded to the wire dtype and made durable."""
-        digest, kept = digest_of(vector), vector
+        """Store a computed vector. A vector to propose is first rounded as by a real node, and made durable."""
+        digest, kept, codes = digest_of(vector), vector, None
         if into is not None:
-            announced = to_wire(vector, self._scenario.recipe.dtype, into)
+            announced, chain = to_wire(vector, self._scenario.recipe.dtype, into), self._chain(process)
+            if chain is not None and not exact and into not in process.disk.outbox:
+                announced, codes = chain.round(into, vector)
             digest, kept = process.disk.propose(into, digest_of(announced), announced)
+            if chain is not None:
+                chain.note_proposed(into, digest, kept)
             self._checks.has(process.member, digest)
-        process.steps.vectors.keep_computed(into, digest, kept)
+        process.steps.vectors.keep_computed(into, digest, kept, codes)
         return event(digest)
+
+    def _chain(self, process: Process) -> Chain | None:
+        """Returns the chain of a process's proposals, which begins anew after a crash."""
+        if process.chain is None and (codec := self._scenario.recipe.codec) is not None:
+            process.chain = Chain(codec, process.learner.length, process.learner.basis.segments)
+        return process.chain

@@ -28,7 +28,7 @@ LENGTH = 3
 """Elements of a random vector."""
 
 ROTATED_LENGTH = ROTATED_MIN + LENGTH
-"""Under a rule that rotates, a random vector has this many elements, so that most of them lie in blocks."""
+"""With a rotation or a codec, a random vector has this many elements, so that most of them lie in blocks."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +101,7 @@ class RandomLearner:
         self._random = Random(f"{seed} learner {process}")
         self._corners = Random(f"{seed} learner").random() < 0.5
         sliced = recipe.slices > 1
-        size = (ROTATED_LENGTH if recipe.rotates else LENGTH) * recipe.slices - sliced
+        size = (ROTATED_LENGTH if recipe.rotates or recipe.codec else LENGTH) * recipe.slices - sliced
         self.length = recipe.slice_length(size)
         self.basis = Basis((size,), slice_ends(recipe, size))
         self._places = np.arange(size, dtype=np.float32) * sliced

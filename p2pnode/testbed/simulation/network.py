@@ -22,13 +22,16 @@ from p2pnode.node.core import NodeCore
 from p2pnode.node.events import (
     Action,
     CheckStragglers,
+    CodesArrived,
     Compute,
     Connected,
+    Decode,
     Disconnect,
     Disconnected,
     Event,
     Finish,
     Leave,
+    OfferVector,
     PauseReading,
     Received,
     SendTransfer,
@@ -55,6 +58,7 @@ from p2pnode.testbed.simulation.process import RESERVED_STEPS, Disk, Learner, Pr
 from p2pnode.testbed.simulation.scenario import Scenario
 from p2pnode.testbed.simulation.schedules import HEAL_AT, RUSH, RUSHING_SCHEDULE, SCHEDULES
 from p2pnode.testbed.simulation.speeds import Speeds
+from p2pnode.updates.differences import DifferenceFormat
 
 BATCH_S = 0.2
 """Virtual seconds for which a node collects events before it handles them together."""
@@ -422,6 +426,11 @@ class SimulatedNetwork:
                 self._send(process, peers, message, TransferMessage(process.member, message))
             case VectorSend():
                 self._send_vector(process, action)
+            case OfferVector(transfer, offers):
+                for offer in offers:
+                    self._perform(process, SendTransfer(transfer.to, offer))
+            case Decode():
+                self._decode(process, action)
             case Compute(job):
                 if process.member in self._honest:
                     if isinstance(process.core.engine, StepEngine):
@@ -587,12 +596,23 @@ class SimulatedNetwork:
         self._store_vector(process, source, sent, vector)
 
     def _store_vector(self, process: Process, source: PeerId, sent: VectorSend, vector: WireVector) -> None:
+        if vector.nbytes < process.steps.vectors.nbytes:
+            self._enqueue(process, CodesArrived(source, sent.digest, vector))
+            return
         if sent.digest not in self._finite:
             self._finite[sent.digest] = is_finite(vector)
         finite = process.steps.vectors.take(sent.digest, vector, self._finite[sent.digest])
         if finite:
             self.checks.has(process.member, sent.digest)
-        self._enqueue(process, VectorStored(sent.digest, finite))
+        self._enqueue(process, VectorStored(sent.digest, finite, vector))
+
+    def _decode(self, process: Process, job: Decode) -> None:
+        assert self.scenario.recipe.codec is not None
+        vector = DifferenceFormat(self.scenario.recipe.codec, self.length).decode(job.codes, job.base, job.offer.digest)
+        if vector is not None:
+            vector = self._arrays.setdefault(job.offer.digest, vector)
+            self.checks.has(process.member, job.offer.digest)
+        self._enqueue(process, job.result(vector))
 
     def _cut_vector(self, process: Process, source: PeerId) -> None:
         """Keep the received part of a vector whose link was lost."""
@@ -600,7 +620,8 @@ class SimulatedNetwork:
         if link is None or link.waiting or not link.queue or not process.alive:
             return
         sent, vector, _ = link.queue[0]
-        if sent.offset < vector.nbytes - 1 and process.steps.vectors.wants(sent.digest, source):
+        is_codes = self.scenario.recipe.codec is not None and vector.nbytes < process.steps.vectors.nbytes
+        if sent.offset < vector.nbytes - 1 and (is_codes or process.steps.vectors.wants(sent.digest, source)):
             process.core.partials.keep(source, sent.digest, Beginning(vector.nbytes - 1, {source}))
 
     def _reject_sender(self, process: Process, source: PeerId) -> None:

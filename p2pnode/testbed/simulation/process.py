@@ -39,6 +39,7 @@ from p2pnode.testbed.attacks.forged_messages import Sign
 from p2pnode.testbed.simulation.links import VectorLink
 from p2pnode.testbed.simulation.scenario import Scenario
 from p2pnode.training.parameters.rotation import slice_bases
+from p2pnode.updates.chain import Chain
 
 SCORE_HALF_LIFE_S = 3600.0
 
@@ -183,6 +184,7 @@ class Process:
         crash_after: number of actions of the next batch before it crashes; None for no crash.
         active_at: virtual time of its last event, other than a look for stragglers.
         looks_at: virtual time of its next look for stragglers; None if it awaits none.
+        chain: rounds its proposals, in a network with a codec.
     """
 
     member: PeerId
@@ -201,6 +203,7 @@ class Process:
     crash_after: int | None = None
     active_at: float = 0.0
     looks_at: float | None = None
+    chain: Chain | None = None
 
     @property
     def steps(self) -> StepEngine:
@@ -218,7 +221,7 @@ class Process:
         """Crash, and lose everything that is only in memory."""
         self.alive, self.crash_after, self.busy_until = False, None, 0.0
         self.epoch += 1
-        self.looks_at = None
+        self.looks_at = self.chain = None
         self.inbox, self.unread, self.incoming, self.offered = [], {}, {}, -1
 
 
@@ -261,7 +264,9 @@ def build_core(
     handler = None
     if attacks:
         bases = slice_bases(basis, scenario.recipe) if basis else ()
-        handler = ByzantineNode(protocol, vectors, disk.sign_anything, attacks, scenario.byzantine_members, seed, bases)
+        handler = ByzantineNode(
+            protocol, vectors, disk.sign_anything, attacks, scenario.byzantine_members, seed, bases, recipe.codec
+        )
     partials: PartialTransfers[Any] = PartialTransfers()
     scores = PeerScores(committee.n, bans_max(committee, recipe), ban_s, SCORE_HALF_LIFE_S)
     engine = StepEngine(

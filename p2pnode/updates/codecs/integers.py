@@ -7,6 +7,7 @@ without rounding. Both encodings are wire formats of existing networks, so neith
 
 import numpy as np
 from llvmlite import ir
+from numpy.typing import NDArray
 
 from p2pnode.aggregation.kernels.llvm import Kernel, Value, at, cached, type_index
 from p2pnode.arrays.vectors import Vector
@@ -32,7 +33,7 @@ class Integers(Codec):
     (c − 2^(b−1))·s. With 4 bits, byte i holds number i in its lower half, and number 64 + i in its upper half.
 
     The encoder takes the smallest scale that reaches the block's largest magnitude, and then the nearest code for each
-    number. Zero stays zero.
+    number. Zero stays zero. The code 0 is *spare*: the encoder never uses it.
     """
 
     def __init__(self, bits: int) -> None:
@@ -50,6 +51,21 @@ class Integers(Codec):
         # Only the scales need a check, since every code is valid. Compared as unsigned integers, negative scales,
         # infinity and NaN all exceed the limit.
         return bool(data.view("<u2")[:: self.block_bytes // _SCALE_BYTES].max() <= _bits(self._scale_max) >> 16)
+
+    def set_spare(self, data: Bytes, places: NDArray[np.intp]) -> None:
+        """Gives the spare code to the numbers at these places of encoded blocks."""
+        blocks, positions = np.divmod(places, BLOCK)
+        offsets = blocks * self.block_bytes + _SCALE_BYTES + positions
+        if self._packed:
+            data[offsets[positions < _HALF]] &= 0xF0
+            data[offsets[positions >= _HALF] - _HALF] &= 0x0F
+        else:
+            data[offsets] = 0
+
+    def spare_places(self, data: Bytes) -> NDArray[np.intp]:
+        """Returns the places of the numbers that have the spare code, in ascending order."""
+        halves = [(data & 0x0F) == 0, data < 0x10] if self._packed else [data == 0]
+        return np.flatnonzero(np.hstack([one.reshape(-1, self.block_bytes)[:, _SCALE_BYTES:] for one in halves]))
 
     @cached
     def _encoder(self) -> Kernel:

@@ -20,11 +20,14 @@ from p2pnode.network.codec import (
     EVIDENCE_MAGIC,
     HELD_MAX,
     MESSAGE_BYTES_MAX,
+    Available,
     Described,
     Done,
     Entered,
+    Gone,
     Have,
     Heartbeat,
+    Pull,
     Want,
     WireMessage,
     decode,
@@ -116,6 +119,9 @@ ONE_OF_EACH = [
     RoundMessage(HEADER.slot, Vouch(b"d" * 32, 1)),
     Described(b"{}"),
     Entered(300),
+    Available(Slot(3), b"d" * 32, b"b" * 32, b"c" * 32, 70),
+    Pull(Slot(3), b"c" * 32, 9),
+    Gone(b"c" * 32),
 ]
 CHOSEN = Prepared(1, Choice(b"b" * 32, ((0, b"d" * 32), (200, b"e" * 32))), SIGNATURES)
 IN_ROUNDS = [

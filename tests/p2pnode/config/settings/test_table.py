@@ -29,7 +29,7 @@ def test_all_conflicts_are_reported_at_once():
 
 @pytest.mark.parametrize("name", EXAMPLES)
 def test_setting_selects_consensus_exactly_if_it_needs_rounds(name):
-    refused = f"conflict.{OPTIONS[name].flag[2:]}.rounds" in codes(recipe="trimmed", **{name: EXAMPLES[name]})
+    refused = f"conflict.{OPTIONS[name].flag[2:]}.rounds" in codes(recipe="monna", **{name: EXAMPLES[name]})
     assert needs_rounds(choose(**{name: EXAMPLES[name]})) == refused
 
 

@@ -17,8 +17,9 @@ from tests.raising import raises
 pytestmark = pytest.mark.long
 
 
-def test_recording_of_a_killed_node_under_attack_replays_to_the_same_actions(tmp_path, forks):
-    _, homes = found_network(tmp_path, 5, 1, steps=8, record=True, shutdown_grace_s=5.0)
+@pytest.mark.parametrize("codec", [None, "int4"])
+def test_recording_of_a_killed_node_under_attack_replays_to_the_same_actions(tmp_path, forks, codec):
+    _, homes = found_network(tmp_path, 5, 1, steps=8, recipe={"codec": codec}, record=True, shutdown_grace_s=5.0)
 
     async def work():
         honest = [build_node(home, LogBook()) for home in homes[1:4]]
@@ -60,7 +61,7 @@ def test_rounds_that_an_earlier_release_recorded_replay_only_while_they_agree(tm
     _, (home,) = found_network(tmp_path, 1, recipe={"name": "consensus"}, steps=2, record=True, shutdown_grace_s=0.1)
     uvloop.run(build_node(home, LogBook()).run())
     [file] = home.recordings.iterdir()
-    file.write_text(earlier := file.read_text().replace("p2pnode recording 3", "p2pnode recording 2"))
+    file.write_text(earlier := file.read_text().replace("p2pnode recording 4", "p2pnode recording 2"))
     assert replay(file).difference is None
     file.write_text(earlier.replace('"InspectState"', '"Hurry"', 1))
     with pytest.raises(ConfigError, match="an earlier release has recorded it"):

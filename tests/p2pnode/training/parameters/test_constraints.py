@@ -14,6 +14,7 @@ from p2pnode.protocols.header import Slot
 from p2pnode.training.local_step import LocalStep, aggregate_received
 from p2pnode.training.parameters.constraints import ConstraintFinder, projected
 from p2pnode.training.parameters.unanimous import Unanimous
+from tests.p2pnode.updates.test_chain import Sender
 
 SIZE, STEPS = 400, 5
 DENSE = np.random.default_rng(0).standard_normal(SIZE, np.float32)
@@ -48,12 +49,16 @@ def run(initial, code, seed=0, n=5, f=1, away=(), steps=STEPS, **options):
     """
     rng, recipe = np.random.default_rng(seed), build_recipe("trimmed", Committee(n, f), rule=ROTATED, **options)
     nodes = [LocalStep(Site(initial, code, rng), recipe, f, 99, pytest.fail, aggregate_received) for _ in range(n - f)]
+    senders = {node: Sender(initial, recipe.codec) for node in nodes if recipe.codec}
     for step in range(steps):
         present, returns = nodes[step in away :], step - 1 in away and step not in away
         vectors = [node.train(step) for node in present[returns:]]
         if returns:
             vectors.insert(0, nodes[0].resynchronise(step, 0, [vectors[0] + DENSE, *vectors[:2]]))
-        for _ in range(recipe.slots(step)):
+        for sub_round in range(recipe.slots(step)):
+            if senders:
+                pairs, slot = zip(present, vectors, strict=True), Slot(step, 0, sub_round)
+                vectors = [senders[node].propose(slot, one, node.trainer.vector.numpy()) for node, one in pairs]
             lies = [lie([np.resize(one, SIZE) for one in vectors], rng)[: len(vectors[0])] for _ in range(f)]
             sent, vectors = [to_wire(one, recipe.dtype, Slot(step)) for one in vectors], []
             for me, node in enumerate(present):
@@ -64,6 +69,7 @@ def run(initial, code, seed=0, n=5, f=1, away=(), steps=STEPS, **options):
 
 
 NETWORKS = [{}, {"n": 9, "f": 2}, {"rounds": 2}, {"slices": 3}, {"wire": "bfloat16"}, {"away": (0, 1, 2)}]
+NETWORKS += [{"codec": "int4"}, {"codec": "int8", "n": 9, "f": 2}, {"codec": "int4", "away": (1, 2)}]
 
 PRUNINGS = {
     "masked gradients": (DENSE * KEPT, lambda t, x, g: x + g * KEPT),

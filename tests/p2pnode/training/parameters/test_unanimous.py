@@ -17,6 +17,18 @@ def test_exactly_the_frozen_weights_keep_their_values(monkeypatch, network):
     assert ((models != DENSE) == KEPT).all()
 
 
+@pytest.mark.parametrize("since", [0, 3])
+@pytest.mark.parametrize("network", [{"codec": "int4"}, {"codec": "int8", "rounds": 2}], ids=str)
+def test_codec_keeps_weights_from_the_step_in_which_they_are_frozen(monkeypatch, network, since):
+    def code(t, x, g):
+        """All sites load the same weights in the step before they freeze them."""
+        return DENSE[::-1].copy() if t < since else x + g * KEPT
+
+    monkeypatch.setattr(test_constraints, "lie", lambda honest, _: honest[0])
+    first, last = (run(DENSE, code, steps=since + more, **network)[0] for more in (1, 5))
+    assert ((first != last) == KEPT).all()
+
+
 def test_any_single_model_frees_a_weight():
     rows = (np.random.default_rng(0).random((5, 150_000)) < 0.1).astype(np.float32)
     outcome = np.full(150_000, 7, np.float32)

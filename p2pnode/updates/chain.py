@@ -1,0 +1,144 @@
+"""Rounds a node's proposals, so that each travels as a short difference from an earlier one.
+
+The *base* is the node's latest proposal in the first sub-round of a step. These proposals form a chain on which no
+other member has a say. A later sub-round branches off it: its vector has the rule's noise in frozen and pruned weights,
+which the next difference would have to take out again.
+
+Rounding must not hide what the sites' code does to single weights, because the peers read that from the proposals. So
+zeros, the ends of each tensor's range, and weights that the site has not changed stay exact.
+docs/specification/differences.md has the bound on the error of the others.
+"""
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
+from itertools import pairwise
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pnode.arrays.vectors import Codes, Vector, digest_of
+from p2pnode.protocols.header import Digest, Slot
+from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes
+from p2pnode.updates.differences import PIECE, DifferenceFormat
+from p2pnode.updates.kernels import ieee_arithmetic
+
+BASE_STEPS_MAX = 8
+"""After a longer absence, the error of a difference would exceed a step's update, so the proposal travels whole."""
+
+CARRIED_UPDATES = 128
+"""A weight's rounding error is added to its next proposal, but only up to this multiple of its update in that step.
+
+Without that, a weight whose updates are far smaller than its neighbours' would never move. With the limit, the carried
+error vanishes with the training, and does not change the factor by which the members' models come closer.
+"""
+
+UNCHANGED_SHARE = 1 / 32
+"""In the long run, this share of a piece may be sent exactly because the site has not changed it: a bit per weight.
+
+Unused room adds up to the whole piece, for a layer that is frozen in mid-run. Without the limit, a liar that moves
+frozen weights would make the honest nodes send them whole in every step.
+"""
+
+
+class Chain:
+    """Rounds the proposals of one node. It holds three vectors: the base, the adopted model, and the carried error.
+
+    Args:
+        codec: `int4` or `int8`.
+        segments: The places of the tensors whose weights may be rounded, in their order. All others stay exact.
+    """
+
+    def __init__(self, codec: str, length: int, segments: Sequence[slice]) -> None:
+        self._format = DifferenceFormat(codec, length)
+        self._segments = segments
+        self._base: tuple[int, Digest, Vector] | None = None
+        self._adopted: dict[int, Vector] = {}
+        """This holds the step that follows the last completed one, with the model from which it begins."""
+        self._error = np.zeros(length, np.float32)
+        self._room = np.ones(-(-length // PIECE))
+        """For each piece, this is the share of its weights that may be sent exactly because they are unchanged."""
+
+    def note_adopted(self, steps: int, model: Vector) -> None:
+        """Records the node's model after so many steps. The caller must not change the array afterwards."""
+        self._adopted = {steps: model}
+
+    def note_proposed(self, slot: Slot, digest: Digest, vector: Vector) -> None:
+        """Records the vector that the node proposes, whether it comes from `round` or from the disk."""
+        if slot.sub_round == 0:
+            self._base = slot.step, digest, vector
+
+    def round(self, slot: Slot, model: Vector) -> tuple[Vector, Codes | None]:
+        """Returns the vector to propose in place of `model`, and its codes.
+
+        Without a recent base, or if codes would be no shorter, it returns the model itself and no codes.
+        """
+        if self._base is not None and slot.step - self._base[0] <= BASE_STEPS_MAX:
+            _, base_digest, base = self._base
+            start = self._adopted.get(slot.step) if slot.sub_round == 0 else None
+            with ieee_arithmetic(), np.errstate(all="ignore"):  # An overflow gives invalid blocks.
+                proposal, data = self._encode(model, base, start)
+            if proposal is not None and data.nbytes < model.nbytes and self._format.has_valid_blocks(data):
+                return proposal, Codes(base_digest, digest_of(data), data.nbytes, data)
+        self._error[:] = 0
+        return model, None
+
+    def _encode(self, model: Vector, base: Vector, start: Vector | None) -> tuple[Vector | None, Bytes]:
+        """Returns the rounded model, or None if no code reaches it, and its codes. Training began at `start`."""
+        proposal, codes = np.empty_like(model), np.empty(self._format.nbytes, np.uint8)
+        ranges, exact_values = _Ranges(model, self._segments), []
+        if not ranges.fit_codec:
+            return None, codes
+        for piece, blocks in self._format.pieces(codes):
+            wanted, old, new = model[piece], base[piece], proposal[piece]
+            exact = ranges.reached(piece, wanted) | (wanted == 0)
+            difference = wanted - old
+            if start is not None:
+                exact |= self._unchanged(piece, wanted == start[piece], difference)
+                difference += self._carried(piece, wanted - start[piece])
+            difference *= ~exact
+            self._format.round(difference, old, blocks, new)
+            exact |= ranges.reached(piece, new)
+            if len(places := np.flatnonzero(exact & (new != wanted))):
+                self._format.mark_exact(blocks, places)
+                new[places] = values = wanted[places]
+                exact_values.append(values.view(np.uint8))
+            if start is not None:
+                difference -= new - old
+                np.multiply(difference, ~exact, out=self._error[piece])
+        return proposal, np.concatenate([codes, *exact_values])
+
+    def _carried(self, piece: slice, update: Vector) -> Vector:
+        """Returns the part of the earlier rounding errors that this step's update of a piece takes along."""
+        limit = np.abs(update, out=update)
+        limit *= CARRIED_UPDATES
+        return np.maximum(np.minimum(self._error[piece], limit), -limit)
+
+    def _unchanged(self, piece: slice, unchanged: NDArray[np.bool_], difference: Vector) -> NDArray[np.bool_]:
+        """Returns the unchanged weights of a piece if it has room for their exact values, and none otherwise."""
+        index = piece.start // PIECE
+        self._room[index] = min(1.0, self._room[index] + UNCHANGED_SHARE)
+        needed = np.count_nonzero(unchanged & (difference != 0)) / len(unchanged)
+        if needed > self._room[index]:
+            return np.zeros_like(unchanged)
+        self._room[index] -= needed
+        return unchanged
+
+
+class _Ranges:
+    """The lowest and the highest value of each segment of a model. Between segments, the range is empty."""
+
+    def __init__(self, model: Vector, segments: Sequence[slice]) -> None:
+        starts = {one.start for one in segments}
+        self._ends = sorted({0, *starts, *(one.stop for one in segments), len(model)})
+        self._lows, self._highs = (one.reduceat(model, self._ends[:-1]) for one in (np.minimum, np.maximum))
+        self.fit_codec = bool(np.abs([self._lows, self._highs]).max() < MAGNITUDE_MAX / 4)
+        self._lows[[start not in starts for start in self._ends[:-1]]] = np.inf
+
+    def reached(self, piece: slice, values: Vector) -> NDArray[np.bool_]:
+        """Returns which of a piece's values are at an end of their range, or beyond it."""
+        first, last = bisect_right(self._ends, piece.start) - 1, bisect_left(self._ends, piece.stop)
+        found = np.empty(len(values), bool)
+        for index, (start, stop) in enumerate(pairwise(self._ends[first : last + 1]), first):
+            part = slice(max(0, start - piece.start), stop - piece.start)
+            found[part] = (values[part] <= self._lows[index]) | (values[part] >= self._highs[index])
+        return found

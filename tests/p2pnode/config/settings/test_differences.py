@@ -1,0 +1,46 @@
+"""A new network of `trimmed` with a large model sends as few bits as its contraction allows."""
+
+import pytest
+
+from p2pnode.config.genesis import RecipeSettings
+from p2pnode.config.settings import defaults
+from p2pnode.config.settings.declaration import Facts
+from p2pnode.config.settings.table import choose, conflicts, inherited
+from p2pnode.protocols.committee import Committee
+
+
+def drafted(f=1, parameters=10**6, **values):
+    return choose(**{"recipe": "trimmed", **values}, facts=Facts(new=True, f=f, parameters=parameters))
+
+
+@pytest.mark.parametrize(("f", "codec"), [(0, "int4"), (1, "int4"), (2, "int8")])
+def test_default_follows_f(f, codec):
+    assert defaults.codec(drafted(f), pytest.fail) == codec
+
+
+@pytest.mark.parametrize(
+    "values",
+    [{"parameters": 2**16}, {"wire": "float32"}, {"slices": 2}, {"circle": 8}, {"rule": "krum"}, {"recipe": "monna"}],
+    ids=str,
+)
+def test_other_networks_send_whole_vectors(values):
+    assert defaults.codec(drafted(**values), pytest.fail) is None
+
+
+@pytest.mark.parametrize(
+    ("values", "cause"),
+    [({"f": 2}, "bits"), ({"wire": "int8"}, "wire"), ({"slices": 2}, "slices"), ({"codec": "sparse"}, "differences")],
+)
+def test_codec_that_cannot_work_is_refused(values, cause):
+    assert [one.code for one in conflicts(drafted(**{"codec": "int4", **values}))] == [f"conflict.codec.{cause}"]
+
+
+def test_existing_genesis_has_no_codec_and_a_larger_f_takes_eight_bits():
+    assert RecipeSettings(name="trimmed").recipe(Committee(5, 1)).codec is None
+    assert RecipeSettings(name="trimmed", codec="int4").recipe(Committee(9, 2)).codec == "int8"
+
+
+@pytest.mark.parametrize(("values", "kept"), [({}, "int4"), ({"wire": "float32"}, None), ({"slices": 2}, None)])
+def test_next_experiment_keeps_the_codec_unless_it_chooses_another_way(values, kept):
+    old = choose(recipe="trimmed", steps=10, codec="int4")
+    assert inherited(old, choose(**values, given=frozenset(values)), ()).get("codec") == kept
