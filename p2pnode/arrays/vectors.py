@@ -45,8 +45,11 @@ ARRAYS: dict[int, np.dtype[Any]] = {
 _INFINITY = {ARRAYS[FLOAT32]: 0x7F80_0000, ARRAYS[BFLOAT16]: 0x7F80, ARRAYS[FLOAT16]: 0x7C00}
 """This table maps the NumPy dtype of each floating-point wire format to the bit pattern of its positive infinity."""
 
-_BLOCK, _SCALE_BYTES = 128, 4
-"""In an int8 vector, `_BLOCK` consecutive numbers share one scale, and each scale takes `_SCALE_BYTES` bytes."""
+INT8_BLOCK, _SCALE_BYTES = 128, 4
+"""In an int8 vector, `INT8_BLOCK` consecutive numbers share one scale, and each scale takes `_SCALE_BYTES` bytes."""
+
+_PIECE = 512 * INT8_BLOCK
+"""So many numbers are quantized at once, so that the temporary arrays stay in the processor's cache."""
 
 _SCALE_MAX = np.finfo(np.float32).max / 128
 """This is the largest valid scale of an int8 block. With a larger one, the integer -128 would overflow float32."""
@@ -70,7 +73,7 @@ class Codes(NamedTuple):
 
 def wire_bytes(length: int, dtype: int) -> int:
     """Returns the size in bytes of a vector of `length` numbers in a wire dtype, including the scales of int8."""
-    return ARRAYS[dtype].itemsize * length + (_SCALE_BYTES * -(-length // _BLOCK) if dtype == INT8 else 0)
+    return ARRAYS[dtype].itemsize * length + (_SCALE_BYTES * -(-length // INT8_BLOCK) if dtype == INT8 else 0)
 
 
 def digest_of(vector: WireVector) -> Digest:
@@ -142,17 +145,22 @@ def to_wire(vector: Vector, dtype: int, slot: Slot, warn: Callable[[str], None] 
     return _array(numbers.to(short))
 
 
-def from_wire(vector: WireVector, at: NDArray[np.int64] | None = None) -> Vector:
+def from_wire(vector: WireVector, at: NDArray[np.int64] | slice | None = None) -> Vector:
     """Converts a vector from its wire dtype to float32. A whole vector that is already float32 is not copied.
 
     Args:
-        at: the indices of the numbers to return, or None for all numbers.
+        at: the indices or the range of the numbers to return, or None for all numbers.
     """
     if vector.dtype == np.int8:
         scales, integers = _scales_and_integers(vector)
-        if at is not None:
-            return scales[at // _BLOCK] * integers[at]
-        return _each(scales, len(integers)) * integers
+        if at is not None and not isinstance(at, slice):
+            return scales[at // INT8_BLOCK] * integers[at]
+        start, stop, _ = (at or slice(None)).indices(len(integers))
+        each = np.repeat(scales[start // INT8_BLOCK : -(-stop // INT8_BLOCK)], INT8_BLOCK)[start % INT8_BLOCK :][
+            : stop - start
+        ]
+        each *= integers[start:stop]
+        return each
     if at is not None:
         vector = vector[at]
     if vector.dtype == np.float32:
@@ -164,35 +172,54 @@ def from_wire(vector: WireVector, at: NDArray[np.int64] | None = None) -> Vector
     return wide
 
 
+def length_of(vector: WireVector) -> int:
+    """Returns how many numbers a wire vector has."""
+    return len(_scales_and_integers(vector)[1] if vector.dtype == np.int8 else vector)
+
+
 def _to_int8(vector: Vector, slot: Slot) -> WireVector:
     """Quantizes a vector to int8 by stochastic rounding. The result holds its blocks' scales, then the integers.
 
     The slot seeds the rounding. An infinity or NaN makes the scale of its block invalid, so `is_finite` rejects the
     result.
     """
-    largest = np.maximum.reduceat(np.abs(vector), range(0, len(vector), _BLOCK))
+    # Only the slot seeds the random numbers, so all members round alike.
+    random = np.random.default_rng([slot.step, slot.exchange, slot.sub_round])
+    scales, integers = _scales_and_integers(wire := np.empty(wire_bytes(len(vector), INT8), np.int8))
+    for start in range(0, len(vector), _PIECE):
+        part = vector[start : start + _PIECE]
+        blocks = (np.pad(part, (0, -len(part) % INT8_BLOCK)) if len(part) % INT8_BLOCK else part).reshape(
+            -1, INT8_BLOCK
+        )
+        scales[start // INT8_BLOCK :][: len(blocks)] = units = _scales_of(blocks)
+        # Adding a uniform number from [0, 1) before rounding down keeps the mean.
+        # These are the numbers of `random.random` in float32, which draws them half as fast.
+        bits = random.bit_generator.random_raw(-(-len(part) // 2)).view(np.uint32)[: len(part)]
+        numbers = np.right_shift(bits, 8, out=bits).view(np.int32).astype(np.float32)
+        numbers *= 2.0**-24
+        with np.errstate(invalid="ignore"):
+            numbers += (blocks / units[:, None]).ravel()[: len(part)]
+            integers[start : start + _PIECE] = np.floor(numbers, out=numbers).clip(-127, 127, out=numbers)
+    return wire
+
+
+def _scales_of(blocks: Vector) -> Vector:
+    # Magnitudes are ordered like their bits, with NaN last, and the maximum of integers is faster.
+    largest = np.maximum.reduceat(np.abs(blocks).view(np.int32).ravel(), np.arange(0, blocks.size, INT8_BLOCK)).view(
+        "f4"
+    )
     # An infinite scale is not capped, because the cap would make a block with infinity look finite.
     scales: Vector = np.where(np.isinf(largest), largest, np.minimum(largest / np.float32(127), _SCALE_MAX))
     # A block of zeros gets the scale 1, which avoids a division by zero.
     scales[scales == 0] = 1
-    # Adding a uniform number from [0, 1) before rounding down keeps the mean. Only the slot seeds these numbers, so all
-    # members round alike.
-    numbers = np.random.default_rng([slot.step, slot.exchange, slot.sub_round]).random(len(vector), np.float32)
-    with np.errstate(invalid="ignore"):
-        numbers += vector / _each(scales, len(vector))
-        return np.concatenate([scales.view(np.int8), np.floor(numbers).clip(-127, 127).astype(np.int8)])
+    return scales
 
 
 def _scales_and_integers(vector: WireVector) -> tuple[Vector, NDArray[np.int8]]:
     """Splits an int8 wire vector into two views: the float32 scale of each block, and the quantized integers."""
-    # Every block but the last takes `_BLOCK + _SCALE_BYTES` bytes, so the length gives the number of blocks.
-    head = _SCALE_BYTES * -(-len(vector) // (_BLOCK + _SCALE_BYTES))
+    # Every block but the last takes `INT8_BLOCK + _SCALE_BYTES` bytes, so the length gives the number of blocks.
+    head = _SCALE_BYTES * -(-len(vector) // (INT8_BLOCK + _SCALE_BYTES))
     return vector[:head].view(np.float32), vector[head:]
-
-
-def _each(scales: Vector, length: int) -> Vector:
-    """Expands the scales of the int8 blocks into an array with one scale for each of the vector's `length` numbers."""
-    return np.repeat(scales, _BLOCK)[:length]
 
 
 def _array(numbers: Tensor) -> WireVector:

@@ -8,6 +8,7 @@ A result with NaN or infinity is reported and replaced by a harmless one, so tha
 """
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import cache, cached_property, partial
 from itertools import pairwise
 from typing import TypeAlias
@@ -28,6 +29,7 @@ from p2pnode.protocols.committee import honest_majority_quorum
 from p2pnode.training.parameters.constraints import Constraint, ConstraintFinder, projected
 from p2pnode.training.parameters.rotation import exchange_basis, model_basis
 from p2pnode.training.parameters.unanimous import Unanimous
+from p2pnode.training.short_wires import aggregate_in_pieces, has_pieces
 from p2pnode.training.stepped_learner import SteppedLearner
 from p2pnode.training.trainer import Trainer
 
@@ -273,6 +275,9 @@ def aggregate_received(
     """
     if own is None:
         rule, f = _median_rule(len(rows), f, basis)
+    if has_pieces(rule, rows) and (basis is not None) == find(rule).rotates:
+        with suppress(NonFinite):  # The whole vectors then show what is wrong.
+            return aggregate_in_pieces(rule, rows, f, basis), tuple(range(len(rows)))
     used = usable_rows(find(rule), len(rows), f, own or 0, seed)
     vectors = [torch.from_numpy(from_wire(rows[row])) for row in used]
     origin = centre if measures_lengths(find(rule)) else None

@@ -5,9 +5,9 @@ many for the CPU to read side by side. So the kernel first copies them into scra
 There it rotates, trims and rotates back, with one block in each lane of a register. It then copies the result out.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import lru_cache, partial, reduce
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import numpy as np
 import torch
@@ -16,10 +16,11 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from p2pnode.aggregation.basis import BLOCK, PERIOD, SIGNS, Basis, Tile
-from p2pnode.aggregation.kernels import cpu, llvm
+from p2pnode.aggregation.kernels import cpu, llvm, wire_rows
 from p2pnode.aggregation.kernels.llvm import Value, type_index, type_pointer
 from p2pnode.aggregation.kernels.sorting_network import comparators
 from p2pnode.aggregation.rows import Rows, each
+from p2pnode.arrays.vectors import Vector, WireVector, length_of
 from p2pnode.protocols.committee import honest_majority_quorum
 
 TILE = 256
@@ -44,18 +45,30 @@ def trimmed_blocks(vectors: Rows, f: int, basis: Basis) -> Tensor | None:
     The vectors must pass `dispatch.fits_cpu`. Returns None if a block of theirs or of the result is not finite.
     """
     rows, out = each(vectors), cpu.empty(1, vectors[0])[0]
+    return out if _fill(out, cpu.addresses(rows), len(rows), f, basis, None) else None
+
+
+def trimmed_wire_blocks(rows: list[WireVector], f: int, basis: Basis) -> Vector | None:
+    """Does the same for finite vectors of a short wire, which it reads in place. The result is float32."""
+    rows, out = [*map(np.ascontiguousarray, rows)], np.empty(basis.length, np.float32)
+    assert {(row.dtype, length_of(row)) for row in rows} == {(rows[0].dtype, basis.length)}
+    return out if _fill(torch.from_numpy(out), wire_rows.addresses(rows), len(rows), f, basis, rows[0].dtype) else None
+
+
+def _fill(out: Tensor, inputs: Sequence[int], n: int, f: int, basis: Basis, wire: np.dtype[Any] | None) -> bool:
+    """Runs the kernel on the n rows at these addresses, and returns whether all values were finite."""
     form, found = llvm.widest(cpu.FORMATS[out.dtype]), []
 
     def run(kernel: llvm.Kernel, tiles: Table, start: int, stop: int) -> None:
-        scratch = out.new_empty(TILE * _slots(len(rows)), dtype=torch.float32)
-        call = kernel.bind(cpu.addresses(rows), [*cpu.addresses([out, scratch]), tiles.ctypes.data, _SIGNS.ctypes.data])
+        scratch = out.new_empty(TILE * _slots(n), dtype=torch.float32)
+        call = kernel.bind(inputs, [*cpu.addresses([out, scratch]), tiles.ctypes.data, _SIGNS.ctypes.data])
         found.append(call(start // (BLOCK * TILE), stop // (BLOCK * TILE)))
 
     for lanes, tiles in _tables(basis, form.lanes).items():
-        work = partial(run, _kernel(llvm.Format(form.bits, lanes), len(rows), f), tiles)
+        work = partial(run, _kernel(llvm.Format(form.bits, lanes), n, f, wire), tiles)
         share = max(SHARE_MIN, -(-len(tiles) // (cpu.SHARES_PER_THREAD * torch.get_num_threads())))
-        cpu.spread(work, len(rows), len(tiles) * BLOCK * TILE, share * BLOCK * TILE)
-    return None if any(found) else out
+        cpu.spread(work, n, len(tiles) * BLOCK * TILE, share * BLOCK * TILE)
+    return not any(found)
 
 
 @lru_cache(TABLES_MAX)
@@ -76,13 +89,14 @@ def _slots(n: int) -> int:
 
 
 @llvm.cached
-def _kernel(form: llvm.Format, n: int, f: int) -> llvm.Kernel:
-    """Compiles a kernel for n rows, whose start and stop count tiles.
+def _kernel(form: llvm.Format, n: int, f: int, wire: np.dtype[Any] | None = None) -> llvm.Kernel:
+    """Compiles a kernel for n rows, whose start and stop count tiles. Without a `wire`, they have the result's form.
 
     In place of output rows, it takes the addresses of the result, the scratch memory, the tiles and the signs.
     """
     module = ir.Module()
-    _Generator(ir.Function(module, ir.FunctionType(llvm.type_answer, llvm.SIGNATURE), "kernel"), form, n, f).emit()
+    function = ir.Function(module, ir.FunctionType(llvm.type_answer, llvm.SIGNATURE), "kernel")
+    _Generator(function, form, n, f, wire).emit()
     return llvm.Kernel(str(module))
 
 
@@ -93,12 +107,13 @@ class _Generator:
     the n rows twice: row n is rotated with them, and row n+1 stays as it is.
     """
 
-    def __init__(self, function: Value, form: llvm.Format, n: int, f: int) -> None:
-        self._form, self._n, self._f = form, n, f
+    def __init__(self, function: Value, form: llvm.Format, n: int, f: int, wire: np.dtype[Any] | None) -> None:
+        self._form, self._n, self._f, self._wire = form, n, f, wire
         self._code = code = ir.IRBuilder(function.append_basic_block())
         self._lanes, self._floats = llvm.Lanes(code, form), ir.VectorType(ir.FloatType(), form.lanes)
         inputs, outputs, _, _, self._first_tile, self._stop_tile = function.args
         self._rows = [llvm.load_at(code, inputs, row, type_pointer) for row in range(n)]
+        self._scales = [llvm.load_at(code, inputs, n + row, type_pointer) for row in range(n) if wire is not None]
         self._out, self._scratch, self._tiles, self._signs = (
             llvm.load_at(code, outputs, index, type_pointer) for index in range(4)
         )
@@ -121,14 +136,21 @@ class _Generator:
     def _read(self, tile: Tile, piece: Value, position: Value, _: list[Value]) -> list[Value]:
         """Finds the origin, and puts it into the scratch memory with the rows, which get their signs and scale."""
         code, (index, signs) = self._code, self._locate(tile, piece, position)
-        values = [self._lanes.floats(self._lanes.load(row, index, ahead=False)) for row in self._rows]
-        self._prefetch(self._rows, tile, piece, index)
+        values = [self._load(row, index) for row in range(self._n)]
+        self._prefetch(
+            self._rows, self._form.bits if self._wire is None else 8 * self._wire.itemsize, tile, piece, index
+        )
         (origin,) = self._ranks(values[: honest_majority_quorum(self._f)])
         scale = code.fmul(signs, self._all(1 / (2 * BLOCK)))
         scaled = [code.fmul(value, scale) for value in (*values, origin)]
         for row, value in enumerate([*scaled, code.fadd(origin, self._all(0.0))]):
             self._put(value, position, row, piece)
         return []
+
+    def _load(self, row: int, index: Value) -> Value:
+        if self._wire is None:
+            return self._lanes.floats(self._lanes.load(self._rows[row], index, ahead=False))
+        return wire_rows.load(self._code, self._wire, self._form.lanes, self._rows[row], self._scales[row], index)
 
     def _aggregate(self, position: Value, checks: list[Value]) -> list[Value]:
         """Rotates each row, writes their trimmed mean less the origin over row 0, and rotates that row back."""
@@ -154,7 +176,7 @@ class _Generator:
         result = code.fadd(self._get(position, self._n + 1, piece), code.fmul(self._get(position, 0, piece), signs))
         wide = code.fpext(result, ir.VectorType(ir.DoubleType(), self._form.lanes))
         self._lanes.store(wide, self._out, index)
-        self._prefetch([self._out], tile, piece, index)
+        self._prefetch([self._out], self._form.bits, tile, piece, index)
         return [self._lanes.check(checks[0], self._lanes.rounded(wide))]
 
     def _locate(self, tile: Tile, piece: Value, position: Value) -> tuple[Value, Value]:
@@ -166,13 +188,13 @@ class _Generator:
         signs = code.load(llvm.at(code, self._signs, sign, ir.FloatType()), typ=self._floats, align=4)
         return code.add(code.add(tile.start, code.mul(piece, tile.width)), position), signs
 
-    def _prefetch(self, rows: list[Value], tile: Tile, piece: Value, index: Value) -> None:
+    def _prefetch(self, rows: list[Value], bits: int, tile: Tile, piece: Value, index: Value) -> None:
         """Fetches the same position of the next piece early. After the last piece comes the next tile's first."""
         code = self._code
         back = code.sub(type_index(TILE), code.mul(piece, tile.width))
         ahead = code.add(index, code.select(code.icmp_signed("<", piece, type_index(BLOCK - 1)), tile.width, back))
         for row in rows:
-            llvm.prefetch(code, llvm.at(code, row, ahead, ir.IntType(self._form.bits)))
+            llvm.prefetch(code, llvm.at(code, row, ahead, ir.IntType(bits)))
 
     def _hadamard(self, position: Value, row: Value) -> Value:
         """Transforms a row of the scratch memory in place, and returns its first coordinate, the sum of its values."""

@@ -78,10 +78,10 @@ class ConstraintFinder:
         self, step: int, rows: Sequence[WireVector], exchanged: slice, segments: Sequence[slice]
     ) -> list[Constraint]:
         """Returns the constraints on these segments that all but f of at least 2f+1 gathered `rows` meet."""
-        vectors, found = [from_wire(row) for row in rows] if segments else [], []
+        found = []
         for segment in segments:
             place = slice(segment.start - exchanged.start, segment.stop - exchanged.start)
-            parts = [vector[place] for vector in vectors]
+            parts = [from_wire(row, place) for row in rows]
             not_zero = np.zeros(len(parts[0]), np.min_scalar_type(len(parts)))
             for part in parts:
                 not_zero += part != 0

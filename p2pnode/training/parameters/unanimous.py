@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from p2pnode.arrays.vectors import Vector, WireVector, from_wire
+from p2pnode.arrays.vectors import Vector, WireVector, from_wire, length_of
 
 _CHUNK = 2**16
 
@@ -17,16 +17,16 @@ class Unanimous:
     """The weights that are equal in all of these models. It holds at most five bytes for each weight."""
 
     def __init__(self, rows: Sequence[WireVector]) -> None:
-        first = from_wire(rows[0])
-        places = (slice(start, start + _CHUNK) for start in range(0, len(first), _CHUNK))
-        parts = [(place, np.ones(len(first[place]), bool)) for place in places]
-        for row in rows[1:]:
-            if not parts:  # Models that differ everywhere need not be read to the end.
-                break
-            other = from_wire(row)
-            compared = ((place, equal & (first[place] == other[place])) for place, equal in parts)
-            parts = [(place, equal) for place, equal in compared if equal.any()]
-        self._parts = [(place, equal, first[place][equal]) for place, equal in parts]
+        self._parts = []
+        for start in range(0, length_of(rows[0]), _CHUNK):
+            first = from_wire(rows[0], place := slice(start, start + _CHUNK))
+            equal = np.ones(len(first), bool)
+            for row in rows[1:]:
+                equal &= first == from_wire(row, place)
+                if not equal.any():  # Models that differ everywhere need not all be read.
+                    break
+            else:
+                self._parts.append((place, equal, first[equal]))
 
     def restored(self, vector: Vector) -> Vector:
         """Returns the vector with the common values of these weights. Without any, that is `vector` itself."""
