@@ -34,6 +34,7 @@ from p2pnode.node.events import (
     Leave,
     OwnerApproves,
     PeersGone,
+    Received,
     ResultReady,
     SendTransfer,
     SetTimer,
@@ -146,6 +147,8 @@ class NodeCore:
     def _take(self, event: Event) -> None:
         """Handles the part of an event that all recipes share: links, votes on changes, and the end of the run."""
         match event:
+            case Received():
+                pass  # Most events are the engine's messages, and need not try all other patterns.
             case Connected(peer):
                 self.connected.add(peer)
                 # A peer that was stopped early may resume its training. A peer that is still done says so again on the

@@ -68,7 +68,7 @@ class FinishedPeers:
         Otherwise it cancels a running wait. It returns the action that sets the timer, or an empty list if no new timer
         is needed. Call it after each batch of events.
         """
-        if not self._engine.has_finisher(done - connected):
+        if not (done and self._engine.has_finisher(done - connected)):
             self._timer, self._waits = None, 0
         elif self._timer is None:
             self._timer, self._position = PeersGone(now), self._engine.position

@@ -116,18 +116,20 @@ class Outbox:
         make_folder(folder)
         with disk_errors(folder):
             self._recover()
-            self.next_step = max((slot.step + 1 for slot in self._files()), default=0)
+            self._paths = {slot: self._path(slot) for slot in self._files()}
+            """The files of the vectors, so that a step need not search the folder."""
+            self.next_step = max((slot.step + 1 for slot in self._paths), default=0)
             """The step after the last one of which there was a vector at the start."""
 
     def put(self, slot: Slot, vector: WireVector, digest: Digest, *, durable: bool = True) -> None:
         """Keep the vector of this slot, and remove those that are too old. `durable`: as in `replace_file`."""
         tensors, digests = {"vector": vector}, {"vector": digest}
         metadata = {"network": self._network}
-        replace_file(self._path(slot), lambda fd: _write_sealed(fd, tensors, metadata, digests), durable=durable)
+        path = self._paths[slot] = self._path(slot)
+        replace_file(path, lambda fd: _write_sealed(fd, tensors, metadata, digests), durable=durable)
         with disk_errors(self._folder):
-            for old in self._files():
-                if old.step <= slot.step - self._steps:
-                    self._path(old).unlink()
+            for old in [old for old in self._paths if old.step <= slot.step - self._steps]:
+                self._paths.pop(old).unlink(missing_ok=True)
 
     def flush(self) -> None:
         """Make all vectors durable."""
@@ -135,6 +137,10 @@ class Outbox:
             for slot in self._files():
                 sync(self._path(slot))
             sync(self._folder)
+
+    def __contains__(self, slot: Slot) -> bool:
+        """Whether this slot may have a vector. The answer needs no access to the disk."""
+        return slot in self._paths
 
     def get(self, slot: Slot) -> WireVector | None:
         """The vector of this slot, if it is here and undamaged."""

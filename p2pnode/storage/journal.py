@@ -84,6 +84,8 @@ class Journal(RecordFile):
 
     def __init__(self, path: Path) -> None:
         super().__init__(path)
+        self._frames: dict[bytes, bytes] = {}
+        """The frames of the last rewrite, by their records. A fast node keeps most of them in the next one."""
         with disk_errors(path):
             data = _content(path)
             self.records, sound = parse(data, path)
@@ -106,8 +108,10 @@ class Journal(RecordFile):
     def rewrite(self, records: Iterable[bytes]) -> None:
         """Replace all records of the file by these, durably. A crash leaves either all old records or all new ones."""
         with self._once():
+            framed = [(record, self._frames.get(record) or frame(record)) for record in records]
+            self._frames = dict(framed)
             # The old descriptor still refers to the replaced file, where appended records would be lost.
-            old, self._fd = self._fd, self._replaced(b"".join(map(frame, records)))
+            old, self._fd = self._fd, self._replaced(b"".join(one for _, one in framed))
             os.close(old)
 
     def close(self) -> None:

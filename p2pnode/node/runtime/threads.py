@@ -39,7 +39,11 @@ class Threads:
 
     def compute(self, job: Callable[[], Outcome]) -> asyncio.Future[Outcome]:
         """The outcome of a job in the worker's thread, which may run the user's code."""
-        watched = self._activity.computing()(user_code_errors()(job))
+
+        def watched() -> Outcome:
+            with self._activity.computing(), user_code_errors():
+                return job()
+
         return asyncio.get_running_loop().run_in_executor(self._worker, watched)
 
     def in_worker(self, job: Callable[[], Outcome], then: Callable[[Outcome], object] = lambda _: None) -> None:

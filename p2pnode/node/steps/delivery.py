@@ -75,7 +75,7 @@ class Delivery:
         self._vectors = vectors
         self._deadline = deadline
         self._chained = progress.plan.chained
-        self._may_offer = may_offer(vectors.nbytes, chained=self._chained)
+        self.may_offer = may_offer(vectors.nbytes, chained=self._chained)
         echoes_to_all = issubclass(BROADCASTS[progress.plan.exchanges[0].broadcast], DirectEchoBroadcast)
         self._asks_holders = not self._chained or echoes_to_all
         """Whole vectors would crowd out the codes. Under signed echo, those of the honest origins always suffice."""
@@ -137,7 +137,7 @@ class Delivery:
     def _pushed_or_offered(self, transfers: Iterable[VectorSend]) -> list[Action]:
         return [
             OfferVector(one, self._supply.offers(one.to, one.slot, one.digest))
-            if self._chained or (self._may_offer and self.accord.is_expected(one.slot))
+            if self._chained or (self.may_offer and self.accord.is_expected(one.slot))
             else one
             for one in transfers
         ]
@@ -191,7 +191,7 @@ class Delivery:
         if not (holders and self._asks_holders):
             return []
         slot = header.slot
-        if self._chained or (self._may_offer and slot.sub_round > 0):
+        if self._chained or (self.may_offer and slot.sub_round > 0):
             if self._progress.position < slot:
                 self._postponed[header] = holders
                 return []

@@ -67,7 +67,7 @@ class ProposalStore:
         if slot is None:
             return secrets.token_bytes(DIGEST_BYTES), np.ascontiguousarray(vector), None
         with self._phases.during("journal"):
-            saved = self._outbox.get(slot)
+            saved = self._outbox.get(slot) if slot in self._outbox else None
         if saved is not None and self._vectors.fits(saved):
             (digest, proposal), codes = self._with_digest(saved), None
         else:

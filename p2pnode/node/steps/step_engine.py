@@ -150,7 +150,7 @@ class StepEngine:
         If the protocol asks for a vector that the store already has, an event for that vector follows in this batch.
         """
         self._follow_ups = [ready for event in events for ready in self._release_echoes(event)]
-        while batch := self._follow_ups or self._pull():
+        while batch := self._follow_ups or (self._delivery.may_offer and self._pull()):
             self._follow_ups = []
             self._sign_echoes(batch)
             yield from batch

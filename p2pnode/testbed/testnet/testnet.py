@@ -67,10 +67,10 @@ __all__ = ("EVALUATIONS", "Ask", "NodeView", "Testnet", "TestnetConfig", "Testne
 EVALUATIONS = 20
 """Default number of times that each node evaluates its model."""
 
-POLL_S = 0.25
+POLL_S = 0.5
 
-_POLL_TIMEOUT_S = 2.0
-"""The time for an answer of one of a few nodes. It grows with the pause between the polls of many."""
+_POLL_TIMEOUT_S, _FEW_POLLS_S = 2.0, 0.25
+"""The time for an answer of one of a few nodes. It grows if the polls of many need a longer pause than this."""
 
 _FILES, _FILES_PER_MEMBER = 64, 8
 """The open files that a node may need. While attempts to link cross, it has twice as many as afterwards."""
@@ -450,7 +450,7 @@ class Testnet:
     async def _asking(self) -> AsyncIterator[Ask]:
         """A function that polls all nodes at once. A paused node delays no other: its poll continues."""
         polls: dict[str, asyncio.Task[None]] = {}
-        timeout = aiohttp.ClientTimeout(total=_POLL_TIMEOUT_S * max(1.0, self._polls_s / POLL_S))
+        timeout = aiohttp.ClientTimeout(total=_POLL_TIMEOUT_S * max(1.0, self._polls_s / _FEW_POLLS_S))
         async with aiohttp.ClientSession(timeout=timeout, connector=aiohttp.TCPConnector(limit=0)) as session:
 
             async def ask() -> None:
