@@ -92,6 +92,7 @@ nav:
       - specification/wire.md
       - specification/updates.md
       - specification/rotation.md
+      - specification/differences.md
       - specification/error-bounds.md
       - specification/estimates.md
       - specification/secure-aggregation.md

@@ -20,6 +20,7 @@ from benchmarks.quality.results import Result, Results, Run
 from benchmarks.quality.workloads import WORKLOADS
 from p2pnode.aggregation.registry import ROTATED
 from p2pnode.cli.options import names, one_of
+from p2pnode.config.settings.differences import shortest_codec
 from p2pnode.errors import ConfigError
 from p2pnode.testbed.attacks.aiming.aims import MISLABEL
 from p2pnode.testbed.attacks.aiming.spaces import STARTS, Attacks
@@ -39,8 +40,11 @@ FORMER_RULE = "remembering-huber-mean"
 SEARCH_SEED = 0
 """The search runs with this seed. Only its finalists then run with the measured seeds."""
 
+CHAINED = "chained"
+"""This network of `trimmed` has the codec of a large model. It meets the attacks that are found for the others."""
+
 SEARCHED = "unweighted", "former", "default"
-COLUMNS = "undefended", "absent", *SEARCHED, "calm"
+COLUMNS = "undefended", "absent", *SEARCHED, CHAINED, "calm"
 
 NETWORKS: dict[str, dict[str, tuple[str, str | None]]] = {
     "consensus": {
@@ -57,6 +61,7 @@ NETWORKS: dict[str, dict[str, tuple[str, str | None]]] = {
         "dsgd": ("dsgd", None),
         "former": ("trimmed", "trimmed-mean"),
         "default": ("trimmed", ROTATED),
+        CHAINED: ("trimmed", ROTATED),
     },
 }
 """The table of each recipe compares these networks. Each has a recipe, and a rule or that recipe's default."""
@@ -80,6 +85,7 @@ class Row:
         unweighted, former, default: This is the mean over the seeds under the network's worst attack, which the next
             field names. The first network lacks gradient weighting, and the second has the recipe's former rule.
         dsgd_calm, former_calm, default_calm: All sites are honest, and the gap is that of all their data.
+        chained, chained_calm: These are `default` and `default_calm` of `trimmed` with a codec.
     """
 
     workload: str
@@ -95,6 +101,8 @@ class Row:
     dsgd_calm: float | None
     former_calm: float | None
     default_calm: float | None
+    chained: float | None = None
+    chained_calm: float | None = None
 
 
 @app.command()
@@ -181,7 +189,14 @@ class _Grid:
             self._closes(f"{network} {CALM}", seeds) if CALM in columns and network in networks else None
             for network in ("dsgd", "former", "default")
         )
-        return Row(self.workload, self.f, undefended, absent, *unweighted, *former, *default, *calm)
+        row = Row(self.workload, self.f, undefended, absent, *unweighted, *former, *default, *calm)
+        if CHAINED not in columns:
+            return row
+        return replace(
+            row,
+            chained=min((self._closes(f"{CHAINED} {one}", seeds) for one in found), default=None),
+            chained_calm=self._closes(f"{CHAINED} {CALM}", seeds) if CALM in columns else None,
+        )
 
     def _finalists(self, network: str, budget: int) -> list[str]:
         def harms(candidates: Sequence[Attacks]) -> list[float]:
@@ -229,6 +244,9 @@ class _Grid:
                     work, f = replace(work, parts=work.parts[:-f]), (self.n - f - 1) // 3
                 recipe, rule = NETWORKS[self.recipe][network]
                 weighs, masks = self._weighs(network), self.recipe == MASKED
-                score = attacked_score(work, seed, f, attacks, weighs=weighs, recipe=recipe, rule=rule, masks=masks)
+                codec = shortest_codec(f) if network == CHAINED else None
+                score = attacked_score(
+                    work, seed, f, attacks, weighs=weighs, recipe=recipe, rule=rule, masks=masks, codec=codec
+                )
             self.known.add(run, result := Result(score))
         return result.score

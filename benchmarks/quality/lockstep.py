@@ -19,6 +19,7 @@ from benchmarks.quality.network import LOCAL_STEPS
 from benchmarks.quality.workloads import Workload
 from p2pnode.aggregation import aggregate
 from p2pnode.aggregation.gradient_sizes import Statements
+from p2pnode.arrays.vectors import digest_of
 from p2pnode.config.consensus import DESCENT_REVISION
 from p2pnode.config.genesis import RecipeSettings, Training
 from p2pnode.config.recipe import Recipe
@@ -27,13 +28,14 @@ from p2pnode.errors import NonFinite
 from p2pnode.node.rounds.certified.rules import pooled_statistics
 from p2pnode.node.rounds.first_model import first_model
 from p2pnode.protocols.committee import Committee
-from p2pnode.protocols.header import PeerId
+from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.testbed.attacks.false_sizes import lie_among, median_sizes
 from p2pnode.testbed.simulation.lockstep import Colluders, Proposals, run_in_lockstep
 from p2pnode.training.gradient_weighting.weighting import Weighting
 from p2pnode.training.parameters.normalisation import load_statistics, norm_layers, running_statistics
 from p2pnode.training.parameters.rotation import model_basis
 from p2pnode.training.parameters.unanimous import Unanimous
+from p2pnode.updates.chain import Chain
 from p2pnode.updates.codecs.codec import Bytes
 from p2pnode.updates.common_model import CommonModel
 from p2pnode.updates.payload import Claim
@@ -98,18 +100,27 @@ class _Consensus:
 
 
 class _Averaging:
-    """The honest sites of `trimmed` or `dsgd`, as `Learners`. All gather the same n models, and get one `vector`."""
+    """The honest sites of `trimmed` or `dsgd`, as `Learners`. All gather the same n models, and get one `vector`.
+
+    Under a codec, the honest sites round their proposals. The attackers see these, and send what they like.
+    """
 
     def __init__(self, sites: Sequence[training.Site], ascending: training.Site | None, recipe: Recipe, f: int) -> None:
         self.vector, self._sites, self._ascending, self._f = sites[0].vector.clone(), sites, ascending, f
         (self._exchange,), self._rotates = recipe.exchanges, recipe.rotates
         self._basis = model_basis(sites[0].model, sites[0].weights, recipe)
+        self._chains = [Chain(recipe.codec, len(self.vector), self._basis.segments) for _ in sites if recipe.codec]
 
     def propose(self, step: int, attackers: Sequence[PeerId]) -> Proposals:
         for site in self._sites:
             site.vector.copy_(self.vector)
             site.train(LOCAL_STEPS)
         honest = {PeerId(index): site.vector for index, site in enumerate(self._sites)}
+        for member, chain in zip(honest, self._chains, strict=False):
+            chain.note_adopted(step, self.vector.numpy())
+            proposal, _ = chain.round(Slot(step), honest[member].numpy().copy())
+            chain.note_proposed(Slot(step), digest_of(proposal), proposal)
+            honest[member] = torch.from_numpy(proposal)
         own = _trained(self._ascending, self.vector, attackers)
         return Proposals(honest, own, self.vector, are_models=True, basis=self._basis)
 
@@ -141,11 +152,12 @@ def attacked_score(
     rule: str | None = None,
     first: Habits = USUAL,
     masks: bool = False,
+    codec: str | None = None,
 ) -> float:
     """Returns the score of the `attacked_model`, or NaN if its training diverges."""
     try:
         model = attacked_model(
-            work, seed, f, attacks, weighs=weighs, own={0: first}, recipe=recipe, rule=rule, masks=masks
+            work, seed, f, attacks, weighs=weighs, own={0: first}, recipe=recipe, rule=rule, masks=masks, codec=codec
         )
     except NonFinite:
         return math.nan
@@ -163,12 +175,13 @@ def attacked_model(
     recipe: str = "consensus",
     rule: str | None = None,
     masks: bool = False,
+    codec: str | None = None,
 ) -> nn.Module:
     """Returns the model of a network whose last f sites run these attacks.
 
     Without attacks, all sites are honest. The recipe is `consensus`, `trimmed` or `dsgd`, which tolerates no attacker.
     Only `consensus` has gradient weighting, and honest sites with their `own` habits. With `masks` it has
-    neither, and `weighs` stands for `--tensor-sizes` and the cut of spikes.
+    neither, and `weighs` stands for `--tensor-sizes` and the cut of spikes. Without a `codec`, `trimmed` sends float32.
 
     Raises:
         NonFinite: The training diverges.
@@ -176,7 +189,7 @@ def attacked_model(
     model, n = training.initial_model(work, seed), len(work.parts)
     habits = [own.get(part, USUAL) for part in range(n - f if attacks else n)]
     sites = [training.Site(one.script(work), model, [part], seed) for part, one in enumerate(habits)]
-    codec = "float32" if recipe == "consensus" and not masks and len(sites[0].vector) <= SMALL_MODEL else None
+    codec = "float32" if recipe == "consensus" and not masks and len(sites[0].vector) <= SMALL_MODEL else codec
     settings = RecipeSettings(name=recipe, rule=rule, codec=codec, local_steps=LOCAL_STEPS, secure_aggregation=masks)
     if masks and not weighs:
         settings = settings.model_copy(update={"revision": DESCENT_REVISION})

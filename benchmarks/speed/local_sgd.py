@@ -1,37 +1,43 @@
-"""`consensus` beside torch's local SGD, with the same model, batches, learning rate and local steps.
+"""Both recipes beside torch's local SGD, with the same model, batches, learning rate and local steps.
 
-Five honest nodes tolerate one fault, and use TLS. torch's ranks tolerate none, and use plain TCP. The first round
+The honest nodes tolerate as many faults as `trimmed` can, and use TLS. torch's ranks use plain TCP. The first round
 counts for neither, nor does the last one of the nodes, which overlap shortens. Nodes lay images
 out channels last; torch runs with that layout, and on loopback also without.
 """
 
 import asyncio
 import json
+import os
 import time
-from contextlib import nullcontext
+from collections.abc import Sequence
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import fmean, median
 from tempfile import TemporaryDirectory
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
+import numpy as np
 import typer
 
 from benchmarks.app import AsJson, BenchFailed, DataDir, Quick, Repeats, app, report, tracked
 from benchmarks.speed.rounds import run_ddp
 from benchmarks.support.ddp_baseline import LR, MOMENTUM, Run
 from p2pnode.cli.options import names
+from p2pnode.config.settings.differences import shortest_codec
 from p2pnode.config.site.home import Home
 from p2pnode.outputs.summary import SummaryJson
 from p2pnode.testbed.testnet.netns import NetnsProvider
 from p2pnode.testbed.testnet.provider import PORTS, free_ports
-from p2pnode.testbed.testnet.testnet import Testnet, TestnetConfig
-from p2pnode.training.tasks import registry
+from p2pnode.testbed.testnet.testnet import NodeView, Testnet, TestnetConfig
+from p2pnode.training.tasks.registry import TASKS
+from p2pnode.training.tasks.user_task import defaults_of
 
-NODES, F = 5, 1
+NODES = 5
 ROUNDS, QUICK_ROUNDS = 12, 2
-OVERLAP = "consensus --overlap"
+OVERLAP, WHOLE = "consensus --overlap", "trimmed --codec float32"
 
+_WIDE_TASK = "benchmarks.support.wide_task:task"
 _STALL_S = 600.0
 _SEARCHED_ROUNDS = (6, 8, 10, 12, 16, 24, 32, 64)
 """Lengths of the runs that try to reach an accuracy. Evaluations within one run would slow it down."""
@@ -43,7 +49,8 @@ class Row:
 
     Args:
         speed_ratio: of its gradients a second to those of the fastest form of torch.
-        bytes_per_round: that a node sends.
+        bytes_per_round: that a node sends, without the whole model with which a chain of differences begins.
+        cpu_seconds_per_round, peak_mib: of one node.
     """
 
     system: str
@@ -52,39 +59,49 @@ class Row:
     speed_ratio: float
     bytes_per_round: int | None
     seconds_to_accuracy: float | None
+    cpu_seconds_per_round: float | None
+    peak_mib: float | None
+
+
+class _Cost(NamedTuple):
+    nbytes: int | None = None
+    cpu_s: float | None = None
+    peak_mib: float | None = None
 
 
 @app.command("local-sgd")
 def local_sgd(
     data_dir: DataDir = None,
-    local_steps: Annotated[int, typer.Option(min=2, help="Gradients in a round.")] = 16,
+    local_steps: Annotated[int, typer.Option(min=1, help="Gradients in a round.")] = 16,
     link_mbit: Annotated[float | None, typer.Option(min=1, help="10⁶ bits a second. Default: loopback.")] = None,
     accuracy: Annotated[float | None, typer.Option(min=0, max=1, help="Also time how long this takes.")] = None,
     skip: Annotated[str, typer.Option(help="A list of rows to leave out, such as torch,trimmed.")] = "",
     repeats: Repeats = None,
     quick: Quick = False,
     as_json: AsJson = False,
+    nodes: Annotated[int, typer.Option(min=5, help="Nodes, and ranks of torch.")] = NODES,
+    wide: Annotated[bool, typer.Option(help="Train 11.7 million weights on random data.")] = False,
 ) -> None:
-    """Time rounds of consensus beside torch's local SGD, which sends float16 over slow links."""
-    task = registry.find("digits" if data_dir is None else "mnist")
+    """Time rounds of both recipes beside torch's local SGD, which sends float16 over slow links."""
+    source = _WIDE_TASK if wide else "digits" if data_dir is None else "mnist"
+    task = defaults_of(source)
     rounds = QUICK_ROUNDS if quick else ROUNDS
-    with nullcontext() if link_mbit is None else NetnsProvider(NODES, link_mbit) as hosts:
-        run = Run(task.name, data_dir, NODES, task.local_batch, rounds * local_steps, "", local_steps=local_steps)
+    with nullcontext() if link_mbit is None else NetnsProvider(nodes, link_mbit) as hosts:
+        run = Run(source, data_dir, nodes, task.local_batch, rounds * local_steps, "", local_steps=local_steps)
         peers = {"torch": run, "torch, channels last": replace(run, channels_last=True)}
         if hosts is not None:
             peers = {"torch, channels last, float16": replace(run, channels_last=True, wire="float16")}
         peers = {name: peer for name, peer in peers.items() if peer.channels_last or name not in names(skip)}
-        systems = [*peers, "consensus", OVERLAP, *(["trimmed"] if hosts is None else [])]
+        systems = [*peers, "consensus", *[OVERLAP] * (local_steps > 1), "trimmed", WHOLE]
         systems = [system for system in systems if system not in names(skip)]
         taken: dict[str, list[float]] = {system: [] for system in systems}
-        sent, learned = {}, {}
+        costs, learned = {}, {}
         for system in tracked(systems * (repeats or 1)):
             if system in peers:
                 taken[system].append(local_steps * _run_torch(peers[system], hosts))
             else:
-                summary, round_s = _run_nodes(system, run, 2 + rounds, hosts)
+                _, round_s, costs[system] = _run_nodes(system, run, 2 + rounds, hosts)
                 taken[system].append(round_s)
-                sent[system] = round(fmean(node["bytes_sent"] or 0 for node in summary["honest"]) / summary["steps"])
         if accuracy is not None:
             for system, peer in peers.items():
                 longest = replace(peer, steps=_SEARCHED_ROUNDS[-1] * local_steps, accuracy=accuracy)
@@ -92,39 +109,67 @@ def local_sgd(
             learned["consensus"] = _seconds_to(accuracy, run, hosts)
     seconds = {system: median(each) for system, each in taken.items()}
     best = min(seconds[system] for system in peers)
-    rows = [Row(name, s, local_steps / s, best / s, sent.get(name), learned.get(name)) for name, s in seconds.items()]
-    report(rows, as_json, f"{task.name}, {NODES} nodes, {local_steps} local steps, medians of interleaved runs")
+    rows = []
+    for name, each in seconds.items():
+        nbytes, cpu_s, peak_mib = costs.get(name, _Cost())
+        rows.append(Row(name, each, local_steps / each, best / each, nbytes, learned.get(name), cpu_s, peak_mib))
+    report(rows, as_json, f"{task.name}, {nodes} nodes, {local_steps} local steps, medians of interleaved runs")
 
 
 def _run_torch(run: Run, hosts: NetnsProvider | None) -> float:
     if hosts is None:
         return run_ddp(replace(run, store=f"127.0.0.1:{free_ports(1)[0]}")).seconds
-    namespaces = tuple(map(hosts.namespace, range(NODES)))
+    namespaces = tuple(map(hosts.namespace, range(run.world)))
     return run_ddp(replace(run, store=f"{hosts.address(0)}:{PORTS[2]}", hosts=namespaces)).seconds
 
 
-def _run_nodes(system: str, run: Run, rounds: int, hosts: NetnsProvider | None) -> tuple[SummaryJson, float]:
-    """Returns the testnet's summary, and the mean seconds of a round."""
-    training = {"task": run.task, "steps": rounds, "local_batch": run.batch, "lr": LR, "momentum": MOMENTUM}
+def _run_nodes(system: str, run: Run, rounds: int, hosts: NetnsProvider | None) -> tuple[SummaryJson, float, _Cost]:
+    """Returns the testnet's summary, the mean seconds of a round, and its other costs."""
+    f, source = (run.world - 1) // 4, None if run.task in TASKS else run.task
+    training = {"task": defaults_of(run.task).name, "steps": rounds, "local_batch": run.batch}
     recipe = {"name": system.split()[0], "local_steps": run.local_steps, "overlap": system == OVERLAP}
-    values = {"f": F, "recipe": recipe, "training": training}
-    data = None if run.data_dir is None else str(Path(run.data_dir).resolve())
+    if is_chained := system == "trimmed" and run.task != "digits":  # That model is too small for a codec.
+        recipe["codec"] = shortest_codec(f)
+    values = {"f": f, "recipe": recipe, "training": {**training, "lr": LR, "momentum": MOMENTUM}}
+    data, clock = None if run.data_dir is None else str(Path(run.data_dir).resolve()), _ProcessorClock()
     with TemporaryDirectory(prefix="p2pnode-") as folder:
-        plan = TestnetConfig(Path(folder) / "net", values, NODES, 0, (), data, _STALL_S, evaluations=0, poll_s=1.0)
-        net = Testnet(plan if hosts is None else replace(plan, provider=hosts), time.time(), lambda _: None)
+        out = Path(folder) / "net"
+        plan = TestnetConfig(out, values, run.world, 0, (), data, _STALL_S, evaluations=0, poll_s=1.0, source=source)
+        net = Testnet(plan if hosts is None else replace(plan, provider=hosts), time.time(), clock.read)
         summary = asyncio.run(net.run())
-        homes = [Home(plan.out / node["name"]) for node in summary["honest"]]
-        return summary, fmean(map(_seconds_per_round, homes))
+        histories = [json.loads(Home(out / node["name"]).history.read_bytes()) for node in summary["honest"]]
+    timed = [(one["steps"][0], one["steps"][-2]) for one in histories]
+    seconds = fmean((last["time"] - first["time"]) / (last["step"] - first["step"]) for first, last in timed)
+    load = clock.load(*(fmean(step["time"] for step in ends) for ends in zip(*timed, strict=True)))
+    whole = is_chained * 4 * histories[0]["length"] * (run.world - 1)
+    nbytes = (fmean(node["bytes_sent"] or 0 for node in summary["honest"]) - whole) / (rounds - is_chained)
+    peak_mib = max(node["peak_rss_mib"] or 0 for node in summary["honest"])
+    return summary, seconds, _Cost(round(nbytes), load and load * seconds, peak_mib)
 
 
-def _seconds_per_round(home: Home) -> float:
-    first, *_, last, _ = json.loads(home.history.read_bytes())["steps"]
-    return float((last["time"] - first["time"]) / (last["step"] - first["step"]))
+class _ProcessorClock:
+    """Samples the mean processor time of a testnet's nodes, where the system shows it."""
+
+    def __init__(self) -> None:
+        self._samples: dict[float, float] = {}
+
+    def read(self, nodes: Sequence[NodeView]) -> None:
+        with suppress(OSError):
+            fields = [Path(f"/proc/{node.pid}/stat").read_text().rpartition(")")[2].split() for node in nodes]
+            self._samples[time.time()] = fmean(int(one[11]) + int(one[12]) for one in fields) / os.sysconf("SC_CLK_TCK")
+
+    def load(self, began: float, ended: float) -> float | None:
+        """Returns the share of a core that a node has used between these times, if samples lie between them."""
+        if not any(began < at < ended for at in self._samples):
+            return None
+        ended = min(ended, max(self._samples))
+        before, after = np.interp([began, ended], [*self._samples], [*self._samples.values()])
+        return float(after - before) / (ended - began)
 
 
 def _seconds_to(accuracy: float, run: Run, hosts: NetnsProvider | None) -> float:
     for rounds in _SEARCHED_ROUNDS:
-        summary, _ = _run_nodes("consensus", run, rounds, hosts)
+        summary, *_ = _run_nodes("consensus", run, rounds, hosts)
         if (summary["accuracy_min"] or 0) >= accuracy and summary["steps_per_second"]:
             return (rounds - 1) / summary["steps_per_second"]
     raise BenchFailed(f"consensus did not reach {accuracy:g} in {rounds} rounds. Remedy: choose a lower --accuracy")

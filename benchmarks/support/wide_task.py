@@ -1,21 +1,21 @@
-"""A task of ten million parameters whose steps take little time, so that its rounds measure the links."""
+"""A task with as many weights as a ResNet-18, whose gradient costs little beside their exchange."""
 
 import torch
 from torch import nn
-from torch.utils.data import TensorDataset
 
 import p2pnode
 
-FEATURES, HIDDEN, CLASSES = 3152, 3162, 10
+WIDTH, LAYERS, ROWS = 764, 20, 512
 
 
 def model() -> nn.Module:
-    return nn.Sequential(nn.Linear(FEATURES, HIDDEN), nn.Tanh(), nn.Linear(HIDDEN, CLASSES))
+    layers = (one for _ in range(LAYERS) for one in (nn.Linear(WIDTH, WIDTH), nn.LayerNorm(WIDTH), nn.Tanh()))
+    return nn.Sequential(*layers)
 
 
-def data() -> TensorDataset:
-    features = torch.randn(512, FEATURES, generator=torch.Generator().manual_seed(0))
-    return TensorDataset(features, features[:, :CLASSES].argmax(1))
+def data() -> tuple[torch.Tensor, torch.Tensor]:
+    features = torch.randn(ROWS, WIDTH, generator=torch.Generator().manual_seed(0))
+    return features, features.argmax(1)
 
 
-task = p2pnode.task(model, data, nn.functional.cross_entropy, lr=0.01)
+task = p2pnode.task(model, data, nn.functional.cross_entropy)

@@ -10,7 +10,7 @@ docs/specification/differences.md has the bound on the error of the others.
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import pairwise
 
 import numpy as np
@@ -18,19 +18,13 @@ from numpy.typing import NDArray
 
 from p2pnode.arrays.vectors import Codes, Vector, digest_of
 from p2pnode.protocols.header import Digest, Slot
+from p2pnode.updates.chain_kernels import Piece
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes
 from p2pnode.updates.differences import PIECE, DifferenceFormat
-from p2pnode.updates.kernels import ieee_arithmetic
+from p2pnode.updates.kernels import ieee_arithmetic, padded
 
 BASE_STEPS_MAX = 8
 """After a longer absence, the error of a difference would exceed a step's update, so the proposal travels whole."""
-
-CARRIED_UPDATES = 128
-"""A weight's rounding error is added to its next proposal, but only up to this multiple of its update in that step.
-
-Without that, a weight whose updates are far smaller than its neighbours' would never move. With the limit, the carried
-error vanishes with the training, and does not change the factor by which the members' models come closer.
-"""
 
 UNCHANGED_SHARE = 1 / 32
 """In the long run, this share of a piece may be sent exactly because the site has not changed it: a bit per weight.
@@ -46,15 +40,23 @@ class Chain:
     Args:
         codec: `int4` or `int8`.
         segments: The places of the tensors whose weights may be rounded, in their order. All others stay exact.
+        allocate: Returns so many bytes for a proposal. The first access to new memory takes as long as the rounding.
     """
 
-    def __init__(self, codec: str, length: int, segments: Sequence[slice]) -> None:
+    def __init__(
+        self,
+        codec: str,
+        length: int,
+        segments: Sequence[slice],
+        allocate: Callable[[int], Bytes] = lambda nbytes: np.empty(nbytes, np.uint8),
+    ) -> None:
+        self._allocate = allocate
         self._format = DifferenceFormat(codec, length)
         self._segments = segments
         self._base: tuple[int, Digest, Vector] | None = None
         self._adopted: dict[int, Vector] = {}
         """This holds the step that follows the last completed one, with the model from which it begins."""
-        self._error = np.zeros(length, np.float32)
+        self._error = np.zeros(padded(length), np.float32)
         self._room = np.ones(-(-length // PIECE))
         """For each piece, this is the share of its weights that may be sent exactly because they are unchanged."""
 
@@ -76,7 +78,7 @@ class Chain:
             _, base_digest, base = self._base
             start = self._adopted.get(slot.step) if slot.sub_round == 0 else None
             with ieee_arithmetic(), np.errstate(all="ignore"):  # An overflow gives invalid blocks.
-                proposal, data = self._encode(model, base, start)
+                proposal, data = self._encode(np.ascontiguousarray(model), base, start)
             if proposal is not None and data.nbytes < model.nbytes and self._format.has_valid_blocks(data):
                 return proposal, Codes(base_digest, digest_of(data), data.nbytes, data)
         self._error[:] = 0
@@ -84,44 +86,41 @@ class Chain:
 
     def _encode(self, model: Vector, base: Vector, start: Vector | None) -> tuple[Vector | None, Bytes]:
         """Returns the rounded model, or None if no code reaches it, and its codes. Training began at `start`."""
-        proposal, codes = np.empty_like(model), np.empty(self._format.nbytes, np.uint8)
+        proposal = self._allocate(self._error.nbytes).view(np.float32)
+        codes = np.empty(self._format.nbytes, np.uint8)
         ranges, exact_values = _Ranges(model, self._segments), []
         if not ranges.fit_codec:
             return None, codes
-        for piece, blocks in self._format.pieces(codes):
-            wanted, old, new = model[piece], base[piece], proposal[piece]
-            exact = ranges.reached(piece, wanted) | (wanted == 0)
-            difference = wanted - old
-            if start is not None:
-                exact |= self._unchanged(piece, wanted == start[piece], difference)
-                difference += self._carried(piece, wanted - start[piece])
-            difference *= ~exact
-            self._format.round(difference, old, blocks, new)
-            exact |= ranges.reached(piece, new)
-            if len(places := np.flatnonzero(exact & (new != wanted))):
-                self._format.mark_exact(blocks, places)
-                new[places] = values = wanted[places]
-                exact_values.append(values.view(np.uint8))
-            if start is not None:
-                difference -= new - old
-                np.multiply(difference, ~exact, out=self._error[piece])
-        return proposal, np.concatenate([codes, *exact_values])
+        for place, blocks in self._format.pieces(codes):
+            whole = slice(place.start, padded(place.stop))
+            weights, old = _whole_blocks(model[place]), _whole_blocks(base[place])
+            if start is None:
+                before, error, exact = weights, np.zeros_like(weights), np.zeros(len(weights), bool)
+            else:
+                before, error = _whole_blocks(start[place]), self._error[whole]
+                exact = self._unchanged(place, weights == before, weights != old)
+            piece = Piece(weights, before, old, *ranges.at(whole), error, proposal[whole], exact)
+            piece.aim()
+            self._format.round(piece.error, old, blocks, piece.proposal)
+            piece.settle()
+            if len(corrected := np.flatnonzero(exact)):
+                self._format.mark_exact(blocks, corrected)
+                exact_values.append(weights[corrected].view(np.uint8))
+        return proposal[: len(model)], np.concatenate([codes, *exact_values])
 
-    def _carried(self, piece: slice, update: Vector) -> Vector:
-        """Returns the part of the earlier rounding errors that this step's update of a piece takes along."""
-        limit = np.abs(update, out=update)
-        limit *= CARRIED_UPDATES
-        return np.maximum(np.minimum(self._error[piece], limit), -limit)
-
-    def _unchanged(self, piece: slice, unchanged: NDArray[np.bool_], difference: Vector) -> NDArray[np.bool_]:
-        """Returns the unchanged weights of a piece if it has room for their exact values, and none otherwise."""
-        index = piece.start // PIECE
+    def _unchanged(self, place: slice, unchanged: NDArray[np.bool_], differs: NDArray[np.bool_]) -> NDArray[np.bool_]:
+        """Returns a piece's unchanged weights if it has room for those that differ from the base, and else the rest."""
+        index = place.start // PIECE
         self._room[index] = min(1.0, self._room[index] + UNCHANGED_SHARE)
-        needed = np.count_nonzero(unchanged & (difference != 0)) / len(unchanged)
+        needed = np.count_nonzero(unchanged & differs) / len(unchanged)
         if needed > self._room[index]:
-            return np.zeros_like(unchanged)
+            return unchanged & ~differs
         self._room[index] -= needed
         return unchanged
+
+
+def _whole_blocks(values: Vector) -> Vector:
+    return np.pad(values, (0, missing)) if (missing := padded(len(values)) - len(values)) else values
 
 
 class _Ranges:
@@ -133,12 +132,13 @@ class _Ranges:
         self._lows, self._highs = (one.reduceat(model, self._ends[:-1]) for one in (np.minimum, np.maximum))
         self.fit_codec = bool(np.abs([self._lows, self._highs]).max() < MAGNITUDE_MAX / 4)
         self._lows[[start not in starts for start in self._ends[:-1]]] = np.inf
+        self._memory = np.zeros((2, min(PIECE, padded(len(model)))), np.float32)
 
-    def reached(self, piece: slice, values: Vector) -> NDArray[np.bool_]:
-        """Returns which of a piece's values are at an end of their range, or beyond it."""
-        first, last = bisect_right(self._ends, piece.start) - 1, bisect_left(self._ends, piece.stop)
-        found = np.empty(len(values), bool)
+    def at(self, place: slice) -> tuple[Vector, Vector]:
+        """Returns both ends of the range for each weight of a piece. The next call overwrites them."""
+        low, high = self._memory[:, : place.stop - place.start]
+        first, last = bisect_right(self._ends, place.start) - 1, bisect_left(self._ends, place.stop)
         for index, (start, stop) in enumerate(pairwise(self._ends[first : last + 1]), first):
-            part = slice(max(0, start - piece.start), stop - piece.start)
-            found[part] = (values[part] <= self._lows[index]) | (values[part] >= self._highs[index])
-        return found
+            part = slice(max(0, start - place.start), stop - place.start)
+            low[part], high[part] = self._lows[index], self._highs[index]
+        return low, high

@@ -45,9 +45,8 @@ class DifferenceFormat:
             yield piece, codes[self._offset(piece.start) : self._offset(piece.stop)]
 
     def round(self, difference: Vector, base: Vector, blocks: Bytes, out: Vector) -> None:
-        """Encodes one piece's difference into its `blocks`, and writes to `out` what a receiver will decode."""
-        missing = -len(difference) % BLOCK
-        self._codec.encode(np.pad(difference, (0, missing)) if missing else difference, blocks)
+        """Encodes a piece's difference, which is padded to whole blocks, and writes to `out` what a peer decodes."""
+        self._codec.encode(difference, blocks)
         self._add(blocks, base, out)
 
     def mark_exact(self, blocks: Bytes, places: NDArray[np.intp]) -> None:

@@ -105,6 +105,8 @@ def plan(
             "collusion": chosen.collusion or network.recipe.collusion,
             "overlap": chosen.overlap or (network.recipe.overlap and recipe == network.recipe.name),
         }
+        if recipe == network.recipe.name == "trimmed" and not (chosen.wire or chosen.slices or chosen.circle):
+            chosen |= {"codec": chosen.codec or network.resolved_recipe.codec or "float32"}
         relays = [str(relay) for relay in sole_relays(network)]
         print_status(
             "[bold]genesis[/]", f"{nodes} nodes, f = {byzantine}, {recipe}; the training is that of the options"

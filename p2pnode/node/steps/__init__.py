@@ -23,6 +23,7 @@ node only proposes θ'. Its own model is still θ.
 `UpdateReady` brings its digest to `StepProtocol._propose_update`, which calls `AveragingAgreement.start`. That has
 `DurableSigner.sign` sign a header with the digest and the *slot*, which is the vector's place in the run. The signer
 refuses a second header for a slot. All peers get the header as a `Proposal`, and the vector by a separate transfer.
+If the model is large, `updates.chain` first rounds θ', so that only a short difference from the last proposal travels.
 
 **The signed echo** (`protocols.broadcasts.signed_echo`, `storage.vector_store`).
 A peer answers with a signed `Echo` once it has the header, and `VectorStore.take` has found the vector finite. It

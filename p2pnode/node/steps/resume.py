@@ -3,6 +3,7 @@
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.identity.keys import VerificationCache
 from p2pnode.config.site.node_config import NodeConfig
+from p2pnode.network.buffer_pool import BUFFERS
 from p2pnode.node.assembly import Assembly
 from p2pnode.node.rounds.payloads import RoundWork
 from p2pnode.node.rounds.round_driver import RoundDriver
@@ -32,7 +33,8 @@ def resume_steps(context: WorkerContext, learner: Learner, stores: Stores, vecto
     genesis, recipe = member.genesis, member.genesis.resolved_recipe
     chain = differences = None
     if recipe.codec is not None:
-        chain = Chain(recipe.codec, vectors.length, model_basis(learner.module, learner.exchanged, recipe).segments)
+        segments = model_basis(learner.module, learner.exchanged, recipe).segments
+        chain = Chain(recipe.codec, vectors.length, segments, BUFFERS.take)
         differences = DifferenceFormat(recipe.codec, vectors.length)
     proposals = ProposalStore(
         stores.outbox, vectors, signer.is_reserved, recipe.dtype, context.phases, member.log, chain

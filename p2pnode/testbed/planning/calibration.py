@@ -34,13 +34,15 @@ from p2pnode.node.membership.network_creation import MemberSpec, create_network
 from p2pnode.node.rounds.first_model import first_model
 from p2pnode.node.rounds.masked.member import scheme_of
 from p2pnode.protocols.committee import Committee
-from p2pnode.protocols.header import PeerId
+from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.system.files import flush, write_all
 from p2pnode.testbed.planning.cost_model import OUTER_STEP, Aggregation, Calibration
 from p2pnode.testbed.planning.masks import masked_round
 from p2pnode.testbed.planning.subject import Subject
 from p2pnode.training.local_step import aggregate_received
 from p2pnode.training.parameters.transfers import Transfers
+from p2pnode.updates.chain import Chain
+from p2pnode.updates.differences import DifferenceFormat
 from p2pnode.updates.outer_step import Chunks
 from p2pnode.updates.payload import Claim
 
@@ -115,6 +117,8 @@ def calibrate(
             parts.update(subject.parts.items())
             if recipe.consensus is not None:
                 parts["writing"] = _writing()
+            if recipe.codec is not None:
+                parts |= _differences(recipe.codec, min(length, AGGREGATED_MAX))
             contexts = tls_contexts(Path(folder) / "net")
             with _background_load(min(nodes - 1, _LOAD_PER_CORE * usable_cores()) if here else 0) as load:
                 rounds = [
@@ -126,6 +130,8 @@ def calibrate(
     seconds = {part: fmean(one[part] for one in rounds) for part in rounds[0]}
     aggregating = {one: seconds.pop(one) * length / _aggregated_length(one, length) for one in aggregations}
     seconds["hashing"] /= 4 * min(length, AGGREGATED_MAX)
+    for part in seconds.keys() & {"encoding", "decoding"}:
+        seconds[part] *= length / min(length, AGGREGATED_MAX)
     seconds["writing"] = seconds.get("writing", 0.0) / _WRITTEN_BYTES
     seconds.update(subject.seconds.items())
     return Calibration(aggregating=aggregating, cores=load.cores, gpus=gpus, **cast(dict[str, float], seconds))
@@ -139,6 +145,19 @@ def _parts(recipe: Recipe, length: int, f: int, aggregations: set[Aggregation]) 
         "hashing": lambda: digest_of(vector) and is_finite(vector),
         "signing": lambda: key.sign(MESSAGE),
         "checking": lambda: verifier(PeerId(0), MESSAGE, signature),
+    }
+
+
+def _differences(codec: str, length: int) -> dict[Part, Callable[[], object]]:
+    base, start, model = np.random.default_rng(0).standard_normal((3, length), np.float32)
+    chain, form = Chain(codec, length, [slice(0, length)]), DifferenceFormat(codec, length)
+    chain.note_proposed(Slot(0), digest_of(base), base)
+    chain.note_adopted(1, start)
+    proposal, codes = chain.round(Slot(1), model)
+    digest = digest_of(proposal)
+    return {
+        "encoding": lambda: chain.round(Slot(1), model),
+        "decoding": lambda: codes and form.decode(codes.data, base, digest, proposal),
     }
 
 

@@ -9,7 +9,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from decimal import Decimal
 
-from p2pnode.arrays.vectors import wire_bytes
 from p2pnode.config.identity.batch_signatures import HASH_BYTES, enabled_for, signatures
 from p2pnode.config.recipe import Recipe, proven
 from p2pnode.errors import ConfigError
@@ -23,8 +22,9 @@ from p2pnode.protocols.header import BATCH_MAX
 from p2pnode.protocols.rounds.transfers.retention import Retention
 from p2pnode.storage.cold_vectors import COLD_BYTES_MIN
 from p2pnode.storage.round_log import LARGE_BYTES
+from p2pnode.storage.vector_store import CODES_VECTORS_MAX
 from p2pnode.testbed.planning.masks import fetched_bytes, opening_bytes
-from p2pnode.testbed.simulation.cost import of_step
+from p2pnode.testbed.simulation.cost import of_step, transfers_of_step
 from p2pnode.testbed.simulation.scenario import Scenario
 from p2pnode.updates.payload import UpdateFormat
 
@@ -46,6 +46,9 @@ CARRYING = 1.7
 ON_A_LINK = 1.14
 """Transfer time relative to bytes / bandwidth: 6 % for headers and acknowledgements, 7 % unused by several connections.
 Measured with five hosts at 100 Mbit/s."""
+
+CHAIN_VECTORS = 3 + CODES_VECTORS_MAX
+"""A codec adds the node's own base, its rounding error, one vector that it decodes, and the codes that it keeps."""
 
 PARAMETERS_MAX = 10**13
 
@@ -72,6 +75,7 @@ class Calibration:
         writing: of one byte to a file, until it is durable.
         gpus: that the nodes on this machine share, or 0 if they train on the CPU. With GPUs, `gradient` and
             `evaluation` are elapsed seconds.
+        encoding, decoding: of one vector's difference, if `trimmed` has a codec.
     """
 
     gradient: float
@@ -85,6 +89,8 @@ class Calibration:
     cores: float
     writing: float = 0.0
     gpus: int = 0
+    encoding: float = 0.0
+    decoding: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,7 +211,7 @@ def tally(network: Workload) -> OperationCounts:
         checked += rounds * (n - 1) * (1 + (joint if together or not echoed else quorum - 1))
         if together > joint:  # batch signatures carry the names of their headers
             names += rounds * (n - 1) * network.committee.echo_quorum * together // joint
-    vectors = slots * (n - 1) * wire_bytes(network.length, network.recipe.dtype)
+    vectors = (n - 1) * transfers_of_step(network.recipe, network.length, last)[0]
     nbytes = cost.bytes // network.committee.n + HASH_BYTES * names
     return OperationCounts(cost.messages // network.committee.n, nbytes, vectors, signed, checked, slots)
 
@@ -228,6 +234,7 @@ def memory(network: Workload, *, in_place: bool = True) -> tuple[int, int]:
         held = state + (others + 1) * network.held_bytes + opening_bytes(network.scheme)
         return held, held + others * network.held_bytes
     level = others + slots + 4 * network.recipe.slices  # of the node's own, four are as long as the model
+    level += CHAIN_VECTORS * (network.recipe.codec is not None)
     return 4 * network.length * level, 4 * network.length * (level + others)
 
 
@@ -236,6 +243,9 @@ def share(network: Workload, machine: Calibration) -> TimeBreakdown:
     counts = tally(network)
     aggregating = sum(machine.aggregating[aggregation] for aggregation in network.aggregations)
     hashed = counts.slots * network.exchanging.n * network.held_bytes
+    if network.recipe.codec is not None:  # The peers' codes arrive together, so no transfer hides their decoding.
+        aggregating += machine.encoding + (network.exchanging.n - 1) * machine.decoding
+        hashed = counts.slots * network.held_bytes + counts.vectors
     return TimeBreakdown(
         machine.gradient,
         aggregating,

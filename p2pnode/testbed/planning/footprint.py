@@ -13,6 +13,7 @@ from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.rounds.transfers.retention import MASKED_ROUNDS_MIN, Retention
 from p2pnode.storage.cold_vectors import COLD_BYTES_MIN
 from p2pnode.storage.round_log import LARGE_BYTES
+from p2pnode.testbed.planning.cost_model import CHAIN_VECTORS
 from p2pnode.testbed.planning.masks import fetched_bytes, opening_bytes
 from p2pnode.updates.payload import UpdateFormat
 
@@ -67,6 +68,7 @@ def footprint(
         vector = wire_bytes(recipe.vector_length(parameters), recipe.dtype)
         slots = recipe.slots(steps - 1)
         state, memory = model, 3 * model + (2 * (nodes - 1) + slots) * vector
+        memory += CHAIN_VECTORS * model * (recipe.codec is not None)
         kept = saving = between = min(steps, 1 + recipe.retained_steps) * slots * vector + closing * model
     else:
         scheme = scheme_of(recipe, Committee(nodes, 0), parameters)  # no size depends on f

@@ -100,7 +100,7 @@ def guarantees(recipe: Recipe, committee: Committee, training: Training | None =
 
 def _assumptions(recipe: Recipe, committee: Committee, training: Training | None) -> tuple[Claim, ...]:
     last = recipe.exchanges[-1]
-    encoding = recipe.wire_dtype if recipe.consensus is None else recipe.consensus.codec
+    encoding = (recipe.codec or recipe.wire_dtype) if recipe.consensus is None else recipe.consensus.codec
     short_monna = last.rule == "nearest-neighbour" and last.rounds == (1,)
     needed = {
         FEW_FAULTS: committee.f > 0,

@@ -105,7 +105,7 @@ def plan(
     network = Workload(committee, recipe, length, training.steps, evaluations)
     nobody = Committee(nodes, 0)
     plain = build_recipe("dsgd", nobody, wire=recipe.wire_dtype, local_steps=recipe.local_steps, slices=recipe.slices)
-    undefended = replace(network, committee=nobody, recipe=plain)
+    undefended = replace(network, committee=nobody, recipe=replace(plain, codec=recipe.codec))
     aggregations = {*network.aggregations, *undefended.aggregations}
     tls = values["vectors"] == "tls"
     # A script that is not dealt a GPU takes the same one in every node.

@@ -87,7 +87,9 @@ def _choices(network: Workload, training: Training, link: float | None) -> Itera
     most = min(LOCAL_STEPS_MAX, network.steps // EXCHANGES_MIN, training.lr_decay_every or LOCAL_STEPS_MAX)
     shorter = link is not None and _survives_float16(training)
     for recipe in (network.recipe, *_circles(network)):
-        wires: tuple[Wire, ...] = (recipe.wire_dtype, "float16") if shorter else (recipe.wire_dtype,)
+        wires: tuple[Wire, ...] = (
+            (recipe.wire_dtype, "float16") if shorter and not recipe.codec else (recipe.wire_dtype,)
+        )
         for wire in wires:
             local_steps = 1
             while local_steps == 1 or local_steps <= most:
@@ -107,7 +109,8 @@ def _survives_float16(training: Training) -> bool:
 def _circles(network: Workload) -> tuple[Recipe, ...]:
     """Circles, if they can replace the recipe in a network that is large enough and has few Byzantine members."""
     wire = network.recipe.wire_dtype
-    if network.committee.n < CIRCLES_FROM or network.recipe != build_recipe("trimmed", network.committee, wire=wire):
+    whole = replace(network.recipe, codec=None)
+    if network.committee.n < CIRCLES_FROM or whole != build_recipe("trimmed", network.committee, wire=wire):
         return ()
     try:
         return (build_recipe("circles", network.committee, wire=wire),)

@@ -3,10 +3,11 @@
 from dataclasses import dataclass
 
 from p2pnode.arrays.vectors import wire_bytes
-from p2pnode.config.recipe import Exchange
+from p2pnode.config.recipe import Exchange, Recipe
 from p2pnode.masking.scheme import NoisyScheme, Scheme
-from p2pnode.network.codec import Done, Entered, Have, WireMessage, encode
+from p2pnode.network.codec import Available, Done, Entered, Have, Pull, WireMessage, encode
 from p2pnode.node.rounds.masked.member import scheme_of
+from p2pnode.node.steps.delivery import may_offer
 from p2pnode.protocols.broadcasts.shown import SHOWN_TO
 from p2pnode.protocols.effects import (
     Certificate,
@@ -35,6 +36,7 @@ from p2pnode.protocols.rounds.messages import (
 )
 from p2pnode.protocols.votes import Commit, Prepare, Prepared
 from p2pnode.testbed.simulation.scenario import Scenario
+from p2pnode.updates.differences import DifferenceFormat
 from p2pnode.updates.payload import UpdateFormat
 
 
@@ -67,7 +69,7 @@ def of_step(scenario: Scenario, length: int, step: int) -> Cost:
         scheme = scheme_of(scenario.recipe, scenario.committee, length)
         cost = _of_round(scenario, (scheme or UpdateFormat(consensus.codec, length)).nbytes, Slot(step))
         return cost if scheme is None else _with_opening(cost, scheme, Slot(step))
-    receivers, vector_bytes = scenario.exchanging.n - 1, wire_bytes(length, scenario.recipe.dtype)
+    receivers = scenario.exchanging.n - 1
     messages, size = 0, 0
     origins = 1 if scenario.alone else scenario.nodes
     for exchange in scenario.recipe.exchanges:
@@ -75,11 +77,29 @@ def of_step(scenario: Scenario, length: int, step: int) -> Cost:
         for message, count in _message_counts(scenario, exchange, Slot(step)):
             messages += slots * origins * count
             size += slots * origins * count * len(encode(message))
-        size += slots * origins * receivers * vector_bytes
+    vector_bytes, notices = transfers_of_step(scenario.recipe, length, step)
+    messages += origins * receivers * len(notices)
+    size += origins * receivers * (vector_bytes + sum(len(encode(one)) for one in notices))
     if step and scenario.recipe.step_plan(scenario.steps).announces_steps:
         messages += origins * receivers
         size += origins * receivers * len(encode(Entered(step)))
     return Cost(messages, size)
+
+
+def transfers_of_step(recipe: Recipe, length: int, step: int) -> tuple[int, list[WireMessage]]:
+    """Returns the bytes of vectors that a node of an asynchronous recipe sends one peer, and the notices about them.
+
+    Nodes that wait for all members compute the same aggregates, which they only offer.
+    """
+    whole, slot, digest = wire_bytes(length, recipe.dtype), Slot(step), bytes(DIGEST_BYTES)
+    sent = slots = recipe.slots(step)
+    if (recipe.patience_s or recipe.patience_max_s) and may_offer(whole, chained=recipe.codec is not None):
+        sent = len(recipe.exchanges)
+    notices: list[WireMessage] = [Available(slot, digest)] * (slots - sent)
+    if recipe.codec is None:
+        return sent * whole, notices
+    nbytes = min(whole, DifferenceFormat(recipe.codec, length).nbytes) if step else whole
+    return sent * nbytes, notices + [Available(slot, digest, nbytes=nbytes), Pull(slot, digest)] * sent
 
 
 def _of_round(scenario: Scenario, update_bytes: int, slot: Slot) -> Cost:
