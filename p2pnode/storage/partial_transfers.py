@@ -50,6 +50,9 @@ class PartialTransfers(Generic[P]):
     def __len__(self) -> int:
         return len(self._parts)
 
+    def __contains__(self, digest: Digest) -> bool:
+        return digest in self._parts
+
     def keep(self, peer: PeerId, digest: Digest, part: P) -> None:
         """Stores the beginning of a vector whose transfer from `peer` was interrupted.
 

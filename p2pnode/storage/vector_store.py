@@ -193,9 +193,9 @@ class VectorStore:
         """Returns whether `origin` has announced a vector for this slot. Slots that have left the window give False."""
         return any(peer == origin and at == slot for (peer, _), at in self._announced.items())
 
-    def is_settled(self, origin: PeerId, slot: Slot, digest: Digest) -> bool:
-        """Returns whether the header of this proposal has come, or would now come too late."""
-        return slot < self._oldest or slot <= self._announced.get((origin, digest), Slot(-1))
+    def has_header(self, origin: PeerId, slot: Slot, digest: Digest) -> bool:
+        """Returns whether `origin` has announced this vector for this slot or a later one."""
+        return slot <= self._announced.get((origin, digest), Slot(-1))
 
     def wants(self, digest: Digest, peer: PeerId | None = None) -> bool:
         """Returns whether the vector with this digest is announced and still missing.
@@ -257,7 +257,7 @@ class VectorStore:
         _keep(self._held, wanted.header.slot if wanted is not None else self._oldest, digest, vector)
         return True
 
-    def supply(self, digest: Digest, vector: WireVector) -> bool:
+    def keep_if_missing(self, digest: Digest, vector: WireVector) -> bool:
         """Stores a finite vector that the node has decoded or computed, if it is missing. Returns whether it was."""
         wanted = self._wanted.pop(digest, None)
         if wanted is not None:

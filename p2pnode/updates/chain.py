@@ -54,7 +54,7 @@ class Chain:
         self._format = DifferenceFormat(codec, length)
         self._segments = segments
         self._base: tuple[int, Digest, Vector] | None = None
-        self._adopted: dict[int, Vector] = {}
+        self._adopted: tuple[int, Vector | None] = -1, None
         """This holds the step that follows the last completed one, with the model from which it begins."""
         self._error = np.zeros(padded(length), np.float32)
         self._room = np.ones(-(-length // PIECE))
@@ -62,7 +62,7 @@ class Chain:
 
     def note_adopted(self, steps: int, model: Vector) -> None:
         """Records the node's model after so many steps. The caller must not change the array afterwards."""
-        self._adopted = {steps: model}
+        self._adopted = steps, model
 
     def note_proposed(self, slot: Slot, digest: Digest, vector: Vector) -> None:
         """Records the vector that the node proposes, whether it comes from `round` or from the disk."""
@@ -76,7 +76,8 @@ class Chain:
         """
         if self._base is not None and slot.step - self._base[0] <= BASE_STEPS_MAX:
             _, base_digest, base = self._base
-            start = self._adopted.get(slot.step) if slot.sub_round == 0 else None
+            next_step, adopted = self._adopted
+            start = adopted if slot == Slot(next_step) else None
             with ieee_arithmetic(), np.errstate(all="ignore"):  # An overflow gives invalid blocks.
                 proposal, data = self._encode(np.ascontiguousarray(model), base, start)
             if proposal is not None and data.nbytes < model.nbytes and self._format.has_valid_blocks(data):
@@ -100,9 +101,9 @@ class Chain:
                 before, error = _whole_blocks(start[place]), self._error[whole]
                 exact = self._unchanged(place, weights == before, weights != old)
             piece = Piece(weights, before, old, *ranges.at(whole), error, proposal[whole], exact)
-            piece.aim()
+            piece.subtract_base()
             self._format.round(piece.error, old, blocks, piece.proposal)
-            piece.settle()
+            piece.correct_proposal()
             if len(corrected := np.flatnonzero(exact)):
                 self._format.mark_exact(blocks, corrected)
                 exact_values.append(weights[corrected].view(np.uint8))

@@ -38,19 +38,19 @@ class Piece(NamedTuple):
     proposal: Vector
     exact: NDArray[np.bool_]
 
-    def aim(self) -> None:
+    def subtract_base(self) -> None:
         """Marks more weights as `exact`, and writes the difference of the others, with their carried error."""
-        run(_kernel(settles=False), len(self.model), *self)
+        run(_kernel(corrects=False), len(self.model), *self)
 
-    def settle(self) -> None:
+    def correct_proposal(self) -> None:
         """Corrects the decoded proposal, and writes its error. Only the corrected weights stay marked as `exact`."""
-        run(_kernel(settles=True), len(self.model), *self)
+        run(_kernel(corrects=True), len(self.model), *self)
 
 
 @cached
-def _kernel(*, settles: bool) -> Kernel:
+def _kernel(*, corrects: bool) -> Kernel:
     def write(code: Value, _: Value, length: Value, *arrays: Value) -> None:
-        emit = _Lanes.settle if settles else _Lanes.aim
+        emit = _Lanes.correct_proposal if corrects else _Lanes.subtract_base
         for_each(code, length, LANES, lambda position: emit(_Lanes(code, arrays, position)))
 
     return compiled(write, len(Piece._fields))
@@ -65,7 +65,7 @@ class _Lanes:
         self._at = Piece(*(at(code, array, position, one.element) for array, one in zip(arrays, types, strict=True)))
         self._old = Piece(*(code.load(place, typ=one, align=1) for place, one in zip(self._at, types, strict=True)))
 
-    def aim(self) -> None:
+    def subtract_base(self) -> None:
         code, old = self._code, self._old
         exact = code.or_(self._is_exact(old.model), code.fcmp_ordered("==", old.model, _FLOATS(None)))
         reach = code.fmul(code.fsub(old.model, old.start), _FLOATS(float(CARRIED_UPDATES)))
@@ -73,7 +73,7 @@ class _Lanes:
         carried = self._extreme(">", self._extreme("<", old.error, limit), code.fneg(limit))
         self._store(code.fadd(code.fsub(old.model, old.base), carried), exact, exact)
 
-    def settle(self) -> None:
+    def correct_proposal(self) -> None:
         code, old = self._code, self._old
         exact = self._is_exact(old.proposal)
         wrong = code.and_(exact, code.fcmp_unordered("!=", old.proposal, old.model))

@@ -7,7 +7,7 @@ import pytest
 
 from p2pnode.arrays.vectors import digest_of
 from p2pnode.network.codec import Available, Pull, Want
-from p2pnode.node.events import Compute, ComputeUpdate, OfferVector, SendTransfer
+from p2pnode.node.events import Compute, ComputeUpdate, OfferVector, SendTransfer, TransferMessage
 from p2pnode.node.steps import delivery
 from p2pnode.node.steps.supply import CREDIT_MAX, CREDIT_STEPS
 from p2pnode.protocols.effects import Aggregate, Certificate
@@ -171,3 +171,21 @@ def test_needed_member_gets_its_bases_after_any_number_of_restarts():
     network = Network(12, attack="silent", events=dict.fromkeys(range(2, 11), reboot))
     assert network.whole()[1, 0] > CREDIT_MAX + 12 / CREDIT_STEPS
     assert network.used[1, 11] == {0, 1, 2, 3}
+
+
+@pytest.mark.parametrize("broadcast", BROADCASTS)
+def test_site_from_which_a_liar_withholds_its_codes_counts(broadcast):
+    class Withholding(Network):
+        def _send_vector(self, process, sent):
+            if (process.member, sent.to) != (4, 0) or sent.slot.step < 2:
+                super()._send_vector(process, sent)
+
+    network = Withholding(8, broadcast=broadcast)
+    assert all(0 in network.used[1, step] for step in range(8))
+
+
+def test_offers_without_a_header_make_the_node_read_no_vector(monkeypatch):
+    core = Network(3)._processes[0].core
+    (slot, digest), *_ = core.engine.vectors.codes
+    monkeypatch.setattr(core.engine.vectors, "get", lambda _: pytest.fail("a large vector may be on disk"))
+    assert core.handle([TransferMessage(4, Available(slot, digest))], 100.0) == []

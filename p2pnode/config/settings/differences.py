@@ -18,9 +18,13 @@ def resolved_codec(stated: str | None, f: int) -> str | None:
 
 
 def default_codec(c: Choices) -> str | None:
-    """Returns the codec of a new asynchronous network with a large model, if the bound on its rounding applies."""
+    """Returns the codec of a new asynchronous network with a large model, if the bound on its rounding applies.
+
+    Under reliable broadcast, a liar can make one node fetch a whole vector in each step. Beside peers that need only
+    codes, that node would always be late.
+    """
     codec = shortest_codec(c.facts.f)
-    if c.wire is not None or not allows(c | {"codec": codec}):
+    if c.wire is not None or c.broadcast == "reliable" or not allows(c | {"codec": codec}):
         return None
     return codec if c.rule is None or rules.find(c.rule).name in rules.TRIMMED_MEANS else None
 

@@ -58,8 +58,11 @@ def _with_masks(old: Choices, new: Choices) -> bool:
 
 
 def _keeps_codec(old: Choices, new: Choices) -> bool:
-    """In `trimmed`, the codec gives way to a newly chosen wire, to slices and to circles."""
-    return _with_masks(old, new) and (new.rounds or ("wire" not in new.given and differences.allows(new)))
+    """In `trimmed`, the default is chosen anew, and any other codec gives way to a wire, to slices and to circles."""
+    if new.rounds or not with_recipe(old, new):
+        return _with_masks(old, new)
+    is_default = differences.resolved_codec(old.codec, old.facts.f) == differences.default_codec(old)
+    return not is_default and "wire" not in new.given and differences.allows(new)
 
 
 def _keeps_weighting(old: Choices, new: Choices) -> bool:
@@ -263,7 +266,7 @@ class RecipeFields(Growing):
                     ("choose --wire float16",),
                 ),
             ),
-            inherit=with_recipe,
+            inherit=lambda old, new: with_recipe(old, new) and "codec" not in new.given,
             simulated=True,
             planned=True,
         ),

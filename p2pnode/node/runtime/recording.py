@@ -276,8 +276,8 @@ class _NamedVectors(VectorStore):
     def of(self, into: Slot | None) -> WireVector:
         return np.broadcast_to(np.zeros((), np.float32), (self.length,)) if into is None else self.announced_vector
 
-    def supply(self, digest: Digest, vector: WireVector) -> bool:
-        return super().supply(digest, self.announced_vector)
+    def keep_if_missing(self, digest: Digest, vector: WireVector) -> bool:
+        return super().keep_if_missing(digest, self.announced_vector)
 
     def _read_announced(self, slot: Slot) -> WireVector:
         return self.announced_vector

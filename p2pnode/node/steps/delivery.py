@@ -79,7 +79,6 @@ class Delivery:
         echoes_to_all = issubclass(BROADCASTS[progress.plan.exchanges[0].broadcast], DirectEchoBroadcast)
         self._asks_holders = not self._chained or echoes_to_all
         """Whole vectors would crowd out the codes. Under signed echo, those of the honest origins always suffice."""
-        self._decoded: list[Digest] = []
         self._postponed: dict[Header, tuple[PeerId, ...]] = {}
         """The holders of each missing vector whose slot the node has not reached."""
 
@@ -90,9 +89,8 @@ class Delivery:
                 return self._take_message(peer, message)
             case CodesArrived():
                 return [job] if (job := self._pulls.note_codes(event)) else []
-            case Decoded(peer, offer, valid):
-                if self._pulls.note_decoded(event):
-                    self._decoded.append(offer.digest)
+            case Decoded(peer, _, valid):
+                self._pulls.note_decoded(event)
                 return [] if valid else [ReportFault(peer, Fault.MALFORMED)]
             case VectorIncomplete(peer, digest):
                 request = self._pulls.again(peer, digest) or self.transfers.request(digest, peer, 0)
@@ -118,12 +116,12 @@ class Delivery:
                 return []
             case Have():
                 sent = self._pushed_or_offered(self.transfers.peer_has(peer, message))
-                return sent + [self._hello(peer)] * self.transfers.pruned(peer)
+                return [*sent, self._hello(peer)] if self.transfers.pruned(peer) else sent
             case Want() if self._chained and self._asks_holders:
                 return self._with_hellos(self._supply.forward(peer, message))
             case Want(slot) if not self._chained:
-                may_be_gone = slot.step < self._progress.oldest_retained_step
-                return [*self.transfers.peer_wants(peer, message), *[self._hello(peer)] * may_be_gone]
+                sent = [*self.transfers.peer_wants(peer, message)]
+                return [*sent, self._hello(peer)] if slot.step < self._progress.oldest_retained_step else sent
             case _:
                 return self._with_hellos(self._supply.answer(peer, message))
 
@@ -172,21 +170,16 @@ class Delivery:
 
     def pull(self) -> tuple[list[Digest], list[Action]]:
         """Returns the missing vectors that the node has decoded or computed since the last call, and its requests."""
-        found, self._decoded = self._decoded, []
-        requests: list[Action] = []
-        for outcome in self._pulls.proceed():
-            if isinstance(outcome, bytes):
-                found.append(outcome)
-            else:
-                peer, pull = outcome
-                self.transfers.request(pull.digest, peer)  # From now on, no pushed vector blocks the answer.
-                requests.append(SendTransfer(peer, pull))
-        return found, requests
+        found, due = self._pulls.proceed()
+        for peer, pull in due.items():
+            self.transfers.request(pull.digest, peer)  # From now on, no pushed vector blocks the answer.
+        return found, [SendTransfer(peer, pull) for peer, pull in due.items()]
 
     def request_later(self, header: Header, holders: tuple[PeerId, ...], attempt: int = 0) -> list[Action]:
         """Sets the timer for asking the next holder. The pauses grow, because the vector may still arrive unasked.
 
-        A holder sends the whole vector, which takes as long as several codes. So codes get the longest pause at once.
+        A holder sends the whole vector, which takes as long as several codes. So codes get the longest pause at once,
+        unless the broadcast is total. There, the node cannot end its slot without a vector that a liar withholds.
         """
         if not (holders and self._asks_holders):
             return []
@@ -196,7 +189,8 @@ class Delivery:
                 self._postponed[header] = holders
                 return []
             slot = slot._replace(sub_round=0)  # The usual delay of a later sub-round includes no transfer.
-        pause = self._deadline(slot) * (_BACKOFF_MAX if self._chained else min(2**attempt, _BACKOFF_MAX))
+        can_wait = self._chained and not self._progress.plan.total
+        pause = self._deadline(slot) * (_BACKOFF_MAX if can_wait else min(2**attempt, _BACKOFF_MAX))
         return [SetTimer(RequestVector(header, holders, attempt), pause)]
 
     def _ask_holder(self, timer: RequestVector) -> list[Action]:
@@ -212,7 +206,7 @@ class Delivery:
 
     def prune(self, oldest: Slot) -> list[Action]:
         """Drops the state of vectors that the store has forgotten, and returns what has waited for the next slot."""
-        self.transfers.prune()
+        self.transfers.prune(keeps_parts=self._chained)
         self.accord.forget(oldest)
         postponed, self._postponed = self._postponed, {}
         timers = [timer for header, holders in postponed.items() for timer in self.request_later(header, holders)]

@@ -9,7 +9,6 @@ holds at most the base, one transfer, and the vector that it is decoding.
 """
 
 from collections import defaultdict
-from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -44,7 +43,7 @@ class _Request:
 
 @dataclass(slots=True)
 class _Peer:
-    offers: dict[tuple[Slot, Digest], Available] = field(default_factory=dict)
+    offers: dict[Slot, Available] = field(default_factory=dict)
     base: _Base | None = None
     request: _Request | None = None
     is_decoding: bool = False
@@ -65,14 +64,15 @@ class Pulls:
         self._vectors = vectors
         self._partials = partials
         self._peers = defaultdict[PeerId, _Peer](_Peer)
+        self._found: list[Digest] = []
 
     def note_offer(self, peer: PeerId, offer: Available) -> bool:
-        """Records a peer's offer. It returns False if no honest member makes such an offer."""
+        """Records a peer's first offer for a slot. It returns False if no honest member makes such an offer."""
         plan, offers = self._progress.plan, self._peers[peer].offers
         needs_chain = offer.nbytes > 0 or offer.slot.sub_round == 0
         if not plan.has(offer.slot) or offer.nbytes >= self._vectors.nbytes or (needs_chain and not plan.chained):
             return False
-        offers.setdefault((offer.slot, offer.digest), offer)
+        offers.setdefault(offer.slot, offer)
         if len(offers) > OFFERS_MAX:
             del offers[next(iter(offers))]
         return True
@@ -82,13 +82,17 @@ class Pulls:
         if state := self._peers.get(peer):
             state.offers, state.request = {}, None
 
-    def proceed(self) -> Iterator[Digest | tuple[PeerId, Pull]]:
-        """Yields each offered vector that the node turns out to have, and each request that is due with its peer."""
+    def proceed(self) -> tuple[list[Digest], dict[PeerId, Pull]]:
+        """Returns the missing vectors that the node has decoded or computed by now, and the requests that are due."""
+        due = {}
         for peer, state in self._peers.items():
             if state.request is not None and not self._is_of_use(state, state.request.offer):
                 state.request = None
-            if state.request is None and not state.is_decoding:
-                yield from self._follow(peer, state)
+            if state.request is None and not state.is_decoding and (request := self._follow(peer, state)):
+                state.request = request
+                due[peer] = Pull(request.offer.slot, request.digest, self._partials.offset(request.digest, peer))
+        found, self._found = self._found, []
+        return found, due
 
     @property
     def is_downloading(self) -> bool:
@@ -99,22 +103,28 @@ class Pulls:
     def _is_of_use(self, state: _Peer, offer: Available) -> bool:
         return state.extends_base(offer) or self._vectors.wants(offer.digest)
 
-    def _follow(self, peer: PeerId, state: _Peer) -> Iterator[Digest | tuple[PeerId, Pull]]:
-        """Goes through a peer's offers by slot, until the first one whose bytes the node needs."""
-        for key in sorted(key for key in state.offers if key[0] <= self._progress.lookahead_slot):
-            offer, base = state.offers[key], state.base
-            vector = base.vector if base and base.digest == offer.digest else self._vectors.get(offer.digest)
-            if vector is not None:
-                state.note_vector(offer, vector)
-                if self._vectors.supply(offer.digest, vector):
-                    yield offer.digest
-            if not self._vectors.wants(offer.digest, peer):
-                if not state.extends_base(offer) and self._vectors.is_settled(peer, *key):
-                    del state.offers[key]
-            elif (request := self._request_for(state, offer)) is not None:
-                state.request = request
-                yield peer, Pull(request.offer.slot, request.digest, self._partials.offset(request.digest, peer))
-                return
+    def _follow(self, peer: PeerId, state: _Peer) -> _Request | None:
+        """Goes through a peer's offers in the node's window, and returns the request for the first missing vector."""
+        first, last = Slot(self._progress.oldest_retained_step), self._progress.lookahead_slot
+        for slot in sorted(slot for slot in state.offers if first <= slot <= last):
+            offer = state.offers[slot]
+            if not self._vectors.has_header(peer, slot, offer.digest):
+                continue
+            if self._is_of_use(state, offer) and (vector := self._held(state, offer.digest)) is not None:
+                self._keep(state, offer, vector)
+            if not self._is_of_use(state, offer):
+                del state.offers[slot]
+            elif self._vectors.wants(offer.digest, peer) and (request := self._request_for(state, offer)):
+                return request
+        return None
+
+    def _held(self, state: _Peer, digest: Digest) -> WireVector | None:
+        return state.base.vector if state.base and state.base.digest == digest else self._vectors.get(digest)
+
+    def _keep(self, state: _Peer, offer: Available, vector: WireVector) -> None:
+        state.note_vector(offer, vector)
+        if self._vectors.keep_if_missing(offer.digest, vector):
+            self._found.append(offer.digest)
 
     def _request_for(self, state: _Peer, offer: Available) -> _Request | None:
         """Returns the next request on the way to a missing vector, or None if the vector may come without one."""
@@ -165,23 +175,19 @@ class Pulls:
         state.request, state.is_decoding = None, True
         return Decode(arrived.sender, request.offer, state.base.vector, arrived.codes)
 
-    def note_decoded(self, decoded: Decoded) -> bool:
-        """Takes the result of a `Decode`, and returns whether it is a vector that the protocol awaits.
-
-        False codes void the offer, so the node does not request them again.
-        """
-        state, offer = self._peers[decoded.sender], decoded.offer
+    def note_decoded(self, decoded: Decoded) -> None:
+        """Takes the result of a `Decode`. False codes void their offer, so the node does not request them again."""
+        state = self._peers[decoded.sender]
         state.is_decoding = False
-        if not decoded.valid:
-            state.offers.pop((offer.slot, offer.digest), None)
-            return False
-        state.note_vector(offer, decoded.vector)
-        return self._vectors.supply(offer.digest, decoded.vector)
+        if decoded.valid:
+            self._keep(state, decoded.offer, decoded.vector)
+        else:
+            state.offers.pop(decoded.offer.slot, None)
 
     def note_gone(self, peer: PeerId, digest: Digest) -> None:
         """Drops the offer whose bytes the peer no longer has. It keeps codes at least as long as their vector."""
         if (request := self._open_request(peer, digest)) is not None:
-            self._peers[peer].offers.pop((request.offer.slot, request.offer.digest), None)
+            self._peers[peer].offers.pop(request.offer.slot, None)
             self._peers[peer].request = None
 
     def again(self, peer: PeerId, digest: Digest) -> Pull | None:

@@ -59,7 +59,9 @@ class Supply:
     def _offer(self, peer: PeerId, slot: Slot, digest: Digest) -> Available:
         codes = self._vectors.codes.get((slot, digest))
         self._is_free.setdefault((slot, digest if codes is None else codes.digest), {}).setdefault(peer, True)
-        return Available(slot, digest) if codes is None else Available(slot, digest, *codes[:3])
+        if codes is None:
+            return Available(slot, digest)
+        return Available(slot, digest, codes.base, codes.digest, codes.nbytes)
 
     def answer(self, peer: PeerId, request: Pull | Want) -> list[Action]:
         """Returns the transfer that a peer requests, or its refusal. Without credit, the request waits."""
@@ -106,7 +108,8 @@ class Supply:
             if account.credit >= 1 or not (self._vectors.has(digest) or digest in self._codes):
                 actions.append(answer := self._transfer(peer, account.waiting.pop(digest)))
                 if isinstance(answer, VectorSend):
-                    account.credit -= (answer.vector.nbytes - answer.offset) / self._vectors.nbytes
+                    # The offset earns no discount, because the node may have read all bytes from its disk.
+                    account.credit -= answer.vector.nbytes / self._vectors.nbytes
         if account.waiting and not self._has_timer:
             self._has_timer = True
             actions.append(SetTimer(GrantCredit(self._step), CREDIT_S))

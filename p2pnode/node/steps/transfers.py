@@ -133,9 +133,12 @@ class VectorTransfers:
                     wants.append((peer, want))
         return wants
 
-    def prune(self) -> None:
-        """Drops the state of all vectors that the store has forgotten."""
-        self._unfinished.forget(self._vectors.wants)
+    def prune(self, *, keeps_parts: bool = False) -> None:
+        """Drops the state of all vectors that the store has forgotten.
+
+        With `keeps_parts`, each peer's interrupted transfer stays, because codes and bases outlast their slot.
+        """
+        self._unfinished.forget(lambda one: self._vectors.wants(one) or (keeps_parts and one in self._unfinished))
         for peer, requested in self._requested.items():
             self._requested[peer] = {digest for digest in requested if self._vectors.wants(digest, peer)}
         for link in self._links.values():

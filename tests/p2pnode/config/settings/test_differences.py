@@ -20,7 +20,15 @@ def test_default_follows_f(f, codec):
 
 @pytest.mark.parametrize(
     "values",
-    [{"parameters": 2**16}, {"wire": "float32"}, {"slices": 2}, {"circle": 8}, {"rule": "krum"}, {"recipe": "monna"}],
+    [
+        {"parameters": 2**16},
+        {"wire": "float32"},
+        {"slices": 2},
+        {"circle": 8},
+        {"rule": "krum"},
+        {"broadcast": "reliable"},
+        {"recipe": "monna"},
+    ],
     ids=str,
 )
 def test_other_networks_send_whole_vectors(values):
@@ -40,7 +48,18 @@ def test_existing_genesis_has_no_codec_and_a_larger_f_takes_eight_bits():
     assert RecipeSettings(name="trimmed", codec="int4").recipe(Committee(9, 2)).codec == "int8"
 
 
-@pytest.mark.parametrize(("values", "kept"), [({}, "int4"), ({"wire": "float32"}, None), ({"slices": 2}, None)])
-def test_next_experiment_keeps_the_codec_unless_it_chooses_another_way(values, kept):
-    old = choose(recipe="trimmed", steps=10, codec="int4")
-    assert inherited(old, choose(**values, given=frozenset(values)), ()).get("codec") == kept
+@pytest.mark.parametrize(
+    ("old", "new", "kept"),
+    [
+        ({"codec": "int8"}, {}, "int8"),
+        ({"codec": "float32"}, {}, "float32"),
+        ({"codec": "int4"}, {}, None),
+        ({"codec": "int8"}, {"wire": "float32"}, None),
+        ({"codec": "int8"}, {"slices": 2}, None),
+        ({"wire": "float16"}, {"codec": "int4"}, None),
+    ],
+)
+def test_next_experiment_keeps_a_chosen_encoding_unless_it_chooses_another(old, new, kept):
+    assert (
+        inherited(choose(recipe="trimmed", steps=10, **old), choose(**new, given=frozenset(new)), ()).get(*old) == kept
+    )
