@@ -34,7 +34,7 @@ from p2pnode.training.tasks.registry import TASKS
 from p2pnode.training.tasks.user_task import defaults_of
 
 NODES = 5
-ROUNDS, QUICK_ROUNDS = 12, 2
+ROUNDS, WIDE_ROUNDS, QUICK_ROUNDS = 12, 6, 2
 OVERLAP, WHOLE = "consensus --overlap", "trimmed --codec float32"
 
 _WIDE_TASK = "benchmarks.support.wide_task:task"
@@ -85,7 +85,7 @@ def local_sgd(
     """Time rounds of both recipes beside torch's local SGD, which sends float16 over slow links."""
     source = _WIDE_TASK if wide else "digits" if data_dir is None else "mnist"
     task = defaults_of(source)
-    rounds = QUICK_ROUNDS if quick else ROUNDS
+    rounds = QUICK_ROUNDS if quick else WIDE_ROUNDS if wide else ROUNDS
     with nullcontext() if link_mbit is None else NetnsProvider(nodes, link_mbit) as hosts:
         run = Run(source, data_dir, nodes, task.local_batch, rounds * local_steps, "", local_steps=local_steps)
         peers = {"torch": run, "torch, channels last": replace(run, channels_last=True)}

@@ -18,19 +18,22 @@ from numpy.typing import NDArray
 
 from p2pnode.arrays.vectors import Codes, Vector, digest_of
 from p2pnode.protocols.header import Digest, Slot
-from p2pnode.updates.chain_kernels import Piece
+from p2pnode.updates.chain_kernels import Piece, rounding_kernel
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes
-from p2pnode.updates.differences import PIECE, DifferenceFormat
-from p2pnode.updates.kernels import ieee_arithmetic, padded
+from p2pnode.updates.differences import DifferenceFormat, whole_blocks
+from p2pnode.updates.kernels import ieee_arithmetic, padded, run
+
+PIECE = 2**16
+"""So many weights pass through all operations at once, while they are in the processor's cache."""
 
 BASE_STEPS_MAX = 8
 """After a longer absence, the error of a difference would exceed a step's update, so the proposal travels whole."""
 
 UNCHANGED_SHARE = 1 / 32
-"""In the long run, this share of a piece may be sent exactly because the site has not changed it: a bit per weight.
+"""In each step, this share of a piece may be sent exactly because the site has not changed it: a bit per weight.
 
-Unused room adds up to the whole piece, for a layer that is frozen in mid-run. Without the limit, a liar that moves
-frozen weights would make the honest nodes send them whole in every step.
+Unused room adds up to the whole piece. It serves only a step in which the site freezes so many more weights. Without
+the limit, a liar that moves frozen weights, or a peer that trains them, would make them travel whole in every step.
 """
 
 
@@ -52,13 +55,16 @@ class Chain:
     ) -> None:
         self._allocate = allocate
         self._format = DifferenceFormat(codec, length)
+        self._kernel = rounding_kernel(self._format.codec)
         self._segments = segments
         self._base: tuple[int, Digest, Vector] | None = None
         self._adopted: tuple[int, Vector | None] = -1, None
         """This holds the step that follows the last completed one, with the model from which it begins."""
         self._error = np.zeros(padded(length), np.float32)
-        self._room = np.ones(-(-length // PIECE))
+        self._room = np.ones(length // PIECE + 2)
         """For each piece, this is the share of its weights that may be sent exactly because they are unchanged."""
+        self._frozen = np.zeros_like(self._room)
+        """This is the share of each piece that the last step left unchanged."""
 
     def note_adopted(self, steps: int, model: Vector) -> None:
         """Records the node's model after so many steps. The caller must not change the array afterwards."""
@@ -92,36 +98,30 @@ class Chain:
         ranges, exact_values = _Ranges(model, self._segments), []
         if not ranges.fit_codec:
             return None, codes
-        for place, blocks in self._format.pieces(codes):
+        for index, (place, blocks) in enumerate(self._format.pieces(codes, PIECE)):
             whole = slice(place.start, padded(place.stop))
-            weights, old = _whole_blocks(model[place]), _whole_blocks(base[place])
+            weights, old = whole_blocks(model[place]), whole_blocks(base[place])
             if start is None:
                 before, error, exact = weights, np.zeros_like(weights), np.zeros(len(weights), bool)
             else:
-                before, error = _whole_blocks(start[place]), self._error[whole]
-                exact = self._unchanged(place, weights == before, weights != old)
+                before, error = whole_blocks(start[place]), self._error[whole]
+                exact = self._unchanged(index, weights == before, weights != old)
             piece = Piece(weights, before, old, *ranges.at(whole), error, proposal[whole], exact)
-            piece.subtract_base()
-            self._format.round(piece.error, old, blocks, piece.proposal)
-            piece.correct_proposal()
+            run(self._kernel, len(weights), blocks, *piece)
             if len(corrected := np.flatnonzero(exact)):
-                self._format.mark_exact(blocks, corrected)
+                self._format.codec.set_spare(blocks, corrected)
                 exact_values.append(weights[corrected].view(np.uint8))
         return proposal[: len(model)], np.concatenate([codes, *exact_values])
 
-    def _unchanged(self, place: slice, unchanged: NDArray[np.bool_], differs: NDArray[np.bool_]) -> NDArray[np.bool_]:
+    def _unchanged(self, index: int, unchanged: NDArray[np.bool_], differs: NDArray[np.bool_]) -> NDArray[np.bool_]:
         """Returns a piece's unchanged weights if it has room for those that differ from the base, and else the rest."""
-        index = place.start // PIECE
         self._room[index] = min(1.0, self._room[index] + UNCHANGED_SHARE)
         needed = np.count_nonzero(unchanged & differs) / len(unchanged)
-        if needed > self._room[index]:
+        before, self._frozen[index] = self._frozen[index], np.count_nonzero(unchanged) / len(unchanged)
+        if needed > min(self._room[index], UNCHANGED_SHARE + max(0.0, self._frozen[index] - before)):
             return unchanged & ~differs
         self._room[index] -= needed
         return unchanged
-
-
-def _whole_blocks(values: Vector) -> Vector:
-    return np.pad(values, (0, missing)) if (missing := padded(len(values)) - len(values)) else values
 
 
 class _Ranges:

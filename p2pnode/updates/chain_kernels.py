@@ -1,14 +1,17 @@
-"""Compiles the two passes that `p2pnode.updates.chain` makes over a piece of a model, before and after its codec."""
+"""Compiles the pass by which `p2pnode.updates.chain` rounds a piece of a model."""
 
+from collections.abc import Callable
 from typing import NamedTuple
 
 import numpy as np
 from llvmlite import ir
 from numpy.typing import NDArray
 
-from p2pnode.aggregation.kernels.llvm import Kernel, Value, at, cached
+from p2pnode.aggregation.kernels.llvm import Kernel, Value, at, cached, type_index
 from p2pnode.arrays.vectors import Vector
-from p2pnode.updates.kernels import LANES, compiled, for_each, run
+from p2pnode.updates.codecs.integers import Integers
+from p2pnode.updates.differences import write_sum
+from p2pnode.updates.kernels import BLOCK, LANES, compiled, for_each
 
 CARRIED_UPDATES = 128
 """A weight's rounding error is added to its next proposal, but only up to this multiple of its update in that step.
@@ -25,7 +28,7 @@ class Piece(NamedTuple):
 
     Args:
         model, start, base: The weights after the site's training, before it, and in the earlier proposal.
-        error: The rounding error that is carried along. Between the two passes, it holds the difference to encode.
+        error: The rounding error that is carried along. Meanwhile, it holds the difference to encode.
         proposal: The decoded weights.
     """
 
@@ -38,32 +41,38 @@ class Piece(NamedTuple):
     proposal: Vector
     exact: NDArray[np.bool_]
 
-    def subtract_base(self) -> None:
-        """Marks more weights as `exact`, and writes the difference of the others, with their carried error."""
-        run(_kernel(corrects=False), len(self.model), *self)
-
-    def correct_proposal(self) -> None:
-        """Corrects the decoded proposal, and writes its error. Only the corrected weights stay marked as `exact`."""
-        run(_kernel(corrects=True), len(self.model), *self)
-
 
 @cached
-def _kernel(*, corrects: bool) -> Kernel:
-    def write(code: Value, _: Value, length: Value, *arrays: Value) -> None:
-        emit = _Lanes.correct_proposal if corrects else _Lanes.subtract_base
-        for_each(code, length, LANES, lambda position: emit(_Lanes(code, arrays, position)))
+def rounding_kernel(codec: Integers) -> Kernel:
+    """Returns a kernel that takes the memory for a piece's encoded blocks, and the arrays of its `Piece`.
 
-    return compiled(write, len(Piece._fields))
+    It writes the blocks, the proposal and the error. Afterwards, `exact` marks the weights that the codes get wrong.
+    """
+
+    def write(code: Value, _: Value, length: Value, data: Value, *arrays: Value) -> None:
+        def round_block(first: Value) -> None:
+            def each(emit: Callable[[_Lanes], None]) -> None:
+                for_each(code, type_index(BLOCK), LANES, lambda lane: emit(_Lanes(code, arrays, code.add(first, lane))))
+
+            block, places = codec.block_at(code, data, first), _Lanes(code, arrays, first).at
+            each(_Lanes.subtract_base)
+            codec.write_encode(code, places.error, block)
+            write_sum(code, codec, block, places.base, places.proposal)
+            each(_Lanes.correct_proposal)
+
+        for_each(code, length, BLOCK, round_block)
+
+    return compiled(write, 1 + len(Piece._fields))
 
 
 class _Lanes:
-    """Emits the code of either pass for the weights at one position. LLVM drops the loads that a pass does not use."""
+    """Emits the code before or after the codec, for the weights at one position. LLVM drops unused loads."""
 
     def __init__(self, code: Value, arrays: tuple[Value, ...], position: Value) -> None:
         types = [_FLAGS if name == "exact" else _FLOATS for name in Piece._fields]
         self._code = code
-        self._at = Piece(*(at(code, array, position, one.element) for array, one in zip(arrays, types, strict=True)))
-        self._old = Piece(*(code.load(place, typ=one, align=1) for place, one in zip(self._at, types, strict=True)))
+        self.at = Piece(*(at(code, array, position, one.element) for array, one in zip(arrays, types, strict=True)))
+        self._old = Piece(*(code.load(place, typ=one, align=1) for place, one in zip(self.at, types, strict=True)))
 
     def subtract_base(self) -> None:
         code, old = self._code, self._old
@@ -77,7 +86,7 @@ class _Lanes:
         code, old = self._code, self._old
         exact = self._is_exact(old.proposal)
         wrong = code.and_(exact, code.fcmp_unordered("!=", old.proposal, old.model))
-        code.store(code.select(wrong, old.model, old.proposal), self._at.proposal, align=1)
+        code.store(code.select(wrong, old.model, old.proposal), self.at.proposal, align=1)
         self._store(code.fsub(old.error, code.fsub(old.proposal, old.base)), exact, wrong)
 
     def _is_exact(self, values: Value) -> Value:
@@ -89,5 +98,5 @@ class _Lanes:
         return self._code.select(self._code.fcmp_ordered(order, one, other), one, other)
 
     def _store(self, error: Value, exact: Value, marks: Value) -> None:
-        self._code.store(self._code.select(exact, _FLOATS(None), error), self._at.error, align=1)
-        self._code.store(self._code.zext(marks, _FLAGS), self._at.exact, align=1)
+        self._code.store(self._code.select(exact, _FLOATS(None), error), self.at.error, align=1)
+        self._code.store(self._code.zext(marks, _FLAGS), self.at.exact, align=1)

@@ -10,22 +10,19 @@ from collections.abc import Iterator
 
 import blake3
 import numpy as np
-from numpy.typing import NDArray
+from llvmlite import ir
 
+from p2pnode.aggregation.kernels.llvm import Kernel, Value, at, cached, type_index
 from p2pnode.arrays.vectors import Vector
 from p2pnode.protocols.header import Digest
 from p2pnode.updates.codecs import CODECS
 from p2pnode.updates.codecs.codec import Bytes
 from p2pnode.updates.codecs.integers import Integers
-from p2pnode.updates.decoding import Decoder
-from p2pnode.updates.kernels import BLOCK, chunks, ieee_arithmetic, padded
-
-PIECE = 2**16
-"""So many numbers pass through all operations at once, while they are in the processor's cache."""
+from p2pnode.updates.kernels import BLOCK, SPAN, chunks, compiled, for_each, ieee_arithmetic, padded, run
 
 
 class DifferenceFormat:
-    """The codes of one model's vectors. It owns working memory, so each thread needs its own.
+    """The codes of one model's vectors.
 
     Attributes:
         nbytes: The size of the blocks. Each exact number adds four bytes.
@@ -34,27 +31,19 @@ class DifferenceFormat:
     def __init__(self, codec: str, length: int) -> None:
         integers = CODECS[codec]
         assert isinstance(integers, Integers)
-        self._codec, self._length = integers, length
+        self.codec, self._length = integers, length
         self.nbytes = self._offset(length)
-        self._decoder = Decoder(integers, 1)
-        self._numbers = np.empty(min(PIECE, padded(length)), np.float32)
+        self._kernel = _decoder(integers)
 
-    def pieces(self, codes: Bytes) -> Iterator[tuple[slice, Bytes]]:
-        """Yields the place of each piece of a vector, with a view of its blocks."""
-        for piece in chunks(self._length, PIECE):
-            yield piece, codes[self._offset(piece.start) : self._offset(piece.stop)]
-
-    def round(self, difference: Vector, base: Vector, blocks: Bytes, out: Vector) -> None:
-        """Encodes a piece's difference, which is padded to whole blocks, and writes to `out` what a peer decodes."""
-        self._codec.encode(difference, blocks)
-        self._add(blocks, base, out)
-
-    def mark_exact(self, blocks: Bytes, places: NDArray[np.intp]) -> None:
-        """Marks these places of a piece. The caller must append their numbers to the codes, in the same order."""
-        self._codec.set_spare(blocks, places)
+    def pieces(self, codes: Bytes, size: int) -> Iterator[tuple[slice, Bytes]]:
+        """Yields each piece's place in a vector, and a view of its blocks. An incomplete block is a piece itself."""
+        end = self._length // BLOCK * BLOCK
+        for piece in (*chunks(end, size), slice(end, self._length)):
+            if piece.start < piece.stop:
+                yield piece, codes[self._offset(piece.start) : self._offset(piece.stop)]
 
     def has_valid_blocks(self, codes: Bytes) -> bool:
-        return len(codes) >= self.nbytes and self._codec.is_valid(codes[: self.nbytes])
+        return len(codes) >= self.nbytes and self.codec.is_valid(codes[: self.nbytes])
 
     def decode(self, codes: Bytes, base: Vector, digest: Digest, out: Vector | None = None) -> Vector | None:
         """Returns the vector that a peer's codes make of a finite base. It is finite too, and has this digest.
@@ -65,20 +54,52 @@ class DifferenceFormat:
             return None
         exact = codes[self.nbytes :].view("<f4")
         vector, hasher = np.empty_like(base) if out is None else out, blake3.blake3()
-        with ieee_arithmetic():
-            for piece, blocks in self.pieces(codes):
-                self._add(blocks, base[piece], part := vector[piece])
-                if len(places := self._codec.spare_places(blocks)):
-                    values, exact = np.split(exact, [len(places)])
-                    if len(values) < len(places) or places[-1] >= len(part) or not np.isfinite(values).all():
-                        return None
-                    part[places] = values
-                hasher.update(part.view(np.uint8).data)
+        assert base.nbytes == vector.nbytes == 4 * self._length
+        for piece, blocks in self.pieces(codes, SPAN):
+            has_spare = self._add(blocks, base[piece], part := vector[piece])
+            if len(places := self.codec.spare_places(blocks, np.flatnonzero(has_spare))):
+                values, exact = exact[: len(places)], exact[len(places) :]
+                if len(values) < len(places) or places[-1] >= len(part) or not np.isfinite(values).all():
+                    return None
+                part[places] = values
+            hasher.update(part.view(np.uint8).data)
         return vector if not len(exact) and hasher.digest() == digest else None
 
-    def _add(self, blocks: Bytes, base: Vector, out: Vector) -> None:
-        self._decoder.decode([blocks], len(base), self._numbers[: padded(len(base))])
-        np.add(base, self._numbers[: len(base)], out=out)
+    def _add(self, blocks: Bytes, base: Vector, out: Vector) -> Bytes:
+        """Writes the base plus the decoded blocks to `out`, and returns which blocks have the code 0."""
+        sums, has_spare = whole_blocks(out), np.empty(padded(len(out)) // BLOCK, np.uint8)
+        with ieee_arithmetic():
+            run(self._kernel, len(sums), blocks, whole_blocks(base), sums, has_spare)
+        if sums is not out:
+            out[:] = sums[: len(out)]
+        return has_spare
 
     def _offset(self, numbers: int) -> int:
-        return padded(numbers) // BLOCK * self._codec.block_bytes
+        return padded(numbers) // BLOCK * self.codec.block_bytes
+
+
+def whole_blocks(values: Vector) -> Vector:
+    """Returns the values themselves, or a copy whose last block is filled with zeros."""
+    missing = -len(values) % BLOCK
+    return np.concatenate([values, np.zeros(missing, np.float32)]) if missing else values
+
+
+def write_sum(code: Value, codec: Integers, block: Value, base: Value, out: Value) -> None:
+    """Emits code that adds a decoded block to its base. Sender and receiver share it, and so get the same bits."""
+    codec.write_decode(code, out, block)
+    terms = (code.load(one, typ=ir.VectorType(ir.FloatType(), BLOCK), align=1) for one in (base, out))
+    code.store(code.fadd(*terms), out, align=1)
+
+
+@cached
+def _decoder(codec: Integers) -> Kernel:
+    def write(code: Value, _: Value, length: Value, data: Value, base: Value, out: Value, has_spare: Value) -> None:
+        def decode(position: Value) -> None:
+            block = codec.block_at(code, data, position)
+            write_sum(code, codec, block, *(at(code, one, position, ir.FloatType()) for one in (base, out)))
+            flag = at(code, has_spare, code.udiv(position, type_index(BLOCK)), ir.IntType(8))
+            code.store(codec.write_has_spare(code, block), flag)
+
+        for_each(code, length, BLOCK, decode)
+
+    return compiled(write, 4)

@@ -5,6 +5,8 @@ up for its error. The codecs here take the nearest code, because error feedback 
 without rounding. Both encodings are wire formats of existing networks, so neither can replace the other.
 """
 
+from functools import reduce
+
 import numpy as np
 from llvmlite import ir
 from numpy.typing import NDArray
@@ -62,27 +64,32 @@ class Integers(Codec):
         else:
             data[offsets] = 0
 
-    def spare_places(self, data: Bytes) -> NDArray[np.intp]:
-        """Returns the places of the numbers that have the spare code, in ascending order."""
-        halves = [(data & 0x0F) == 0, data < 0x10] if self._packed else [data == 0]
-        return np.flatnonzero(np.hstack([one.reshape(-1, self.block_bytes)[:, _SCALE_BYTES:] for one in halves]))
+    def spare_places(self, data: Bytes, blocks: NDArray[np.intp]) -> NDArray[np.intp]:
+        """Returns the places of the numbers that have the spare code in the blocks with these ascending indices."""
+        codes = data.reshape(-1, self.block_bytes)[blocks, _SCALE_BYTES:]
+        rows, positions = np.nonzero((np.hstack([codes & 0x0F, codes >> 4]) if self._packed else codes) == 0)
+        return blocks[rows] * BLOCK + positions
 
     @cached
     def _encoder(self) -> Kernel:
         def write(builder: Value, _: Value, length: Value, values: Value, data: Value) -> None:
             def block(position: Value) -> None:
-                offset = builder.mul(builder.udiv(position, type_index(BLOCK)), type_index(self.block_bytes))
-                numbers, scale = at(builder, values, position, _FLOAT), at(builder, data, offset, _BYTE)
-                self._encode(builder, numbers, scale, at(builder, scale, _SCALE_BYTES, _BYTE))
+                self.write_encode(
+                    builder, at(builder, values, position, _FLOAT), self.block_at(builder, data, position)
+                )
 
             for_each(builder, length, BLOCK, block)
 
         return compiled(write, 2)
 
-    def _encode(self, builder: Value, numbers: Value, scale: Value, codes: Value) -> None:
-        """Emits code that quantizes the 128 floats at the address `numbers`, and stores the result at `scale` and
-        `codes`.
-        """
+    def block_at(self, builder: Value, data: Value, position: Value) -> Value:
+        """Emits code that returns the address of the encoded block whose first number has this position."""
+        offset = builder.mul(builder.udiv(position, type_index(BLOCK)), type_index(self.block_bytes))
+        return at(builder, data, offset, _BYTE)
+
+    def write_encode(self, builder: Value, numbers: Value, block: Value) -> None:
+        """Emits code that quantizes the 128 floats at the address `numbers` into the bytes at the address `block`."""
+        scale, codes = block, at(builder, block, _SCALE_BYTES, _BYTE)
         halves = [builder.load(at(builder, numbers, half, _FLOATS), typ=_FLOATS, align=1) for half in (0, 1)]
         largest, level_max = _largest_magnitude(builder, halves), self._zero - 1
         wanted = builder.fdiv(builder.bitcast(largest, _FLOAT), _FLOAT(level_max))
@@ -98,6 +105,15 @@ class Integers(Codec):
         parts = [builder.or_(low, builder.shl(high, _WORDS(4)))] if self._packed else [low, high]
         for index, part in enumerate(parts):
             builder.store(builder.trunc(part, _BYTES), at(builder, codes, index, _BYTES), align=1)
+
+    def write_has_spare(self, builder: Value, block: Value) -> Value:
+        """Emits code that returns the byte 1 if the block at this address has the spare code, and 0 otherwise."""
+        kind = ir.VectorType(_BYTE, self.block_bytes - _SCALE_BYTES)
+        codes = builder.load(at(builder, block, _SCALE_BYTES, _BYTE), typ=kind, align=1)
+        masks = (0x0F, 0xF0) if self._packed else (0xFF,)
+        found = (builder.icmp_unsigned("==", builder.and_(codes, kind(mask)), kind(None)) for mask in masks)
+        bits = builder.bitcast(reduce(builder.or_, found), ir.IntType(kind.count))
+        return builder.zext(builder.icmp_unsigned("!=", bits, bits.type(0)), _BYTE)
 
     def write_decode(self, builder: Value, numbers: Value, block: Value) -> None:
         scale, codes = block, at(builder, block, _SCALE_BYTES, _BYTE)

@@ -9,8 +9,8 @@ from p2pnode.aggregation.basis import Basis
 from p2pnode.aggregation.registry import ROTATED
 from p2pnode.arrays.vectors import digest_of
 from p2pnode.protocols.header import Slot
-from p2pnode.updates.chain import BASE_STEPS_MAX, Chain
-from p2pnode.updates.differences import PIECE, DifferenceFormat
+from p2pnode.updates.chain import BASE_STEPS_MAX, PIECE, Chain
+from p2pnode.updates.differences import DifferenceFormat
 
 LENGTH = 4096
 RNG = np.random.default_rng

@@ -6,8 +6,8 @@ import pytest
 from p2pnode.aggregation.kernels import threads
 from p2pnode.arrays.vectors import digest_of
 from p2pnode.protocols.header import Slot
-from p2pnode.updates.chain import Chain
-from p2pnode.updates.differences import PIECE, DifferenceFormat
+from p2pnode.updates.chain import PIECE, Chain
+from p2pnode.updates.differences import DifferenceFormat
 
 CODECS = {"int4": 4, "int8": 8}
 
@@ -51,7 +51,7 @@ def is_read_as_specified(codec, codes, base):
     return found is not None
 
 
-@pytest.mark.parametrize("length", [64, 128, 129, PIECE, PIECE + 1, 2 * PIECE + 200])
+@pytest.mark.parametrize("length", [64, 128, 129, PIECE, PIECE + 1, 9 * PIECE + 200])
 @pytest.mark.parametrize("codec", CODECS)
 def test_receiver_gets_the_bits_of_the_sender(codec, length):
     base, proposal, codes = sample(codec, length)
