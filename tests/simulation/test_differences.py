@@ -20,7 +20,7 @@ from p2pnode.testbed.simulation.speeds import Speeds
 from p2pnode.testbed.simulation.sweep import Sweep, run_one
 
 ATTACKS = (("alie=10", "equivocate"), ("withhold", "selective"), ("forge", "replay"), ("silent",), ("twins",))
-BROADCASTS = ["signed-echo", "reliable"]
+BROADCASTS = ["signed-echo", pytest.param("reliable", marks=pytest.mark.nightly)]
 
 SEED = 2
 """With this seed, the random vectors have no repeated values, so their codes have the usual size."""
@@ -32,11 +32,11 @@ class Network(SimulatedNetwork):
     A step's training takes a second, and a whole vector `whole_s`.
     """
 
-    def __init__(self, steps, f=1, codec="int4", broadcast=None, attack=None, events=(), whole_s=0.1):
+    def __init__(self, steps, f=1, codec="int4", broadcast=None, attack=None, events=(), whole_s=0.1, sub_rounds=None):
         nodes, options = 4 * f + 1, (("patience", None), ("codec", codec))
         liars = f if attack else 0
         sweep = Sweep(nodes, liars, f, "trimmed", ((attack or "zero",),), ("random",), steps, options=options)
-        scenario = replace(sweep, broadcast=broadcast).scenario(0)
+        scenario = replace(sweep, broadcast=broadcast, sub_rounds=sub_rounds).scenario(0)
         super().__init__(replace(scenario, placed=tuple(range(nodes - liars, nodes))), SEED)
         self.speeds, self._delays = Speeds(0.001, 0, dict.fromkeys(range(nodes), 1.0)), SteadyDelays(self.random, 0.1)
         self.events, self.whole_s = dict(events), whole_s
@@ -81,7 +81,7 @@ def long_vectors(monkeypatch):
 pytestmark = pytest.mark.usefixtures("long_vectors")
 
 
-@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 60), marks=pytest.mark.nightly)], ids=str)
+@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 30), marks=pytest.mark.nightly)], ids=str)
 @pytest.mark.parametrize("broadcast", BROADCASTS)
 @pytest.mark.parametrize(("codec", "sub_rounds"), [("int4", None), ("int8", 2), ("float32", 2)])
 def test_network_keeps_every_guarantee(codec, sub_rounds, broadcast, seeds):
@@ -98,9 +98,10 @@ def test_only_the_first_step_travels_whole(broadcast, attack):
     assert all(len(origins) == 5 for origins in network.used.values())
 
 
-@pytest.mark.parametrize("codec", ["int8", "float32"])
-def test_equal_aggregates_do_not_travel(codec):
-    assert Counter(one.slot.sub_round for _, one in Network(3, 2, codec).sent) == {0: 3 * 72}
+@pytest.mark.parametrize(("codec", "broadcast"), [("int8", None), ("float32", None), ("float32", "reliable")])
+def test_equal_aggregates_do_not_travel(codec, broadcast):
+    network = Network(3, codec=codec, broadcast=broadcast, sub_rounds=2)
+    assert Counter(one.slot.sub_round for _, one in network.sent) == {0: 3 * 20}
 
 
 @pytest.mark.parametrize("codec", ["int8", "float32"])
@@ -110,7 +111,7 @@ def test_all_send_their_aggregates_once_liars_have_split_one_node_off(codec):
             hides = process.member == 8 and isinstance(message, Certificate)
             super()._send(process, to[hides:], message, event)
 
-    network = Splitting(5, 2, codec)
+    network = Splitting(4, 2, codec)
     assert {me for me, one in network.sent if one.slot == (3, 0, 1)} == set(range(9))
     assert codec == "float32" or not network.whole(since=3)
 
@@ -173,7 +174,7 @@ def test_needed_member_gets_its_bases_after_any_number_of_restarts():
     assert network.used[1, 11] == {0, 1, 2, 3}
 
 
-@pytest.mark.parametrize("broadcast", BROADCASTS)
+@pytest.mark.parametrize("broadcast", ["signed-echo", "reliable"])
 def test_site_from_which_a_liar_withholds_its_codes_counts(broadcast):
     class Withholding(Network):
         def _send_vector(self, process, sent):

@@ -45,7 +45,7 @@ def test_senseless_option_is_refused_by_name(option, code):
 )
 def test_other_recipes_refuse_its_options(option, code):
     with raises(code, match="--recipe consensus"):
-        build_recipe("trimmed", Committee(7, 1), **option)
+        build_recipe("monna", Committee(7, 1), **option)
 
 
 @pytest.mark.parametrize(

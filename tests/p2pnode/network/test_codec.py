@@ -161,7 +161,7 @@ def decodes_only_to_itself(data):
 
 def test_each_kind_of_message_comes_back_from_its_encoding():
     assert {type(message) for message in ONE_OF_EACH} == set(get_args(WireMessage))
-    assert [encode(message)[1] for message in ONE_OF_EACH] == list(range(1, 26))
+    assert [encode(message)[1] for message in ONE_OF_EACH] == list(range(1, 29))
     assert [decode(encode(message)) for message in ONE_OF_EACH] == ONE_OF_EACH
 
 

@@ -216,7 +216,9 @@ def test_vector_is_durable_when_put_returns_unless_it_need_not_be(outbox, monkey
     calls = []
     for owner, name in ((os, "write"), (os, "fsync"), (Path, "replace"), (Path, "unlink")):
         call = getattr(owner, name)
-        monkeypatch.setattr(owner, name, lambda *given, name=name, call=call: (calls.append(name), call(*given))[1])
+        monkeypatch.setattr(
+            owner, name, lambda *given, name=name, call=call, **_: (calls.append(name), call(*given))[1]
+        )
     put(outbox, Slot(1))
     assert calls == ["write", "write", "fsync", "replace", "fsync"]
     calls.clear()

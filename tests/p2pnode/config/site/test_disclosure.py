@@ -17,7 +17,20 @@ TOPIC_OF_MESSAGE = {
     "proposal": "updates",
     **dict.fromkeys(("echo", "certificate", "uncertified header", "header echo", "ready"), "protocol"),
     **dict.fromkeys(
-        ("want", "have", "done", "hello", "entered", "heartbeat", "witness report", "evidence"), "protocol"
+        (
+            "want",
+            "have",
+            "available",
+            "pull",
+            "gone",
+            "done",
+            "hello",
+            "entered",
+            "heartbeat",
+            "witness report",
+            "evidence",
+        ),
+        "protocol",
     ),
     **dict.fromkeys(("approval", "stop", "wish", "offer", "renewal", "prepare", "commit", "decision"), "protocol"),
 }

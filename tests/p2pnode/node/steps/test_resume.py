@@ -74,7 +74,7 @@ def test_proposal_of_a_slot_stays_the_same_after_a_restart(tmp_path):
     node = make(home)
     vector = np.ones(node.core.engine.vectors.length, np.float32)
     assert node.worker.proposals.prepare(Slot(0), vector)[0] == digest_of(vector)
-    digest, repeated = make(home).worker.proposals.prepare(Slot(0), 2 * vector)
+    digest, repeated, _ = make(home).worker.proposals.prepare(Slot(0), 2 * vector)
     assert digest == digest_of(repeated) == digest_of(vector)
 
 

@@ -221,8 +221,8 @@ def stopped_at(monkeypatch, boundary, step, recipe, **chosen):
     one, disk, done, began = SimulatedNetwork(scenario(recipe, **chosen), 1), {}, [], []
     keep, perform, stop = one.computers._keep, one._perform, one._stop
 
-    def keeping(process, into, vector, event):
-        kept = keep(process, into, vector, event)
+    def keeping(process, into, vector, event, **options):
+        kept = keep(process, into, vector, event, **options)
         if process.member == ZERO and into is not None and into.step == step and not began:
             process.crash_after = boundary
             began.append(len(done))
