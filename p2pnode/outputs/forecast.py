@@ -105,6 +105,8 @@ class ForecastJson(TypedDict):
     exchanges: list[ToleranceJson]
     guarantees: GuaranteesJson
     bytes: int
+    differences: str | None
+    """The codec of the differences that nodes of `trimmed` send; null if the network sends none."""
     words: int
     """The number of messages."""
     memory_bytes: int

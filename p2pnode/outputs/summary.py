@@ -211,6 +211,8 @@ class SummaryJson(TypedDict):
     """The number of members that may be Byzantine or offline."""
     recipe: str
     """The name of the [recipe](recipes.md)."""
+    differences: str | None
+    """The codec of the differences that nodes of `trimmed` send; null if the network sends none."""
     collusion: int
     """The number t of colluding members from which secure aggregation hides an update; 0 without it."""
     shared_noise: NotRequired[bool]

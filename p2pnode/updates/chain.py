@@ -10,6 +10,7 @@ docs/specification/differences.md has the bound on the error of the others.
 """
 
 from bisect import bisect_left, bisect_right
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from itertools import pairwise
 
@@ -32,13 +33,16 @@ BASE_STEPS_MAX = 8
 UNCHANGED_SHARE = 1 / 32
 """In each step, this share of a piece may be sent exactly because the site has not changed it: a bit per weight.
 
-Unused room adds up to the whole piece. It serves only a step in which the site freezes so many more weights. Without
-the limit, a liar that moves frozen weights, or a peer that trains them, would make them travel whole in every step.
+Unused room adds up to the whole piece, and serves only newly frozen weights. Without the limit, a liar that moves
+frozen weights, or a peer that trains them, would make them travel whole in every step.
 """
+
+UNLIMITED_EVERY = 32
+"""Every so many steps have no such limit. Weights that the sites have frozen one after another then agree again."""
 
 
 class Chain:
-    """Rounds the proposals of one node. It holds three vectors: the base, the adopted model, and the carried error.
+    """Rounds the proposals of one node. It holds the base, the adopted model, the carried error, and a mask.
 
     Args:
         codec: `int4` or `int8`.
@@ -61,10 +65,8 @@ class Chain:
         self._adopted: tuple[int, Vector | None] = -1, None
         """This holds the step that follows the last completed one, with the model from which it begins."""
         self._error = np.zeros(padded(length), np.float32)
-        self._room = np.ones(length // PIECE + 2)
-        """For each piece, this is the share of its weights that may be sent exactly because they are unchanged."""
-        self._frozen = np.zeros_like(self._room)
-        """This is the share of each piece that the last step left unchanged."""
+        self._frozen = defaultdict[int, _FrozenWeights](_FrozenWeights)
+        """This has the state of each piece, by its first index."""
 
     def note_adopted(self, steps: int, model: Vector) -> None:
         """Records the node's model after so many steps. The caller must not change the array afterwards."""
@@ -85,27 +87,27 @@ class Chain:
             next_step, adopted = self._adopted
             start = adopted if slot == Slot(next_step) else None
             with ieee_arithmetic(), np.errstate(all="ignore"):  # An overflow gives invalid blocks.
-                proposal, data = self._encode(np.ascontiguousarray(model), base, start)
+                proposal, data = self._encode(slot.step, np.ascontiguousarray(model), base, start)
             if proposal is not None and data.nbytes < model.nbytes and self._format.has_valid_blocks(data):
                 return proposal, Codes(base_digest, digest_of(data), data.nbytes, data)
         self._error[:] = 0
         return model, None
 
-    def _encode(self, model: Vector, base: Vector, start: Vector | None) -> tuple[Vector | None, Bytes]:
+    def _encode(self, step: int, model: Vector, base: Vector, start: Vector | None) -> tuple[Vector | None, Bytes]:
         """Returns the rounded model, or None if no code reaches it, and its codes. Training began at `start`."""
         proposal = self._allocate(self._error.nbytes).view(np.float32)
         codes = np.empty(self._format.nbytes, np.uint8)
         ranges, exact_values = _Ranges(model, self._segments), []
         if not ranges.fit_codec:
             return None, codes
-        for index, (place, blocks) in enumerate(self._format.pieces(codes, PIECE)):
+        for place, blocks in self._format.pieces(codes, PIECE):
             whole = slice(place.start, padded(place.stop))
             weights, old = whole_blocks(model[place]), whole_blocks(base[place])
             if start is None:
                 before, error, exact = weights, np.zeros_like(weights), np.zeros(len(weights), bool)
             else:
                 before, error = whole_blocks(start[place]), self._error[whole]
-                exact = self._unchanged(index, weights == before, weights != old)
+                exact = self._frozen[place.start].exact(step, weights == before, weights != old)
             piece = Piece(weights, before, old, *ranges.at(whole), error, proposal[whole], exact)
             run(self._kernel, len(weights), blocks, *piece)
             if len(corrected := np.flatnonzero(exact)):
@@ -113,14 +115,23 @@ class Chain:
                 exact_values.append(weights[corrected].view(np.uint8))
         return proposal[: len(model)], np.concatenate([codes, *exact_values])
 
-    def _unchanged(self, index: int, unchanged: NDArray[np.bool_], differs: NDArray[np.bool_]) -> NDArray[np.bool_]:
-        """Returns a piece's unchanged weights if it has room for those that differ from the base, and else the rest."""
-        self._room[index] = min(1.0, self._room[index] + UNCHANGED_SHARE)
-        needed = np.count_nonzero(unchanged & differs) / len(unchanged)
-        before, self._frozen[index] = self._frozen[index], np.count_nonzero(unchanged) / len(unchanged)
-        if needed > min(self._room[index], UNCHANGED_SHARE + max(0.0, self._frozen[index] - before)):
+
+class _FrozenWeights:
+    """Decides which of a piece's weights stay exact because the site has not changed them."""
+
+    def __init__(self) -> None:
+        self._room = 1.0
+        self._before: NDArray[np.bool_] | np.bool_ = np.False_
+
+    def exact(self, step: int, unchanged: NDArray[np.bool_], differs: NDArray[np.bool_]) -> NDArray[np.bool_]:
+        """Returns all unchanged weights if there is room for those that differ from the base, and else the rest."""
+        needed, new = (np.count_nonzero(unchanged & one) / len(unchanged) for one in (differs, ~self._before))
+        self._room, self._before = min(1.0, self._room + UNCHANGED_SHARE), unchanged.copy()
+        if step % UNLIMITED_EVERY == 0:
+            return unchanged
+        if needed > min(self._room, UNCHANGED_SHARE + new):
             return unchanged & ~differs
-        self._room[index] -= needed
+        self._room -= needed
         return unchanged
 
 

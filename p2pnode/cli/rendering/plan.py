@@ -122,6 +122,8 @@ def _costs(plan: ForecastJson) -> Table:
             f"a sum has {masks['least_summed']} updates or more\n"
             f"{bits:.0f} bits a parameter to each peer, and {_traffic(masks['piece_bytes'])} to open the sum"
         ) + f"\n{masks['warning']}" * bool(masks["warning"])
+    if codec := plan.get("differences"):
+        rows["codec"] = f"{codec} differences; the first step sends whole models, as dsgd always does"
     if closing := plan.get("closing_round"):
         time = "" if closing["seconds"] is None else f"; at least {_duration(closing['seconds'])}"
         rows["--certify, once"] = f"{_traffic(closing['bytes'])} more to send, receive, hold and store{time}"

@@ -38,6 +38,8 @@ def summary(result: SummaryJson, width: int) -> Table:
         f"each {one['what']} travels by {one['broadcast']}, and {one['rule']} combines them"
         for one in result["exchanges"]
     )
+    if codec := result.get("differences"):
+        exchanges += f"\neach model is rounded to an {codec} difference from its sender's last one"
     if t := result.get("collusion"):
         exchanges = f"mean of masked, bounded updates, hidden from t = {t}"
         exchanges += ", with shared noise" * bool(result.get("shared_noise"))

@@ -412,7 +412,8 @@ class RecipeFields(Growing):
         Setting(
             f"Encoding of updates in consensus: {', '.join(consensus.CODECS)}; default: {consensus.Consensus().codec}. "
             "In trimmed, of a model's difference from the sender's last one: int4, or int8 if f > 1; float32 sends "
-            "whole models. A new network with a small model has float32.",
+            "whole models. A new network with a small model has float32. "
+            "Without --recipe, this option selects consensus.",
             Panel.ROUNDS,
             example="int8",
             needs=(

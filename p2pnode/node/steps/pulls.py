@@ -106,6 +106,7 @@ class Pulls:
     def _follow(self, peer: PeerId, state: _Peer) -> _Request | None:
         """Goes through a peer's offers in the node's window, and returns the request for the first missing vector."""
         first, last = Slot(self._progress.oldest_retained_step), self._progress.lookahead_slot
+        state.offers = {slot: one for slot, one in state.offers.items() if slot >= first or state.extends_base(one)}
         for slot in sorted(slot for slot in state.offers if first <= slot <= last):
             offer = state.offers[slot]
             if not self._vectors.has_header(peer, slot, offer.digest):

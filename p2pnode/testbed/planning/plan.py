@@ -105,7 +105,7 @@ def plan(
     network = Workload(committee, recipe, length, training.steps, evaluations)
     nobody = Committee(nodes, 0)
     plain = build_recipe("dsgd", nobody, wire=recipe.wire_dtype, local_steps=recipe.local_steps, slices=recipe.slices)
-    undefended = replace(network, committee=nobody, recipe=replace(plain, codec=recipe.codec))
+    undefended = replace(network, committee=nobody, recipe=plain)
     aggregations = {*network.aggregations, *undefended.aggregations}
     tls = values["vectors"] == "tls"
     # A script that is not dealt a GPU takes the same one in every node.
@@ -141,6 +141,7 @@ def plan(
         "exchanges": tolerated(network),
         "guarantees": finite(asdict(guarantees(recipe, committee, training))),
         "bytes": counts.bytes,
+        "differences": recipe.codec,
         "words": counts.messages,
         "memory_bytes": level,
         "memory_ahead_bytes": ahead,

@@ -563,6 +563,7 @@ class Testnet:
             "byzantine": self.plan.byzantine,
             "f": self.genesis.f,
             "recipe": self.genesis.recipe.name,
+            "differences": recipe.codec,
             "collusion": recipe.collusion,
             "shared_noise": recipe.shares_noise,
             "exchanges": [

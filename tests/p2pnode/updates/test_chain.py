@@ -76,6 +76,16 @@ def test_liar_that_moves_frozen_weights_costs_about_one_more_bit():
     assert np.mean(sender.bits[1:]) < 5.3
 
 
+def test_frozen_weights_are_exact_when_they_take_turns_and_again_after_others_have_moved_them():
+    sender, rng, exact_in = Sender(), RNG(0), []
+    for step in range(1, 40):
+        moved, update = rng.standard_normal((2, LENGTH), np.float32) / 100
+        start, frozen = FIRST + moved, np.arange(LENGTH) % 4 == (step >= 5)
+        if (sender.propose(Slot(step), start + update * ~frozen, start) == start)[frozen].all():
+            exact_in.append(step)
+    assert exact_in == [1, 5, 32]
+
+
 def test_noise_of_a_later_sub_round_costs_the_next_step_nothing():
     pruned = FIRST * (FIRST > 0)
     sender = Sender(pruned)
