@@ -156,9 +156,8 @@ def from_wire(vector: WireVector, at: NDArray[np.int64] | slice | None = None) -
         if at is not None and not isinstance(at, slice):
             return scales[at // INT8_BLOCK] * integers[at]
         start, stop, _ = (at or slice(None)).indices(len(integers))
-        each = np.repeat(scales[start // INT8_BLOCK : -(-stop // INT8_BLOCK)], INT8_BLOCK)[start % INT8_BLOCK :][
-            : stop - start
-        ]
+        first, skipped = divmod(start, INT8_BLOCK)
+        each = np.repeat(scales[first : -(-stop // INT8_BLOCK)], INT8_BLOCK)[skipped : skipped + stop - start]
         each *= integers[start:stop]
         return each
     if at is not None:
@@ -188,9 +187,8 @@ def _to_int8(vector: Vector, slot: Slot) -> WireVector:
     scales, integers = _scales_and_integers(wire := np.empty(wire_bytes(len(vector), INT8), np.int8))
     for start in range(0, len(vector), _PIECE):
         part = vector[start : start + _PIECE]
-        blocks = (np.pad(part, (0, -len(part) % INT8_BLOCK)) if len(part) % INT8_BLOCK else part).reshape(
-            -1, INT8_BLOCK
-        )
+        missing = -len(part) % INT8_BLOCK
+        blocks = (np.pad(part, (0, missing)) if missing else part).reshape(-1, INT8_BLOCK)
         scales[start // INT8_BLOCK :][: len(blocks)] = units = _scales_of(blocks)
         # Adding a uniform number from [0, 1) before rounding down keeps the mean.
         # These are the numbers of `random.random` in float32, which draws them half as fast.
@@ -205,9 +203,8 @@ def _to_int8(vector: Vector, slot: Slot) -> WireVector:
 
 def _scales_of(blocks: Vector) -> Vector:
     # Magnitudes are ordered like their bits, with NaN last, and the maximum of integers is faster.
-    largest = np.maximum.reduceat(np.abs(blocks).view(np.int32).ravel(), np.arange(0, blocks.size, INT8_BLOCK)).view(
-        "f4"
-    )
+    magnitudes = np.abs(blocks).view(np.int32).ravel()
+    largest = np.maximum.reduceat(magnitudes, np.arange(0, blocks.size, INT8_BLOCK)).view(np.float32)
     # An infinite scale is not capped, because the cap would make a block with infinity look finite.
     scales: Vector = np.where(np.isinf(largest), largest, np.minimum(largest / np.float32(127), _SCALE_MAX))
     # A block of zeros gets the scale 1, which avoids a division by zero.

@@ -38,7 +38,7 @@ frozen weights, or a peer that trains them, would make them travel whole in ever
 """
 
 UNLIMITED_EVERY = 32
-"""Every so many steps have no such limit. Weights that the sites have frozen one after another then agree again."""
+"""One in so many steps has no such limit. Weights that the sites have frozen one after another then agree again."""
 
 
 class Chain:

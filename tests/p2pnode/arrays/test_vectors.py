@@ -197,3 +197,9 @@ def test_each_number_decides_whether_a_vector_is_finite_and_not_their_sum(others
 def test_digest_of_parts_is_that_of_the_whole(lengths, threads):
     whole = np.random.default_rng(0).integers(256, size=sum(lengths), dtype=np.uint8)
     assert digest_of_parts(np.split(whole, np.cumsum(lengths, dtype=int)), threads) == digest_of(whole)
+
+
+def test_int8_of_a_long_vector_takes_the_uniform_numbers_of_its_slot_in_their_order():
+    vector = np.where(np.arange(200_001) % 128, 0.5, 127).astype(np.float32)
+    uniform = np.random.default_rng([3, 0, 1]).random(len(vector), np.float32)
+    assert np.array_equal(from_wire(to_wire(vector, INT8, Slot(3, 0, 1))), np.floor(vector + uniform).clip(max=127))
