@@ -76,7 +76,7 @@ def test_liar_that_moves_frozen_weights_costs_about_one_more_bit():
     assert np.mean(sender.bits[1:]) < 5.3
 
 
-def test_frozen_weights_are_exact_when_they_take_turns_and_again_after_others_have_moved_them():
+def test_frozen_weights_are_exact_after_one_swap_and_again_after_others_have_moved_them():
     sender, rng, exact_in = Sender(), RNG(0), []
     for step in range(1, 40):
         moved, update = rng.standard_normal((2, LENGTH), np.float32) / 100
