@@ -25,8 +25,8 @@ PATIENCE_S = 240.0  # only for failing tests
 STOP_S = 45.0
 """Limit for a node to end after SIGTERM. An idle machine needs 5 s, and the grace period is 60 s."""
 
-CHOSEN = ["version", "nodes", "byzantine", "f", "recipe", "collusion", "exchanges", "task", "attack", "engine"]
-CHOSEN += ["relay", "seed", "steps"]
+CHOSEN = ["version", "nodes", "byzantine", "f", "recipe", "differences", "collusion", "exchanges", "task"]
+CHOSEN += ["attack", "engine", "relay", "seed", "steps"]
 SPEED = ["seconds", "startup_seconds", "steps_per_second"]
 PLACED = ["devices", "device_notes"]
 LEARNED = ["accuracy_min", "accuracy_mean", "disagreement", "scores", "data_notes"]
@@ -132,7 +132,7 @@ def test_testnet_survives_and_proves_the_default_attack(tmp_path, call, warm):
         "rule": "rotated-trimmed-mean",
         "sub_rounds": 1,
     }
-    chosen = [7, 1, 1, "trimmed", 0, [exchange], "digits", "alie,equivocate=25", "processes", None, 0, 50]
+    chosen = [7, 1, 1, "trimmed", None, 0, [exchange], "digits", "alie,equivocate=25", "processes", None, 0, 50]
     assert [summary[key] for key in CHOSEN] == [__version__, *chosen]
     accuracies = [node["accuracy"] for node in summary["honest"]]
     assert summary["accuracy_min"] == min(accuracies) >= 0.9
