@@ -21,13 +21,18 @@ from p2pnode.config.site.home import Home, load_genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.extensions.user_code import user_code_errors
-from p2pnode.loop.ending import log_end
 from p2pnode.loop.host_output import decoupled_output
-from p2pnode.loop.left_out import end_script_if_left_out, require_started_by_command, unattended_runs
+from p2pnode.loop.left_out import (
+    end_script_if_left_out,
+    end_script_if_repeated,
+    require_started_by_command,
+    unattended_runs,
+)
 from p2pnode.monitoring.levels import Console
 from p2pnode.monitoring.log import finding_of, open_log
 from p2pnode.monitoring.run_warnings import CONCLUSIONS
 from p2pnode.network.buffer_pool import BUFFERS
+from p2pnode.node.endings.attempt import Attempt
 from p2pnode.node.final_weights.saving import save_final
 from p2pnode.node.runtime.build import build_node, open_run
 from p2pnode.node.runtime.status import Result
@@ -200,7 +205,7 @@ async def _fit(
     modes = {layer: layer.training for layer in nn.Module.modules(model)}
     devices = {parameter.device for parameter in nn.Module.parameters(model)}
     placed = next(filter(is_gpu, devices), None) if len(devices) == 1 else None
-    with home.lock(), ExitStack() as workers:
+    with home.lock(), Attempt(home) as attempt, ExitStack() as workers:
         printed = notices.Notices()
         if console == "none":
             printed.send_to(logging.getLogger("p2pnode").warning)
@@ -218,7 +223,7 @@ async def _fit(
             with user_code_errors():
                 start.keep(load_start(home, genesis, plain, task.personal))
         ask = cache(passphrase_prompt())  # for each network that the node takes part in
-        has_started = False
+        has_trained = False
         try:
             while True:
                 if signals is not None:
@@ -238,7 +243,8 @@ async def _fit(
                 if signals is not None:
                     signals.watch(node)
                     signals.call(node.stop)
-                has_started = True
+                attempt.node_starts()
+                has_trained |= node.worker.model_step < genesis.training.steps
                 with _handed_over(plain):
                     result = await node.run()
                 if not node.move_on():
@@ -248,7 +254,7 @@ async def _fit(
             if result is not None and not result.certified:  # else the node has saved it
                 save_final(home, genesis, plain, node.worker.model_step, compact=False)  # for a strict load_state_dict
         except Exception as error:
-            log_end(log, error, refusal=isinstance(error, ConfigError) and not has_started)
+            attempt.report(log, error)
             raise
         finally:
             BUFFERS.clear()
@@ -265,6 +271,7 @@ async def _fit(
     if result is not None:
         result.require_success()
     end_script_if_left_out()
+    end_script_if_repeated(has_trained=has_trained)
     return Fitted(
         model,
         result is not None,

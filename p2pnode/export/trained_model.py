@@ -16,6 +16,7 @@ from p2pnode.errors import ConfigError, P2PNodeError, disk_errors
 from p2pnode.export.contributions import contributions_in, export_contributions
 from p2pnode.export.set_files import remove_set
 from p2pnode.extensions.user_code import is_code_reference, user_code_errors
+from p2pnode.node.endings.record import read_record
 from p2pnode.node.final_weights import base_files, pretrained
 from p2pnode.node.final_weights.changed_weights import with_changed
 from p2pnode.node.final_weights.saving import code_has_base, file_content, folder_description, is_compact, run_metadata
@@ -422,7 +423,7 @@ def _checkpoint(home: Home, genesis: Genesis) -> Checkpoint:
     checkpoint = load_checkpoint(home.checkpoint, genesis.first_network, lambda path, why: reasons.append(why))
     if checkpoint is None:
         why = ", ".join(reasons) or "it is not there"
-        others = "" if home.result.exists() else Runs(Home(home.path)).or_finished()
+        others = "" if read_record(home).has_result else Runs(Home(home.path)).or_finished()
         raise P2PNodeError(
             f"{home.checkpoint}: {why}",
             remedy=f"run the node until it has saved one{others}",

@@ -36,8 +36,8 @@ It is empty in the main run. A script can read it to give each run its own folde
 ADMIN = "P2PNODE_ADMIN"
 """This variable holds the address that `p2pnode run --admin` gives the dashboard of a script's node."""
 
-LAST_PAGE = "P2PNODE_LAST_PAGE"
-"""This variable names a file for the node's last status and history, which `p2pnode run --stay` goes on serving."""
+ENDED_WELL = "P2PNODE_ENDED_WELL"
+"""This variable is not empty if the script has saved its results before, and the node only needs its model again."""
 
 PROBE = "P2PNODE_PROBE"
 """This variable makes `attach` describe the script instead of starting a node. It holds a number of optimizer steps.

@@ -25,6 +25,7 @@ from p2pnode.loop.evaluation import Evaluate, Evaluator, downloaded
 from p2pnode.loop.guesses import copies
 from p2pnode.loop.guesses.unfreezing import Unfreeze, thawed
 from p2pnode.loop.guesses.validation import ValidationDetector
+from p2pnode.loop.left_out import end_script_if_repeated
 from p2pnode.loop.signals import Termination
 from p2pnode.loop.site import Backend, Position, State
 from p2pnode.loop.steps import Attached, Steps, checked, held
@@ -107,6 +108,7 @@ class AttachSession:
                 self.evaluator = Evaluator(options.evaluate, model, ranks, backend.warn)
                 with copies.following(model.module, options.copied, home, backend, ranks, model.entry):
                     self._advance(partial(backend.start, self.evaluator.lead if options.evaluate else None), whole=True)
+            end_script_if_repeated(has_trained=self.position.state != State.FINISHED)
             self.changes, self._validation = (
                 ChangeDetector(model),
                 ValidationDetector(model, self.swapper, backend, guesses=options.show_common),

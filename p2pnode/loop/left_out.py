@@ -3,6 +3,7 @@
 `p2pnode run HOME -- python SCRIPT` starts the script anew for each run of a set. The code that follows the training
 usually saves or evaluates the model. It would overwrite the main run's files with a model that lacks one site's data.
 So in a run that leaves a site out, the script ends with its training, and only that command may start such a run.
+A script that the command starts again for a finished run ends there too.
 """
 
 import os
@@ -41,6 +42,12 @@ def unattended_runs(home: Home, genesis: Genesis) -> Iterator[Finding]:
 def end_script_if_left_out() -> None:
     """Ends the script after its training, if its run leaves a site out. Every rank of `torchrun` must call this."""
     if os.environ.get(environment.LEFT_OUT):
+        raise SystemExit(EXIT_GOOD)
+
+
+def end_script_if_repeated(*, has_trained: bool) -> None:
+    """Ends a script that has saved its results before, unless it has more to train. Every rank must call this."""
+    if os.environ.get(environment.ENDED_WELL) and not has_trained:
         raise SystemExit(EXIT_GOOD)
 
 

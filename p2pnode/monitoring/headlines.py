@@ -43,6 +43,7 @@ class Observation:
         finished: whether it has its result.
         failure: the cause and the remedy if that result is a failure, or if an error has ended the node.
         has_left: whether its process has ended or has stored a result, so that it owes no answer.
+        removed: whether it has that result early, because the members have removed it.
     """
 
     name: str
@@ -52,12 +53,13 @@ class Observation:
     finished: bool = False
     failure: str | None = None
     has_left: bool = False
+    removed: bool = False
 
     @classmethod
     def of(cls, status: StatusJson, silent_s: float = 0.0, home: Home | None = None, *, ended: bool = False) -> Self:
         """Returns what a status says. With `home`, the proofs get its paths: a node in a container has other ones.
 
-        `ended` says that the node's process is known to have ended.
+        `ended` says that the node's process is known to have ended, or to have stored its result.
         """
         proofs = status.get("proofs", [])  # an earlier release lists none
         if home is not None:
@@ -65,8 +67,8 @@ class Observation:
                 {**one, "file": str(home.proof(one["accused"])), "check": home.proof_command(one["accused"])}
                 for one in proofs
             ]
-        finished, has_left = status.get("finished", False), ended or (home is not None and home.result.exists())
-        return cls(status["name"], status, silent_s, proofs, finished, status.get("failure"), has_left)
+        finished, removed = status.get("finished", False), status.get("run_state") == "removed"
+        return cls(status["name"], status, silent_s, proofs, finished, status.get("failure"), ended, removed)
 
 
 def headlines(nodes: Sequence[Observation]) -> list[HeadlineJson]:
@@ -81,7 +83,7 @@ def headlines(nodes: Sequence[Observation]) -> list[HeadlineJson]:
         {"kind": "failed", "text": _failure(others), "proofs": []},
         {"kind": "stalled", "text": _silence(others) or _stall(others), "proofs": []},
         {"kind": "proven", "text": _accusation(proofs), "proofs": proofs},
-        {"kind": "finished", "text": _end(nodes), "proofs": []},
+        {"kind": "finished", "text": f"{_end(nodes)} {_removal(nodes)}".strip(), "proofs": []},
     ]
     return [one for one in found if one["text"]]
 
@@ -175,10 +177,15 @@ def _accusation(proofs: Sequence[ProofJson]) -> str:
 
 
 def _end(nodes: Sequence[Observation]) -> str:
-    finished = [node.name for node in nodes if node.finished and not node.failure]
+    finished = [node.name for node in nodes if node.finished and not (node.failure or node.removed)]
     if len(finished) <= 1:
         return f"{finished[0]} has finished its run." if finished else ""
     return f"{'All' if len(finished) == len(nodes) else f'{len(finished)} of'} {len(nodes)} nodes have finished."
+
+
+def _removal(nodes: Sequence[Observation]) -> str:
+    removed = [node.name for node in nodes if node.removed]
+    return f"The members have removed {_listed(removed)} before the end of the run." if removed else ""
 
 
 def _likewise(nodes: Sequence[Observation]) -> str:

@@ -1,6 +1,5 @@
 """The admin server of a home. While it listens, a file tells `status` and `top` its address."""
 
-import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -35,10 +34,3 @@ class HomeServer(AdminServer):
         await super().stop()
         with suppress(OSError):  # a stale address does no harm
             self._file.unlink()
-
-    async def serve_until(self, stopped: asyncio.Event) -> None:
-        try:
-            await self.start()
-            await stopped.wait()
-        finally:
-            await self.stop()

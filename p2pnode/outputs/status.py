@@ -1,11 +1,15 @@
 """The type of a node's status, which `/status` answers and `p2pnode status --json` prints."""
 
 from collections.abc import Mapping, Sequence
-from typing import NotRequired, TypedDict, cast
+from typing import Literal, NotRequired, TypeAlias, TypedDict, cast
 
 from p2pnode.outputs.insight import InsightJson
 from p2pnode.outputs.result import LoweredJson, PrivacyJson
 from p2pnode.outputs.scores import ScoresJson
+
+RunStateJson: TypeAlias = Literal["running", "stopped", "finished", "failed", "removed", "died"]
+
+ScriptStateJson: TypeAlias = Literal["running", "stopped", "finished", "failed", "died"]
 
 
 class SlotJson(TypedDict):
@@ -244,6 +248,10 @@ class NodeStateJson(PositionJson):
     """Whether it has that result, and waits for the next run of its [set](sets.md)."""
     failure: str | None
     """The cause and the remedy if that result is a failure, or if the script failed afterwards; otherwise null."""
+    run_state: RunStateJson
+    """[The state of its run](runs.md#how-a-run-has-ended)."""
+    script_state: ScriptStateJson | None
+    """Once the node has its result, the state of the script that `p2pnode run` has started; otherwise null."""
 
 
 class WorkJson(TypedDict):

@@ -31,6 +31,8 @@ _LAST_WORDS_S = 0.5
 
 _told_to_end = threading.Event()
 
+_last_duties: list[Callable[[], object]] = []
+
 
 class Stoppable(Protocol):
     """A node, as a `StopDeadline` sees it from its own thread."""
@@ -81,6 +83,16 @@ class StopDeadline:
 
 
 @contextmanager
+def before_forced_exit(duty: Callable[[], object]) -> Iterator[None]:
+    """Gives `duty` a moment in another thread if a deadline ends the process inside this context."""
+    _last_duties.append(duty)
+    try:
+        yield
+    finally:
+        _last_duties.remove(duty)
+
+
+@contextmanager
 def bounded_exit() -> Iterator[None]:
     """Surrounds a whole command. Python's exit after it may take `LINGER_S` seconds, or `HUNG_S` after a SIGTERM.
 
@@ -113,10 +125,12 @@ def _exit_now(code: int, last_words: Callable[[], object]) -> NoReturn:
         streams.drain(_LAST_WORDS_S)
 
     try:
-        speaker = threading.Thread(target=speak, daemon=True)
+        threads = [threading.Thread(target=work, daemon=True) for work in (speak, *_last_duties)]
         with suppress(RuntimeError):  # Python may start no thread while it exits.
-            speaker.start()
-            speaker.join(2 * _LAST_WORDS_S)
+            for thread in threads:
+                thread.start()
+            for thread in threads:
+                thread.join(2 * _LAST_WORDS_S)
         for worker in multiprocessing.active_children():
             worker.kill()
     finally:

@@ -261,7 +261,7 @@ def _to_continue(home: Home, chosen: Choices, script: Sequence[str]) -> Certifie
             code="continue.no-certified-model",
         )
     # A run judges its model against its initial one, so it would not notice that both are ruined.
-    if failure := run_files.about(model.files.result).get("failure"):
+    if failure := failure_of(model.files):
         raise ConfigError(
             f"--continue: run {model.number} has failed: {Finding.of('run.failed', 'bad', failure).text}",
             remedy=f"{_WITHOUT}. To keep earlier training, give --start that run's {model.files.sound_model.name}, "

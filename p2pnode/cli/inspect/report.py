@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TypeAlias
 
 from p2pnode import compat
-from p2pnode.cli.failures import failure_near, failure_of, logged_error
+from p2pnode.cli.failures import failure_near, failure_of
 from p2pnode.cli.inspect import (
     estimates_page,
     left_out,
@@ -37,6 +37,7 @@ from p2pnode.config.site.home import Home, NetworkFolder
 from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.findings import Finding
 from p2pnode.monitoring.dashboard import ASSETS, plotly_file
+from p2pnode.node.endings.record import read_record
 from p2pnode.outputs.comparison import RocJson
 from p2pnode.outputs.estimates import EstimatesJson
 from p2pnode.outputs.history import as_history
@@ -221,12 +222,13 @@ def _load(folder: Path, home: Home) -> tuple[_Data, _Study]:
         return _testnet(TestnetFolder(folder))
     if (folder / FILE).exists():
         return _experiment(folder), _Study()
-    if home.result.exists():
+    if (record := read_record(home)).has_result:
         return _site(folder, home)
     if home.config.exists():
         text, remedy = "has not finished", f"run the node to its end{Runs(Home(folder)).or_finished()}"
-        if (error := logged_error(home)) is not None:
-            text, remedy = f"has failed: {error.text}", error.remedy or f"remove the cause, and {remedy}"
+        if (error := record.error) is not None:
+            text = f"{'has failed' if record.cause else text}: {error.text}"
+            remedy = error.remedy or f"remove the cause, and {remedy}"
         raise ConfigError(f"{home.result}: missing, as this run {text}", remedy=remedy, code="report.run-not-finished")
     first = NetworkFolder(folder).genesis
     if (genesis := genesis_in(first)) and (failure := failure_near(genesis.network.hex(), first)):

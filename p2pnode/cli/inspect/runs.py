@@ -9,11 +9,13 @@ from rich.filesize import decimal
 from rich.table import Table
 
 from p2pnode.cli.console import print_result, print_status
-from p2pnode.cli.failures import failure_of
 from p2pnode.cli.options import AsJson, HomeFolder
 from p2pnode.config.site.home import Home, load_genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
+from p2pnode.node.endings.record import read_record
+from p2pnode.node.endings.states import DIED
+from p2pnode.outputs.status import ScriptStateJson
 from p2pnode.storage.homes import run_changes
 from p2pnode.storage.homes.best_round import best_round
 from p2pnode.storage.homes.run_files import about, genesis_in, network_of, step_of
@@ -38,9 +40,13 @@ class RunJson(TypedDict):
     """The number by which `--run` chooses it."""
     present: bool
     state: str
-    """`running`, `finished`, `failed`, `stopped` or `overwritten`."""
+    """[Its state](runs.md#how-a-run-has-ended), or `overwritten` if an earlier release has lost its files."""
     failure: str | None
     """The cause and the remedy if it has failed, at its end or by an error before."""
+    script_state: ScriptStateJson | None
+    """The state of its script, if `p2pnode run` has started that."""
+    script: str | None
+    """The same in words, with the command and its exit code."""
     network: str | None
     began: str | None
     task: str | None
@@ -137,21 +143,16 @@ def _described(run: Run) -> RunJson:
     files, genesis, began = run.files, run.genesis, run.entry.began
     result = about(files.result)
     network = (network_of(files.model) or run.entry.network) if genesis is None else genesis.network.hex()
-    failure = None
-    if run.present and not run.finished and run.home.lock_owner_pid() is not None:
-        state = "running"
-    elif run.entry.overwritten and not run.finished:
-        state = "overwritten"
-    elif failure := failure_of(files):
-        state = "failed"
-    else:
-        state = "finished" if run.finished else "stopped"
+    record = read_record(files)
+    is_lost = run.entry.overwritten and not record.has_result and record.state != "running"
     on_disk = [*(run.home.path / name for name in run.at_top), *run.folder.rglob("*")]
     return {
         "run": run.number,
         "present": run.present,
-        "state": state,
-        "failure": failure,
+        "state": "overwritten" if is_lost else record.state,
+        "failure": None if is_lost else record.cause,
+        "script_state": None if record.script is None else record.script.state,
+        "script": None if record.script is None else record.script.description,
         "network": network,
         "began": None if began is None else datetime.fromtimestamp(began, UTC).isoformat(),
         "task": about(files.model).get("task") if genesis is None else genesis.training.task,
@@ -190,6 +191,10 @@ def _table(listing: RunsJson) -> Table | str:
     for run in listing["runs"]:
         if run["failure"] is not None:
             notes.append(f"run {run['run']} has failed: {run['failure']}")
+        elif run["state"] == "died":
+            notes.append(f"run {run['run']}: {DIED.message}")
+        elif run["script_state"] not in (None, "finished", run["state"]):
+            notes.append(f"run {run['run']}: {run['script']}")
         if run["left_out"] is not None:
             notes.append(f"run {run['run']} leaves {run['left_out']} out")
         if run["best_round"] is not None:

@@ -5,24 +5,25 @@ import resource
 import shutil
 import stat
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import TypeVar
 
-from p2pnode.cli.failures import logged_error
 from p2pnode.cli.operate.doctor_network import judge
 from p2pnode.cli.operate.home_situation import situation_of
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.identity.keys import NodeKey, PassphrasePrompt, no_passphrase
 from p2pnode.config.site.home import Home, load_genesis, load_member
 from p2pnode.config.site.node_config import NodeConfig
-from p2pnode.errors import P2PNodeError
+from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.extensions.user_code import describe_error
 from p2pnode.findings import Finding, Verdict
 from p2pnode.monitoring.situation.state import RunState
 from p2pnode.network.diagnosis.survey import survey
 from p2pnode.network.listener import listen
 from p2pnode.node import admission
+from p2pnode.node.endings.record import read_record
 from p2pnode.node.runtime.task_setup import require_trainable, site_task
 from p2pnode.node.task_code import is_name_of_script, needs_code, script_folder, starts_script
 from p2pnode.protocols.header import NETWORK_BYTES
@@ -95,10 +96,7 @@ class _Examination:
             lambda one: f"number {one[0]} in the genesis",
         )
         self._check_checkpoint(genesis)
-        if not (self._runs or home.result.exists()) and (error := logged_error(home)) is not None:
-            self._find(
-                "run", "note", f"it has failed: {error.text}", error.remedy or "remove the cause, and run it again"
-            )
+        self._check_record()
         self._check_admission(genesis, config)
         dimension = self._check_task(genesis, config)
         if dimension is not None:
@@ -192,6 +190,16 @@ class _Examination:
         self._runs = holder is not None
         self._find("home", "good", f"its node runs as process {holder}" if self._runs else "writable")
         return True
+
+    def _check_record(self) -> None:
+        with suppress(ConfigError):  # The node's admission reports a damaged index of runs.
+            record = read_record(self._home)
+            if record.failure is not None:
+                error, subject = Finding.of("run", "note", record.failure), "it" if record.cause else "its script"
+                remedy = error.remedy or "remove the cause, and run it again"
+                self._find("run", "note", f"{subject} has failed: {error.text}", remedy)
+            elif record.error is not None:
+                self._find("run", "note", record.error.text, record.error.remedy)
 
     def _check_key_file(self) -> None:
         mode = stat.S_IMODE(self._home.key.stat().st_mode)

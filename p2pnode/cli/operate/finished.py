@@ -6,6 +6,8 @@ from dataclasses import dataclass
 from p2pnode.config.site.home import Home
 from p2pnode.errors import P2PNodeError
 from p2pnode.monitoring.headlines import Observation
+from p2pnode.node.endings.record import read_record
+from p2pnode.node.endings.states import RunRecord
 from p2pnode.outputs.result import ResultJson, as_result
 from p2pnode.outputs.status import ProofJson
 
@@ -17,26 +19,23 @@ class FinishedNode:
     Args:
         step: the step that the node has reached. An expelled node ends early.
         steps: the number of steps of the whole run.
-        ended_at: the time of the result, in seconds since the epoch.
     """
 
     name: str
     step: int
     steps: int
-    ended_at: float
+    record: RunRecord
     result: ResultJson
     proofs: list[ProofJson]
 
     @property
     def observation(self) -> Observation:
-        return Observation(self.name, proofs=self.proofs, finished=True, failure=self.result.get("failure"))
+        failure, removed = self.record.failure, self.record.state == "removed"
+        return Observation(self.name, proofs=self.proofs, finished=True, failure=failure, removed=removed)
 
 
 def finished_node(home: Home) -> FinishedNode | None:
     """Returns None unless the home has a readable result of its present genesis, and no run of its set is due."""
-    if not home.result.exists():
-        return None
-    from p2pnode.node.membership.equivocators import stored_proofs
     from p2pnode.storage.homes.run_files import about, genesis_in, step_of
     from p2pnode.storage.homes.run_sets import is_due
     from p2pnode.storage.homes.runs import Runs
@@ -45,9 +44,11 @@ def finished_node(home: Home) -> FinishedNode | None:
         genesis = genesis_in(home.genesis)
         if genesis is None or (run := Runs(home).of(genesis)) is None or is_due(home):
             return None
-        if result := about(run.files.result):
-            name, ended_at = result.get("name", home.path.name), run.files.result.stat().st_mtime
+        if (record := read_record(run.files)).has_result and (result := about(run.files.result)):
+            from p2pnode.node.membership.equivocators import stored_proofs
+
+            name = result.get("name", home.path.name)
             steps, proofs = genesis.training.steps, stored_proofs(run.files, genesis)
             step = step_of(run.files.checkpoint) or steps
-            return FinishedNode(name, step, steps, ended_at, as_result(result), proofs)
+            return FinishedNode(name, step, steps, record, as_result(result), proofs)
     return None

@@ -23,7 +23,7 @@ def situation_of(home: Home, genesis: Genesis, name: str) -> Situation:
     peers = {peer: replace(state, left_out=peer == left_out) for peer, state in found.peers.items()}
     # A finished node that has restarted calls itself finished only after it has evaluated its model again.
     if not found.run.is_over and (finished := finished_node(home)) is not None:
-        return Situation(RunState.of(finished=True, failed=bool(finished.result.get("failure"))), peers, found.f)
+        return Situation(RunState.of(finished=True, failed=finished.record.state == "failed"), peers, found.f)
     return replace(found, peers=peers)
 
 

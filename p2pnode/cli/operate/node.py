@@ -10,7 +10,6 @@ import typer
 from p2pnode import compat
 from p2pnode.cli import options, rendering
 from p2pnode.cli.console import answer, print_result, print_status
-from p2pnode.cli.failures import last_error
 from p2pnode.cli.operate.finished import FinishedNode, finished_node
 from p2pnode.cli.operate.top import EVERY_S, homes_of
 from p2pnode.cli.operate.top import show as show_nodes
@@ -23,6 +22,8 @@ from p2pnode.errors import EXIT_FAILED, ConfigError, P2PNodeError
 from p2pnode.findings import Finding
 from p2pnode.monitoring.client import NodeNotRunning, node_status, query_node
 from p2pnode.monitoring.headlines import Observation, headlines
+from p2pnode.node.endings.record import read_record
+from p2pnode.node.endings.states import DIED
 from p2pnode.system.json_text import dump_json
 
 __getattr__ = compat.former_exports(__name__)
@@ -185,7 +186,7 @@ def status(
         if node is None or as_json or probe is not None:
             raise _why_not_running(Home(home), node, error) from None
         answer.print(Headlines(headlines([node.observation])), soft_wrap=True)
-        answer.print(final_status(node.name, node.result, Home(home).result))
+        answer.print(final_status(node.name, node.result, Home(home).result, node.record.script))
         raise typer.Exit(EXIT_FAILED) from None
     if not as_json:
         answer.print(Headlines(headlines([Observation.of(found, home=Home(home))])), soft_wrap=True)
@@ -194,16 +195,21 @@ def status(
 
 def _why_not_running(home: Home, node: FinishedNode | None, error: NodeNotRunning) -> P2PNodeError:
     """Returns the error with what the home knows about the end of its node. The code stays that of `error`."""
-    if node is None:
-        if (ended := last_error(home)) is None:
+    record, see = read_record(home), f"see {home.result}"
+    if node is None and record.state == "running" and record.script is not None:
+        text, remedy = f"the node of {home.path} has not started, and {record.script.description}", "wait for it"
+    elif node is None:
+        if (ended := record.last_error) is None:
             return error
-        text = f"the node of {home.path} has ended with an error: {ended.text}"
-        remedy = ended.remedy or f"remove the cause, and start it again. {home.log} has the details"
-    elif failure := node.result.get("failure"):
-        stored = Finding.of("run.failed", "bad", failure)
-        text, remedy = f"the run of {home.path} has failed: {stored.text}", stored.remedy or f"see {home.result}"
+        text = f"the node of {home.path} has ended{'' if ended is DIED else ' with an error'}: {ended.text}"
+        remedy = ended.remedy or "remove the cause, and start it again. Its output has the details"
+    elif record.failure is not None:
+        stored, subject = Finding.of("run.failed", "bad", record.failure), "run" if record.cause else "script"
+        text, remedy = f"the {subject} of {home.path} has failed: {stored.text}", stored.remedy or see
+    elif record.state == "removed":
+        text, remedy = f"the members have removed the node of {home.path} at step {node.step}", see
     else:
-        text, remedy = f"the node of {home.path} has finished its run", f"see {home.result}"
+        text, remedy = f"the node of {home.path} has finished its run", see
     return P2PNodeError(text, remedy=remedy, code=error.code)
 
 

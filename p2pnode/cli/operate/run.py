@@ -49,7 +49,7 @@ def run_home(
     tensorboard: options.TensorboardDir = None,
     as_json: Annotated[bool, typer.Option("--json", help="Same as --log-format json.")] = False,
     stay: Annotated[
-        bool, typer.Option("--stay", help="After the last step, serve the dashboard and probes until stopped.")
+        bool, typer.Option("--stay", help="After the last step, serve the dashboard and late peers until stopped.")
     ] = False,
     admin: Annotated[
         str | None, typer.Option(metavar="HOST:PORT", help="Serve the dashboard here; default: as node.toml says.")
@@ -58,7 +58,8 @@ def run_home(
     """Run a node until the network finishes. Ctrl-C stops it cleanly.
 
     The home's log.jsonl has the full log; the options affect only the terminal. With --leave-one-out, the node takes
-    all runs, and starts a script once for each. A home that has joined with a script starts that one.
+    all runs, and starts a script once for each. A home that has joined with a script starts that one. A script
+    that has ended well runs again only if you name it, without --stay.
 
     Examples:
 
@@ -85,7 +86,8 @@ def run_home(
         from p2pnode.cli.operate.script_runs import Wishes, refuse_options, run_script
 
         refuse_options(context)
-        wishes = Wishes(None if script else script_folder(Home(home), config), attacks, liars, admin, stay)
+        folder = None if script else script_folder(Home(home), config)
+        wishes = Wishes(folder, attacks, liars, admin, stay, repeats=bool(script) and not stay)
         raise typer.Exit(run_script(Home(home), script or config.script, wishes))
     from p2pnode.node.runtime.process import run_node
 

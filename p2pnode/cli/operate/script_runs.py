@@ -1,6 +1,5 @@
 """The form `p2pnode run HOME -- python SCRIPT`, which starts a script once for each run that the home has to do."""
 
-import asyncio
 import json
 import os
 import shlex
@@ -10,21 +9,24 @@ import threading
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
-from pathlib import Path
-from tempfile import TemporaryDirectory
+from functools import partial
 from types import FrameType
 
 import typer
 
 from p2pnode.cli.console import print_status
 from p2pnode.cli.draft.inheritance import given_of
+from p2pnode.cli.failures import warn_of
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.identity import passphrase
 from p2pnode.config.site.home import Home, load_genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import EXIT_FAILED, EXIT_GOOD, ConfigError
 from p2pnode.loop import environment
-from p2pnode.outputs.history import HistoryJson
+from p2pnode.node.endings.final_state import has_changed_since
+from p2pnode.node.endings.record import read_record
+from p2pnode.node.endings.script import record_script
+from p2pnode.node.endings.states import BY_SIGNAL, STOP_SIGNALS
 from p2pnode.storage.homes.run_sets import RunSequence, stating_its_set
 from p2pnode.system import forced_exit, interrupts
 
@@ -32,8 +34,6 @@ _KILL_AFTER_S = forced_exit.GRACE_S + forced_exit.HUNG_S
 """A node ends its process sooner after SIGTERM. But a script may ignore the signal before or after its training."""
 
 _OWN_FILES = f"Files that the script saves while it trains are of this model; {environment.LEFT_OUT} tells it so"
-
-_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 _WITH_A_SCRIPT = {"attack", "accomplices", "admin", "stay"}
 """The options of `run` that reach a script's node."""
@@ -46,6 +46,7 @@ class Wishes:
     Args:
         folder: in which the script starts; None for the present one.
         attacks, accomplices, admin, stay: as the options of `run`.
+        repeats: whether the script runs even if it has ended well before.
     """
 
     folder: str | None = None
@@ -53,6 +54,7 @@ class Wishes:
     accomplices: Sequence[str] = ()
     admin: str | None = None
     stay: bool = False
+    repeats: bool = True
 
     def variables(self) -> dict[str, str]:
         """Returns the environment variables that pass the attacks and the admin address on to the script's node.
@@ -74,13 +76,14 @@ class _Script:
     """Runs the user's command, and passes signals on to it.
 
     Attributes:
+        line: the command as a shell takes it.
         stopped: whether a signal has come, so that no further run may begin.
     """
 
     def __init__(self, command: Sequence[str], folder: str | None, variables: Mapping[str, str]) -> None:
         self._command, self._folder, self._variables = command, folder, variables
         self._process: subprocess.Popen[bytes] | None = None
-        self.stopped = False
+        self.line, self.stopped = shlex.join(command), False
 
     def stop(self, number: int, _: FrameType | None) -> None:
         """Handles a signal. The terminal sends Ctrl-C to the script too, and a second one would kill it."""
@@ -90,14 +93,18 @@ class _Script:
         if self._process is not None and number != signal.SIGINT:
             _kill_later(self._process)
 
-    def run(self, left_out: str) -> int:
+    def run(self, left_out: str, *, has_ended_well: bool = False) -> int:
         """Runs the script for the home's present run, and returns its exit code as a shell would."""
-        variables = {**self._variables, environment.LEFT_OUT: left_out}
+        variables = {
+            **self._variables,
+            environment.LEFT_OUT: left_out,
+            environment.ENDED_WELL: "1" if has_ended_well else "",
+        }
         try:
             self._process = subprocess.Popen(self._command, cwd=self._folder, env=os.environ | variables)
         except OSError as error:
             raise ConfigError(
-                f"{shlex.join(self._command)}{f', in {self._folder}' if self._folder else ''}: {error.strerror}",
+                f"{self.line}{f', in {self._folder}' if self._folder else ''}: {error.strerror}",
                 remedy="end the command with `-- python SCRIPT`"
                 + ", or correct script and script_dir in the home's node.toml" * bool(self._folder),
                 code="script.cannot-start",
@@ -106,7 +113,7 @@ class _Script:
             self._process.terminate()
             _kill_later(self._process)
         code = self._process.wait()
-        return code if code >= 0 else 128 - code
+        return code if code >= 0 else BY_SIGNAL - code
 
 
 def _kill_later(process: subprocess.Popen[bytes]) -> None:
@@ -134,37 +141,79 @@ def refuse_options(context: typer.Context) -> None:
 def run_script(home: Home, command: Sequence[str], wishes: Wishes) -> int:
     """Runs the script for the home's present run, and then for each further run of its set. Returns the exit code.
 
+    A script that has ended well runs again only if the owner wishes that. Otherwise the home serves its peers alone.
+
     Raises:
         ConfigError: if the home is invalid or in use, or the script cannot start, or ends without finishing its run.
     """
-    config, worst = NodeConfig.load(home.config), EXIT_GOOD
-    variables = wishes.variables() | {environment.HOME: str(home.path.absolute())}
+    config = NodeConfig.load(home.config)
+    script = _Script(command, wishes.folder, wishes.variables() | {environment.HOME: str(home.path.absolute())})
     with ExitStack() as held:
-        page = Path(held.enter_context(TemporaryDirectory()), "page.json") if wishes.stay else None
-        script = _Script(command, wishes.folder, variables | ({environment.LAST_PAGE: str(page)} if page else {}))
-        for number in _SIGNALS:
+        for number in STOP_SIGNALS:
             if signal.getsignal(number) != signal.SIG_IGN:
                 held.callback(signal.signal, number, signal.signal(number, script.stop))
         script.stopped |= interrupts.came()
-        runs, left_out = RunSequence(home), ""
-        for _ in runs:
-            if script.stopped:
-                return worst
-            left_out = _announce(load_genesis(home, config))
-            code = script.run(left_out)
-            if script.stopped or not runs.has_left:
-                return code if code or script.stopped else _unfinished(home, command)
-            worst = worst or (EXIT_GOOD if runs.was_called_back else code)
-        _conclude_set(home, config)
-        if left_out:
-            print_status("[bold]ended[/]", f"all runs. `p2pnode export {home.path} FILE` writes their models")
-        if page is not None and page.exists():
-            failure = f"{shlex.join(command)} has ended with the exit code {worst}" if worst else None
-            print_status("[bold]node stays[/]", failure or "the script has ended")
-            with home.lock():
-                config = config.model_copy(update={"admin": wishes.admin or config.admin})
-                asyncio.run(_stay(home, config, page, failure, script))
+        while True:
+            code = _take_runs(home, config, script, repeats=wishes.repeats)
+            if code is None:
+                code = _tell_of_end(home, script)
+            elif not (wishes.stay and read_record(home).has_result):
+                return code
+            if script.stopped or not _serve(home, config, wishes, script):
+                return code
+
+
+def _take_runs(home: Home, config: NodeConfig, script: _Script, *, repeats: bool) -> int | None:
+    """Starts the script for each run that the home has to do. Returns the exit code, or None if there was none."""
+    runs, left_out, worst = RunSequence(home), "", EXIT_GOOD
+    for place, _ in enumerate(runs):
+        if script.stopped:
+            return worst
+        genesis, is_complete = load_genesis(home, config), read_record(home).is_complete
+        if is_complete and not (place or repeats or has_changed_since(home)):
+            _conclude_set(home, config)
+            return None
+        left_out = _announce(genesis)
+        if is_complete and (place or not repeats):
+            print_status(
+                "[bold]returns[/]", f"the peers need the model again, so {script.line} runs up to its training"
+            )
+            code = script.run(left_out, has_ended_well=True)
+        else:
+            run = partial(script.run, left_out)
+            ended = record_script(home, genesis, script.line, run, lambda: script.stopped or runs.was_called_back)
+            if ended.state == "failed":
+                print_status("[red]failed[/]", ended.description)
+            code = ended.exit_code or EXIT_GOOD
+        if script.stopped or not runs.has_left:
+            return code if code or script.stopped else _unfinished(home, script)
+        worst = worst or (EXIT_GOOD if runs.was_called_back else code)
+    _conclude_set(home, config)
+    if left_out:
+        print_status("[bold]ended[/]", f"all runs. `p2pnode export {home.path} FILE` writes their models")
     return worst
+
+
+def _tell_of_end(home: Home, script: _Script) -> int:
+    """Says why the script does not run, and returns the exit code of the run."""
+    again = f"p2pnode run {shlex.quote(str(home.path))} -- {script.line}"
+    print_status("[bold]not repeated[/]", f"the run is over, and the script keeps its results. `{again}` runs it again")
+    return EXIT_FAILED if warn_of(read_record(home).cause) else EXIT_GOOD
+
+
+def _serve(home: Home, config: NodeConfig, wishes: Wishes, script: _Script) -> bool:
+    """Serves the finished run. Returns whether the members have changed the network, so that the script is needed."""
+    from p2pnode.monitoring.log import open_log
+    from p2pnode.node.endings.serving import serve
+    from p2pnode.node.runtime.stop_signals import StopSignals
+
+    config = config.model_copy(update={"admin": wishes.admin or config.admin})
+    with home.lock(), StopSignals() as signals:
+        log = open_log(home.log, config.name, "people", bytes_max=config.log_bytes_max)
+        # A signal may have come while the modules were loading.
+        return not script.stopped and serve(
+            home, config, log, passphrase.passphrase_prompt(), signals, stays=wishes.stay
+        )
 
 
 def _conclude_set(home: Home, config: NodeConfig) -> None:
@@ -178,26 +227,6 @@ def _conclude_set(home: Home, config: NodeConfig) -> None:
             print_status("[bold yellow]verdict[/]", f"{found.message} [{found.code}]")
 
 
-async def _stay(home: Home, config: NodeConfig, page: Path, failure: str | None, script: _Script) -> None:
-    """Serves the last page of the script's node until a signal comes. `failure` is that of the script."""
-    from p2pnode.monitoring.home_server import HomeServer
-
-    last, stopped = json.loads(page.read_bytes()), asyncio.Event()
-    failure = last["status"]["failure"] = last["status"].get("failure") or failure  # The node knows the cause.
-    for number in _SIGNALS:
-        if signal.getsignal(number) != signal.SIG_IGN:
-            asyncio.get_running_loop().add_signal_handler(number, stopped.set)
-
-    def history(since: int) -> HistoryJson:
-        found: HistoryJson = last["history"].copy()
-        found["steps"] = [one for one in found["steps"] if one["step"] >= since]
-        found["measured"] = [one for one in found["measured"] if one["step"] >= since]
-        return found
-
-    if not script.stopped:
-        await HomeServer(home, config, last["status"].copy, lambda: failure, history).serve_until(stopped)
-
-
 def _announce(genesis: Genesis) -> str:
     """Prints which site this run leaves out, and returns its name. That is empty in a main run."""
     left_out = genesis.left_out_name or ""
@@ -207,10 +236,10 @@ def _announce(genesis: Genesis) -> str:
     return left_out
 
 
-def _unfinished(home: Home, command: Sequence[str]) -> int:
+def _unfinished(home: Home, script: _Script) -> int:
     print_status(
         "[red]unfinished[/]",
-        f"{shlex.join(command)} has ended, and the run of {home.path} has not. Remedy: let the script train in this "
+        f"{script.line} has ended, and the run of {home.path} has not. Remedy: let the script train in this "
         f"home, which {environment.HOME} names, and repeat the command",
     )
     return EXIT_FAILED

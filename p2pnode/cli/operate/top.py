@@ -20,7 +20,6 @@ from rich.table import Table
 from rich.text import Text
 
 from p2pnode import compat
-from p2pnode.cli.failures import last_error
 from p2pnode.cli.operate.finished import FinishedNode, finished_node
 from p2pnode.cli.rendering import ID_DIGITS, few, number
 from p2pnode.cli.rendering.headlines import Headlines
@@ -29,6 +28,8 @@ from p2pnode.errors import EXIT_FAILED, ConfigError, P2PNodeError
 from p2pnode.findings import Finding
 from p2pnode.monitoring.client import NodeNotRunning, node_status
 from p2pnode.monitoring.headlines import HeadlineJson, Observation, headlines
+from p2pnode.node.endings.record import read_record
+from p2pnode.node.endings.states import RunRecord
 from p2pnode.outputs.status import LatePeerJson, MissingPeerJson, ProposalJson, StatusJson
 from p2pnode.system.json_text import dump_json
 
@@ -147,8 +148,7 @@ class Watched:
         self._query = query
         self._status: StatusJson | None = None
         self._finished: FinishedNode | None = None
-        self._error: str | None = None
-        self._log_state: tuple[int, int] | None = None
+        self._record = RunRecord()
         self._running = True
         self._answered = 0.0
         self._pending: Future[StatusJson | FinishedNode | None] | None = None
@@ -170,18 +170,11 @@ class Watched:
     def _look(self) -> StatusJson | FinishedNode | None:
         try:
             return self._query(self.home)
-        except NodeNotRunning:
-            if (finished := self._finished or finished_node(self.home)) is None:
-                self._read_error()
-            return finished
-
-    def _read_error(self) -> None:
-        """Notes the error that has ended the node. A log may be large, so it is read only after a change."""
-        with suppress(OSError):
-            file = self.home.log.stat()
-            if (state := (file.st_size, file.st_mtime_ns)) != self._log_state:
-                error = last_error(self.home)
-                self._log_state, self._error = state, None if error is None else error.message
+        except P2PNodeError as error:
+            before, self._record = self._record, read_record(self.home)
+            if not isinstance(error, NodeNotRunning) or self._record.state == "running":
+                raise
+            return (self._finished if self._record == before else None) or finished_node(self.home)
 
     def _take(self, status: StatusJson, now: float) -> None:
         if self._trail and status["seconds"] < self._trail[-1][0]:  # the node restarted
@@ -194,8 +187,10 @@ class Watched:
             return self._finished.observation
         seen = Observation(self.home.path.name)
         if self._status is not None:
-            seen = Observation.of(self._status, now - self._answered, self.home, ended=not self._running)
-        return seen if self._running else replace(seen, failure=self._error or seen.failure)
+            ended = not self._running or self._record.has_result
+            seen = Observation.of(self._status, now - self._answered, self.home, ended=ended)
+        error = None if self._running else self._record.last_error
+        return seen if error is None else replace(seen, failure=error.message)
 
     def row(self, now: float) -> RowJson:
         """Returns the node's row for the table."""
@@ -233,7 +228,7 @@ class Watched:
 
 
 def _finished_row(node: FinishedNode) -> AnsweredRowJson:
-    result, age = node.result, round(time.time() - node.ended_at, 3)
+    result, age = node.result, round(time.time() - (node.record.since or time.time()), 3)
     return {
         "node": node.name,
         "silent": age,
@@ -243,7 +238,7 @@ def _finished_row(node: FinishedNode) -> AnsweredRowJson:
         "steps": node.steps,
         "loss": result.get("loss"),
         "accuracy": result.get("accuracy"),
-        "phase": "failed" if result.get("failure") else "finished",
+        "phase": "failed" if node.record.failure else "finished",
         "phase_seconds": age,
         "steps_per_second": None,
         "waiting_for": [],

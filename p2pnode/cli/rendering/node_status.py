@@ -11,6 +11,7 @@ from p2pnode.cli.rendering.cells import ID_DIGITS, least_value, mib, number, pai
 from p2pnode.cli.rendering.lowered import describe_lowered
 from p2pnode.monitoring.situation.advice import why_unlinked
 from p2pnode.monitoring.situation.state import Advice, Situation
+from p2pnode.node.endings.states import ScriptRecord
 from p2pnode.outputs.result import ResultJson
 from p2pnode.outputs.status import LastMessageJson, LatePeerJson, ProposalJson, SlotJson, StatusJson, WaitingJson
 from p2pnode.sitedata.wording import counted
@@ -61,7 +62,7 @@ def status(found: StatusJson) -> Table:
     return pairs(f"{found['name']}, recipe {found['recipe']}", rows)
 
 
-def final_status(name: str, result: ResultJson, file: Path) -> Table:
+def final_status(name: str, result: ResultJson, file: Path, script: ScriptRecord | None = None) -> Table:
     """Returns the main figures of a node that has finished, whose result is in this file."""
     lowered, certified = describe_lowered(result.get("lowered")), result.get("certified")
     rows = {
@@ -71,6 +72,7 @@ def final_status(name: str, result: ResultJson, file: Path) -> Table:
         **({} if certified is None else {"certified": "yes" if certified else "no"}),
         **({"lowered weights": "\n".join(lowered)} if lowered else {}),
         **_miscalculations(result.get("miscalculations")),
+        **({} if script is None else {"script": script.description}),
         "result": str(file),
     }
     return pairs(name, rows)

@@ -9,6 +9,7 @@ import errno
 import fcntl
 import os
 import shlex
+import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -26,6 +27,8 @@ from p2pnode.system.user_files import RECORD_FILE_BYTES_MAX, read_text
 
 START = "start.safetensors"
 """This is the name of the file with the model's initial weights. It lies beside a genesis that has their digest."""
+
+_LOCK_TRIES, _LOCK_PAUSE_S = 5, 0.02
 
 
 class _File(property):
@@ -123,6 +126,7 @@ class Home(_Folder):
     recent_tally = _RunFile("tally.recent", "The same as of the last step, for a node that was killed.")
     work = _RunFile("work.json", "How many steps the node skipped or discarded, JSON; only if it lost any.")
     result = _RunFile("result.json", "The outcome of a finished run, JSON.")
+    final_state = _RunFile("final.json", "How a finished node finds the state for late peers in its checkpoint, JSON.")
     recordings = _RunFile("recordings", "Folder of recorded runs, for `p2pnode replay`; with `record = true`.")
     report = _RunFile("report.html", "The output of `p2pnode report`.")
     run_index = _File("runs.json", "The numbers of the home's runs, and which one is the present run, JSON.")
@@ -131,6 +135,10 @@ class Home(_Folder):
         "A folder for each run, by its number: copies of its genesis, settings and initial weights, and its own files "
         "while another run is the present one.",
     )
+    states = _File(
+        "states",
+        "Folder of the records that say how each run and its script have ended, JSON. A cause may quote an exception.",
+    )
     founding = _File(
         "founding",
         "Folder of open invitations or proposals, with their secrets, and the record of the invitation that this home "
@@ -138,6 +146,15 @@ class Home(_Folder):
     )
     moved = _File("moved", "The file into which `p2pnode move` put this home. With it, the node does not run.")
     pid = _File("pid", "Process id of the running node, which locks the file.")
+    script_pid = _File("script.pid", "Process id of the `p2pnode run` whose script is running, which locks the file.")
+
+    def for_script(self) -> "Home":
+        """Return a view of the home whose lock is that of the command that runs a script. The node takes the other."""
+        return RunHome(self.path, {self.pid.name: self.script_pid})
+
+    def state_of(self, genesis: Genesis) -> Path:
+        """Return the path of the record of the run that this genesis began or continues."""
+        return self.states / f"{genesis.first_network.hex()}.json"
 
     def proof(self, member: str) -> Path:
         """Return the path of the proof that this member equivocated."""
@@ -262,7 +279,7 @@ class Home(_Folder):
                 code="home.not-writable",
             ) from error
         try:
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            _lock_exclusively(fd)
         except BlockingIOError as error:
             holder = _read_pid(fd)
             os.close(fd)
@@ -295,6 +312,15 @@ class RunHome(Home):
 
     def file(self, name: str) -> Path:
         return self.places.get(name, self.path / name)
+
+
+def _lock_exclusively(fd: int) -> None:
+    """Raise BlockingIOError if another process holds the file. A reader of the state shares its lock for a moment."""
+    for _ in range(_LOCK_TRIES):
+        with suppress(BlockingIOError):
+            return fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        time.sleep(_LOCK_PAUSE_S)
+    return fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
 def _read_pid(fd: int) -> str:

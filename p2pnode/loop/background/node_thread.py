@@ -32,7 +32,6 @@ from p2pnode.loop.background.learner import LoopLearner
 from p2pnode.loop.background.pace import StepsPerRound, steps_left
 from p2pnode.loop.background.progress import Progress
 from p2pnode.loop.background.reports import with_earlier_report, with_report
-from p2pnode.loop.ending import is_failure, log_end
 from p2pnode.loop.evaluation import LoopExaminer
 from p2pnode.loop.host_output import decoupled_output
 from p2pnode.loop.left_out import require_started_by_command, unattended_runs
@@ -46,6 +45,7 @@ from p2pnode.monitoring.log import NOT_AS_SET_UP, open_log
 from p2pnode.monitoring.tensorboard import writing_metrics
 from p2pnode.network.buffer_pool import BUFFERS
 from p2pnode.node.assembly import ByzantineWrapper
+from p2pnode.node.endings.attempt import Attempt, is_failure
 from p2pnode.node.final_weights.saving import save_final
 from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.rounds.scores.scoreboard import Scoreboard
@@ -56,7 +56,6 @@ from p2pnode.node.runtime.task_setup import load_start, start_replaces_trained
 from p2pnode.sitedata.loop_data import LoopData, require_data
 from p2pnode.sitedata.site import scaler_of
 from p2pnode.sitedata.statistics import Scaler
-from p2pnode.system.json_text import dump_json
 from p2pnode.training.evaluation.scoring import Evaluation
 from p2pnode.training.parameters.personal import frees_outputs
 from p2pnode.training.parameters.start_weights import Start
@@ -119,7 +118,7 @@ class NodeThread(Backend):
         self._held = ExitStack()
         self._thread = threading.Thread(target=self._run, name="p2pnode", daemon=True)
         self._stop_node: Callable[[], object] = lambda: None
-        self._stopping = self._uncounted = False
+        self._stopping = self._uncounted = self._is_removed = False
         self._failure: BaseException | None = None
         self._completed = self._counted = self._expected = self._at_start = 0
         self._warned: set[str] = set()
@@ -127,8 +126,16 @@ class NodeThread(Backend):
 
     def start(self, evaluate: Callable[[int, bool], Score | None] | None) -> Position:
         self._evaluate, self._examiner = evaluate, LoopExaminer(self._in_the_loop, evaluate)
+        self._held.enter_context(self._home.lock())
+        self._attempt = self._held.enter_context(Attempt(self._home))
+        try:
+            return self._start()
+        except BaseException as error:
+            self._attempt.end(error)
+            raise
+
+    def _start(self) -> Position:
         home, config, module = self._home, self._config, self._model.module
-        self._held.enter_context(home.lock())
         self._held.enter_context(decoupled_output(self._console))
         self._deadline, self._loop_thread = self._held.enter_context(exit_on_signals()), threading.get_ident()
         progress = Progress(shown=self._console is None)
@@ -256,7 +263,7 @@ class NodeThread(Backend):
             self._learner.reported = Evaluation(accuracy, loss, 1, metrics=named)
             return
         before, self.result = self.result, with_report(self.result, metrics)
-        self.result.save(self._home)
+        self.result.record(self._home, self._genesis, removed=self._is_removed)
         if before.failure is None:
             self.result.require_success()
 
@@ -272,7 +279,7 @@ class NodeThread(Backend):
 
     def script_ended(self, error: BaseException) -> None:
         if is_failure(error) and self._failure is None and self.result is None:
-            log_end(self._log, error)
+            self._attempt.report(self._log, error)
 
     def stop(self) -> None:
         if self._thread.is_alive():
@@ -320,7 +327,7 @@ class NodeThread(Backend):
             self.warn(Finding("attach.site-removed", "note", text))
         if self._uncounted and self.result.failure is None:
             self.result = replace(self.result, failure=with_remedy(UNCOUNTED, self._model.entry.count_steps))
-            self.result.save(self._home)
+            self.result.record(self._home, self._genesis, removed=self._is_removed)
         self.result.require_success()
         unscored = self.result.scores is None and self.result.loss is None
         if unscored and self._evaluate and (score := self._evaluate(self._completed, True)):
@@ -356,7 +363,7 @@ class NodeThread(Backend):
                     gc.collect()
         except BaseException as error:
             self._failure = error
-            log_end(self._log, error)
+            self._attempt.report(self._log, error)
         finally:
             BUFFERS.clear()
             self._learner.node_ended()
@@ -372,6 +379,7 @@ class NodeThread(Backend):
         )
         admin = os.environ.get(environment.ADMIN)
         node = build_node(self._home, self._log, self._tamper(), ask=self._ask, script=script, admin=admin)
+        self._attempt.node_starts()
         self._deadline.node = node
         self._scores = node.worker.scores
         self._genesis = load_genesis(self._home, self._config)
@@ -388,9 +396,7 @@ class NodeThread(Backend):
         async with writing_metrics(node.status, self._config.name, self._log, folder and Path(folder)):
             with kept_from_children(self._home.pid, self._ports(node)):
                 result = await node.run()
-        if result is not None and (page := os.environ.get(environment.LAST_PAGE)):
-            with suppress(OSError):  # Without the file, the command merely does not stay.
-                Path(page).write_text(dump_json({"status": node.status(), "history": node.history()}), encoding="utf-8")
+        self._is_removed = node.is_removed
         self._deadline.node = None  # The node's vectors must be freed before the next one is built.
         self.result, self._completed = result if node.decision is None else None, node.worker.model_step
         self._last_position, self._scores = self._position(State.FINISHED, self._completed), None

@@ -5,14 +5,12 @@ here changes which model a command takes. `p2pnode.sitedata.evaluation.preferenc
 """
 
 import math
-import os
 import shlex
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
-from p2pnode.errors import disk_errors
 from p2pnode.findings import Finding
 from p2pnode.node.final_weights.preferred_words import verdict
 from p2pnode.outputs.preferred import VERDICT, VERDICT_CODE, PreferredJson
@@ -102,10 +100,7 @@ def record_preferred(home: Home) -> Finding | None:
         result["verdicts"].insert(0, {"kind": VERDICT, "text": text})
         result["findings"].insert(0, finding.as_json())
         result = {"preferred": found, **result}
-    with disk_errors(home.result):
-        before = home.result.stat()  # Other commands take the file's time for the end of the main run.
-        replace_file(home.result, lambda fd: write_all(fd, (dump_json(result, indent=2) + "\n").encode()))
-        os.utime(home.result, ns=(before.st_atime_ns, before.st_mtime_ns))
+    replace_file(home.result, lambda fd: write_all(fd, (dump_json(result, indent=2) + "\n").encode()))
     return finding
 
 

@@ -27,6 +27,8 @@ class ChangeDriver(Driver):
     def __init__(self, home: Home, genesis: Genesis, stopped: asyncio.Event, context: DriverContext) -> None:
         self.decision: Decision | None = None
         """Set where the run ends because the network goes on as another one, of which this node is a member."""
+        self.is_removed = False
+        """Whether the members have removed this node."""
         self.removed_from_set = asyncio.Event()
         """Set once the members have removed this node from a main run, whose later runs it then must not take."""
         self._home = home
@@ -166,6 +168,7 @@ class ChangeDriver(Driver):
         me = self._genesis.members[self._context.mesh.me]
         if me.public_key in {member.public_key for member in successor(self._genesis, decision).members}:
             return False
+        self.is_removed = True
         if self._genesis.leave_one_out and not self.removed_from_set.is_set():
             record_removal(self._home, self._genesis)
             self.removed_from_set.set()

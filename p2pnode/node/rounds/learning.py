@@ -143,6 +143,11 @@ class LearningReplica:
     def state(self) -> Sequence[NDArray[Any]]:
         return list(self._common().values())
 
+    @property
+    def state_names(self) -> list[str]:
+        """Returns the names that the arrays of `state` have in a checkpoint."""
+        return list(self._common())
+
     def adopt(self, slot: Slot, state: Payload) -> None:
         assert len(state) == self.plan.state_bytes
         self._unsaved = False  # as in `advance`

@@ -239,9 +239,13 @@ class RoundWork:
             self.log.limit(room + spare, self.needed.step)
 
     def _state(self) -> list[Payload]:
-        """The parts of the state as it is sent. With its round's name, no two rounds have equal states or updates."""
-        name = np.frombuffer(round_name(self._network, self.replica.position), np.uint8)
-        return [name, *(part.reshape(-1).view(np.uint8) for part in self.replica.state())]
+        return sent_state(self.replica, self._network)
+
+
+def sent_state(replica: Replica, network: bytes) -> list[Payload]:
+    """The parts of the state as it is sent. With its round's name, no two rounds have equal states or updates."""
+    name = np.frombuffer(round_name(network, replica.position), np.uint8)
+    return [name, *(part.reshape(-1).view(np.uint8) for part in replica.state())]
 
 
 @runtime_checkable

@@ -328,6 +328,9 @@ class RoundWorker(Worker):
     def model_digest(self) -> Digest:
         return self.final.digest()
 
+    def _saved_parts(self) -> dict[str, int]:
+        return dict.fromkeys(self.replica.state_names, 0)
+
     def _measured(self, step: int, score: Score) -> None:
         """The trainer has a curve of its own, by `evaluate_every`."""
         if not isinstance(self._examiner, TrainerExaminer):

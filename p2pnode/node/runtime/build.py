@@ -26,6 +26,7 @@ from p2pnode.monitoring.log import Log
 from p2pnode.monitoring.phase_timer import PhaseTimer, TimedSigner, timed
 from p2pnode.node.assembly import Assembly, ByzantineWrapper, assemble
 from p2pnode.node.core_start import CoreStart, RoundsStart
+from p2pnode.node.endings.record import read_record
 from p2pnode.node.events import Action
 from p2pnode.node.membership.decisions import load_memory
 from p2pnode.node.rounds.payloads import CorruptsRounds, counts
@@ -53,7 +54,7 @@ from p2pnode.storage.vector_store import VectorStore
 from p2pnode.training.learner import Learner
 from p2pnode.training.tasks.task import Task
 
-__all__ = ["DrivesLinks", "TaskTransform", "build_node", "open_run"]
+__all__ = ["DrivesLinks", "TaskTransform", "build_node", "node_parts", "open_run"]
 
 _CACHED_SIGNATURES_MAX = 4096
 """Valid signatures kept in the cache: about 3 MiB. A step of 32 members has 682."""
@@ -131,33 +132,53 @@ def build_node(
         raise
     if prepared.withholds_scores:
         member = replace(member, config=config.model_copy(update={"share_scores": False}))
+    parts = node_parts(member, stores, length, partial(_resume, prepared), worker_thread, stopped, on_step, tamper)
+    parts = replace(parts, drivers=[*parts.drivers, _LastTally], site=prepared.site)
+    if script is not None:
+        had_finished = parts.worker.model_step >= member.genesis.training.steps
+        complete_result = script.repeated_result if had_finished else parts.complete_result
+        parts = replace(parts, complete_result=complete_result, script_thread=script.thread)
+    return NodeRuntime(parts)
+
+
+def node_parts(
+    member: AdmittedMember,
+    stores: Stores,
+    length: int,
+    resume: Callable[[WorkerContext, Stores, VectorStore], Resumed],
+    worker_thread: ThreadPoolExecutor,
+    stopped: asyncio.Event,
+    on_step: OnStep | None = None,
+    tamper: ByzantineWrapper | None = None,
+) -> NodeParts:
+    """Builds a node around the worker that `resume` returns. Its vectors have `length` elements."""
     vectors = _vector_store(member, length, stores.outbox)
     phases, history = PhaseTimer(PHASES, rest="idle"), _history(member, length)
-    resumed = _resume(WorkerContext(member, phases, history, on_step, stopped.is_set), prepared, stores, vectors)
+    resumed = resume(WorkerContext(member, phases, history, on_step, stopped.is_set), stores, vectors)
+    worker = resumed.worker
+    reached = max(member.genesis.first_step, worker.model_step, stores.outbox.next_step - 1)
+    worker.work.resume(reached, trained=worker.model_step > 0)
+    worker.tally.resume(resumed.first_step)
     if isinstance(tamper, StudiesModel):
-        tamper.study(prepared.learner, member.genesis)
+        tamper.study(worker.trainer, member.genesis)
     decisions = _assemble(member, stores, resumed, vectors, phases, tamper)
     drivers = resumed.drivers(decisions.engines, decisions.keys)
     if isinstance(tamper, DrivesLinks):
         drivers.append(tamper.driver)
-    had_finished = resumed.worker.model_step >= member.genesis.training.steps
-    return NodeRuntime(
-        NodeParts(
-            member=member,
-            core=decisions.engines.core,
-            worker=resumed.worker,
-            worker_thread=worker_thread,
-            drivers=[*drivers, _LastTally],
-            site=prepared.site,
-            signer=stores.signer,
-            signed=decisions.engines.model_certificate,
-            faults=decisions.faults,
-            phases=phases,
-            history=history,
-            stopped=stopped,
-            complete_result=script.repeated_result if script is not None and had_finished else lambda result: result,
-            script_thread=None if script is None else script.thread,
-        )
+    return NodeParts(
+        member=member,
+        core=decisions.engines.core,
+        worker=worker,
+        worker_thread=worker_thread,
+        drivers=drivers,
+        site=None,
+        signer=stores.signer,
+        signed=decisions.engines.model_certificate,
+        faults=decisions.faults,
+        phases=phases,
+        history=history,
+        stopped=stopped,
+        complete_result=lambda result: result,
     )
 
 
@@ -167,25 +188,18 @@ def _history(member: AdmittedMember, length: int) -> History:
     return History(names, member.me, recipe, genesis.f, length, time_share=share, left_out=genesis.left_out_index)
 
 
-def _resume(context: WorkerContext, prepared: Prepared, stores: Stores, vectors: VectorStore) -> Resumed:
+def _resume(prepared: Prepared, context: WorkerContext, stores: Stores, vectors: VectorStore) -> Resumed:
     """Builds the worker of the network's recipe, in the state in which the node has stopped."""
-    genesis = context.member.genesis
-    recipe = genesis.resolved_recipe
+    recipe = context.member.genesis.resolved_recipe
     if recipe.consensus is None:
         from p2pnode.node.steps.resume import resume_steps
 
-        resumed = resume_steps(context, prepared.learner, stores, vectors)
-    elif recipe.collusion or recipe.shares_noise:
+        return resume_steps(context, prepared.learner, stores, vectors)
+    if recipe.collusion or recipe.shares_noise:
         from p2pnode.node.rounds.masked.resume import resume_masked_rounds
 
-        resumed = resume_masked_rounds(context, prepared, stores)
-    else:
-        resumed = resume_rounds(context, prepared, stores)
-    worker = resumed.worker
-    reached = max(genesis.first_step, worker.model_step, stores.outbox.next_step - 1)
-    worker.work.resume(reached, trained=worker.model_step > 0)
-    worker.tally.resume(resumed.first_step)
-    return resumed
+        return resume_masked_rounds(context, prepared, stores)
+    return resume_rounds(context, prepared, stores)
 
 
 class _Decisions(NamedTuple):
@@ -254,7 +268,7 @@ def _core_start(
 def _grace_s(member: AdmittedMember) -> float:
     """Returns the seconds for which the node stays after its last step, for peers that still need it."""
     config = member.config
-    if member.genesis.leave_one_out and not member.home.result.exists():
+    if member.genesis.leave_one_out and not read_record(member.home, member.genesis).has_result:
         return config.set_stay_s
     return config.shutdown_grace_s
 

@@ -155,6 +155,7 @@ class NodeRuntime:
         self.site = parts.site
         self._complete_result = parts.complete_result
         self._finish = partial(worker.finish, parts.signed)
+        self._final_state = partial(worker.final_state, parts.signed)
         self._genesis = genesis
         self._first_model_step = worker.model_step
         self._refusing = False
@@ -171,7 +172,7 @@ class NodeRuntime:
         self._usage = UsageReporter(
             history.usage, self._names, self._send_usage, log, lambda peer: peer in core.connected, self.mesh.knowledge
         )
-        self._admin = HomeServer(home, config, self.status, self._status.not_ready_reason, self.history)
+        self._admin = HomeServer(home, config, self.status, self.not_ready_reason, self.history)
         self._threads = Threads(parts.worker_thread, self._activity, phases, self.stop)
         context = DriverContext(
             core,
@@ -215,6 +216,11 @@ class NodeRuntime:
         """Set where the run ends because the network goes on as another one, of which this node is a member."""
         return self._changes.decision
 
+    @property
+    def is_removed(self) -> bool:
+        """Whether the members have removed this node before its last step."""
+        return self._changes.is_removed and self.worker.model_step < self._genesis.training.steps
+
     def move_on(self) -> bool:
         """After `run`, let the home enter the network that follows. Returns whether there is one, to build a node for.
 
@@ -251,11 +257,7 @@ class NodeRuntime:
         self._watch_gradients(self._before_gradient)
         try:
             await self._admin.start()
-            await self.mesh.start()
-            self._post(Started())
-            self._threads.spawn(self._run_event_loop())
-            self._threads.spawn(self._log_progress())
-            self._threads.spawn(self._changes.serve_owner(self.faults.proofs))
+            await self._join_peers()
             await self._stop.wait()
         finally:
             await self._shut_down()
@@ -265,6 +267,13 @@ class NodeRuntime:
             self._set.move()
         return self._result
 
+    async def _join_peers(self) -> None:
+        await self.mesh.start()
+        self._post(Started())
+        self._threads.spawn(self._run_event_loop())
+        self._threads.spawn(self._log_progress())
+        self._threads.spawn(self._changes.serve_owner(self.faults.proofs))
+
     def stop(self) -> None:
         """End the run in good order, whatever network follows. A signal handler of the loop may call it."""
         self._changes.decision, self._disputes.restarts = None, False
@@ -273,6 +282,10 @@ class NodeRuntime:
     def status(self) -> StatusJson:
         """What the node does right now, as `/status` answers."""
         return {**self._progress(), **self._history.insight()}
+
+    def not_ready_reason(self) -> str | None:
+        """Why `/readyz` answers that the node is not ready; None if it is."""
+        return self._status.not_ready_reason()
 
     def _progress(self) -> ProgressJson:
         return {**self._status.snapshot(), **self._activity.snapshot(self._threads.writes)}
@@ -418,7 +431,7 @@ class NodeRuntime:
             logged = await self._threads.compute(partial(logged_warnings, self.home, self._genesis))
             result = replace(result, logged=tuple(logged.found))
         result = self._complete_result(result)
-        await self._threads.write(partial(result.save, self.home))
+        await self._threads.write(partial(self._save_result, result))
         self._result = result
         self._log.info("finished", accuracy=result.accuracy, loss=result.loss, result=str(self.home.result))
         await self._changes.wait_for_more_steps()
@@ -426,6 +439,11 @@ class NodeRuntime:
         # A member of a set stays longer, for the peers of its next run. A removed member has no next run.
         await self._changes.removed_from_set.wait()
         self._perform(SetTimer(GraceOver(), self.config.shutdown_grace_s))
+
+    def _save_result(self, result: Result) -> None:
+        if (final := self._final_state()) is not None:
+            final.save(self.home)
+        self._status.record = result.record(self.home, self._genesis, removed=self.is_removed)
 
     async def _log_progress(self) -> None:
         """Log the node's position at intervals, and the missing peers if it makes no progress."""
@@ -541,9 +559,7 @@ class NodeRuntime:
             await self._threads.cancel()
         await self.mesh.stop()
         await self._admin.stop()
-        history = dump_json(compat.with_former_history_keys(self.history())).encode()
-        with suppress(DiskError):  # the earlier file stays, and it holds only statistics
-            replace_file(self.home.history, lambda fd: write_all(fd, history))
+        self._save_history()
         with reminding(self._log_slow_stop):
             self._threads.close()
         self._watch_gradients(lambda: None)
@@ -562,6 +578,11 @@ class NodeRuntime:
                 reason = "the terminal is paused, or a pipe's reader has stalled or ended. Remedy: read the log's file"
                 self._log.warning("output not read", dropped_lines=streams.dropped_lines(), reason=reason)
             self._log.info("node stops", step=self.core.engine.position.step)
+
+    def _save_history(self) -> None:
+        history = dump_json(compat.with_former_history_keys(self.history())).encode()
+        with suppress(DiskError):  # the earlier file stays, and it holds only statistics
+            replace_file(self.home.history, lambda fd: write_all(fd, history))
 
     def _log_slow_stop(self, seconds: int) -> None:
         reason = f"{self._activity.held_up_by() or 'a computation'} runs; a kill now loses {self._unsaved_steps()}"

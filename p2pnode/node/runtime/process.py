@@ -6,7 +6,6 @@ once, like a crash. No signature is lost by it. SIGTERM does the same if the nod
 `p2pnode.system.forced_exit`.
 """
 
-import asyncio
 import gc
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -18,18 +17,20 @@ import uvloop
 from p2pnode.config.identity.keys import PassphrasePrompt, no_passphrase
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
-from p2pnode.errors import EXIT_FAILED, EXIT_GOOD, CalledBack, ConfigError, P2PNodeError
-from p2pnode.extensions.user_code import absolute_reference, describe_error, user_code_errors
-from p2pnode.monitoring.home_server import HomeServer
+from p2pnode.errors import EXIT_FAILED, EXIT_GOOD, ConfigError
+from p2pnode.extensions.user_code import absolute_reference, user_code_errors
 from p2pnode.monitoring.levels import Console, Level
 from p2pnode.monitoring.log import Log, open_log
 from p2pnode.monitoring.tensorboard import writing_metrics
 from p2pnode.node.assembly import ByzantineWrapper
+from p2pnode.node.endings.attempt import Attempt, is_failure
+from p2pnode.node.endings.final_state import has_changed_since
+from p2pnode.node.endings.record import read_record
 from p2pnode.node.runtime.build import TaskTransform, build_node
 from p2pnode.node.runtime.event_loop import NodeRuntime
 from p2pnode.node.runtime.stop_signals import StopSignals
 from p2pnode.storage.homes.run_files import genesis_in
-from p2pnode.storage.homes.run_sets import RunSequence, is_due, stating_its_set
+from p2pnode.storage.homes.run_sets import RunSequence, stating_its_set
 from p2pnode.system.start_directory import located
 from p2pnode.training.tasks.user_task import built_own
 from p2pnode.training.trainer import Trainer
@@ -89,7 +90,7 @@ def run_node(
         shown: the lowest level to show.
         tensorboard: folder for TensorBoard files; None writes none.
         ends_process: as in `StopSignals`.
-        stay: whether a finished node answers probes until a signal stops it.
+        stay: whether a finished node serves its dashboard and late peers until a signal stops it.
         admin: the address of the dashboard; None uses the entry in `node.toml`.
 
     Raises:
@@ -101,18 +102,46 @@ def run_node(
     home, tensorboard = Home(home.path.absolute()), tensorboard and tensorboard.absolute()
     source = source and absolute_reference(source)
     options = _Options(byzantine, console, cache(ask), source, shown, tensorboard, stay, admin)  # asks for the key once
-    worst = EXIT_GOOD
+    log = partial(open_log, home.log, config.name, console, shown, dict, config.log_bytes_max)
     with home.lock(), StopSignals(ends_process) as signals:
-        for place, _ in enumerate(RunSequence(home, locked=True)):
-            if place:
-                gc.unfreeze()  # The node of the previous run is garbage now.
-            while (code := _run_in_network(home, config, options, signals)) is None:
-                gc.unfreeze()
-            worst = worst or code
+        while True:
+            worst = _take_runs(home, config, options, signals)
             if signals.received:
                 return worst
-        _conclude_set(home, partial(open_log, home.log, config.name, console, shown, dict, config.log_bytes_max))
+            _conclude_set(home, log)
+            if not (stay and read_record(home).has_result):
+                return worst
+            from p2pnode.node.endings.serving import serve  # Only a node that stays loads it.
+
+            signals.watch(None)
+            gc.unfreeze()
+            gc.collect()
+            served = config.model_copy(update={"admin": admin or config.admin})
+            if not serve(home, served, log(), options.ask, signals, stays=True):
+                return worst
+
+
+def _take_runs(home: Home, config: NodeConfig, options: _Options, signals: StopSignals) -> int:
+    """Run the home's present run, and then the rest of its set. Returns the first exit code that is not 0."""
+    worst = EXIT_GOOD
+    for place, _ in enumerate(RunSequence(home, locked=True)):
+        if place:
+            gc.unfreeze()  # The node of the previous run is garbage now.
+        elif options.stay and _has_ended_well(home):
+            break
+        with Attempt(home) as attempt:
+            while (code := _run_in_network(home, config, options, signals, attempt)) is None:
+                gc.unfreeze()
+        worst = worst or code
+        if signals.received:
+            break
     return worst
+
+
+def _has_ended_well(home: Home) -> bool:
+    """Returns whether the home can serve its present run without loading the task again."""
+    state = read_record(home).state
+    return state == "removed" or (state == "finished" and home.final_state.exists() and not has_changed_since(home))
 
 
 def _conclude_set(home: Home, log: Callable[[], Log]) -> None:
@@ -124,7 +153,9 @@ def _conclude_set(home: Home, log: Callable[[], Log]) -> None:
             log().warning("verdict", code=found.code, reason=found.message)
 
 
-def _run_in_network(home: Home, config: NodeConfig, options: _Options, signals: StopSignals) -> int | None:
+def _run_in_network(
+    home: Home, config: NodeConfig, options: _Options, signals: StopSignals, attempt: Attempt
+) -> int | None:
     """Run the node until its network ends. Returns the exit code, or None if another network follows."""
     node: NodeRuntime | None = None
     signals.watch(None)
@@ -149,46 +180,28 @@ def _run_in_network(home: Home, config: NodeConfig, options: _Options, signals: 
             data_dir = located(config.data_dir) if config.data_dir else None
             task = None if source is None else partial(built_own, source, data_dir)
             node = build_node(home, log, tamper, prepare, options.ask, task, admin=options.admin)
-    except ConfigError as error:
-        log.error("refused", reason=str(error))  # noqa: TRY400  users need no traceback
-        raise
-    except P2PNodeError as error:
-        log.error("halted", reason=str(error))  # noqa: TRY400
+    except Exception as error:
+        attempt.report(log, error, traceback=True)
+        if isinstance(error, ConfigError):
+            raise
         return EXIT_FAILED
-    except Exception as error:  # of the user's code
-        log.exception("failed", reason=describe_error(error), exc_info=True)
-        return EXIT_FAILED
+    attempt.node_starts()
     gc.freeze()  # keeps torch's many objects out of garbage collection, which slows steps
     signals.watch(node)
-    code = uvloop.run(_run(node, log, signals, tensorboard, options.stay))
+    code = EXIT_GOOD
+    try:
+        uvloop.run(_run(node, log, signals, tensorboard))
+    except Exception as error:
+        attempt.report(log, error, traceback=True)
+        code = EXIT_FAILED if is_failure(error) else EXIT_GOOD
     if isinstance(trainer := node.worker.trainer, Trainer):
         trainer.close()
     return None if code == EXIT_GOOD and node.move_on() else code
 
 
-async def _run(node: NodeRuntime, log: Log, signals: StopSignals, tensorboard: Path | None, stay: bool) -> int:
+async def _run(node: NodeRuntime, log: Log, signals: StopSignals, tensorboard: Path | None) -> None:
     signals.call(node.stop)
-    try:
-        async with writing_metrics(node.status, node.config.name, log, tensorboard):
-            result = await node.run()
-        if stay and result is not None and node.decision is None and not is_due(node.home):
-            RunSequence(node.home, locked=True).enter()  # after the last run of a set, this enters the main run again
-            _conclude_set(node.home, lambda: log)
-            stopped = asyncio.Event()
-            signals.call(stopped.set)
-            if result.failure is not None:  # a restart would fail again, for ever
-                log.error("failed", reason=result.failure)
-            log.info("node stays")
-            last = HomeServer(node.home, node.config, node.status().copy, lambda: result.failure, node.history)
-            await last.serve_until(stopped)
-        if result is not None and node.decision is None:
-            result.require_success()
-    except CalledBack as error:
-        log.info("returns", reason=error.text)
-    except P2PNodeError as error:
-        log.error("failed", reason=str(error))  # noqa: TRY400
-        return EXIT_FAILED
-    except Exception as error:
-        log.exception("failed", reason=describe_error(error), exc_info=True)
-        return EXIT_FAILED
-    return EXIT_GOOD
+    async with writing_metrics(node.status, node.config.name, log, tensorboard):
+        result = await node.run()
+    if result is not None and node.decision is None:
+        result.require_success()

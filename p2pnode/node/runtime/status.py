@@ -18,6 +18,8 @@ from p2pnode.monitoring.situation.state import PeerState, RunState, Situation
 from p2pnode.network.codec import BODY_KINDS, KINDS, WireMessage
 from p2pnode.network.mesh import Mesh
 from p2pnode.node.core import NodeCore
+from p2pnode.node.endings.record import write_record
+from p2pnode.node.endings.states import RunRecord
 from p2pnode.node.engine import Waiting
 from p2pnode.node.rounds.scores.verdicts import ModelVerdict
 from p2pnode.node.runtime.fault_log import FaultLog
@@ -34,6 +36,7 @@ from p2pnode.outputs.status import (
     NodeStateJson,
     PositionJson,
     ProposalJson,
+    RunStateJson,
     SlotJson,
     WaitingJson,
 )
@@ -160,6 +163,14 @@ class Result:
         text = dump_json(compat.with_former_keys(self.as_json()), indent=2) + "\n"
         replace_file(home.result, lambda fd: write_all(fd, text.encode()))
 
+    def record(self, home: Home, genesis: Genesis, *, removed: bool) -> RunRecord:
+        """Save this result as the end of the run of this genesis, and return the run's record."""
+        self.save(home)
+        state: RunStateJson = "failed" if self.failure else "removed" if removed else "finished"
+        return write_record(
+            home, genesis, state=state, cause=self.failure, result_steps=genesis.training.steps, process=None
+        )
+
     def require_success(self) -> None:
         """Raise `RunFailed` if the run is a failure."""
         if self.failure is not None:
@@ -213,6 +224,8 @@ class NodeStatus:
         self._vectors: Counter[PeerId] = Counter()
         self._has_later_runs = genesis.leave_one_out and genesis.left_out_index != len(genesis.members) - 1
         self._has_failed = False
+        self.record = RunRecord(state="running")
+        """The run's record, which the runtime replaces once the run has its result."""
         self._miscalculations = 0
 
     # What the runtime notes.
@@ -337,7 +350,9 @@ class NodeStatus:
             "computing_share": self._computing_share,
             "finished": self._core.done,
             "run_follows": self._core.done and self._has_later_runs,
-            "failure": self._failure() if self._core.done else None,
+            "failure": self.record.failure,
+            "run_state": self.record.state,
+            "script_state": None if self.record.script is None else self.record.script.state,
         }
 
     def _failure(self) -> str | None:

@@ -8,12 +8,14 @@ from weakref import WeakKeyDictionary
 
 import numpy as np
 
-from p2pnode.arrays.vectors import Vector
+from p2pnode.arrays.vectors import Vector, digest_of_parts
 from p2pnode.monitoring.history import History
 from p2pnode.monitoring.log import code_of
 from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.monitoring.usage import SMALLER_BATCHES
+from p2pnode.node.endings.final_state import FinalRounds, FinalState
 from p2pnode.node.rounds.certified.final_model import FinalModel, Signed
+from p2pnode.node.rounds.payloads import sent_state
 from p2pnode.node.rounds.replica import Replica
 from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.rounds.scores.record import Record
@@ -125,7 +127,7 @@ class Worker(ABC):
         self._smaller_batches = "use smaller batches in the script" if trainer.scripted else SMALLER_BATCHES
         history.usage.smaller_batches, history.usage.absence = self._smaller_batches, self.work.absence
         self._checkpoint = home.checkpoint
-        self._first_network = genesis.first_network
+        self._network, self._first_network = genesis.network, genesis.first_network
         self._steps = genesis.training.steps
         self._config = config
         self._awaited = [one.name for one in genesis.members if genesis.previous and one.name != config.name]
@@ -243,6 +245,22 @@ class Worker(ABC):
         if self.scores is None or self.scores.exported_round == self._steps:  # An earlier best model is not ruined.
             self.work.reject(self._watch.failure(self.exchanged_model, *self._own_scores_at_end))
         self.work.salvaged = self._watch.conclude(self.exchanged_model, failed=self.work.failure is not None)
+
+    def final_state(self, signed: Signed) -> FinalState | None:
+        """After `finish`, describes what late peers need of this node. It is None if the node has nothing for them."""
+        if self.model_step < self._steps or (self.final is not None and not self.final.certified):
+            return None
+        rounds = None
+        if self.replica is not None and (certificate := signed()) is not None:
+            state = digest_of_parts(sent_state(self.replica, self._network)).hex()
+            rounds = FinalRounds(
+                plan=self.replica.plan, parts=self._saved_parts(), state=state, model=certificate.model.hex()
+            )
+        return FinalState(network=self._network.hex(), parameters=self.trainer.length, rounds=rounds)
+
+    def _saved_parts(self) -> dict[str, int]:
+        """Returns where a checkpoint has the replica's state; see `FinalRounds`."""
+        return {}
 
     @property
     def never_counted(self) -> list[str]:

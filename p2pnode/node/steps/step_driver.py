@@ -22,48 +22,34 @@ from p2pnode.protocols.steps.reserved_steps import ReservedSteps
 from p2pnode.updates.differences import DifferenceFormat
 
 
-class StepDriver(Driver):
-    """The driver that runs the computations of a node's steps, and stores the vectors that its peers send.
+class ExchangeDriver(Driver):
+    """The driver that offers a node's vectors, and stores those of its peers. A finished node needs no more.
 
     Args:
-        worker: Computes gradients and aggregates, one job after another.
-        engine: The engine that asks for these jobs.
+        engine: The engine that asks for this work.
         keys: The cache through which the engine verifies signatures.
         context: The parts of the running node that a driver may use.
         differences: Decodes the peers' codes, in a network with a codec.
     """
 
     def __init__(
-        self,
-        worker: ComputeWorker,
-        engine: StepEngine,
-        keys: VerificationCache,
-        context: DriverContext,
-        differences: DifferenceFormat | None = None,
+        self, engine: StepEngine, keys: VerificationCache, context: DriverContext, differences: DifferenceFormat | None
     ) -> None:
         self._differences = differences
         self._engine = engine
         self._verifier = ParallelVerifier(keys, context.phases)
-        self._worker = worker
         self._context = context
         protocol = engine.protocol
         self._reserved = ReservedSteps(protocol.position.step, protocol.plan.last_pass, time.monotonic())
         self._reserving = False
-        self._latest_model: tuple[int, Vector] | None = None
-        """The number of completed steps and their outcome. The worker may not have loaded this model yet."""
 
     async def prepare(self, events: Sequence[Event]) -> None:
         """Verifies the certificates among these events in other threads, so that the engine finds them in the cache."""
         await self._verifier.verify_ahead(events, self._engine.protocol)
 
     def perform(self, action: Action) -> bool:
-        """Queues a job for a thread, or sends offers. It returns False for any other action."""
+        """Starts a decoding, or sends offers. It returns False for any other action."""
         match action:
-            case Compute(job, vectors):
-                if isinstance(job, CommitModel):
-                    self._context.record_step(job.step)
-                    self._latest_model = job.step + 1, vectors[0]
-                self._context.threads.in_worker(partial(self._worker.perform, action), self._computed)
             case Decode():
                 self._context.threads.spawn(self._decode(action))
             case OfferVector(transfer) if (self._context.mesh.wire_version(transfer.to) or 0) < ADDED_IN[Available]:
@@ -117,6 +103,32 @@ class StepDriver(Driver):
 
     def close(self) -> None:
         self._verifier.shut_down()
+
+
+class StepDriver(ExchangeDriver):
+    """The driver that also runs the computations of a node's steps, which `worker` does one after another."""
+
+    def __init__(
+        self,
+        worker: ComputeWorker,
+        engine: StepEngine,
+        keys: VerificationCache,
+        context: DriverContext,
+        differences: DifferenceFormat | None = None,
+    ) -> None:
+        super().__init__(engine, keys, context, differences)
+        self._worker = worker
+        self._latest_model: tuple[int, Vector] | None = None
+        """The number of completed steps and their outcome. The worker may not have loaded this model yet."""
+
+    def perform(self, action: Action) -> bool:
+        if not isinstance(action, Compute):
+            return super().perform(action)
+        if isinstance(job := action.job, CommitModel):
+            self._context.record_step(job.step)
+            self._latest_model = job.step + 1, action.vectors[0]
+        self._context.threads.in_worker(partial(self._worker.perform, action), self._computed)
+        return True
 
     def save_last_state(self, *, finished: bool) -> None:
         """Saves the latest model and the node's proposals for a restart. A finished node has saved its model already.

@@ -27,7 +27,7 @@ from p2pnode.node.events import (
     PrefetchGradient,
     UpdateReady,
 )
-from p2pnode.node.rounds.certified.closing import ClosingReplica
+from p2pnode.node.rounds.certified.closing import SAVED_PARTS, ClosingReplica
 from p2pnode.node.rounds.certified.final_model import FinalModel
 from p2pnode.node.rounds.scores.scoreboard import Terms
 from p2pnode.node.runtime.divergence.growth import size_of
@@ -187,6 +187,9 @@ class ComputeWorker(Worker):
         """Replaces the trainer's model by the common one that the members have computed after the last step."""
         self.stepper.restore(self.stepper.state() | {"model": torch.from_numpy(model)})
         self.model_step = self._steps
+
+    def _saved_parts(self) -> dict[str, int]:
+        return SAVED_PARTS
 
     def _begin(self, step: int) -> None:
         """Records that a step begins. The run fails if the node has missed steps, and no exchange brings a model."""

@@ -179,7 +179,7 @@ def _write_archive(home: Home, file: Path, fd: int) -> None:
 
 def _left_out(home: Home) -> tuple[Path, ...]:
     """Return the home's files that an archive leaves out, because they mean something only on this machine."""
-    return home.pid, home.admin, home.recent, home.moved
+    return home.pid, home.script_pid, home.admin, home.recent, home.moved
 
 
 @contextmanager

@@ -146,6 +146,8 @@ def delete(home: Home, number: int) -> Run:
     needed = given is not None and not run.entry.is_of(given) and _start_digest(given) == _start_digest(run.genesis)
     if run.present and not needed and same(home.start, run.kept.start):
         remove(home.start)
+    if run.genesis is not None and home.state_of(run.genesis).exists():
+        remove(home.state_of(run.genesis))
     move(home, run.at_top, home.path, run.folder)
     deleted = run.entry.model_copy(update={"deleted": True})
     runs.index.having(deleted, present=None if run.present else runs.index.present).save(home)

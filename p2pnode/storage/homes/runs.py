@@ -79,7 +79,7 @@ class Run:
 
     @property
     def finished(self) -> bool:
-        """Return whether the run has finished, which is so if it has a result file."""
+        """Return whether the run has a result. `p2pnode.node.endings.record` tells how it has ended."""
         return self.files.result.exists()
 
     def earlier_ends(self) -> dict[int, RunHome]:

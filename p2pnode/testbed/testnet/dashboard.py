@@ -10,8 +10,9 @@ import aiohttp
 from aiohttp import web
 
 from p2pnode.monitoring.dashboard import add_page, since_of
-from p2pnode.monitoring.headlines import HeadlineJson, Observation, headlines
+from p2pnode.monitoring.headlines import STALL_S, HeadlineJson, Observation, headlines
 from p2pnode.monitoring.host_check import check_host_header
+from p2pnode.node.endings.record import read_record
 from p2pnode.outputs.history import HistoryJson, as_history
 from p2pnode.system.json_text import dump_json
 from p2pnode.testbed.testnet.provider import NodeView
@@ -103,7 +104,9 @@ def headlines_of(nodes: Sequence[NodeView]) -> list[HeadlineJson]:
 def _observation(node: NodeView) -> Observation:
     if node.latest is None or not node.honest:
         return Observation(node.name)
-    seen = Observation.of(node.latest, time.monotonic() - node.heard_at, node.home, ended=node.over)
+    silent_s = time.monotonic() - node.heard_at
+    ended = node.over or (silent_s >= STALL_S and read_record(node.home).has_result)
+    seen = Observation.of(node.latest, silent_s, node.home, ended=ended)
     return seen if node.result is None else replace(seen, finished=True, failure=node.result.get("failure"))
 
 

@@ -11,6 +11,7 @@ from itertools import chain, zip_longest
 
 from p2pnode.config.site.home import NetworkFolder
 from p2pnode.errors import EXIT_FAILED, EXIT_GOOD
+from p2pnode.node.endings.record import read_record
 from p2pnode.outputs.summary import SummaryJson
 from p2pnode.storage.homes.run_sets import has_left
 from p2pnode.testbed.testnet.containers import ContainerProvider
@@ -90,7 +91,7 @@ class PerturbedTestnet(Testnet):
         return node.run * steps + last_proposed_step(node.home)
 
     def _has_finished(self, node: NodeView) -> bool:
-        return node.home.result.exists() if self._set is None else self._set.is_through(node)
+        return read_record(node.home).has_result if self._set is None else self._set.is_through(node)
 
     def _check(self) -> None:
         if self._perturbing is not None and self._perturbing.done():
@@ -139,7 +140,7 @@ class PerturbedTestnet(Testnet):
         stored = await self._restart(nodes, one)
         recovery = await self._until_stepped(self.perturbations.recover_s)
         restarted = [node for node in nodes if node.honest and node.name not in recovery.missing]
-        await self._until_started([node for node in restarted if node.home.result.exists()])
+        await self._until_started([node for node in restarted if read_record(node.home).has_result])
         resumed = [stored[node.name] for node in restarted if node.name in stored]
         return replace(recovery, lost=tuple(loss for state in resumed for loss in state.losses()))
 
@@ -200,7 +201,9 @@ class PerturbedTestnet(Testnet):
         await self._wait(lambda: all(node.exit is not None for node in nodes), f"the end of {', '.join(one.nodes)}")
         for node in nodes:
             stopped = node.script and node.exit == -signal.SIGTERM  # `attach` ends a script with the signal's code
-            finished = node.exit in (EXIT_GOOD, EXIT_FAILED) and node.home.result.exists()  # before the fault came
+            finished = (
+                node.exit in (EXIT_GOOD, EXIT_FAILED) and read_record(node.home).has_result
+            )  # before the fault came
             if not finished and (EXIT_GOOD if stopped else node.exit) != _EXITS[one.kind]:
                 raise TestnetFailed(
                     f"{node.name} ended with exit code {node.exit}, not {_EXITS[one.kind]}: see {node.home.path}",
@@ -280,7 +283,7 @@ def _unless_finished(node: NodeView) -> Iterator[None]:
     try:
         yield
     except (ProcessLookupError, TestnetFailed):
-        if not node.home.result.exists():
+        if not read_record(node.home).has_result:
             raise
 
 

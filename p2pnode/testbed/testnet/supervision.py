@@ -8,6 +8,7 @@ from pathlib import Path
 from safetensors import SafetensorError, safe_open
 
 from p2pnode.monitoring.activity import describe_work
+from p2pnode.node.endings.record import read_record
 from p2pnode.testbed.testnet.provider import NodeView
 
 BUSY_STALLS = 60
@@ -47,7 +48,7 @@ def work_of(node: NodeView) -> str | None:
     """What keeps a node busy; None if it waits or has ended."""
     if node.over:
         return None
-    if node.script and node.home.result.exists():
+    if node.script and read_record(node.home).has_result:
         return "runs the rest of its script"
     if node.latest:
         return describe_work(node.latest)

@@ -41,6 +41,7 @@ from p2pnode.errors import EXIT_GOOD, ConfigError
 from p2pnode.loop.probing.script_output import last_lines
 from p2pnode.monitoring.headlines import one_proof_each
 from p2pnode.network.relay.service import save_url
+from p2pnode.node.endings.record import read_record
 from p2pnode.node.membership.equivocators import stored_proofs
 from p2pnode.node.membership.network_creation import MemberSpec, build_genesis, create_network, toml_entries
 from p2pnode.outputs.history import as_history
@@ -700,9 +701,9 @@ def archive_previous_run(folder: Path) -> None:
 
 
 def _why_failed(home: Home) -> str:
-    """The reason in the node's log, or the last line of its output if it ended before it could log one."""
-    records = home.log.read_text(encoding="utf-8").splitlines() if home.log.exists() else []
-    if records and records[-1].endswith("}") and (reason := json.loads(records[-1]).get("reason")):
+    """The cause in the run's record, or the last line of the node's output if it ended before it could record one."""
+    record = read_record(home)
+    if reason := record.refusal or record.cause:
         return f"{reason} (more in {home.log})"
     if home.output.exists() and (lines := last_lines(home.output, 1)):
         return f"{lines[-1]} (more in {home.output})"

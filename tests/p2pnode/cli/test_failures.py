@@ -1,11 +1,10 @@
 """No command shows a failed run as a success, or as a mere stop."""
 
 import json
-import random
 
 import pytest
 
-from p2pnode.cli.failures import failure_near, failure_of, last_error
+from p2pnode.cli.failures import failure_near, failure_of
 from p2pnode.node.rounds import disputes
 from p2pnode.node.runtime.process import run_node
 from p2pnode.storage.homes.run_changes import take_up
@@ -15,41 +14,6 @@ from tests.loopback import PATIENCE_S, found_network
 from tests.loops import Loop, a_model, homes_for, started
 
 STEPS = 5
-
-
-def write_log(home, lines):
-    home.log.write_text("".join(f"{json.dumps(line)}\n" for line in lines))
-
-
-def error(event, reason):
-    return {"event": event, "level": "error", "reason": reason}
-
-
-def test_failure_lasts_until_the_node_takes_part_in_the_same_run_again(tmp_path):
-    genesis, [home] = found_network(tmp_path, 1)
-    take_up(home, genesis)
-    for seed in range(60):
-        draw, lines, failure, last = random.Random(seed), [], None, None
-        for start in range(draw.randrange(6)):
-            network = draw.choice([genesis.network.hex(), "another"])
-            takes_part, end = draw.random() < 0.5, draw.choice(["failed", "halted", "refused", None])
-            lines += [{"event": event, "network": network} for event in ("run opened", "node starts")[: 1 + takes_part]]
-            lines += [error("equivocation", "failed"), *([error(end, f"cause {start}")] if end else [])]
-            if network != "another":
-                failure, last = (None, None) if takes_part else (failure, last)
-                failure = f"cause {start}" if end in ("failed", "halted") else failure
-                last = f"cause {start}" if end else last
-        write_log(home, lines)
-        assert (failure_of(home), getattr(last_error(home), "text", None)) == (failure, last), seed
-
-
-def test_log_that_has_lost_its_start_is_of_the_present_run(tmp_path):
-    genesis, [home] = found_network(tmp_path, 1)
-    take_up(home, genesis)
-    write_log(home, [error("failed", "the cause")])
-    assert failure_of(home) == "the cause"
-    genesis.model_copy(update={"seed": genesis.seed + 1}).save(home.genesis)
-    assert failure_of(home) is None
 
 
 def test_failure_is_that_of_the_models_own_run_also_if_another_has_followed(tmp_path):

@@ -13,7 +13,7 @@ from p2pnode.node.rounds.certified.final_model import FinalModel
 from p2pnode.node.rounds.certified.rules import trimmed_mean
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.protocols.committee import honest_majority_quorum
-from p2pnode.protocols.header import DIGEST_BYTES, Digest, PeerId, Slot
+from p2pnode.protocols.header import DIGEST_BYTES, NETWORK_BYTES, Digest, PeerId, Slot
 from p2pnode.protocols.rounds.plan import CLOSING, Plan
 from p2pnode.storage.checkpoint import Checkpoint
 from p2pnode.training.learner import Learner
@@ -21,6 +21,9 @@ from p2pnode.updates.rule import counted
 
 _CLOSED = "closed"
 """Name in a checkpoint of the network's hash, followed by the result of `FinalModel`."""
+
+SAVED_PARTS = {"model": 0, _CLOSED: NETWORK_BYTES}
+"""The tensors of a checkpoint that hold the state after the round, each from this byte on."""
 
 
 class StepsWorker(Protocol):

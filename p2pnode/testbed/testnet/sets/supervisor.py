@@ -15,6 +15,7 @@ from typing import TypeAlias
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.errors import EXIT_GOOD
+from p2pnode.node.endings.record import read_record
 from p2pnode.node.final_weights.preferred_model import record_preferred
 from p2pnode.outputs.result import ResultJson, as_result
 from p2pnode.outputs.summary import AttackerJson, LeaveOneOutJson, SetRunJson
@@ -123,7 +124,7 @@ class SetSupervisor:
     def is_through(self, node: NodeView) -> bool:
         """Returns whether the node has finished the last run of the set."""
         self.genesis_of(node)
-        return node.run == node.runs - 1 and node.home.result.exists()
+        return node.run == node.runs - 1 and read_record(node.home).has_result
 
     def was_stopped(self, node: NodeView) -> bool:
         """Returns whether `follow` has asked to stop the node's present process."""
@@ -146,7 +147,7 @@ class SetSupervisor:
         for name, found in sets.items():
             for left_out, run in ((None, found.main), *found.begun.items()):
                 if run is not None and run.finished:
-                    text, saved_at = run.files.result.read_text(encoding="utf-8"), run.files.result.stat().st_mtime
+                    text, saved_at = run.files.result.read_text(encoding="utf-8"), read_record(run.files).since or 0.0
                     results[left_out][name] = {**as_result(json.loads(text)), "saved_at": saved_at}
         return results
 

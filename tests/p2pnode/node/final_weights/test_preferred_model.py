@@ -1,10 +1,8 @@
 """A site's own scores point to a model of its set. Its result and its report say so first."""
 
-import asyncio
 import json
 import shlex
 import shutil
-from unittest.mock import AsyncMock, Mock
 
 import numpy as np
 import pytest
@@ -17,11 +15,14 @@ from p2pnode.cli.rendering.names import Names
 from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.leave_one_out import left_out_runs
 from p2pnode.config.site.home import Home
+from p2pnode.node.endings import serving
+from p2pnode.node.endings.record import read_record, write_record
 from p2pnode.node.final_weights.preferred_model import preferred_model, record_preferred
 from p2pnode.node.runtime import process
 from p2pnode.outputs.preferred import PreferredJson
 from p2pnode.sitedata.evaluation import preference
 from p2pnode.sitedata.evaluation.sample_scores import SampleScores, save_scores
+from p2pnode.storage.homes.run_files import genesis_in
 from p2pnode.storage.homes.run_sets import enter_due_run
 from p2pnode.storage.homes.runs import Runs
 from p2pnode.training.tasks.task import digits_network
@@ -92,10 +93,10 @@ def test_named_command_exports_the_preferred_model(home, found, call, tmp_path, 
 
 
 def test_result_begins_with_the_pointer_once_and_loses_it_with_its_reason(home, found):
-    before, time = json.loads(home.result.read_text()), home.result.stat().st_mtime_ns
+    before, time = json.loads(home.result.read_text()), write_record(home, genesis_in(home.genesis)).since
     verdict = record_preferred(home) and record_preferred(home)
     result = json.loads(home.result.read_text())
-    assert (next(iter(result)), result["preferred"]["run"], home.result.stat().st_mtime_ns) == ("preferred", 5, time)
+    assert (next(iter(result)), result["preferred"]["run"], read_record(home).since) == ("preferred", 5, time)
     assert ([one["text"] for one in result["verdicts"]], result["findings"]) == ([verdict.message], [verdict.as_json()])
     assert "accuracy 85.0% against 80.0%" in verdict.text
     assert "proves no fault of node3" in verdict.text
@@ -154,10 +155,9 @@ def test_nothing_is_recorded_while_a_run_is_due(home, found):
 
 def test_node_that_stays_records_the_pointer_before_it_waits(home, monkeypatch):
     seen = []
-    serve = AsyncMock(side_effect=lambda _: seen.extend(json.loads(home.result.read_text())))
-    monkeypatch.setattr(process, "HomeServer", lambda *_: Mock(serve_until=serve))
-    node = Mock(home=home, decision=None, run=AsyncMock(return_value=Mock(failure=None)))
-    assert (asyncio.run(process._run(node, Mock(), Mock(), None, stay=True)), seen[0]) == (0, "preferred")
+    monkeypatch.setattr(serving, "serve", lambda *_, **__: seen.extend(json.loads(home.result.read_text())))
+    monkeypatch.setattr(process, "_take_runs", lambda *_: 0)
+    assert (process.run_node(home, stay=True), seen[0]) == (0, "preferred")
 
 
 def test_model_without_the_site_itself_casts_doubt_on_its_training_data(home):

@@ -1,4 +1,4 @@
-"""The home's log keeps the error that has ended a script's node."""
+"""The run's record keeps the error that has ended a script's node."""
 
 import sys
 
@@ -9,7 +9,7 @@ import p2pnode
 from p2pnode.cli.failures import failure_of
 from p2pnode.errors import ConfigError
 from p2pnode.loop.background import node_thread
-from p2pnode.loop.ending import is_failure
+from p2pnode.node.endings.attempt import is_failure
 from tests.loops import Loop, a_model, homes_for
 
 

@@ -1,0 +1,67 @@
+"""Describes the last state of a finished run, so that a node can serve it without the user's model.
+
+The sizes of a round's messages, and the layout of the common state, follow from the model's code. So the node stores
+them with its result. The state itself is in the checkpoint.
+"""
+
+from typing import Self
+
+from pydantic import BaseModel, NonNegativeInt, PositiveInt, ValidationError
+
+from p2pnode.config.genesis import Digest
+from p2pnode.config.site.home import Home
+from p2pnode.protocols.rounds.plan import Plan
+from p2pnode.storage.homes.home_files import write
+from p2pnode.storage.homes.run_files import about, genesis_in
+from p2pnode.system.formats import Format
+from p2pnode.system.json_text import dump_json
+
+FINAL_STATE = Format("final state")
+
+
+class FinalRounds(BaseModel, frozen=True):
+    """The end of a network's rounds.
+
+    Args:
+        parts: the tensors of the checkpoint that make up the common state, each with its first byte that does.
+        state: the digest for which the node has vouched.
+        model: the digest of the model that the members have signed.
+    """
+
+    plan: Plan
+    parts: dict[str, NonNegativeInt]
+    state: Digest
+    model: Digest
+
+
+class FinalState(BaseModel, frozen=True):
+    """The end of one network. `parameters` counts the exchanged ones, and `rounds` is None if it has no rounds."""
+
+    network: Digest
+    parameters: PositiveInt
+    rounds: FinalRounds | None
+
+    def save(self, home: Home) -> None:
+        text = dump_json({"version": FINAL_STATE.version, **self.model_dump(mode="json")}, indent=2)
+        write(home, home.final_state, text + "\n")
+
+    @classmethod
+    def load(cls, home: Home) -> Self | None:
+        """Returns None if the file is missing or damaged.
+
+        Raises:
+            NewerFormat: if a later release wrote it.
+        """
+        try:
+            return cls.model_validate(FINAL_STATE.content(about(home.final_state), home.final_state))
+        except ValidationError:
+            return None
+
+
+def has_changed_since(home: Home) -> bool:
+    """Returns whether the home has entered another network since it finished, as when a site joins after the end.
+
+    The members then sign the model again, for which the node needs the user's code.
+    """
+    final, genesis = FinalState.load(home), genesis_in(home.genesis)
+    return final is not None and genesis is not None and final.network != genesis.network.hex()
