@@ -193,6 +193,9 @@ def _main():
     except SystemExit as ended:
         code = ended.code if isinstance(ended.code, int) else int(ended.code is not None)
         raise
+    except KeyboardInterrupt:
+        code = 128 + signal.SIGINT
+        raise
 
 
 if __name__ == "__main__":

@@ -226,7 +226,7 @@ def _load(folder: Path, home: Home) -> tuple[_Data, _Study]:
         return _site(folder, home)
     if home.config.exists():
         text, remedy = "has not finished", f"run the node to its end{Runs(Home(folder)).or_finished()}"
-        if (error := record.error) is not None:
+        if (error := record.last_error) is not None:
             text = f"{'has failed' if record.cause else text}: {error.text}"
             remedy = error.remedy or f"remove the cause, and {remedy}"
         raise ConfigError(f"{home.result}: missing, as this run {text}", remedy=remedy, code="report.run-not-finished")

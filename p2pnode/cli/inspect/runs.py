@@ -43,6 +43,8 @@ class RunJson(TypedDict):
     """[Its state](runs.md#how-a-run-has-ended), or `overwritten` if an earlier release has lost its files."""
     failure: str | None
     """The cause and the remedy if it has failed, at its end or by an error before."""
+    refusal: str | None
+    """Why the node's last start was refused, if it was. That leaves the state as it is."""
     script_state: ScriptStateJson | None
     """The state of its script, if `p2pnode run` has started that."""
     script: str | None
@@ -75,6 +77,8 @@ class RunsJson(TypedDict):
     deleted: list[int]
     not_begun: str | None
     """The hash of the home's genesis, if its run has not begun."""
+    not_begun_because: str | None
+    """The error that has ended the last start of that run, if there was one."""
 
 
 def chosen_run(folder: Path, run: int | None, step: int | None) -> Home:
@@ -131,11 +135,13 @@ def list_runs(
 def _listing(home: Home) -> RunsJson:
     runs, given = Runs(home), genesis_in(home.genesis)
     waiting = given is not None and runs.of(given) is None
+    error = read_record(home).last_error if waiting else None
     return {
         "home": str(home.path),
         "runs": [_described(run) for run in runs.all if not run.entry.deleted],
         "deleted": [run.number for run in runs.all if run.entry.deleted],
         "not_begun": given.network.hex() if given and waiting else None,
+        "not_begun_because": None if error is None else error.message,
     }
 
 
@@ -151,6 +157,7 @@ def _described(run: Run) -> RunJson:
         "present": run.present,
         "state": "overwritten" if is_lost else record.state,
         "failure": None if is_lost else record.cause,
+        "refusal": record.refusal,
         "script_state": None if record.script is None else record.script.state,
         "script": None if record.script is None else record.script.description,
         "network": network,
@@ -195,6 +202,8 @@ def _table(listing: RunsJson) -> Table | str:
             notes.append(f"run {run['run']}: {DIED.message}")
         elif run["script_state"] not in (None, "finished", run["state"]):
             notes.append(f"run {run['run']}: {run['script']}")
+        if run["refusal"] is not None:
+            notes.append(f"the last start of run {run['run']} was refused: {run['refusal']}")
         if run["left_out"] is not None:
             notes.append(f"run {run['run']} leaves {run['left_out']} out")
         if run["best_round"] is not None:
@@ -206,6 +215,8 @@ def _table(listing: RunsJson) -> Table | str:
     if listing["not_begun"]:
         name = abridged_name(listing["not_begun"])
         notes.append(f"the run of the genesis, {name}, begins with the node's next start")
+    if listing["not_begun_because"]:
+        notes.append(f"its last start has ended with an error: {listing['not_begun_because']}")
     if not listing["runs"]:
         return "\n".join(["no runs", *notes])
     if any(run["present"] for run in listing["runs"]):

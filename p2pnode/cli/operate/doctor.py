@@ -194,7 +194,9 @@ class _Examination:
     def _check_record(self) -> None:
         with suppress(ConfigError):  # The node's admission reports a damaged index of runs.
             record = read_record(self._home)
-            if record.failure is not None:
+            if record.refusal is not None and (error := record.last_error) is not None:
+                self._find("run", "note", f"its last start was refused: {error.text}", error.remedy)
+            elif record.failure is not None:
                 error, subject = Finding.of("run", "note", record.failure), "it" if record.cause else "its script"
                 remedy = error.remedy or "remove the cause, and run it again"
                 self._find("run", "note", f"{subject} has failed: {error.text}", remedy)

@@ -204,8 +204,9 @@ def _why_not_running(home: Home, node: FinishedNode | None, error: NodeNotRunnin
         text = f"the node of {home.path} has ended{'' if ended is DIED else ' with an error'}: {ended.text}"
         remedy = ended.remedy or "remove the cause, and start it again. Its output has the details"
     elif record.failure is not None:
-        stored, subject = Finding.of("run.failed", "bad", record.failure), "run" if record.cause else "script"
-        text, remedy = f"the {subject} of {home.path} has failed: {stored.text}", stored.remedy or see
+        stored = Finding.of("run.failed", "bad", record.failure)
+        subject, usual = ("run", see) if record.cause else ("script", "correct it, and start it again")
+        text, remedy = f"the {subject} of {home.path} has failed: {stored.text}", stored.remedy or usual
     elif record.state == "removed":
         text, remedy = f"the members have removed the node of {home.path} at step {node.step}", see
     else:
