@@ -248,6 +248,11 @@ _BLOCKS: list[str | list[Row]] = [
             "a computation delays the node's stop, or [is given up](node.md#stopping)",
         ),
         (
+            "run.late-peers-not-served",
+            "a finished node serves [only its dashboard](runs.md#start-a-finished-run-again)",
+        ),
+        ("run.died", "the node's process is gone, and has [recorded no end](runs.md#how-a-run-has-ended)"),
+        (
             "run.output-not-read",
             "the terminal was paused or a pipe was not read, so [lines may be missing there](node.md#output)",
         ),
