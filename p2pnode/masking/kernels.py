@@ -13,10 +13,10 @@ import numpy as np
 from llvmlite import ir
 from numpy.typing import NDArray
 
-from p2pnode.aggregation.kernels.llvm import Kernel, Value, at, cached, load_at, loop, type_index
+from p2pnode.aggregation.kernels.llvm import Kernel, Value, at, cached, load_at, loop, splat, type_index
 from p2pnode.arrays.vectors import Vector
 from p2pnode.masking.scheme import LOW_BYTES, Scheme
-from p2pnode.updates.kernels import compiled, for_each, padded, run, splat
+from p2pnode.updates.kernels import compiled, for_each, padded, run
 
 CHUNK = 2**14
 """The most entries that one call of a masking kernel may process.

@@ -21,8 +21,8 @@ from p2pnode.arrays.vectors import Codes, Vector, digest_of
 from p2pnode.protocols.header import Digest, Slot
 from p2pnode.updates.chain_kernels import Piece, rounding_kernel
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes
-from p2pnode.updates.differences import DifferenceFormat, whole_blocks
-from p2pnode.updates.kernels import ieee_arithmetic, padded, run
+from p2pnode.updates.differences import DifferenceFormat
+from p2pnode.updates.kernels import ieee_arithmetic, padded, run, whole_blocks
 
 PIECE = 2**16
 """So many weights pass through all operations at once, while they are in the processor's cache."""

@@ -18,7 +18,7 @@ from p2pnode.protocols.header import Digest
 from p2pnode.updates.codecs import CODECS
 from p2pnode.updates.codecs.codec import Bytes
 from p2pnode.updates.codecs.integers import Integers
-from p2pnode.updates.kernels import BLOCK, SPAN, chunks, compiled, for_each, ieee_arithmetic, padded, run
+from p2pnode.updates.kernels import BLOCK, SPAN, chunks, compiled, for_each, ieee_arithmetic, padded, run, whole_blocks
 
 
 class DifferenceFormat:
@@ -76,12 +76,6 @@ class DifferenceFormat:
 
     def _offset(self, numbers: int) -> int:
         return padded(numbers) // BLOCK * self.codec.block_bytes
-
-
-def whole_blocks(values: Vector) -> Vector:
-    """Returns the values themselves, or a copy whose last block is filled with zeros."""
-    missing = -len(values) % BLOCK
-    return np.concatenate([values, np.zeros(missing, np.float32)]) if missing else values
 
 
 def write_sum(code: Value, codec: Integers, block: Value, base: Value, out: Value) -> None:

@@ -14,7 +14,7 @@ from llvmlite import ir
 from numpy.typing import NDArray
 
 from p2pnode.aggregation.kernels import llvm, threads
-from p2pnode.aggregation.kernels.llvm import Value, at, load_at, loop, type_index, type_pointer
+from p2pnode.aggregation.kernels.llvm import Value, at, load_at, loop, splat, type_index, type_pointer
 from p2pnode.aggregation.reproducible import Array, total
 from p2pnode.arrays.vectors import Vector
 
@@ -48,6 +48,12 @@ This keeps a fading momentum from becoming subnormal, which is slow on many CPUs
 def padded(length: int) -> int:
     """Returns `length`, rounded up to a multiple of the block size of 128 numbers."""
     return -(-length // BLOCK) * BLOCK
+
+
+def whole_blocks(values: Vector) -> Vector:
+    """Returns the values themselves, or a copy whose last block is filled with zeros."""
+    missing = -len(values) % BLOCK
+    return np.concatenate([values, np.zeros(missing, np.float32)]) if missing else values
 
 
 def chunks(length: int, size: int = CHUNK) -> Iterator[slice]:
@@ -194,12 +200,6 @@ def for_each(builder: Value, stop: Value, step: int, write: Callable[[Value], ob
         return []
 
     loop(builder, type_index(0), stop, step, body)
-
-
-def splat(builder: Value, number: Value, lanes: int) -> Value:
-    """Emits code that copies a number into each of the `lanes` elements of a vector, and returns that LLVM vector."""
-    one = builder.insert_element(ir.VectorType(number.type, 1)(None), number, type_index(0))
-    return builder.shuffle_vector(one, one, ir.VectorType(ir.IntType(32), lanes)(None))
 
 
 def _widened(builder: Value, rows: Value, length: Value, row: Value, position: Value) -> Value:

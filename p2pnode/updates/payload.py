@@ -18,7 +18,7 @@ from p2pnode.arrays.vectors import Vector
 from p2pnode.updates.codecs import CODECS
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes
 from p2pnode.updates.decoding import Decoder
-from p2pnode.updates.kernels import BLOCK, CHUNK, SPAN, chunks, padded, span_buffer, spans
+from p2pnode.updates.kernels import BLOCK, CHUNK, SPAN, chunks, padded, span_buffer, spans, whole_blocks
 
 _CLAIM = struct.Struct("<QQ")
 
@@ -161,9 +161,7 @@ class UpdateFormat:
                 # The codec cannot send more than this limit, so an unclipped remainder could add up to infinity.
                 if subtracts:
                     np.clip(part, -MAGNITUDE_MAX, MAGNITUDE_MAX, out=part)
-                values = np.ascontiguousarray(part, np.float32)
-                if missing := -len(values) % BLOCK:
-                    values = np.concatenate([values, np.zeros(missing, np.float32)])
+                values = whole_blocks(np.ascontiguousarray(part, np.float32))
                 self.codec.encode(values, blocks)
                 if subtracts:
                     decoder.decode([blocks], len(part), sent[: len(values)])

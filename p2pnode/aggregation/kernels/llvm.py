@@ -511,6 +511,12 @@ def prefetch(builder: Value, address: Value) -> None:
     builder.call(builder.module.declare_intrinsic("llvm.prefetch.p0", fnty=signature), [address, *arguments])
 
 
+def splat(builder: Value, number: Value, lanes: int) -> Value:
+    """Emits code that copies a number into each of the `lanes` elements of a vector, and returns that LLVM vector."""
+    one = builder.insert_element(ir.VectorType(number.type, 1)(None), number, type_index(0))
+    return builder.shuffle_vector(one, one, ir.VectorType(ir.IntType(32), lanes)(None))
+
+
 def load_at(builder: Value, base: Value, index: Value, element: Value) -> Value:
     """Emits a load of item `index` from an array of the type `element` at the address `base`, and returns the value."""
     return builder.load(at(builder, base, index, element), typ=element)

@@ -5,7 +5,7 @@ from typing import Any
 import numpy as np
 from llvmlite import ir
 
-from p2pnode.aggregation.kernels.llvm import Value, at, load_at, type_index
+from p2pnode.aggregation.kernels.llvm import Value, at, load_at, splat, type_index
 from p2pnode.arrays.vectors import INT8_BLOCK, WireVector, length_of
 
 
@@ -36,12 +36,8 @@ def load(code: Value, wire: np.dtype[Any], lanes: int, numbers: Value, scales: V
 def _scales(code: Value, scales: Value, index: Value, words: Value) -> Value:
     """Returns the scale of each lane. The lanes lie in one block or in two."""
 
-    def in_all_lanes(number: Value) -> Value:
-        one = code.insert_element(ir.VectorType(number.type, 1)(None), number, type_index(0))
-        return code.shuffle_vector(one, one, words(None))
-
     blocks = (code.udiv(code.add(index, type_index(lane)), type_index(INT8_BLOCK)) for lane in (0, words.count - 1))
-    first, last = (in_all_lanes(load_at(code, scales, block, ir.FloatType())) for block in blocks)
-    position = in_all_lanes(code.trunc(code.urem(index, type_index(INT8_BLOCK)), words.element))
+    first, last = (splat(code, load_at(code, scales, block, ir.FloatType()), words.count) for block in blocks)
+    position = splat(code, code.trunc(code.urem(index, type_index(INT8_BLOCK)), words.element), words.count)
     is_in_first = code.icmp_signed("<", position, words([INT8_BLOCK - lane for lane in range(words.count)]))
     return code.select(is_in_first, first, last)

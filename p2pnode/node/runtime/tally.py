@@ -206,8 +206,9 @@ class RunCounts:
             _write(self._home.history, {**self._history.snapshot(), **self._history.insight(), "evidence": []})
 
     def _saved(self) -> _Saved:
-        counts = dict(self._counts)
-        return _Saved.model_construct(**counts, network=self._network, at_best=self._at_best, totals=self.totals)
+        """It runs in every step, and names every field, because pydantic takes long to make a default."""
+        own = {"network": self._network, "at_best": self._at_best, "totals": self.totals, "tie": None, "usage": {}}
+        return _Saved.model_construct(None, **vars(self._counts), **own)
 
     def _load(self, path: Path, read: Callable[[Path], Loaded]) -> Loaded | None:
         try:

@@ -105,7 +105,7 @@ class Supply:
     def _serve(self, peer: PeerId, account: _Account) -> list[Action]:
         actions: list[Action] = []
         for digest in list(account.waiting):
-            if account.credit >= 1 or not (self._vectors.has(digest) or digest in self._codes):
+            if account.credit >= 1 or not (self._vectors.has(digest) or self._codes(digest) is not None):
                 actions.append(answer := self._transfer(peer, account.waiting.pop(digest)))
                 if isinstance(answer, VectorSend):
                     # The offset earns no discount, because the node may have read all bytes from its disk.
@@ -116,12 +116,11 @@ class Supply:
         return actions
 
     def _transfer(self, peer: PeerId, request: Pull | Want) -> VectorSend | SendTransfer:
-        codes = self._codes.get(request.digest)
+        codes = self._codes(request.digest)
         data = self._vectors.get(request.digest) if codes is None else codes
         if data is None:
             return SendTransfer(peer, Gone(request.digest))
         return VectorSend(peer, request.slot, request.digest, data, min(request.offset, data.nbytes))
 
-    @property
-    def _codes(self) -> dict[Digest, WireVector]:
-        return {codes.digest: codes.data for codes in self._vectors.codes.values()}
+    def _codes(self, digest: Digest) -> WireVector | None:
+        return next((codes.data for codes in self._vectors.codes.values() if codes.digest == digest), None)

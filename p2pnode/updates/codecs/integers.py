@@ -11,10 +11,10 @@ import numpy as np
 from llvmlite import ir
 from numpy.typing import NDArray
 
-from p2pnode.aggregation.kernels.llvm import Kernel, Value, at, cached, type_index
+from p2pnode.aggregation.kernels.llvm import Kernel, Value, at, cached, splat, type_index
 from p2pnode.arrays.vectors import Vector
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes, Codec
-from p2pnode.updates.kernels import BLOCK, compiled, for_each, run, splat
+from p2pnode.updates.kernels import BLOCK, compiled, for_each, run
 
 _SCALE_BYTES = 2
 _HALF = BLOCK // 2
