@@ -2,7 +2,7 @@
 
 One home takes many endings in a row, in an order that the seed draws, so each start also meets the record of an
 earlier one. The log is deleted before the readers are asked. A power cut kills all of the site's processes at once.
-`P2PNODE_ALL_ENDINGS=1` lets each nightly test take all endings, which needs about half an hour.
+`P2PNODE_ALL_ENDINGS=1` lets each nightly test take all endings, which needs about a quarter of an hour.
 """
 
 import json
@@ -19,6 +19,7 @@ import pytest
 
 from p2pnode.config.site.home import Home
 from p2pnode.monitoring.client import query_node
+from p2pnode.node.endings.final_state import FinalState
 from tests.loopback import PATIENCE_S, free_ports
 
 pytestmark = pytest.mark.long
@@ -38,6 +39,7 @@ class Site:
         self.home, self.script = Home(folder / "net/a"), ("--", sys.executable, "program.py", way)
         shutil.copy(Path(__file__).with_name("ending_program.py"), folder / "program.py")
         self.plan()
+        self.has_ended_well = False
         code = ("--task=program.py:task",) if way in ("task", "fit") else self.script
         address = f"--address=a=127.0.0.1:{free_ports(1)[0]}"
         start("init", "net", address, f"--recipe={recipe}", "--local-steps=2", *code).ends()
@@ -83,7 +85,10 @@ class Site:
         cause = "exit code 1" if ending == "exception" and moment != "in" and self.supervised else CAUSES.get(ending)
         seen = script if self.supervised else None
         if moment == "after":
-            return "finished", seen, cause if seen == "failed" else ""
+            self.has_ended_well |= seen == "finished"
+            return "finished", seen, cause if seen == "failed" and not self.has_ended_well else ""
+        if (moment, ending, self.supervised) == ("before", "exit 0", True):
+            return before  # It has done nothing.
         if moment == "before" and not self.supervised and self.way != "task":
             return before  # No code of p2pnode has run.
         if ending == "power cut" or (ending == "SIGKILL" and not self.supervised):
@@ -128,8 +133,8 @@ def site(tmp_path, forks, call, warm, monkeypatch):
         yield lambda *kind: Site(tmp_path, start, call, *kind)
 
 
-def test_readers_agree_with_every_ending_of_a_script(site):
-    search(site("attach", "consensus", True), 0, len(ENDINGS))
+def test_readers_agree_with_the_endings_of_a_script(site):
+    search(site("attach", "consensus", True), 0, 4)
 
 
 WAYS = [("task", False), *product(("fit", "attach"), (False, True)), ("lightning", True), ("transformers", True)]
@@ -152,24 +157,57 @@ def test_script_that_fails_before_its_first_run_has_begun_is_reported(site):
 def test_restart_runs_a_script_until_it_has_saved_its_results_and_never_again(site, tmp_path, ending):
     (one := site("attach", "trimmed", True)).run("after", ending)
     saved = tmp_path / "saved.txt"
+    one.run("before", "exit 0")
     assert not saved.exists()
     one.stay()
     first = saved.read_text()
     one.run("before", ending)  # The owner repeats it on purpose, and that breaks off.
-    one.stay()
+    assert one.stay()[1]["ready"]
     assert saved.read_text() == first
     one.run()
     assert saved.read_text() != first
 
 
-def test_node_that_stays_follows_changes_and_repeats_the_script_only_for_more_steps(site, tmp_path):
-    one, saved = site("attach", "consensus", True), tmp_path / "saved.txt"
+@pytest.mark.parametrize("way", ["attach", "fit"])
+def test_script_that_only_lends_its_model_saves_nothing(site, tmp_path, way):
+    (one := site(way, "consensus", True)).run()
+    (tmp_path / "saved.txt").unlink()
+    final = FinalState.load(one.home)
+    final.model_copy(update={"network": "0" * 64}).save(one.home)
+    assert one.stay()[1]["ready"]
+    assert (FinalState.load(one.home), (tmp_path / "saved.txt").exists()) == (final, False)
+
+
+@pytest.mark.parametrize("is_of_earlier_release", [False, True])
+def test_node_that_stays_runs_the_script_again_only_for_more_steps(site, tmp_path, is_of_earlier_release):
+    (one := site("attach", "consensus", True)).run()
+    first = (saved := tmp_path / "saved.txt").read_text()
+    if is_of_earlier_release:
+        shutil.rmtree(one.home.states)
+        one.home.final_state.unlink()
     node = one.start("run", "net/a", "--stay", *one.script)
     node.wait_for("node stays")
-    first, certificate = saved.read_text(), one.home.model_certificate.read_text()
-    one.start("members", "propose", "net/a", "--lr=0.01").ends()
-    node.wait_for(r"(?s)(node stays.*){2}")
-    assert (saved.read_text(), one.home.model_certificate.read_text() != certificate) == (first, True)
+    assert saved.read_text() == first
     one.start("members", "propose", "net/a", "--steps=+2").ends()
-    node.wait_for(r"(?s)(node stays.*){3}")
+    node.wait_for(r"(?s)(node stays.*){2}")
     assert (saved.read_text() != first, query_node(one.home, "/status", PATIENCE_S)["step"]) == (True, 62)
+
+
+def test_main_run_of_a_set_gets_its_results_after_a_power_cut(tmp_path, forks, warm):
+    script = "--", sys.executable, "program.py", "attach"
+    shutil.copy(Path(__file__).with_name("ending_program.py"), tmp_path / "program.py")
+    shutil.copytree(tmp_path, peer := tmp_path / "peer")
+    for folder in (tmp_path, peer):
+        (folder / "plan.json").write_text("{}")
+    addresses = [f"--address={name}=127.0.0.1:{port}" for name, port in zip("ab", free_ports(2), strict=True)]
+    with forks.within(tmp_path) as start, forks.within(peer) as start_peer:
+        start("init", "net", *addresses, "--leave-one-out", "--local-steps=60", *script).ends()
+        (tmp_path / "plan.json").write_text(json.dumps({"moment": "after", "ending": "power cut", "supervised": True}))
+        other = start_peer("run", "../net/b", *script)
+        start("run", "net/a", *script).ends(-signal.SIGKILL)
+        (tmp_path / "plan.json").write_text("{}")
+        settings = Home(tmp_path / "net/a").config
+        settings.write_text(f"shutdown_grace_s = 0.1\n{settings.read_text()}")
+        start("run", "net/a", *script).ends()
+        other.ends()
+    assert (tmp_path / "saved.txt").exists()

@@ -23,7 +23,7 @@ from p2pnode.config.site.home import Home, load_genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import EXIT_FAILED, EXIT_GOOD, ConfigError
 from p2pnode.loop import environment
-from p2pnode.node.endings.final_state import has_changed_since
+from p2pnode.node.endings.final_state import needs_model
 from p2pnode.node.endings.record import read_record
 from p2pnode.node.endings.script import record_script
 from p2pnode.node.endings.states import BY_SIGNAL, STOP_SIGNALS
@@ -165,44 +165,54 @@ def run_script(home: Home, command: Sequence[str], wishes: Wishes) -> int:
 
 def _take_runs(home: Home, config: NodeConfig, script: _Script, *, repeats: bool) -> int | None:
     """Starts the script for each run that the home has to do. Returns the exit code, or None if there was none."""
-    runs, left_out, worst = RunSequence(home), "", EXIT_GOOD
-    for place, _ in enumerate(runs):
+    runs, worst, taken = RunSequence(home), EXIT_GOOD, list[Genesis]()
+    for _ in runs:
         if script.stopped:
             return worst
-        genesis, is_complete = load_genesis(home, config), read_record(home).is_complete
-        if is_complete and not (place or repeats or has_changed_since(home)):
+        is_repeated = read_record(home).is_complete and (bool(taken) or not repeats)
+        if is_repeated and not (taken or needs_model(home)):
             _conclude_set(home, config)
             return None
-        left_out = _announce(genesis)
-        if is_complete and (place or not repeats):
-            print_status(
-                "[bold]returns[/]", f"the peers need the model again, so {script.line} runs up to its training"
-            )
-            code = script.run(left_out, has_ended_well=True)
-        else:
-            run = partial(script.run, left_out)
-            ended = record_script(home, genesis, script.line, run, lambda: script.stopped or runs.was_called_back)
-            if ended.state == "failed":
-                print_status("[red]failed[/]", ended.description)
-            code = ended.exit_code or EXIT_GOOD
+        taken.append(genesis := load_genesis(home, config))
+        code = _take_run(home, genesis, script, runs, is_repeated=is_repeated)
         if script.stopped or not runs.has_left:
             return code if code or script.stopped else _unfinished(home, script)
         worst = worst or (EXIT_GOOD if runs.was_called_back else code)
+    # The peers waited in the other runs of the set, so these came before the results that the main run still owes.
+    if all(genesis.left_out for genesis in taken) and read_record(home).script_due and not script.stopped:
+        code = _take_run(home, load_genesis(home, config), script, runs, is_repeated=False)
+        worst = worst or code
     _conclude_set(home, config)
-    if left_out:
+    if taken[-1].left_out:
         print_status("[bold]ended[/]", f"all runs. `p2pnode export {home.path} FILE` writes their models")
     return worst
+
+
+def _take_run(home: Home, genesis: Genesis, script: _Script, runs: RunSequence, *, is_repeated: bool) -> int:
+    """Runs the script for this genesis, and returns its exit code. If it `is_repeated`, it only lends its model."""
+    run = partial(script.run, _announce(genesis), has_ended_well=is_repeated)
+    if is_repeated:
+        print_status("[bold]returns[/]", f"the node needs the model again, so {script.line} runs up to its training")
+    ended = record_script(home, genesis, script.line, run, lambda: script.stopped or runs.was_called_back)
+    if ended.state == "failed":
+        print_status("[red]failed[/]", ended.description)
+    return ended.exit_code or EXIT_GOOD
 
 
 def _tell_of_end(home: Home, script: _Script) -> int:
     """Says why the script does not run, and returns the exit code of the run."""
     again = f"p2pnode run {shlex.quote(str(home.path))} -- {script.line}"
-    print_status("[bold]not repeated[/]", f"the run is over, and the script keeps its results. `{again}` runs it again")
-    return EXIT_FAILED if warn_of(read_record(home).cause) else EXIT_GOOD
+    print_status(
+        "[bold]not repeated[/]", f"the run is over, and the script would overwrite its results. `{again}` runs it again"
+    )
+    record = read_record(home)
+    if record.script is not None and record.script.state != "finished":
+        print_status("[yellow]warning[/]", f"when it last ran again, {record.script.description}")
+    return EXIT_FAILED if warn_of(record.cause) else EXIT_GOOD
 
 
 def _serve(home: Home, config: NodeConfig, wishes: Wishes, script: _Script) -> bool:
-    """Serves the finished run. Returns whether the members have changed the network, so that the script is needed."""
+    """Serves the finished run. Returns whether the script is needed again."""
     from p2pnode.monitoring.log import open_log
     from p2pnode.node.endings.serving import serve
     from p2pnode.node.runtime.stop_signals import StopSignals

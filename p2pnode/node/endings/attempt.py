@@ -49,10 +49,11 @@ class Attempt:
         """Records that a node has been built. Call it for each network, since more steps reopen a finished run."""
         self._has_started = True
         running: Changes = {"state": "running", "cause": None, "process": os.getpid()}
-        if self._home.for_script().lock_owner_pid() is None:  # Nobody will see how a script ends.
+        script = read_record(self._home, self._genesis).script
+        if script is None or script.state != "running":  # Nobody will see how a script ends.
             self._record(running, script=None, script_due=False)
         else:
-            self._record({**running, "script_due": True})
+            self._record({**running, "script_due": True}, script=script.model_copy(update={"has_joined": True}))
 
     def end(self, error: BaseException | None = None) -> None:
         """Records that the attempt has ended, perhaps by an error. The first error counts, also after a stop."""

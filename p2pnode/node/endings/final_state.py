@@ -8,11 +8,13 @@ from typing import Self
 
 from pydantic import BaseModel, NonNegativeInt, PositiveInt, ValidationError
 
+from p2pnode.config.changes import extends
 from p2pnode.config.genesis import Digest
 from p2pnode.config.site.home import Home
 from p2pnode.protocols.rounds.plan import Plan
 from p2pnode.storage.homes.home_files import write
 from p2pnode.storage.homes.run_files import about, genesis_in
+from p2pnode.storage.proposals import approved
 from p2pnode.system.formats import Format
 from p2pnode.system.json_text import dump_json
 
@@ -58,10 +60,14 @@ class FinalState(BaseModel, frozen=True):
             return None
 
 
-def has_changed_since(home: Home) -> bool:
-    """Returns whether the home has entered another network since it finished, as when a site joins after the end.
+def needs_model(home: Home) -> bool:
+    """Returns whether a finished home needs the user's model again, and so cannot just serve.
 
-    The members then sign the model again, for which the node needs the user's code.
+    After a change that took effect at the very end, the members sign the model anew. And a home without a final state
+    can vote for more steps only with its model.
     """
-    final, genesis = FinalState.load(home), genesis_in(home.genesis)
-    return final is not None and genesis is not None and final.network != genesis.network.hex()
+    if (genesis := genesis_in(home.genesis)) is None:
+        return False
+    if (final := FinalState.load(home)) is not None:
+        return final.network != genesis.network.hex()
+    return any(extends(genesis, change) for change in approved(home, lambda _path, _why: None).values())

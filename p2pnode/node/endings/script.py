@@ -38,11 +38,14 @@ def record_script(
         except ConfigError as error:
             write_record(home, genesis, **as_before | {"refusal": str(error), "script": before.script})
             raise
-        script = ScriptRecord(command=command, state=_state(code, was_stopped=was_stopped()), exit_code=code)
-        record = read_record(home, genesis)
+        record, state = read_record(home, genesis), _state(code, was_stopped=was_stopped())
+        has_joined = record.script is not None and record.script.has_joined
+        script = ScriptRecord(command=command, state=state, exit_code=code, has_joined=has_joined)
         changes: Changes = {"script": script, "process": None}
-        if record.has_result:
-            changes["script_due"] = record.script_due and code != EXIT_GOOD
+        if code == EXIT_GOOD and not has_joined and record.refusal is None:  # It has done nothing, as with --help.
+            changes |= {**as_before, "script": before.script}
+        elif record.has_result:
+            changes["script_due"] = record.script_due and not (code == EXIT_GOOD and has_joined)
         elif record.refusal is not None:
             changes |= as_before
         elif record.state != "failed":

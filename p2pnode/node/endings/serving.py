@@ -14,9 +14,9 @@ import uvloop
 from p2pnode.config.identity.keys import PassphrasePrompt
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
-from p2pnode.errors import LinkError
 from p2pnode.monitoring.log import Log
-from p2pnode.node.endings.final_state import FinalState
+from p2pnode.node.endings.attempt import Attempt
+from p2pnode.node.endings.final_state import FinalState, needs_model
 from p2pnode.node.endings.finished_worker import empty_state, is_servable, resume_finished
 from p2pnode.node.endings.record import read_record
 from p2pnode.node.events import Action, Leave, ResultReady
@@ -29,6 +29,8 @@ from p2pnode.outputs.history import HistoryJson, as_history
 from p2pnode.outputs.result import as_result
 from p2pnode.outputs.status import StatusJson
 from p2pnode.storage.homes.run_files import about, step_of
+
+_LOOK_EVERY_S = 1.0
 
 _NO_STATE = (
     "this home lacks the final state that they need, as after a run of an earlier release. Remedy: give a late peer "
@@ -46,7 +48,7 @@ class ServingNode(NodeRuntime):
 
     def __init__(self, parts: NodeParts, *, stays: bool, has_state: bool) -> None:
         super().__init__(parts)
-        self._stays, self._has_state = stays, has_state
+        self._stays, self._has_state, self._needs_model = stays, has_state, False
         self._set = None  # The home has taken all runs of its set, and stays in the main one.
         self._record = self._status.record = read_record(self.home, self._genesis)
         self._stored = as_result(about(self.home.result))
@@ -84,18 +86,25 @@ class ServingNode(NodeRuntime):
         return self._record.failure
 
     async def _join_peers(self) -> None:
-        obstacle = None if self._has_state else _NO_STATE
-        if obstacle is None:
-            try:
-                await super()._join_peers()
-            except LinkError as error:
-                obstacle = str(error)
-        if obstacle is not None and self._record.state == "finished":
-            self._log.warning("late peers not served", reason=obstacle)
+        if self._has_state:
+            await super()._join_peers()
+        elif self._record.state == "finished":
+            self._log.warning("late peers not served", reason=_NO_STATE)
         if self._stays:
             self._log.info("node stays")
-        elif obstacle is not None:
-            self.stop()
+        # If the need is not new, the user's code has just failed to meet it, and must not be started over and over.
+        if not self._has_state and not (self._stays and needs_model(self.home)):
+            self._threads.spawn(self._wait_for_owner())
+
+    async def _wait_for_owner(self) -> None:
+        """Stops a node without links once its owner wants more steps, or at once unless it stays."""
+        while self._stays and not self._needs_model:
+            await asyncio.sleep(_LOOK_EVERY_S)
+            self._needs_model = needs_model(self.home)
+        self.stop()
+
+    def move_on(self) -> bool:
+        return super().move_on() or self._needs_model
 
     def _perform(self, action: Action) -> None:
         if not (self._stays and isinstance(action, Leave)):
@@ -126,17 +135,17 @@ def build_serving_node(home: Home, config: NodeConfig, log: Log, ask: Passphrase
 def serve(
     home: Home, config: NodeConfig, log: Log, ask: PassphrasePrompt, signals: StopSignals, *, stays: bool
 ) -> bool:
-    """Serves the home's present run. Returns True if the members have changed the network, and the home has followed.
+    """Serves the home's present run. Returns True if the user's code is needed again, as for more steps.
 
     The caller holds the home's lock. Raises as `build_node` and `NodeRuntime.run`.
     """
-    signals.watch(None)
-    node = build_serving_node(home, config, log, ask, stays=stays)
-    signals.watch(node)
 
-    async def run() -> None:
+    async def run(node: ServingNode) -> None:
         signals.call(node.stop)
         await node.run()
 
-    uvloop.run(run())
-    return node.move_on()
+    signals.watch(None)
+    with Attempt(home):
+        signals.watch(node := build_serving_node(home, config, log, ask, stays=stays))
+        uvloop.run(run(node))
+        return node.move_on() and not signals.received

@@ -27,11 +27,17 @@ def is_stop(exit_code: object) -> bool:
 
 
 class ScriptRecord(Settings):
-    """The last start of the user's script by `p2pnode run`. `exit_code` is that of a shell, or None before the end."""
+    """The last start of the user's script by `p2pnode run`.
+
+    Args:
+        exit_code: as a shell gives it, or None before the end.
+        has_joined: whether the script has started its node.
+    """
 
     command: str
     state: ScriptStateJson
     exit_code: int | None = None
+    has_joined: bool = False
 
     @property
     def description(self) -> str:
@@ -83,8 +89,8 @@ class RunRecord(Settings):
 
     @property
     def failure(self) -> str | None:
-        """Returns the cause of the run's failure, or else that of its script after the training."""
-        script = self.script if self.has_result else None
+        """Returns the cause of the run's failure, or else that of a script that still owes its results."""
+        script = self.script if self.has_result and self.script_due else None
         return self.cause or (script.description if script is not None and script.state == "failed" else None)
 
     @property

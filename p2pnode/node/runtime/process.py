@@ -24,7 +24,7 @@ from p2pnode.monitoring.log import Log, open_log
 from p2pnode.monitoring.tensorboard import writing_metrics
 from p2pnode.node.assembly import ByzantineWrapper
 from p2pnode.node.endings.attempt import Attempt, is_failure
-from p2pnode.node.endings.final_state import has_changed_since
+from p2pnode.node.endings.final_state import needs_model
 from p2pnode.node.endings.record import read_record
 from p2pnode.node.runtime.build import TaskTransform, build_node
 from p2pnode.node.runtime.event_loop import NodeRuntime
@@ -141,7 +141,7 @@ def _take_runs(home: Home, config: NodeConfig, options: _Options, signals: StopS
 def _has_ended_well(home: Home) -> bool:
     """Returns whether the home can serve its present run without loading the task again."""
     state = read_record(home).state
-    return state == "removed" or (state == "finished" and home.final_state.exists() and not has_changed_since(home))
+    return state == "removed" or (state == "finished" and home.final_state.exists() and not needs_model(home))
 
 
 def _conclude_set(home: Home, log: Callable[[], Log]) -> None:

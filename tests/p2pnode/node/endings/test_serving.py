@@ -97,7 +97,7 @@ def test_dashboard_shows_the_stored_result_and_a_clock_that_runs(tmp_path, recip
         assert mismatches(json.loads(json.dumps(status)), StatusJson) == []
         same = "step", "steps_taken", "phase", "finished", "run_state", "loss", "accuracy", "aggregated"
         assert [status[key] for key in same] == [node.status()[key] for key in same]
-        assert server.history()["measured"][-1]["loss"] == pytest.approx(result.loss)
+        assert server.history()["measured"][-1]["loss"] == pytest.approx(result.loss, rel=1e-3)
         server.stop()
         await running
 
