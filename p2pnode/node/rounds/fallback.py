@@ -68,6 +68,7 @@ class FallbackFile:
                     path.hardlink_to(checkpoint)
                 except OSError:  # Some file systems have no hard links.
                     replace_file(path, partial(_copy, checkpoint))
+            sync(path.parent)  # Otherwise a power cut may keep the newer checkpoint, and lose this name of the old one.
         self.slot = saved
 
     def release(self) -> Callable[[], None]:

@@ -57,3 +57,12 @@ def test_checkpoint_that_is_released_or_of_another_network_is_never_restored(tmp
         assert not any(home.rounds.iterdir())
         FallbackFile(home, NETWORK).restore()
         assert home.checkpoint.read_bytes() == b"new"
+
+
+@pytest.mark.parametrize("content", [b"sound", None])
+def test_kept_name_is_durable_before_the_checkpoint_can_be_replaced(tmp_path, monkeypatch, content):
+    durable = []
+    monkeypatch.setattr("p2pnode.node.rounds.fallback.sync", lambda folder: durable.extend(folder.iterdir()))
+    save(home := Home(tmp_path), content)
+    FallbackFile(home, NETWORK).keep(Slot(16, 1))
+    assert durable == list(home.rounds.iterdir()) != []
