@@ -27,7 +27,7 @@ from p2pnode.config.site.home import load_member
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding
 from p2pnode.node.membership.decisions import load_decision
-from p2pnode.node.membership.founding.homes import Applicant, Application
+from p2pnode.node.membership.founding.homes import Applicant, Application, negotiating
 from p2pnode.node.membership.founding.invitation import Invitation
 from p2pnode.node.membership.founding.regrouping import placeholder, require_names
 from p2pnode.node.membership.founding.roll import Memory
@@ -88,7 +88,7 @@ def invite(
     print_offer(terms.draft, network.config, rows)
     if planned.replace and network.genesis.f == 0:
         warn(f"f = 0: the change also needs the present node of {site}. If that is gone, {_next(site)}")
-    with applicant.negotiating(), ExitStack() as stack:
+    with negotiating(applicant.home), ExitStack() as stack:
         memory = applicant.memory(site)
         final = None if memory.final is None else check(Genesis, memory.final, "the roll")
         if final is not None and (renewed or _is_settled(network, final, site)):

@@ -13,7 +13,7 @@ from pathlib import Path
 import blake3
 
 from p2pnode.config.genesis import Genesis, Member, read_json
-from p2pnode.config.identity.keys import NodeKey, PassphrasePrompt
+from p2pnode.config.identity.keys import NodeKey, PassphrasePrompt, certified_key
 from p2pnode.config.settings import Settings, check
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
@@ -69,6 +69,7 @@ class Applicant:
 
     Attributes:
         key: the home's, or a new one that `enrol` stores.
+        former_name: the other name under which the home has begun to join, if any. `enrol` replaces it.
         stored: the entries of its `node.toml`.
         offer: a folder in the home, with the offered genesis and initial weights. See `stage`.
     """
@@ -79,17 +80,22 @@ class Applicant:
         self._staged = Home(home.founding / "staged")
         self._roll, self._receipt = home.founding / "roll.json", home.founding / "receipt.json"
         self._ticket, self._application = home.founding / "draw.json", home.founding / "application.json"
+        self.former_name: str | None = None
         home.require_active()
         if home.key.exists():
             self.stored: dict[str, object] = NodeConfig.load(home.config).model_dump(exclude_unset=True)
-            if self.stored["name"] != name:
+            known = str(self.stored["name"])
+            if known != name and not self._may_be_renamed():
                 raise ConfigError(
-                    f"{home.path} is the home of {self.stored['name']}, not of {name}",
-                    remedy="choose another folder",
+                    f"{home.path} is the home of {known}, not of {name}",
+                    remedy=f"use the line or the --name of {known} here. A second site needs another folder",
                     code="home.other-site",
                 )
             self.key = NodeKey.load(home.key, ask)
             self._certificate = read_text(home.certificate, SETTINGS_BYTES_MAX, "copy it from the home's genesis")
+            # A crash during `enrol` may have left the certificate of one name beside the settings of the other.
+            if self._may_be_renamed() and not (known == name and _is_of(self._certificate, name)):
+                self.former_name, self.stored["name"], self._certificate = known, name, self.key.certificate(name)
         elif home.genesis.exists() or (home.config.exists() and not home.founding.exists()):
             raise ConfigError(
                 f"{home.path} has the files of a home, but no key", remedy="choose another folder", code="home.no-key"
@@ -97,6 +103,11 @@ class Applicant:
         else:
             self.stored, self.key = {"name": name}, NodeKey.generate()
             self._certificate = self.key.certificate(name)
+
+    def _may_be_renamed(self) -> bool:
+        """Returns whether the home has begun to invite or join, but has not entered or applied to a network."""
+        home = self.home
+        return home.founding.exists() and not any(map(Path.exists, (home.genesis, home.runs, self._application)))
 
     def card(self, address: str | None, relays: tuple[str, ...]) -> Member:
         values = {"name": self.name, "public_key": self.key.public_key.hex(), "certificate": self._certificate}
@@ -114,7 +125,7 @@ class Applicant:
             home.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         with home.lock():
             try:
-                with self.negotiating():
+                with negotiating(home):
                     try:
                         yield
                     finally:
@@ -126,31 +137,6 @@ class Applicant:
                     with suppress(OSError):
                         home.pid.unlink()
                         home.path.rmdir()
-
-    @contextmanager
-    def negotiating(self) -> Iterator[None]:
-        """Lock the folder of invitations, which a running node does not use.
-
-        Raises:
-            ConfigError: if another command holds it.
-        """
-        folder = self.home.founding
-        with disk_errors(folder):
-            folder.mkdir(exist_ok=True)
-            fd = os.open(folder, os.O_RDONLY)
-        try:
-            try:
-                fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError as error:
-                raise ConfigError(
-                    f"home {self.home.path}: another command invites or joins from it",
-                    remedy="let that one end, or stop it",
-                    code="home.invitation-in-progress",
-                ) from error
-            make_folder(folder)
-            yield
-        finally:
-            os.close(fd)
 
     def stage(self, draft: Genesis) -> None:
         """Make a draft the `offer`, without initial weights, until the end of `held`. The kept offer stays on disk."""
@@ -180,8 +166,15 @@ class Applicant:
         self.offer = self._kept
 
     def enrol(self, card: Member, settings: Mapping[str, object], passphrase: bytes | None) -> None:
-        """Store a new key, with all that a home needs. The key comes last: before that, nothing has been signed."""
+        """Store a new key, with all that a home needs. The key comes last: before that, nothing has been signed.
+
+        A home that gets another name keeps its key, by which the founder knows that the former seat is free again.
+        """
         home = self.home
+        if self.former_name is not None:
+            _write(home.certificate, card.certificate)
+            _write(home.member_card, card.card_text)
+            self.configure({**settings, "name": self.name})
         if home.key.exists():
             return
         with disk_errors(home.journal):
@@ -199,7 +192,7 @@ class Applicant:
             ConfigError: as `configure`. The home then stays in its present network.
         """
         home = self.home
-        self._configured(settings)
+        _configured(home, settings)
         if not self.has(genesis):
             replace_genesis(home, genesis, self.offer.start if self.offer.start.exists() else None)
         self._keep_card(Genesis.load(home.genesis))
@@ -263,7 +256,7 @@ class Applicant:
 
     def follow(self, trusted: Genesis, decisions: Sequence[Decision], settings: Mapping[str, object]) -> None:
         """As `install`, for the network to which these decisions lead. The home keeps them."""
-        self._configured(settings)
+        _configured(self.home, settings)
         replace_genesis(self.home, trusted, self.offer.start if self.offer.start.exists() else None)
         for decision in decisions:
             trusted = enter(self.home, trusted, decision)
@@ -276,13 +269,7 @@ class Applicant:
         Raises:
             ConfigError: if its owner has made the file invalid meanwhile, or unfit for these entries. It then stays.
         """
-        _write(self.home.config, self._configured(settings))
-
-    def _configured(self, settings: Mapping[str, object]) -> str:
-        """Returns the text of the home's `node.toml` with these entries. It must be valid with and without them."""
-        file = self.home.config
-        _changed(NodeConfig.load(file).model_dump(exclude_unset=True), settings, file)
-        return _edited(read_text(file, SETTINGS_BYTES_MAX, "make it readable"), settings)
+        configure(self.home, settings)
 
     def has(self, genesis: Genesis) -> bool:
         """Whether the home is in this network, or in one that continues it."""
@@ -336,6 +323,52 @@ class Applicant:
     @staticmethod
     def _read(path: Path) -> dict[str, object]:
         return FOUNDING.content(read_json(path, "make it readable", "delete it, and invite the sites again"), path)
+
+
+@contextmanager
+def negotiating(home: Home) -> Iterator[None]:
+    """Lock the folder of invitations, which a running node does not use.
+
+    Raises:
+        ConfigError: if another command holds it.
+    """
+    folder = home.founding
+    with disk_errors(folder):
+        folder.mkdir(exist_ok=True)
+        fd = os.open(folder, os.O_RDONLY)
+    try:
+        try:
+            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError as error:
+            raise ConfigError(
+                f"home {home.path}: another command invites or joins from it",
+                remedy="let that one end, or stop it",
+                code="home.invitation-in-progress",
+            ) from error
+        make_folder(folder)
+        yield
+    finally:
+        os.close(fd)
+
+
+def configure(home: Home, settings: Mapping[str, object]) -> None:
+    """Does what `Applicant.configure` does, without the home's key."""
+    _write(home.config, _configured(home, settings))
+
+
+def _configured(home: Home, settings: Mapping[str, object]) -> str:
+    """Returns the text of the home's `node.toml` with these entries. It must be valid with and without them."""
+    file = home.config
+    _changed(NodeConfig.load(file).model_dump(exclude_unset=True), settings, file)
+    return _edited(read_text(file, SETTINGS_BYTES_MAX, "make it readable"), settings)
+
+
+def _is_of(certificate: str, name: str) -> bool:
+    try:
+        certified_key(certificate, name)
+    except ValueError:
+        return False
+    return True
 
 
 def _digest(invitation: Invitation) -> str:

@@ -2,6 +2,8 @@
 
 An invitation is used up when a site accepts with it: from then on its seat answers that site's key alone. Reading the
 offer uses up nothing. An acceptance holds for the terms that the site saw, so new terms need a new one.
+
+A key has one seat. A site that has used another site's invitation by mistake gives it back by accepting with its own.
 """
 
 import hmac
@@ -44,6 +46,10 @@ class Seat(Settings):
 
     def is_expired(self, now: float) -> bool:
         return self.card is None and now >= self.expires
+
+    def was_taken_by(self, key: str) -> bool:
+        """Returns whether this public key has used the seat's invitation."""
+        return not self.is_of_member and self.card is not None and self.card.public_key == key
 
     @property
     def is_of_member(self) -> bool:
@@ -113,7 +119,7 @@ class Roll:
     Args:
         founder: its public key.
         save: stores the memory durably. It is called before any reply that depends on it.
-        tell: receives a site's name and what it did: "reads", "accepted" or "confirmed".
+        tell: receives a site's name and what it did: "reads", "accepted", "vacated" or "confirmed".
         has_had: whether the founder has had this experiment. Sites that return with their keys can make a proposal one.
         compare: receives a site's name and its request about their past, and gives the founder's.
     """
@@ -224,6 +230,9 @@ class Roll:
         if self.memory.final is None and taken != seat:
             memory = self.memory if self.memory.ticket is None else self.memory.undrawn()
             memory = _with(memory, taken.model_copy(update={"share": None}))
+            vacated = [one for one in memory.seats if one.name != seat.name and one.was_taken_by(request.key)]
+            for one in vacated:
+                memory = _with(memory, Seat(name=one.name, secret=one.secret, expires=one.expires))
             try:
                 genesis = self._genesis(memory)
             except ConfigError:
@@ -233,6 +242,8 @@ class Roll:
             if all(one.accepted == self._digest for one in memory.seats):
                 memory = self._closed(memory, genesis)
             self._update(memory)
+            for one in vacated:
+                self._tell(one.name, "vacated")
             self._tell(seat.name, "accepted")
         return self.progress("accept")
 

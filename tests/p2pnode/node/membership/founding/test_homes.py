@@ -6,6 +6,7 @@ from functools import partial
 import pytest
 
 from p2pnode.config.changes import ChangeDocument, next_genesis
+from p2pnode.config.site.home import Home
 from p2pnode.errors import ConfigError
 from p2pnode.node.membership.founding.homes import Applicant
 from tests.loopback import found_network
@@ -55,3 +56,24 @@ def test_home_stays_in_its_network_if_its_settings_have_become_invalid(tmp_path,
     with pytest.raises(ConfigError, match=r"node\.toml"):
         enter(other, settings={"relay": None})
     assert {file: file.read_bytes() for file in home.path.rglob("*") if file.is_file()} == before
+
+
+def enrolled(home, name):
+    applicant = Applicant(home, name, pytest.fail)
+    with applicant.held():
+        applicant.enrol(card := applicant.card("127.0.0.1:1", ()), {"listen": "127.0.0.1:1"}, None)
+    return card
+
+
+@pytest.mark.parametrize("name", ["c", "d"])
+def test_home_takes_another_name_until_it_enters_a_network_also_after_a_crash(tmp_path, name):
+    first = enrolled(home := Home(tmp_path / "home"), "d")
+    settings = home.config.read_bytes()
+    enrolled(home, "c")
+    home.config.write_bytes(settings)  # The settings are written last.
+    card = enrolled(home, name)
+    assert (card.public_key, card.certificate) == (first.public_key, home.certificate.read_text())
+    assert enrolled(home, name) == card
+    home.genesis.touch()
+    with raises("home.other-site"):
+        enrolled(home, "e")

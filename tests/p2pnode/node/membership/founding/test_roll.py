@@ -131,3 +131,14 @@ def test_genesis_that_departs_from_the_terms_or_replaces_a_card_is_refused():
 def test_changes_name_added_columns():
     old, new = (terms_of(data={"columns": [{"name": name} for name in names]}).draft for names in ("pq", "qr"))
     assert changes(old, new) == ["training.data.columns: +r, −p"]
+
+
+def test_site_that_accepts_its_own_invitation_gives_back_the_one_that_it_took_by_mistake():
+    one = founder()
+    one.ask("accept", "c", key="b")
+    one.ask("offer", "b")
+    assert one.ask("accept", "b", own=card("b", address="a:1")).refusal == "card"
+    assert one.ask("accept", "c").refusal == "used"
+    assert one.ask("accept", "b").waiting == ("c",)
+    genesis = Genesis.checked(founder(memory=one.saved[-1]).ask("accept", "c", secret=one.secrets["c"]).genesis, "")
+    TERMS.require_kept(genesis, *CARDS.values())
