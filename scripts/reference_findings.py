@@ -116,6 +116,11 @@ _BLOCKS: list[str | list[Row]] = [
             "the network [leaves a site out](../protect/leave-one-out.md), but does not begin the set of a run of "
             "this home",
         ),
+        (
+            "address.not-here",
+            "address.differs",
+            "the machine lacks its site's [address](membership.md#correct-an-address); two sites disagree on one",
+        ),
         ("members.few-digits", "`members approve` got fewer than 32 digits, and had no terminal to ask"),
         ("settings.local-steps", "`local_steps` in `node.toml` does not fit the network"),
     ],

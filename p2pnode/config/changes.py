@@ -336,7 +336,8 @@ def _require_like_main_run(genesis: Genesis, change: ChangeDocument) -> None:
     if not (genesis.may_stop_early and is_only_steps and not extends(genesis, change)):
         raise ConfigError(
             f"the change: this is the run without {genesis.left_out.member}, which must stay like its main run",
-            remedy="let all runs finish, and change the main run then. Edit a new address in each genesis.json",
+            remedy="let all runs finish, and change the main run then. For a new address, each site runs "
+            "`p2pnode members address HOME NAME=HOST:PORT`",
             code="change.run-leaves-a-site-out",
         )
 

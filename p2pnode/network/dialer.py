@@ -15,6 +15,7 @@ from functools import partial
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import LinkError
+from p2pnode.monitoring.situation.advice import address_command
 from p2pnode.network.decisions import fetch_decision, fetch_from, fetch_vouch
 from p2pnode.network.discovery import Discovery
 from p2pnode.network.link import (
@@ -163,7 +164,8 @@ class Dialer:
     def _check_member(self, peer: PeerId, transport: asyncio.Transport) -> None:
         if (found := self._mesh.identify(transport)) != peer:
             other = "a non-member" if found is None else self._genesis.members[found].name
-            raise LinkError(f"it is {other}; correct the address in the genesis")
+            command = address_command(None, self._genesis.members[peer].name)
+            raise LinkError(f"it is {other}; correct the address in the genesis, by {command}")
 
     async def _open_channel(self, link: Link, name: str, pair: str, ways: Sequence[Way]) -> Way:
         """Open a channel by one of these ways, and return that."""

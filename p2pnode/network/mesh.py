@@ -9,16 +9,18 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Collection, Coroutine
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from p2pnode.arrays.vectors import WireVector
-from p2pnode.config.genesis import Genesis
+from p2pnode.config.genesis import Genesis, read_json
 from p2pnode.config.identity.keys import NodeKey
+from p2pnode.config.settings import check
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, LinkError
 from p2pnode.monitoring.log import Log
-from p2pnode.monitoring.situation.advice import why_unlinked
+from p2pnode.monitoring.situation.advice import if_moved, why_unlinked
 from p2pnode.monitoring.situation.state import Advice, Knowledge, PeerState, RunState
 from p2pnode.network.channels import IncomingVector
 from p2pnode.network.codec import ADDED_IN, Heartbeat, WireMessage, added_in, encode
@@ -28,6 +30,7 @@ from p2pnode.network.health import stalls
 from p2pnode.network.health.connectivity import Connectivity
 from p2pnode.network.link import CHANNELS, Delegate, Link, LinkCallbacks
 from p2pnode.network.listener import Listener
+from p2pnode.network.own_address import foreign_address_in
 from p2pnode.network.rate_limits import PeerRateLimiter, allowance
 from p2pnode.network.relay.failures import Cause, HungUp, Unreachable
 from p2pnode.network.request import certificate_of
@@ -56,6 +59,8 @@ _HANG_UPS_MIN = 2
 _DEAD_LINKS_EVERY_S = 1.0
 
 _SEEK_RELAY_AFTER_S = 3.0
+
+_ADDRESSES_EVERY_S = 3.0
 """Seconds without a link to a member after which the node asks its peers whether they relay."""
 
 
@@ -79,7 +84,9 @@ class Mesh:
     ) -> None:
         self.me = me
         self.partials: PartialTransfers[IncomingVector] = partials if partials is not None else PartialTransfers()
+        self._home = home
         self._genesis = genesis
+        self._last_read: object = None
         self._config = config
         self._delegate = delegate
         self._log = log
@@ -133,6 +140,7 @@ class Mesh:
         for peer in self._peers:
             self._spawn(self._dialer.maintain(peer, self._listener.is_answering))
         self._spawn(self._watch_links())
+        self._spawn(self._watch_addresses())
         if self._genesis.vectors != "plain":
             self._spawn(self._seek_relays())
 
@@ -283,6 +291,35 @@ class Mesh:
             for link in self._open_links(None):
                 link.tick(_DEAD_LINKS_EVERY_S, heartbeat)
 
+    async def _watch_addresses(self) -> None:
+        """Follows the addresses that the owner corrects, and warns if the machine has lost the site's own."""
+        name = self._genesis.members[self.me].name
+        while True:
+            await asyncio.sleep(_ADDRESSES_EVERY_S)
+            if (genesis := await asyncio.to_thread(self._corrected_genesis)) is not None:
+                for member in genesis.members:
+                    if member not in self._genesis.members:
+                        self._log.info("address corrected", member=member.name, address=member.where)
+                self._genesis = genesis
+                self._routes.follow(genesis)
+                self._listener.register()
+            foreign = await asyncio.to_thread(foreign_address_in, self._genesis, name)
+            # A site behind a forwarded port must not get a warning at every start.
+            if foreign is not None and foreign.is_in_own_subnet:
+                note = foreign.note_for_member(name, self._home.path)
+                self._log_once("wrong address", reason=note.message, code=note.code)
+
+    def _corrected_genesis(self) -> Genesis | None:
+        """Returns the home's genesis if it is that of this network, with other addresses or relays. It may block."""
+        with suppress(OSError, ConfigError):
+            if (values := read_json(self._home.genesis)) != self._last_read:
+                self._last_read = values
+                # Unlike `Genesis.load`, this imports no plug-in that another network's genesis may name.
+                stored = check(Genesis, values, self._home.genesis)
+                if stored.network == self._genesis.network and stored.members != self._genesis.members:
+                    return self._genesis.model_copy(update={"members": stored.members})
+        return None
+
     async def _seek_relays(self) -> None:
         """Ask peers for their relays while they have links that this node lacks. Each link is asked once.
 
@@ -341,7 +378,10 @@ class Mesh:
         """Records why an attempt to open a link has failed, and logs what the node makes of that."""
         before = self.obstacle(peer)
         last = cause.failures[-1] if isinstance(cause, Unreachable) and cause.failures else None
-        self._obstacles[peer] = Advice(str(cause), "" if last is None or last.cause is Cause.BROKEN else last.remedy)
+        remedy = "" if last is None or last.cause is Cause.BROKEN else last.remedy
+        if last is not None and last.may_be_a_move:
+            remedy = if_moved(self._home.path, self._genesis.members[peer].name, remedy)
+        self._obstacles[peer] = Advice(str(cause), remedy)
         absent = last is not None and last.cause in (Cause.CLOSED, Cause.ABSENT)
         (self._absent.add if absent else self._absent.discard)(peer)
         # A refusal stays known while the peer is unreachable, since it may have finished during the ban.

@@ -67,6 +67,12 @@ class Routes:
         scheme = "ws" if self._config.relay_certificate is None else "wss"
         return None if self._own_token is None else f"{scheme} {self._own_token}".encode()
 
+    def follow(self, genesis: Genesis) -> None:
+        """Takes the addresses and relays of another copy of this network's genesis."""
+        for peer, relay in self._offered.items():
+            self._offered[peer] = replace(relay, address=genesis.members[peer].address or relay.address)
+        self._genesis = genesis
+
     def hear_offer(self, peer: PeerId, offer: bytes) -> None:
         """Take a member's answer to `GET /v1/relay`. Its relay can be only at its address in the genesis."""
         found, address = _OFFER.fullmatch(offer), self._genesis.members[peer].address

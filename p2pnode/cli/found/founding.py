@@ -13,11 +13,12 @@ from rich.progress import BarColumn, DownloadColumn, Progress, TimeRemainingColu
 from p2pnode.aggregation.registry import find, own_rule_file
 from p2pnode.cli import options
 from p2pnode.cli.agreement import Row, forgotten_script, print_joined
-from p2pnode.cli.console import people, print_status
+from p2pnode.cli.console import people, print_findings, print_status
 from p2pnode.cli.draft import continuation, scripts
 from p2pnode.cli.draft.data_options import DataPlan, Decimal, Encoding
 from p2pnode.cli.draft.drafting import data_folder
 from p2pnode.cli.found import hosting
+from p2pnode.cli.found.addresses import of_member
 from p2pnode.cli.found.command_lines import run_line
 from p2pnode.cli.found.hosting import Venue, warn
 from p2pnode.config.genesis import Genesis, Member
@@ -286,7 +287,7 @@ def serve_terms(
     if terms.has_large_start:
         warn(f"the initial weights take {terms.start_bytes:,} bytes, so each site needs --large-start")
     everywhere = replace(venue, relays=(*venue.relays, *former_relays))
-    return hosting.serve(applicant, terms, memory, everywhere, ready, install, card)
+    return hosting.serve(applicant, terms, memory, everywhere, ready, install, card, expected=addresses)
 
 
 def compare_past(
@@ -325,6 +326,9 @@ def accept(applicant: Applicant, guest: "Guest", terms: Terms, card: Member | No
 def report(applicant: Applicant, genesis: Genesis, notes: Sequence[Finding] = (), *, as_json: bool) -> None:
     home = applicant.home
     config = NodeConfig.load(home.config)
+    # The remedy for a wrong address is another one now that all sites have it.
+    print_findings(wrong := of_member(home, genesis, config.name))
+    notes = [*(one for one in notes if one.code != "address.not-here"), *wrong]
     print_joined(genesis, home.genesis, config, run_line(home, genesis, config), notes, as_json=as_json)
 
 

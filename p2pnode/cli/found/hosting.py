@@ -13,6 +13,7 @@ import typer
 
 from p2pnode.cli import options
 from p2pnode.cli.console import answer, print_findings, print_status
+from p2pnode.cli.found.addresses import of_joined
 from p2pnode.cli.found.command_lines import join_line
 from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.relay_url import RelayUrl
@@ -87,6 +88,7 @@ def serve(
     ready: Callable[[], None],
     conclude: Callable[[Genesis], None],
     *known: Member,
+    expected: Mapping[str, str] | None = None,
 ) -> Genesis:
     """Answer the sites until all have the genesis.
 
@@ -94,6 +96,7 @@ def serve(
         ready: is called once sites can connect.
         conclude: gets the genesis once all have accepted.
         known: cards that it must have.
+        expected: the addresses of the invited sites, as far as the founder knows them.
     """
     from p2pnode.node.membership.founding.host import Host
 
@@ -105,6 +108,10 @@ def serve(
             print_status("[bold]offered[/]", f"to {name}")
         elif what == "accepted":
             print_status("[green]accepted[/]", f"by {name}{_waiting(roll.undecided)}")
+            if roll.undecided and (card := next(seat.card for seat in roll.memory.seats if seat.name == name)):
+                print_findings(of_joined(applicant.home, card, (expected or {}).get(name), is_final=False))
+        elif what == "vacated":
+            warn(f"the site that had joined as {name} has used another line now, so the line of {name} works again")
 
     def compare(name: str, request: Request) -> dict[str, int]:
         print_findings(forgotten(applicant.home, applicant.name, name, request.past))

@@ -18,6 +18,7 @@ from p2pnode.cli.draft.drafting import draft_network
 from p2pnode.cli.draft.scripts import script_notes
 from p2pnode.cli.flags import flatten_options
 from p2pnode.cli.found import founding, hosting
+from p2pnode.cli.found.addresses import of_founder, of_guest, of_joined
 from p2pnode.cli.found.admissions import await_admission
 from p2pnode.cli.found.consent import Consent
 from p2pnode.cli.found.founding import JoiningSite
@@ -32,6 +33,7 @@ from p2pnode.config.site.home import Home, load_genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.findings import Finding
+from p2pnode.network.own_address import foreign_address
 from p2pnode.node.admission import admit
 from p2pnode.node.membership.founding.homes import Applicant, Application
 from p2pnode.node.membership.founding.invitation import Invitation, is_address
@@ -149,6 +151,7 @@ def invite(
         terms = founding.stage_terms(applicant, Terms(draft), spec, chosen)
         founding.check_own(applicant, terms.draft, config, plan)
         notes += script_notes(drafted.found, terms.draft, place, config)
+        notes += of_founder(card, addresses.values())
         node.enrol(applicant, card, settings)
         print_offer(terms.draft, config, [*rows, ("terms", terms.short_digest)])
         print_findings(notes)
@@ -159,7 +162,9 @@ def invite(
         genesis = founding.serve_terms(
             applicant, terms, memory, card, final_settings, as_json=as_json, addresses=addresses
         )
-    _note_other_addresses(genesis, addresses)
+    for member in genesis.members:
+        print_findings(differs := of_joined(place, member, addresses.get(member.name), is_final=True))
+        notes += differs
     founding.report(applicant, genesis, notes, as_json=as_json)
 
 
@@ -204,6 +209,9 @@ def join(
             )
         consent.require_named(receipt.terms)
         print_status("[yellow]note[/]", "this home has joined by this invitation already, and keeps its network")
+        for own in (member for member in genesis.members if member.name == config.name):
+            if foreign_address(node.address, [ticket.address]) is None:  # The line may be from before a correction.
+                print_findings(of_joined(applicant.home, own, node.address, is_final=True))
         named = founding.script_settings(genesis, script)
         if list(script) == config.script and not founding.script_is_gone(applicant.home):
             named.pop("script_dir", None)  # The command may be repeated in any folder, and the script stays in its own.
@@ -241,6 +249,8 @@ def join(
         config = applicant.config(settings)
         rows = [("from", f"{founder.name}, {founder.where}"), ("you", f"{card.name}, {card.where}"), *replaced]
         rows += [*_rows_of_return(terms, ticket.site, applicant.home), *founding.lost_script(applicant, config)]
+        if applicant.former_name not in (None, card.name):
+            rows.append(("replaces", f"the name {applicant.former_name}, under which this home had begun to join"))
         if terms.running is not None:
             applicant.trusted(terms.running)
         check_site = partial(founding.fetch_and_check, applicant, guest, terms, config, patience)
@@ -248,7 +258,7 @@ def join(
             f"{_STILL_VALID}. If the network must change, tell {founder.name}, who repeats its command with other "
             "options" + " or an edited --schema" * (terms.running is None)
         )
-        told = founding.compare_past(applicant, guest, terms, founder, patience)
+        told = founding.compare_past(applicant, guest, terms, founder, patience) + of_guest(card, founder)
         notes = consent.review(applicant.home, config, terms, rows, check_site, kept, told)
         settings |= consent.lasting_policy(terms.draft, config, ask=True)
         node.enrol(applicant, card, settings)
@@ -286,16 +296,6 @@ def _addresses(sites: Sequence[str], own: str | None) -> dict[str, str]:
             )
         addresses[name] = address
     return addresses
-
-
-def _note_other_addresses(genesis: Genesis, invited: dict[str, str]) -> None:
-    """Tells the founder of each site that has joined with another address than `--site` states."""
-    for member in genesis.members:
-        if member.address != (address := invited.get(member.name, member.address)):
-            hosting.warn(
-                f"{member.name} has joined as {member.where}, and not as {address}. If that is a mistake, repeat the "
-                f"command with --renew {member.name}. All sites must then join again"
-            )
 
 
 def _amended(
@@ -391,9 +391,10 @@ def _offer(guest: "Guest", ticket: Invitation, patience_s: float) -> Terms:
                 code="invitation.expired",
             ) from error
         if error.obstacle_remedy is not None:
+            mistyped = f"if the founder is not at {ticket.address}, let it correct its --address, and send a new line"
             raise P2PNodeError(
                 f"the founder cannot be reached: {error}",
-                remedy=error.obstacle_remedy,
+                remedy=f"{mistyped}. Otherwise " * error.may_be_a_move + error.obstacle_remedy,
                 code="invitation.founder-unreachable",
             ) from error
         raise ConfigError(

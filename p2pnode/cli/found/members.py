@@ -16,7 +16,7 @@ import typer
 
 from p2pnode.cli import options
 from p2pnode.cli.console import print_findings, print_result, print_status
-from p2pnode.cli.found import admissions
+from p2pnode.cli.found import addresses, admissions
 from p2pnode.cli.found.consent import has_terminal, require_yes
 from p2pnode.cli.found.network_view import NetworkView, NewF, Steps, still_missing
 from p2pnode.cli.rendering import ID_DIGITS
@@ -126,6 +126,7 @@ def approve(
 
 
 commands.add_typer(admissions.commands)
+commands.add_typer(addresses.commands)
 
 
 @commands.command("relay")

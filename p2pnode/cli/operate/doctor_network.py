@@ -14,7 +14,14 @@ from p2pnode.config.genesis import Genesis, loopback_among_remote
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import with_remedy
 from p2pnode.findings import Finding, Verdict
-from p2pnode.monitoring.situation.advice import exclusion, known_cause, may_lack_links, why_unlinked
+from p2pnode.monitoring.situation.advice import (
+    address_command,
+    exclusion,
+    if_moved,
+    known_cause,
+    may_lack_links,
+    why_unlinked,
+)
 from p2pnode.monitoring.situation.state import Advice, PeerState, RunState, Situation
 from p2pnode.network.diagnosis.probe import ProbeResult
 from p2pnode.network.diagnosis.survey import Survey
@@ -28,7 +35,6 @@ CLOCK_APART_S = 30.0
 """Larger clock differences make logs hard to compare. Nothing else depends on clocks."""
 
 _CONNECT = "open the port of one of them, or give them a relay"
-_NEW_CARD = "edit the member's card.json, and propose it by `p2pnode members propose --replace`; or make a new genesis"
 
 _NO_WAY_OUT = (Cause.PROXY_NEEDED, Cause.BAD_SETTING)
 
@@ -37,11 +43,12 @@ def judge(genesis: Genesis, config: NodeConfig, seen: Survey, known: Situation) 
     """The findings on this site's address and relays, on each peer, and on the quorum.
 
     `known` is what the home's node knows. Once its run is over, a missing link is no problem, and has no remedy.
+    An address that the machine has lost still is one, since the next run would inherit it.
     """
     network = _Network(genesis, seen, known, relays=config.relay)
     own, peers = [*network.address(config), *network.relays()], [network.peer(peer) for peer in seen.answers]
     if known.run.is_over:
-        return [*(one for one in own if one.verdict == "good"), *peers]
+        return [*(one for one in own if one.verdict == "good" or (one.code == "address" and seen.lacked)), *peers]
     quorum = () if any(finding.verdict == "bad" for finding in peers) else network.quorum()  # those come first
     return [*own, *peers, *network.pairs(), *quorum]
 
@@ -65,11 +72,18 @@ class _Network:
         address = card.address
         if card.name in self._loopback:
             message = f"{card.where} is a loopback address, which the members on other machines cannot reach"
-            yield Finding("address", self._loopback_verdict(self._me), message, _NEW_CARD)
+            yield Finding("address", self._loopback_verdict(self._me), message, self._correction(card.name))
+        elif self._seen.lacked is not None:
+            note = self._seen.lacked.note_for_member(card.name, self._seen.home)
+            text = f"{note.text}, and it does not lead to listen = {config.listen} from here: {self._seen.own_trouble}"
+            yield Finding(
+                "address", "note", text, f"{note.remedy}. Otherwise forward the port, if peers cannot dial it"
+            )
         elif self._seen.own_trouble is not None:
             message = (
                 f"{address} does not lead to listen = {config.listen} from here: {self._seen.own_trouble}. If peers "
-                "fare no better, its port is closed to them. Remedy: forward the port, or correct `listen`"
+                "fare no better, its port is closed to them. Remedy: forward the port, or correct `listen`. If the "
+                f"address has changed, {self._correction(card.name)}"
             )
             yield Finding.of("address", "note", message)  # the probe's reason may have a remedy, too
         elif address is not None:
@@ -104,9 +118,9 @@ class _Network:
             return found("good", f"reached at {where}")
         if member.name in self._loopback:
             message = f"{member.where} is a loopback address, so this node dials its own machine"
-            return found(self._loopback_verdict(peer), message, _NEW_CARD)
+            return found(self._loopback_verdict(peer), message, self._correction(member.name))
         if answer.member is not None:
-            return found("bad", f"{where}: {self._names[answer.member]} answers", _NEW_CARD)
+            return found("bad", f"{where}: {self._names[answer.member]} answers", self._correction(member.name))
         if peer in self._seen.intercepted:
             message = (
                 f"{where}: it shows a certificate that is no node's, so a firewall inspects TLS, or another server has "
@@ -117,14 +131,19 @@ class _Network:
         if answer.refused:
             refusal = Finding.of("peer", "bad", trouble, member.name)  # the probe's reason may have its own remedy
             return refusal if refusal.remedy else found("bad", trouble, "give both nodes the same genesis")
+        moved = partial(if_moved, self._seen.home, member.name)
+        remedy = "" if member.address is None else moved()
         if frozenset((self._me, peer)) in self._linked:
-            return found("note", f"{trouble}. It has dialled this node, and is linked")
+            return found("note", f"{trouble}. It has dialled this node, and is linked", remedy)
         if peer in self._running:
-            return found("note", f"{trouble}. It runs, and must dial this node itself")
+            return found("note", f"{trouble}. It runs, and must dial this node itself", remedy)
         if self._has_not_started(peer):
             stopped = Advice(f"{trouble}. It seems not to run", "start it, or run `doctor` there")
             return found("note", *why_unlinked(replace(state, obstacle=stopped, absent=True), run))
-        return found("note", *_explained(answer.failures)) if answer.failures else found("note", trouble)
+        if not answer.failures:
+            return found("note", trouble)
+        text, remedy = _explained(answer.failures)
+        return found("note", text, moved(remedy) if answer.failures[0].may_be_a_move else remedy)
 
     def pairs(self) -> Iterator[Finding]:
         names, me = self._names, self._me
@@ -173,6 +192,9 @@ class _Network:
             yield Finding("peers", "note", f"{len(reached)} reached; the node {learns} when {enough} connected")
         for relay in sole_relays(self._genesis):
             yield Finding("relay", "note", f"training stops without the relay at {relay.location}", "add a second one")
+
+    def _correction(self, name: str) -> str:
+        return f"run {address_command(self._seen.home, name)} at every site, each with its own home"
 
     def _can_be_dialled(self, peer: PeerId) -> bool:
         """Now, or once it has started."""

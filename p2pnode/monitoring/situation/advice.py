@@ -4,7 +4,9 @@ One rule holds throughout: what the node knows comes before what a symptom sugge
 end of a run explains a missing link, so none of them gets advice about ports, addresses or starting a node.
 """
 
+import shlex
 from collections.abc import Iterable, Sequence
+from pathlib import Path
 
 from p2pnode.monitoring.situation.state import Advice, PeerState, RunState, Situation
 from p2pnode.protocols.committee import one_honest_quorum
@@ -22,6 +24,18 @@ _DURING_BAN = (
     "A ban ends by itself. If the others have finished meanwhile, stop this node, and take the export of a peer that "
     "you trust"
 )
+
+
+def address_command(home: Path | None, name: str, address: str | None = None) -> str:
+    """Returns the command that corrects a member's address, in backticks. Capitals stand for what is None."""
+    words = "p2pnode", "members", "address", str(home or "HOME"), f"{name}={address or 'HOST:PORT'}"
+    return f"`{shlex.join(words)}`"
+
+
+def if_moved(home: Path | None, name: str, otherwise: str = "") -> str:
+    """Returns the remedy for a peer at whose address no machine answers. A firewall and a move look alike from here."""
+    remedy = f"if {name} has a new address, which `doctor` shows there, run {address_command(home, name)}"
+    return f"{remedy}. Otherwise {otherwise}" if otherwise else remedy
 
 
 def known_cause(peer: PeerState, run: RunState) -> Advice | None:

@@ -7,6 +7,7 @@ import asyncio
 import ssl
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.identity.keys import NodeKey, presented_key
@@ -18,6 +19,7 @@ from p2pnode.monitoring.client import node_status
 from p2pnode.network.diagnosis.probe import ProbeResult, probe_own_address, probe_peers
 from p2pnode.network.health.connectivity import Connectivity
 from p2pnode.network.listener import listen
+from p2pnode.network.own_address import ForeignAddress, foreign_address_in
 from p2pnode.network.relay.connect import Route, check_relay, connect
 from p2pnode.network.relay.failures import Cause, Failure
 from p2pnode.protocols.header import PeerId
@@ -36,6 +38,8 @@ class Survey:
         relays: for each relay at which this site listens, the reason why it cannot, or None if it can.
         intercepted: the members at whose address a certificate appears that no node would have, as when a firewall
             inspects TLS.
+        lacked: the site's address, if it does not lead to its port, and the machine does not have it.
+        home: the folder of the site's home, which remedies name.
     """
 
     me: PeerId
@@ -44,6 +48,8 @@ class Survey:
     own_trouble: str | None = None
     relays: Mapping[RelayUrl, Failure | None] = field(default_factory=dict)
     intercepted: frozenset[PeerId] = frozenset()
+    lacked: ForeignAddress | None = None
+    home: Path | None = None
 
 
 def survey(
@@ -76,7 +82,8 @@ def survey(
 
     failures, shown = asyncio.run(look())
     intercepted = frozenset(peer for peer, found in zip(foreign, shown, strict=True) if found)
-    return Survey(me, answers, views, trouble, dict(zip(relays, failures, strict=True)), intercepted)
+    lacked = None if trouble is None else foreign_address_in(genesis, card.name)
+    return Survey(me, answers, views, trouble, dict(zip(relays, failures, strict=True)), intercepted, lacked, home.path)
 
 
 def _own_view(home: Home, genesis: Genesis) -> Connectivity | None:

@@ -72,6 +72,11 @@ class Failure:
     def remedy(self) -> str:
         return self.cause.value
 
+    @property
+    def may_be_a_move(self) -> bool:
+        """Returns whether no machine has answered at the peer's own address, as if the peer had another one now."""
+        return self.way.relay is None and self.cause in (Cause.SILENT, Cause.PROXY_NEEDED)
+
     def __str__(self) -> str:
         return f"{self.way}: {self.detail}"
 

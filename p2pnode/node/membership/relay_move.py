@@ -1,7 +1,8 @@
-"""Points a home to a relay's new URL. No hash covers relays, so each site does it alone."""
+"""Points a home to a relay's new URL, or to a member's new address. No hash covers them, so each site does it alone."""
 
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 from pathlib import Path
 
 from p2pnode.config.genesis import Genesis, read_json
@@ -62,13 +63,35 @@ def move_relay(home: Home, old: RelayUrl, new: RelayUrl) -> list[Path]:
     def moved(url: str) -> str:
         return new.text if str(_parsed(url)) == str(old) else url
 
+    return _rewrite(home, lambda values: _with_relays(values, moved))
+
+
+def move_members(home: Home, genesis: Genesis, addresses: Mapping[str, str]) -> list[Path]:
+    """Gives the members of these names other addresses, in the same files as `move_relay`. Returns those that changed.
+
+    A relay that a member serves at its port moves with it. The node may run. If it enters another network at this very
+    moment, the home may get the earlier genesis back, from which the node finds the later one again.
+
+    Raises:
+        DiskError: if the disk fails.
+    """
+    members = [member for member in genesis.members if member.name in addresses]
+    by_key = {member.public_key: addresses[member.name] for member in members}
+    by_address = {member.address: addresses[member.name] for member in members}
+    # Whole URLs are compared, so that a repeated call does not undo a swap of two addresses.
+    relays = (RelayUrl.parse(url) for member in genesis.members for url in member.relays)
+    urls = {one.text: replace(one, address=by_address[one.address]).text for one in relays if one.address in by_address}
+    return _rewrite(home, lambda values: _with_relays(_with_addresses(values, by_key), lambda url: urls.get(url, url)))
+
+
+def _rewrite(home: Home, edited: Callable[[object], object]) -> list[Path]:
     changed = []
     for file in _files(home):
         try:
             values = read_json(file)
         except ConfigError:  # nothing connects by a missing or damaged file
             continue
-        if (following := _with_relays(values, moved)) != values:
+        if (following := edited(values)) != values:
             write(home, file, json.dumps(following, indent=2, ensure_ascii=False) + "\n")
             changed.append(file)
     return changed
@@ -86,6 +109,14 @@ def _with_relays(value: object, moved: Callable[[str], str], key: str = "") -> o
     if isinstance(value, list) and key == "relays":
         return list(dict.fromkeys(moved(str(url)) for url in value))
     return [_with_relays(inner, moved) for inner in value] if isinstance(value, list) else value
+
+
+def _with_addresses(value: object, by_key: Mapping[str, str]) -> object:
+    if not isinstance(value, dict):
+        return [_with_addresses(inner, by_key) for inner in value] if isinstance(value, list) else value
+    if (address := by_key.get(str(value.get("public_key")))) is not None:
+        return value | {"address": address}
+    return {name: _with_addresses(inner, by_key) for name, inner in value.items()}
 
 
 def _parsed(text: str) -> RelayUrl | None:

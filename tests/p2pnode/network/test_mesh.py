@@ -10,6 +10,7 @@ import ssl
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, asynccontextmanager, closing, suppress
+from ipaddress import ip_address
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, patch
@@ -20,7 +21,7 @@ import uvloop
 
 from benchmarks.support.flood_client import FloodConnection
 from p2pnode.arrays.vectors import digest_of
-from p2pnode.config.genesis import Genesis
+from p2pnode.config.genesis import Genesis, read_json
 from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.settings import split_address
 from p2pnode.config.site.node_config import NodeConfig
@@ -32,6 +33,7 @@ from p2pnode.network.codec import Done, Want, encode
 from p2pnode.network.decisions import fetch_vouch
 from p2pnode.network.link import Link, retransmissions
 from p2pnode.network.mesh import Mesh
+from p2pnode.network.own_address import ForeignAddress
 from p2pnode.network.rate_limits import (
     CONNECTION_BURST,
     CONNECTION_BURST_PER_MEMBER,
@@ -41,6 +43,7 @@ from p2pnode.network.rate_limits import (
 )
 from p2pnode.network.tls import client_context
 from p2pnode.network.versions import WIRE_VERSIONS, WireVersions
+from p2pnode.node.membership.relay_move import move_members
 from p2pnode.protocols.change import Wish
 from p2pnode.protocols.effects import Certificate, Hello
 from p2pnode.protocols.header import Header, PeerId, SignedHeader, Slot
@@ -48,7 +51,7 @@ from p2pnode.storage.vector_store import Admission
 from p2pnode.system.network_name import network_name
 from p2pnode.testbed.testnet import netns
 from p2pnode.testbed.testnet.netns import NetnsProvider
-from tests.loopback import PATIENCE_S, LogBook, found_network, until
+from tests.loopback import PATIENCE_S, LogBook, found_network, free_ports, until
 from tests.machines import needs_hosts, require_linux
 
 pytestmark = pytest.mark.long
@@ -85,6 +88,7 @@ class Member:
         self.log = LogBook()
         self.me = PeerId([member.name for member in genesis.members].index(self.config.name))
         self.mesh = Mesh(self.me, home, genesis, self.config, self, self.log)
+        self.mesh._last_read = read_json(home.genesis)  # A test may give the mesh other addresses than the home has.
         self.greet = greet
         self.messages, self.vectors, self.links, self.ends, self.early = [], [], [], [], []
         self.banned, self.handshakes, self.retransmissions = set(), 0, []
@@ -957,3 +961,22 @@ async def test_peer_that_does_not_listen_is_a_warning_only_after_the_start(tmp_p
         assert not warnings
         a.mesh._starts_until = 0.0
         await until(lambda: warnings == ["no link yet"], "the warning")
+
+
+@on_both_loops
+async def test_running_node_warns_of_its_lost_address_and_dials_a_corrected_one(tmp_path, monkeypatch):
+    monkeypatch.setattr(mesh_module, "_ADDRESSES_EVERY_S", 0.01)
+    lacked = {"node0": "172.17.0.2", "node1": "192.0.2.21"}  # The first one is behind a forwarded port.
+    monkeypatch.setattr(
+        mesh_module, "foreign_address_in", lambda _, name: ForeignAddress("192.0.2.1:7000", ip_address(lacked[name]))
+    )
+    genesis, homes = found_network(tmp_path, 2)
+    move_members(homes[0], genesis, {"node1": f"127.0.0.1:{free_ports(1)[0]}"})
+    first, moved = (Member(Genesis.load(home.genesis), home) for home in homes)
+    async with running(moved, first):
+        await until(lambda: first.mesh.obstacle(1) and moved.log.of("wrong address"))
+        move_members(homes[0], first.genesis, {"node1": genesis.members[1].address})
+        await linked(first, moved)
+    (warning,) = moved.log.of("wrong address")
+    assert f"`p2pnode members address {homes[1].path} node1=192.0.2.21:7000`" in warning["reason"]
+    assert not first.log.of("wrong address")

@@ -51,7 +51,8 @@ _REFUSALS: dict[Refusal, tuple[str, str, str]] = {
     "used": (
         "invitation.already-used",
         "this invitation has been used",
-        "if this site used it, repeat the command with that --home. Else tell the founder at once, who repeats its "
+        "if this site used it, repeat the command with that --home. If another invited site used it by mistake, let "
+        "that one paste its own line, and then repeat this command. Else tell the founder at once, who repeats its "
         "command with --renew NAME",
     ),
     "expired": (
@@ -132,6 +133,11 @@ class NoAnswer(P2PNodeError):
             if failure.cause in ((Cause.CLOSED,) if failure.way.relay is None else (Cause.ABSENT, Cause.DECLINED)):
                 return None
         return "; or ".join(dict.fromkeys(failure.remedy for failure in self.failures)) or None
+
+    @property
+    def may_be_a_move(self) -> bool:
+        """Returns whether a wrong address of the founder would explain the failures."""
+        return any(failure.may_be_a_move for failure in self.failures)
 
 
 class Guest:

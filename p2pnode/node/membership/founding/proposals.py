@@ -5,6 +5,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from pathlib import Path
 
 from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.identity.keys import NodeKey
@@ -12,6 +13,7 @@ from p2pnode.config.relay_url import RelayUrl
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError, P2PNodeError, in_lines
+from p2pnode.monitoring.situation.advice import if_moved
 from p2pnode.network.mesh import own_relay
 from p2pnode.network.routes import Routes
 from p2pnode.node.membership.founding.guest import Guest, NoAnswer
@@ -36,12 +38,14 @@ async def find_proposal(
     relays: Sequence[RelayUrl] = (),
     *,
     large_start: bool = False,
+    home: Path | None = None,
 ) -> tuple[Member, Guest, Terms]:
     """The one of these members that has a proposal.
 
     Args:
         relays: where to look, besides the places on the members' cards.
         large_start: as for `Guest`.
+        home: the folder that a remedy names.
 
     Raises:
         ConfigError: if several have one, or the only one is invalid.
@@ -72,9 +76,9 @@ async def find_proposal(
             raise ConfigError(text, remedy=remedy, code=invalid[-1][1].code)
         if time.monotonic() >= deadline:
             obstacles = [
-                (f"{member.name}: {one}", one.obstacle_remedy)
+                (f"{member.name}: {one}", if_moved(home, member.name, cure) if one.may_be_a_move else cure)
                 for member, _, one in outcomes
-                if isinstance(one, NoAnswer) and one.obstacle_remedy is not None
+                if isinstance(one, NoAnswer) and (cure := one.obstacle_remedy) is not None
             ]
             propose = (
                 "let one run `p2pnode next propose`, and repeat this command. If it proposes with --relay URL, add "

@@ -1,6 +1,8 @@
 import asyncio
 import ssl
 import subprocess
+from ipaddress import ip_address
+from pathlib import Path
 
 import pytest
 
@@ -15,6 +17,7 @@ from p2pnode.network.diagnosis.probe import ProbeResult
 from p2pnode.network.diagnosis.survey import Survey
 from p2pnode.network.health.connectivity import Connectivity
 from p2pnode.network.listener import listen
+from p2pnode.network.own_address import ForeignAddress
 from p2pnode.network.relay.failures import Cause, Failure, Way
 from p2pnode.network.relay.server import Relay
 from p2pnode.node.membership.network_creation import MemberSpec, build_genesis, create_network
@@ -32,7 +35,7 @@ RELAY = RelayUrl("192.0.2.9:443", "T" * 22)
 OF_B = RelayUrl("192.0.2.2:7000", "T" * 22)
 
 
-def judged(places, causes, **seen):
+def judged(places, causes, run=RunState.WAITING, **seen):
     """The findings at `a`, by verdict. A cause of None is an answer."""
     specs = [
         MemberSpec(name, None, {}, relays=(place.text,))
@@ -46,7 +49,7 @@ def judged(places, causes, **seen):
         failed = cause and ProbeResult(None, failures=(Failure(way, cause, "it fails"),))
         answers[peer] = failed or ProbeResult(peer, way=way)
     config = NodeConfig(name="a", listen="0.0.0.0:7000")
-    known = Situation(RunState.WAITING, {name: PeerState(name) for name in "bcd"}, 1)
+    known = Situation(run, {name: PeerState(name) for name in "bcd"}, 1)
     found = judge(build_genesis(specs, VALUES)[0], config, Survey(0, answers, **seen), known)
     return {
         verdict: "\n".join(f"{one.check}: {one.message}" for one in found if one.verdict == verdict)
@@ -142,3 +145,17 @@ def test_relay_that_refuses_the_token_is_named(tmp_path, token):
     found = asyncio.run(work())
     assert "refuses the token" in found["relay"] if token[0] == "W" else not found
     assert token not in str(found)
+
+
+@pytest.mark.parametrize("run", [RunState.TRAINING, RunState.FINISHED])
+def test_lost_address_is_named_with_its_command_also_between_two_runs(run):
+    lacked = ForeignAddress("192.0.2.1:7000", ip_address("192.0.2.21"))
+    found = judged(DIRECT, [None] * 3, run, own_trouble="no answer", lacked=lacked, home=Path("/my home"))
+    assert "this machine has 192.0.2.21" in found["note"]
+    assert "`p2pnode members address '/my home' a=192.0.2.21:7000`" in found["note"]
+
+
+@pytest.mark.parametrize("views", [{}, {0: Connectivity(linked=(1, 2), apart=())}])
+def test_silent_peer_may_have_moved_and_one_that_has_not_started_has_not(views):
+    note = judged(DIRECT, [None, SILENT, CLOSED], views=views, home=Path("a"))["note"]
+    assert [name for name in "bcd" if f"`p2pnode members address a {name}=HOST:PORT`" in note] == ["c"]
