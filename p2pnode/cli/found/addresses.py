@@ -27,7 +27,7 @@ commands = typer.Typer()
 @commands.command("address")
 def correct(
     home: options.HomeFolder,
-    places: Annotated[list[str], typer.Argument(metavar="NAME=HOST:PORT...", help="A member and its right address.")],
+    places: Annotated[list[str], typer.Argument(metavar="NAME=HOST:PORT", help="A member and its right address.")],
     as_json: options.AsJson = False,
 ) -> None:
     """Correct a member's address in this home. Each site does so, also the one that has moved; nobody needs to approve.
