@@ -58,9 +58,9 @@ _HANG_UPS_MIN = 2
 
 _DEAD_LINKS_EVERY_S = 1.0
 
-_SEEK_RELAY_AFTER_S = 3.0
-
 _ADDRESSES_EVERY_S = 3.0
+
+_SEEK_RELAY_AFTER_S = 3.0
 """Seconds without a link to a member after which the node asks its peers whether they relay."""
 
 

@@ -70,6 +70,7 @@ BLOCKING = {
     **dict.fromkeys(
         (
             "node.runtime.event_loop:NodeRuntime._shut_down",
+            "node.runtime.event_loop:NodeRuntime._save_history",
             "node.runtime.fault_log:FaultLog.save_scores_job",
             "node.runtime.tally:RunCounts.save",
             "node.runtime.tally:_write",
@@ -133,5 +134,5 @@ def test_running_nodes_make_only_the_listed_blocking_calls(tmp_path, recipe):
 
     with observed() as found:
         assert all(uvloop.run(run()))
-    assert "fsync" in found["node.runtime.event_loop:NodeRuntime._shut_down"], "the profiler sees nothing"
+    assert "fsync" in found["node.runtime.event_loop:NodeRuntime._save_history"], "the profiler sees nothing"
     require_listed(found)

@@ -29,6 +29,7 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding, Refusal
 from p2pnode.node.admission import admit, weakened_by_change
+from p2pnode.node.endings.record import read_record
 from p2pnode.node.membership.equivocators import equivocators, expelled
 from p2pnode.node.membership.founding.terms import SHORT_DIGITS
 from p2pnode.storage import proposals as files
@@ -86,7 +87,7 @@ class NetworkView:
 
     @property
     def has_finished(self) -> bool:
-        if self.run is None or not self.run.result.exists():
+        if self.run is None or not read_record(self.run).has_result:
             return False
         last = load_checkpoint(self.run.checkpoint, self.genesis.first_network)
         return last is not None and last.step >= self.genesis.training.steps
