@@ -17,6 +17,7 @@ from p2pnode.cli.repeats import resolve_repeats
 from p2pnode.config.settings.declaration import Panel
 from p2pnode.config.settings.remedies import remedies_for
 from p2pnode.system.access import require_access
+from p2pnode.system.lan_text import for_machine
 
 OPTIONS_IN_ONE_PANEL = 15
 """A command with no more options lists them as it defines them."""
@@ -82,6 +83,9 @@ class Command(TyperCommand):
             return super().invoke(ctx)
 
     def format_help(self, ctx: Any, formatter: Any) -> None:  # noqa: ANN401
+        described: list[Any] = [self, *self.params]
+        for one in described:  # Typer prints on a console of its own.
+            one.help = one.help and for_machine(one.help)
         if all(one.name != HELP_ALL.name for one in self.options):
             super().format_help(ctx, formatter)
             return

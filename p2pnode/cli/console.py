@@ -5,29 +5,48 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from itertools import takewhile
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from rich.console import Console, ConsoleOptions, Group, RenderableType
 from rich.segment import Segment
 from rich.table import Table
+from rich.text import Text
 
 from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.findings import Finding, Refusal
 from p2pnode.system.json_text import dump_json
+from p2pnode.system.lan_text import for_machine, replacements
 from p2pnode.system.user_text import printable
 
 _Result = TypeVar("_Result")
 
 
 class TextConsole(Console):
-    """Prints strings as they are: no markup, emoji names or control codes. Styles come from `rich.text.Text`."""
+    """Prints strings as they are: no markup, emoji names or control codes. Styles come from `rich.text.Text`.
+
+    Under `scripts/lan`, it rewrites commands and paths for the machine, before it breaks any line.
+    """
 
     def __init__(self, *, stderr: bool = False) -> None:
         super().__init__(stderr=stderr, markup=False, emoji=False)
 
+    def render_str(self, text: str, **settings: Any) -> Text:  # noqa: ANN401
+        return super().render_str(for_machine(text), **settings)
+
     def render(self, renderable: RenderableType, options: ConsoleOptions | None = None) -> Iterable[Segment]:
+        if isinstance(renderable, Text):
+            renderable = _styled_for_machine(renderable)
         for segment in super().render(renderable, options):
             yield segment if segment.control else Segment(printable(segment.text), segment.style)
+
+
+def _styled_for_machine(text: Text) -> Text:
+    """Does what `for_machine` does, and keeps the styles of the other words."""
+    changed, position = text.blank_copy(), 0
+    for start, end, words in replacements(text.plain):
+        changed.append_text(text[position:start]).append(words)
+        position = end
+    return changed.append_text(text[position:]) if position else text
 
 
 people = TextConsole(stderr=True)

@@ -31,6 +31,7 @@ from p2pnode.errors import disk_errors
 from p2pnode.findings import Finding
 from p2pnode.monitoring.levels import LEVELS, Console, Level
 from p2pnode.system.json_text import dump_json
+from p2pnode.system.lan_text import for_machine
 from p2pnode.system.network_name import network_name
 from p2pnode.system.outlet import Outlet, has_reader
 from p2pnode.system.user_text import printable
@@ -203,7 +204,10 @@ class _Tee:
             if self._console == "json":
                 print(line, flush=True)
             elif self._console == "people":
-                shown = {key: printable(value) if isinstance(value, str) else value for key, value in fields.items()}
+                shown = {
+                    key: printable(for_machine(value)) if isinstance(value, str) else value
+                    for key, value in fields.items()
+                }
                 shown.pop("former_code", None)  # Only programs need it.
                 if "network" in shown:
                     shown["network"] = network_name(shown["network"])

@@ -19,6 +19,7 @@ from p2pnode.monitoring.host_check import check_host_header
 from p2pnode.monitoring.metrics import render_metrics
 from p2pnode.outputs.status import StatusJson
 from p2pnode.system.json_text import dump_json
+from p2pnode.system.lan_text import values_for_machine
 
 _SHUTDOWN_S = 0.5
 """Limit for answers in progress when the server stops; it may apply twice."""
@@ -99,6 +100,7 @@ class AdminServer:
             from p2pnode.monitoring.headlines import Observation, headlines  # Only the page asks for them.
 
             answer["headlines"] = headlines([Observation.of(status)])
+            return web.json_response(values_for_machine(answer), dumps=dump_json)
         return web.json_response(answer, dumps=dump_json)
 
     async def _get_metrics(self, request: web.Request) -> web.Response:
