@@ -59,18 +59,13 @@ RUN mkdir p2pnode protocols \
     && pip install --no-compile -c constraints.txt . \
     && pip uninstall --yes p2pnode \
     && rm -rf build
-# The packages of the user's script. The brackets make these files optional; `scripts/lan` writes the hidden one.
-# They may have other versions than the tested ones. torch stays as it is, unless a line chooses its version.
-# With the empty p2pnode beside them, pip keeps our bounds, and a line `p2pnode[onnx]` means this project's extra.
-# SOURCE_DATE_EPOCH binds their bytecode to the source's content, and not to its time.
-COPY constraints.txt .requirements.tx[t] file[s]/requirements.tx[t] wanted/
-RUN wanted=$(ls wanted/.requirements.txt wanted/requirements.txt 2> /dev/null | LC_ALL=C sort | head -n 1) \
-    && if [ -s "$wanted" ]; then \
-        { grep -qiE '^torch *[<=>!~@]' "$wanted" || pip freeze | grep '^torch=='; true; } > kept.txt \
-        && SOURCE_DATE_EPOCH=1 pip install -c kept.txt -r "$wanted" . \
-        && pip uninstall --yes p2pnode \
-        && rm -rf build; \
-    fi
+# The packages of the user's script, which may have other versions than the tested ones. A line may name our version.
+COPY p2pnode/__init__.py p2pnode/
+COPY scripts/lan_requirements.py scripts/
+# The brackets make these files optional, but COPY needs one that exists. `scripts/lan` writes the archive.
+COPY LICENSE .requirements.ta[r] file[s]/requirements.tx[t] wanted/
+# SOURCE_DATE_EPOCH binds the bytecode to the source's content, and not to its time.
+RUN SOURCE_DATE_EPOCH=1 python scripts/lan_requirements.py install wanted && rm -rf build
 COPY README.md LICENSE ./
 COPY protocols protocols
 COPY p2pnode p2pnode
