@@ -124,6 +124,8 @@ def by_lan_script(words):
     assert f"scripts/lan {verb} " in (ROOT / "scripts/lan").read_text(), f"no such command: scripts/lan {verb}"
     if verb in ("invite", "status", "doctor", "export"):
         return ["p2pnode", verb, "/home/node", *left]
+    if verb in ("members", "next") and left:
+        return ["p2pnode", verb, left[0], "/home/node", *left[1:]]
     return {"join": ["p2pnode", verb, *left], "p2pnode": [verb, *left]}.get(verb, words)
 
 

@@ -1,25 +1,47 @@
-"""`scripts/lan` handles odd settings, here with a mock of Docker. `tests/environments` runs it on real engines."""
+"""`scripts/lan` handles settings and failures, with a mock of Docker. `tests/environments` runs it on real engines."""
 
+import ast
 import json
 import os
+import re
 import shutil
 import subprocess
 from pathlib import Path
 
 import pytest
+from typer.main import get_command
 
+from p2pnode.cli import app
+from p2pnode.cli.lazy_commands import MODULES
+from p2pnode.system.lan_text import FOLDER, HOME, for_machine
 from tests.machines import require_linux
 
 pytestmark = pytest.mark.long
 
 ROOT = Path(__file__).parent.parent
-BUILT_FROM = "Dockerfile", ".dockerignore", "constraints.txt", "pyproject.toml", "setup.py", "p2pnode", "protocols"
+BUILT_FROM = "Dockerfile", ".dockerignore", "constraints.txt", "pyproject.toml", "setup.py", "protocols"
 
 DOCKER = """#!/bin/sh
 printf '%s\\n' "$*" >> calls
 case "$*" in
   *" config --format json") cat settings.json ;;
   *chown*) ls home ;;
+  *" gather") cat gathered ;;
+  *" filter") cat ;;
+  *" build node") echo "$P2PNODE_SOURCE" > label; cp .requirements.tar built ;;
+  *Labels*) cat label ;;
+  *" ps --quiet node") cat node ;;
+  *" ps "*--status*) echo another-command ;;
+  *" down") : > node ;;
+  "stop "*) : > node ;;
+  *--force-recreate) echo new > node; [ ! -e corrected ] || cp corrected status ;;
+  *" up "*) [ -s node ] || echo new > node ;;
+  *Config.User*) echo 0:0 ;;
+  *RestartCount*) cat restarts ;;
+  *StartedAt*) echo 2020-01-01T00:00:00.123456789Z ;;
+  "exec "*" status "*) cat status ;;
+  "exec "*" runs "*) sed s/run_state/state/ status ;;
+  *"--entrypoint p2pnode"*) [ ! -e fails ] ;;
 esac
 """
 
@@ -27,14 +49,17 @@ esac
 @pytest.fixture
 def clone(tmp_path):
     require_linux()
-    for folder in ("scripts", "bin", "files", "home"):
+    for folder in ("scripts", "bin", "files", "home", "p2pnode", "p2pnode/system"):
         (tmp_path / folder).mkdir()
     shutil.copy(ROOT / "scripts/lan", tmp_path / "scripts")
     shutil.copy(ROOT / "compose.lan.yaml", tmp_path)
-    for name in (*BUILT_FROM, "home/genesis.json"):
+    for name in (*BUILT_FROM, "home/genesis.json", "node", "status", "gathered"):
         (tmp_path / name).touch()
-    (tmp_path / "bin/docker").write_text(DOCKER)
-    (tmp_path / "bin/docker").chmod(0o755)
+    for name in ("scripts/lan_requirements.py", "p2pnode/system/lan_text.py", "restarts"):
+        (tmp_path / name).write_text("0")
+    for name, text in (("docker", DOCKER), ("sleep", "#!/bin/sh")):
+        (tmp_path / "bin" / name).write_text(text)
+        (tmp_path / "bin" / name).chmod(0o755)
     return tmp_path
 
 
@@ -43,6 +68,7 @@ def lan(clone, *words, folder="files", user="0:0"):
     bind = {"type": "bind", "source": str(clone / folder).replace("$", "$$"), "target": "/files"}
     node = {"user": user, "volumes": [{"source": "home", "target": "/home/node"}, bind]}
     (clone / "settings.json").write_text(json.dumps({"services": {"node": node}}, indent=2).replace("&", "\\u0026"))
+    (clone / "calls").write_text("")
     environment = {"PATH": f"{clone / 'bin'}:{os.environ['PATH']}"}
     done = subprocess.run([clone / "scripts/lan", *words], env=environment, capture_output=True, text=True, check=False)
     return done.returncode, done.stderr
@@ -53,7 +79,7 @@ def test_requirements_of_any_folder_reach_the_build(clone, folder):
     (clone / folder).mkdir()
     (clone / folder / "requirements.txt").write_text("pandas\n")
     assert lan(clone, "status", folder=folder, user="501:20")[0] == 0
-    assert (clone / ".requirements.txt").read_text() == "pandas\n"
+    assert f"--volume {clone / folder}:/files:ro,z --workdir /files --user 501:20 " in (clone / "calls").read_text()
     assert "/home/node 501:20\n" in (clone / "calls").read_text()
 
 
@@ -64,10 +90,31 @@ def test_machine_without_a_network_is_told_how_to_enter_one(clone, command):
     assert (code, "scripts/lan invite" in said) == (2, True)
 
 
-def test_misspelt_setting_is_refused(clone):
-    (clone / ".env").write_text("P2PNODE_GPU=a\n# P2PNODE_OLD=1\nP2PNODE_GRUP=7\n")
+def test_image_is_built_again_only_if_a_gathered_file_changes(clone):
+    (clone / "files/requirements.txt").write_text("-r base.txt")
+    for content, builds in (("pandas", True), ("pandas", False), ("polars", True)):
+        (clone / "gathered").write_text(content)
+        assert ("building" in lan(clone, "status")[1]) == builds
+        assert (clone / "built").read_text() == content
+    assert not (clone / ".requirements.tar").exists()
+    (clone / "gathered").unlink()
+    code, said = lan(clone, "status")
+    assert (code, "was not read" in said, "building" in said) == (2, True, False)
+
+
+@pytest.mark.parametrize(
+    ("line", "cause"),
+    [
+        ("P2PNODE_GRUP=7", "P2PNODE_GRUP is no setting"),
+        ("export P2pnode_group=7", "as P2PNODE_GROUP"),
+        ("gpu = all", "as GPU"),
+        ("# a remark\rP2PNODE_GROUP=7", "carriage return"),
+    ],
+)
+def test_misspelt_setting_is_refused(clone, line, cause):
+    (clone / ".env").write_text(f"P2PNODE_GPU=a\r\n# P2PNODE_OLD=1\ngpu_of_another_program=1\n{line}\n")
     code, said = lan(clone, "start")
-    assert (code, "P2PNODE_GRUP is no setting" in said) == (2, True)
+    assert (code, cause in said) == (2, True)
 
 
 def test_link_in_the_containers_folder_is_not_followed(clone):
@@ -75,7 +122,7 @@ def test_link_in_the_containers_folder_is_not_followed(clone):
     (clone / "study/requirements.txt").symlink_to(clone / "setup.py")
     code, said = lan(clone, "status", folder="study")
     assert (code, "is a link" in said) == (2, True)
-    assert not (clone / ".requirements.txt").exists()
+    assert not (clone / "built").exists()
 
 
 @pytest.mark.parametrize("line", ["P2PNODE_USER=5:5", " export P2PNODE_USER=5:5", "\ufeffP2PNODE_USER=5:5"])
@@ -91,3 +138,109 @@ def test_chosen_user_is_never_root_and_lasts_as_long_as_the_home(clone):
     assert (clone / ".env").read_text().startswith(f"P2PNODE_GROUP=7\nP2PNODE_USER={os.getuid() or 10001}:")
     assert lan(clone, "stop", "--volumes")[0] == 0
     assert (clone / ".env").read_text() == "P2PNODE_GROUP=7\n"
+
+
+TRAINING = {"failure": None, "run_state": "running", "script_state": None}
+FINISHED = {"failure": None, "run_state": "finished", "script_state": "finished"}
+FAILED = {"failure": "exit code 1", "run_state": "finished", "script_state": "failed"}
+
+
+def run_node(clone, status):
+    (clone / "node").write_text("old")
+    (clone / "status").write_text(json.dumps(status, indent=2))
+
+
+def actions(clone):
+    """Returns what the last command has done to the node, and the commands of p2pnode that it has run."""
+    pattern = r"(?m)^(stop|start) old| (down|up)\b|(?:entrypoint p2pnode node|node p2pnode) (.*)"
+    return ["".join(groups) for groups in re.findall(pattern, (clone / "calls").read_text())]
+
+
+def test_failed_script_starts_again_and_counts_as_started_only_once_it_is_corrected(clone):
+    run_node(clone, FAILED)
+    code, said = lan(clone, "start")
+    assert (code, "started" in said) == (1, False)
+    (clone / "corrected").write_text(json.dumps(FINISHED))
+    code, said = lan(clone, "start")
+    assert (code, "started" in said) == (0, True)
+
+
+@pytest.mark.parametrize(("restarts", "is_edited", "node"), [(0, True, "old"), (1, False, "old"), (1, True, "new")])
+def test_training_node_restarts_only_if_its_code_was_corrected_after_a_crash(clone, restarts, is_edited, node):
+    run_node(clone, TRAINING)
+    (clone / "restarts").write_text(str(restarts))
+    (clone / "files/train.py").touch()
+    os.utime(clone / "files/train.py", None if is_edited else (0, 0))
+    code, said = lan(clone, "start")
+    assert (code, (clone / "node").read_text().strip()) == (0, node)
+    assert ("scripts/lan stop" in said) == ("started" not in said) == (node == "old")
+
+
+@pytest.mark.parametrize(
+    ("typed", "inside"),
+    [("start -- python train.py", f"run {HOME} -- python train.py"), ("next approve -y", f"next approve {HOME} -y")],
+)
+def test_command_stops_only_a_finished_node_and_never_leaves_it_off(clone, typed, inside):
+    run_node(clone, TRAINING)
+    assert (lan(clone, *typed.split())[0], actions(clone)) == (2, [])
+    run_node(clone, FINISHED)
+    assert (lan(clone, *typed.split())[0], actions(clone)) == (0, ["stop", inside, "down", "up"])
+    run_node(clone, FINISHED)
+    (clone / "fails").touch()
+    assert (lan(clone, *typed.split())[0], actions(clone)) == (1, ["stop", inside, "start"])
+
+
+def test_container_of_another_command_is_not_the_node(clone):
+    assert lan(clone, "join", "--yes", "invitation")[0] == 0
+
+
+def test_printed_path_is_taken_as_an_argument(clone):
+    lan(clone, "p2pnode", "predict", "files/model.safetensors", clone / "files/a.csv", "--out", "b.csv")
+    assert actions(clone) == ["predict /files/model.safetensors /files/a.csv --out b.csv"]
+
+
+def messages_in(node):
+    """Yields the strings of a syntax tree, without docstrings. A formatted value becomes the home, or else `X`."""
+    match node:
+        case ast.Expr(value=ast.Constant()):
+            pass
+        case ast.Constant(value=str(text)):
+            yield text
+        case ast.JoinedStr(values=parts):
+            yield "".join(
+                one.value if isinstance(one, ast.Constant) else HOME if "home" in ast.unparse(one) else " X"
+                for one in parts
+            ).replace("  X", " X")
+        case _:
+            for child in ast.iter_child_nodes(node):
+                yield from messages_in(child)
+
+
+def test_every_command_in_a_message_reaches_the_home_through_the_script(clone, monkeypatch):
+    monkeypatch.setenv(FOLDER, "files")
+    files = (file for file in (ROOT / "p2pnode").rglob("*.py") if file.stem != "lan_text")
+    sources = [text for file in files if "p2pnode " in (text := file.read_text())]
+    lines = set()
+    for message in {message for text in sources for message in messages_in(ast.parse(text))}:
+        shown = for_machine(message)
+        assert for_machine(shown) == shown
+        assert not re.search(rf"`p2pnode |(?<!lan )p2pnode ({'|'.join(MODULES)})\b|pip install \S+\[", shown), shown
+        lines |= {*re.findall(r"scripts/lan ((?:(?!, )[^`\n])+)", shown)}
+    assert len(lines) > 60
+    top = get_command(app)
+    for line in sorted(one for one in lines if not one.startswith(("edit ", "show "))):
+        run_node(clone, FINISHED)
+        if line.startswith(("invite", "join")):
+            (clone / "node").write_text("")
+        assert lan(clone, *line.split())[0] == 0, line
+        for action in {*actions(clone)} - {"stop", "start", "down", "up"}:
+            command, words = top, action.partition(" -- ")[0].split()
+            while words and hasattr(command, "commands"):
+                command = command.commands[words.pop(0)]
+            known = {flag for one in command.params for flag in (*one.opts, *one.secondary_opts)}
+            assert {word for word in words if word.startswith("--")} <= known, line
+            assert "HOME" not in words, line
+            assert words.count(HOME) <= 1, line
+            takes_home = any(one.name == "home" and one.required for one in command.params[:1])
+            if takes_home and command.name != "keygen":  # That one makes another home.
+                assert words[:1] in ([HOME], ["X"], ["X/NODE"]), line
