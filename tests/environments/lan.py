@@ -58,6 +58,10 @@ class Typed:
         wait_until(lambda: self._process.poll() is not None or words in self.text, lambda: self.text)
         assert words in self.text, self.text
 
+    def press_ctrl_c(self):
+        os.write(self._keyboard, b"\x03")
+        wait_until(self.has_ended, lambda: self.text)
+
     def has_ended(self):
         return self.text is not None and self._process.poll() is not None
 

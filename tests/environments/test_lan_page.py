@@ -1,11 +1,13 @@
 """The commands of `docs/start/lan.md` work as they stand, on five machines with Docker Engine.
 
-The tests follow one first week, in the order of this file: the demo with its attacker, a study, and an upgrade.
+The tests follow two weeks, in the order of this file: the demo with its attacker, a study, a second study with the
+ordinary mishaps, and an upgrade. Each remedy comes from the page, or from a message.
 `P2PNODE_LINK_CUT_S=60 .ci/containers -k lan_page -s` cuts a link for a minute, and shows what the machines print.
 """
 
 import os
 import re
+import shutil
 import time
 
 import pytest
@@ -15,13 +17,20 @@ from tests.environments.docker_lan import BUILD_S, TORCH_INDEX, USER, lan
 from tests.environments.images import ROOT
 from tests.environments.lan import DASHBOARD, has_finished, printed_lines, wait_until
 from tests.test_docs import spans, tokens
+from tests.wheels import write_wheel
 
 PAGE = ROOT / "docs/start/lan.md"
-CPU, DEMO, WATCH, EXPORT, STOP, STUDY, GROUP = (one.content for one in tokens(PAGE) if one.info == "sh")
+CPU, DEMO, WATCH, RESULTS, STOP, STUDY, GROUP, PROPOSE, APPROVE, REMOVE = (
+    one.content for one in tokens(PAGE) if one.info == "sh"
+)
 (JOIN,) = (one.content for one in tokens(PAGE) if one.info == "console")
 ATTACK, OPEN_DASHBOARD, GPU, OTHER_FOLDER, STANDING_ATTACK = (
     next(one for one in spans(PAGE) if one.startswith(start))
     for start in ("--attack ", "P2PNODE_ADMIN=", "P2PNODE_GPU=", "P2PNODE_FILES=", "P2PNODE_ATTACK=")
+)
+EXPORT, START, REPEAT, DOCTOR, EDIT = (
+    next(one for one in spans(PAGE) if one.startswith(f"scripts/lan {start}"))
+    for start in ("export ", "start", "start -- ", "doctor", "edit ")
 )
 
 ADDRESSES = dict(re.findall(r"(\w)(?:=| --address )([\d.]+):", DEMO))
@@ -33,7 +42,7 @@ VERSION = "scripts/lan p2pnode --version"
 STEPS, OTHER_USER = 600, 1500
 SCRIPT = f"""
 import os, time
-import pandas, torch, p2pnode
+import pandas, own_tool, torch, p2pnode
 
 table = pandas.read_csv("data.csv")
 x, y = (torch.tensor(table[names].to_numpy(), dtype=torch.float32) for names in (["u", "v"], ["y"]))
@@ -47,6 +56,7 @@ with p2pnode.attach(model, optimizer, steps={STEPS}):
         optimizer.step()
         optimizer.zero_grad()
 torch.save(model.state_dict(), "model.pt")
+open("ends.txt", "a").write("ended ")
 """
 """It waits in the sixth round while its folder has the file `pause`, so that a restart falls within the training."""
 
@@ -56,20 +66,43 @@ def table_of(seed):
     return "u,v,y\n" + "".join(f"{u},{v},{2 * u - v}\n" for u, v in rows)
 
 
-def found_network(machines, command, attacker=None):
-    """Every site pastes its line, and answers at its terminal. Returns when all nodes have started."""
+def printed(text, start):
+    """Returns the first command of a message that begins with `scripts/lan` and these words."""
+    found = re.search(rf"(?<=`)scripts/lan {start}[^`]*", " ".join(text.split()))
+    found = found or re.search(rf"scripts/lan {start}.*", text.replace("\\\n", ""))
+    assert found, text
+    return found[0]
+
+
+def all_end(typed):
+    wait_until(lambda: all([one.has_ended() for one in typed]), lambda: "\n".join(one.text for one in typed))  # noqa: C419  each must be answered
+    return [one.ends() for one in typed]
+
+
+def found_network(machines, command, attacker=None, mistaken=None):
+    """Every site pastes its line, and answers at its terminal. Returns when all nodes have started.
+
+    The `mistaken` site first joins with the last site's line.
+    """
     founder, *sites = machines.values()
     typed = [founder.start(command, ANSWERS)]
     lines = printed_lines(typed[0])
     assert re.sub(r"(?<=p2pnode1_b_)\w+", "…", lines[0]).startswith(JOIN.strip("$ \n"))
+    if mistaken:
+        assert "another command" in founder.start(lines[0], ANSWERS).ends(2), "the waiting `invite` is not the node"
+        wrong = mistaken.start(lines[-1], ANSWERS)
+        wrong.shows("waiting")
+        wrong.press_ctrl_c()
+        print(f"==== {mistaken.name}, with a wrong line\n{wrong.text}")
+        assert re.search(rf"(?m)^note .*{sites[-1].address}", wrong.text.partition("Do you agree?")[0])
     for site, line in zip(sites, lines, strict=True):
         typed.append(site.start(line.replace(" join ", f" join {ATTACK} ") if site is attacker else line, ANSWERS))
-    wait_until(lambda: all([one.has_ended() for one in typed]), lambda: "\n".join(one.text for one in typed))  # noqa: C419  each must be answered
-    texts = [one.ends() for one in typed]
+    texts = all_end(typed)
     for machine, text in zip(machines.values(), texts, strict=True):
         print(f"==== {machine.name}\n{text}")
         assert dict(re.findall(r"(?m)^(?:sites)? +(\w)  ([\d.]+):", text)) == ADDRESSES
         assert ("which attacks" in text) == (machine is attacker)
+        assert not re.search("No resource found|/home/node", text)
         assert "building" not in text, "an equal clone must accept the founder's image"
     assert len({re.search(r"(?m)^name +(\S+)", text)[1] for text in texts}) == 1
 
@@ -100,7 +133,7 @@ def honest(machines):
     """The honest machines, after a demo in which e attacks, b crashes, c loses its link, and d opens its dashboard."""
     a, b, c, d, e = machines.values()
     d.run(f"echo {OPEN_DASHBOARD} >> .env; echo {GPU} >> .env")
-    found_network(machines, DEMO, attacker=e)
+    found_network(machines, DEMO, attacker=e, mistaken=c)
     b.status(lambda status: status["step"] >= 3)
     c.set_link("down")
     b.crash()
@@ -148,6 +181,35 @@ def test_honest_machines_have_learned_and_hold_a_proof_also_after_a_power_cut(ho
         assert machine.get(f"{DASHBOARD}/history")["measured"][-1]["accuracy"] > 0.9
 
 
+def carry_results(machine, other, text):
+    """Copies the folder that `scripts/lan results` has named to another machine."""
+    folder = re.search(r"Copy (\S+) into", text)[1]
+    shutil.copytree(machine.clone / folder, other.clone / folder)
+    for label in ("genesis", "weights", "report"):
+        assert (machine.clone / re.search(rf"(?m)^{label} +([^\s:]+)", text)[1]).stat().st_uid == USER
+
+
+def test_printed_commands_verify_the_proof_here_and_elsewhere(honest):
+    a, _, c, _ = honest
+    carry_results(a, c, text := a.run(RESULTS))
+    assert "e equivocated" in c.run(printed(text, "p2pnode verify-evidence"))
+    assert c.run("sha256sum files/results-1/model.safetensors").split()[0] in text
+    assert "e equivocated" in a.run(printed(a.run("scripts/lan status"), "p2pnode verify-evidence"))
+    (proof,) = (proof for one in a.get(f"{DASHBOARD}/status?headlines")["headlines"] for proof in one["proofs"])
+    assert "e equivocated" in a.run(proof["check"])
+
+
+def test_files_of_the_home_can_be_read_and_edited(honest):
+    a = honest[0]
+    a.run(printed(a.run("scripts/lan p2pnode report /home/node"), "show"))
+    assert (a.clone / "report.html").read_bytes() == next(
+        a.folder.glob("data/volumes/*/_data/report.html")
+    ).read_bytes()
+    before = a.run("scripts/lan show node.toml")
+    a.run(f"VISUAL='sed -i 1i#edited' {EDIT}")
+    assert a.run("scripts/lan show node.toml") == f"#edited\n{before}"
+
+
 def test_running_node_enters_no_other_network(honest):
     assert "scripts/lan stop" in honest[0].run(STUDY, code=2)
 
@@ -191,7 +253,8 @@ def studied(stopped):
     """The folder of each machine after a study, during which the engine of c restarts. e works in another folder."""
     folders = {machine: machine.clone / "files" for machine in stopped.values()}
     for folder in folders.values():
-        (folder / "requirements.txt").write_text("pandas\n")
+        (folder / "requirements.txt").write_text("-r base.txt\r\np2pnode>=1\r\n", encoding="utf-16")
+        (folder / "base.txt").write_text(f"pandas\n./{write_wheel(folder, 'own_tool', '1').name}\n")
         (folder / "pause").touch()
     c, e = stopped["c"], stopped["e"]
     folders[e] = folders[e].rename(e.folder / "our study")
@@ -229,6 +292,127 @@ def test_user_reads_the_saved_and_the_exported_model(studied):
     verified = machine.run(verify)
     assert re.search("signed +by [345] of 5 members", verified)
     assert int(re.search(r"\bc in +(\d+) of", verified)[1]) > 5, "c has trained again after its restart"
+
+
+def test_link_in_the_requirements_reads_no_file_of_the_machine(machines, studied):
+    b = machines["b"]
+    (b.clone / "private.txt").write_text("a private line\n")
+    b.run("mv files/base.txt .; ln -s $PWD/private.txt files/base.txt")
+    text = b.run(START, code=2)
+    b.run("mv base.txt files")
+    assert "base.txt leads out" in text
+    assert "a private line" not in text
+
+
+def has_ended_well(status):
+    return status["script_state"] == "finished"
+
+
+def test_doctor_names_the_command_for_a_new_address(machines, studied):
+    a, c = machines["a"], machines["c"]
+    for machine in studied:
+        machine.status(has_ended_well)
+    c.cut_power()
+    c.address = "192.168.1.22"
+    c.boot()
+    c.status(has_finished)
+    command = printed(c.run(f"{DOCTOR} || true"), "members address")
+    assert command in spans(PAGE)
+    for machine in studied:
+        machine.run(command)
+    assert c.address in a.run(DOCTOR)
+
+
+@pytest.fixture(scope="module")
+def second(machines, studied):
+    """The machines while their second study pauses. The script of d cannot save its model."""
+    for folder in studied.values():
+        (folder / "pause").touch()
+    (studied[machines["d"]] / "train.py").write_text(SCRIPT.replace('"model.pt"', '"missing/model.pt"'))
+    first, *others = machines.values()
+    proposing = first.start(PROPOSE, ANSWERS)
+    proposing.shows(f"`{APPROVE.strip()}`")
+    print(*all_end([proposing, *(machine.start(APPROVE, ANSWERS) for machine in others)]), sep="====\n")
+    first.status(lambda status: status["step"] >= 3)
+    return machines
+
+
+def test_healthy_study_is_not_interrupted(second):
+    a = second["a"]
+    before = a.container()["State"]["StartedAt"]
+    assert "already runs" in a.run(START)
+    for command in (REPEAT, PROPOSE):
+        assert "has not finished its study" in a.run(command, code=2)
+    assert a.container()["State"]["StartedAt"] == before
+
+
+def test_script_that_fails_in_its_first_step_is_not_called_started(second, studied):
+    b = second["b"]
+    (studied[b] / "train.py").write_text(SCRIPT.replace("model(x)", "modle(x)"))
+    text = b.run(STOP + START, code=1)
+    (studied[b] / "train.py").write_text(SCRIPT)
+    assert re.search("(?m)^started", b.run(START))
+    assert 'File "files/train.py"' in text
+    assert not re.search("(?m)^started", text)
+
+
+@pytest.fixture(scope="module")
+def remaining(second, studied):
+    """The four machines that have removed e, and finished the second study."""
+    a, *others, e = second.values()
+    text = a.run(REMOVE)
+    for machine in others[: int(re.search(r"(\d) more must approve", text)[1])]:
+        machine.run(printed(text, "members approve"))
+    for folder in studied.values():
+        (folder / "pause").unlink()
+    e.status(lambda status: status["run_state"] == "removed")
+    for machine in (a, *others):
+        machine.status(lambda status: status["script_state"] in ("finished", "failed"))
+    return a, *others
+
+
+def test_start_runs_a_script_that_has_failed_after_its_training(remaining, studied):
+    d = remaining[-1]
+    assert not re.search("(?m)^started", d.run(START, code=1))
+    (studied[d] / "train.py").write_text(SCRIPT)
+    assert re.search("(?m)^started", d.run(START))
+    assert (studied[d] / "ends.txt").read_text() == "ended " * 2
+
+
+def test_models_of_both_studies_verify_elsewhere(remaining):
+    a, _, c, _ = remaining
+    for option, members in (("", 4), ("--run 2", 5)):
+        carry_results(a, c, text := a.run(f"{RESULTS.strip()} {option}"))
+        assert re.search(rf"signed +by \d of {members} members", c.run(printed(text, "p2pnode verify-model")))
+
+
+def test_reboot_changes_no_byte_in_the_folders(remaining, studied):
+    def contents():
+        return {file: file.read_bytes() for folder in studied.values() for file in folder.rglob("*") if file.is_file()}
+
+    for machine in studied:
+        machine.status(has_ended_well)
+    before = contents()
+    for machine in studied:
+        machine.cut_power()
+        machine.boot()
+    for machine in studied:
+        machine.status(has_ended_well)
+    assert contents() == before
+
+
+def test_printed_command_runs_a_finished_script_once_more(remaining, studied):
+    a = remaining[0]
+    assert printed(a.run("scripts/lan logs"), "start --") == REPEAT
+    a.run(REPEAT)
+    a.status(has_ended_well)
+    assert (studied[a] / "ends.txt").read_text() == "ended " * 3
+
+
+def test_command_that_needs_the_home_pauses_the_node(remaining):
+    a = remaining[0]
+    assert "deleted run 1" in a.run("scripts/lan p2pnode runs /home/node --delete 1")
+    a.status(has_ended_well)
 
 
 def test_updated_clone_runs_the_updated_code(machines, studied):
