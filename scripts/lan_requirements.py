@@ -60,12 +60,12 @@ def read(file: Path) -> Requirements:
     """Parses a file without the network. As in pip, the path of a package starts at the present folder."""
     found, content_of = Requirements(), req_file.get_file_content
 
-    def local_content(url: str, session: PipSession) -> tuple[str, str]:
+    def local_content(url: str, session: PipSession, **options: object) -> tuple[str, str]:
         if (path := _local(url)) is None:
             return url, ""
         found.paths.append(_inside(path))
         try:
-            return content_of(url, session)
+            return content_of(url, session, **options)
         except UnicodeError as error:
             raise Refusal(f"{path}: pip cannot read its encoding", "save it as UTF-8") from error
 
