@@ -178,7 +178,10 @@ def test_training_node_restarts_only_if_its_code_was_corrected_after_a_crash(clo
 
 @pytest.mark.parametrize(
     ("typed", "inside"),
-    [("start -- python train.py", f"run {HOME} -- python train.py"), ("next approve -y", f"next approve {HOME} -y")],
+    [
+        ("start -- python train.py", f"run {HOME} -- python train.py"),
+        ("next approve -- a -h 8", f"next approve {HOME} -- a -h 8"),
+    ],
 )
 def test_command_stops_only_a_finished_node_and_never_leaves_it_off(clone, typed, inside):
     run_node(clone, TRAINING)

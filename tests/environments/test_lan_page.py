@@ -9,6 +9,7 @@ import os
 import re
 import shutil
 import time
+from hashlib import sha256
 
 import pytest
 import torch
@@ -42,7 +43,7 @@ VERSION = "scripts/lan p2pnode --version"
 STEPS, OTHER_USER = 600, 1500
 SCRIPT = f"""
 import os, time
-import pandas, own_tool, torch, p2pnode
+import own_tool, pandas, torch, p2pnode
 
 table = pandas.read_csv("data.csv")
 x, y = (torch.tensor(table[names].to_numpy(), dtype=torch.float32) for names in (["u", "v"], ["y"]))
@@ -118,11 +119,14 @@ def build_once(machines):
 
 @pytest.fixture(scope="module")
 def machines():
-    """b runs its commands as root, as under sudo, and d has a GPU."""
+    """b runs its commands as root, as under sudo, and d has a GPU. The first requirements have a hash."""
     with lan(ADDRESSES, ["pandas"], with_gpu="d") as running:
         for machine in running.values():
             (machine.clone / ".env").write_text(re.sub(r"echo (\w+)=\S+ >> .env", rf"\1={TORCH_INDEX}", CPU))
             os.chown(machine.clone / ".env", USER, USER)
+            wheel = write_wheel(machine.clone / "files", "own_tool", "1")
+            line = f"./{wheel.name} --hash=sha256:{sha256(wheel.read_bytes()).hexdigest()}"
+            (machine.clone / "files/requirements.txt").write_text(line)
         running["b"].user = ()
         build_once(running)
         yield running
@@ -200,14 +204,13 @@ def test_printed_commands_verify_the_proof_here_and_elsewhere(honest):
 
 
 def test_files_of_the_home_can_be_read_and_edited(honest):
-    a = honest[0]
-    a.run(printed(a.run("scripts/lan p2pnode report /home/node"), "show"))
-    assert (a.clone / "report.html").read_bytes() == next(
-        a.folder.glob("data/volumes/*/_data/report.html")
-    ).read_bytes()
-    before = a.run("scripts/lan show node.toml")
-    a.run(f"VISUAL='sed -i 1i#edited' {EDIT}")
-    assert a.run("scripts/lan show node.toml") == f"#edited\n{before}"
+    d = honest[-1]
+    d.run(printed(d.run("scripts/lan p2pnode report /home/node"), "show"))
+    (stored,) = d.folder.glob("data/volumes/*/_data/report.html")
+    assert sha256((d.clone / "report.html").read_bytes()).digest() == sha256(stored.read_bytes()).digest()
+    before = d.run("scripts/lan show node.toml")
+    d.run(f"{STOP}VISUAL='sed -i 1i#edited' {EDIT}")
+    assert stored.with_name("node.toml").read_text() == f"#edited\n{before}"
 
 
 def test_running_node_enters_no_other_network(honest):
