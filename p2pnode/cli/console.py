@@ -1,5 +1,6 @@
 """The consoles, and how results are printed."""
 
+import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -7,6 +8,7 @@ from contextvars import ContextVar
 from itertools import takewhile
 from typing import Any, TypeVar
 
+from rich.cells import cell_len
 from rich.console import Console, ConsoleOptions, Group, RenderableType
 from rich.segment import Segment
 from rich.table import Table
@@ -15,10 +17,15 @@ from rich.text import Text
 from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.findings import Finding, Refusal
 from p2pnode.system.json_text import dump_json
-from p2pnode.system.lan_text import for_machine, replacements
+from p2pnode.system.lan_text import SCRIPT, for_machine, replacements
 from p2pnode.system.user_text import printable
 
 _Result = TypeVar("_Result")
+
+_LAN_COMMAND = re.compile(rf"[^\s`]?`{SCRIPT} [^`\n]*`\S*")
+
+_BOUND_SPACE = "\ufdd0"
+"""This noncharacter stands for a space while rich breaks lines. It would also break them at a no-break space."""
 
 
 class TextConsole(Console):
@@ -34,10 +41,25 @@ class TextConsole(Console):
         return super().render_str(for_machine(text), **settings)
 
     def render(self, renderable: RenderableType, options: ConsoleOptions | None = None) -> Iterable[Segment]:
+        if isinstance(renderable, str) and SCRIPT in for_machine(renderable):
+            renderable = Text(renderable)
         if isinstance(renderable, Text):
-            renderable = _styled_for_machine(renderable)
+            renderable = _with_whole_commands(_styled_for_machine(renderable), (options or self.options).max_width)
         for segment in super().render(renderable, options):
-            yield segment if segment.control else Segment(printable(segment.text), segment.style)
+            text = segment.text.replace(_BOUND_SPACE, " ")
+            yield segment if segment.control else Segment(printable(text), segment.style)
+
+
+def _with_whole_commands(text: Text, width: int) -> Text:
+    """Keeps each command of `scripts/lan` on one line if it fits, so that the user can copy it out of a table."""
+
+    def bound(found: re.Match[str]) -> str:
+        return found[0].replace(" ", _BOUND_SPACE) if cell_len(found[0]) < width else found[0]
+
+    if SCRIPT in text.plain:
+        text = text.copy()
+        text.plain = _LAN_COMMAND.sub(bound, text.plain)
+    return text
 
 
 def _styled_for_machine(text: Text) -> Text:

@@ -60,6 +60,8 @@ def test_cell_is_rewritten_before_its_lines_break(cell, capsys):
     table.add_row(cell)
     answer.print(table, width=14)
     assert capsys.readouterr().out.split() == SHOWN.split()
+    answer.print(table, width=42)
+    assert "\n`scripts/lan start`" in capsys.readouterr().out
 
 
 def test_json_and_the_stored_log_keep_their_words(tmp_path, capsys):
