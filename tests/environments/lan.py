@@ -45,11 +45,11 @@ class Typed:
 
     @property
     def text(self):
-        """What the terminal has shown. Reading it also answers the questions that it has asked."""
+        """What the terminal has shown, without colours. Reading it also answers the questions that it has asked."""
         with suppress(OSError):
             while chunk := os.read(self._keyboard, 2**16):
                 self._text += chunk
-        text = self._text.decode(errors="replace").replace("\r", "")
+        text = re.sub(r"\r|\x1b\[[\d;]*m", "", self._text.decode(errors="replace"))
         for question in [one for one in self._answers if one in text]:
             os.write(self._keyboard, f"{self._answers.pop(question)}\n".encode())
         return text

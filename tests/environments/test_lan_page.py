@@ -69,7 +69,7 @@ def table_of(seed):
 
 def printed(text, start):
     """Returns the first command of a message that begins with `scripts/lan` and these words."""
-    found = re.search(rf"(?<=`)scripts/lan {start}[^`]*", " ".join(text.split()))
+    found = re.search(rf"(?<=`)scripts/lan {start}[^`\n]*", text)
     found = found or re.search(rf"scripts/lan {start}.*", text.replace("\\\n", ""))
     assert found, text
     return found[0]
@@ -90,7 +90,7 @@ def found_network(machines, command, attacker=None, mistaken=None):
     lines = printed_lines(typed[0])
     assert re.sub(r"(?<=p2pnode1_b_)\w+", "…", lines[0]).startswith(JOIN.strip("$ \n"))
     if mistaken:
-        assert "another command" in founder.start(lines[0], ANSWERS).ends(2), "the waiting `invite` is not the node"
+        assert "node is running" not in founder.run(f"{lines[0]} --yes", code=2), "only `invite` runs there"
         wrong = mistaken.start(lines[-1], ANSWERS)
         wrong.shows("waiting")
         wrong.press_ctrl_c()
@@ -399,6 +399,7 @@ def test_reboot_changes_no_byte_in_the_folders(remaining, studied):
     for machine in studied:
         machine.cut_power()
         machine.boot()
+    remaining[-1].run(START)  # As the page says, this engine does not start a container with a GPU by itself.
     for machine in studied:
         machine.status(has_ended_well)
     assert contents() == before
