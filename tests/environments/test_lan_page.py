@@ -98,6 +98,8 @@ def found_network(machines, command, attacker=None, mistaken=None):
         assert re.search(rf"(?m)^note .*{sites[-1].address}", wrong.text.partition("Do you agree?")[0])
     for site, line in zip(sites, lines, strict=True):
         typed.append(site.start(line.replace(" join ", f" join {ATTACK} ") if site is attacker else line, ANSWERS))
+        if site is mistaken:
+            typed[-1].shows("waiting")  # Only now is the other site's invitation free again.
     texts = all_end(typed)
     for machine, text in zip(machines.values(), texts, strict=True):
         print(f"==== {machine.name}\n{text}")
