@@ -74,6 +74,7 @@ class Typed:
         with suppress(ProcessLookupError):
             if self._process.poll() is None:
                 os.killpg(self._process.pid, signal.SIGKILL)
+        self._process.kill()  # Under `.ci/engines` it leads no group, and its children end with their machine.
         self._process.wait()
         os.close(self._keyboard)
 
