@@ -324,8 +324,8 @@ def test_doctor_names_the_command_for_a_new_address(machines, studied):
     command = printed(c.run(f"{DOCTOR} || true"), "members address")
     assert command in spans(PAGE)
     for machine in studied:
-        machine.run(command)
-    assert c.address in a.run(DOCTOR)
+        assert f"to {c.address}:" in machine.run(command)
+    assert re.search("good +peer c +linked", a.run(DOCTOR))
 
 
 @pytest.fixture(scope="module")
