@@ -14,6 +14,7 @@ import re
 import subprocess
 import sys
 import tarfile
+import zipfile
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -24,6 +25,7 @@ from pip._internal.exceptions import PipError
 from pip._internal.network.session import PipSession
 from pip._internal.req import req_file
 from pip._internal.req.constructors import install_req_from_editable, install_req_from_line
+from pip._internal.utils.filetypes import is_archive_file
 from pip._internal.utils.urls import url_to_path
 
 FILE = "requirements.txt"
@@ -32,9 +34,10 @@ ARCHIVE = ".requirements.tar"
 MOUNT = Path("/files")
 """The node sees the site's folder here. The build unpacks it here too, so that an editable package is found later."""
 
-_PACKAGE = re.compile(r".*(\.whl|-\d[^-]*\.tar\.gz)")
+_OF_A_PROJECT = ("PKG-INFO", "pyproject.toml", "setup.py")
 
 _COPY_IT = "put a copy of it beside requirements.txt, and name it by a relative path"
+_FIND_LINKS = "put the packages into one folder, and name it as in `-f wheels`"
 
 
 class Refusal(Exception):
@@ -73,6 +76,9 @@ def read(file: Path) -> Requirements:
         lines = [*req_file.RequirementsFileParser(PipSession(), req_file.get_line_parser(None)).parse(str(file), False)]
     for line in lines:
         found.has_hashes |= bool(line.opts.hashes or line.opts.require_hashes)
+        for index in filter(None, (line.opts.index_url, *(line.opts.extra_index_urls or ()))):
+            if _local(index) is not None:
+                raise Refusal(f"the build does not get the index {index}", _FIND_LINKS)
         for place in line.opts.find_links or ():
             found.paths += _packages_in(place, Path(line.filename).parent)
         if text := getattr(line, "requirement", None):
@@ -80,7 +86,7 @@ def read(file: Path) -> Requirements:
             if one.link is None:
                 found.by_name += [] if line.constraint else [text]
             elif one.link.is_file and one.match_markers():
-                found.paths.append(_inside(Path(one.link.file_path)))
+                found.paths.append(_project(_inside(Path(one.link.file_path))))
     return found
 
 
@@ -110,17 +116,40 @@ def _packages_in(place: str, beside: Path) -> list[Path]:
     if (path := _local(place)) is None:
         return []
     path = beside / path if (beside / path).exists() else path
-    offered = path.iterdir() if path.is_dir() else [path]
-    return [_inside(one) for one in offered if _PACKAGE.fullmatch(one.name)]
+    if path.is_file() and not _is_package(path):
+        raise Refusal(f"{path} is no package, and the build follows no page of links", _FIND_LINKS)
+    return [_inside(one) for one in (path.iterdir() if path.is_dir() else [path]) if _is_package(one)]
+
+
+def _is_package(file: Path) -> bool:
+    """Returns whether this is a wheel, or an archive of a project's source. Any other archive may hold data."""
+    if file.suffix == ".whl" or not is_archive_file(file.name):
+        return file.suffix == ".whl"
+    try:
+        if file.suffix == ".zip":
+            with zipfile.ZipFile(file) as zipped:
+                names = zipped.namelist()
+        else:
+            with tarfile.open(file) as archive:
+                names = archive.getnames()
+    except (OSError, EOFError, tarfile.TarError, zipfile.BadZipFile):
+        return False
+    return any(Path(name).name in _OF_A_PROJECT and len(Path(name).parts) <= 2 for name in names)
+
+
+def _project(path: Path) -> Path:
+    if path.is_dir() and not any((path / name).exists() for name in _OF_A_PROJECT):
+        raise Refusal(f"{path} has no pyproject.toml or setup.py", "name the folder of a package")
+    return path
 
 
 def _files_of(path: Path) -> Iterator[Path]:
-    """Yields a file, or the files of a package's folder without its bytecode and virtual environments."""
+    """Yields a file, or the files of a package's folder without its bytecode, its secrets and virtual environments."""
     if path.is_file():
         yield path
     elif path.name != "__pycache__" and not (path / "pyvenv.cfg").exists():
         for one in path.iterdir():
-            yield from _files_of(_inside(one))
+            yield from () if one.name == ".env" else _files_of(_inside(one))
 
 
 def gather(out: BinaryIO) -> None:

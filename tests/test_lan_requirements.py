@@ -3,6 +3,7 @@
 import hashlib
 import io
 import os
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -37,9 +38,11 @@ def test_archive_has_what_the_requirements_name_and_follows_only_their_content(f
         "constraints.txt": "",
         "package/pyproject.toml": "",
     }
-    for name, text in (named | {"wheels/data.zip": "", "package/__pycache__/a.pyc": ""}).items():
+    for name, text in (named | {"wheels/data.zip": "", "package/__pycache__/a.pyc": "", "package/.env": ""}).items():
         (folder / name).parent.mkdir(exist_ok=True)
         (folder / name).write_text(text, encoding="utf-16")
+    shutil.make_archive(folder / "wheels/patients-2024", "gztar", folder, "data.csv")
+    wheels += (Path(shutil.make_archive(folder / "wheels/package-1", "zip", folder, "package")),)
     first = gather(folder)
     assert first.returncode == 0, first.stderr
     with tarfile.open(fileobj=io.BytesIO(first.stdout)) as archive:
@@ -57,12 +60,16 @@ def test_archive_has_what_the_requirements_name_and_follows_only_their_content(f
         ("-r package/link", "leads out"),
         ("./package", "package/link leads out"),
         ("-e .", "the site's data"),
+        ("-e data", "data"),
+        ("--extra-index-url ./package", "-f wheels"),
+        ("-f data.csv", "-f wheels"),
         ("-c constraints.txt", "no file constraints.txt"),
     ],
 )
 def test_refusal_names_its_cause_and_gives_no_file_away(folder, line, cause):
     (folder.parent / "outside.txt").write_text("pandas")
     (folder / "package").mkdir()
+    (folder / "data").mkdir()
     (folder / "package/link").symlink_to(folder.parent / "outside.txt")
     for one in (folder, folder / "package"):
         (one / "setup.py").touch()
@@ -85,7 +92,8 @@ def installed_by(folder, text):
     hashes = {name: f"--hash=sha256:{hashlib.sha256(one.read_bytes()).hexdigest()}" for name, one in wheels.items()}
     (folder / "base.txt").write_text(text.format(**hashes), encoding="utf-16")
     (folder / "requirements.txt").write_text("-r base.txt")
-    (root / ".requirements.tar").write_bytes(gather(folder).stdout)
+    (gathered := gather(folder)).check_returncode()
+    (root / ".requirements.tar").write_bytes(gathered.stdout)
 
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", root / "image"], check=True)
     (packages,) = root.glob("image/lib/*/site-packages")

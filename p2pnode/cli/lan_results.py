@@ -9,6 +9,7 @@ import typer
 
 from p2pnode.cli import app, run
 from p2pnode.cli.console import answer, print_status
+from p2pnode.cli.failures import failure_of
 from p2pnode.cli.inspect import report
 from p2pnode.cli.inspect.model import export
 from p2pnode.cli.inspect.runs import RunNumber, chosen_run
@@ -25,7 +26,7 @@ from p2pnode.system.network_name import network_name
 def results(home: HomeFolder, run: RunNumber = None) -> None:
     """Write a run's model, genesis, report and proofs into the folder results-N, where N is the run's number.
 
-    If the run lacks its model or its report, the command writes the rest, and ends with exit code 1.
+    If the run has failed, or lacks its model or report, the command writes the rest, and ends with exit code 1.
     """
     files = of_one_run(Home(home)) if run is None else chosen_run(home, run, None)
     genesis = genesis_in(files.genesis)
@@ -36,6 +37,13 @@ def results(home: HomeFolder, run: RunNumber = None) -> None:
             code="results.not-begun",
         )
     out = Home(Path(f"results-{found.number}"))  # The files have the same names as in a home.
+    # A new home counts its runs from 1 again, and the folder may have the only copy of an earlier model.
+    if (earlier := genesis_in(out.genesis)) is not None and earlier.first_network != genesis.first_network:
+        raise ConfigError(
+            f"{out.path.absolute()} has the results of another network, {network_name(earlier.network)}",
+            remedy="rename that folder, and repeat the command",
+            code="results.of-another-network",
+        )
     _copy(files.genesis, out.genesis)
     _print("genesis", f"{out.genesis.absolute()}: network {network_name(genesis.network)}")
     checks, is_whole = _copy_proofs(files, out), True
@@ -54,8 +62,8 @@ def results(home: HomeFolder, run: RunNumber = None) -> None:
         _print("note", "the genesis has the secret URL of a relay, so give it only to people who may use that relay")
     if commands := [f"  {one}" for one in checks if one]:
         where = f"Copy {out.path.absolute()} into the folder `files` of any clone, and run this there."
-        _print("verify", "\n".join([f"{where} An installed p2pnode needs no `{SCRIPT}`.", *commands]))
-    if not is_whole:
+        _print("verify", "\n".join([f"{where} If p2pnode is installed, leave out `{SCRIPT}`.", *commands]))
+    if not is_whole or failure_of(files):
         raise typer.Exit(EXIT_FAILED)
 
 

@@ -56,6 +56,8 @@ def _pattern(folder: str) -> re.Pattern[str]:
         "install": r"(?:install the extra with )?pip install ['\"](?:\.|p2pnode)(?P<extra>\[[\w,]+\])['\"]"
         r"(?: in the folder of p2pnode)?",
         "in_use": r"process \S+ runs this node; stop it first",
+        "new_home": "name a new home by --home FOLDER",
+        "each_home": "at every site, each with its own home",
         "group": r"give this process the group (?P<number>\d+)",
         "in_home": rf"{HOME}/(?P<file>[\w./-]*\w)",
         "home": rf"(?:(?:the )?home )?{HOME}{_ENDS}",
@@ -97,6 +99,10 @@ def _replacement(found: re.Match[str], folder: str) -> str:
             words = f"add the line p2pnode{found['extra']} to {folder}/requirements.txt, and run `{SCRIPT} start`"
         case "in_use":
             words = f"another command or the node uses it. Remedy: end that command, or run `{SCRIPT} stop`"
+        case "new_home":
+            words = f"take the results, and then delete this machine's home and key by `{SCRIPT} stop --volumes`"
+        case "each_home":
+            words = "at every site"
         case "group":
             words = f"add the line P2PNODE_GROUP={found['number']} to .env"
         case "in_home":

@@ -9,7 +9,9 @@ import pytest
 import typer
 
 from p2pnode.cli.lan_results import results
+from p2pnode.errors import ConfigError
 from tests.continued import homes_in, places, train
+from tests.loopback import found_network
 
 pytestmark = pytest.mark.long
 
@@ -42,3 +44,13 @@ def test_unfinished_run_gives_its_proof_and_says_what_is_missing(tmp_path, monke
     assert (ended.value.exit_code, "no report" in err) == (1, True)
     assert hashlib.sha256(Path("results-1/model.safetensors").read_bytes()).hexdigest() in out
     assert "e equivocated" in verified_elsewhere(out, call, monkeypatch)
+
+
+def test_results_of_another_network_are_not_overwritten(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    shutil.unpack_archive(Path(__file__).parents[2] / "releases/8267d2e.tar.gz")
+    found_network(Path("results-1"), 1)
+    before = Path("results-1/genesis.json").read_bytes()
+    with pytest.raises(ConfigError, match="another network"):
+        results(Path("8267d2e/a"))
+    assert Path("results-1/genesis.json").read_bytes() == before
