@@ -93,8 +93,6 @@ BLOCKING = {
 
 BETWEEN_RUNS = {
     "node.membership.set_driver:SetDriver.move": ("The home enters another run of its set.", STOP),
-    "storage.homes.run_sets:is_due": ("A node that stays asks whether another run follows.", STOP),
-    "node.runtime.process:_conclude_set": ("A node that stays compares the models of its finished set.", STOP),
 }
 """These functions may block in any way, with all that they call. They come when a node has ended."""
 

@@ -18,7 +18,7 @@ from p2pnode.cli.draft import continuation, scripts
 from p2pnode.cli.draft.data_options import DataPlan, Decimal, Encoding
 from p2pnode.cli.draft.drafting import data_folder
 from p2pnode.cli.found import hosting
-from p2pnode.cli.found.addresses import of_member
+from p2pnode.cli.found.address_notes import of_member
 from p2pnode.cli.found.command_lines import run_line
 from p2pnode.cli.found.hosting import Venue, warn
 from p2pnode.config.genesis import Genesis, Member

@@ -13,7 +13,7 @@ import typer
 
 from p2pnode.cli import options
 from p2pnode.cli.console import answer, print_findings, print_status
-from p2pnode.cli.found.addresses import of_joined
+from p2pnode.cli.found.address_notes import of_joined
 from p2pnode.cli.found.command_lines import join_line
 from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.relay_url import RelayUrl

@@ -18,7 +18,7 @@ from p2pnode.cli.draft.drafting import draft_network
 from p2pnode.cli.draft.scripts import script_notes
 from p2pnode.cli.flags import flatten_options
 from p2pnode.cli.found import founding, hosting
-from p2pnode.cli.found.addresses import of_founder, of_guest, of_joined
+from p2pnode.cli.found.address_notes import of_founder, of_guest, of_joined
 from p2pnode.cli.found.admissions import await_admission
 from p2pnode.cli.found.consent import Consent
 from p2pnode.cli.found.founding import JoiningSite

@@ -17,7 +17,7 @@ from p2pnode.cli.draft.data_options import Data
 from p2pnode.cli.draft.drafting import draft_network
 from p2pnode.cli.draft.scripts import script_notes
 from p2pnode.cli.flags import flatten_options
-from p2pnode.cli.found import addresses, founding, hosting, left_out_proposal
+from p2pnode.cli.found import address_notes, founding, hosting, left_out_proposal
 from p2pnode.cli.found.consent import Consent
 from p2pnode.cli.found.founding import JoiningSite
 from p2pnode.cli.found.hosting import Validity
@@ -92,7 +92,7 @@ def propose(
     if given - _OF_NO_EXPERIMENT == {"leave_one_out"} and not (script or dropped):
         first = left_out_proposal.first_run(applicant.home, present)
         if first is not None:
-            print_findings(addresses.before_next_run(applicant.home, present, config.name))
+            print_findings(address_notes.before_next_run(applicant.home, present, config.name))
             left_out_proposal.propose(applicant, present, first, validity, as_json=as_json)
             return
     same_task = not (fresh or script or given & {"task", "target", "schema"})
@@ -156,7 +156,7 @@ def propose(
             _require_new(applicant, terms.draft, moves=bool(regrouping.relays))
         founding.check_own(applicant, terms.draft, changed, plan)
         notes += script_notes(drafted.found, terms.draft, applicant.home, changed)
-        notes += addresses.before_next_run(applicant.home, present, config.name)
+        notes += address_notes.before_next_run(applicant.home, present, config.name)
         rows += [*member_rows(seating.before, terms), *labelled("changes", _changes(present, terms.draft))]
         print_offer(terms.draft, changed, [*rows, *forgotten_script(config, changed), ("terms", terms.short_digest)])
         print_findings(notes)
@@ -214,7 +214,7 @@ def approve(
             f"--from {proposer}: no such other member", remedy=f"choose one of {names}", code="member.unknown"
         )
     relays = [RelayUrl.parse(url) for url in options.relay_urls(relay)]
-    print_findings(addresses.before_next_run(applicant.home, present, config.name))
+    print_findings(address_notes.before_next_run(applicant.home, present, config.name))
     with applicant.held(), relaying(applicant.home, present, config, applicant.key):
         search = partial(find_proposal, present, config, applicant.key, asked, patience, hosting.warn, relays)
         member, guest, terms = asyncio.run(search(large_start=consent.large_start, home=home))
@@ -227,7 +227,7 @@ def approve(
         rows += forgotten_script(config, changed)
         check_site = partial(founding.fetch_and_check, applicant, guest, terms, changed, patience)
         told = founding.compare_past(applicant, guest, terms, member, patience)
-        told += addresses.of_proposal(applicant.home, present, terms.draft, config.name, member.name)
+        told += address_notes.of_proposal(applicant.home, present, terms.draft, config.name, member.name)
         notes = consent.review(applicant.home, changed, terms, rows, check_site, "The home stays as it is", told)
         settings |= consent.lasting_policy(terms.draft, changed, ask=False)
         genesis = as_known(founding.accept(applicant, guest, terms, None))

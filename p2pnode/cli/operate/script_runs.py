@@ -196,6 +196,8 @@ def _take_run(home: Home, genesis: Genesis, script: _Script, runs: RunSequence, 
     ended = record_script(home, genesis, script.line, run, lambda: script.stopped or runs.was_called_back)
     if ended.state == "failed":
         print_status("[red]failed[/]", ended.description)
+    elif ended.state == "finished" and not ended.has_joined and read_record(home, genesis).has_result:
+        print_status("[yellow]note[/]", f"{script.line} has ended before it started its node, so this does not count")
     return ended.exit_code or EXIT_GOOD
 
 
@@ -207,7 +209,7 @@ def _tell_of_end(home: Home, script: _Script) -> int:
     )
     record = read_record(home)
     if record.script is not None and record.script.state != "finished":
-        print_status("[yellow]warning[/]", f"when it last ran again, {record.script.description}")
+        print_status("[yellow]warning[/]", f"its last repetition did not end well: {record.script.description}")
     return EXIT_FAILED if warn_of(record.cause) else EXIT_GOOD
 
 

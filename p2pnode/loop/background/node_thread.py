@@ -229,7 +229,7 @@ class NodeThread(Backend):
             return self._position(State.TRAINS, learner.round)
         self._thread.join()
         self._conclude()
-        if trains and self._counted < _MOST * self._expected and not self.stopped_early:
+        if trains and self._counted < _MOST * self._expected and not (self.stopped_early or self._is_removed):
             text = (
                 f"the network finished after {self._counted} of the script's {self._steps} optimizer steps, so its "
                 "schedules are cut short"

@@ -71,17 +71,22 @@ class Attempt:
             else:
                 self._record({"state": "failed", "cause": _reason(error)}, process=None)
 
-    def report(self, log: Log, error: BaseException, *, traceback: bool = False) -> None:
-        """Logs the error that has ended the node, and records it. `traceback` adds one to an error of the user's."""
+    def report(self, log: Log, error: BaseException, *, ends_here: bool = False) -> None:
+        """Logs the error that has ended the node, and records it.
+
+        `ends_here` says that the caller does not raise the error again, so that the log needs its traceback.
+        """
         self.end(error)
         if isinstance(error, CalledBack):
             log.info("returns", reason=error.text)
-        elif traceback and not isinstance(error, P2PNodeError):
+        elif ends_here and not isinstance(error, P2PNodeError):
             log.error("failed", reason=_reason(error), exc_info=error)
         elif self._is_refusal(error):
             log.error("refused", reason=str(error))
+        elif ends_here and not self._has_started:
+            log.error("halted", reason=_reason(error))
         else:
-            log.error("halted" if traceback and not self._has_started else "failed", reason=_reason(error))
+            log.error("failed", reason=_reason(error))
 
     def _is_refusal(self, error: BaseException) -> bool:
         return isinstance(error, ConfigError) and not self._has_started

@@ -93,14 +93,14 @@ class ServingNode(NodeRuntime):
         if self._stays:
             self._log.info("node stays")
         # If the need is not new, the user's code has just failed to meet it, and must not be started over and over.
-        if not self._has_state and not (self._stays and needs_model(self.home)):
+        if not self._has_state and not (self._stays and await asyncio.to_thread(needs_model, self.home)):
             self._threads.spawn(self._wait_for_owner())
 
     async def _wait_for_owner(self) -> None:
         """Stops a node without links once its owner wants more steps, or at once unless it stays."""
         while self._stays and not self._needs_model:
             await asyncio.sleep(_LOOK_EVERY_S)
-            self._needs_model = needs_model(self.home)
+            self._needs_model = await asyncio.to_thread(needs_model, self.home)
         self.stop()
 
     def move_on(self) -> bool:

@@ -181,7 +181,7 @@ def _run_in_network(
             task = None if source is None else partial(built_own, source, data_dir)
             node = build_node(home, log, tamper, prepare, options.ask, task, admin=options.admin)
     except Exception as error:
-        attempt.report(log, error, traceback=True)
+        attempt.report(log, error, ends_here=True)
         if isinstance(error, ConfigError):
             raise
         return EXIT_FAILED
@@ -192,7 +192,7 @@ def _run_in_network(
     try:
         uvloop.run(_run(node, log, signals, tensorboard))
     except Exception as error:
-        attempt.report(log, error, traceback=True)
+        attempt.report(log, error, ends_here=True)
         code = EXIT_FAILED if is_failure(error) else EXIT_GOOD
     if isinstance(trainer := node.worker.trainer, Trainer):
         trainer.close()

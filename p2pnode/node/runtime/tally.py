@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import blake3
 from pydantic import BaseModel, Field, NonNegativeFloat, NonNegativeInt
@@ -207,7 +207,13 @@ class RunCounts:
 
     def _saved(self) -> _Saved:
         """It runs in every step, and names every field, because pydantic takes long to make a default."""
-        own = {"network": self._network, "at_best": self._at_best, "totals": self.totals, "tie": None, "usage": {}}
+        own: dict[str, Any] = {
+            "network": self._network,
+            "at_best": self._at_best,
+            "totals": self.totals,
+            "tie": None,
+            "usage": {},
+        }
         return _Saved.model_construct(None, **vars(self._counts), **own)
 
     def _load(self, path: Path, read: Callable[[Path], Loaded]) -> Loaded | None:

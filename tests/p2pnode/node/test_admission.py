@@ -23,7 +23,9 @@ TRAINING = {"task": "digits", "steps": 4, "local_batch": 50, "momentum": 0.9, "l
 
 
 def files_of(home):
-    return {path: path.read_bytes() for path in home.path.rglob("*") if path.is_file() and path.name != home.log.name}
+    """Returns all but the log and the run's record, which state a refusal."""
+    files = (path for path in home.path.rglob("*") if path != home.log and path.parent != home.states)
+    return {path: path.read_bytes() for path in files if path.is_file()}
 
 
 def following(genesis, seed, recipe=None, **training):

@@ -9,6 +9,7 @@ from p2pnode.cli.draft.continuation import start_notes
 from p2pnode.cli.found import founding
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
+from p2pnode.node.endings.record import write_record
 from p2pnode.sitedata.site import read_metadata
 from p2pnode.storage.homes.run_changes import replace_genesis
 from p2pnode.training.parameters import weights
@@ -144,7 +145,7 @@ def test_built_in_task_keeps_a_given_start_but_no_continued_one(trained, propose
     assert call("export", a.path, "m")[0] == 0
     continued = propose(a, "--continue")
     assert codes(b, continued) == ["start.certified"]
-    b.result.write_text(json.dumps({"failure": "training diverged. Remedy: lower the rate"}))
+    write_record(b, Genesis.load(b.genesis), state="failed", cause="training diverged. Remedy: lower the rate")
     [note] = start_notes(b, continued)
     assert (note.verdict, note.text.rpartition(". ")[2]) == ("note", "That run has failed: training diverged")
     assert "run 1 has failed: training diverged" in rejected("next", "propose", b.path, "--continue")

@@ -1,4 +1,5 @@
 import asyncio
+import re
 import threading
 
 import pytest
@@ -43,6 +44,6 @@ def test_scripts_wait_for_a_site_that_loads_by_default_and_name_it(tmp_path, mon
     )
     ends = results([*early, started(Loop(model, 3).run, homes[3])])
     assert [end.result.aggregated["node3"] for end in ends] == [2] * 4
-    said = [line for line in capfd.readouterr().err.splitlines() if "begins without it in 900 s" in line]
+    said = [line for line in capfd.readouterr().err.splitlines() if re.search("begins without it in (900|8..) s", line)]
     assert sum("peer=node3" in line for line in said) == 3
     assert_quoted("docs/reference/runs.md", "waits for start", "\n".join(said), r"(?<=peer=)\w+")

@@ -14,9 +14,10 @@ from p2pnode.cli.rendering import testnet as rendering
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.monitoring.server import AdminServer
+from p2pnode.node.endings.record import write_record
 from p2pnode.testbed.testnet import provider, testnet
 from p2pnode.testbed.testnet.testnet import NodeView, TestnetConfig, archive_previous_run, disagreement, free_ports
-from tests.loopback import PATIENCE_S
+from tests.loopback import PATIENCE_S, found_network
 from tests.raising import raises
 
 pytestmark = pytest.mark.long
@@ -313,13 +314,15 @@ def test_failed_honest_node_ends_the_run_with_its_reason(tmp_path):
     for file, text, message in (
         (None, "", "no output"),
         (home.output, "x\ncrash\n\n", "crash"),
-        (home.log, '{"event": "starts"}\n', "crash"),
-        (home.log, '{"event": "starts"}\n{"reason": "why", "event": "failed", "exception": "at"}\n', "why .more in"),
     ):
         if file is not None:
             file.write_text(text)
         with raises("testnet.node-failed", testnet.TestnetFailed, match=f"node1 .*code 1: .*{message}"):
             net._check()
+    (genesis := found_network(tmp_path / "other", 1)[0]).save(home.genesis)
+    write_record(home, genesis, state="failed", cause="why")
+    with raises("testnet.node-failed", testnet.TestnetFailed, match="code 1: why .more in"):
+        net._check()
 
 
 def test_killed_node_is_tolerated_and_killed_network_or_fork_server_is_not(tmp_path):
