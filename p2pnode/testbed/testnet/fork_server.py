@@ -277,7 +277,6 @@ def _become_node(order: "StartOrder", gate: tuple[int, int]) -> NoReturn:
         for fd, target in ((os.open(os.devnull, os.O_RDONLY), 0), (output, 1), (output, 2)):
             os.dup2(fd, target)
         prepare_streams()
-        _take_longer_turns()
         if "variables" in order:
             _prepare_script(order)
         if order.get("command") is not None:
@@ -290,13 +289,6 @@ def _become_node(order: "StartOrder", gate: tuple[int, int]) -> NoReturn:
         sys.stdout.flush()
         sys.stderr.flush()
         os._exit(code)
-
-
-def _take_longer_turns() -> None:
-    """Keeps a message from interrupting the node that runs, whose data would leave the caches of a shared core."""
-    if sys.platform == "linux" and os.sched_getscheduler(0) == os.SCHED_OTHER:
-        with suppress(OSError):
-            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 
 def _prepare_script(order: "StartOrder") -> None:
