@@ -117,6 +117,10 @@ _BLOCKS: list[str | list[Row]] = [
             "this home",
         ),
         (
+            "invitation.abandoned-home",
+            "another home here has begun to join, [perhaps by a wrong line](membership.md#correct-an-address)",
+        ),
+        (
             "address.not-here",
             "address.differs",
             "the machine lacks its site's [address](membership.md#correct-an-address); two sites disagree on one",

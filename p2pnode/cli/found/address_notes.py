@@ -1,13 +1,15 @@
-"""Tells of a wrong address while a network is made, with the command that corrects it."""
+"""Tells of a wrong address or line while a network is made, with the command that corrects it."""
 
 from collections.abc import Iterable
 from dataclasses import replace
+from pathlib import Path
 
 from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.site.home import Home
 from p2pnode.findings import Finding
 from p2pnode.monitoring.situation.advice import address_command
 from p2pnode.network.own_address import foreign_address, foreign_address_in
+from p2pnode.storage.homes.run_files import NAMES
 
 
 def of_founder(card: Member, peers: Iterable[str]) -> list[Finding]:
@@ -27,6 +29,23 @@ def of_guest(card: Member, founder: Member) -> list[Finding]:
         f"press Ctrl-C, and repeat the command with `--address {foreign.suggestion}`"
     )
     return [foreign.note(card.name, remedy)]
+
+
+def of_abandoned_homes(name: str) -> list[Finding]:
+    """Returns a note for each home in the present folder that has begun to join under another name, and given up.
+
+    Without --home, each line makes its own home. Only the key of the first can give a wrong invitation back.
+    """
+    notes = []
+    for home in (Home(folder.parent) for folder in sorted(Path().glob(f"*/{NAMES.founding}"))):
+        is_unused = home.key.exists() and not home.genesis.exists() and home.lock_owner_pid() is None
+        if is_unused and home.path.name != name:
+            text = f"the home {home.path} in this folder has begun to join a network, and may hold another site's place"
+            remedy = (
+                f"if you pasted a wrong line for it, press Ctrl-C, and repeat this command with `--home {home.path}`"
+            )
+            notes.append(Finding("invitation.abandoned-home", "note", text, remedy))
+    return notes
 
 
 def of_member(home: Home, genesis: Genesis, name: str) -> list[Finding]:

@@ -18,7 +18,7 @@ from p2pnode.cli.draft.drafting import draft_network
 from p2pnode.cli.draft.scripts import script_notes
 from p2pnode.cli.flags import flatten_options
 from p2pnode.cli.found import founding, hosting
-from p2pnode.cli.found.address_notes import of_founder, of_guest, of_joined
+from p2pnode.cli.found.address_notes import of_abandoned_homes, of_founder, of_guest, of_joined
 from p2pnode.cli.found.admissions import await_admission
 from p2pnode.cli.found.consent import Consent
 from p2pnode.cli.found.founding import JoiningSite
@@ -259,6 +259,7 @@ def join(
             "options" + " or an edited --schema" * (terms.running is None)
         )
         told = founding.compare_past(applicant, guest, terms, founder, patience) + of_guest(card, founder)
+        told += of_abandoned_homes(card.name) if home is None else []
         notes = consent.review(applicant.home, config, terms, rows, check_site, kept, told)
         settings |= consent.lasting_policy(terms.draft, config, ask=True)
         node.enrol(applicant, card, settings)

@@ -205,7 +205,7 @@ def _tell_of_end(home: Home, script: _Script) -> int:
     """Says why the script does not run, and returns the exit code of the run."""
     again = f"p2pnode run {shlex.quote(str(home.path))} -- {script.line}"
     print_status(
-        "[bold]not repeated[/]", f"the run is over, and the script would overwrite its results. `{again}` runs it again"
+        "[bold]note[/]", f"the script is not repeated, as it would overwrite its results. `{again}` runs it again"
     )
     record = read_record(home)
     if record.script is not None and record.script.state != "finished":

@@ -35,6 +35,8 @@ class Progress:
                 return f"starting for {seconds} s: {doing}"
             case {"event": "working", "doing": str(doing)} if self.starting or doing.startswith("receives"):
                 return doing
+            case {"event": "finished"} if self.starting:
+                return "the run has finished. The node first waits for late peers, for up to shutdown_grace_s"
             case {"event": "guessed", "note": str(text)}:
                 return text
             case {"event": "waiting", "waiting_for": [*peers]} if self.starting:

@@ -91,7 +91,7 @@ class ServingNode(NodeRuntime):
         elif self._record.state == "finished":
             self._log.warning("late peers not served", reason=_NO_STATE)
         if self._stays:
-            self._log.info("node stays")
+            self._log.info("node stays", dashboard=f"http://{self._admin.address}")
         # If the need is not new, the user's code has just failed to meet it, and must not be started over and over.
         if not self._has_state and not (self._stays and await asyncio.to_thread(needs_model, self.home)):
             self._threads.spawn(self._wait_for_owner())

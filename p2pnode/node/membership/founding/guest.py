@@ -52,8 +52,8 @@ _REFUSALS: dict[Refusal, tuple[str, str, str]] = {
         "invitation.already-used",
         "this invitation has been used",
         "if this site used it, repeat the command with that --home. If another invited site used it by mistake, let "
-        "that one paste its own line, and then repeat this command. Else tell the founder at once, who repeats its "
-        "command with --renew NAME",
+        "that one paste its own line with the same --home, and then repeat this command. Else tell the founder at "
+        "once, who repeats its command with --renew NAME",
     ),
     "expired": (
         "invitation.expired",

@@ -6,6 +6,7 @@ import signal
 
 import pytest
 
+from p2pnode.cli.found.address_notes import of_abandoned_homes
 from p2pnode.config.genesis import Genesis, Member
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.node.membership.founding.homes import configure, negotiating
@@ -72,3 +73,15 @@ def test_wrong_line_and_wrong_address_are_told_and_mended(forks, call, tmp_path)
         assert f"if this site is at {b}, run `p2pnode members address {home} b={b}`" in asked
         assert call("members", "address", home, f"b={b}")[0] == 0
         assert "[address." not in start("next", "approve", str(home), "--from=a").ends(2).err
+
+
+def test_home_that_a_wrong_line_has_left_behind_is_named(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    _, (left, waiting, joined) = found_network(tmp_path, 3)
+    for home in (left, waiting, joined):
+        home.founding.mkdir()
+    for home in (left, waiting):
+        home.genesis.unlink()
+    with waiting.lock():
+        assert ["`--home node0`" in note.remedy for note in of_abandoned_homes("b")] == [True]
+        assert of_abandoned_homes("node0") == []
