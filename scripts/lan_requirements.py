@@ -77,7 +77,7 @@ def read(file: Path) -> Requirements:
     for line in lines:
         found.has_hashes |= bool(line.opts.hashes or line.opts.require_hashes)
         for index in filter(None, (line.opts.index_url, *(line.opts.extra_index_urls or ()))):
-            if _local(index) is not None:
+            if (local := _local(index)) is not None and local.exists():  # pip skips a missing one.
                 raise Refusal(f"the build does not get the index {index}", _FIND_LINKS)
         for place in line.opts.find_links or ():
             found.paths += _packages_in(place, Path(line.filename).parent)

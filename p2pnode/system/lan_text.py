@@ -100,7 +100,10 @@ def _replacement(found: re.Match[str], folder: str) -> str:
         case "in_use":
             words = f"another command or the node uses it. Remedy: end that command, or run `{SCRIPT} stop`"
         case "new_home":
-            words = f"take the results, and then delete this machine's home and key by `{SCRIPT} stop --volumes`"
+            words = (
+                f"as a last resort, begin with a new home. `{SCRIPT} stop --volumes` deletes this one for good, with "
+                "its key, the models of all its runs and its record of spent privacy"
+            )
         case "each_home":
             words = "at every site"
         case "group":

@@ -1,5 +1,6 @@
 """Tells of a wrong address or line while a network is made, with the command that corrects it."""
 
+import shlex
 from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
@@ -38,12 +39,12 @@ def of_abandoned_homes(name: str) -> list[Finding]:
     """
     notes = []
     for home in (Home(folder.parent) for folder in sorted(Path().glob(f"*/{NAMES.founding}"))):
-        is_unused = home.key.exists() and not home.genesis.exists() and home.lock_owner_pid() is None
+        of_other_uses = home.genesis, home.runs, home.founding / "roll.json", home.founding / "application.json"
+        is_unused = home.key.exists() and not any(map(Path.exists, of_other_uses)) and home.lock_owner_pid() is None
         if is_unused and home.path.name != name:
             text = f"the home {home.path} in this folder has begun to join a network, and may hold another site's place"
-            remedy = (
-                f"if you pasted a wrong line for it, press Ctrl-C, and repeat this command with `--home {home.path}`"
-            )
+            option = f"--home {shlex.quote(str(home.path))}"
+            remedy = f"if you pasted a wrong line for it, press Ctrl-C, and repeat this command with `{option}`"
             notes.append(Finding("invitation.abandoned-home", "note", text, remedy))
     return notes
 
