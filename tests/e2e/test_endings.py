@@ -21,6 +21,7 @@ from p2pnode.config.site.home import Home
 from p2pnode.monitoring.client import query_node
 from p2pnode.node.endings.final_state import FinalState
 from tests.loopback import PATIENCE_S, free_ports
+from tests.quotations import assert_quoted
 
 pytestmark = pytest.mark.long
 
@@ -158,6 +159,9 @@ def test_restart_runs_a_script_until_it_has_saved_its_results_and_never_again(si
     (one := site("attach", "trimmed", True)).run("after", ending)
     saved = tmp_path / "saved.txt"
     one.run("before", "exit 0")
+    if ending == "exception":
+        said = one.said("status").replace(" ".join(one.script[1:]), "python train.py")
+        assert_quoted("docs/reference/runs.md", "exit code", said)
     assert not saved.exists()
     one.stay()
     first = saved.read_text()
