@@ -10,6 +10,7 @@ from p2pnode.config.site.home import Home
 from p2pnode.findings import Finding
 from p2pnode.monitoring.situation.advice import address_command
 from p2pnode.network.own_address import foreign_address, foreign_address_in
+from p2pnode.node.membership.founding.homes import has_only_begun_to_join
 from p2pnode.storage.homes.run_files import NAMES
 
 
@@ -39,9 +40,7 @@ def of_abandoned_homes(name: str) -> list[Finding]:
     """
     notes = []
     for home in (Home(folder.parent) for folder in sorted(Path().glob(f"*/{NAMES.founding}"))):
-        of_other_uses = home.genesis, home.runs, home.founding / "roll.json", home.founding / "application.json"
-        is_unused = home.key.exists() and not any(map(Path.exists, of_other_uses)) and home.lock_owner_pid() is None
-        if is_unused and home.path.name != name:
+        if has_only_begun_to_join(home) and home.lock_owner_pid() is None and home.path.name != name:
             text = f"the home {home.path} in this folder has begun to join a network, and may hold another site's place"
             option = f"--home {shlex.quote(str(home.path))}"
             remedy = f"if you pasted a wrong line for it, press Ctrl-C, and repeat this command with `{option}`"

@@ -1,5 +1,6 @@
 """How often each member had a part in a node's aggregates, and with which weight. The tally keeps these counts."""
 
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Self
 
@@ -60,9 +61,8 @@ class MemberCounts(BaseModel, frozen=True, allow_inf_nan=False):
 
         def plus_one(counts: Mapping[str, int], names: Iterable[str]) -> dict[str, int]:
             """The result is in the order of the members, with former ones last."""
-            total = dict(counts)
-            for name in names:
-                total[name] = total.get(name, 0) + 1
+            total = Counter(counts)
+            total.update(names)
             return {name: total[name] for name in (*members, *total) if name in total}
 
         return MemberCounts.model_construct(

@@ -35,6 +35,8 @@ from p2pnode.system.user_files import SETTINGS_BYTES_MAX, read_text
 FOUNDING = Format("founding", 2)
 """Version 2 has draws, proposals of other members, and applications. A record without them states version 1."""
 
+_ROLL, _APPLICATION = "roll.json", "application.json"
+
 
 class Receipt(Settings):
     """Of the invitation that a home has used: its digest, that of the terms, and the network's hash."""
@@ -78,14 +80,14 @@ class Applicant:
         self.home, self.name = home, name
         self.offer = self._kept = Home(home.founding / "offer")
         self._staged = Home(home.founding / "staged")
-        self._roll, self._receipt = home.founding / "roll.json", home.founding / "receipt.json"
-        self._ticket, self._application = home.founding / "draw.json", home.founding / "application.json"
+        self._roll, self._receipt = home.founding / _ROLL, home.founding / "receipt.json"
+        self._ticket, self._application = home.founding / "draw.json", home.founding / _APPLICATION
         self.former_name: str | None = None
         home.require_active()
         if home.key.exists():
             self.stored: dict[str, object] = NodeConfig.load(home.config).model_dump(exclude_unset=True)
             known = str(self.stored["name"])
-            if known != name and not self._may_be_renamed():
+            if known != name and not _may_be_renamed(home):
                 raise ConfigError(
                     f"{home.path} is the home of {known}, not of {name}",
                     remedy=f"use the line or the --name of {known} here. A second site needs another folder",
@@ -94,7 +96,7 @@ class Applicant:
             self.key = NodeKey.load(home.key, ask)
             self._certificate = read_text(home.certificate, SETTINGS_BYTES_MAX, "copy it from the home's genesis")
             # A crash during `enrol` may have left the certificate of one name beside the settings of the other.
-            if self._may_be_renamed() and not (known == name and _is_of(self._certificate, name)):
+            if _may_be_renamed(home) and not (known == name and _is_of(self._certificate, name)):
                 self.former_name, self.stored["name"], self._certificate = known, name, self.key.certificate(name)
         elif home.genesis.exists() or (home.config.exists() and not home.founding.exists()):
             raise ConfigError(
@@ -103,11 +105,6 @@ class Applicant:
         else:
             self.stored, self.key = {"name": name}, NodeKey.generate()
             self._certificate = self.key.certificate(name)
-
-    def _may_be_renamed(self) -> bool:
-        """Returns whether the home has begun to invite or join, but has not entered or applied to a network."""
-        home = self.home
-        return home.founding.exists() and not any(map(Path.exists, (home.genesis, home.runs, self._application)))
 
     def card(self, address: str | None, relays: tuple[str, ...]) -> Member:
         values = {"name": self.name, "public_key": self.key.public_key.hex(), "certificate": self._certificate}
@@ -323,6 +320,16 @@ class Applicant:
     @staticmethod
     def _read(path: Path) -> dict[str, object]:
         return FOUNDING.content(read_json(path, "make it readable", "delete it, and invite the sites again"), path)
+
+
+def has_only_begun_to_join(home: Home) -> bool:
+    """Returns whether the home has a key and may still take another name, and is not that of a founder."""
+    return home.key.exists() and _may_be_renamed(home) and not (home.founding / _ROLL).exists()
+
+
+def _may_be_renamed(home: Home) -> bool:
+    """Returns whether the home has begun to invite or join, but has not entered or applied to a network."""
+    return home.founding.exists() and not any(map(Path.exists, (home.genesis, home.runs, home.founding / _APPLICATION)))
 
 
 @contextmanager
