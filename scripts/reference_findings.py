@@ -181,7 +181,7 @@ _BLOCKS: list[str | list[Row]] = [
             "run.left-the-gpu",
             "your code fails on the GPU that the node found, so it [trains on the CPU](fit.md#on-a-gpu)",
         ),
-        ("run.data", "run.statistics-differ", "this site's data are doubtful, or unlike the others'"),
+        ("run.data", "run.statistics-differ", "this site's data are doubtful, or they and a peer's are unlike"),
         (
             "run.weak-rule",
             "run.weak-secrecy",

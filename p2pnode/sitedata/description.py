@@ -134,6 +134,12 @@ class PeerData:
         ):
             return None
         return (
-            f"features are about {2.0**own.magnitude:.2g} in size here, and {2.0**theirs.magnitude:.2g} at {peer}. "
-            "Remedy: use the same units and preprocessing"
+            f"the features of {peer} are about {_size(theirs.magnitude)} in size, and those of this site about "
+            f"{_size(own.magnitude)}. Remedy: agree with {peer} on the same units and preprocessing. A site that "
+            "differs from all others gets this warning about each of them"
         )
+
+
+def _size(magnitude: int) -> str:
+    """Returns the root mean square that a magnitude stands for, with two significant digits."""
+    return f"{float(f'{2.0**magnitude:.2g}'):,g}"

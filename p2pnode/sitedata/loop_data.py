@@ -17,10 +17,19 @@ from p2pnode.sitedata import checks, statistics
 from p2pnode.sitedata.description import Description, Names
 from p2pnode.sitedata.label_skew import skew_notes
 from p2pnode.sitedata.names import class_names, column_names
-from p2pnode.sitedata.own_data import digest_of, feature_matrix, require_no_infinity
+from p2pnode.sitedata.own_data import (
+    digest_of,
+    feature_matrix,
+    features_in,
+    magnitude_of,
+    require_no_infinity,
+    rows_to_measure,
+)
 from p2pnode.sitedata.site import Counts, SiteData, scale
 from p2pnode.sitedata.spot_check import spot_check
 from p2pnode.sitedata.statistics import Numbers, Scaler
+from p2pnode.training.datasets.partition import Stream, seed_sequence
+from p2pnode.training.datasets.randomness import held_generators, rewound, seeded
 from p2pnode.training.datasets.samples import Samples
 
 _FEATURES = "the raw features as floats, (rows, columns)"
@@ -49,7 +58,7 @@ class LoopData:
             rows = torch.as_tensor(getattr(sampler, "indices", sampler), device="cpu")
             self._features, self._length = None if self._features is None else self._features[rows], len(rows)
         # Once: the loop may let its data set change with the epoch.
-        self._spots = cache(partial(spot_check, self._samples, rows, reads=not getattr(data, "num_workers", 0)))
+        self._inspected = cache(partial(_inspected, data, self._samples, rows))
 
     def __len__(self) -> int:
         return self._length
@@ -82,8 +91,11 @@ class LoopData:
                 remedy="correct it, or create the network with --standardize",
                 code="data.non-finite",
             )
-        description = None if personal else Description(columns=columns, classes=classes)
-        digest = digest_of(self._samples) + self._spots()
+        spots, magnitude = self._inspected()
+        if schema.statistics is not None or genesis.training.privacy is not None:
+            magnitude = None  # The common statistics compare each column, and no privacy budget covers this number.
+        description = None if personal else Description(columns=columns, classes=classes, magnitude=magnitude)
+        digest = digest_of(self._samples) + spots
         whole = self._labelled and len(self) == len(self._samples)
         notes = skew_notes(genesis, self._samples, len(self._classes), script=True) if whole else []
         return SiteData(home, genesis, Counts(len(self), len(self), 0), digest, notes, opening, description)
@@ -114,6 +126,37 @@ def require_data(genesis: Genesis, data: LoopData | None, entry: str = "attach")
             remedy=f"write {call}",
             code="data.missing",
         )
+
+
+def _inspected(data: object, samples: Samples, rows: Tensor | None) -> tuple[str, int | None]:
+    """Reads a few samples, and returns their `spot_check` and the magnitude of their features, if that is known.
+
+    It never iterates over a loader, and it leaves the random generators as they were.
+
+    Args:
+        data: The script gave this as `data=`. If it is a loader with workers, only they may open its data set.
+        samples: These are all samples of its data set.
+        rows: The loader draws only these samples. None stands for all.
+    """
+    reads, collated = not getattr(data, "num_workers", 0), samples
+    if isinstance(data, DataLoader) and data.batch_sampler is not None:  # Its collate function may scale the features.
+        collated = Samples(DataLoader(data.dataset, collate_fn=data.collate_fn))
+    with rewound(held_generators(data) if reads and collated.draws else ()):
+        spots = spot_check(samples, rows, reads=reads)
+        return spots, _magnitude(collated, rows) if reads or not collated.draws else None
+
+
+def _magnitude(samples: Samples, rows: Tensor | None) -> int | None:
+    """Returns the magnitude of the samples' first tensor. In a script's data, any later one may hold labels.
+
+    The samples are read one by one, since they may be large or differ in shape.
+    """
+    chosen = rows_to_measure(len(samples)) if rows is None else rows[rows_to_measure(len(rows))]
+    with seeded(seed_sequence(0, Stream.SAMPLES), torch.device("cpu")):
+        try:
+            return magnitude_of(next(features_in(samples.take(row)[0]), None) for row in torch.split(chosen, 1))
+        except Exception:  # The loop may read its samples in a way of its own, and will report a damaged one itself.
+            return None
 
 
 def _require_same(what: str, own: Names | None, expected: Sequence[str]) -> None:

@@ -1,7 +1,7 @@
 """Fits a user's own data to the genesis: matches columns and classes by name, scales the features, and checks them."""
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -31,6 +31,8 @@ from p2pnode.training.host_copies import uploaded
 from p2pnode.training.parameters.personal import frees_outputs
 from p2pnode.training.tasks.registry import TASKS
 from p2pnode.training.tasks.task import Task
+
+_LABEL_KEYS = ("label", "labels", "target", "targets", "y")
 
 
 def schema_of(data: object) -> DataSchema | None:
@@ -191,8 +193,31 @@ def digest_of(samples: Samples) -> str:
     return digest.hexdigest(16)
 
 
+def rows_to_measure(count: int) -> Tensor:
+    """Returns up to 32 evenly spaced indices below `count`, whose samples give the magnitude of the features."""
+    return torch.arange(0, count, 1 + count // 32, device="cpu")
+
+
+def features_in(inputs: Batch) -> Iterator[Tensor]:
+    """Yields the tensors of a batch's inputs. It skips the labels in a mapping, whose size no site agreed to send."""
+    if isinstance(inputs, Mapping):
+        inputs = [part for name, part in inputs.items() if name not in _LABEL_KEYS]
+    return tensors_in(inputs)
+
+
+def magnitude_of(parts: Iterable[Tensor | None]) -> int | None:
+    """Returns the rounded log₂ of the root mean square of equally weighted parts, or None if they have no such size.
+
+    Integers have none: they are tokens, or pixels that are scaled later.
+    """
+    squares = []
+    for part in parts:
+        if part is None or not part.is_floating_point():
+            return None
+        squares.append(float(part.detach().float().square().nanmean()))
+    return round(math.log2(sum(squares) / len(squares)) / 2) if 0 < sum(squares) < math.inf else None
+
+
 def _magnitude(samples: Samples) -> int | None:
-    features = samples.take(torch.arange(0, len(samples), 1 + len(samples) // 32, device="cpu"))[0]
-    first = next((one for one in tensors_in(features) if one.is_floating_point()), None)
-    size = 0.0 if first is None else float(first.detach().float().square().nanmean().sqrt())
-    return round(math.log2(size)) if 0 < size < math.inf else None
+    inputs = samples.take(rows_to_measure(len(samples)))[0]
+    return magnitude_of([next((one for one in features_in(inputs) if one.is_floating_point()), None)])

@@ -10,7 +10,7 @@ import random
 import sys
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
 from threading import RLock
 from types import FunctionType, ModuleType
@@ -139,6 +139,23 @@ def held_generators(*owners: object) -> list[Generator]:
     for of_all in (torch.default_generator, *of_gpus, np.random.mtrand._rand, random._inst):
         found.pop(id(of_all), None)
     return list(found.values())
+
+
+@contextmanager
+def rewound(generators: Iterable[Generator]) -> Iterator[None]:
+    """Returns these generators to their present states at the end of the block."""
+    with ExitStack() as at_end:
+        for generator in generators:
+            match generator:
+                case np.random.Generator():
+                    at_end.callback(setattr, generator.bit_generator, "state", generator.bit_generator.state)
+                case np.random.RandomState():
+                    at_end.callback(generator.set_state, generator.get_state(legacy=False))
+                case torch.Generator():
+                    at_end.callback(generator.set_state, generator.get_state())
+                case random.Random() if not isinstance(generator, random.SystemRandom):
+                    at_end.callback(generator.setstate, generator.getstate())
+        yield
 
 
 def _reseed(generator: Generator, seed: np.random.SeedSequence) -> None:
