@@ -228,6 +228,7 @@ def load_start(home: Home, genesis: Genesis, module: nn.Module, personal: str | 
     if model is not None:
         if wrapped := weights.without_values(module, personal).layout != model.layout:
             _refuse_other_dtype(module, personal, model)
+            _refuse_other_order(module, personal, model, home)
         _require_layout(weights.without_values(module, personal, wrapped=wrapped), model, home)
     (start := Start(home)).load(module, checked=model is None)
     if model is not None and weights.start_digest(module, wrapped=wrapped) != model.start:
@@ -360,10 +361,26 @@ def _refuse_other_dtype(module: nn.Module, personal: str | None, model: ModelFin
             )
 
 
+def _refuse_other_order(module: nn.Module, personal: str | None, model: ModelFingerprint, home: Home) -> None:
+    """Names the first weight that is out of place, if the genesis confirms that only the order of weights differs."""
+    names = weights.layout_names(module)
+    order = Start(home).in_founders_order(names)
+    if order and weights.without_values(module, personal, order=order).layout == model.layout:
+        here, there = next(pair for pair in zip(names, order, strict=True) if pair[0] != pair[1])
+        raise ConfigError(
+            f"model: it has the layers of the genesis in another order: {here} comes before {there} here, and after "
+            "it there",
+            remedy="create the layers in the founder's order. If their names come from a set or a folder, sort them "
+            "at all sites, and create the network anew",
+            code="model.other-layout",
+        )
+
+
 def _require_layout(own_model: weights.Fingerprint, model: ModelFingerprint, home: Home) -> None:
     if own_model.layout != model.layout:
         sizes = f"{own_model.parameters:,} parameters are exchanged, in {home.genesis} {model.parameters:,}"
-        what = sizes if own_model.parameters != model.parameters else "names, shapes or dtypes of its weights differ"
+        unknown = "names, shapes or dtypes of its weights differ, or their order"
+        what = sizes if own_model.parameters != model.parameters else unknown
         raise ConfigError(
             f"model: it is another than the genesis': {what}",
             remedy="use the code of the genesis' creator, with the same personal=, or create a genesis for this model",

@@ -8,6 +8,7 @@ Unlike frozen weights, public weights change in training, and a script that rest
 other values. So a home keeps a copy of the values with which its node first started.
 """
 
+import json
 import platform
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping
@@ -48,6 +49,8 @@ def start_parts(
         public: True leaves the public weights out of the file, so that each site must load them itself.
     """
     tensors, metadata = weights.start_content(module, about, base)
+    order = weights.layout_names(module)
+    metadata[weights.ORDER] = json.dumps(sorted(range(len(order)), key=order.__getitem__), separators=(",", ":"))
     found = in_pretrained_files(module, tensors)
     size = sum(tensors[name].numel() * tensors[name].dtype.itemsize for name in found)
     if public and found:
@@ -162,6 +165,18 @@ class Start(Mapping[str, Tensor]):
         if checked and weights.PRESUMED in self._file.metadata:
             self._require_presumed(module, self._file.metadata[weights.PRESUMED])
         load(check_base=checked)
+
+    def in_founders_order(self, names: Collection[str]) -> list[str]:
+        """Returns a model's `layout_names` in the founder's order, assuming that the founder has the same names.
+
+        The list is empty if the file states no order for that many names.
+        """
+        stated = "" if self._file is None else self._file.metadata.get(weights.ORDER, "")
+        try:
+            places = TypeAdapter(list[int]).validate_json(stated)
+            return [name for _, name in sorted(zip(places, sorted(names), strict=True))]
+        except ValueError:
+            return []
 
     @property
     def lacks_public(self) -> bool:

@@ -17,7 +17,7 @@ Versions 3 and 4 appear only on disk. The readers in this module return the meta
 
 import json
 import struct
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -99,6 +99,12 @@ PRESUMED = "frozen base in no known file"
 They only serve to explain a refusal, so a reader may ignore them.
 """
 
+ORDER = "order of the weights"
+"""Under this metadata key, a file of initial weights has the place of each weight in `layout_names`, as a JSON list.
+
+The list follows the sorted names. It only serves to explain a refusal, so a reader may ignore it.
+"""
+
 _SAVING_MIN = 2**20
 """A file leaves out tied or frozen weights only if that saves at least this many bytes.
 
@@ -136,7 +142,7 @@ class Fingerprint:
 
     Args:
         parameters: The number d of exchanged parameters, which is the length of the vector that nodes exchange.
-        layout: The hex digest of the names, shapes and dtypes of all weights, and of which weights are exchanged.
+        layout: The hex digest of the names, shapes, dtypes and order of all weights, and of which ones are exchanged.
         start: The hex digest of the initial values. It leaves out running statistics, which differ between nodes.
         meaning: The settings that decide what the weights and outputs mean, such as the order of the labels, as lines
             `name = value`; see `p2pnode.training.parameters.model_settings`.
@@ -174,7 +180,12 @@ def start_digest(module: nn.Module, *, wrapped: bool = False) -> str:
 
 
 def without_values(
-    module: nn.Module, personal: str | None = None, *, wrapped: bool = False, trained_as: torch.dtype | None = None
+    module: nn.Module,
+    personal: str | None = None,
+    *,
+    wrapped: bool = False,
+    trained_as: torch.dtype | None = None,
+    order: Sequence[str] = (),
 ) -> Fingerprint:
     """Returns the model's fingerprint without reading the values of any weight, so its field `start` is empty.
 
@@ -183,11 +194,13 @@ def without_values(
         wrapped: True reproduces the fingerprint in a genesis of earlier releases, which took all weights in a
             `checkpoint_wrapper` for constants.
         trained_as: A dtype that the fingerprint assumes for all trainable parameters. None uses their real dtypes.
+        order: The `layout_names` in an order that the fingerprint assumes. If it is empty, their real order counts.
     """
     exchanged = {_stored_name(name, wrapped): each for name, each in exchanged_parameters(module, personal).items()}
     running = _running(module, wrapped=wrapped)
     layout = blake3.blake3(_DOMAIN + b"layout")
-    for name, tensor in _weights(module).items():
+    places = {name: place for place, name in enumerate(order)}
+    for name, tensor in sorted(_weights(module).items(), key=lambda item: places.get(plain_name(item[0]), 0)):
         if name not in running:
             dtype = trained_as if trained_as and tensor.requires_grad else tensor.dtype
             layout.update(f"{plain_name(name)!r} {dtype} {tuple(tensor.shape)} {name in exchanged}\n".encode())
@@ -201,6 +214,12 @@ def without_values(
     parameters = sum(parameter.numel() for parameter in exchanged.values())
     settings = meaning(module, outputs=not frees_outputs(module, personal), exchanged=exchanged.values())
     return Fingerprint(parameters, layout.hexdigest(), "", settings)
+
+
+def layout_names(module: nn.Module) -> list[str]:
+    """Returns the plain names of the weights that the fingerprint's layout covers, in the module's order."""
+    running = _running(module)
+    return [plain_name(name) for name in _weights(module) if name not in running]
 
 
 def frozen(module: nn.Module) -> dict[str, Tensor]:

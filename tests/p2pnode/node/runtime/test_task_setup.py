@@ -11,11 +11,14 @@ from torch.nn.functional import cross_entropy
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.node_config import NodeConfig
-from p2pnode.node.runtime.task_setup import build_trainer, describe_task, resolve_task
+from p2pnode.node.runtime.task_setup import build_trainer, describe_task, load_start, resolve_task
+from p2pnode.storage.start_file import write_parts
 from p2pnode.training.parameters import weights
+from p2pnode.training.parameters.start_weights import start_parts
 from p2pnode.training.tasks.task import build
 from p2pnode.training.tasks.user_task import built_own, make_task
 from tests.loopback import found_network
+from tests.loops import homes_for
 from tests.own_code import found_own, modules_as_before, written  # noqa: F401  one is a fixture
 from tests.raising import raises
 
@@ -174,3 +177,30 @@ def test_genesis_without_a_model_keeps_its_network_id(tmp_path):
     assert Genesis.checked(told, "test").network == genesis.network
     pinned = rewritten(genesis, model={"parameters": 4810, "layout": "0" * 64, "start": "0" * 64})
     assert pinned.network != genesis.network
+
+
+def heads(names, shape=(2, 3)):
+    layers = {name: nn.Sequential(nn.Linear(*shape, bias=False), nn.BatchNorm1d(2)) for name in names}
+    return nn.ModuleDict(layers.items())
+
+
+def test_refusal_names_the_first_layer_out_of_order_only_if_nothing_else_differs(tmp_path):
+    [home] = homes_for(founders := heads("cadb"), tmp_path)
+    genesis = Genesis.load(home.genesis)
+    write_parts(home.start, start_parts(founders, {}, None)[0])
+    load_start(home, genesis, heads("cadb"))
+    with raises("model.other-layout", match="another order: b.0.weight comes before a.0.weight here"):
+        load_start(home, genesis, heads("cbad"))
+    for other in (heads("cbae"), heads("cbad", (3, 2))):
+        with raises("model.other-layout", match="names, shapes or dtypes"):
+            load_start(home, genesis, other)
+
+
+@pytest.mark.parametrize("about", [{}, {weights.ORDER: "[0]"}, {weights.ORDER: "{"}])
+def test_initial_weights_without_a_usable_order_load_and_leave_the_difference_open(tmp_path, about):
+    [home] = homes_for(founders := heads("ba"), tmp_path)
+    genesis = Genesis.load(home.genesis)
+    weights.write(home.start, founders, about)
+    load_start(home, genesis, heads("ba"))
+    with raises("model.other-layout", match="or their order"):
+        load_start(home, genesis, heads("ab"))

@@ -81,10 +81,12 @@ def test_only_new_and_changed_weights_travel(base, tmp_path, dtype):
     assert weights.fingerprint(load(home, classifier(base).to(dtype))) == weights.fingerprint(model)
 
 
-def test_without_the_option_the_file_is_as_before(base):
+def test_without_the_option_the_file_has_all_weights_and_their_order(base):
     model = classifier(base)
     parts, public_bytes = start_parts(model, {}, set())
-    assert b"".join(parts) == weights.to_safetensors(model, {}, start=True, base=set())
+    names = list(model.state_dict())
+    order = {weights.ORDER: str([names.index(name) for name in sorted(names)]).replace(" ", "")}
+    assert b"".join(parts) == weights.to_safetensors(model, order, start=True, base=set())
     assert 1_280_000 < public_bytes < 1_300_000
 
 
