@@ -83,7 +83,7 @@ class AttachSession:
             WeightSwapper(model, lambda: self.backend, keeps=options.show_common),
         )
         self.scaler: Scaler | None = None
-        self.inside = self.will_ask = self.scaler_used = self._stepped = False
+        self.inside = self.will_ask = self.scaler_used = self._stepped = self._resumed = False
         self._first_step, self._advanced_at = True, 0.0
         self._refusal: ConfigError | None = None
         self._observer: Observer | None = None
@@ -108,6 +108,7 @@ class AttachSession:
                 self.evaluator = Evaluator(options.evaluate, model, ranks, backend.warn)
                 with copies.following(model.module, options.copied, home, backend, ranks, model.entry):
                     self._advance(partial(backend.start, self.evaluator.lead if options.evaluate else None), whole=True)
+            self._resumed = self.position.round > 0 and not restored_steps
             end_script_if_repeated(has_trained=self.position.state != State.FINISHED)
             self.changes, self._validation = (
                 ChangeDetector(model),
@@ -355,6 +356,9 @@ class AttachSession:
         if self.inside and (not self.will_ask or time.monotonic() - self._advanced_at >= UNDONE_S):
             text = f"the network has finished its {self.position.rounds} rounds, so further optimizer steps are undone"
             remedy = f"{self.model.entry.stop_in_time}, or give the network more --steps"
+            if self._resumed:
+                text += ". Some or all of these rounds had ended before this start of the script"
+                remedy = "after a restart, resume the script from its own checkpoint"
             self.backend.warn(Finding("attach.steps-undone", "note", text, remedy))
 
     def _stop_unless_finished(self) -> None:

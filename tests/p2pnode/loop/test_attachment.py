@@ -346,3 +346,15 @@ def test_network_can_be_read_after_entering_has_failed(tmp_path):
     with pytest.raises(ConfigError), network:
         pass
     assert (network.round, network.common, network.result) == (0, False, None)
+
+
+def test_script_that_repeats_its_loop_after_a_restart_is_not_advised_more_rounds(tmp_path, model):
+    [home] = homes_for(model, tmp_path)
+    loop, again = Loop(model), Loop(model)
+    with suppress(KeyboardInterrupt), loop.attach(home):
+        loop.train(6)
+        raise KeyboardInterrupt
+    with again.attach(home):
+        again.train(12)
+    assert codes_of(home)[-1] == "attach.steps-undone"
+    assert "more --steps" not in home.log.read_text()
