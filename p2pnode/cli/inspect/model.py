@@ -226,10 +226,11 @@ def verify_model(
     run = f"network {network_name(found.network)}"
     if found.main_network is not None:
         run = f"the run without {found.left_out}, which belongs to network {network_name(found.main_network)}"
+    enough = ", which is enough" * (len(found.signers) < found.members)
     text = (
         f"valid    {file}: {found.task} after {found.step} steps of {run}{warning}"
         f"{set_words.left_out_line(found.left_out)}\n"
-        f"signed   by {len(found.signers)} of {found.members} members: {', '.join(found.signers)}"
+        f"signed   by {len(found.signers)} of {found.members} members{enough}: {', '.join(found.signers)}"
     )
     if found.main_network is None and network.previous is not None:
         text += f"\nbegan    {began_as(network)}"

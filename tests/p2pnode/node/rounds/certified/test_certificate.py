@@ -49,7 +49,7 @@ def file(tmp_path):
 def test_command_names_the_signers_and_what_they_did_not_sign(file):
     GENESIS.save(genesis := file.with_name("genesis.json"))
     command = ["verify-model", str(file), "--genesis", str(genesis)]
-    assert "by 3 of 4 members: a, b, d\nunsigned head" in CliRunner().invoke(app, command).stdout
+    assert "by 3 of 4 members, which is enough: a, b, d\nunsigned head" in CliRunner().invoke(app, command).stdout
     assert json.loads(CliRunner().invoke(app, [*command, "--json"]).stdout)["uncovered"] == ["head"]
 
 
