@@ -15,7 +15,7 @@ from p2pnode.outputs.joining import AllRowsJson, JoinedSiteJson, JoiningJson, Me
 from p2pnode.sitedata.evaluation.comparison import REFERENCE, format_of
 
 _ANSWERS = {"helped": ("yes", "green"), "hurt": ("no, it hurt", "red"), "unclear": ("not measurably", "yellow")}
-_CHANGE_FORMS = {"accuracy": "+.0%", **dict.fromkeys(("AUC", "C-index"), "+.3f")}
+_CHANGE_FORMS = {"accuracy": ("+.0%", "+.2%"), **dict.fromkeys(("AUC", "C-index"), ("+.3f", "+.5f"))}
 _GUESSES = {"accuracy": "commonest class", "deviance": "mean rate"}
 _RATIOS: dict[Literal["odds_ratio", "hazard_ratio", "rate_ratio"], str] = {
     "odds_ratio": "log-odds",
@@ -28,6 +28,15 @@ _TERMS_MAX = 30
 
 def _shown(measure: str, *values: float | None) -> list[str]:
     return ["–" if value is None else format(value, format_of(measure)) for value in values]
+
+
+def change_interval(measure: str, ends: Sequence[float]) -> str:
+    """Returns the interval of a measure's change as text, with more digits if both ends would be shown as zero."""
+    for form in _CHANGE_FORMS.get(measure, ("+.2g",)):
+        shown = [format(end, form) for end in ends]
+        if not any(ends) or any(float(end.rstrip("%")) for end in shown):
+            break
+    return " to ".join(shown)
 
 
 def _table(first: str, *headings: str) -> Table:
@@ -83,7 +92,7 @@ def _of_sites(sites: Sequence[JoinedSiteJson], measure: str, names: Sequence[str
             Text(name),
             f"{comparison['overall']['samples']:,}",
             *_shown(measure, alone, joined, pooled),
-            " to ".join(format(end, _CHANGE_FORMS.get(measure, "+.2g")) for end in interval or ()),
+            change_interval(measure, interval or ()),
             _answer(comparison),
         )
     return table

@@ -22,6 +22,9 @@ Measure: TypeAlias = Literal["accuracy", "mean absolute error", "loss", "devianc
 REFERENCE = "a patient with the fill value of each number, and the first category of each other column"
 """This text describes the reference patient, who has the hazard ratio 1 in the predictions of a Cox model."""
 
+_VISIBLE_AUC_GAIN = 0.01
+"""A smaller gain of the AUC does not show a reader why a model is the better one."""
+
 _Z = 1.959964
 
 
@@ -176,7 +179,8 @@ class Models:
     """Compares a linear model with a multilayer perceptron (MLP) on the same test rows of a table.
 
     Args:
-        measure: the name of the familiar measure that is shown, such as the AUC or R².
+        measure: the name of the familiar measure that is shown, such as the AUC or R². It is the Brier score if that
+            decides, and the AUC hardly favours the better model.
         linear: the linear model's value of this measure.
         mlp: the MLP's value of this measure.
         better: the model that is measurably better, or None if that is unclear. It is decided like the verdict of a
@@ -191,11 +195,15 @@ class Models:
     @classmethod
     def of(cls, linear: Scores, mlp: Scores) -> "Models":
         """Compares the scores that a linear model and an MLP have on the same test rows."""
-        verdict = compare_scores(linear, mlp).verdict
+        found = compare_scores(linear, mlp)
         ones, others = (scores.estimates or {scores.measure: Estimate.mean(scores.values)} for scores in (linear, mlp))
         name = next(iter(ones))
+        if found.verdict != "unclear" and (brier := found.measures.get("Brier score")):
+            sign = _sign("Brier score", brier)
+            if sign and sign * (others[name].value - ones[name].value) < _VISIBLE_AUC_GAIN:
+                name = "Brier score"
         better: dict[str, Literal["linear", "mlp"]] = {"helped": "mlp", "hurt": "linear"}
-        return cls(name, ones[name].value, others[name].value, better.get(verdict))
+        return cls(name, ones[name].value, others[name].value, better.get(found.verdict))
 
     def advice(self, used: str, where: str) -> list[str]:
         """Returns a list with one sentence that recommends the other kind of model if that is measurably better, and

@@ -43,7 +43,10 @@ class _Scale(NamedTuple):
 _LOGIT = _Scale(0, 1, lambda x: float(logit(x)), lambda x: float(expit(x)), lambda x: 1 / (x * (1 - x)))
 _LOG = _Scale(0, math.inf, math.log, lambda x: math.exp(min(x, math.log(FIGURE_MAX))), lambda x: 1 / x)
 _PLAIN = _Scale(-math.inf, math.inf, float, float, lambda _: 1.0)
-_SCALES = {"AUC": _LOGIT, "C-index": _LOGIT, "accuracy": _LOGIT, "mean absolute error": _LOG, "deviance": _LOG}
+_SCALES = {
+    **dict.fromkeys(("AUC", "C-index", "accuracy", "Brier score"), _LOGIT),
+    **dict.fromkeys(("mean absolute error", "deviance"), _LOG),
+}
 
 
 @dataclass(frozen=True)

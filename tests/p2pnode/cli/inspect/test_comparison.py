@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from rich.console import Console
 
-from p2pnode.cli.inspect.comparison import joining
+from p2pnode.cli.inspect.comparison import change_interval, joining
 from p2pnode.cli.unequal_sites import calibration_lines
 from p2pnode.sitedata.evaluation.comparison import Scores, compare_scores
 from p2pnode.sitedata.evaluation.measures import calibration
@@ -57,3 +57,9 @@ def test_no_name_is_broken(width, first_cell):
 def test_answer_names_the_brier_score_if_rows_of_one_class_show_a_better_accuracy():
     alone = np.where(np.arange(200)[:, None] < 30, [0, 0.2], [5, 0])
     assert "+10% to +20% no, by Brier" in printed(alone, np.tile([0.2, 0], (200, 1)), np.zeros(200))
+
+
+def test_tiny_interval_is_not_shown_as_zero():
+    assert change_interval("AUC", (-0.0002, 0.0004)) == "-0.00020 to +0.00040"
+    assert change_interval("accuracy", (0.001, 0.004)) == "+0.10% to +0.40%"
+    assert change_interval("accuracy", (-0.02, 0.05)) == "-2% to +5%"

@@ -3,6 +3,7 @@ import pytest
 from scipy.stats import ttest_rel
 
 from p2pnode import compare
+from p2pnode.sitedata.evaluation.comparison import Models, Scores
 
 
 def test_verdicts_and_classes():
@@ -27,3 +28,15 @@ def test_smaller_errors_help_by_the_paired_t_interval():
     found = compare(alone, joined, np.zeros(20))
     assert found.verdict == "helped"
     assert found.overall.interval == pytest.approx(ttest_rel(abs(joined), abs(alone)).confidence_interval())
+
+
+def test_advice_quotes_the_brier_score_if_the_models_rank_alike():
+    rng = np.random.default_rng(0)
+    risks = rng.beta(0.3, 0.3, 500)
+    truth = (rng.random(500) < risks).astype(int)
+    timid, exact, blind = (
+        Scores.of_outputs(np.column_stack([1 - one, one]), truth, None) for one in (0.4 + risks / 5, risks, risks[::-1])
+    )
+    assert "the MLP beats the linear model: Brier score" in Models.of(timid, exact).advice("linear", "here")[0]
+    assert "the linear model beats the MLP: Brier score" in Models.of(exact, timid).advice("mlp", "here")[0]
+    assert Models.of(blind, exact).measure == Models.of(exact, blind).measure == "AUC"

@@ -90,3 +90,8 @@ def test_without_liars_a_perfect_site_is_not_dropped_and_changes_count_by_sample
     assert (summary.method, summary.value, summary.interval[1]) == ("mean", pytest.approx(0.9), 1)
     assert mean_change([Figure(0.1, samples=30), Figure(0.5, samples=10)], 0).value == pytest.approx(0.2)
     assert mean_change([Figure(0.1, samples=30), Figure(0.5)], 0).value == pytest.approx(0.3)
+
+
+def test_interval_of_a_small_brier_score_stays_above_zero():
+    low, high = Figure(0.01, 0.008).interval("Brier score")
+    assert 0 < low < 0.01 < high < 1
