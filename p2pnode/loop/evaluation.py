@@ -4,6 +4,7 @@ import math
 import random
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
+from dataclasses import replace
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -14,6 +15,7 @@ from torch import Tensor, nn
 from p2pnode.errors import ConfigError
 from p2pnode.extensions.user_code import describe_error
 from p2pnode.findings import Finding
+from p2pnode.loop import hooks
 from p2pnode.loop.distributed.ranks import Ranks, saying_if_late
 from p2pnode.loop.site import Position, State
 from p2pnode.loop.weights.live_model import LiveModel, marks_of
@@ -59,6 +61,19 @@ def measure(evaluate: Evaluate, module: nn.Module) -> Score | None:
             code="evaluate.failed",
         ) from error
     return None if found is None else score_of(found, "evaluate")
+
+
+def measure_final(evaluate: Evaluate, module: nn.Module) -> Score | None:
+    """Does what `measure` does, and watches in the same call whether the model is no better than a constant answer."""
+    from p2pnode.training.evaluation.answers import AnswerWatch
+
+    def watched(model: nn.Module) -> Mapping[str, Any] | None:
+        with hooks.on_outputs(module, watch.add_outputs), watch:
+            return evaluate(model)
+
+    watch = AnswerWatch()
+    score = measure(watched, module)
+    return None if score is None else replace(score, like_constant=watch.finding())
 
 
 def score_of(found: object, source: str) -> Score:
@@ -159,13 +174,13 @@ class Evaluator:
         self._may_write = True
         self._postponed: tuple[Position, Snapshot] | None = None
 
-    def lead(self, step: int, common: bool) -> Score | None:
+    def lead(self, step: int, common: bool, final: bool) -> Score | None:
         """Makes all ranks score the model after `step` rounds, and returns the score, or None if there is none.
 
         Rank 0 calls this while the other ranks wait for its next position. `common` says whether the model is the one
-        that all members share.
+        that all members share, and `final` whether it is the exported one.
         """
-        return self.follow(Position(*self._ranks.numbers(*Position(State.SCORES, step, common=common))))
+        return self.follow(Position(*self._ranks.numbers(*Position(State.SCORES, step, common=common, final=final))))
 
     def follow(self, position: Position) -> Score | None:
         """Gives this rank the weights of rank 0, calls the script's `evaluate`, and returns the score, or None.
@@ -218,7 +233,7 @@ class Evaluator:
         self.running, score, error, exchanged = position, None, None, self._model.exchanged
         before, marks = self._model.snapshot(exchanged if self._may_write else []), marks_of(exchanged)
         try:
-            score = measure(self._evaluate, self._model.module)
+            score = (measure_final if position.final else measure)(self._evaluate, self._model.module)
         except ConfigError as failure:
             error = failure
         finally:
@@ -244,8 +259,8 @@ class LoopExaminer:
 
     Args:
         ask: It runs a function in the loop's thread, and returns the result.
-        evaluate: It scores the live model in that thread, given the model's round and whether it is the common one. It
-            is None if the script has no evaluation.
+        evaluate: It scores the live model in that thread, as `Evaluator.lead` does. It is None if the script has no
+            evaluation.
 
     Attributes:
         handed: This holds the round and the score that the script has last handed in for a common model.
@@ -254,14 +269,14 @@ class LoopExaminer:
     def __init__(
         self,
         ask: Callable[[Callable[[], Score | None]], Score | None],
-        evaluate: Callable[[int, bool], Score | None] | None,
+        evaluate: Callable[[int, bool, bool], Score | None] | None,
     ) -> None:
         self._ask, self._evaluate = ask, evaluate
         self.handed: tuple[int, Score] | None = None
         self.measures, self.has_begun = evaluate is not None, False
 
     def score(self, step: int, *, whole: bool = False, common: bool = True) -> Score | None:
-        return None if self._evaluate is None else self._ask(partial(self._evaluate, step, common))
+        return None if self._evaluate is None else self._ask(partial(self._evaluate, step, common, whole))
 
     def local_score(self, step: int) -> Score | None:
         return self.score(step, common=False)

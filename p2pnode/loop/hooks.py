@@ -7,11 +7,12 @@
 | the model, its direct layers | hooks before `forward`, `state_dict`, `load_state_dict` | validation, checkpoints |
 | the tables of these hooks | own `__reduce_ex__` and `values` | keeping them out of copies, pickles and TorchScript |
 | the called layer, for one pass of the common model | hook after `forward` | noticing a pass that writes weights |
+| the model, for its final evaluation | hook after `forward` | noticing outputs that never vary |
 | parameters, for some steps of another optimizer | hook after a gradient | noticing that they train outside the model |
 | `GradScaler.step` | replaced method | counting the steps that it skips |
 | `AveragedModel.update_parameters` | replaced method | averaging the common model |
 
-With `show_common=False`, the model has its hooks only inside `common_model()`. The model's hooks do nothing in
+With `show_common=False`, the hooks for validation exist only inside `common_model()`. They do nothing in
 replicas, and `guesses/validation.py` says what they do in which thread. Each function that installs a hook is a context
 manager, or returns the function that removes the hook.
 """
@@ -104,6 +105,16 @@ def on_layers(layers: Iterable[nn.Module], before: dict[str, Callable[..., None]
             for name, hook in before.items():
                 handle = hooks.enter_context(getattr(layer, f"register_{name}_pre_hook")(hook))
                 hooks.enter_context(_left_out_of_copies(handle.hooks_dict_ref(), handle.id, scripted=name == "forward"))
+        yield
+
+
+@contextmanager
+def on_outputs(module: nn.Module, hook: Callable[[Any], None]) -> Iterator[None]:
+    """Gives the hook the outputs of each call of the module inside this context. TorchScript admits no such hook."""
+    with ExitStack() as hooks:
+        if not isinstance(module, torch.jit.ScriptModule):
+            handle = hooks.enter_context(module.register_forward_hook(lambda _layer, _inputs, outputs: hook(outputs)))
+            hooks.enter_context(_left_out_of_copies(handle.hooks_dict_ref(), handle.id, scripted=True))
         yield
 
 

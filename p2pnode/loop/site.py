@@ -59,6 +59,7 @@ class Position(NamedTuple):
         written: This is 1 if the node has just changed the weights, so that the other ranks must copy them.
         stops_early: This is 1 if the network ends when its scores stop improving.
         weighs: This is 1 if the network needs the sites' gradient sizes.
+        final: In the state `SCORES`, this is 1 if the model to be scored is the exported one.
     """
 
     state: int
@@ -74,6 +75,7 @@ class Position(NamedTuple):
     written: int = 1
     stops_early: int = 0
     weighs: int = 0
+    final: int = 0
 
 
 class Backend:
@@ -89,12 +91,12 @@ class Backend:
     keeps_common = False
     """This is True if the vector that `common` returns stays available and unchanged until the next `exchange`."""
 
-    def start(self, evaluate: Callable[[int, bool], Score | None] | None) -> Position:
+    def start(self, evaluate: Callable[[int, bool, bool], Score | None] | None) -> Position:
         """Starts the backend, gives the model the network's weights, and returns the position at which the loop begins.
 
         Args:
-            evaluate: This function scores the live model. It gets the number of completed rounds, and whether the model
-                is the common one. It is None if the script has no evaluation.
+            evaluate: This function scores the live model. It gets the number of completed rounds, whether the model
+                is the common one, and whether it is the final one. It is None if the script has no evaluation.
         """
         return Position(State.STOPPED)
 

@@ -620,7 +620,7 @@ class Trainer:
         """
         assert limit is None or limit >= 1, f"limit={limit} leaves nothing to evaluate"
         self.take_outcome()
-        scorer = Scorer(self._task.loss, self._task.metric, self._vocabulary)
+        scorer = Scorer(self._task.loss, self._task.metric, self._vocabulary, watched=limit is None)
         with self.evaluating() as most:
             parts = self._batches.trained(most) if train else (), self._batches.tests(most, limit) if test else ()
             for features, labels, samples in chain(*parts):

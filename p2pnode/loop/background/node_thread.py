@@ -124,7 +124,7 @@ class NodeThread(Backend):
         self._warned: set[str] = set()
         self._steps_per_round: StepsPerRound | None = None
 
-    def start(self, evaluate: Callable[[int, bool], Score | None] | None) -> Position:
+    def start(self, evaluate: Callable[[int, bool, bool], Score | None] | None) -> Position:
         self._evaluate, self._examiner = evaluate, LoopExaminer(self._in_the_loop, evaluate)
         self._held.enter_context(self._home.lock())
         self._attempt = self._held.enter_context(Attempt(self._home))
@@ -330,7 +330,7 @@ class NodeThread(Backend):
             self.result.record(self._home, self._genesis, removed=self._is_removed)
         self.result.require_success()
         unscored = self.result.scores is None and self.result.loss is None
-        if unscored and self._evaluate and (score := self._evaluate(self._completed, True)):
+        if unscored and self._evaluate and (score := self._evaluate(self._completed, True, False)):
             # This recipe has no common model that could have been scored during the run.
             self.report({"loss": score.loss, **score.metrics})
 

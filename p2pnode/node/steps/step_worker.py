@@ -30,6 +30,7 @@ from p2pnode.node.events import (
 from p2pnode.node.rounds.certified.closing import SAVED_PARTS, ClosingReplica
 from p2pnode.node.rounds.certified.final_model import FinalModel
 from p2pnode.node.rounds.scores.scoreboard import Terms
+from p2pnode.node.rounds.scores.verdicts import of_answers
 from p2pnode.node.runtime.divergence.growth import size_of
 from p2pnode.node.runtime.worker import OnStep, Step, Worker, WorkerContext
 from p2pnode.node.steps.own_proposals import ProposalStore
@@ -253,6 +254,8 @@ class ComputeWorker(Worker):
                 self.verdicts = self._own_scores.verdicts(*self._own_scores_at_end)
             else:
                 self._own_scores.add(steps, seen)
+        if seen is not None and samples is None and not self._stopped():
+            self.verdicts = [*self.verdicts, *of_answers(seen.like_constant, self.verdicts)]
         return seen
 
     def _propose(

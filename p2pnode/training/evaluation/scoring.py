@@ -60,6 +60,8 @@ class Evaluation:
     metric_only: bool = False
     error: ConfigError | None = field(default=None, compare=False, repr=False)
     """This error has `failure` as its message, for a caller that refuses the task. It is None without a failure."""
+    like_constant: str = field(default="", compare=False, repr=False)
+    """This text says what shows that the model is no better than a constant answer. It is empty if nothing does."""
 
 
 class Scorer:
@@ -69,10 +71,15 @@ class Scorer:
         loss: a function of (outputs, labels) that returns the mean loss over a batch.
         metric: the user's metrics, or None to compute the accuracy.
         tokens: the size of a language model's vocabulary, for its perplexity. It is 0 for any other model.
+        watched: whether to compare the model with a constant answer.
     """
 
-    def __init__(self, loss: BatchLoss, metric: Metric | None, tokens: int = 0) -> None:
-        self._loss = loss
+    def __init__(self, loss: BatchLoss, metric: Metric | None, tokens: int = 0, *, watched: bool = False) -> None:
+        self._loss, self._watch = loss, None
+        if watched:
+            from p2pnode.training.evaluation.answers import AnswerWatch
+
+            self._loss, self._watch = _uncompiled(loss), AnswerWatch()
         self._vocabulary = tokens
         # The totals stay on the model's device until the result is asked for, so that the host need not wait.
         self._total: Tensor | float = 0.0
@@ -91,18 +98,25 @@ class Scorer:
     def add(self, module: nn.Module, features: Batch, labels: Batch, samples: int) -> None:
         """Runs the model on one test batch of `samples` samples, and adds its loss and scores to the totals."""
         # A model that receives its labels may compute the loss itself.
-        within = _TorchLosses()
-        with nullcontext() if isinstance(features, Tensor) else within:
+        within, watch = _TorchLosses(), self._watch or nullcontext()
+        if isinstance(features, Tensor):
             outputs = call(module, features)
+        else:
+            with watch, within:
+                outputs = call(module, features)
+        if self._watch is not None:
+            self._watch.add_outputs(outputs)
         if self._metrics is None or self._vocabulary:
-            loss, judged = read_predictions(self._loss, outputs, labels, within.calls)
+            with watch:
+                loss, judged = read_predictions(self._loss, outputs, labels, within.calls)
             if judged is not None:
                 (function, given, _), right, counted = judged
                 self._right, self._counted = self._right + (right & counted).sum(), self._counted + counted.sum()
                 if function in (functional.cross_entropy, functional.nll_loss) and counted.numel() > samples:
                     self._add_tokens(function, given["input"].detach(), given["target"], counted)
         else:
-            loss = self._loss(outputs, labels)
+            with watch:
+                loss = self._loss(outputs, labels)
         if self._metrics is not None and not self._failure:
             with self._users_metric():
                 self._metrics.add(outputs, labels, samples)
@@ -128,7 +142,8 @@ class Scorer:
             found.setdefault("perplexity", torch.tensor(mean, device=CPU).exp().item())
         averaged = self._metrics is not None and self._metrics.parts > 1
         loss = float(self._total) / self._samples
-        return Evaluation(quality, loss, self._samples, str(error or ""), found, averaged, self._metric_only, error)
+        failure, constant = str(error or ""), "" if self._watch is None else self._watch.finding()
+        return Evaluation(quality, loss, self._samples, failure, found, averaged, self._metric_only, error, constant)
 
     def _add_tokens(self, function: Callable[..., Tensor], outputs: Tensor, labels: Tensor, counted: Tensor) -> None:
         """Adds the negative log-likelihood of a batch's counted tokens to the totals for the perplexity.

@@ -39,12 +39,14 @@ class Score:
     Args:
         samples: on which it was measured; None if the site does not state them.
         held_out: False if these are training data.
+        like_constant: as in `Evaluation`. Only the final score has it, and it is neither shared nor saved.
     """
 
     loss: float
     samples: int | None = None
     metrics: Mapping[str, float] = field(default_factory=dict)
     held_out: bool = True
+    like_constant: str = field(default="", compare=False)
 
     def shown(self) -> ScoreJson:
         """As JSON."""

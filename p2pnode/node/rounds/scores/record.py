@@ -74,7 +74,8 @@ class Record:
         return replace(self, rounds=rounds)
 
     def dump(self) -> bytes:
-        return json.dumps(asdict(self)).encode()
+        saved = asdict(self, dict_factory=lambda pairs: {name: one for name, one in pairs if name != "like_constant"})
+        return json.dumps(saved).encode()
 
     @classmethod
     def load(cls, data: bytes) -> "Record":

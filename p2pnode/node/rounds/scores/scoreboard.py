@@ -302,6 +302,8 @@ class Scoreboard:
             sizes = {entry.own.samples for entry in record.rounds.values() if entry.own}
             if script is not None and len(sizes) > 1 and not self._examiner.measures:
                 found.append(verdicts.other_data(script))
+        if self.exported is not None and not self._terms.newton:  # A study may rightly find no effect.
+            found += verdicts.of_answers(self.exported.like_constant, found)
         if exported is None and not claims and self.exported_round not in record.rounds:
             found.append(verdicts.not_checked(script))
         return found

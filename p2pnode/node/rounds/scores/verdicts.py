@@ -1,7 +1,7 @@
 """Says if the exported model is bad, and what the likely cause is. Verdicts are warnings, and decide nothing."""
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
@@ -35,7 +35,13 @@ class ModelVerdict:
     """What is wrong with the exported model; `text` has the figures, the likely cause and the remedy."""
 
     kind: Literal[
-        "no better", "worse than earlier", "worse than local", "better without a site", "not checked", "not chosen"
+        "no better",
+        "like a constant",
+        "worse than earlier",
+        "worse than local",
+        "better without a site",
+        "not checked",
+        "not chosen",
     ]
     text: str
 
@@ -151,6 +157,17 @@ def of_own_scores(
         yield ModelVerdict(
             "worse than local", f"{found}, much worse than its local model with {_figures(local)}. {cause}"
         )
+
+
+def of_answers(like_constant: str, others: Sequence[ModelVerdict]) -> list[ModelVerdict]:
+    """Returns the verdict for this finding of an `AnswerWatch`, unless another says that the model has not learned."""
+    if not like_constant or any(each.kind == "no better" for each in others):
+        return []
+    text = (
+        f"at this site the exported model is no better than a constant answer: {like_constant}. Remedy: check that the "
+        "model learns at this site alone. If it does, compare the sites' learning rates and data"
+    )
+    return [ModelVerdict("like a constant", text)]
 
 
 def of_claims(record: Record, exported: Mapping[str, Score], f: int) -> Iterator[ModelVerdict]:
