@@ -88,7 +88,7 @@ def attach(
             It takes the model, and returns numbers by name. One must be "loss", and "samples" may give the number of
             samples. All ranks call it, in evaluation mode and without gradients. In `consensus`, they do so at the
             start, every `Network.score_every` rounds and a few times at the end, and the members get the scores. The
-            other recipes call it only at the end, and the score stays at this site.
+            other recipes call it only at the end, for the initial and the final model, and the scores stay here.
         keep_best: If this is true, a new network gets `--keep-best`, and ends with its best model. That needs scores.
         patience: A new network stops after this many optimizer steps without a better score, and keeps its best model.
         unfreeze: Name the frozen layers that the loop will unfreeze, or give True for all. A new network exchanges them

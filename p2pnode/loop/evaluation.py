@@ -6,12 +6,14 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Any, TypeAlias
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
+from p2pnode.arrays import scratch
 from p2pnode.errors import ConfigError
 from p2pnode.extensions.user_code import describe_error
 from p2pnode.findings import Finding
@@ -21,6 +23,7 @@ from p2pnode.loop.site import Position, State
 from p2pnode.loop.weights.live_model import LiveModel, marks_of
 from p2pnode.loop.weights.snapshot import Snapshot
 from p2pnode.node.rounds.scores.claims import Score
+from p2pnode.storage.cold_vectors import cold_vector
 from p2pnode.training.datasets.randomness import restored_generators
 from p2pnode.training.devices import started_gpus
 from p2pnode.training.host_copies import on_host
@@ -254,6 +257,34 @@ class Evaluator:
         ) if failed else None
 
 
+class InitialWeights:
+    """Keeps the model's present weights, so that they can be scored after the last step. Large ones go to `folder`.
+
+    The peers of an asynchronous recipe would not wait for an evaluation at the start. And at the end, both scores are
+    of the same data, even if the script has restarted with others.
+    """
+
+    def __init__(self, model: LiveModel, folder: Path) -> None:
+        self._model, self._own = model, model.snapshot(model.own)
+        self._vector = cold_vector(model.length, folder, refused=lambda _: None)
+        self._vector[:] = model.read().numpy()
+        scratch.touched(self._vector)
+
+    @contextmanager
+    def loaded(self) -> Iterator[None]:
+        """Gives the model these weights inside this context, with their personal layers and running statistics."""
+        model = self._model
+        vector, own = model.read(), model.snapshot(model.own)
+        try:
+            model.write(torch.from_numpy(self._vector))
+            scratch.touched(self._vector)
+            self._own.restore(model.own)
+            yield
+        finally:
+            model.write(vector)
+            own.restore(model.own)
+
+
 class LoopExaminer:
     """Supplies the node with scores of a script's model. It implements the node's `Examiner` for a training loop.
 
@@ -264,6 +295,7 @@ class LoopExaminer:
 
     Attributes:
         handed: This holds the round and the score that the script has last handed in for a common model.
+        initial: This holds the initial weights if the recipe scores them only at the end.
     """
 
     def __init__(
@@ -273,10 +305,20 @@ class LoopExaminer:
     ) -> None:
         self._ask, self._evaluate = ask, evaluate
         self.handed: tuple[int, Score] | None = None
+        self.initial: InitialWeights | None = None
         self.measures, self.has_begun = evaluate is not None, False
 
     def score(self, step: int, *, whole: bool = False, common: bool = True) -> Score | None:
         return None if self._evaluate is None else self._ask(partial(self._evaluate, step, common, whole))
+
+    def initial_score(self) -> Score | None:
+        def score() -> Score | None:
+            if self._evaluate is None or self.initial is None:
+                return None
+            with self.initial.loaded():
+                return self._evaluate(0, False, False)
+
+        return self._ask(score)
 
     def local_score(self, step: int) -> Score | None:
         return self.score(step, common=False)

@@ -32,7 +32,7 @@ from p2pnode.loop.background.learner import LoopLearner
 from p2pnode.loop.background.pace import StepsPerRound, steps_left
 from p2pnode.loop.background.progress import Progress
 from p2pnode.loop.background.reports import with_earlier_report, with_report
-from p2pnode.loop.evaluation import LoopExaminer
+from p2pnode.loop.evaluation import InitialWeights, LoopExaminer
 from p2pnode.loop.host_output import decoupled_output
 from p2pnode.loop.left_out import require_started_by_command, unattended_runs
 from p2pnode.loop.requirements import require_loop_network
@@ -125,7 +125,7 @@ class NodeThread(Backend):
         self._steps_per_round: StepsPerRound | None = None
 
     def start(self, evaluate: Callable[[int, bool, bool], Score | None] | None) -> Position:
-        self._evaluate, self._examiner = evaluate, LoopExaminer(self._in_the_loop, evaluate)
+        self._examiner = LoopExaminer(self._in_the_loop, evaluate)
         self._held.enter_context(self._home.lock())
         self._attempt = self._held.enter_context(Attempt(self._home))
         try:
@@ -156,6 +156,9 @@ class NodeThread(Backend):
             Start(home).keep(module)
         for warning in warnings:
             self.warn(warning)
+        if self._examiner.measures and self._genesis.resolved_recipe.consensus is None:
+            self._examiner.initial = InitialWeights(self._model, home.path)
+            self._held.callback(setattr, self._examiner, "initial", None)
         self._learner = LoopLearner(self._model, self._samples, self.warn)
         _running.add(self)
         self._thread.start()
@@ -310,8 +313,6 @@ class NodeThread(Backend):
     def _conclude(self) -> None:
         """Completes a run after the node's thread has ended: saves the final model, and raises the run's failure if
         any.
-
-        If the run has no score yet, the script's `evaluate` scores the final model for the result.
         """
         if self._failure is not None:
             raise self._failure
@@ -329,10 +330,6 @@ class NodeThread(Backend):
             self.result = replace(self.result, failure=with_remedy(UNCOUNTED, self._model.entry.count_steps))
             self.result.record(self._home, self._genesis, removed=self._is_removed)
         self.result.require_success()
-        unscored = self.result.scores is None and self.result.loss is None
-        if unscored and self._evaluate and (score := self._evaluate(self._completed, True, False)):
-            # This recipe has no common model that could have been scored during the run.
-            self.report({"loss": score.loss, **score.metrics})
 
     # The methods below run in the node's threads.
 

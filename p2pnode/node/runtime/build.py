@@ -194,7 +194,7 @@ def _resume(prepared: Prepared, context: WorkerContext, stores: Stores, vectors:
     if recipe.consensus is None:
         from p2pnode.node.steps.resume import resume_steps
 
-        return resume_steps(context, prepared.learner, stores, vectors)
+        return resume_steps(context, prepared.learner, stores, vectors, prepared.examiner)
     if recipe.collusion or recipe.shares_noise:
         from p2pnode.node.rounds.masked.resume import resume_masked_rounds
 

@@ -6,9 +6,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pnode.node.rounds.scores.claims import Score
+from p2pnode.node.rounds.scores.examiner import Examiner
 from p2pnode.node.rounds.scores.record import Entry, Record
 from p2pnode.node.rounds.scores.scoreboard import Terms
-from p2pnode.node.rounds.scores.verdicts import ModelVerdict, of_own_scores
+from p2pnode.node.rounds.scores.verdicts import ModelVerdict, of_answers, of_own_scores
 from p2pnode.storage.checkpoint import Checkpoint
 from p2pnode.training.evaluation.scoring import Evaluation
 
@@ -23,8 +24,8 @@ class OwnScores:
         measure: Evaluates the present model on the samples of an evaluation on the way. It may give up, with None.
     """
 
-    def __init__(self, terms: Terms, measure: Callable[[], Evaluation | None], checkpoint: Checkpoint | None) -> None:
-        self._terms, self._measure = terms, measure
+    def __init__(self, measure: Callable[[], Evaluation | None], checkpoint: Checkpoint | None) -> None:
+        self._measure = measure
         saved = None if checkpoint is None else checkpoint.tensors.get(_SAVED)
         self._record = Record() if saved is None else Record.load(saved.tobytes())
 
@@ -51,12 +52,25 @@ class OwnScores:
         seen = self._measure() if sizes - {final.samples} else final
         return record, None if seen is None or seen.samples not in sizes else _score(seen)
 
-    def verdicts(self, record: Record, final: Score | None) -> list[ModelVerdict]:
-        """Returns what is wrong with the present model, by the results of `comparable`."""
-        if final is None:
-            return []
-        own_code, private = self._terms.own_code, self._terms.private
-        return list(of_own_scores(record, final, keep_best=False, own_code=own_code, private=private, has_rounds=False))
+
+def scores_of_script(examiner: Examiner, steps: int) -> tuple[Record, Score | None]:
+    """Scores a script's initial and final model, and returns them as `OwnScores.comparable` does.
+
+    The final one comes last, so that whatever the script's function prints or saves ends with that model.
+    """
+    initial, final = examiner.initial_score(), examiner.score(steps, whole=True)
+    if initial is None or final is None or initial.samples != final.samples:
+        return Record(), final
+    return Record({0: Entry(initial)}), final
+
+
+def own_verdicts(terms: Terms, record: Record, final: Score | None, like_constant: str) -> list[ModelVerdict]:
+    """Returns what is wrong with the final model, by its comparable scores and by its evaluation on all test data."""
+    found: list[ModelVerdict] = []
+    if final is not None:
+        own_code, private = terms.own_code, terms.private
+        found += of_own_scores(record, final, keep_best=False, own_code=own_code, private=private, has_rounds=False)
+    return found + of_answers(like_constant, found)
 
 
 def _score(seen: Evaluation) -> Score:

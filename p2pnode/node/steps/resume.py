@@ -11,6 +11,7 @@ from p2pnode.network.buffer_pool import BUFFERS
 from p2pnode.node.assembly import Assembly
 from p2pnode.node.rounds.payloads import RoundWork
 from p2pnode.node.rounds.round_driver import RoundDriver
+from p2pnode.node.rounds.scores.examiner import Examiner
 from p2pnode.node.runtime.driver import Driver, DriverContext
 from p2pnode.node.runtime.resume import Resumed, driving
 from p2pnode.node.runtime.startup.member import AdmittedMember
@@ -29,13 +30,16 @@ from p2pnode.updates.chain import Chain
 from p2pnode.updates.differences import DifferenceFormat
 
 
-def resume_steps(context: WorkerContext, learner: Learner, stores: Stores, vectors: VectorStore) -> Resumed:
+def resume_steps(
+    context: WorkerContext, learner: Learner, stores: Stores, vectors: VectorStore, examiner: Examiner | None
+) -> Resumed:
     """Builds the worker of an asynchronous recipe, and returns it with the step in which the node resumes."""
     member, chain = context.member, None
     if (recipe := member.genesis.resolved_recipe).codec is not None:
         segments = model_basis(learner.module, learner.exchanged, recipe).segments
         chain = Chain(recipe.codec, vectors.length, segments, BUFFERS.take)
-    worker = ComputeWorker(context, learner, _proposals(context, stores, vectors, chain), stores.checkpoint(member))
+    proposals = _proposals(context, stores, vectors, chain)
+    worker = ComputeWorker(context, learner, proposals, stores.checkpoint(member), examiner)
     resumed = _resumed(member, worker, worker.proposals, stores, partial(StepDriver, worker))
     return replace(resumed, start_wait_s=start_wait(member.genesis, member.config, resumed.first_step, learner))
 

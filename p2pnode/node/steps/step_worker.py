@@ -5,6 +5,7 @@ arithmetic. This module adds what only a real node needs: saved proposals, check
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -13,6 +14,7 @@ import torch
 from numpy.typing import NDArray
 
 from p2pnode.arrays.vectors import Codes, Vector, WireVector
+from p2pnode.errors import Interrupted
 from p2pnode.node.events import (
     Aggregated,
     ApplyGradient,
@@ -29,12 +31,12 @@ from p2pnode.node.events import (
 )
 from p2pnode.node.rounds.certified.closing import SAVED_PARTS, ClosingReplica
 from p2pnode.node.rounds.certified.final_model import FinalModel
+from p2pnode.node.rounds.scores.examiner import Examiner
 from p2pnode.node.rounds.scores.scoreboard import Terms
-from p2pnode.node.rounds.scores.verdicts import of_answers
 from p2pnode.node.runtime.divergence.growth import size_of
 from p2pnode.node.runtime.worker import OnStep, Step, Worker, WorkerContext
 from p2pnode.node.steps.own_proposals import ProposalStore
-from p2pnode.node.steps.own_scores import OwnScores
+from p2pnode.node.steps.own_scores import OwnScores, own_verdicts, scores_of_script
 from p2pnode.protocols.effects import Aggregate, Gathered
 from p2pnode.protocols.header import Digest, Slot
 from p2pnode.storage.checkpoint import Checkpoint
@@ -84,12 +86,18 @@ class ComputeWorker(Worker):
         trainer: Holds the node's model, optimizer and data.
         proposals: Rounds, hashes and saves each vector that the node will propose.
         checkpoint: The state from which the trainer resumes, or None at the start of a run.
+        examiner: Scores the model of a script. A task has none.
     """
 
     replica: ClosingReplica | None = None
 
     def __init__(
-        self, context: WorkerContext, trainer: Learner, proposals: ProposalStore, checkpoint: Checkpoint | None
+        self,
+        context: WorkerContext,
+        trainer: Learner,
+        proposals: ProposalStore,
+        checkpoint: Checkpoint | None,
+        examiner: Examiner | None,
     ) -> None:
         super().__init__(context, trainer)
         member = context.member
@@ -102,9 +110,10 @@ class ComputeWorker(Worker):
         self._local = LocalStep(self.stepper, recipe, f, self._steps, self._report_discarded, aggregate_received)
         self._circle = partial(recipe.circle_of, me, genesis.committee, genesis.network)
         self.proposals = proposals
+        self._examiner, self._terms = examiner, Terms.of(genesis, member.config)
         self._own_scores: OwnScores | None = None
         if isinstance(trainer, Trainer) and member.config.evaluate_every:
-            self._own_scores = OwnScores(Terms.of(genesis, member.config), self._measure, checkpoint)
+            self._own_scores = OwnScores(self._measure, checkpoint)
         self._untrained_steps = 0
         self._check_due = f > 0 and genesis.training.has_coded_model and trainer.private is None
         if harm := weighting_harm(trainer.samples, genesis.training.average_samples, f):
@@ -251,11 +260,19 @@ class ComputeWorker(Worker):
         if seen is not None and self._own_scores is not None and not self._stopped():
             if samples is None:  # Only the final evaluation takes all samples.
                 self._own_scores_at_end = self._own_scores.comparable(seen)
-                self.verdicts = self._own_scores.verdicts(*self._own_scores_at_end)
             else:
                 self._own_scores.add(steps, seen)
-        if seen is not None and samples is None and not self._stopped():
-            self.verdicts = [*self.verdicts, *of_answers(seen.like_constant, self.verdicts)]
+        return seen
+
+    def _evaluate_final(self) -> Evaluation | None:
+        seen = super()._evaluate_final()
+        if self._examiner is not None and self._examiner.measures:
+            with suppress(Interrupted), self._phases.during("evaluation"):  # The next start repeats it.
+                self._own_scores_at_end = scores_of_script(self._examiner, self.model_step)
+            if (score := self._own_scores_at_end[1]) is not None:
+                seen = self._note_evaluation(self._steps, score.as_evaluation())
+        if seen is not None and not self._stopped():
+            self.verdicts = own_verdicts(self._terms, *self._own_scores_at_end, seen.like_constant)
         return seen
 
     def _propose(

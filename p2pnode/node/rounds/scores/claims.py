@@ -54,7 +54,8 @@ class Score:
         return {"loss": finite(self.loss), "samples": self.samples, "metrics": metrics, "held_out": self.held_out}
 
     def as_evaluation(self) -> Evaluation:
-        return Evaluation(self.metrics.get("accuracy", math.nan), self.loss, self.samples or 1, metrics=self.metrics)
+        accuracy, samples = self.metrics.get("accuracy", math.nan), self.samples or 1
+        return Evaluation(accuracy, self.loss, samples, metrics=self.metrics, like_constant=self.like_constant)
 
 
 class Claim(NamedTuple):

@@ -33,6 +33,9 @@ class Examiner(Protocol):
             common: False if the model is not the network's present one.
         """
 
+    def initial_score(self) -> Score | None:
+        """Returns the score of the run's initial weights, if it has kept them. The live model stays as it is."""
+
     def local_score(self, step: int) -> Score | None:
         """After `Learner.add_update`: of the model that the site has trained in this round."""
 
@@ -74,6 +77,9 @@ class TrainerExaminer:
         from p2pnode.node.rounds.scores.validation import validate
 
         return validate(self._trainer, self._stopped) if isinstance(self._trainer, Trainer) else None
+
+    def initial_score(self) -> None:
+        """A task scores its initial model before the first step."""
 
     def local_score(self, step: int) -> None:
         """The trainer is back at θ. `compare` trains a model at the site alone."""
