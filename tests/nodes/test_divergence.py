@@ -1,4 +1,4 @@
-"""A run whose weights explode fails although they stay finite, and keeps its last sound model. No sound run fails."""
+"""A run whose weights explode keeps its last sound model. It fails if its scores agree, and no sound run fails."""
 
 import copy
 import itertools
@@ -80,6 +80,7 @@ class Site:
                     script.turn(self)
                 self.optimizer.step(self.gradient)
                 steps += 1
+        return network.result
 
 
 def scale_weights(site):
@@ -112,6 +113,7 @@ DIVERGING = {
     "with overlap": Script("tanh", turn=setting(lr=1e4), unit=None, network={"overlap": True}),
     "absurd in the first round": Script("tanh", partial(optim.Adam, lr=1e13), unit=None),
     "Adam too fast from the start, scored": Script("relu", partial(optim.Adam, lr=30.0), evaluates=True),
+    "leap, trimmed, scored": Script("tanh", turn=setting(lr=1e4), unit=None, evaluates=True, network=TRIMMED),
     "slow ascent, scored": Script("relu", ADAM, setting(maximize=True, lr=1.0), evaluates=True),
 }
 NOTHING_SOUND = ("start", "just too high", "warm-up", "outer rate", "absurd")
@@ -123,6 +125,7 @@ SOUND = {
     "prices in a network": Script("relu", partial(optim.Adam, lr=20.0), unit=3e5),
     "prices by Rprop": Script(optimizer=partial(optim.Rprop, lr=100.0, step_sizes=(1e-6, 1e6)), unit=3e4),
     "late rate for prices, scored": Script("linear", partial(optim.SGD, lr=1e-9), setting(lr=0.2), 3e5, True),
+    "late rate, trimmed, scored": Script("linear", partial(optim.SGD, lr=1e-9), setting(lr=0.2), 3e5, True, 0, TRIMMED),
 }
 
 
@@ -133,13 +136,17 @@ def sites_of(script, folder):
 
 
 @pytest.mark.parametrize("way", DIVERGING)
-def test_finite_divergence_fails_every_site_and_leaves_the_last_sound_model(tmp_path, way):
+def test_finite_divergence_is_reported_at_every_site_and_leaves_the_last_sound_model(tmp_path, way):
     sites, homes, fresh = sites_of(DIVERGING[way], tmp_path)
     for run, site, home in [(started(site.run, home), site, home) for site, home in zip(sites, homes, strict=True)]:
-        with pytest.raises(RunFailed, match="training diverged: the root mean square") as failed:
-            results([run])
+        if "scored" in way or "absurd" in way:
+            with pytest.raises(RunFailed, match="training diverged: the root mean square") as failed:
+                results([run])
+            text = str(failed.value)
+        else:
+            [text] = [one.text for one in results([run])[0].verdicts if one.kind == "weights exploded"]
         assert all(each.isfinite().all() for each in site.model.parameters())
-        assert (str(home.sound_model) in str(failed.value)) is home.sound_model.exists()
+        assert (str(home.sound_model) in text) is home.sound_model.exists()
     if not any(words in way for words in NOTHING_SOUND):
         initial = fresh.held_out()["loss"]
         fresh.model.load_state_dict(load_file(homes[0].sound_model))
@@ -150,7 +157,8 @@ def test_finite_divergence_fails_every_site_and_leaves_the_last_sound_model(tmp_
 @pytest.mark.parametrize("way", SOUND)
 def test_large_weights_of_a_sound_run_are_a_success(tmp_path, way):
     sites, homes, fresh = sites_of(SOUND[way], tmp_path)
-    results([started(site.run, home) for site, home in zip(sites, homes, strict=True)])
+    ends = results([started(site.run, home) for site, home in zip(sites, homes, strict=True)])
+    assert not any(one.kind == "weights exploded" for result in ends for one in result.verdicts)
     assert sites[0].held_out()["loss"] < 0.3 * fresh.held_out()["loss"]
     assert not homes[0].sound_model.exists()
     assert not homes[0].sound_state.exists()
@@ -187,5 +195,5 @@ def test_node_of_consensus_remembers_a_leap_from_before_its_restart(tmp_path):
     (home,) = homes_for(model := MODELS["relu"](4), tmp_path, rounds=ROUNDS + 1)
     with pytest.raises(InterruptedError):
         Site(Script("relu", ADAM, leap_and_stop, None), model, 0).run(home)
-    with pytest.raises(RunFailed, match="training diverged"):
-        Site(Script("relu", ADAM, unit=None), model, 0).run(home)
+    result = Site(Script("relu", ADAM, unit=None), model, 0).run(home)
+    assert "weights exploded" in [one.kind for one in result.verdicts]

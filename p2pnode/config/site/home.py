@@ -95,7 +95,7 @@ class Home(_Folder):
     model = _RunFile("model.safetensors", "The weights by name of a script's or a certified run, for `p2pnode export`.")
     model_certificate = _RunFile("model.safetensors.certificate", "A quorum's signatures on the final model, JSON.")
     sound_state = _RunFile("sound.state", "The model from before its weights began to grow, until the run succeeds.")
-    sound_model = _RunFile("sound.safetensors", "The weights by name from before a divergence, if the run has failed.")
+    sound_model = _RunFile("sound.safetensors", "The weights by name from before they exploded, if they did.")
     data = _RunFile("data.json", "The data with which the run began, in short, and the common statistics, JSON.")
     cohort = _RunFile(
         "cohort.json", "A summary of the site's table, and the members' claims about theirs, JSON, for the report."

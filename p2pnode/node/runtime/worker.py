@@ -235,16 +235,25 @@ class Worker(ABC):
             if self.final.certified and self.trainer.personal is None:  # nobody else trains personal layers
                 self.work.vouch()
         evaluation = self._evaluate_final()
-        for verdict in self.verdicts:
-            self._log.warning("verdict", code=code_of("verdict", verdict.kind), reason=verdict.text)
         self.work.reject(weights_failure(self.trainer))
         self.work.reject(None if evaluation is None or evaluation.metric_only else loss_failure(evaluation.loss))
         if self.model_step and _INITIAL_MODELS[self.trainer].matches(self.exchanged_model):
             entry = self.trainer.entry
             self.work.reject(UNTRAINED if entry is None else f"{UNTRAINED}; {entry.count_steps}")
+        self._judge_growth()
+        for verdict in self.verdicts:
+            self._log.warning("verdict", code=code_of("verdict", verdict.kind), reason=verdict.text)
+
+    def _judge_growth(self) -> None:
+        """Fails the run or adds a verdict if the weights have exploded, and then keeps the last sound model."""
+        found, work = None, self.work
         if self.scores is None or self.scores.exported_round == self._steps:  # An earlier best model is not ruined.
-            self.work.reject(self._watch.failure(self.exchanged_model, *self._own_scores_at_end))
-        self.work.salvaged = self._watch.conclude(self.exchanged_model, failed=self.work.failure is not None)
+            found = self._watch.judge(self.exchanged_model, *self._own_scores_at_end)
+        work.reject(found.text if found and found.fails else None)
+        work.salvaged = self._watch.conclude(self.exchanged_model, in_doubt=bool(found or work.failure))
+        if found and work.failure is None:
+            text = ". ".join(filter(None, (found.text, work.salvaged)))
+            self.verdicts = [*self.verdicts, ModelVerdict("weights exploded", text)]
 
     def final_state(self, signed: Signed) -> FinalState | None:
         """After `finish`, describes what late peers need of this node. It is None if the node has nothing for them."""

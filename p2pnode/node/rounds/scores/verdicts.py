@@ -37,6 +37,7 @@ class ModelVerdict:
     kind: Literal[
         "no better",
         "like a constant",
+        "weights exploded",
         "worse than earlier",
         "worse than local",
         "better without a site",

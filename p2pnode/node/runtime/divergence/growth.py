@@ -4,13 +4,12 @@ The *size* of a model is the root mean square of its exchanged weights. A large 
 on prices needs weights of 10⁵. But such a model gets most of its size in the first step, or gains it steadily, while a
 divergence grows suddenly or exponentially. So each step is compared with earlier ones from the latter half of the run
 so far. Its limit is the largest size up to such a step, times `PER_LOCAL_STEP` for each optimizer step since then, and
-at least times `LEAP`. A run has diverged if a step has passed a limit, and its final model is still beyond it.
+at least times `LEAP`. The weights have exploded if a step has passed a limit, and they end beyond it.
 Weights that grew without a leap and then came to rest are spared: they may have followed a rising rate to an optimum.
 
-Byzantine members cannot push a run past a limit while the honest updates grow only steadily. A robust rule moves the
-model by at most a few honest updates in a step. A step's size includes the honest update, whether or not the rule lets
-it through. So they can add only a few sizes in each step, even if they first hold the model back, or cut the honest
-members' updates short. They may delay the rest of a run that has passed a limit by itself.
+An explosion does not prove that the model is ruined. A step's size includes the node's own update, or the median one,
+so attackers gain nothing by holding back what all sites learn. But if few sites have the rows that need large weights,
+one late or Byzantine member can make a sound model leap. So `judgement.py` also asks the site's scores.
 """
 
 import json
@@ -133,9 +132,13 @@ class Growth:
                 self.limit = min(self.limit, limit)
                 self.has_leapt |= step == self.steps
 
+    def is_absurd(self, final: float) -> bool:
+        """Returns whether no unit of the data explains a final model of this size."""
+        return final >= ABSURD * max(self.initial, LEAST_SIZE)
+
     def has_diverged(self, final: float) -> bool:
-        """Returns whether the weights alone show that a run with a final model of this size has diverged."""
-        if final >= ABSURD * max(self.initial, LEAST_SIZE):
+        """Returns whether the weights of a run with a final model of this size have exploded."""
+        if self.is_absurd(final):
             return True
         is_at_rest = self.peak <= _CALM * self._peak_until(min(self.steps - 2, self.steps * 7 / 8))
         return final >= self.limit and (self.has_leapt or not is_at_rest)

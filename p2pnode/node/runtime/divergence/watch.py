@@ -17,7 +17,7 @@ from p2pnode.node.rounds.scores.best import loaded_model, own_part
 from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.rounds.scores.record import Record
 from p2pnode.node.runtime.divergence.growth import Growth, has_grown, size_of
-from p2pnode.node.runtime.divergence.judgement import divergence_failure
+from p2pnode.node.runtime.divergence.judgement import Divergence, judge_divergence
 from p2pnode.storage.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
 from p2pnode.training.learner import Learner
 from p2pnode.training.parameters.normalisation import running_statistics
@@ -53,20 +53,20 @@ class DivergenceWatch:
             sound = Checkpoint(step, {_MODEL: model(), **own_part(self._learner)})
             save_checkpoint(self._home.sound_state, self._genesis.first_network, sound)
 
-    def failure(self, final: Vector, record: Record, score: Score | None) -> str | None:
-        """Returns cause and remedy if the run has diverged; see `divergence_failure`."""
+    def judge(self, final: Vector, record: Record, score: Score | None) -> Divergence | None:
+        """Returns what shows that the run has diverged or may have; see `judge_divergence`."""
         if self._genesis.training.newton:  # It says itself whether it has converged, and which terms have no estimate.
             return None
-        return divergence_failure(self._growth, size_of(final), record, score)
+        return judge_divergence(self._growth, size_of(final), record, score)
 
-    def conclude(self, final: Vector, *, failed: bool) -> str | None:
-        """Writes the last sound model by name if the run has failed, and its weights have grown since that model.
+    def conclude(self, final: Vector, *, in_doubt: bool) -> str | None:
+        """Writes the last sound model by name if the final one is `in_doubt`, and the weights have grown since.
 
         Returns a sentence that names the file, or None if there is none. The learner keeps its `final` model.
         """
         home, genesis, learner = self._home, self._genesis, self._learner
         home.sound_model.unlink(missing_ok=True)
-        sound = load_checkpoint(home.sound_state, genesis.first_network) if failed else None
+        sound = load_checkpoint(home.sound_state, genesis.first_network) if in_doubt else None
         if sound is None:
             home.sound_state.unlink(missing_ok=True)
             return None

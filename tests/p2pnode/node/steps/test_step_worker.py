@@ -28,7 +28,8 @@ def test_size_of_a_step_is_the_larger_of_the_own_model_and_the_aggregate(
     monkeypatch.setattr(ComputeWorker, "load_model", load_model)
     _, homes = found_network(tmp_path, 1, steps=3, evaluate_every=0)  # With scores, these would decide.
     (result,) = uvloop.run(run_homes(homes))
-    assert (result.failure or "").partition(":")[0] == ("training diverged" if diverges else "")
+    assert result.failure is None
+    assert ("weights exploded" in [one.kind for one in result.verdicts]) is diverges
 
 
 @pytest.mark.parametrize(("untrained", "warnings"), [(2, 0), (5, 1)])

@@ -1,4 +1,4 @@
-"""A clear score of the site decides whether a model has diverged. Without one, the weights decide."""
+"""A clear score of the site decides whether a model has diverged. Without one, exploded weights only warn."""
 
 import math
 
@@ -7,7 +7,7 @@ import pytest
 from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.rounds.scores.record import Entry, Record
 from p2pnode.node.runtime.divergence.growth import Growth
-from p2pnode.node.runtime.divergence.judgement import divergence_failure
+from p2pnode.node.runtime.divergence.judgement import judge_divergence
 
 CALM, GROWN, EXPLODED = 0.5, 30.0, 1e5
 
@@ -17,33 +17,36 @@ def score(loss, accuracy=None):
 
 
 @pytest.mark.parametrize(
-    ("size", "earlier", "final", "fails"),
+    ("size", "earlier", "final", "outcome"),
     [
-        (EXPLODED, [], None, True),
-        (GROWN, [], None, False),
-        (EXPLODED, [score(4e10)], score(1e9), False),
-        (EXPLODED, [score(2.3, 0.1)], score(2.29, 0.11), True),
-        (EXPLODED, [score(2.3, 0.1), score(0.2, 0.9)], score(900, 0.8), False),
-        (EXPLODED, [score(2.3, 10), score(0.2, 90)], score(900, 30), True),
-        (EXPLODED, [score(math.nan, 0.1)], score(math.nan, 0.9), False),
-        (EXPLODED, [score(math.nan)], score(math.nan), True),
-        (GROWN, [score(2.3, 0.1)], score(800, 0.12), True),
-        (GROWN, [score(2.3)], score(80), False),
-        (GROWN, [score(0.0)], score(5.7), False),
-        (CALM, [score(0.01)], score(5), False),
+        (EXPLODED, [], None, "warns"),
+        (1e12, [], None, "fails"),
+        (GROWN, [], None, None),
+        (EXPLODED, [score(4e10)], score(1e9), None),
+        (EXPLODED, [score(2.3, 0.1)], score(2.29, 0.11), "warns"),
+        (EXPLODED, [score(2.3, 0.1)], score(2.31, 0.11), "fails"),
+        (EXPLODED, [score(2.3, 0.1), score(0.2, 0.9)], score(900, 0.8), None),
+        (EXPLODED, [score(2.3, 10), score(0.2, 90)], score(900, 30), "fails"),
+        (EXPLODED, [score(math.nan, 0.1)], score(math.nan, 0.9), None),
+        (EXPLODED, [score(math.nan)], score(math.nan), "warns"),
+        (GROWN, [score(2.3, 0.1)], score(800, 0.12), "fails"),
+        (GROWN, [score(2.3)], score(80), None),
+        (GROWN, [score(0.0)], score(5.7), None),
+        (CALM, [score(0.01)], score(5), None),
     ],
 )
-def test_verdict(size, earlier, final, fails):
+def test_verdict(size, earlier, final, outcome):
     record = Record({step: Entry(one) for step, one in enumerate(earlier)})
-    assert (divergence_failure(Growth(0.2, peak=size, limit=20 * GROWN), size, record, final) is not None) is fails
+    found = judge_divergence(Growth(0.2, peak=size, limit=20 * GROWN), size, record, final)
+    assert (found and ("fails" if found.fails else "warns")) == outcome
 
 
 def test_accuracy_does_not_excuse_a_high_loss_after_a_leap():
     record, growth = Record({0: Entry(score(0.7, 0.2))}), Growth(0.2, limit=20, has_leapt=True)
-    assert "this site's loss from 0.7 to 300" in divergence_failure(growth, EXPLODED, record, score(300, 0.9))
-    assert divergence_failure(growth, EXPLODED, record, score(0.3, 0.9)) is None
+    assert "this site's loss from 0.7 to 300" in judge_divergence(growth, EXPLODED, record, score(300, 0.9)).text
+    assert judge_divergence(growth, EXPLODED, record, score(0.3, 0.9)) is None
 
 
 def test_claims_of_peers_decide_nothing():
     liars = Record({0: Entry(score(2.3), {"liar": score(1e-9)}), 1: Entry(score(1.0), {"liar": score(1e9)})})
-    assert divergence_failure(Growth(0.2), GROWN, liars, score(0.5)) is None
+    assert judge_divergence(Growth(0.2), GROWN, liars, score(0.5)) is None
