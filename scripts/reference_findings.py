@@ -144,6 +144,7 @@ _BLOCKS: list[str | list[Row]] = [
         (
             "verdict.no-better",
             "verdict.like-a-constant",
+            "verdict.higher-loss",
             "verdict.weights-exploded",
             "verdict.worse-than-earlier",
             "verdict.worse-than-local",

@@ -37,6 +37,7 @@ class ModelVerdict:
     kind: Literal[
         "no better",
         "like a constant",
+        "higher loss",
         "weights exploded",
         "worse than earlier",
         "worse than local",
@@ -157,6 +158,13 @@ def of_own_scores(
     elif lags and local is not None:
         yield ModelVerdict(
             "worse than local", f"{found}, much worse than its local model with {_figures(local)}. {cause}"
+        )
+    elif initial is not None and change(exported.loss, initial.loss) > _MUCH:
+        yield ModelVerdict(
+            "higher loss",
+            f"{found}. It is right more often than the initial one with {_figures(initial)}, but its loss is much "
+            "higher. Remedy: do not rely on its probabilities, and compare its accuracy with the share of the "
+            "commonest class",
         )
 
 

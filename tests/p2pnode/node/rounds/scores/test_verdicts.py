@@ -23,6 +23,7 @@ def score(value):
         ([2.3, 0.001], 0.004, None, None, None, ""),
         ([(2.3, 0.1), (0.3, 0.9)], (0.8, 0.9), None, None, None, ""),
         ([(2.3, 0.1), (2.4, 0.5)], (2.5, 0.6), None, None, None, ""),
+        ([(0.7, 0.4)], (9.0, 0.95), None, None, "higher loss", "commonest class"),
         ([-1.0, -3.0], -3.1, None, None, None, ""),
         ([Score(0.0, 20), Score(0.0, 20)], Score(0.0, 20), None, None, None, ""),
         ([2.3, 2.3], Score(2.4, 20), None, None, "no better", "may be chance"),
