@@ -29,7 +29,8 @@ from p2pnode.training.devices import started_gpus
 from p2pnode.training.host_copies import on_host
 from p2pnode.training.parameters.methods import set_mode
 from p2pnode.training.parameters.normalisation import set_modes
-from p2pnode.training.parameters.tensors import is_dense
+from p2pnode.training.parameters.sharded import pieces
+from p2pnode.training.parameters.tensors import assign, is_dense
 
 Evaluate: TypeAlias = Callable[[Any], Mapping[str, Any] | None]
 """A function of this type takes the model and returns metrics by name, with "loss" among them, or None for no score."""
@@ -71,9 +72,11 @@ def measure_final(evaluate: Evaluate, module: nn.Module) -> Score | None:
     from p2pnode.training.evaluation.answers import AnswerWatch
 
     def watched(model: nn.Module) -> Mapping[str, Any] | None:
-        with hooks.on_outputs(module, watch.add_outputs), watch:
+        with hooks.on_outputs(module, watch.add_outputs), nullcontext() if skips_padding else watch:
             return evaluate(model)
 
+    # While torch's calls are watched, such a `TransformerEncoder` computes its padding, which may change the score.
+    skips_padding = any(vars(layer).get("use_nested_tensor") for layer in nn.Module.modules(module))
     watch = AnswerWatch()
     score = measure(watched, module)
     return None if score is None else replace(score, like_constant=watch.finding())
@@ -265,7 +268,7 @@ class InitialWeights:
     """
 
     def __init__(self, model: LiveModel, folder: Path) -> None:
-        self._model, self._own = model, model.snapshot(model.own)
+        self._model, self._own = model, _whole_copies(model.own)
         self._vector = cold_vector(model.length, folder, refused=lambda _: None)
         self._vector[:] = model.read().numpy()
         scratch.touched(self._vector)
@@ -274,15 +277,24 @@ class InitialWeights:
     def loaded(self) -> Iterator[None]:
         """Gives the model these weights inside this context, with their personal layers and running statistics."""
         model = self._model
-        vector, own = model.read(), model.snapshot(model.own)
+        vector, own = model.read(), _whole_copies(model.own)
         try:
-            model.write(torch.from_numpy(self._vector))
+            self._write(torch.from_numpy(self._vector), self._own)
             scratch.touched(self._vector)
-            self._own.restore(model.own)
             yield
         finally:
-            model.write(vector)
-            own.restore(model.own)
+            self._write(vector, own)
+
+    def _write(self, vector: Tensor, own: list[Tensor]) -> None:
+        self._model.write(vector)
+        for tensor, values in zip(self._model.own, own, strict=True):
+            assign(tensor, values.view(tensor.shape))
+
+
+def _whole_copies(tensors: list[Tensor]) -> list[Tensor]:
+    """Returns flat copies on the CPU. Unlike a `Snapshot`, they include the shards of the other ranks."""
+    parts = ([piece.flatten() for piece in on_host(pieces(tensor), copied=False)] for tensor in tensors)
+    return [torch.cat(each) if each else torch.empty(0, device="cpu") for each in parts]
 
 
 class LoopExaminer:

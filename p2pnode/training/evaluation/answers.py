@@ -39,6 +39,9 @@ _ROUNDING = 1e-6
 _CHUNK = 2**18
 """About this many outputs are copied at a time. Those of a language model may fill most of the memory."""
 
+_SAMPLE_MAX, _TOTAL_MAX = 2**21, 2**26
+"""The watch reads at most so many outputs of one sample and of all, which bounds its memory and its time."""
+
 
 class AnswerWatch(TorchFunctionMode):
     """Inside this context, the arguments of torch's losses are summed up. The caller adds the model's outputs.
@@ -51,7 +54,7 @@ class AnswerWatch(TorchFunctionMode):
         self._sums: dict[tuple[object, int], _Sums] = {}
         self._first: list[Tensor] = []
         self._varies: Tensor | bool = False
-        self._outputs, self._has_failed = 0, False
+        self._outputs, self._read, self._has_failed = 0, 0, False
 
     def __torch_function__(
         self,
@@ -61,11 +64,14 @@ class AnswerWatch(TorchFunctionMode):
         kwargs: dict[str, Any] | None = None,
     ) -> object:
         result = function(*args, **(kwargs or {}))
-        if not torch.compiler.is_compiling() and function in _LOSSES:
+        if not torch.compiler.is_compiling() and function in _LOSSES and self._read < _TOTAL_MAX:
             with self._guarded():
                 given = inspect.signature(function).bind(*args, **(kwargs or {})).arguments
                 for answers, labels, counted in _rows(function, given):
                     self._sums.setdefault((function, labels.shape[1]), _Sums()).add(answers, labels, counted)
+                    self._read += answers.numel()
+                    if self._read >= _TOTAL_MAX:
+                        break
         return result
 
     def add_outputs(self, outputs: Batch) -> None:
@@ -114,7 +120,7 @@ def _is_plain(tensor: Tensor) -> bool:
 def _rows(loss: object, given: Mapping[str, Any]) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
     """Yields the answers and the labels of one call as (rows, columns), and whether each row counts as (rows, 1).
 
-    For classes, both are probabilities. A call yields nothing if a mask may hide some of its labels.
+    For classes, both are probabilities. A call yields nothing if a mask may hide some labels, or if it is too large.
     """
     outputs, targets, has_classes = given["input"], given["target"], loss in _CLASSES
     may_be_masked = given.get("reduction") == "none" or (not has_classes and given.get("weight") is not None)
@@ -124,6 +130,8 @@ def _rows(loss: object, given: Mapping[str, Any]) -> Iterator[tuple[Tensor, Tens
         return
     if not has_classes and outputs.dim() != 2:
         outputs, targets = outputs.reshape(-1, 1), targets.reshape(-1, 1)
+    if outputs[0].numel() > _SAMPLE_MAX:
+        return
     size, wide = max(1, _CHUNK // outputs[0].numel()), widest_float(outputs.device)
     for some, wanted in zip(outputs.split(size), targets.split(size), strict=True):
         answers = some.movedim(1, -1).flatten(0, -2).to(wide)
