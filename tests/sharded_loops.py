@@ -80,7 +80,11 @@ class Script:
         def loss(x):
             return nn.functional.mse_loss(model(x).float(), torch.tanh(x[:, :3].sum(-1, keepdim=True)))
 
-        evaluate = (lambda _: {"loss": loss(held_out)}) if self.scores else None
+        def score(_):
+            scored.append(float(loss(held_out)))
+            return {"loss": scored[-1]}
+
+        scored, evaluate = [], score if self.scores else None
         with p2pnode.attach(model, optimizer, home.path, evaluate=evaluate, **self.options) as network:
             first, step = network.round, 0
             while not network.finished:
@@ -97,7 +101,12 @@ class Script:
         with torch.no_grad():
             last = float(loss(held_out))
         final = {name: each.full_tensor() if is_sharded(each) else each for name, each in model.state_dict().items()}
-        return {"first": first, "seen": [*seen, last], "final": {name: each.numpy() for name, each in final.items()}}
+        return {
+            "first": first,
+            "seen": [*seen, last],
+            "scored": scored,
+            "final": {name: each.numpy() for name, each in final.items()},
+        }
 
 
 def attach_unevenly(home):

@@ -116,6 +116,7 @@ DIVERGING = {
     "leap, trimmed, scored": Script("tanh", turn=setting(lr=1e4), unit=None, evaluates=True, network=TRIMMED),
     "slow ascent, scored": Script("relu", ADAM, setting(maximize=True, lr=1.0), evaluates=True),
 }
+ABSURD = ("rate too high from the start", "inputs in another unit", "absurd in the first round")
 NOTHING_SOUND = ("start", "just too high", "warm-up", "outer rate", "absurd")
 
 SOUND = {
@@ -139,7 +140,7 @@ def sites_of(script, folder):
 def test_finite_divergence_is_reported_at_every_site_and_leaves_the_last_sound_model(tmp_path, way):
     sites, homes, fresh = sites_of(DIVERGING[way], tmp_path)
     for run, site, home in [(started(site.run, home), site, home) for site, home in zip(sites, homes, strict=True)]:
-        if "scored" in way or "absurd" in way:
+        if "scored" in way or way in ABSURD:
             with pytest.raises(RunFailed, match="training diverged: the root mean square") as failed:
                 results([run])
             text = str(failed.value)

@@ -136,3 +136,13 @@ def test_rank_whose_evaluation_alone_fails_says_why_the_others_wait(tmp_path):
     with ranks(2, tmp_path, evaluate_fails_at_rank_1, home) as site:
         [text], _ = site.outcome(1)
     assert "only here: evaluate: it fails: MemoryError" in text
+
+
+def test_sharded_site_of_trimmed_scores_the_same_initial_and_final_model_as_a_plain_one(tmp_path):
+    scored = []
+    for count, mesh in ((1, ()), (2, (2,))):
+        (home,) = homes_for(Script().model(), folder := tmp_path / str(count), personal="2", name="trimmed")
+        with ranks(count, folder, Script(mesh=mesh, scores=True, options={"personal": "2"}).run, home) as site:
+            scored += [rank["scored"] for rank in site.results()]
+    initial, final = scored[0]
+    assert scored[1:] == 2 * [pytest.approx([initial, final], abs=1e-5)]

@@ -119,7 +119,7 @@ def fit_detector(tmp_path, name, test_value):
 def test_fit_succeeds_with_a_metric_and_nan_for_no_loss(tmp_path, name, caplog):
     fitted = fit_detector(tmp_path, name, 1.0)
     assert (fitted.accuracy, fitted.loss is None or math.isnan(fitted.loss)) == (0.5, True)
-    assert "no better" not in caplog.text
+    assert "verdict.no-better" not in caplog.text
 
 
 def test_nan_for_no_loss_does_not_excuse_outputs_that_are_not_finite(tmp_path):
