@@ -13,7 +13,7 @@ from torch import nn
 import p2pnode
 from p2pnode.errors import RunFailed
 from tests.loops import EXACT, Loop, homes_for, results, started, vector
-from tests.p2pnode.node.runtime.divergence.ruin import LOCAL_STEPS, ROUNDS, SITES, Draw, runs
+from tests.ruined_runs import LOCAL_STEPS, ROUNDS, SITES, Draw, runs
 
 pytestmark = pytest.mark.long
 

@@ -10,7 +10,7 @@ from p2pnode.node.rounds.scores.record import Entry, Record
 from p2pnode.node.rounds.scores.verdicts import of_answers, of_own_scores
 from p2pnode.node.runtime.divergence.growth import Growth, size_of
 from p2pnode.node.runtime.divergence.judgement import judge_divergence
-from tests.p2pnode.node.runtime.divergence.ruin import LOCAL_STEPS, ROUNDS, SITES, runs
+from tests.ruined_runs import LOCAL_STEPS, ROUNDS, SITES, runs
 
 
 def told(draw, path, site):
