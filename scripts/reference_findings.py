@@ -143,6 +143,9 @@ _BLOCKS: list[str | list[Row]] = [
     [
         (
             "verdict.no-better",
+            "verdict.like-a-constant",
+            "verdict.higher-loss",
+            "verdict.weights-exploded",
             "verdict.worse-than-earlier",
             "verdict.worse-than-local",
             "verdict.not-checked",

@@ -4,27 +4,33 @@ import math
 import random
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
+from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Any, TypeAlias
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
+from p2pnode.arrays import scratch
 from p2pnode.errors import ConfigError
 from p2pnode.extensions.user_code import describe_error
 from p2pnode.findings import Finding
+from p2pnode.loop import hooks
 from p2pnode.loop.distributed.ranks import Ranks, saying_if_late
 from p2pnode.loop.site import Position, State
 from p2pnode.loop.weights.live_model import LiveModel, marks_of
 from p2pnode.loop.weights.snapshot import Snapshot
 from p2pnode.node.rounds.scores.claims import Score
+from p2pnode.storage.cold_vectors import cold_vector
 from p2pnode.training.datasets.randomness import restored_generators
 from p2pnode.training.devices import started_gpus
 from p2pnode.training.host_copies import on_host
 from p2pnode.training.parameters.methods import set_mode
 from p2pnode.training.parameters.normalisation import set_modes
-from p2pnode.training.parameters.tensors import is_dense
+from p2pnode.training.parameters.sharded import pieces
+from p2pnode.training.parameters.tensors import assign, is_dense
 
 Evaluate: TypeAlias = Callable[[Any], Mapping[str, Any] | None]
 """A function of this type takes the model and returns metrics by name, with "loss" among them, or None for no score."""
@@ -59,6 +65,21 @@ def measure(evaluate: Evaluate, module: nn.Module) -> Score | None:
             code="evaluate.failed",
         ) from error
     return None if found is None else score_of(found, "evaluate")
+
+
+def measure_final(evaluate: Evaluate, module: nn.Module) -> Score | None:
+    """Does what `measure` does, and watches in the same call whether the model is no better than a constant answer."""
+    from p2pnode.training.evaluation.answers import AnswerWatch
+
+    def watched(model: nn.Module) -> Mapping[str, Any] | None:
+        with hooks.on_outputs(module, watch.add_outputs), nullcontext() if skips_padding else watch:
+            return evaluate(model)
+
+    # While torch's calls are watched, such a `TransformerEncoder` computes its padding, which may change the score.
+    skips_padding = any(vars(layer).get("use_nested_tensor") for layer in nn.Module.modules(module))
+    watch = AnswerWatch()
+    score = measure(watched, module)
+    return None if score is None else replace(score, like_constant=watch.finding())
 
 
 def score_of(found: object, source: str) -> Score:
@@ -159,13 +180,13 @@ class Evaluator:
         self._may_write = True
         self._postponed: tuple[Position, Snapshot] | None = None
 
-    def lead(self, step: int, common: bool) -> Score | None:
+    def lead(self, step: int, common: bool, final: bool) -> Score | None:
         """Makes all ranks score the model after `step` rounds, and returns the score, or None if there is none.
 
         Rank 0 calls this while the other ranks wait for its next position. `common` says whether the model is the one
-        that all members share.
+        that all members share, and `final` whether it is the exported one.
         """
-        return self.follow(Position(*self._ranks.numbers(*Position(State.SCORES, step, common=common))))
+        return self.follow(Position(*self._ranks.numbers(*Position(State.SCORES, step, common=common, final=final))))
 
     def follow(self, position: Position) -> Score | None:
         """Gives this rank the weights of rank 0, calls the script's `evaluate`, and returns the score, or None.
@@ -218,7 +239,7 @@ class Evaluator:
         self.running, score, error, exchanged = position, None, None, self._model.exchanged
         before, marks = self._model.snapshot(exchanged if self._may_write else []), marks_of(exchanged)
         try:
-            score = measure(self._evaluate, self._model.module)
+            score = (measure_final if position.final else measure)(self._evaluate, self._model.module)
         except ConfigError as failure:
             error = failure
         finally:
@@ -239,29 +260,77 @@ class Evaluator:
         ) if failed else None
 
 
+class InitialWeights:
+    """Keeps the model's present weights, so that they can be scored after the last step. Large ones go to `folder`.
+
+    The peers of an asynchronous recipe would not wait for an evaluation at the start. And at the end, both scores are
+    of the same data, even if the script has restarted with others.
+    """
+
+    def __init__(self, model: LiveModel, folder: Path) -> None:
+        self._model, self._own = model, _whole_copies(model.own)
+        self._vector = cold_vector(model.length, folder, refused=lambda _: None)
+        self._vector[:] = model.read().numpy()
+        scratch.touched(self._vector)
+
+    @contextmanager
+    def loaded(self) -> Iterator[None]:
+        """Gives the model these weights inside this context, with their personal layers and running statistics."""
+        model = self._model
+        vector, own = model.read(), _whole_copies(model.own)
+        try:
+            self._write(torch.from_numpy(self._vector), self._own)
+            scratch.touched(self._vector)
+            yield
+        finally:
+            self._write(vector, own)
+
+    def _write(self, vector: Tensor, own: list[Tensor]) -> None:
+        self._model.write(vector)
+        for tensor, values in zip(self._model.own, own, strict=True):
+            assign(tensor, values.view(tensor.shape))
+
+
+def _whole_copies(tensors: list[Tensor]) -> list[Tensor]:
+    """Returns flat copies on the CPU. Unlike a `Snapshot`, they include the shards of the other ranks."""
+    parts = ([piece.flatten() for piece in on_host(pieces(tensor), copied=False)] for tensor in tensors)
+    return [torch.cat(each) if each else torch.empty(0, device="cpu") for each in parts]
+
+
 class LoopExaminer:
     """Supplies the node with scores of a script's model. It implements the node's `Examiner` for a training loop.
 
     Args:
         ask: It runs a function in the loop's thread, and returns the result.
-        evaluate: It scores the live model in that thread, given the model's round and whether it is the common one. It
-            is None if the script has no evaluation.
+        evaluate: It scores the live model in that thread, as `Evaluator.lead` does. It is None if the script has no
+            evaluation.
 
     Attributes:
         handed: This holds the round and the score that the script has last handed in for a common model.
+        initial: This holds the initial weights if the recipe scores them only at the end.
     """
 
     def __init__(
         self,
         ask: Callable[[Callable[[], Score | None]], Score | None],
-        evaluate: Callable[[int, bool], Score | None] | None,
+        evaluate: Callable[[int, bool, bool], Score | None] | None,
     ) -> None:
         self._ask, self._evaluate = ask, evaluate
         self.handed: tuple[int, Score] | None = None
+        self.initial: InitialWeights | None = None
         self.measures, self.has_begun = evaluate is not None, False
 
     def score(self, step: int, *, whole: bool = False, common: bool = True) -> Score | None:
-        return None if self._evaluate is None else self._ask(partial(self._evaluate, step, common))
+        return None if self._evaluate is None else self._ask(partial(self._evaluate, step, common, whole))
+
+    def initial_score(self) -> Score | None:
+        def score() -> Score | None:
+            if self._evaluate is None or self.initial is None:
+                return None
+            with self.initial.loaded():
+                return self._evaluate(0, False, False)
+
+        return self._ask(score)
 
     def local_score(self, step: int) -> Score | None:
         return self.score(step, common=False)

@@ -39,12 +39,14 @@ class Score:
     Args:
         samples: on which it was measured; None if the site does not state them.
         held_out: False if these are training data.
+        like_constant: as in `Evaluation`. Only the final score has it, and it is neither shared nor saved.
     """
 
     loss: float
     samples: int | None = None
     metrics: Mapping[str, float] = field(default_factory=dict)
     held_out: bool = True
+    like_constant: str = field(default="", compare=False)
 
     def shown(self) -> ScoreJson:
         """As JSON."""
@@ -52,7 +54,8 @@ class Score:
         return {"loss": finite(self.loss), "samples": self.samples, "metrics": metrics, "held_out": self.held_out}
 
     def as_evaluation(self) -> Evaluation:
-        return Evaluation(self.metrics.get("accuracy", math.nan), self.loss, self.samples or 1, metrics=self.metrics)
+        accuracy, samples = self.metrics.get("accuracy", math.nan), self.samples or 1
+        return Evaluation(accuracy, self.loss, samples, metrics=self.metrics, like_constant=self.like_constant)
 
 
 class Claim(NamedTuple):

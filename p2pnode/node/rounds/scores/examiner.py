@@ -33,6 +33,9 @@ class Examiner(Protocol):
             common: False if the model is not the network's present one.
         """
 
+    def initial_score(self) -> Score | None:
+        """Returns the score of the run's initial weights, if it has kept them. The live model stays as it is."""
+
     def local_score(self, step: int) -> Score | None:
         """After `Learner.add_update`: of the model that the site has trained in this round."""
 
@@ -65,13 +68,18 @@ class TrainerExaminer:
         if isinstance(task, SiteTask) and math.isfinite(seen.loss):
             scores = task.table_scores(self._trainer.module, limit)
         metrics = dict(seen.metrics) if scores is None else _means(scores)
-        return Score(seen.loss, seen.samples, metrics, held_out=task.test is not task.train)
+        return Score(
+            seen.loss, seen.samples, metrics, held_out=task.test is not task.train, like_constant=seen.like_constant
+        )
 
     def validate(self) -> Claim | None:
         """Returns the score of the live model on this site's rows, in the run that leaves this site out."""
         from p2pnode.node.rounds.scores.validation import validate
 
         return validate(self._trainer, self._stopped) if isinstance(self._trainer, Trainer) else None
+
+    def initial_score(self) -> None:
+        """A task scores its initial model before the first step."""
 
     def local_score(self, step: int) -> None:
         """The trainer is back at θ. `compare` trains a model at the site alone."""
