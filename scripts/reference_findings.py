@@ -152,6 +152,7 @@ _BLOCKS: list[str | list[Row]] = [
             "verdict.not-chosen",
             "[the model is bad](results.md#verdicts), or may be",
         ),
+        ("account.stands-out", "a member's updates [differ far from the others'](results.md#which-member-stands-out)"),
         ("verdict.better-without-a-site", "the site's test data [prefer a model of the set](sets.md#a-better-model)"),
         (
             "usage.shut-out",

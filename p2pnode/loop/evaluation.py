@@ -308,6 +308,7 @@ class LoopExaminer:
     Attributes:
         handed: This holds the round and the score that the script has last handed in for a common model.
         initial: This holds the initial weights if the recipe scores them only at the end.
+        final_reports: In such a recipe, this holds what `evaluate` has reported of the final model, but not returned.
     """
 
     def __init__(
@@ -318,10 +319,16 @@ class LoopExaminer:
         self._ask, self._evaluate = ask, evaluate
         self.handed: tuple[int, Score] | None = None
         self.initial: InitialWeights | None = None
+        self.final_reports: dict[str, float] | None = None
         self.measures, self.has_begun = evaluate is not None, False
 
     def score(self, step: int, *, whole: bool = False, common: bool = True) -> Score | None:
-        return None if self._evaluate is None else self._ask(partial(self._evaluate, step, common, whole))
+        self.final_reports = {} if whole and self.initial is not None else None
+        score = None if self._evaluate is None else self._ask(partial(self._evaluate, step, common, whole))
+        if score is not None and self.final_reports:
+            for name in ("loss", *score.metrics):
+                self.final_reports.pop(name, None)
+        return score
 
     def initial_score(self) -> Score | None:
         def score() -> Score | None:

@@ -1,17 +1,20 @@
 """Decides what a view of a network says first. The dashboard, `top`, `status` and a testnet's summary all begin so.
 
-The order is: a failed run, a stall, the proven members, the finished nodes. So a proof, which stays for ever, never
-hides that the network is stuck now. Only a proof accuses a member: a stall names what is missing, and no culprit.
+The order is: a failed run, a stall, the proven members, those that stand out, the finished nodes. So a proof, which
+stays for ever, never hides that the network is stuck now. Only a proof accuses a member: a stall names what is missing,
+and the account what was seen.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Literal, Self, TypedDict
+from typing import Literal, NotRequired, Self, TypedDict
 
 from p2pnode.config.site.home import Home
 from p2pnode.monitoring.activity import describe_start_wait, describe_work
+from p2pnode.monitoring.members.words import NO_PROOF, remedy_for, standing_out, usual_account
 from p2pnode.monitoring.situation.advice import exclusion
 from p2pnode.monitoring.situation.state import Situation
+from p2pnode.outputs.account import AccountJson
 from p2pnode.outputs.status import ProofJson, StatusJson
 
 STALL_S = 10.0
@@ -26,10 +29,12 @@ _NAMES_MAX = 12
 class HeadlineJson(TypedDict):
     """One statement about the network, in whole sentences."""
 
-    kind: Literal["failed", "stalled", "proven", "finished"]
+    kind: Literal["failed", "stalled", "proven", "stands out", "finished"]
     text: str
     proofs: list[ProofJson]
     """One proof for each member that the text accuses."""
+    remedy: NotRequired[str]
+    """What to do about a member that stands out. A command is between backticks."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +49,7 @@ class Observation:
         failure: the cause and the remedy if that result is a failure, or if an error has ended the node.
         has_left: whether its process has ended or has stored a result, so that it owes no answer.
         removed: whether it has that result early, because the members have removed it.
+        account: what it has seen of the members.
     """
 
     name: str
@@ -54,6 +60,7 @@ class Observation:
     failure: str | None = None
     has_left: bool = False
     removed: bool = False
+    account: AccountJson | None = None
 
     @classmethod
     def of(cls, status: StatusJson, silent_s: float = 0.0, home: Home | None = None, *, ended: bool = False) -> Self:
@@ -68,7 +75,8 @@ class Observation:
                 for one in proofs
             ]
         finished, removed = status.get("finished", False), status.get("run_state") == "removed"
-        return cls(status["name"], status, silent_s, proofs, finished, status.get("failure"), ended, removed)
+        failure, account = status.get("failure"), status.get("account")
+        return cls(status["name"], status, silent_s, proofs, finished, failure, ended, removed, account)
 
 
 def headlines(nodes: Sequence[Observation]) -> list[HeadlineJson]:
@@ -83,6 +91,7 @@ def headlines(nodes: Sequence[Observation]) -> list[HeadlineJson]:
         {"kind": "failed", "text": _failure(others), "proofs": []},
         {"kind": "stalled", "text": _silence(others) or _stall(others), "proofs": []},
         {"kind": "proven", "text": _accusation(proofs), "proofs": proofs},
+        *_standing_out(others, proven),
         {"kind": "finished", "text": f"{_end(nodes)} {_removal(nodes)}".strip(), "proofs": []},
     ]
     return [one for one in found if one["text"]]
@@ -174,6 +183,19 @@ def _accusation(proofs: Sequence[ProofJson]) -> str:
         names = _listed([one["accused"] for one in proofs])
         text = f"{len(proofs)} members equivocated: {names}. Each signed two vectors for one step."
     return text + (f" The members have expelled {_listed(expelled)}." if expelled else "")
+
+
+def _standing_out(nodes: Sequence[Observation], proven: Collection[str]) -> list[HeadlineJson]:
+    """Describes the first member that stands out at most nodes. A proven one has its own headline."""
+    account = usual_account(node.account for node in nodes if node.account)
+    if not (members := [one for one in standing_out(account) if one["name"] not in proven]):
+        return []
+    first, *others = members
+    text = f"{first['name']}: {first['observation']}."
+    text += f" See also {_listed([one['name'] for one in others])}." if others else ""
+    me, has_ended = nodes[0].name if len(nodes) == 1 else None, any(node.finished or node.has_left for node in nodes)
+    remedy = remedy_for(account, first["name"], me, finished=has_ended)
+    return [{"kind": "stands out", "text": f"{text} {NO_PROOF}.", "proofs": [], "remedy": remedy}]
 
 
 def _end(nodes: Sequence[Observation]) -> str:

@@ -28,6 +28,7 @@ from p2pnode.aggregation.limits import measured_limit
 from p2pnode.arrays.vectors import WireVector, from_wire
 from p2pnode.config.recipe import Recipe
 from p2pnode.monitoring.goodhart import Goodhart, goodhart
+from p2pnode.monitoring.members.book import MemberBook
 from p2pnode.monitoring.usage import UsageBook
 from p2pnode.outputs.history import AggregationJson, EvaluationJson, RecordsJson, StepJson
 from p2pnode.outputs.insight import GoodhartJson, InsightJson, LimitJson
@@ -205,8 +206,9 @@ class History:
         self._f = f
         self._exchanging = recipe.exchanging(Committee(len(names), f))
         self.usage = UsageBook(me, len(names), f)
+        self.members = MemberBook(self._names, length, seed)
         self._training = {PeerId(member) for member in range(len(names))} - {left_out}
-        self._learning = next((i for i, one in enumerate(recipe.exchanges) if one.what != "parameters"), 0)
+        self.learning = next((i for i, one in enumerate(recipe.exchanges) if one.what != "parameters"), 0)
         """The exchange that carries what the members learned from their data."""
         self._length = length
         self._clock = clock
@@ -265,7 +267,7 @@ class History:
             # The same choice as in `aggregate_received`.
             rule = self._exchanges[slot.exchange].rule if self._me in peers else "median"
             distance[peers], excluded[peers], weights = self._look(rule, rows, aggregate, included, basis)
-        if slot.exchange == self._learning:
+        if slot.exchange == self.learning:
             self.usage.record(dict(zip(peers, map(finite, weights.tolist()), strict=True)), eligible)
         self._keep(slot, ExchangeSnapshot(frozenset(peers), looks, distance, excluded, set()), loss)
         self._schedule_next_look(began)

@@ -9,6 +9,7 @@ from p2pnode.config.site.home import Home
 from p2pnode.errors import disk_errors
 from p2pnode.findings import Finding
 from p2pnode.monitoring.log import code_of, events_in, finding_of, read_log
+from p2pnode.monitoring.members.words import account_in, findings_of
 from p2pnode.outputs.result import ResultJson
 
 OPENED = "run opened"
@@ -20,7 +21,7 @@ STARTED = "node starts"
 _PLACE = re.compile(r", raised in .*?([^/\\]+?, line \d+)")
 """Finds the file's name and the line in the description of an exception; see `describe_error`."""
 
-CONCLUSIONS = ("verdict.", "usage.")
+CONCLUSIONS = ("verdict.", "usage.", "account.")
 """Codes that hold only if the result has them. A later step, or more steps, may overturn what the log says."""
 
 WARNINGS_MAX = 100
@@ -116,6 +117,7 @@ def _findings_in(result: ResultJson) -> Iterator[Finding]:
         yield Finding(one["code"], one["verdict"], one["text"], one["remedy"], former_code=one.get("former_code", ""))
     for note in result.get("data_notes", ()):
         yield Finding.of("run.data", "note", note)
+    yield from findings_of(account_in(result), result.get("name"), finished=True).values()
     for verdict in result.get("verdicts", ()):
         yield Finding.of(code_of("verdict", verdict["kind"]), "note", verdict["text"])
     if (used := result.get("used_by_peers")) and used.get("warning"):

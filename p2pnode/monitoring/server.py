@@ -16,6 +16,7 @@ from p2pnode.config.settings import split_address
 from p2pnode.errors import LinkError
 from p2pnode.monitoring.dashboard import add_page, since_of
 from p2pnode.monitoring.host_check import check_host_header
+from p2pnode.monitoring.members.words import account_in, table_of
 from p2pnode.monitoring.metrics import render_metrics
 from p2pnode.outputs.status import StatusJson
 from p2pnode.system.json_text import dump_json
@@ -100,6 +101,7 @@ class AdminServer:
             from p2pnode.monitoring.headlines import Observation, headlines  # Only the page asks for them.
 
             answer["headlines"] = headlines([Observation.of(status)])
+            answer["account_table"] = table_of(account_in(status))
             return web.json_response(values_for_machine(answer), dumps=dump_json)
         return web.json_response(answer, dumps=dump_json)
 

@@ -122,12 +122,11 @@ class UsageBook:
             warning = f"the peers {used}: {self._why_shut_out()}"
         elif sure_weight and weight is not None and weight < LITTLE:
             problem = "trimmed away"
-            others = "lower --f, or " * bool(self._f) + "find more sites with such data"
-            others += "" if self.has_rounds else ". Of all recipes, consensus keeps most of them"
             warning = (
                 f"the peers' rule leaves this site {weight:.0%} of an equal weight, so the model may miss what only "
-                f"its data show. Remedy: check its labels and preprocessing; if its data rightly differ, {others}"
-            )
+                "its data show. Remedy: see in `p2pnode status` how its updates differ from the others', and test the "
+                "model at this site before you use it here"
+            ) + ("" if self.has_rounds else ". Of all recipes, consensus keeps most of a sound but unusual site")
         return {"counted": counted, "weight": weight, "reports": len(reports), "problem": problem, "warning": warning}
 
     def _why_shut_out(self) -> str:

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from typing import Literal, NotRequired, TypedDict, final
 
+from p2pnode.outputs.account import AccountJson
 from p2pnode.outputs.comparison import CalibrationJson, RocJson
 from p2pnode.outputs.estimates import EstimatesJson
 from p2pnode.outputs.export import ContributionsJson
@@ -144,6 +145,7 @@ class SiteOutcomeJson(TypedDict):
     """The ranges of the steps that it saw."""
     missed: list[list[int]] | None
     """The ranges of the steps that it missed."""
+    account: AccountJson
     lowered: list[LoweredJson] | None
     """The members whose weights the rule's memory has lowered."""
     accuracy: float | None

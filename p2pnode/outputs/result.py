@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from typing import NotRequired, TypedDict, cast
 
 from p2pnode.findings import FindingJson
+from p2pnode.outputs.account import AccountJson
 from p2pnode.outputs.comparison import CalibrationJson, ComparisonJson, RocJson
 from p2pnode.outputs.insight import UsedByPeersJson
 from p2pnode.outputs.preferred import PreferredJson
@@ -85,6 +86,7 @@ class ResultJson(TypedDict):
     """For each member, how often its vector was among those that were aggregated, in the steps of `seen`."""
     included: dict[str, int]
     """For each member, how often the rule gave its vector a part in the aggregate."""
+    account: AccountJson | None
     lowered: list[LoweredJson]
     """The present members whose weights the rule's memory has lowered in this run."""
     bytes_sent: int

@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Literal, NotRequired, TypeAlias, TypedDict, cast
 
+from p2pnode.outputs.account import AccountJson
 from p2pnode.outputs.insight import InsightJson
 from p2pnode.outputs.result import LoweredJson, PrivacyJson
 from p2pnode.outputs.scores import ScoresJson
@@ -220,6 +221,7 @@ class NodeStateJson(PositionJson):
     """For each member, how often its vector was among those that were aggregated."""
     included: dict[str, int]
     """For each member, how often the rule gave its vector a part in the aggregate."""
+    account: AccountJson
     lowered: list[LoweredJson]
     """The members whose weights the rule's memory has lowered in this run."""
     missed: list[list[int]] | None

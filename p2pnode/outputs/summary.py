@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from typing import NotRequired, TypedDict, cast
 
 from p2pnode.findings import FindingJson
+from p2pnode.outputs.account import AccountJson
 from p2pnode.outputs.comparison import CalibrationJson, RocJson
 from p2pnode.outputs.insight import UsedByPeersJson
 from p2pnode.outputs.joining import JoiningJson
@@ -260,6 +261,8 @@ class SummaryJson(TypedDict):
     """The proofs in the honest nodes' homes."""
     proofs: list[ProofJson]
     """One verified proof against each proven member."""
+    account: AccountJson
+    """That of an honest node which names the same members as most of them."""
     lowered: list[LoweredJson]
     """The members whose weights the rule's memory has lowered, from the honest result that names the most."""
     failures: list[str]

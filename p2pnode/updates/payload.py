@@ -10,6 +10,7 @@ from functools import cached_property
 from typing import NamedTuple, TypeAlias
 
 import numpy as np
+from numpy.typing import NDArray
 
 from p2pnode.aggregation.kernels import threads
 from p2pnode.aggregation.reproducible import Array, total
@@ -108,6 +109,18 @@ class UpdateFormat:
         for span in spans(self.length):
             reader.decode(span, vector[span.start : padded(span.stop)])
         return vector[: self.length]
+
+    def sample(self, payloads: Sequence[Bytes], coordinates: NDArray[np.int64]) -> Vector:
+        """Returns a few coordinates of each valid payload, as rows. It decodes only the blocks that hold them."""
+        blocks, places = np.unique(coordinates // BLOCK, return_inverse=True)
+        decoder, decoded = Decoder(self.codec, 1), np.empty(len(blocks) * BLOCK, np.float32)
+        rows, at = np.empty((len(payloads), len(coordinates)), np.float32), places * BLOCK + coordinates % BLOCK
+        for payload, row in zip(payloads, rows, strict=True):
+            encoded = payload[_CLAIM.size :].reshape(-1, self.codec.block_bytes)[blocks]
+            scratch.touched(payload)
+            decoder.decode([encoded.ravel()], len(decoded), decoded)
+            row[:] = decoded[at]
+        return rows
 
     def products(self, payloads: Sequence[Bytes], plain: Vector | None = None, scales: Scales | None = None) -> Array:
         """Returns the (n, n) matrix of the inner products between all pairs of these encoded updates.

@@ -17,6 +17,7 @@ from typing import TypeAlias
 from p2pnode import compat
 from p2pnode.cli.failures import failure_near, failure_of
 from p2pnode.cli.inspect import (
+    account_page,
     estimates_page,
     left_out,
     left_out_page,
@@ -37,6 +38,7 @@ from p2pnode.config.site.home import Home, NetworkFolder
 from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.findings import Finding
 from p2pnode.monitoring.dashboard import ASSETS, plotly_file
+from p2pnode.monitoring.members.words import account_in
 from p2pnode.node.endings.record import read_record
 from p2pnode.outputs.comparison import RocJson
 from p2pnode.outputs.estimates import EstimatesJson
@@ -398,7 +400,11 @@ def _page(data: _Data, found: _Study) -> str:
         "DATA": dump_json(data).replace("<", "\\u003c"),  # no text can end the script element
         "SCRIPTS": "\n".join(f"<script>{text}</script>" for text in texts),
     }
+    if data["kind"] == "testnet":
+        parts["HEADLINES"] += account_page.notice(account := account_in(data["summary"]))
+        parts["CLOSING"] = account_page.figures(account)
     if data["kind"] == "site" and (site := data["site"]):
+        parts["HEADLINES"] += account_page.notice(site["account"])
         parts |= {
             "SETTING": escape(site_page.setting(site)),
             "NOSCRIPT": "The charts, and the details of a comparison with training alone, need JavaScript.",

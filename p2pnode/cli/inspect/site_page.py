@@ -4,9 +4,9 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from statistics import median_low
 
+from p2pnode.cli.inspect import account_page
 from p2pnode.cli.inspect.markup import Html, gap, html_table, joined, section, tag
 from p2pnode.cli.inspect.study import SOURCES
-from p2pnode.cli.rendering.lowered import describe_lowered
 from p2pnode.cli.rendering.names import Names
 from p2pnode.export import contribution_words
 from p2pnode.node.runtime.spans import in_words
@@ -39,7 +39,9 @@ def opening(name: str, site: SiteJson, joining: JoiningJson | None, names: Names
 
 def closing(name: str, site: SiteJson) -> Html:
     """The members, the certificate, and what left the site."""
-    return joined(_members(name, site), _certificate(site["certificate"]), _leaves(site))
+    return joined(
+        _members(name, site), account_page.figures(site["account"]), _certificate(site["certificate"]), _leaves(site)
+    )
 
 
 def study_table(content: StudyTableJson | None, names: Names = _OWN_NAMES) -> Html:
@@ -296,10 +298,7 @@ def _members(me: str, site: SiteJson) -> Html:
     if signers:
         note += " A certificate needs only a quorum, so a missing signature is no objection."
     table = html_table("members", head, rows, id="members")
-    parts = [tag("p", note, id="members-note"), table]
-    if lines := describe_lowered(site["lowered"]):
-        parts.append(tag("p", f"The rule has lowered weights. {' '.join(lines)}", id="lowered"))
-    return section("members", "Members, and how much each counted", *parts)
+    return section("members", "Members, and how much each counted", tag("p", note, id="members-note"), table)
 
 
 def _part_in_model(member: MemberJson, record: ContributionsJson | None) -> list[str]:

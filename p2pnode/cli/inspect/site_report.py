@@ -18,6 +18,7 @@ from p2pnode.config.site.disclosure import disclosures
 from p2pnode.config.site.home import Home, load_genesis
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import P2PNodeError
+from p2pnode.monitoring.members.words import account_in
 from p2pnode.monitoring.run_warnings import RunWarning, logged_warnings, with_result
 from p2pnode.outputs.estimates import EstimatesJson
 from p2pnode.outputs.export import ContributionsJson
@@ -150,6 +151,7 @@ def _outcome(result: ResultJson, plain: Callable[[str], str]) -> SiteOutcomeJson
         "skipped": result.get("skipped"),
         "seen": result.get("seen"),
         "missed": result.get("missed"),
+        "account": account_in(result),
         "lowered": result.get("lowered"),
         "accuracy": result.get("accuracy"),
         "loss": result.get("loss"),
@@ -169,6 +171,7 @@ def _members(genesis: Genesis, result: ResultJson, history: HistoryJson | None) 
     """The present members, and then those that left during the run."""
     keys = {member.name: member.public_key[:_KEY_DIGITS] for member in genesis.members}
     aggregated, weights = result.get("aggregated", {}), {} if history is None else _weights(history)
+    weights |= {one["name"]: one["weight"] for one in account_in(result)["members"] if one["weight"] is not None}
     # A round also lists members that abstained.
     counted = aggregated if genesis.resolved_recipe.consensus is None else result.get("included", aggregated)
     return [

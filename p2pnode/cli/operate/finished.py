@@ -31,7 +31,14 @@ class FinishedNode:
     @property
     def observation(self) -> Observation:
         failure, removed = self.record.failure, self.record.state == "removed"
-        return Observation(self.name, proofs=self.proofs, finished=True, failure=failure, removed=removed)
+        return Observation(
+            self.name,
+            proofs=self.proofs,
+            finished=True,
+            failure=failure,
+            removed=removed,
+            account=self.result.get("account"),
+        )
 
 
 def finished_node(home: Home) -> FinishedNode | None:

@@ -14,6 +14,7 @@ from p2pnode.cli.operate.finished import FinishedNode, finished_node
 from p2pnode.cli.operate.top import EVERY_S, homes_of
 from p2pnode.cli.operate.top import show as show_nodes
 from p2pnode.cli.options import one_of
+from p2pnode.cli.rendering.account import account_table
 from p2pnode.cli.rendering.headlines import Headlines
 from p2pnode.cli.rendering.node_status import final_status
 from p2pnode.config.identity.passphrase import passphrase_prompt
@@ -22,6 +23,7 @@ from p2pnode.errors import EXIT_FAILED, ConfigError, P2PNodeError
 from p2pnode.findings import Finding
 from p2pnode.monitoring.client import NodeNotRunning, node_status, query_node
 from p2pnode.monitoring.headlines import Observation, headlines
+from p2pnode.monitoring.members.words import account_in
 from p2pnode.node.endings.record import read_record
 from p2pnode.node.endings.states import DIED
 from p2pnode.system.json_text import dump_json
@@ -187,10 +189,13 @@ def status(
             raise _why_not_running(Home(home), node, error) from None
         answer.print(Headlines(headlines([node.observation])), soft_wrap=True)
         answer.print(final_status(node.name, node.result, Home(home).result, node.record.script))
+        answer.print(account_table(account_in(node.result)))
         raise typer.Exit(EXIT_FAILED) from None
     if not as_json:
         answer.print(Headlines(headlines([Observation.of(found, home=Home(home))])), soft_wrap=True)
     print_result(found, rendering.status, as_json=as_json)
+    if not as_json:
+        answer.print(account_table(account_in(found)))
 
 
 def _why_not_running(home: Home, node: FinishedNode | None, error: NodeNotRunning) -> P2PNodeError:

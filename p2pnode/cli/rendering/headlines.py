@@ -10,7 +10,13 @@ from rich.text import Text
 
 from p2pnode.monitoring.headlines import HeadlineJson
 
-_STYLES = {"failed": "bold red", "stalled": "bold yellow", "proven": "bold magenta", "finished": "bold green"}
+_STYLES = {
+    "failed": "bold red",
+    "stalled": "bold yellow",
+    "proven": "bold magenta",
+    "stands out": "bold yellow",
+    "finished": "bold green",
+}
 
 _WORD = re.compile(r"""(?:'[^']*'|"[^"]*"|\S)+""")
 """A word of a shell's command, with its quotation marks."""
@@ -30,6 +36,8 @@ class Headlines:
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[Text]:
         for headline in self.found:
             yield Text(_labelled(headline["kind"], headline["text"]), _STYLES[headline["kind"]])
+            if "remedy" in headline:
+                yield Text(_labelled("remedy", headline["remedy"]))
             if not (proofs := headline["proofs"]):
                 continue
             more = f", and {len(proofs) - 1} more" if len(proofs) > 1 else ""

@@ -8,7 +8,6 @@ from rich.text import Text
 
 from p2pnode.cli import scores
 from p2pnode.cli.rendering.cells import ID_DIGITS, least_value, mib, number, pairs, privacy_spent, used_by_peers
-from p2pnode.cli.rendering.lowered import describe_lowered
 from p2pnode.monitoring.situation.advice import why_unlinked
 from p2pnode.monitoring.situation.state import Advice, Situation
 from p2pnode.node.endings.states import ScriptRecord
@@ -32,7 +31,6 @@ def status(found: StatusJson) -> Table:
         "used by peers": used_by_peers(used, "in {} of their steps, with weight {}"),
         **problem,
         **_miscalculations(found.get("miscalculations")),
-        **({"lowered weights": Text("\n".join(lines))} if (lines := describe_lowered(found.get("lowered"))) else {}),
         "waiting for": _waiting(found["waiting"]),
         **({"start": Text(start_wait, "yellow")} if (start_wait := describe_start_wait(found)) else {}),
         "late": "\n".join(map(_late, found["late"])) or "none",
@@ -64,13 +62,12 @@ def status(found: StatusJson) -> Table:
 
 def final_status(name: str, result: ResultJson, file: Path, script: ScriptRecord | None = None) -> Table:
     """Returns the main figures of a node that has finished, whose result is in this file."""
-    lowered, certified = describe_lowered(result.get("lowered")), result.get("certified")
+    certified = result.get("certified")
     rows = {
         "steps taken": number(result.get("steps"), "d"),
         "accuracy": number(result.get("accuracy"), ".4f"),
         "loss": number(result.get("loss"), ".4f"),
         **({} if certified is None else {"certified": "yes" if certified else "no"}),
-        **({"lowered weights": "\n".join(lowered)} if lowered else {}),
         **_miscalculations(result.get("miscalculations")),
         **({} if script is None else {"script": script.description}),
         "result": str(file),

@@ -11,7 +11,6 @@ from p2pnode.cli import scores, unequal_sites
 from p2pnode.cli.console import fits
 from p2pnode.cli.rendering.cells import backdoor_success, exit_code, few, mib, number, privacy_spent, used_by_peers
 from p2pnode.cli.rendering.headlines import Headlines
-from p2pnode.cli.rendering.lowered import describe_lowered
 from p2pnode.monitoring.headlines import Observation, headlines
 from p2pnode.outputs.summary import (
     AlarmsJson,
@@ -26,9 +25,12 @@ from p2pnode.sitedata.wording import counted
 
 
 def opening(result: SummaryJson) -> Headlines:
-    """Returns the headlines of a finished testnet: its first failure, and the proven members with their proofs."""
+    """Returns the headlines of a finished testnet: its first failure, the proven members, and those that stand out."""
     failure = next(iter(result["failures"]), None)
-    return Headlines(headlines([Observation("the testnet", proofs=result["proofs"], failure=failure)]))
+    seen = Observation(
+        "the testnet", proofs=result["proofs"], failure=failure, has_left=True, account=result.get("account")
+    )
+    return Headlines(headlines([seen]))
 
 
 def summary(result: SummaryJson, width: int) -> Table:
@@ -130,7 +132,6 @@ def closing(result: SummaryJson, path: Path) -> Text:
     accused = sorted({row["accused"] for row in result["evidence"]})
     proof = f"against {', '.join(accused)}, {counted(len(result['evidence']), 'file')}" if accused else "none"
     expelled = [one["accused"] for one in result.get("proofs", ()) if one["expelled"]]
-    lowered = describe_lowered(result.get("lowered"))
     least, mean = number(result["accuracy_min"], ".4f"), number(result["accuracy_mean"], ".4f")
     alarms = result["leave_one_out"].get("alarms") if "leave_one_out" in result else None
     compared = result["joining"]["sites"] if "joining" in result else ()
@@ -151,7 +152,6 @@ def closing(result: SummaryJson, path: Path) -> Text:
         *[f"{row['name']:<13} {_attacker(row, result)}" for row in result["attackers"]],
         *_usage_warnings(result["honest"]),
         *unequal_sites.weight_lines(result["honest"]),
-        *(f"{'' if place else 'lowered':<13} {line}" for place, line in enumerate(lowered)),
         f"evidence      {proof}",
         *([f"expelled      {', '.join(expelled)}"] if expelled else []),
         f"summary       {path}",

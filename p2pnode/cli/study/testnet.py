@@ -20,6 +20,7 @@ from p2pnode.cli.flags import flatten_options
 from p2pnode.cli.inspect import site_data
 from p2pnode.cli.inspect.estimates import print_notes
 from p2pnode.cli.options import AsJson, TensorboardDir, names, one_of
+from p2pnode.cli.rendering.account import account_table
 from p2pnode.cli.rendering.estimates import estimate_tables
 from p2pnode.cli.rendering.left_out import new_site_table, preferred_lines
 from p2pnode.cli.repeats import CommaList
@@ -30,6 +31,7 @@ from p2pnode.config.site.home import NetworkFolder
 from p2pnode.errors import EXIT_FAILED, EXIT_INTERRUPTED, ConfigError, P2PNodeError
 from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.findings import Finding
+from p2pnode.monitoring.members.words import account_in
 from p2pnode.outputs.summary import SummaryJson
 from p2pnode.system.json_text import dump_json
 from p2pnode.testbed.attacks.registry import (
@@ -220,6 +222,7 @@ def run_testnet(
         if "leave_one_out" in summary:
             answer.print(preferred_lines(summary["leave_one_out"].get("preferred", {})), soft_wrap=True, end="")
         answer.print(rendering.summary(summary, answer.width))
+        answer.print(account_table(account_in(summary)))
         if perturbations is not None:
             answer.print(rendering.perturbations(summary))
         _print_results(summary, plan.out)

@@ -264,6 +264,8 @@ class NodeThread(Backend):
         if self.result is None:
             accuracy, loss = metrics.get("accuracy", math.nan), metrics.get("loss", math.nan)
             self._learner.reported = Evaluation(accuracy, loss, 1, metrics=named)
+            if self._examiner.final_reports is not None:
+                self._examiner.final_reports.update(metrics)
             return
         before, self.result = self.result, with_report(self.result, metrics)
         self.result.record(self._home, self._genesis, removed=self._is_removed)
@@ -330,6 +332,8 @@ class NodeThread(Backend):
             self.result = replace(self.result, failure=with_remedy(UNCOUNTED, self._model.entry.count_steps))
             self.result.record(self._home, self._genesis, removed=self._is_removed)
         self.result.require_success()
+        if self._examiner.final_reports:
+            self.report(self._examiner.final_reports)
 
     # The methods below run in the node's threads.
 

@@ -74,7 +74,7 @@ def _saved(home: Home, result: Result) -> Result:
         return result
     # These parts stay JSON, and keep the keys of the release that wrote them.
     plain: dict[str, object] = {"lowered": tuple[dict[str, object], ...]}
-    plain |= dict.fromkeys(("privacy", "used_by_peers", "scores"), dict[str, object] | None)
+    plain |= dict.fromkeys(("privacy", "used_by_peers", "scores", "account"), dict[str, object] | None)
     for name, kind in (get_type_hints(Result) | plain).items():
         with suppress(KeyError, ValidationError):
             result = replace(result, **{name: TypeAdapter(kind).validate_python(values[name])})

@@ -197,11 +197,21 @@ const Draw = (() => {
   function headlines(into, found) {
     if (isOutdated(into, found.map((one) => one.kind))) {
       const known = new Map([...into.children].map((part) => [part.className, part]));
-      into.replaceChildren(...found.map((one) => known.get(one.kind) ?? element("article", undefined, one.kind)));
+      into.replaceChildren(...found.map((one) => known.get(one.kind) ?? element("article", undefined, ...one.kind.split(" "))));
     }
     found.forEach((one, i) => {
-      if (isOutdated(into.children[i], one)) into.children[i].replaceChildren(element("h2", headlineWords(one)), ...proofsOf(one.proofs));
+      const part = into.children[i];
+      // The figures in a text change all the time, and must not undo the selection of a command below it.
+      if (isOutdated(part, [one.proofs, one.remedy])) part.replaceChildren(element("h2"), ...proofsOf(one.proofs), ...remedyOf(one));
+      if (part.firstChild.textContent !== headlineWords(one)) part.firstChild.textContent = headlineWords(one);
     });
+  }
+
+  function remedyOf({ remedy }) {
+    if (!remedy) return [];
+    const made = element("p");
+    made.append(...`Remedy: ${remedy}`.split("`").map((words, i) => (i % 2 ? element("code", words) : words)));
+    return [made];
   }
 
   const headlineWords = ({ kind, text }) => `${kind[0].toUpperCase()}${kind.slice(1)}: ${text}`;

@@ -37,7 +37,7 @@
     const status = await query("status?headlines");
     headlines = status.headlines;
     net = Array.isArray(status.nodes);
-    const found = net ? status.nodes : [{ name: status.name, honest: null, exit: null, silent: 0, status }];
+    const found = net ? status.nodes : [{ name: status.name, honest: null, exit: null, silent: 0, status, account_table: status.account_table }];
     nodes = found.map((node) => ({ ...node, answered: Date.now() - 1000 * node.silent }));
     const seconds = net ? status.seconds : status.seconds ?? 0;
     if (seconds < uptime) histories = new Map(); // it restarted
@@ -159,6 +159,14 @@
     Draw.table(at("nodes"), ["node", "phase", "step", "accuracy", "loss", "used by peers", "weight", "waiting for"], rows, [1, 7]);
   }
 
+  function drawAccount({ head, rows, legend, notes }) {
+    at("account").hidden = !rows.length && !notes.length;
+    at("account-table").parentElement.hidden = !rows.length;
+    const marked = (words) => (words === "no" ? words : Draw.element("span", words, "state", "late"));
+    Draw.table(at("account-table"), head, rows.map((row) => [...row.slice(0, -1), marked(row.at(-1))]), [head.length - 1]);
+    at("account-notes").textContent = [...(rows.length ? [legend] : []), ...notes].join(" ");
+  }
+
   function curvesOf(what) {
     const honest = nodes.filter((node) => histories.get(node.name)?.about && node.honest !== false);
     return Draw.evaluations(honest.map((node) => [node.name, histories.get(node.name)]), what);
@@ -171,7 +179,9 @@
   }
 
   function drawAccuracy(from) {
-    Draw.curves(at("accuracy"), curvesOf("accuracy"), "accuracy", { range: [0, 1.02] });
+    const curves = curvesOf("accuracy");
+    at("accuracy").hidden = from.measured.size > 0 && !curves.some((one) => one.points.length); // the task has only a loss
+    if (!at("accuracy").hidden) Draw.curves(at("accuracy"), curves, "accuracy", { range: [0, 1.02] });
     const last = [...from.measured.values()].pop();
     at("measured").textContent = last ? `${at("observer").value} after ${Draw.counted(last.step, "step")}: accuracy ${Draw.percent(last.accuracy, 1)}, loss ${Draw.number(last.loss)}.` : "No evaluation yet; the loss is that of the last batches.";
   }
@@ -193,6 +203,7 @@
     at("main").hidden = false;
     drawNow(status, drawLate());
     drawUnused();
+    drawAccount(observer().account_table);
     drawMembers(status);
     Draw.fitTables();
   }

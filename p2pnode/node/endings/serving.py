@@ -15,6 +15,7 @@ from p2pnode.config.identity.keys import PassphrasePrompt
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.monitoring.log import Log
+from p2pnode.monitoring.members.words import account_in
 from p2pnode.node.endings.attempt import Attempt
 from p2pnode.node.endings.final_state import FinalState, needs_model
 from p2pnode.node.endings.finished_worker import empty_state, is_servable, resume_finished
@@ -69,6 +70,7 @@ class ServingNode(NodeRuntime):
             "loss": result.get("loss"),
             "scores": None if scores is None else {**scores, "rounds": scores["rounds"][-1:]},
             "privacy": result.get("privacy"),
+            "account": account_in(result),
             "lowered": result.get("lowered", []),
             "bytes_sent": result.get("bytes_sent", 0) + self.mesh.bytes_sent,
             "bytes_received": result.get("bytes_received", 0) + self.mesh.bytes_received,

@@ -35,7 +35,7 @@ class OwnWeight:
         kept = self._kept / self._rounds
         if kept >= (_KEPT_UNDER_MASKS if self._masked else _KEPT_IN_THE_CLEAR):
             return None
-        remedy = "if the members trust each other, choose --f 0 in the next run"
+        remedy = "test the model at this site, and if need be, train a copy of it further on this site's data"
         if not self._masked:
             cause = f"a site could lie about its size, so with f = {self._f} the largest sites' weights are capped"
         elif self._f:
@@ -47,7 +47,8 @@ class OwnWeight:
         if self._masked:
             effect = f"The bound cut its weighted updates to {kept:.0%} of their length"
         if self._is_table:
-            remedy = f"adjust the model to a site's patients by `p2pnode predict --calibrate TABLE`; or, {remedy}"
+            others = "" if self._f else f"; or, {remedy}"
+            remedy = f"adjust the model to a site's patients by `p2pnode predict --calibrate TABLE`{others}"
         return (
             f"--average-samples cannot weight this site by its size: {cause}. {effect}, so the model leans "
             f"towards the other sites. Remedy: {remedy}"

@@ -104,6 +104,7 @@ class RoundWorker(Worker):
         self._me, self._result, self._stop_after = member.me, home.result, genesis.stop_after
         self._claims, self._is_of_set = ClaimRecorder(home, genesis), genesis.leave_one_out
         self._own_weight = OwnWeight(genesis) if genesis.training.average_samples is not None else None
+        self._left_out = genesis.left_out_index
         self._hurried = 0
         self._warned: set[str] = set()
         self._examiner = prepared.examiner or TrainerExaminer(learner, config.evaluate_samples, context.stopped)
@@ -241,6 +242,8 @@ class RoundWorker(Worker):
             self.work.complete(slot.step)
             return
         self._record_contributions(agreed)
+        with self._phases.during("monitoring"):
+            self._compare_updates(agreed)
         self._end_step(self.model_step)
         if self._on_step is not None and (self.model_step == self._steps or self.replica.training.shares_noise):
             self._undo_changes()
@@ -278,8 +281,19 @@ class RoundWorker(Worker):
             self._warn_once(
                 "model unchanged",
                 f"too few members had an update{hiding}: the others' training has ended or diverged. "
-                "Remedy: let every site train for all steps of the network, or lower the learning rate",
+                "Remedy: let every site train for all steps of the network, and see by `p2pnode status` whether a "
+                "member stands out",
             )
+
+    def _compare_updates(self, agreed: AgreedRound) -> None:
+        """Enters a training round into the account of the members."""
+        book, update, form = self._history.members, self.replica.update, self.replica.model.format
+        book.record_weights({member: used.share for member, used in update.contributions.items()})
+        if self._compares_updates(agreed.slot.step):
+            payloads = {member: part for member, part in agreed.parts(update).items() if member != self._left_out}
+            # A member that states more steps than the recipe has must not excuse a long update by them.
+            steps = [min(form.claim(payload).steps, self._recipe.local_steps) for payload in payloads.values()]
+            book.record_updates([*payloads], form.sample([*payloads.values()], book.coordinates).astype(float), steps)
 
     def _warn_of_own_weight(self, *, is_last: bool) -> None:
         if self._own_weight is not None and (reason := self._own_weight.warning(is_last=is_last)):

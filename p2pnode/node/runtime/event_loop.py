@@ -23,6 +23,7 @@ from p2pnode.extensions.whereabouts import named_threads
 from p2pnode.monitoring.activity import Activity, ProgressLog, reminding
 from p2pnode.monitoring.history import History
 from p2pnode.monitoring.home_server import HomeServer
+from p2pnode.monitoring.members.announcer import Announcer
 from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.monitoring.run_warnings import logged_warnings
 from p2pnode.monitoring.situation.advice import exclusion, known_cause, why_uncounted
@@ -172,6 +173,7 @@ class NodeRuntime:
         self._usage = UsageReporter(
             history.usage, self._names, self._send_usage, log, lambda peer: peer in core.connected, self.mesh.knowledge
         )
+        self._announcer = Announcer(config.name, log)
         self._admin = HomeServer(home, config, self.status, self.not_ready_reason, self.history)
         self._threads = Threads(parts.worker_thread, self._activity, phases, self.stop)
         context = DriverContext(
@@ -425,6 +427,7 @@ class NodeRuntime:
         if self._stop.is_set():  # the evaluation may be incomplete; the next run repeats it
             return
         self._warn_of_uncounted()
+        self._announcer.conclude(self.worker.account)
         self._usage.update(time.monotonic(), final=True)
         result = replace(self._status.result(), used_by_peers=self._history.usage.summary(), **of_the_data)
         with suppress(DiskError):  # the log only adds to the result
@@ -451,6 +454,8 @@ class NodeRuntime:
         while True:
             await asyncio.sleep(_LOG_PROGRESS_EVERY_S)
             status = self._progress()
+            if status["step"] < status["steps"]:
+                self._announcer.update(status["account"], time.monotonic())
             progress.note(status)
             if status["step"] == status["first_step"] and status["waiting_for"]:
                 self.mesh.expect_late_starts()

@@ -46,6 +46,7 @@ class WorkRecord:
     Attributes:
         missed: the skipped steps; None if they are not all known.
         exclusion: returns the advice for this node if its peers have refused it, which explains skipped steps.
+        against_divergence: the remedy that a `failure` gives for a divergence.
         salvaged: a sentence that says what is left of a failed run. It ends the `failure`.
 
     Raises:
@@ -63,6 +64,7 @@ class WorkRecord:
         self._in_a_row = 0
         self._flaw: str | None = None
         self._discarded_step = -1
+        self.against_divergence = AGAINST_DIVERGENCE
         self.salvaged: str | None = None
         self.exclusion: Callable[[], Advice | None] = lambda: None
         if not path.exists():
@@ -152,8 +154,10 @@ class WorkRecord:
     @property
     def failure(self) -> str | None:
         """Cause and remedy, if the run so far is no success."""
-        found = self._failure()
-        return found if found is None or self.salvaged is None else f"{found}. {self.salvaged}"
+        if (found := self._failure()) is None:
+            return None
+        found = found.replace(AGAINST_DIVERGENCE, self.against_divergence)
+        return found if self.salvaged is None else f"{found}. {self.salvaged}"
 
     def _failure(self) -> str | None:
         steps = self._next_step - self._first_step

@@ -26,6 +26,7 @@ from p2pnode.node.runtime.fault_log import FaultLog
 from p2pnode.node.runtime.spans import Spans
 from p2pnode.node.runtime.tally import Totals
 from p2pnode.node.runtime.worker import Worker
+from p2pnode.outputs.account import AccountJson
 from p2pnode.outputs.insight import UsedByPeersJson
 from p2pnode.outputs.result import LoweredJson, PrivacyJson, ResultJson
 from p2pnode.outputs.scores import ScoresJson
@@ -103,6 +104,7 @@ class Result:
     version: str = field(default=__version__, kw_only=True)
     scores: ScoresJson | None = field(default=None, kw_only=True)
     verdicts: tuple[ModelVerdict, ...] = field(default=(), kw_only=True)
+    account: AccountJson | None = field(default=None, kw_only=True)
     lowered: tuple[LoweredJson, ...] = field(default=(), kw_only=True)
     logged: tuple[RunWarning, ...] = field(default=(), kw_only=True, repr=False, compare=False)
 
@@ -131,6 +133,7 @@ class Result:
             "last_step_at": self.last_step_at,
             "aggregated": self.aggregated,
             "included": self.included,
+            "account": self.account,
             "lowered": list(self.lowered),
             "bytes_sent": self.bytes_sent,
             "bytes_received": self.bytes_received,
@@ -337,6 +340,7 @@ class NodeStatus:
             "links": [self._link(peer) for peer in self._genesis.committee.members if peer != self._mesh.me],
             "aggregated": self._worker.tally.aggregated,
             "included": self._worker.tally.included,
+            "account": self._worker.account,
             "lowered": self._worker.lowered,
             "missed": _ranges(self._worker.work.missed),
             "miscalculations": self._worker.tally.totals.miscalculations,
@@ -377,6 +381,7 @@ class NodeStatus:
             self._steps_taken,
             aggregated=tally.aggregated,
             included=tally.included,
+            account=self._worker.account,
             lowered=tuple(self._worker.lowered),
             **tally.totals.model_dump(),
             metrics={name: finite(value) for name, value in evaluation.metrics.items()},

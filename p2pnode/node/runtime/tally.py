@@ -27,6 +27,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.monitoring.earlier_history import read_history
 from p2pnode.monitoring.history import History
 from p2pnode.monitoring.log import Log
+from p2pnode.monitoring.members.figures import Figures
 from p2pnode.monitoring.usage import PeerUsage
 from p2pnode.node.runtime.member_counts import MemberCounts
 from p2pnode.node.runtime.spans import Spans
@@ -86,6 +87,7 @@ class _Saved(MemberCounts, frozen=True):
     totals: Totals = Totals()
     tie: Tie | None = None
     usage: dict[str, PeerUsage] = Field(default_factory=dict)
+    figures: dict[str, Figures] = Field(default_factory=dict)
 
     @property
     def counts(self) -> MemberCounts:
@@ -145,6 +147,7 @@ class RunCounts:
         self._concluded = None if result is None else result.totals
         usage = {PeerId(peer): durable.usage[name] for peer, name in enumerate(self._names) if name in durable.usage}
         self._history.usage.restore(usage)
+        self._history.members.restore(durable.figures)
         steps, evaluations = self._load(home.history, lambda path: read_history(path, self._names)) or ([], [])
         last_evaluated = min(first_step, self._steps - 1)  # a finished node evaluates its model again
         self._history.resume(
@@ -196,7 +199,8 @@ class RunCounts:
             DiskError: if the disk fails.
         """
         usage = {self._names[peer]: one for peer, one in self._history.usage.state().items()}
-        saved = self._saved().model_copy(update={"usage": usage, "tie": self.tie})
+        figures = self._history.members.state()
+        saved = self._saved().model_copy(update={"usage": usage, "figures": figures, "tie": self.tie})
         _write(self._home.tally, {"version": TALLY.version, **saved.model_dump()})
         if stops:
             with suppress(OSError):
@@ -213,6 +217,7 @@ class RunCounts:
             "totals": self.totals,
             "tie": None,
             "usage": {},
+            "figures": {},
         }
         return _Saved.model_construct(None, **vars(self._counts), **own)
 

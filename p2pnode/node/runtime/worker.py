@@ -11,6 +11,8 @@ import numpy as np
 from p2pnode.arrays.vectors import Vector, digest_of_parts
 from p2pnode.monitoring.history import History
 from p2pnode.monitoring.log import code_of
+from p2pnode.monitoring.members.account import AccountTerms, account_of
+from p2pnode.monitoring.members.words import standing_out
 from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.monitoring.usage import SMALLER_BATCHES
 from p2pnode.node.endings.final_state import FinalRounds, FinalState
@@ -32,6 +34,7 @@ from p2pnode.node.runtime.model_checks import (
 )
 from p2pnode.node.runtime.startup.member import AdmittedMember
 from p2pnode.node.runtime.tally import RunCounts
+from p2pnode.outputs.account import AccountJson
 from p2pnode.outputs.result import LoweredJson, PrivacyJson
 from p2pnode.storage.checkpoint import Checkpoint, save_checkpoint
 from p2pnode.storage.checkpoint_timer import CheckpointTimer
@@ -142,6 +145,7 @@ class Worker(ABC):
         self._timer = CheckpointTimer(config, replayed=self._recipe.consensus is not None and not own_state)
         self._phases = context.phases
         self._history = history
+        self._account_terms = AccountTerms.of(genesis, config.monitoring_time_share)
         self._log = log
         self._on_step = context.on_step
         self._stopped = context.stopped
@@ -173,6 +177,15 @@ class Worker(ABC):
     def lowered(self) -> list[LoweredJson]:
         """The members whose weights the rule's memory has lowered. Thread-safe."""
         return []
+
+    @property
+    def account(self) -> AccountJson:
+        """How each member's updates compare with the others'. Thread-safe."""
+        return account_of(self._history.members.state(), self.lowered, self._account_terms)
+
+    def _compares_updates(self, step: int) -> bool:
+        """Draws whether the account gets the updates of this step."""
+        return self._account_terms.not_compared is None and self._history.members.is_due(step)
 
     @property
     def privacy(self) -> PrivacyJson | None:
@@ -240,9 +253,16 @@ class Worker(ABC):
         if self.model_step and _INITIAL_MODELS[self.trainer].matches(self.exchanged_model):
             entry = self.trainer.entry
             self.work.reject(UNTRAINED if entry is None else f"{UNTRAINED}; {entry.count_steps}")
+        self._point_to_members()
         self._judge_growth()
         for verdict in self.verdicts:
             self._log.warning("verdict", code=code_of("verdict", verdict.kind), reason=verdict.text)
+
+    def _point_to_members(self) -> None:
+        """If members stand out, makes them the remedy of a bad model. Other settings would not remove their fault."""
+        if names := ", ".join(one["name"] for one in standing_out(self.account)):
+            self.work.against_divergence = remedy = f"first find out why the updates of {names} stand out"
+            self.verdicts = [verdict.with_remedy(remedy) for verdict in self.verdicts]
 
     def _judge_growth(self) -> None:
         """Fails the run or adds a verdict if the weights have exploded, and then keeps the last sound model."""

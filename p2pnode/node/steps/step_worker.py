@@ -10,10 +10,12 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from p2pnode.arrays.vectors import Codes, Vector, WireVector
+from p2pnode.aggregation import contribution
+from p2pnode.arrays.vectors import Codes, Vector, WireVector, from_wire
 from p2pnode.errors import Interrupted
 from p2pnode.node.events import (
     Aggregated,
@@ -104,7 +106,7 @@ class ComputeWorker(Worker):
         genesis, me, log = member.genesis, member.me, member.log
         self._me = me
         recipe = self._recipe
-        f = recipe.exchanging(genesis.committee).f
+        self._f = f = recipe.exchanging(genesis.committee).f
         average = genesis.training.average_samples
         self.stepper = trainer if isinstance(trainer, Trainer) else SteppedLearner(trainer, average)
         self._local = LocalStep(self.stepper, recipe, f, self._steps, self._report_discarded, aggregate_received)
@@ -124,6 +126,7 @@ class ComputeWorker(Worker):
         self._watch_from(member, checkpoint)
         self._size = self._own_size = size_of(self.exchanged_model)
         """These are the sizes of the last adopted model, and of the node's own model in the present step."""
+        self._note_sample(self.exchanged_model)
         if genesis.certify:
             self.final = FinalModel(member.home, genesis, trainer, log)
             self.replica = ClosingReplica(self, self.final, genesis)
@@ -180,7 +183,13 @@ class ComputeWorker(Worker):
             model = self._local.adopt(steps - 1, vector)
         if self.proposals.chain is not None:
             self.proposals.chain.note_adopted(steps, model)
+        self._note_sample(model)
         self.model_step = steps
+
+    def _note_sample(self, model: Vector) -> None:
+        """Keeps the adopted model at the account's coordinates. The next step's updates are differences from it."""
+        if self._account_terms.not_compared is None:
+            self._sampled_model = model[self._history.members.coordinates]
 
     def save_checkpoint(self) -> None:
         """Saves the trainer's state, unless this step's is on disk already. A large one takes seconds."""
@@ -236,10 +245,25 @@ class ComputeWorker(Worker):
             eligible = self._circle(gathered.slot.step).members
             basis = self._local.basis_at(gathered.slot.step, gathered.slot.exchange)
             self._history.record_aggregate(gathered, rows, vector, kept, self.trainer.batch_loss, eligible, basis)
+            if own:
+                self._compare_updates(gathered, rows, vector)
             if own and self._check_due and gathered.slot.step >= min(_CHECKED_STEP, self._steps - 1):
                 self._check_own_changes(gathered.slot.step, rows, own[0], vector)
         self.tally.count(gathered.slot, dict(gathered.values), (gathered.values[row][0] for row in kept))
         return vector
+
+    def _compare_updates(self, gathered: Gathered, rows: list[WireVector], aggregate: Vector) -> None:
+        """Enters the vectors that carry what the members have learned into their account, unless the model is stale."""
+        slot, book = gathered.slot, self._history.members
+        if slot != Slot(self.model_step, self._history.learning) or not self._compares_updates(slot.step):
+            return
+        exchange, members = self._recipe.exchanges[slot.exchange], [peer for peer, _ in gathered.values]
+        sample = np.stack([from_wire(row, book.coordinates) for row in rows], dtype=np.float64)
+        book.record_updates(members, sample - self._sampled_model if exchange.what == "model" else sample)
+        weights = np.ones(len(rows))
+        if not contribution.is_plain_mean(exchange.rule, self._f):
+            weights = contribution.weights(sample, aggregate[book.coordinates].astype(np.float64))
+        book.record_weights(dict(zip(members, weights.tolist(), strict=True)))
 
     def _check_own_changes(self, step: int, rows: list[WireVector], own: int, aggregate: Vector) -> None:
         """Warns if the rule drops the changes of parameters that only this site trains. It runs once in a run."""

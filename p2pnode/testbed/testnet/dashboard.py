@@ -12,6 +12,7 @@ from aiohttp import web
 from p2pnode.monitoring.dashboard import add_page, since_of
 from p2pnode.monitoring.headlines import STALL_S, HeadlineJson, Observation, headlines
 from p2pnode.monitoring.host_check import check_host_header
+from p2pnode.monitoring.members.words import account_in, table_of
 from p2pnode.node.endings.record import read_record
 from p2pnode.outputs.history import HistoryJson, as_history
 from p2pnode.system.json_text import dump_json
@@ -70,6 +71,7 @@ class TestnetDashboard:
                 "exit": node.exit,
                 "silent": round(now - node.heard_at, 3),
                 "status": node.status,
+                "account_table": table_of(account_in(node.result or node.status)),
             }
             for node in self._nodes
         ]
@@ -107,7 +109,9 @@ def _observation(node: NodeView) -> Observation:
     silent_s = time.monotonic() - node.heard_at
     ended = node.over or (silent_s >= STALL_S and read_record(node.home).has_result)
     seen = Observation.of(node.latest, silent_s, node.home, ended=ended)
-    return seen if node.result is None else replace(seen, finished=True, failure=node.result.get("failure"))
+    if node.result is None:
+        return seen
+    return replace(seen, finished=True, failure=node.result.get("failure"), account=node.result.get("account"))
 
 
 def _stored_history(node: NodeView, since: int) -> HistoryJson | None:

@@ -40,6 +40,7 @@ from p2pnode.config.site.threads import threads_for
 from p2pnode.errors import EXIT_GOOD, ConfigError
 from p2pnode.loop.probing.script_output import last_lines
 from p2pnode.monitoring.headlines import one_proof_each
+from p2pnode.monitoring.members.words import account_in, usual_account
 from p2pnode.network.relay.service import save_url
 from p2pnode.node.endings.record import read_record
 from p2pnode.node.membership.equivocators import stored_proofs
@@ -597,6 +598,7 @@ class Testnet:
             "attackers": [_attacker_row(node.name, finished, recipe) for node in self.nodes if not node.honest],
             "evidence": [row for node in self.honest for row in _evidence_rows(node)],
             "proofs": one_proof_each(proof for node in self.honest for proof in _proofs_in(node.home)),
+            "account": usual_account(map(account_in, results)),
             "lowered": max((result["lowered"] for result in results), key=len),
             "failures": failed_runs(results, self.genesis.f),
         }

@@ -1,10 +1,11 @@
-"""Says if the exported model is bad, and what the likely cause is. Verdicts are warnings, and decide nothing."""
+"""Says if the exported model is bad, by the figures that show it. Verdicts are warnings, and decide nothing."""
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
+from p2pnode.findings import Finding
 from p2pnode.node.rounds.scores.claims import WORST, Score, change
 from p2pnode.node.rounds.scores.record import Record
 from p2pnode.protocols.committee import honest_majority_quorum, one_honest_quorum
@@ -25,6 +26,8 @@ _SAME_ACCURACY, OTHER_ACCURACY = 0.02, 0.1
 _QUOTED_MAX = 8
 """Peers whose figures a verdict has."""
 
+_TRY_ALONE = "check that the model learns at this site alone. If it does, compare the sites' learning rates and data"
+
 _COMPARE_DATA = (
     "check that this site records its data as the others do, and test the model on more of them before you use it here"
 )
@@ -32,7 +35,7 @@ _COMPARE_DATA = (
 
 @dataclass(frozen=True)
 class ModelVerdict:
-    """What is wrong with the exported model; `text` has the figures, the likely cause and the remedy."""
+    """What is wrong with the exported model; `text` has the figures and the remedy."""
 
     kind: Literal[
         "no better",
@@ -47,11 +50,17 @@ class ModelVerdict:
     ]
     text: str
 
+    def with_remedy(self, remedy: str) -> "ModelVerdict":
+        """Returns a verdict on a bad model with this remedy in place of its own. Any other verdict stays as it is."""
+        if self.kind in ("better without a site", "not checked", "not chosen"):
+            return self
+        return ModelVerdict(self.kind, replace(Finding.of("", "note", self.text), remedy=remedy).message)
+
 
 INITIAL = ModelVerdict(
     "no better",
-    "keep-best: no scored round beat the initial model, so that one is exported. Unless it was trained already, "
-    "the learning rate is probably too high, or the sites scored too seldom. Remedy: check both",
+    "keep-best: no scored round beat the initial model, so that one is exported. Remedy: unless it was trained "
+    "already, check the learning rate, and how often the sites score",
 )
 
 _NO_LOSS = ModelVerdict(
@@ -104,7 +113,7 @@ def of_own_scores(
         return
     step, earlier = _lowest(rounds)
     fell = earlier is not None and is_much_worse(exported, earlier, initial)
-    lags = local is not None and is_much_worse(exported, local, initial)
+    lags = local is not None and is_much_worse(exported, local, initial) and _lacks_most(exported, local, initial)
     if unpooled is not None and is_much_worse(exported, unpooled, initial):
         remedy = "name the BatchNorm layers in personal=, or use GroupNorm" if own_code else _COMPARE_DATA
         cause = (
@@ -118,25 +127,18 @@ def of_own_scores(
         cause = f"The other sites found another round better. Remedy: {remedy}"
     elif private:
         cause = (
-            "The noise of --privacy probably outweighs the data. Remedy: choose a larger ε, a smaller model or more "
-            "data. If you set steps, batch or rate, try their defaults, which follow ε"
+            "The updates have the noise of --privacy. Remedy: choose a larger ε, a smaller model or more data. If you "
+            "set steps, batch or rate, try their defaults, which follow ε"
         )
     elif newton:
-        cause = (
-            "The sites may record their data differently, or there are too few rows to train or to test so many "
-            "terms. Remedy: compare the sites in the report's first table, or ignore columns"
-        )
+        cause = "Remedy: compare the sites in the report's first table. If they have few rows, ignore some columns"
     elif fell:
-        cause = (
-            f"Training probably diverged or overfitted after {unit} {step}. Remedy: lower the learning rate, or "
-            f"create the network with {shorter}"
-        )
+        cause = f"Remedy: create the network with {shorter}, or let the learning rate fall towards the end"
     elif lags:
         in_script = "" if entry is None else f", with {entry.name}(…, data=features) and {entry.network}.scaler"
         cause = (
-            "Probably each site scales its features or numbers its words and classes in its own way. Remedy: use one "
-            f"scaler (--standardize{in_script}) and one vocabulary at all sites. If the data themselves differ much, "
-            "keep a layer at the site by personal=; if the outer step overshoots, try --outer-momentum 0"
+            "Remedy: if this site has other shares of the classes, keep a layer at the site by personal=. Otherwise "
+            f"check that all sites use one scaler (--standardize{in_script}) and one vocabulary"
         )
     elif initial is not None and _may_be_chance(exported, initial):
         cause = (
@@ -144,10 +146,7 @@ def of_own_scores(
             "inputs. Remedy: judge it on more data. If it is no better there, check the labels and the learning rate"
         )
     else:
-        cause = (
-            "The learning rate is probably too high or too low, or the sites' labels or scales disagree. Remedy: check "
-            "these, and that the model learns at this site alone. Under attack, check the rule and --f"
-        )
+        cause = f"Remedy: {_TRY_ALONE}"
     found = f"at this site the exported model has {_figures(exported)}"
     if initial is not None and _is_no_better(exported, initial):
         yield ModelVerdict("no better", f"{found}, no better than the initial one with {_figures(initial)}. {cause}")
@@ -172,10 +171,7 @@ def of_answers(like_constant: str, others: Sequence[ModelVerdict]) -> list[Model
     """Returns the verdict for this finding of an `AnswerWatch`, unless another says that the model has not learned."""
     if not like_constant or any(each.kind == "no better" for each in others):
         return []
-    text = (
-        f"at this site the exported model is no better than a constant answer: {like_constant}. Remedy: check that the "
-        "model learns at this site alone. If it does, compare the sites' learning rates and data"
-    )
+    text = f"at this site the exported model is no better than a constant answer: {like_constant}. Remedy: {_TRY_ALONE}"
     return [ModelVerdict("like a constant", text)]
 
 
@@ -187,8 +183,7 @@ def of_claims(record: Record, exported: Mapping[str, Score], f: int) -> Iterator
     if no_better >= one_honest_quorum(f) and no_better > len(both) // 2:
         yield ModelVerdict(
             "no better",
-            "most peers find the exported model no better than the initial one. Remedy: see the likely cause in their "
-            "verdicts",
+            "most peers find the exported model no better than the initial one. Remedy: ask them for their verdicts",
         )
         return
     worse = []
@@ -202,7 +197,7 @@ def of_claims(record: Record, exported: Mapping[str, Score], f: int) -> Iterator
         yield ModelVerdict(
             "worse than earlier",
             f"by their own claims, the exported model is much worse than an earlier one at {sites}. Remedy: "
-            "see the likely cause in these sites' results",
+            "ask these sites for their verdicts",
         )
 
 
@@ -268,6 +263,14 @@ def is_much_worse(score: Score, other: Score, initial: Score | None) -> bool:
         return True
     small = math.isfinite(gain) and score.loss - other.loss < _OF_THE_GAIN * gain
     return change(score.loss, other.loss) > _MUCH and not small and not lost <= _SAME_ACCURACY
+
+
+def _lacks_most(score: Score, local: Score, initial: Score | None) -> bool:
+    """Returns whether a model has less than half of the local model's gain since the start.
+
+    A smaller lag is as common in sound networks as in faulty ones, as a local model fits its own shares of classes.
+    """
+    return initial is None or not score.loss < (initial.loss + local.loss) / 2
 
 
 def _figures(score: Score) -> str:

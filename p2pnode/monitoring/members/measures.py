@@ -1,0 +1,87 @@
+"""Compares the members' updates of one step with each other, at a fixed sample of the coordinates.
+
+Directions are compared by signs, which are alike under SGD and Adam, and which a few large weights cannot dominate.
+Each figure is a median over the other members, so a minority of them cannot choose it.
+"""
+
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+RUNS_MAX, RUN = 512, 8
+"""The sample has at most so many runs of neighbouring coordinates, and each run has so many of them."""
+
+MEMBERS_MIN = 3
+"""Of two members that differ, neither stands out."""
+
+_LOG_RATIO_MAX = np.log(1e4)
+"""One step cannot outweigh many others, however long an update is."""
+
+Numbers = NDArray[np.float64]
+
+
+class Correlation(NamedTuple):
+    """How far each member's signs agree with the others'.
+
+    Args:
+        value: It is 1 if all signs agree, 0 if they agree by chance, and −1 if all are opposite.
+        signs: The number of signs on which the value rests. Zeros have none.
+    """
+
+    value: Numbers
+    signs: Numbers
+
+
+def sampled_coordinates(length: int, random: np.random.Generator) -> NDArray[np.int64]:
+    """Returns the ascending indices of a sample of a vector. A short vector is taken whole."""
+    runs = -(-length // RUN)
+    starts = RUN * np.sort(random.choice(runs, min(runs, RUNS_MAX), replace=False))
+    indices = (starts[:, None] + np.arange(RUN)).ravel()
+    return indices[indices < length]
+
+
+def log_lengths(updates: Numbers, local_steps: Numbers) -> Numbers:
+    """Returns the logarithm of each update's length over the median length. No update may be zero.
+
+    A slow site takes fewer local steps. Whatever difference these explain is left out.
+    """
+    lengths, steps = np.log(np.einsum("ij,ij->i", updates, updates)) / 2, np.log(local_steps)
+    lengths, steps = lengths - _median(lengths), steps - _median(steps)
+    unexplained = lengths - lengths.clip(np.minimum(steps, 0), np.maximum(steps, 0))
+    return np.asarray(unexplained.clip(-_LOG_RATIO_MAX, _LOG_RATIO_MAX))
+
+
+def agreement(updates: Numbers) -> Correlation:
+    """Returns how far each update points the same way as the others.
+
+    It compares the differences between neighbouring weights. A site with more samples of a class raises all weights of
+    a unit together, which these differences leave out. So unlike shares of the classes matter less than wrong labels.
+    """
+    return _correlation(updates[:, 1:], updates[:, :-1])
+
+
+def response(updates: Numbers, earlier: Numbers) -> Correlation:
+    """Returns how far each member's update has changed since an earlier step as the others' have.
+
+    When the model moves, a site that lowers a loss pulls less in the direction of that move, whatever its labels are.
+    So sound sites respond alike, even when they pull against each other. A site that raises a loss pulls ever more: it
+    keeps winning, and its response is negative.
+    """
+    return _correlation(updates, earlier)
+
+
+def _correlation(rows: Numbers, bases: Numbers) -> Correlation:
+    """Returns the correlation of the signs of `rows - bases`."""
+    signs = ((rows > bases).view(np.int8) - (rows < bases).view(np.int8)).astype(np.float32)
+    present = np.abs(signs)
+    common = present @ present.T
+    pairs = np.stack([signs @ signs.T / np.maximum(common, 1), common], dtype=np.float64)
+    with_others = pairs[:, ~np.eye(len(rows), dtype=bool)].reshape(2, len(rows), -1)
+    return Correlation(*_median(with_others))
+
+
+def _median(values: Numbers) -> Numbers:
+    """Returns the median along the last axis. For a few values, that of numpy takes ten times as long."""
+    ordered, count = np.sort(values), values.shape[-1]
+    return np.asarray((ordered[..., (count - 1) // 2] + ordered[..., count // 2]) / 2)

@@ -1,0 +1,119 @@
+"""Decides which members stand out, from their figures alone.
+
+A member is compared with the most extreme one that remains when just under a third of the members are set aside. So
+the limits widen where sites differ much, and at most that third stands out in one way. The limits were chosen on the
+seeds below 1,100 of `scripts/bench diagnosis`.
+"""
+
+import math
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass
+from statistics import median
+
+from p2pnode.monitoring.members.figures import RECENT_STEPS, Figures, Mean
+from p2pnode.monitoring.members.measures import MEMBERS_MIN
+from p2pnode.outputs.account import Trait
+
+SIGNS_MIN = 64
+"""A correlation of fewer signs is not judged. Sound sites may well disagree on all weights of a tiny model."""
+
+_INDEPENDENT_STEPS = 40
+"""Chance evens out over at most so many steps, because a site's data are the same in all of them."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Limit:
+    """A member stands out if its figure lies a margin below this `share` of the compared member's.
+
+    Args:
+        margin, recent_margin: For the whole run, and for the recent steps. The second reveals a fault that begins late.
+        sign: It is −1 if a high figure stands out.
+        steps_min: A figure of fewer steps is not judged.
+        lasting_chance, passing_chance: The margin of a correlation grows by so many standard errors, of one step and
+            of the mean of all steps.
+    """
+
+    measure: str
+    share: float
+    margin: float
+    recent_margin: float = math.inf
+    sign: int = 1
+    steps_min: int = RECENT_STEPS
+    lasting_chance: float = 0.0
+    passing_chance: float = 0.0
+
+    @property
+    def is_of_signs(self) -> bool:
+        return bool(self.lasting_chance or self.passing_chance)
+
+
+_LIMITS: dict[Trait, _Limit] = {
+    "idle": _Limit("trained", 0.5, 0.05),
+    # With f = 0, one long update can end all training, so a single step must suffice.
+    "long": _Limit("length", 1, math.log(3.5), math.log(10), sign=-1, steps_min=1),
+    "short": _Limit("length", 1, math.log(3.5)),
+    "disagrees": _Limit("agreement", 0.65, 0.05, 0.15, lasting_chance=2),
+    "responds differently": _Limit("response", 0.6, 0.005, 0.07, passing_chance=1),
+    "little weight": _Limit("weight", 0.25, 0.05),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Outlier:
+    """One way in which a member stands out.
+
+    Args:
+        value, usual: Its figure, and the median of the other members'.
+        is_recent: Whether only the recent steps show it. The figures are then those of these steps.
+    """
+
+    member: str
+    trait: Trait
+    value: float
+    usual: float
+    is_recent: bool
+
+
+def outliers(figures: Mapping[str, Figures], ignored: Collection[Trait] = ()) -> list[Outlier]:
+    """Returns each member that stands out, once for each way in which it does.
+
+    Only a minority can stand out. Long updates come first, as they may drive the model and distort the other figures.
+    """
+    found = [one for one in _candidates(figures) if one.trait not in ignored]
+    ways, long = Counter(one.member for one in found), {one.member for one in found if one.trait == "long"}
+    ranked = sorted(ways, key=lambda member: (member not in long, -ways[member]))
+    return [one for one in found if one.member in ranked[: (len(figures) - 1) // 2]]
+
+
+def _candidates(figures: Mapping[str, Figures]) -> Iterator[Outlier]:
+    for trait, limit in _LIMITS.items():
+        means = {name: getattr(one, limit.measure) for name, one in figures.items()}
+        judged = {name: mean for name, mean in means.items() if _can_judge(mean, limit)}
+        if len(judged) >= MEMBERS_MIN:
+            yield from (_beyond(trait, judged, is_recent=True) | _beyond(trait, judged, is_recent=False)).values()
+
+
+def _can_judge(mean: Mean, limit: _Limit) -> bool:
+    return mean.steps >= limit.steps_min and (mean.signs >= SIGNS_MIN or not limit.is_of_signs)
+
+
+def _beyond(trait: Trait, means: Mapping[str, Mean], *, is_recent: bool) -> dict[str, Outlier]:
+    limit, found = _LIMITS[trait], {}
+    values = {name: limit.sign * (mean.recent if is_recent else mean.whole) for name, mean in means.items()}
+    reference = sorted(values.values())[max(1, (len(values) - 1) // 3)]
+    for name, value in values.items():
+        # Among three members, half of each peer's correlation is that with this member, which is taken out again.
+        compared = 2 * reference - value if limit.is_of_signs and len(values) == MEMBERS_MIN else reference
+        margin = _margin(means[name], limit, is_recent=is_recent)
+        # The second bound matters if all figures are negative, as among unlike sites whose model has converged.
+        if value < min(limit.share * compared - margin, compared - margin / 2):
+            usual = median(other for member, other in values.items() if member != name)
+            found[name] = Outlier(name, trait, limit.sign * value, limit.sign * usual, is_recent)
+    return found
+
+
+def _margin(mean: Mean, limit: _Limit, *, is_recent: bool) -> float:
+    steps = min(mean.steps, RECENT_STEPS if is_recent else _INDEPENDENT_STEPS)
+    margin = (limit.recent_margin if is_recent else limit.margin) * math.sqrt(max(1, RECENT_STEPS / steps))
+    return margin + (limit.lasting_chance + limit.passing_chance / math.sqrt(steps)) / math.sqrt(max(1, mean.signs))

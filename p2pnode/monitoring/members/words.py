@@ -1,0 +1,107 @@
+"""Says what the account of the members shows. The terminal, the dashboard and the reports use the same words."""
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, TypedDict
+
+from p2pnode.findings import Finding
+from p2pnode.outputs.account import AccountJson, MemberAccountJson
+from p2pnode.outputs.result import LoweredJson
+
+NO_PROOF = "This proves no attack: unusual data or settings, or other members, can cause it too"
+
+_LEGEND = (
+    "weight: 100% is an equal one. length: of the updates, beside the median one. agreement, response: whether they "
+    "point and change as the others' do, from -1 to +1."
+)
+
+_CAUSES = {
+    "sway": "cancelled or steered the aggregate far more than the others’ did",
+    "setback": "undid the progress of earlier rounds far more than the others’ did",
+    "winning": "kept drawing the most sensitive weights their way, far more than the others’ did",
+}
+
+
+class AccountTableJson(TypedDict):
+    """An account as text. It has no rows if the node has no figures."""
+
+    head: list[str]
+    rows: list[list[str]]
+    legend: str
+    notes: list[str]
+
+
+def account_in(document: Mapping[str, Any]) -> AccountJson:
+    """Returns the account of a status, a result or a summary. One of an earlier release knows only lowered weights."""
+    account: AccountJson | None = document.get("account")
+    return account or {"members": [], "notes": describe_lowered(document.get("lowered")), "can_spare_one": True}
+
+
+def standing_out(account: AccountJson) -> list[MemberAccountJson]:
+    return [member for member in account["members"] if member["stands_out"]]
+
+
+def usual_account(accounts: Iterable[AccountJson]) -> AccountJson:
+    """Returns the first of several nodes' accounts that names the same members as most of them."""
+    named = [(tuple(one["name"] for one in standing_out(account)), account) for account in accounts]
+    counts = Counter(names for names, _ in named)
+    return max(named, key=lambda pair: counts[pair[0]])[1] if named else account_in({})
+
+
+def table_of(account: AccountJson) -> AccountTableJson:
+    def row(one: MemberAccountJson) -> list[str]:
+        values = one["weight"], one["length"], one["agreement"], one["response"]
+        figures = zip(values, (".0%", "g", "+.2f", "+.2f"), strict=True)
+        cells = ("–" if value is None else format(value, form) for value, form in figures)
+        return [one["name"], *cells, ", ".join(one["stands_out"]) or "no"]
+
+    has_figures = any(one["trained"] is not None for one in account["members"])
+    return {
+        "head": ["member", "weight", "length", "agreement", "response", "stands out"],
+        "rows": [row(one) for one in account["members"] if has_figures],
+        "legend": _LEGEND,
+        "notes": account["notes"],
+    }
+
+
+def remedy_for(account: AccountJson, member: str, me: str | None, *, finished: bool) -> str:
+    """Returns what the site `me` can do about a member that stands out. No part of it lowers f."""
+    if member == me:
+        return "compare this site's script and data with those of its peers"
+    command = f"p2pnode {'next' if finished else 'members'} propose HOME --remove {member}"
+    ask = f"ask {member} to compare its script and data with yours"
+    if account["can_spare_one"]:
+        return f"{ask}. To train without it, run `{command}`"
+    if finished:
+        return f"{ask}. To train without it and keep f, replace it: `{command} --add NAME`"
+    return f"{ask}. To train without it and keep f, invite another site first, and then run `{command}`"
+
+
+def findings_of(account: AccountJson, me: str | None, *, finished: bool) -> dict[str, Finding]:
+    """Returns a finding for each member that stands out, by its name."""
+    return {
+        one["name"]: Finding(
+            "account.stands-out",
+            "note",
+            f"{one['name']}{' (this site)' * (one['name'] == me)} stands out: {one['observation']}. {NO_PROOF}",
+            remedy_for(account, one["name"], me, finished=finished),
+        )
+        for one in standing_out(account)
+    }
+
+
+def describe_lowered(lowered: Sequence[LoweredJson] | None) -> list[str]:
+    """Returns a line for each member whose weight the rule's memory has lowered, and one on what that means."""
+    lines = []
+    for one in lowered or ():
+        rounds = f"{one['rounds']} round{'s' * (one['rounds'] != 1)}"
+        last = "all of it" if one["factor"] == 1 else _percent_below_all(one["factor"])
+        lines.append(
+            f"{one['member']} kept {_percent_below_all(one['mean'])} of its weight in {rounds}, and {last} in its last "
+            f"one. Its updates {_CAUSES.get(one['cause'], 'differed from the others’')}."
+        )
+    return lines and [*lines, f"{NO_PROOF}."]
+
+
+def _percent_below_all(share: float) -> str:
+    return f"{min(share, 0.99):.0%}"
