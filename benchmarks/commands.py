@@ -11,6 +11,7 @@ MODULES = (
     "benchmarks.speed.crypto",
     "benchmarks.attacks.delays",
     "benchmarks.overhead.devices",
+    "benchmarks.diagnosis.command",
     "benchmarks.overhead.disk",
     "benchmarks.estimates.command",
     "benchmarks.fairness.search",

@@ -5,7 +5,6 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from sklearn.datasets import load_digits
 from torch import Tensor, nn
 
 from benchmarks.diagnosis.models import INTENTS, LETTERS, WORDS
@@ -35,6 +34,8 @@ def rows_of_sites(plan: NetworkPlan, data: Path) -> list[Samples]:
 def _all_rows(task: str, data: Path) -> Samples:
     match task:
         case "digits":
+            from sklearn.datasets import load_digits  # It takes a second to load.
+
             pixels, digits = load_digits(return_X_y=True)
             return torch.tensor(pixels / 16).float(), torch.tensor(digits)
         case "questions":

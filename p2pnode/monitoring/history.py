@@ -207,6 +207,7 @@ class History:
         self._exchanging = recipe.exchanging(Committee(len(names), f))
         self.usage = UsageBook(me, len(names), f)
         self.members = MemberBook(self._names, length, seed)
+        self.usage.is_mostly_empty = self.members.is_mostly_empty
         self._training = {PeerId(member) for member in range(len(names))} - {left_out}
         self.learning = next((i for i, one in enumerate(recipe.exchanges) if one.what != "parameters"), 0)
         """The exchange that carries what the members learned from their data."""
@@ -268,13 +269,17 @@ class History:
             rule = self._exchanges[slot.exchange].rule if self._me in peers else "median"
             distance[peers], excluded[peers], weights = self._look(rule, rows, aggregate, included, basis)
         if slot.exchange == self.learning:
-            self.usage.record(dict(zip(peers, map(finite, weights.tolist()), strict=True)), eligible)
+            by_member = dict(zip(peers, map(finite, weights.tolist()), strict=True))
+            self.usage.record(by_member, eligible)
+            self.members.record_weights(by_member)
         self._keep(slot, ExchangeSnapshot(frozenset(peers), looks, distance, excluded, set()), loss)
         self._schedule_next_look(began)
 
     def record_round(self, step: int, used: Mapping[PeerId, tuple[float | None, float]], loss: float | None) -> None:
         """Record a round of consensus: the share and the distance of each update that counted, as the rule found."""
-        self.usage.record({peer: share for peer, (share, _) in used.items()}, self._training)
+        shares = {peer: share for peer, (share, _) in used.items()}
+        self.usage.record(shares, self._training)
+        self.members.record_weights(shares)
         distances, excluded = np.full((2, len(self._names)), np.nan)
         for peer, (share, distance) in used.items():
             distances[peer], excluded[peer] = distance, np.nan if share is None else max(0.0, 1 - share)

@@ -42,7 +42,7 @@ class UsageBook:
     """How this node used its peers, and the latest report of each of them. Thread-safe."""
 
     def __init__(self, me: PeerId, n: int, f: int) -> None:
-        self._f = f
+        self._me, self._f = me, f
         self._lock = threading.Lock()
         self._steps: dict[PeerId, deque[tuple[bool, float | None]]] = {
             PeerId(peer): deque(maxlen=WINDOW_STEPS) for peer in range(n) if peer != me
@@ -56,6 +56,8 @@ class UsageBook:
         """Of so many latest steps, those for which this site was away, as after a crash. They shut nobody out."""
         self.exclusion: Callable[[], Advice | None] = lambda: None
         """Returns the advice for this site if its peers have refused it, which explains why it has not counted."""
+        self.is_mostly_empty: Callable[[PeerId], bool] = lambda _member: False
+        """Whether a member's updates came in time, but most were empty. A round does not count such an update."""
         self.smaller_batches = SMALLER_BATCHES
         """How this site's owner makes its steps faster."""
         self.has_rounds = False
@@ -133,6 +135,11 @@ class UsageBook:
         """Cause and remedy. A peer reports when the link comes up, so its first report has the steps without a link."""
         if (excluded := self.exclusion()) is not None:
             return str(excluded)
+        if self.is_mostly_empty(self._me):
+            return (
+                "most of its updates were empty. Remedy: see whether another warning says that they were discarded, or "
+                f"that its loop has ended. If none does, it took no step in time, so {self.smaller_batches}"
+            )
         with self._lock:
             late = [2 * self._first_reports[peer].uncounted >= last.uncounted for peer, last in self._reports.items()]
         if 2 * sum(late) <= len(late):

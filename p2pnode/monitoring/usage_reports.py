@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 from p2pnode.monitoring.log import Log, code_of
 from p2pnode.monitoring.situation.advice import why_uncounted
-from p2pnode.monitoring.situation.state import Advice, Knowledge, RunState
+from p2pnode.monitoring.situation.state import Knowledge, RunState
 from p2pnode.monitoring.usage import WINDOW_STEPS, Usage, UsageBook
 from p2pnode.protocols.header import PeerId
 
@@ -57,12 +57,8 @@ class UsageReporter:
         self._reported, self._reported_at = recorded, now
         for peer in self._book.peers:
             if (report := self.report_to(peer)).shut_out and timed and self._may_warn(peer, now):
-                self._log.warning(
-                    "peer rarely counts",
-                    peer=self._names[peer],
-                    reason=f"its vector came in time for {report.counted} of {report.steps} steps, so the model is "
-                    f"trained almost without it. {self._why_uncounted(peer, report, final=final).sentence}",
-                )
+                reason = self._why_rare(peer, report, final=final)
+                self._log.warning("peer rarely counts", peer=self._names[peer], reason=reason)
         summary = self._book.summary()
         problem, is_trimmed = summary["problem"], summary["problem"] == "trimmed away"
         self._trimmed_since = min(self._trimmed_since, now) if is_trimmed else math.inf
@@ -76,10 +72,14 @@ class UsageReporter:
             for peer, unlinked in self._unlinked.items():
                 unlinked.extend([not self._is_connected(peer)] * steps)
 
-    def _why_uncounted(self, peer: PeerId, report: Usage, *, final: bool) -> Advice:
+    def _why_rare(self, peer: PeerId, report: Usage, *, final: bool) -> str:
+        rare = f"{report.counted} of {report.steps} steps, so the model is trained almost without it"
+        if self._book.is_mostly_empty(peer):
+            return f"most of its updates were empty, and it counted in {rare}. Remedy: ask that site for its warnings"
         state, run = self._knowledge(peer)
         had_link = 2 * sum(self._unlinked[peer]) < report.uncounted
-        return why_uncounted(state, RunState.FINISHED if final else run, had_link=had_link)
+        why = why_uncounted(state, RunState.FINISHED if final else run, had_link=had_link)
+        return f"its vector came in time for {rare}. {why.sentence}"
 
     def _may_warn(self, subject: str | PeerId, now: float) -> bool:
         if due := now - self._warned_at.get(subject, -math.inf) >= _WARN_EVERY_S:

@@ -9,8 +9,9 @@ class MemberAccountJson(TypedDict):
     """How one member's updates compare with the others'. Each figure is a mean over the run, or null if unknown."""
 
     name: str
+    """The member's name."""
     weight: float | None
-    """Its weight in this node's aggregates; 1 in a plain mean."""
+    """Its weight in this node's aggregates. It is 1 if it is at least that in a plain mean."""
     trained: float | None
     """The share of its updates that were not empty."""
     length: float | None
@@ -29,6 +30,7 @@ class AccountJson(TypedDict):
     """[What a node has seen of each member](results.md#which-member-stands-out)."""
 
     members: list[MemberAccountJson]
+    """The present members, including this node."""
     notes: list[str]
     """Sentences on what the node cannot compare, and on weights that the rule's memory has lowered."""
     can_spare_one: bool

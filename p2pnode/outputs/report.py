@@ -146,6 +146,7 @@ class SiteOutcomeJson(TypedDict):
     missed: list[list[int]] | None
     """The ranges of the steps that it missed."""
     account: AccountJson
+    """How the members' updates compare."""
     lowered: list[LoweredJson] | None
     """The members whose weights the rule's memory has lowered."""
     accuracy: float | None

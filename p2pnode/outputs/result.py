@@ -87,6 +87,7 @@ class ResultJson(TypedDict):
     included: dict[str, int]
     """For each member, how often the rule gave its vector a part in the aggregate."""
     account: AccountJson | None
+    """How the members' updates compare."""
     lowered: list[LoweredJson]
     """The present members whose weights the rule's memory has lowered in this run."""
     bytes_sent: int

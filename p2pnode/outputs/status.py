@@ -222,6 +222,7 @@ class NodeStateJson(PositionJson):
     included: dict[str, int]
     """For each member, how often the rule gave its vector a part in the aggregate."""
     account: AccountJson
+    """How the members' updates compare."""
     lowered: list[LoweredJson]
     """The members whose weights the rule's memory has lowered in this run."""
     missed: list[list[int]] | None

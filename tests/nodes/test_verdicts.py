@@ -93,3 +93,16 @@ def test_script_of_trimmed_scores_its_initial_model_after_the_last_step_also_aft
     assert loop.model[1].running_mean.any()
     assert [one.kind for one in result.verdicts] == ["no better"]
     assert Loop(model).run(home, evaluate=evaluate).result.verdicts == result.verdicts
+
+
+def test_what_evaluate_reports_of_the_final_model_reaches_the_result_under_trimmed(tmp_path):
+    loop, calls = Loop(nn.Linear(4, 1)), itertools.count(1)
+
+    def evaluate(_):
+        network.report(call=(call := next(calls)), loss=7)
+        return {"loss": 1 / call}
+
+    with loop.attach(homes_for(loop.model, tmp_path, name="trimmed")[0], evaluate=evaluate) as network:
+        while not network.finished:
+            loop.train()
+    assert (network.result.metrics, network.result.loss) == ({"call": 2}, 0.5)

@@ -23,4 +23,4 @@ def account_table(account: AccountJson) -> Group:
     table.add_column(traits)
     for member, row in zip(account["members"], shown["rows"], strict=True):
         table.add_row(*map(Text, row), style="yellow" if member["stands_out"] else "")
-    return Group(table, Text(shown["legend"], "table.caption"), *notes)
+    return Group("", table, Text(shown["legend"], "table.caption"), *notes, "")

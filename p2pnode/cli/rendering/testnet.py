@@ -49,8 +49,7 @@ def summary(result: SummaryJson, width: int) -> Table:
         f"{result['recipe']} on {result['task']}: {counted(result['nodes'], 'node')}, {byzantine}, f = {result['f']}"
     )
     legend = (
-        "used: the share of the steps in which the peers used the node's update\n"
-        "weight: how much of it their rule kept; 100% is an equal weight\n"
+        "used: the share of the steps in which the peers used its update\n"
         "MiB: the traffic out and in, and the peak of the node's memory"
     )
     table = Table(
@@ -63,7 +62,7 @@ def summary(result: SummaryJson, width: int) -> Table:
         pad_edge=False,
     )
     table.add_column("node", overflow="fold")  # A long name takes several lines, so that no figure is cut.
-    for name in ("accuracy", "loss", "steps", "used", "weight", "MiB\nout", "MiB\nin", "MiB\npeak", "exit"):
+    for name in ("accuracy", "loss", "steps", "used", "MiB\nout", "MiB\nin", "MiB\npeak", "exit"):
         table.add_column(name, justify="right", no_wrap=True)
     for node in result["honest"]:
         table.add_row(
@@ -72,7 +71,6 @@ def summary(result: SummaryJson, width: int) -> Table:
             number(node["loss"], ".4f" if abs(node["loss"] or 0) < 1e4 else ".2e"),
             str(node["steps"]),
             used_by_peers(node.get("used_by_peers"), "{0}"),
-            used_by_peers(node.get("used_by_peers"), "{1}"),
             mib(node["bytes_sent"]),
             mib(node["bytes_received"]),
             number(node["peak_rss_mib"], ".0f"),

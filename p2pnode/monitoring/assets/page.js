@@ -162,7 +162,7 @@
   function drawAccount({ head, rows, legend, notes }) {
     at("account").hidden = !rows.length && !notes.length;
     at("account-table").parentElement.hidden = !rows.length;
-    const marked = (words) => (words === "no" ? words : Draw.element("span", words, "state", "late"));
+    const marked = (words) => (["no", "–"].includes(words) ? words : Draw.element("span", words, "state", "late"));
     Draw.table(at("account-table"), head, rows.map((row) => [...row.slice(0, -1), marked(row.at(-1))]), [head.length - 1]);
     at("account-notes").textContent = [...(rows.length ? [legend] : []), ...notes].join(" ");
   }
@@ -180,7 +180,7 @@
 
   function drawAccuracy(from) {
     const curves = curvesOf("accuracy");
-    at("accuracy").hidden = from.measured.size > 0 && !curves.some((one) => one.points.length); // the task has only a loss
+    at("accuracy").hidden = from.measured.size > 0 && !curves.length; // the task has only a loss
     if (!at("accuracy").hidden) Draw.curves(at("accuracy"), curves, "accuracy", { range: [0, 1.02] });
     const last = [...from.measured.values()].pop();
     at("measured").textContent = last ? `${at("observer").value} after ${Draw.counted(last.step, "step")}: accuracy ${Draw.percent(last.accuracy, 1)}, loss ${Draw.number(last.loss)}.` : "No evaluation yet; the loss is that of the last batches.";

@@ -6,10 +6,11 @@ from dataclasses import dataclass
 from typing import Self
 
 from p2pnode.config.genesis import Genesis
+from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.monitoring.members.figures import Figures, Mean
-from p2pnode.monitoring.members.measures import MEMBERS_MIN
-from p2pnode.monitoring.members.outliers import SIGNS_MIN, Outlier, outliers
+from p2pnode.monitoring.members.measures import MEMBERS_MIN, SIGNS_MIN
+from p2pnode.monitoring.members.outliers import Outlier, outliers
 from p2pnode.monitoring.members.words import describe_lowered
 from p2pnode.outputs.account import AccountJson, MemberAccountJson, Trait
 from p2pnode.outputs.result import LoweredJson
@@ -17,6 +18,8 @@ from p2pnode.protocols.committee import Committee
 
 _LOWERED_MAX = 0.3
 """A member stands out if the rule's memory leaves it at most this share of its weight."""
+
+_DECIMALS = 3
 
 _MASKED = "The masks hide each member's update, so nobody can be named."
 
@@ -28,17 +31,34 @@ class AccountTerms:
     Args:
         not_compared: A sentence that says why the node compares no updates, or None if it does.
         weighs_by_length: Whether each site scales its update by its number of samples, so that lengths show nothing.
+        measured_from: The member from whose own model the updates are measured, if there is no common one.
         can_spare_one: Whether the network would still tolerate its f without one member.
     """
 
     not_compared: str | None = None
     weighs_by_length: bool = False
+    measured_from: str | None = None
     can_spare_one: bool = True
 
     @classmethod
-    def of(cls, genesis: Genesis, time_share: float) -> Self:
-        weighs = genesis.resolved_recipe.consensus is None and genesis.training.average_samples is not None
-        return cls(_why_not_compared(genesis, time_share), weighs, _can_spare_one(genesis))
+    def of(cls, genesis: Genesis, config: NodeConfig) -> Self:
+        is_asynchronous = genesis.resolved_recipe.consensus is None
+        return cls(
+            _why_not_compared(genesis, config.monitoring_time_share),
+            weighs_by_length=is_asynchronous and genesis.training.average_samples is not None,
+            measured_from=config.name if is_asynchronous else None,
+            can_spare_one=_can_spare_one(genesis),
+        )
+
+    def counts(self, one: Outlier) -> bool:
+        """Returns False if the network's recipe explains this figure.
+
+        If a node's model differs from its peers', that difference seems to be part of all their updates. They then
+        seem to respond more alike than they do, so the node's own response counts only if it is negative.
+        """
+        if one.trait == "responds differently" and one.member == self.measured_from:
+            return one.value < 0
+        return not (self.weighs_by_length and one.trait in ("long", "short"))
 
 
 def _why_not_compared(genesis: Genesis, time_share: float) -> str | None:
@@ -66,7 +86,7 @@ def account_of(figures: Mapping[str, Figures], lowered: Sequence[LoweredJson], t
     """Returns the account of the members with these figures, some of whose weights the rule's memory has `lowered`."""
     seen: dict[str, dict[Trait, str]] = {name: {} for name in figures}
     if terms.not_compared is None:
-        for one in outliers(figures, ignored=("long", "short") if terms.weighs_by_length else ()):
+        for one in outliers(figures, terms.counts):
             seen[one.member][one.trait] = "lately " * one.is_recent + _describe(one)
     for entry in lowered:
         if entry["factor"] <= _LOWERED_MAX:
@@ -80,11 +100,11 @@ def account_of(figures: Mapping[str, Figures], lowered: Sequence[LoweredJson], t
 
 def _member(name: str, figures: Figures, seen: Mapping[Trait, str]) -> MemberAccountJson:
     def shown(mean: Mean, signs_min: int = 0) -> float | None:
-        return round(mean.whole, 3) if mean.steps and mean.signs >= signs_min else None
+        return round(mean.whole, _DECIMALS) if mean.steps and mean.signs >= signs_min else None
 
     return {
         "name": name,
-        "weight": shown(figures.weight),
+        "weight": None if (weight := shown(figures.weight)) is None else min(weight, 1.0),
         "trained": shown(figures.trained),
         "length": _ratio(figures.length.whole) if figures.length.steps else None,
         "agreement": shown(figures.agreement, SIGNS_MIN),
@@ -95,7 +115,7 @@ def _member(name: str, figures: Figures, seen: Mapping[Trait, str]) -> MemberAcc
 
 
 def _describe(one: Outlier) -> str:
-    figures = f"{one.value:+.2f}, theirs {one.usual:+.2f}"
+    figures = f"{round(one.value, _DECIMALS):+.2f}, theirs {one.usual:+.2f}"
     match one.trait:
         case "idle":
             return f"it sent an empty update in {1 - one.value:.0%} of the steps"

@@ -4,12 +4,13 @@ import math
 import threading
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
+from statistics import median_high
 
 import numpy as np
 
 from p2pnode.monitoring.members import measures
 from p2pnode.monitoring.members.figures import Figures
-from p2pnode.monitoring.members.measures import MEMBERS_MIN, Numbers
+from p2pnode.monitoring.members.measures import MEMBERS_MIN, SIGNS_MIN, Numbers
 from p2pnode.protocols.header import PeerId
 
 EVERY_STEP_UNTIL = 40
@@ -35,6 +36,7 @@ class MemberBook:
     def __init__(self, names: Sequence[str], length: int, seed: int | None = None) -> None:
         self._names, self._random = names, np.random.default_rng(seed)
         self.coordinates = measures.sampled_coordinates(length, self._random)
+        self._is_whole = len(self.coordinates) == length
         self._lock = threading.Lock()
         self._figures = [Figures() for _ in names]
         self._earlier: dict[PeerId, Numbers] = {}
@@ -53,21 +55,26 @@ class MemberBook:
     def record_updates(
         self, members: Sequence[PeerId], updates: Numbers, local_steps: Sequence[int] | None = None
     ) -> None:
-        """Records one step.
+        """Records one step, unless the sample misses the few weights that change, as in a huge embedding.
 
         Args:
             updates: A row for each member, with its update at the `coordinates`.
             local_steps: Those that each member states, if the recipe lets them differ.
         """
         steps = np.array(local_steps or [1] * len(members), np.float64)
-        trained = (steps > 0) & updates.any(axis=1) & np.isfinite(updates).all(axis=1)
+        changed = np.count_nonzero(updates, axis=1)
+        usually_changed = float(median_high(changed.tolist() or [0]))
+        if usually_changed < SIGNS_MIN and not self._is_whole:
+            return
+        trained = (steps > 0) & (changed > 0) & np.isfinite(updates).all(axis=1)
         rows = {member: row for member, row, counts in zip(members, updates, trained, strict=True) if counts}
         earlier, self._earlier = self._earlier, rows
         with self._lock:
             for member in members:
                 self._figures[member].trained.add(float(member in rows))
             if len(rows) >= MEMBERS_MIN:
-                self._add("length", [*rows], measures.log_lengths(updates[trained], steps[trained]))
+                lengths = measures.log_lengths(updates[trained], steps[trained])
+                self._add("length", [*rows], lengths, np.full(len(rows), usually_changed))
                 self._add("agreement", [*rows], *measures.agreement(updates[trained]))
             if len(both := [member for member in rows if member in earlier]) >= MEMBERS_MIN:
                 now, then = (np.stack([each[member] for member in both]) for each in (rows, earlier))
@@ -76,6 +83,11 @@ class MemberBook:
     def _add(self, measure: str, members: Sequence[PeerId], *columns: Numbers) -> None:
         for member, *values in zip(members, *(column.tolist() for column in columns), strict=True):
             getattr(self._figures[member], measure).add(*values)
+
+    def is_mostly_empty(self, member: PeerId) -> bool:
+        """Returns whether most of the updates that have arrived from this member were empty."""
+        trained = self._figures[member].trained
+        return trained.steps > 0 and trained.whole < 0.5
 
     def state(self) -> dict[str, Figures]:
         """Returns a copy of all figures, by the members' names."""

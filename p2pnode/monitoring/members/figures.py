@@ -12,7 +12,7 @@ class Mean:
 
     Args:
         steps: The number of steps in which it was measured.
-        signs: For a correlation, the mean number of signs on which a step's value rests.
+        signs: The mean number of changing weights on which a step's value rests, if it is of weights.
     """
 
     whole: float = 0.0

@@ -15,6 +15,9 @@ RUNS_MAX, RUN = 512, 8
 MEMBERS_MIN = 3
 """Of two members that differ, neither stands out."""
 
+SIGNS_MIN = 64
+"""Fewer changing weights show little. A sound site may disagree on all of them, or be at its optimum in all."""
+
 _LOG_RATIO_MAX = np.log(1e4)
 """One step cannot outweigh many others, however long an update is."""
 

@@ -7,16 +7,13 @@ seeds below 1,100 of `scripts/bench diagnosis`.
 
 import math
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from statistics import median
 
 from p2pnode.monitoring.members.figures import RECENT_STEPS, Figures, Mean
-from p2pnode.monitoring.members.measures import MEMBERS_MIN
+from p2pnode.monitoring.members.measures import MEMBERS_MIN, SIGNS_MIN
 from p2pnode.outputs.account import Trait
-
-SIGNS_MIN = 64
-"""A correlation of fewer signs is not judged. Sound sites may well disagree on all weights of a tiny model."""
 
 _INDEPENDENT_STEPS = 40
 """Chance evens out over at most so many steps, because a site's data are the same in all of them."""
@@ -29,7 +26,7 @@ class _Limit:
     Args:
         margin, recent_margin: For the whole run, and for the recent steps. The second reveals a fault that begins late.
         sign: It is −1 if a high figure stands out.
-        steps_min: A figure of fewer steps is not judged.
+        steps_min, signs_min: A figure of fewer steps or weights is not judged.
         lasting_chance, passing_chance: The margin of a correlation grows by so many standard errors, of one step and
             of the mean of all steps.
     """
@@ -40,11 +37,12 @@ class _Limit:
     recent_margin: float = math.inf
     sign: int = 1
     steps_min: int = RECENT_STEPS
+    signs_min: int = 0
     lasting_chance: float = 0.0
     passing_chance: float = 0.0
 
     @property
-    def is_of_signs(self) -> bool:
+    def is_correlation(self) -> bool:
         return bool(self.lasting_chance or self.passing_chance)
 
 
@@ -52,9 +50,9 @@ _LIMITS: dict[Trait, _Limit] = {
     "idle": _Limit("trained", 0.5, 0.05),
     # With f = 0, one long update can end all training, so a single step must suffice.
     "long": _Limit("length", 1, math.log(3.5), math.log(10), sign=-1, steps_min=1),
-    "short": _Limit("length", 1, math.log(3.5)),
-    "disagrees": _Limit("agreement", 0.65, 0.05, 0.15, lasting_chance=2),
-    "responds differently": _Limit("response", 0.6, 0.005, 0.07, passing_chance=1),
+    "short": _Limit("length", 1, math.log(3.5), signs_min=SIGNS_MIN),
+    "disagrees": _Limit("agreement", 0.65, 0.05, 0.15, signs_min=SIGNS_MIN, lasting_chance=2),
+    "responds differently": _Limit("response", 0.6, 0.005, 0.07, signs_min=SIGNS_MIN, passing_chance=1),
     "little weight": _Limit("weight", 0.25, 0.05),
 }
 
@@ -75,12 +73,12 @@ class Outlier:
     is_recent: bool
 
 
-def outliers(figures: Mapping[str, Figures], ignored: Collection[Trait] = ()) -> list[Outlier]:
-    """Returns each member that stands out, once for each way in which it does.
+def outliers(figures: Mapping[str, Figures], counts: Callable[[Outlier], bool] = lambda _: True) -> list[Outlier]:
+    """Returns each member that stands out, once for each way in which it does and that `counts`.
 
     Only a minority can stand out. Long updates come first, as they may drive the model and distort the other figures.
     """
-    found = [one for one in _candidates(figures) if one.trait not in ignored]
+    found = [one for one in _candidates(figures) if counts(one)]
     ways, long = Counter(one.member for one in found), {one.member for one in found if one.trait == "long"}
     ranked = sorted(ways, key=lambda member: (member not in long, -ways[member]))
     return [one for one in found if one.member in ranked[: (len(figures) - 1) // 2]]
@@ -95,7 +93,7 @@ def _candidates(figures: Mapping[str, Figures]) -> Iterator[Outlier]:
 
 
 def _can_judge(mean: Mean, limit: _Limit) -> bool:
-    return mean.steps >= limit.steps_min and (mean.signs >= SIGNS_MIN or not limit.is_of_signs)
+    return mean.steps >= limit.steps_min and mean.signs >= limit.signs_min
 
 
 def _beyond(trait: Trait, means: Mapping[str, Mean], *, is_recent: bool) -> dict[str, Outlier]:
@@ -104,7 +102,7 @@ def _beyond(trait: Trait, means: Mapping[str, Mean], *, is_recent: bool) -> dict
     reference = sorted(values.values())[max(1, (len(values) - 1) // 3)]
     for name, value in values.items():
         # Among three members, half of each peer's correlation is that with this member, which is taken out again.
-        compared = 2 * reference - value if limit.is_of_signs and len(values) == MEMBERS_MIN else reference
+        compared = 2 * reference - value if limit.is_correlation and len(values) == MEMBERS_MIN else reference
         margin = _margin(means[name], limit, is_recent=is_recent)
         # The second bound matters if all figures are negative, as among unlike sites whose model has converged.
         if value < min(limit.share * compared - margin, compared - margin / 2):

@@ -11,8 +11,8 @@ from p2pnode.outputs.result import LoweredJson
 NO_PROOF = "This proves no attack: unusual data or settings, or other members, can cause it too"
 
 _LEGEND = (
-    "weight: 100% is an equal one. length: of the updates, beside the median one. agreement, response: whether they "
-    "point and change as the others' do, from -1 to +1."
+    "The weight is what the rule kept of an equal one. The length is that of the updates over the median. Agreement "
+    "and response, from -1 to +1, say whether they point and change as the others' do."
 )
 
 _CAUSES = {
@@ -53,9 +53,9 @@ def table_of(account: AccountJson) -> AccountTableJson:
         values = one["weight"], one["length"], one["agreement"], one["response"]
         figures = zip(values, (".0%", "g", "+.2f", "+.2f"), strict=True)
         cells = ("–" if value is None else format(value, form) for value, form in figures)
-        return [one["name"], *cells, ", ".join(one["stands_out"]) or "no"]
+        return [one["name"], *cells, ", ".join(one["stands_out"]) or ("–" if one["trained"] is None else "no")]
 
-    has_figures = any(one["trained"] is not None for one in account["members"])
+    has_figures = any(one["trained"] is not None or one["weight"] is not None for one in account["members"])
     return {
         "head": ["member", "weight", "length", "agreement", "response", "stands out"],
         "rows": [row(one) for one in account["members"] if has_figures],

@@ -288,7 +288,6 @@ class RoundWorker(Worker):
     def _compare_updates(self, agreed: AgreedRound) -> None:
         """Enters a training round into the account of the members."""
         book, update, form = self._history.members, self.replica.update, self.replica.model.format
-        book.record_weights({member: used.share for member, used in update.contributions.items()})
         if self._compares_updates(agreed.slot.step):
             payloads = {member: part for member, part in agreed.parts(update).items() if member != self._left_out}
             # A member that states more steps than the recipe has must not excuse a long update by them.

@@ -145,7 +145,7 @@ class Worker(ABC):
         self._timer = CheckpointTimer(config, replayed=self._recipe.consensus is not None and not own_state)
         self._phases = context.phases
         self._history = history
-        self._account_terms = AccountTerms.of(genesis, config.monitoring_time_share)
+        self._account_terms = AccountTerms.of(genesis, config)
         self._log = log
         self._on_step = context.on_step
         self._stopped = context.stopped

@@ -14,7 +14,6 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from p2pnode.aggregation import contribution
 from p2pnode.arrays.vectors import Codes, Vector, WireVector, from_wire
 from p2pnode.errors import Interrupted
 from p2pnode.node.events import (
@@ -106,7 +105,7 @@ class ComputeWorker(Worker):
         genesis, me, log = member.genesis, member.me, member.log
         self._me = me
         recipe = self._recipe
-        self._f = f = recipe.exchanging(genesis.committee).f
+        f = recipe.exchanging(genesis.committee).f
         average = genesis.training.average_samples
         self.stepper = trainer if isinstance(trainer, Trainer) else SteppedLearner(trainer, average)
         self._local = LocalStep(self.stepper, recipe, f, self._steps, self._report_discarded, aggregate_received)
@@ -246,13 +245,13 @@ class ComputeWorker(Worker):
             basis = self._local.basis_at(gathered.slot.step, gathered.slot.exchange)
             self._history.record_aggregate(gathered, rows, vector, kept, self.trainer.batch_loss, eligible, basis)
             if own:
-                self._compare_updates(gathered, rows, vector)
+                self._compare_updates(gathered, rows)
             if own and self._check_due and gathered.slot.step >= min(_CHECKED_STEP, self._steps - 1):
                 self._check_own_changes(gathered.slot.step, rows, own[0], vector)
         self.tally.count(gathered.slot, dict(gathered.values), (gathered.values[row][0] for row in kept))
         return vector
 
-    def _compare_updates(self, gathered: Gathered, rows: list[WireVector], aggregate: Vector) -> None:
+    def _compare_updates(self, gathered: Gathered, rows: list[WireVector]) -> None:
         """Enters the vectors that carry what the members have learned into their account, unless the model is stale."""
         slot, book = gathered.slot, self._history.members
         if slot != Slot(self.model_step, self._history.learning) or not self._compares_updates(slot.step):
@@ -260,10 +259,6 @@ class ComputeWorker(Worker):
         exchange, members = self._recipe.exchanges[slot.exchange], [peer for peer, _ in gathered.values]
         sample = np.stack([from_wire(row, book.coordinates) for row in rows], dtype=np.float64)
         book.record_updates(members, sample - self._sampled_model if exchange.what == "model" else sample)
-        weights = np.ones(len(rows))
-        if not contribution.is_plain_mean(exchange.rule, self._f):
-            weights = contribution.weights(sample, aggregate[book.coordinates].astype(np.float64))
-        book.record_weights(dict(zip(members, weights.tolist(), strict=True)))
 
     def _check_own_changes(self, step: int, rows: list[WireVector], own: int, aggregate: Vector) -> None:
         """Warns if the rule drops the changes of parameters that only this site trains. It runs once in a run."""

@@ -123,3 +123,12 @@ def test_threads_find_one_invalid_number_anywhere(place, grant):
     assert form.is_valid(form.encode(vector, Claim()))
     vector[place] = np.nan
     assert not form.is_valid(form.encode(vector, Claim()))
+
+
+@pytest.mark.parametrize("codec", CODECS)
+@pytest.mark.parametrize("length", [1, 129, 100_003])
+def test_sample_has_the_decoded_values(codec, length):
+    form, random = UpdateFormat(codec, length), np.random.default_rng(0)
+    payloads = [form.encode(random.standard_normal(length, np.float32), Claim()) for _ in range(2)]
+    coordinates = np.unique([*random.integers(length, size=500), length - 1])
+    assert np.array_equal(form.sample(payloads, coordinates), [form.decode(one)[coordinates] for one in payloads])

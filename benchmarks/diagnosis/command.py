@@ -1,0 +1,39 @@
+"""The command `scripts/bench diagnosis`."""
+
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Annotated
+
+import typer
+
+from benchmarks.app import AsJson, app, report, tracked
+from benchmarks.diagnosis.counts import Trial, count
+from benchmarks.diagnosis.networks import BUILT_IN, TASKS, NetworkPlan, draw_network
+from benchmarks.diagnosis.runs import SiteOutcome, run_network
+from benchmarks.quality.data import LAYOUT
+from benchmarks.quality.network import warm_starts
+
+
+@app.command()
+def diagnosis(
+    data_dir: Annotated[
+        Path | None, typer.Option(help=f"Folder that holds {LAYOUT}. Default: only two tasks that need no files.")
+    ] = None,
+    networks: Annotated[int, typer.Option(min=1, help="Every second one has a fault.")] = 200,
+    seed: Annotated[int, typer.Option(min=0, help="Of the first network.")] = 10_000,
+    as_json: AsJson = False,
+) -> None:
+    """Whether real nodes name a faulty site, and leave sound but unlike ones alone."""
+    plans = [draw_network(seed + index, BUILT_IN if data_dir is None else TASKS) for index in range(networks)]
+    with warm_starts():
+        trials = [_trial(plan, data_dir or Path()) for plan in tracked(plans, lambda plan: f"seed {plan.seed}")]
+    report(count(trials), as_json, "Networks, by what their sites were told")
+
+
+def _trial(plan: NetworkPlan, data: Path) -> Trial:
+    def outcome(network: NetworkPlan) -> list[SiteOutcome]:
+        with TemporaryDirectory() as folder:
+            return run_network(network, data, Path(folder))
+
+    sites = outcome(plan)
+    return Trial(plan, sites, sites if plan.faulty is None else outcome(plan.without_fault()))

@@ -1,0 +1,54 @@
+"""The book's cost is bounded, and no update can spoil it."""
+
+import json
+
+import numpy as np
+import pytest
+
+from p2pnode.monitoring.members.book import MemberBook
+from tests.member_updates import account, book_of, named, scaled
+
+
+def test_long_run_of_a_large_model_is_examined_at_few_steps_and_coordinates():
+    book = MemberBook("abc", 10**9 + 3, seed=0)
+    due = [step for step in range(100_000) if book.is_due(step)]
+    assert due[:40] == list(range(40))
+    assert len(due) < 400 < 90_000 < due[-1]
+    assert len(set(book.coordinates)) == 4096
+
+
+@pytest.mark.parametrize(
+    ("factor", "steps", "traits"), [(0.1, 1, []), (0.1, 10, ["short"]), (1, 1, []), (9, 1, ["long"])]
+)
+def test_fewer_local_steps_excuse_only_a_short_update(factor, steps, traits):
+    book, random = MemberBook("abc", 100), np.random.default_rng(0)
+    for _ in range(10):
+        book.record_updates(range(3), random.normal(size=(3, 100)) * [[factor], [1], [1]], [steps, 10, 10])
+    assert named(account(book)) == ({"a": traits} if traits else {})
+
+
+def test_any_updates_of_any_members_give_finite_figures():
+    random = np.random.default_rng(0)
+    for length in (1, 2, 9, 200):
+        book = MemberBook("abcde", length)
+        for _ in range(60):
+            members = random.permutation(5)[: random.integers(6)].tolist()
+            sizes = random.choice([0, 1e-45, 1, 1, 3e38, np.inf, np.nan], (len(members), 1))
+            book.record_updates(members, sizes * random.normal(size=(len(members), length)))
+            book.record_weights(dict(zip(members, sizes[:, 0].tolist(), strict=True)))
+        assert json.dumps(account(book), allow_nan=False)
+
+
+def test_figures_follow_the_names_through_a_change_of_the_members():
+    later = MemberBook(["node4", "new", "node1", "node2"], 1000)
+    later.restore(book_of(scaled(30)).state())
+    assert named(account(later)) == {"node4": ["long"]}
+    assert account(later)["members"][1]["length"] is None
+
+
+def test_sample_that_misses_most_changing_weights_names_nobody():
+    book, updates = MemberBook("abcde", 10**7), np.zeros((5, 4096))
+    updates[1:, :8] = [[1], [1], [1], [100]]
+    for _ in range(20):
+        book.record_updates(range(5), updates)
+    assert not named(account(book))

@@ -1,0 +1,62 @@
+"""A member with a fault stands out in the way of that fault. Sound members do not, however much they all differ."""
+
+import numpy as np
+import pytest
+
+from tests.member_updates import account, book_of, named, scaled
+
+
+@pytest.mark.parametrize("n", [3, 4, 7])
+@pytest.mark.parametrize(
+    ("factor", "traits"),
+    [(30, ["long"]), (0.03, ["short"]), (0, ["idle"]), (-1, ["disagrees", "responds differently"])],
+)
+def test_scaled_update_stands_out_by_its_kind(n, factor, traits):
+    assert named(account(book_of(scaled(factor), n))) == {f"node{n - 1}": traits}
+
+
+def test_sound_sites_do_not_stand_out_at_any_size_or_time():
+    for seed in range(40):
+        draw = np.random.default_rng(seed)
+        n, steps, length, unlike = map(draw.choice, ([3, 4, 7, 12], [1, 9, 30, 150], [1, 5, 70, 600], [0, 0.3, 3]))
+        assert not named(account(book_of(n=n, steps=steps, length=length, seed=seed, unlike=unlike))), seed
+
+
+def test_update_for_other_weights_disagrees():
+    def other_order(_, updates):
+        updates[0] = np.roll(updates[0], 100)
+
+    assert "disagrees" in named(account(book_of(other_order)))["node0"]
+
+
+def test_colluders_with_one_vector_do_not_cover_each_other():
+    def collude(_, updates):
+        updates[5:] = -updates[5]
+
+    assert named(account(book_of(collude, n=7))).keys() == {"node5", "node6"}
+
+
+@pytest.mark.parametrize(("n", "f"), [(4, 1), (5, 1), (7, 2)])
+@pytest.mark.parametrize("factor", [0.001, 1, 1000])
+def test_attackers_that_side_with_all_but_one_site_do_not_get_it_named(n, f, factor):
+    def frame(_, updates):
+        updates[-f:] = factor * (2 * updates[1:-f].mean(axis=0) - updates[0])
+
+    assert "node0" not in named(account(book_of(frame, n)))
+
+
+def test_fault_that_begins_late_is_named_as_recent():
+    *_, last = account(book_of(scaled(100, since=32), steps=40))["members"]
+    assert last["length"] < 3.5
+    assert last["observation"].startswith("lately its updates are")
+
+
+def test_single_step_suffices_only_for_a_huge_update():
+    assert [named(account(book_of(scaled(factor), steps=1))) for factor in (10, 1e30)] == [{}, {"node4": ["long"]}]
+
+
+def test_only_a_minority_stands_out_and_long_updates_come_first():
+    change = scaled(np.array([[0.01], [100]]), members=[0, 1])
+    assert named(account(book_of(change, n=3))) == {"node1": ["long"]}
+    assert named(account(book_of(change, n=5))) == {"node0": ["short"], "node1": ["long"]}
+    assert not named(account(book_of(change, n=2)))
