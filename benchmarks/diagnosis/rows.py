@@ -41,7 +41,7 @@ def _all_rows(task: str, data: Path) -> Samples:
         case "questions":
             (x, y), _, _ = question_sets(data / "banking77")
             x, y = x[y < INTENTS, :16], y[y < INTENTS]
-            return x.unique(return_inverse=True)[1].clamp(max=WORDS - 1), y
+            return torch.unique(x, return_inverse=True)[1].clamp(max=WORDS - 1), y
         case "letters":
             (x, y), _ = passage_sets(data / "shakespeare")
             return x[:, :4], y[:, 3]

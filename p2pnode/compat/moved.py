@@ -4,6 +4,7 @@ _BELOW_P2PNODE = {
     "byzantine": "testbed.attacks",
     "byzantine.behaviour": "testbed.attacks.byzantine_node",
     "byzantine.vectors": "testbed.attacks.vector_attacks",
+    "cli.rendering.lowered": "monitoring.members.words",
     "codec": "network.codec",
     "learning": "training",
     "learning.weights": "training.parameters.weights",

@@ -309,6 +309,7 @@ class LoopExaminer:
         handed: This holds the round and the score that the script has last handed in for a common model.
         initial: This holds the initial weights if the recipe scores them only at the end.
         final_reports: In such a recipe, this holds what `evaluate` has reported of the final model, but not returned.
+        reports: This holds what the script has reported since the last score began.
     """
 
     def __init__(
@@ -319,15 +320,16 @@ class LoopExaminer:
         self._ask, self._evaluate = ask, evaluate
         self.handed: tuple[int, Score] | None = None
         self.initial: InitialWeights | None = None
-        self.final_reports: dict[str, float] | None = None
+        self.reports: dict[str, float] = {}
+        self.final_reports: dict[str, float] = {}
         self.measures, self.has_begun = evaluate is not None, False
 
     def score(self, step: int, *, whole: bool = False, common: bool = True) -> Score | None:
-        self.final_reports = {} if whole and self.initial is not None else None
+        self.reports = {}
         score = None if self._evaluate is None else self._ask(partial(self._evaluate, step, common, whole))
-        if score is not None and self.final_reports:
-            for name in ("loss", *score.metrics):
-                self.final_reports.pop(name, None)
+        if whole and self.initial is not None:
+            returned = () if score is None else ("loss", *score.metrics)
+            self.final_reports = {name: value for name, value in self.reports.items() if name not in returned}
         return score
 
     def initial_score(self) -> Score | None:

@@ -193,7 +193,9 @@ def _standing_out(nodes: Sequence[Observation], proven: Collection[str]) -> list
     first, *others = members
     text = f"{first['name']}: {first['observation']}."
     text += f" See also {_listed([one['name'] for one in others])}." if others else ""
-    me, has_ended = nodes[0].name if len(nodes) == 1 else None, any(node.finished or node.has_left for node in nodes)
+    me = nodes[0].name if len(nodes) == 1 else None
+    # An account without a status is that of a stored result.
+    has_ended = any(node.finished or node.status is None for node in nodes if node.account and not node.removed)
     remedy = remedy_for(account, first["name"], me, finished=has_ended)
     return [{"kind": "stands out", "text": f"{text} {NO_PROOF}.", "proofs": [], "remedy": remedy}]
 

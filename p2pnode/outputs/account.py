@@ -6,7 +6,7 @@ Trait: TypeAlias = Literal["idle", "long", "short", "disagrees", "responds diffe
 
 
 class MemberAccountJson(TypedDict):
-    """How one member's updates compare with the others'. Each figure is a mean over the run, or null if unknown."""
+    """How one member's updates compare with the others'. Each figure is a mean of some steps, or null if unknown."""
 
     name: str
     """The member's name."""

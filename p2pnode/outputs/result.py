@@ -56,7 +56,7 @@ class VerdictJson(TypedDict):
     kind: str
     """One of the [verdicts](results.md#verdicts), such as `no better`."""
     text: str
-    """The figures, the likely cause and the remedy."""
+    """The figures and the remedy."""
 
 
 class ResultJson(TypedDict):

@@ -28,6 +28,7 @@ from p2pnode.sitedata.own_data import (
 from p2pnode.sitedata.site import Counts, SiteData, scale
 from p2pnode.sitedata.spot_check import spot_check
 from p2pnode.sitedata.statistics import Numbers, Scaler
+from p2pnode.training.datasets.batches import Batch
 from p2pnode.training.datasets.partition import Stream, seed_sequence
 from p2pnode.training.datasets.randomness import held_generators, rewound, seeded
 from p2pnode.training.datasets.samples import Samples
@@ -147,16 +148,21 @@ def _inspected(data: object, samples: Samples, rows: Tensor | None) -> tuple[str
 
 
 def _magnitude(samples: Samples, rows: Tensor | None) -> int | None:
-    """Returns the magnitude of the samples' first tensor. In a script's data, any later one may hold labels.
+    """Returns the magnitude of the samples' features, if it is clear which tensor holds them.
 
     The samples are read one by one, since they may be large or differ in shape.
     """
     chosen = rows_to_measure(len(samples)) if rows is None else rows[rows_to_measure(len(rows))]
     with seeded(seed_sequence(0, Stream.SAMPLES), torch.device("cpu")):
         try:
-            return magnitude_of(next(features_in(samples.take(row)[0]), None) for row in torch.split(chosen, 1))
+            return magnitude_of(_sure_features(samples.take(row)[0]) for row in torch.split(chosen, 1))
         except Exception:  # The loop may read its samples in a way of its own, and will report a damaged one itself.
             return None
+
+
+def _sure_features(inputs: Batch) -> Tensor | None:
+    """Returns a sample's first tensor with several values. A single value, or any later tensor, may be a label."""
+    return next((one for one in features_in(inputs) if one.numel() > 1), None)
 
 
 def _require_same(what: str, own: Names | None, expected: Sequence[str]) -> None:

@@ -30,7 +30,7 @@ CHOSEN += ["attack", "engine", "relay", "seed", "steps"]
 SPEED = ["seconds", "startup_seconds", "steps_per_second"]
 PLACED = ["devices", "device_notes"]
 LEARNED = ["accuracy_min", "accuracy_mean", "disagreement", "scores", "data_notes"]
-LEARNED += ["honest", "attackers", "evidence", "proofs", "lowered", "failures"]
+LEARNED += ["honest", "attackers", "evidence", "proofs", "account", "lowered", "failures"]
 HONEST = [
     "name",
     "accuracy",

@@ -59,7 +59,7 @@ def test_result_status_and_report_show_one_account_which_outlasts_a_restart(tmp_
 
 
 @pytest.mark.parametrize("recipe", ["consensus", "trimmed"])
-def test_ruined_model_points_to_the_member_and_to_no_setting(tmp_path, model, recipe):
+def test_ruined_model_points_to_the_member_before_any_setting(tmp_path, model, recipe):
     end, *_ = train(homes_for(model, tmp_path, 3, rounds=10, name=recipe), model, lr=0.2, maximize=True)
     remedies = [one["remedy"] for one in end["findings"] if one["code"].startswith(("verdict.", "run.failed"))]
     assert remedies

@@ -89,20 +89,21 @@ def test_script_of_trimmed_scores_its_initial_model_after_the_last_step_also_aft
         raise InterruptedError
     assert not seen
     result = (loop := Loop(model)).run(home, evaluate=evaluate).result
-    torch.testing.assert_close(seen, [model.state_dict(), loop.model.state_dict()], rtol=0, atol=0)
+    torch.testing.assert_close(seen, [each.state_dict() for each in (loop.model, model, loop.model)], rtol=0, atol=0)
     assert loop.model[1].running_mean.any()
     assert [one.kind for one in result.verdicts] == ["no better"]
     assert Loop(model).run(home, evaluate=evaluate).result.verdicts == result.verdicts
 
 
-def test_what_evaluate_reports_of_the_final_model_reaches_the_result_under_trimmed(tmp_path):
+def test_result_of_trimmed_has_what_the_first_call_of_evaluate_returns_and_reports(tmp_path):
     loop, calls = Loop(nn.Linear(4, 1)), itertools.count(1)
 
     def evaluate(_):
         network.report(call=(call := next(calls)), loss=7)
-        return {"loss": 1 / call}
+        return {"loss": 0.5 * (call == 1)}  # as over a generator, which the first call uses up
 
     with loop.attach(homes_for(loop.model, tmp_path, name="trimmed")[0], evaluate=evaluate) as network:
         while not network.finished:
             loop.train()
-    assert (network.result.metrics, network.result.loss) == ({"call": 2}, 0.5)
+    assert (network.result.metrics, network.result.loss) == ({"call": 1}, 0.5)
+    assert not network.result.verdicts

@@ -17,7 +17,6 @@ from typing import TypeAlias
 from p2pnode import compat
 from p2pnode.cli.failures import failure_near, failure_of
 from p2pnode.cli.inspect import (
-    account_page,
     estimates_page,
     left_out,
     left_out_page,
@@ -401,10 +400,10 @@ def _page(data: _Data, found: _Study) -> str:
         "SCRIPTS": "\n".join(f"<script>{text}</script>" for text in texts),
     }
     if data["kind"] == "testnet":
-        parts["HEADLINES"] += account_page.notice(account := account_in(data["summary"]))
-        parts["CLOSING"] = account_page.figures(account)
+        parts["HEADLINES"] += site_page.account_notice(account := account_in(data["summary"]))
+        parts["CLOSING"] = site_page.account_section(account)
     if data["kind"] == "site" and (site := data["site"]):
-        parts["HEADLINES"] += account_page.notice(site["account"])
+        parts["HEADLINES"] += site_page.account_notice(site["account"])
         parts |= {
             "SETTING": escape(site_page.setting(site)),
             "NOSCRIPT": "The charts, and the details of a comparison with training alone, need JavaScript.",

@@ -4,12 +4,13 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from statistics import median_low
 
-from p2pnode.cli.inspect import account_page
 from p2pnode.cli.inspect.markup import Html, gap, html_table, joined, section, tag
 from p2pnode.cli.inspect.study import SOURCES
 from p2pnode.cli.rendering.names import Names
 from p2pnode.export import contribution_words
+from p2pnode.monitoring.members.words import standing_out, table_of
 from p2pnode.node.runtime.spans import in_words
+from p2pnode.outputs.account import AccountJson
 from p2pnode.outputs.comparison import CalibrationJson
 from p2pnode.outputs.export import ContributionsJson
 from p2pnode.outputs.joining import JoiningJson
@@ -40,8 +41,23 @@ def opening(name: str, site: SiteJson, joining: JoiningJson | None, names: Names
 def closing(name: str, site: SiteJson) -> Html:
     """The members, the certificate, and what left the site."""
     return joined(
-        _members(name, site), account_page.figures(site["account"]), _certificate(site["certificate"]), _leaves(site)
+        _members(name, site), account_section(site["account"]), _certificate(site["certificate"]), _leaves(site)
     )
+
+
+def account_notice(account: AccountJson) -> Html:
+    """Returns the line below the title that names the members which stand out, if any do."""
+    lines = (f"{one['name']} stands out: {one['observation']}." for one in standing_out(account))
+    return joined(*(tag("p", tag("a", line, href="#account"), class_="state late") for line in lines))
+
+
+def account_section(account: AccountJson) -> Html:
+    """Returns the section with the members' figures. A result of an earlier release may have none."""
+    shown = table_of(account)
+    parts = [tag("p", note) for note in shown["notes"]]
+    if shown["rows"]:
+        parts[:0] = html_table("account", shown["head"], shown["rows"]), tag("p", shown["legend"], class_="note")
+    return section("account", "How the members’ updates compare", *parts, id="account") if parts else Html()
 
 
 def study_table(content: StudyTableJson | None, names: Names = _OWN_NAMES) -> Html:

@@ -27,9 +27,7 @@ from p2pnode.sitedata.wording import counted
 def opening(result: SummaryJson) -> Headlines:
     """Returns the headlines of a finished testnet: its first failure, the proven members, and those that stand out."""
     failure = next(iter(result["failures"]), None)
-    seen = Observation(
-        "the testnet", proofs=result["proofs"], failure=failure, has_left=True, account=result.get("account")
-    )
+    seen = Observation("the testnet", proofs=result["proofs"], failure=failure, account=result.get("account"))
     return Headlines(headlines([seen]))
 
 

@@ -264,8 +264,7 @@ class NodeThread(Backend):
         if self.result is None:
             accuracy, loss = metrics.get("accuracy", math.nan), metrics.get("loss", math.nan)
             self._learner.reported = Evaluation(accuracy, loss, 1, metrics=named)
-            if self._examiner.final_reports is not None:
-                self._examiner.final_reports.update(metrics)
+            self._examiner.reports.update(metrics)
             return
         before, self.result = self.result, with_report(self.result, metrics)
         self.result.record(self._home, self._genesis, removed=self._is_removed)

@@ -1,7 +1,7 @@
 """Turns a node's figures into the account of its members, with the words that every view shows."""
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Self
 
@@ -10,7 +10,7 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.monitoring.members.figures import Figures, Mean
 from p2pnode.monitoring.members.measures import MEMBERS_MIN, SIGNS_MIN
-from p2pnode.monitoring.members.outliers import Outlier, outliers
+from p2pnode.monitoring.members.outliers import Outlier, clearest_minority, outliers
 from p2pnode.monitoring.members.words import describe_lowered
 from p2pnode.outputs.account import AccountJson, MemberAccountJson, Trait
 from p2pnode.outputs.result import LoweredJson
@@ -18,6 +18,9 @@ from p2pnode.protocols.committee import Committee
 
 _LOWERED_MAX = 0.3
 """A member stands out if the rule's memory leaves it at most this share of its weight."""
+
+_SIZES_APART_MAX = 100
+"""Where sites scale their updates by their sizes, only a larger factor makes a length stand out."""
 
 _DECIMALS = 3
 
@@ -30,14 +33,18 @@ class AccountTerms:
 
     Args:
         not_compared: A sentence that says why the node compares no updates, or None if it does.
-        weighs_by_length: Whether each site scales its update by its number of samples, so that lengths show nothing.
+        weighs_by_length: Whether each site scales its update by its number of samples.
         measured_from: The member from whose own model the updates are measured, if there is no common one.
+        is_private: Whether the updates have the noise of differential privacy.
+        is_defended: Whether f is above 0.
         can_spare_one: Whether the network would still tolerate its f without one member.
     """
 
     not_compared: str | None = None
     weighs_by_length: bool = False
     measured_from: str | None = None
+    is_private: bool = False
+    is_defended: bool = True
     can_spare_one: bool = True
 
     @classmethod
@@ -47,6 +54,8 @@ class AccountTerms:
             _why_not_compared(genesis, config.monitoring_time_share),
             weighs_by_length=is_asynchronous and genesis.training.average_samples is not None,
             measured_from=config.name if is_asynchronous else None,
+            is_private=genesis.training.privacy is not None,
+            is_defended=genesis.f > 0,
             can_spare_one=_can_spare_one(genesis),
         )
 
@@ -58,7 +67,9 @@ class AccountTerms:
         """
         if one.trait == "responds differently" and one.member == self.measured_from:
             return one.value < 0
-        return not (self.weighs_by_length and one.trait in ("long", "short"))
+        if self.weighs_by_length and one.trait in ("long", "short"):
+            return abs(one.value) > math.log(_SIZES_APART_MAX)
+        return True
 
 
 def _why_not_compared(genesis: Genesis, time_share: float) -> str | None:
@@ -75,8 +86,10 @@ def _why_not_compared(genesis: Genesis, time_share: float) -> str | None:
 
 
 def _can_spare_one(genesis: Genesis) -> bool:
+    if not genesis.f:
+        return True
     try:
-        genesis.recipe.recipe(Committee(max(len(genesis.members) - 1, genesis.f + 1), genesis.f))
+        genesis.recipe.recipe(Committee(len(genesis.members) - 1, genesis.f))
     except ConfigError:
         return False
     return True
@@ -86,16 +99,30 @@ def account_of(figures: Mapping[str, Figures], lowered: Sequence[LoweredJson], t
     """Returns the account of the members with these figures, some of whose weights the rule's memory has `lowered`."""
     seen: dict[str, dict[Trait, str]] = {name: {} for name in figures}
     if terms.not_compared is None:
-        for one in outliers(figures, terms.counts):
+        found = [one for one in outliers(figures) if terms.counts(one)]
+        for one in found if terms.is_defended else clearest_minority(found, len(figures)):
             seen[one.member][one.trait] = "lately " * one.is_recent + _describe(one)
     for entry in lowered:
         if entry["factor"] <= _LOWERED_MAX:
             seen[entry["member"]]["lowered"] = f"the rule's memory now leaves it {entry['factor']:.0%} of its weight"
     return {
         "members": [_member(name, one, seen[name]) for name, one in figures.items()],
-        "notes": [*filter(None, [terms.not_compared]), *describe_lowered(lowered)],
+        "notes": [*_blind_spots(figures, terms), *describe_lowered(lowered)],
         "can_spare_one": terms.can_spare_one,
     }
+
+
+def _blind_spots(figures: Mapping[str, Figures], terms: AccountTerms) -> Iterator[str]:
+    """Yields a sentence for each reason why a fault may not show in this network."""
+    if terms.not_compared is not None:
+        yield terms.not_compared
+        return
+    if any(one.agreement.steps and one.agreement.signs < SIGNS_MIN for one in figures.values()):
+        yield "Too few weights change to compare the updates' directions, so wrong labels may not show."
+    elif terms.is_private:
+        yield "The noise of --privacy hides the updates' directions, so wrong labels may not show."
+    if terms.weighs_by_length:
+        yield "Each site scales its update by its number of samples, so a wrong learning rate may not show."
 
 
 def _member(name: str, figures: Figures, seen: Mapping[Trait, str]) -> MemberAccountJson:
@@ -118,7 +145,7 @@ def _describe(one: Outlier) -> str:
     figures = f"{round(one.value, _DECIMALS):+.2f}, theirs {one.usual:+.2f}"
     match one.trait:
         case "idle":
-            return f"it sent an empty update in {1 - one.value:.0%} of the steps"
+            return f"it sent an empty update in about {1 - one.value:.0%} of the steps"
         case "long" | "short":
             return f"its updates are {_ratio(one.value):g} times as long as the median one"
         case "disagrees":

@@ -9,7 +9,7 @@ from statistics import median_high
 import numpy as np
 
 from p2pnode.monitoring.members import measures
-from p2pnode.monitoring.members.figures import Figures
+from p2pnode.monitoring.members.figures import VALUE_MAX, Figures
 from p2pnode.monitoring.members.measures import MEMBERS_MIN, SIGNS_MIN, Numbers
 from p2pnode.protocols.header import PeerId
 
@@ -40,9 +40,12 @@ class MemberBook:
         self._lock = threading.Lock()
         self._figures = [Figures() for _ in names]
         self._earlier: dict[PeerId, Numbers] = {}
+        self._stride = 1
+        """At present, the node examines one in about so many steps."""
 
     def is_due(self, step: int) -> bool:
         """Draws whether to examine this step."""
+        self._stride = max(1, round(step / EVERY_STEP_UNTIL))
         return self._random.random() * step < EVERY_STEP_UNTIL
 
     def record_weights(self, weights: Mapping[PeerId, float | None]) -> None:
@@ -50,7 +53,7 @@ class MemberBook:
         with self._lock:
             for member, weight in weights.items():
                 if weight is not None and math.isfinite(weight):
-                    self._figures[member].weight.add(min(max(weight, 0.0), len(weights)))
+                    self._figures[member].weight.add(min(max(weight, 0.0), len(weights), VALUE_MAX))
 
     def record_updates(
         self, members: Sequence[PeerId], updates: Numbers, local_steps: Sequence[int] | None = None
@@ -71,7 +74,7 @@ class MemberBook:
         earlier, self._earlier = self._earlier, rows
         with self._lock:
             for member in members:
-                self._figures[member].trained.add(float(member in rows))
+                self._figures[member].trained.add(float(member in rows), steps=self._stride)
             if len(rows) >= MEMBERS_MIN:
                 lengths = measures.log_lengths(updates[trained], steps[trained])
                 self._add("length", [*rows], lengths, np.full(len(rows), usually_changed))

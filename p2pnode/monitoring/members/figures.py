@@ -1,9 +1,17 @@
 """The running means that a node keeps of each member. The tally stores them, so that they outlast a restart."""
 
 from dataclasses import dataclass, field
+from typing import Annotated
+
+from pydantic import Field
 
 RECENT_STEPS = 8
 """The recent mean covers about so many of the latest steps that the node has examined."""
+
+VALUE_MAX = 100
+"""No measure exceeds this. A file with a larger value is damaged."""
+
+_Value = Annotated[float, Field(ge=-VALUE_MAX, le=VALUE_MAX)]
 
 
 @dataclass(slots=True)
@@ -13,18 +21,23 @@ class Mean:
     Args:
         steps: The number of steps in which it was measured.
         signs: The mean number of changing weights on which a step's value rests, if it is of weights.
+        variance: That of the values of single steps.
     """
 
-    whole: float = 0.0
-    recent: float = 0.0
-    steps: int = 0
-    signs: float = 0.0
+    whole: _Value = 0.0
+    recent: _Value = 0.0
+    steps: Annotated[int, Field(ge=0, lt=2**63)] = 0
+    signs: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0
+    variance: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0
 
-    def add(self, value: float, signs: float = 0.0) -> None:
-        self.steps += 1
-        self.whole += (value - self.whole) / self.steps
-        self.recent += (value - self.recent) / min(self.steps, RECENT_STEPS)
-        self.signs += (signs - self.signs) / self.steps
+    def add(self, value: float, signs: float = 0.0, *, steps: int = 1) -> None:
+        """Adds a value that stands for so many `steps`."""
+        self.steps += steps
+        share, deviation = steps / self.steps, value - self.whole
+        self.whole += share * deviation
+        self.recent += max(share, 1 / RECENT_STEPS) * (value - self.recent)
+        self.signs += share * (signs - self.signs)
+        self.variance = (1 - share) * (self.variance + share * deviation**2)
 
 
 @dataclass(slots=True)

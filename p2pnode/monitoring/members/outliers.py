@@ -7,7 +7,7 @@ seeds below 1,100 of `scripts/bench diagnosis`.
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median
 
@@ -27,8 +27,8 @@ class _Limit:
         margin, recent_margin: For the whole run, and for the recent steps. The second reveals a fault that begins late.
         sign: It is −1 if a high figure stands out.
         steps_min, signs_min: A figure of fewer steps or weights is not judged.
-        lasting_chance, passing_chance: The margin of a correlation grows by so many standard errors, of one step and
-            of the mean of all steps.
+        lasting_chance, passing_chance: The margin of a correlation grows by so many standard errors, of the choice of
+            the weights and of the choice of the steps.
     """
 
     measure: str
@@ -73,23 +73,23 @@ class Outlier:
     is_recent: bool
 
 
-def outliers(figures: Mapping[str, Figures], counts: Callable[[Outlier], bool] = lambda _: True) -> list[Outlier]:
-    """Returns each member that stands out, once for each way in which it does and that `counts`.
-
-    Only a minority can stand out. Long updates come first, as they may drive the model and distort the other figures.
-    """
-    found = [one for one in _candidates(figures) if counts(one)]
-    ways, long = Counter(one.member for one in found), {one.member for one in found if one.trait == "long"}
-    ranked = sorted(ways, key=lambda member: (member not in long, -ways[member]))
-    return [one for one in found if one.member in ranked[: (len(figures) - 1) // 2]]
-
-
-def _candidates(figures: Mapping[str, Figures]) -> Iterator[Outlier]:
+def outliers(figures: Mapping[str, Figures]) -> Iterator[Outlier]:
+    """Yields each member that stands out, once for each way in which it does."""
     for trait, limit in _LIMITS.items():
         means = {name: getattr(one, limit.measure) for name, one in figures.items()}
         judged = {name: mean for name, mean in means.items() if _can_judge(mean, limit)}
         if len(judged) >= MEMBERS_MIN:
             yield from (_beyond(trait, judged, is_recent=True) | _beyond(trait, judged, is_recent=False)).values()
+
+
+def clearest_minority(found: Sequence[Outlier], members: int) -> list[Outlier]:
+    """Keeps fewer than half of the members: first those with long updates, then those that stand out in most ways.
+
+    Without a defence, one member may drive the model. The figures of sound members are then distorted too.
+    """
+    ways, long = Counter(one.member for one in found), {one.member for one in found if one.trait == "long"}
+    ranked = sorted(ways, key=lambda member: (member not in long, -ways[member]))
+    return [one for one in found if one.member in ranked[: (members - 1) // 2]]
 
 
 def _can_judge(mean: Mean, limit: _Limit) -> bool:
@@ -114,4 +114,5 @@ def _beyond(trait: Trait, means: Mapping[str, Mean], *, is_recent: bool) -> dict
 def _margin(mean: Mean, limit: _Limit, *, is_recent: bool) -> float:
     steps = min(mean.steps, RECENT_STEPS if is_recent else _INDEPENDENT_STEPS)
     margin = (limit.recent_margin if is_recent else limit.margin) * math.sqrt(max(1, RECENT_STEPS / steps))
-    return margin + (limit.lasting_chance + limit.passing_chance / math.sqrt(steps)) / math.sqrt(max(1, mean.signs))
+    margin += limit.lasting_chance / math.sqrt(max(1, mean.signs))
+    return margin + limit.passing_chance * math.sqrt(mean.variance / steps)

@@ -46,7 +46,7 @@ class WorkRecord:
     Attributes:
         missed: the skipped steps; None if they are not all known.
         exclusion: returns the advice for this node if its peers have refused it, which explains skipped steps.
-        against_divergence: the remedy that a `failure` gives for a divergence.
+        first_remedy: the words that come before the usual remedy for a divergence.
         salvaged: a sentence that says what is left of a failed run. It ends the `failure`.
 
     Raises:
@@ -64,7 +64,7 @@ class WorkRecord:
         self._in_a_row = 0
         self._flaw: str | None = None
         self._discarded_step = -1
-        self.against_divergence = AGAINST_DIVERGENCE
+        self.first_remedy = ""
         self.salvaged: str | None = None
         self.exclusion: Callable[[], Advice | None] = lambda: None
         if not path.exists():
@@ -156,7 +156,7 @@ class WorkRecord:
         """Cause and remedy, if the run so far is no success."""
         if (found := self._failure()) is None:
             return None
-        found = found.replace(AGAINST_DIVERGENCE, self.against_divergence)
+        found = found.replace(AGAINST_DIVERGENCE, self.first_remedy + AGAINST_DIVERGENCE)
         return found if self.salvaged is None else f"{found}. {self.salvaged}"
 
     def _failure(self) -> str | None:

@@ -259,10 +259,10 @@ class Worker(ABC):
             self._log.warning("verdict", code=code_of("verdict", verdict.kind), reason=verdict.text)
 
     def _point_to_members(self) -> None:
-        """If members stand out, makes them the remedy of a bad model. Other settings would not remove their fault."""
+        """Puts members that stand out first in each remedy for a bad model, since no setting removes their fault."""
         if names := ", ".join(one["name"] for one in standing_out(self.account)):
-            self.work.against_divergence = remedy = f"first find out why the updates of {names} stand out"
-            self.verdicts = [verdict.with_remedy(remedy) for verdict in self.verdicts]
+            self.work.first_remedy = first = f"first find out why the updates of {names} stand out. If they are sound: "
+            self.verdicts = [verdict.after(first) for verdict in self.verdicts]
 
     def _judge_growth(self) -> None:
         """Fails the run or adds a verdict if the weights have exploded, and then keeps the last sound model."""

@@ -1,5 +1,6 @@
 """Judges the final model of an asynchronous recipe by this site's own evaluations, which never leave the site."""
 
+import math
 from collections.abc import Callable
 
 import numpy as np
@@ -15,6 +16,9 @@ from p2pnode.training.evaluation.scoring import Evaluation
 
 _SAVED = "own_scores"
 """The name of the scores in a checkpoint."""
+
+_REPEATED = 0.5
+"""Two losses of one model may differ by this share, as on random batches."""
 
 
 class OwnScores:
@@ -56,10 +60,13 @@ class OwnScores:
 def scores_of_script(examiner: Examiner, steps: int) -> tuple[Record, Score | None]:
     """Scores a script's initial and final model, and returns them as `OwnScores.comparable` does.
 
-    The final one comes last, so that whatever the script's function prints or saves ends with that model.
+    The final one comes first, because the function may work only once, as over a generator. It comes again at the end,
+    so that whatever the function prints or saves is of that model. That also shows whether its scores are repeatable.
     """
-    initial, final = examiner.initial_score(), examiner.score(steps, whole=True)
-    if initial is None or final is None or initial.samples != final.samples:
+    final, initial, again = examiner.score(steps, whole=True), examiner.initial_score(), examiner.score(steps)
+    if initial is None or final is None or again is None or initial.samples != final.samples:
+        return Record(), final
+    if not math.isclose(final.loss, again.loss, rel_tol=_REPEATED):
         return Record(), final
     return Record({0: Entry(initial)}), final
 

@@ -2,7 +2,7 @@
 
 A lower loss than the initial one shows nothing, because a dead network still learns its last bias. A higher loss than
 the best constant's shows nothing either: at a site with almost only one class, a constant beats a sound common model.
-So the answers must also fail to follow the labels, which does not depend on the shares of the classes.
+So a classifier must also fail to follow the labels, which does not depend on the shares of the classes.
 
 The labels come from the calls of torch's losses. With any other loss, only outputs that never vary can be recognized.
 """
@@ -29,12 +29,15 @@ _ENOUGH = 20
 _BETTER = 0.01
 """A model beats the best constant if its squared error, which for classes is the Brier score, is this share lower."""
 
-_SLOPE, _SEPARATION = 0.1, 0.2
-"""Numbers follow their targets if they rise by this share of them. The probability of a class follows the labels if it
-is so many standard deviations higher for the samples of that class, which is an AUC of about 0.56."""
+_SEPARATION = 0.2
+"""The probability of a class follows the labels if it is so many standard deviations higher for the samples of that
+class, which is an AUC of about 0.56."""
 
 _ROUNDING = 1e-6
 """Outputs are the same up to this relative difference."""
+
+_SPREAD_MIN = 1e-3
+"""Answers clearly vary from this relative difference on."""
 
 _CHUNK = 2**18
 """About this many outputs are copied at a time. Those of a language model may fill most of the memory."""
@@ -64,7 +67,7 @@ class AnswerWatch(TorchFunctionMode):
         kwargs: dict[str, Any] | None = None,
     ) -> object:
         result = function(*args, **(kwargs or {}))
-        if not torch.compiler.is_compiling() and function in _LOSSES and self._read < _TOTAL_MAX:
+        if not _is_recorded() and function in _LOSSES and self._read < _TOTAL_MAX:
             with self._guarded():
                 given = inspect.signature(function).bind(*args, **(kwargs or {})).arguments
                 for answers, labels, counted in _rows(function, given):
@@ -76,7 +79,7 @@ class AnswerWatch(TorchFunctionMode):
 
     def add_outputs(self, outputs: Batch) -> None:
         """Compares each sample's outputs in this batch with those of the first sample."""
-        if torch.compiler.is_compiling() or self._varies is True:
+        if _is_recorded() or self._varies is True:
             return
         with self._guarded():
             tensors = [each for each in tensors_in(outputs) if _is_plain(each) and each.is_floating_point()]
@@ -94,9 +97,9 @@ class AnswerWatch(TorchFunctionMode):
         with self._guarded():
             if self._has_failed:
                 return ""
-            # Where all labels are the same, a sound model may saturate.
-            has_one_label = any(not sums.labels_vary for sums in self._sums.values())
-            if self._outputs >= _ENOUGH and not self._varies and not has_one_label:
+            # Where all labels are the same, a sound model may saturate. And the outputs may be only of a warm-up.
+            is_excused = any(sums.answers_vary or not sums.labels_vary for sums in self._sums.values())
+            if self._outputs >= _ENOUGH and not self._varies and not is_excused:
                 return "it gives the same output for every test sample"
             found = [sums.finding(numbers=loss is functional.mse_loss) for (loss, _), sums in self._sums.items()]
             if found and all(found):
@@ -110,6 +113,11 @@ class AnswerWatch(TorchFunctionMode):
                 yield
         except Exception:  # The user's tensors may be of any kind, and a verdict is not worth the score.
             self._has_failed = True
+
+
+def _is_recorded() -> bool:
+    """Returns whether torch records the present calls for a graph, which the watch's own operations must not enter."""
+    return torch.compiler.is_compiling() or bool(torch.jit.is_tracing())  # type: ignore[no-untyped-call]
 
 
 def _is_plain(tensor: Tensor) -> bool:
@@ -164,6 +172,11 @@ class _Sums:
         self._totals = self._totals + torch.stack([(each * counted).sum(0) for each in terms])
 
     @property
+    def answers_vary(self) -> bool:
+        assert self._origin is not None
+        return bool((self._totals[2] > self._rows * (_SPREAD_MIN * self._origin[0]).square()).any())
+
+    @property
     def labels_vary(self) -> bool:
         return bool(self._totals[3].any())
 
@@ -174,11 +187,10 @@ class _Sums:
         error, constant = float(errors.sum()), float(variance.sum())
         commonest = float(shares.max())
         telling = rows if numbers else rows * min(1 - commonest, float(shares.sum()))
-        needed = _SLOPE * constant if numbers else _SEPARATION * float((variance * spread).sum())
-        if telling >= _ENOUGH and error >= (1 - _BETTER) * constant > 0 and (xy - x * y).sum() <= needed:
-            measure = "squared error" if numbers else "Brier score"
-            return (
-                f"its answers hardly follow the labels, and its {measure} is {error:.3g}, against {constant:.3g} for "
-                "the best constant"
-            )
-        return ""
+        if not (telling >= _ENOUGH and error >= (1 - _BETTER) * constant > 0):
+            return ""
+        figures = f"{error:.3g}, against {constant:.3g} for the best constant"
+        if numbers:
+            return f"its squared error is {figures}"
+        follows = (xy - x * y).sum() > _SEPARATION * (variance * spread).sum()
+        return "" if follows else f"its answers hardly follow the labels, and its Brier score is {figures}"

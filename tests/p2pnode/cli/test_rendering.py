@@ -9,8 +9,10 @@ from rich.console import Console
 
 from p2pnode.aggregation.limits import limits
 from p2pnode.cli import rendering
+from p2pnode.cli.rendering.account import account_table
 from p2pnode.cli.rendering.headlines import Headlines
 from p2pnode.config.site.home import Home
+from p2pnode.monitoring.members.words import account_in
 from p2pnode.system.network_name import network_name
 from p2pnode.testbed.testnet.testnet import NodeView, TestnetConfig
 from tests.made_up import proof
@@ -87,7 +89,7 @@ def test_summary_fits_narrow_terminals(width):
         console.print(rendering.summary(SUMMARY, width))
     (row,) = (line for line in capture.get().splitlines() if "node0" in line)
     assert row.split() == [
-        "node0", "0.9750", "0.0756", "200", "80%", "100%", "23.0", "22.0", "240", "0",
+        "node0", "0.9750", "0.0756", "200", "80%", "23.0", "22.0", "240", "0",
     ]  # fmt: skip
 
 
@@ -101,23 +103,20 @@ def printed(shown, width, **options):
 def test_summary_keeps_large_figures_whole_and_apart_at_80_columns(name):
     large = {"name": name, "loss": 3e30, "steps": 100_000, "bytes_sent": 2**36, "bytes_received": 2**36, "exit": -9}
     shown = printed(rendering.summary(SUMMARY | {"honest": [SUMMARY["honest"][0] | large]}, 80), 80)
-    assert "0.9750 3.00e+30 100000 80% 100% 65536.0 65536.0 240 signal 9" in " ".join(shown.split())
+    assert "0.9750 3.00e+30 100000 80% 65536.0 65536.0 240 signal 9" in " ".join(shown.split())
     assert name in "".join(line.partition(" ")[0] for line in shown.splitlines())
 
 
-def test_summary_names_a_failure_first_and_then_every_proof_and_the_expelled_and_lowered_members():
+def test_summary_names_a_failure_first_and_then_every_proof_and_the_expelled_members():
     proofs = [proof(f"node{i}", expelled=i == 63) for i in range(54, 64)]
-    lowered = [{"member": "node2", "factor": 0.5, "rounds": 1, "mean": 0.5, "cause": "sway"}]
     figures = ("steps_per_second", "accuracy_min", "accuracy_mean", "disagreement", "seconds", "startup_seconds")
     summary = SUMMARY | dict.fromkeys(figures, 1.0) | {"honest": [], "attackers": [], "evidence": proofs[:1]}
-    summary |= {"proofs": proofs, "lowered": lowered, "failures": ["node0: it skipped most steps"]}
+    summary |= {"proofs": proofs, "failures": ["node0: it skipped most steps"]}
     lines = printed(rendering.opening(summary), 40, soft_wrap=True).splitlines()
     assert [line.split()[0] for line in lines] == ["failed", "proven", "proof", *["verify"] * 10]
     assert [line.split(maxsplit=1)[1] for line in lines[3:]] == [one["check"] for one in proofs]
     closing = rendering.closing(summary, Path("summary.json")).plain
     assert "against node54, 1 file\nexpelled      node63\n" in closing
-    assert "lowered       node2 kept 50% of its weight in 1 round" in closing
-    assert "proves no attack" in closing
 
 
 def test_command_that_a_live_display_must_break_is_still_one_command():
@@ -163,10 +162,10 @@ def test_status_lists_the_open_changes_of_the_network():
     assert rows({**STATUS, "proposals": []})["open changes"] == ["none"]
 
 
-def test_status_says_whose_weight_was_lowered_and_why():
+def test_status_of_an_earlier_release_says_whose_weight_was_lowered_and_why():
     recovered = {"member": "node2", "factor": 1.0, "rounds": 1, "mean": 0.999, "cause": "setback"}
-    assert "lowered weights" not in rows(STATUS)
-    text = " ".join(rows({**STATUS, "lowered": [recovered]})["lowered weights"])
+    assert not printed(account_table(account_in(STATUS)), 200)
+    text = printed(account_table(account_in({**STATUS, "lowered": [recovered]})), 200)
     assert text.startswith("node2 kept 99% of its weight in 1 round, and all of it in its last one. Its updates undid")
     assert "proves no attack" in text
 

@@ -8,6 +8,7 @@ import pytest
 from p2pnode.config.site.home import Home
 from p2pnode.monitoring.headlines import STALL_S, Observation, headlines
 from tests.made_up import proof
+from tests.member_updates import account, book_of, scaled
 from tests.p2pnode.monitoring.test_metrics import STATUS
 from tests.quotations import assert_quoted
 
@@ -106,3 +107,17 @@ def test_member_is_expelled_once_one_node_knows_it():
 def test_proof_of_a_node_in_a_container_gets_the_paths_of_this_machine():
     inside = waiting("node0", 0.1, proofs=[proof("node4", home="/home")])
     assert Observation.of(inside, home=Home(Path("net/a"))).proofs == [proof("node4", home="net/a")]
+
+
+def test_member_that_stands_out_at_most_nodes_is_named_with_a_removal_that_fits_the_run_and_keeps_f():
+    sound, faulty = account(book_of()), account(book_of(scaled(30)), can_spare_one=False)
+
+    def remedy(*accounts, **status):
+        statuses = [waiting(f"node{i}", 0) | {"account": one} | status for i, one in enumerate(accounts)]
+        nodes = [Observation.of(one, ended=one is statuses[0]) for one in statuses]
+        return "".join(one.get("remedy", "") for one in headlines(nodes))
+
+    assert not remedy(faulty, sound, sound)
+    assert not remedy(faulty, faulty, proofs=[proof("node4")])
+    assert "invite another site first, and then run `p2pnode members propose" in remedy(sound, faulty, faulty)
+    assert remedy(faulty, finished=True).endswith("next propose HOME --remove node4 --add NAME`")

@@ -94,13 +94,13 @@ def test_low_weight_is_logged_once_it_has_lasted_or_at_the_end(seconds, final, w
 
 
 @pytest.mark.parametrize(("has_rounds", "f"), [(True, 1), (False, 0)])
-def test_trimmed_site_is_not_advised_what_it_has(has_rounds, f):
+def test_trimmed_site_is_advised_neither_what_it_has_nor_a_lower_f(has_rounds, f):
     book = UsageBook(0, 4, f)
     book.has_rounds = has_rounds
     for peer in book.peers:
         book.receive(peer, HONEST["trimmed away"])
     warning = book.summary()["warning"]
-    assert ("consensus" in warning, "lower --f" in warning) == (not has_rounds, f > 0)
+    assert ("consensus" in warning, "lower --f" in warning) == (not has_rounds, False)
 
 
 def test_report_covers_the_latest_steps_in_which_the_peer_could_count():

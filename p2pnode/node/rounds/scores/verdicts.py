@@ -50,11 +50,12 @@ class ModelVerdict:
     ]
     text: str
 
-    def with_remedy(self, remedy: str) -> "ModelVerdict":
-        """Returns a verdict on a bad model with this remedy in place of its own. Any other verdict stays as it is."""
+    def after(self, first_remedy: str) -> "ModelVerdict":
+        """Returns a verdict on a bad model with these words before its remedy. Any other verdict stays as it is."""
         if self.kind in ("better without a site", "not checked", "not chosen"):
             return self
-        return ModelVerdict(self.kind, replace(Finding.of("", "note", self.text), remedy=remedy).message)
+        found = Finding.of("", "note", self.text)
+        return ModelVerdict(self.kind, replace(found, remedy=first_remedy + found.remedy).message)
 
 
 INITIAL = ModelVerdict(

@@ -24,8 +24,15 @@ def test_smallest_network_for_its_f_cannot_spare_a_member(tmp_path, recipe, leas
     assert [terms_of(tmp_path / str(n), n, name=recipe).can_spare_one for n in (least, least + 1)] == [False, True]
 
 
-def test_length_shows_nothing_where_sites_scale_their_updates_by_their_sizes():
-    assert not named(account(book_of(scaled(0.1)), weighs_by_length=True))
+def test_only_an_extreme_length_stands_out_where_sites_scale_their_updates_by_their_sizes():
+    small, extreme = (account(book_of(scaled(factor)), weighs_by_length=True) for factor in (0.1, 0.001))
+    assert (named(small), named(extreme)) == ({}, {"node4": ["short"]})
+    assert "a wrong learning rate may not show" in small["notes"][0]
+
+
+@pytest.mark.parametrize(("length", "is_private", "notes"), [(20, False, 1), (200, True, 1), (200, False, 0)])
+def test_account_says_if_it_cannot_see_directions(length, is_private, notes):
+    assert str(account(book_of(length=length), is_private=is_private)["notes"]).count("labels may not show") == notes
 
 
 def test_node_whose_model_differs_from_its_peers_does_not_name_itself():

@@ -55,8 +55,12 @@ def test_single_step_suffices_only_for_a_huge_update():
     assert [named(account(book_of(scaled(factor), steps=1))) for factor in (10, 1e30)] == [{}, {"node4": ["long"]}]
 
 
-def test_only_a_minority_stands_out_and_long_updates_come_first():
-    change = scaled(np.array([[0.01], [100]]), members=[0, 1])
-    assert named(account(book_of(change, n=3))) == {"node1": ["long"]}
-    assert named(account(book_of(change, n=5))) == {"node0": ["short"], "node1": ["long"]}
-    assert not named(account(book_of(change, n=2)))
+def test_without_a_defence_only_a_minority_stands_out_and_long_updates_come_first():
+    book = book_of(scaled(np.array([[-1], [100]]), members=[0, 1]), n=4)
+    assert named(account(book, is_defended=False)) == {"node1": ["long"]}
+    assert named(account(book)).keys() == {"node0", "node1"}
+
+
+def test_share_of_empty_updates_is_of_all_steps_although_later_ones_are_seldom_examined():
+    *_, last = account(book_of(scaled(0, since=60), steps=200))["members"]
+    assert (last["stands_out"], last["trained"]) == (["idle"], pytest.approx(0.3, abs=0.06))

@@ -69,7 +69,7 @@ def test_warning_waits_for_enough_rounds_and_reaches_the_testnet_once():
     assert weight.warning(is_last=False) is None
     finding = {"code": "run.weight-capped", "message": weight.warning(is_last=True)}
     [line] = unequal_sites.weight_lines([{"name": name, "findings": [finding] * 2} for name in "ab"])
-    assert all(words in line for words in ("a: --average-samples cannot", "kept 50%", "--f 0", "Likewise b"))
+    assert all(words in line for words in ("a: --average-samples cannot", "kept 50%", "test the model", "Likewise b"))
     for _ in range(19):
         weight.record(1.0)
     assert weight.warning(is_last=True) is None

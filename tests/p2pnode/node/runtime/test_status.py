@@ -57,6 +57,7 @@ class Setting:
             evaluation=None,
             scores=None,
             privacy=None,
+            account={"members": [], "notes": [], "can_spare_one": True},
             lowered=[],
             tally=SimpleNamespace(totals=SimpleNamespace(miscalculations=0), aggregated={}, included={}),
             work=SimpleNamespace(missed=(), taken=0),

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 import resource
 import shutil
 
@@ -151,3 +152,12 @@ def test_damaged_files_cost_only_their_counts(tmp_path):
     home.tally.write_text('{"version": 99}')
     with pytest.raises(NewerFormat):
         tally_of(home, genesis, 1)
+
+
+@pytest.mark.parametrize("damage", ['"whole": 1000', '"steps": -1', '"variance": -1'])
+def test_impossible_figure_of_a_member_counts_as_damage(tmp_path, damage):
+    genesis, (home,) = found_network(tmp_path, 1)
+    tally_of(home, genesis, 0)[0].save()
+    home.tally.write_text(re.sub(damage.split()[0] + " ?[0-9.]+", damage, home.tally.read_text()))
+    tally_of(home, genesis, 0, log := LogBook())
+    assert len(log.of("file unusable")) == 1

@@ -32,7 +32,7 @@ def sample(kind):
         "padded sequences": (nn.CrossEntropyLoss(), logits, classes.where(noise[:, None] > 1, -100)),
         "ranks, but never predicts the outcome": (nn.BCEWithLogitsLoss(), (noise + rare) / 10 - 6, rare),
         "site with another share of the classes": (nn.BCELoss(), (noise + rare).sigmoid(), rare),
-        "site with another offset, in a large unit": (nn.MSELoss(), 1e6 + 100 * noise, 1.1e6 + 100 * noise),
+        "numbers in a large unit": (nn.MSELoss(), 1e6 + 100 * noise, 1e6 + 120 * noise),
     }[kind]
 
 
@@ -44,14 +44,15 @@ def sample(kind):
         "padded sequences",
         "ranks, but never predicts the outcome",
         "site with another share of the classes",
-        "site with another offset, in a large unit",
+        "numbers in a large unit",
     ],
 )
 def test_only_answers_that_ignore_the_labels_are_found(kind, batch):
     loss, outputs, labels = sample(kind)
     assert not finding(loss, outputs, labels, batch)
-    assert "hardly follow" in finding(loss, outputs.roll(1, 0), labels, batch)
-    assert "same output" in finding(loss, outputs[:1].expand_as(outputs), labels)
+    assert "best constant" in finding(loss, outputs.roll(1, 0), labels, batch)
+    same = outputs[:1, :, :1] if outputs.dim() == 3 else outputs[:1]
+    assert "same output" in finding(loss, same.expand_as(outputs), labels)
 
 
 def test_too_few_samples_or_events_show_nothing():
@@ -111,3 +112,20 @@ def test_script_gets_the_same_score_from_one_watched_call(way, dead):
     plain, watched = measure(evaluate, model), measure_final(evaluate, model)
     assert (watched.loss, bool(watched.like_constant), len(calls)) == (plain.loss, dead, 2)
     assert not model._forward_hooks
+
+
+def test_numbers_that_are_further_off_than_the_sites_mean_are_found():
+    labels = torch.linspace(-1, 1, ROWS)
+    assert finding(nn.MSELoss(), labels + 1, labels).startswith("its squared error is 1, against 0.33")
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit")
+def test_evaluation_may_warm_up_on_zeros_and_trace_the_model():
+    model, x = nn.Linear(1, 1), torch.linspace(-1, 1, 50)[:, None]
+
+    def evaluate(model):
+        model(0 * x)
+        return {"loss": functional.mse_loss(torch.jit.trace(model, 0 * x)(x), model.forward(x))}
+
+    watched = measure_final(evaluate, model)
+    assert (watched.loss, watched.like_constant) == (0, "")

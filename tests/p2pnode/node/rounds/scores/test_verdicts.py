@@ -27,16 +27,17 @@ def score(value):
         ([-1.0, -3.0], -3.1, None, None, None, ""),
         ([Score(0.0, 20), Score(0.0, 20)], Score(0.0, 20), None, None, None, ""),
         ([2.3, 2.3], Score(2.4, 20), None, None, "no better", "may be chance"),
-        ([2.3, 2.3], Score(2.4, 2000), None, None, "no better", "learning rate is probably"),
+        ([2.3, 2.3], Score(2.4, 2000), None, None, "no better", "at this site alone"),
         ([2.3, 2.3], 2.3, 2.3, None, "no better", "learning rate"),
-        ([2.3, 0.3], 40.0, None, None, "no better", "diverged or overfitted after round 1"),
+        ([2.3, 0.3], 40.0, None, None, "no better", "--keep-best"),
         ([2.3, 0.3], math.nan, None, None, "no better", "--keep-best"),
-        ([2.3, 0.5, 0.3, 0.9], 1.2, None, None, "worse than earlier", "after round 2"),
-        ([2.3, 1.4], 1.2, 0.2, None, "worse than local", "--outer-momentum 0"),
+        ([2.3, 0.5, 0.3, 0.9], 1.2, None, None, "worse than earlier", "than round 2"),
+        ([2.3, 1.4], 1.3, 0.2, None, "worse than local", "shares of the classes"),
+        ([2.3, 1.4], 1.2, 0.2, None, None, ""),
         ([(2.3, 0.1), (0.1, 0.97)], (1.9, 0.4), 0.1, (0.1, 0.97), "worse than local", "BatchNorm"),
     ],
 )
-def test_bad_model_gets_its_likely_cause_and_a_good_one_nothing(curve, exported, local, unpooled, kind, cause):
+def test_bad_model_gets_its_remedy_and_a_good_one_nothing(curve, exported, local, unpooled, kind, cause):
     record = Record({step: Entry(score(one)) for step, one in enumerate(curve)}, score(local), score(unpooled))
     found = list(of_own_scores(Record.load(record.dump()), score(exported), keep_best=False))
     assert [(verdict.kind, cause in verdict.text) for verdict in found] == ([(kind, True)] if kind else [])
