@@ -14,6 +14,7 @@ from p2pnode.config.recipe import build_recipe
 from p2pnode.config.site.home import Home
 from p2pnode.monitoring import dashboard as page_module
 from p2pnode.monitoring.history import History
+from p2pnode.monitoring.members.words import table_of
 from p2pnode.monitoring.server import AdminServer
 from p2pnode.node.runtime.event_loop import PHASES
 from p2pnode.protocols.committee import Committee
@@ -25,6 +26,7 @@ from p2pnode.testbed.testnet.testnet import NodeView
 from tests.browser import CUT_OFF, chromium, tab
 from tests.loopback import PATIENCE_S, until
 from tests.made_up import proof
+from tests.member_updates import account, book_of, scaled
 
 pytestmark = pytest.mark.long
 
@@ -196,6 +198,18 @@ def test_page_shows_the_status_and_follows_it(browser):
 
 
 CLOCK = r"\d\d:\d\d:\d\d"
+
+
+def test_member_that_stands_out_has_a_headline_with_its_removal_and_a_row(browser, without_plots):
+    node, seen = Node(), account(book_of(scaled(30, members=2), n=7))
+    node.status = lambda: Node.status(node) | {"account": seen}
+
+    async def work(page, server, node):
+        assert (await page.text("#headlines .stands h2")).startswith("Stands out: node2: its updates are")
+        assert await page.text("#headlines .stands code") == "p2pnode members propose HOME --remove node2"
+        assert (await table(page, "#account-table"))[1:] == table_of(seen)["rows"]
+
+    looking(browser, work, node)
 
 
 def test_late_peer_is_shown_and_read_out_once(browser, without_plots):

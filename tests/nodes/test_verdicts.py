@@ -9,8 +9,10 @@ from functools import partial
 import pytest
 import torch
 from torch import nn
+from typer.testing import CliRunner
 
 import p2pnode
+from p2pnode.cli import app
 from p2pnode.errors import RunFailed
 from tests.loops import EXACT, Loop, homes_for, results, started, vector
 from tests.ruined_runs import LOCAL_STEPS, ROUNDS, SITES, Draw, runs
@@ -59,6 +61,7 @@ def test_dead_model_gets_a_verdict_although_its_loss_falls(tmp_path, recipe, tra
     draw.model = nn.Sequential(nn.Linear(8, 8), nn.ReLU(), nn.Linear(8, 2))
     nn.init.constant_(draw.model[0].bias, -20)
     assert run(draw, tmp_path, recipe, train, faulty=False, sites=1)[1] == [["verdict.like-a-constant"]]
+    assert "constant" in CliRunner().invoke(app, ["status", str(tmp_path / "node0")]).stdout
 
 
 @pytest.mark.nightly

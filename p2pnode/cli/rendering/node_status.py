@@ -63,11 +63,13 @@ def status(found: StatusJson) -> Table:
 def final_status(name: str, result: ResultJson, file: Path, script: ScriptRecord | None = None) -> Table:
     """Returns the main figures of a node that has finished, whose result is in this file."""
     certified = result.get("certified")
-    rows = {
+    verdicts = "\n".join(one["text"] for one in result.get("verdicts", ()))
+    rows: dict[str, str | Text] = {
         "steps taken": number(result.get("steps"), "d"),
         "accuracy": number(result.get("accuracy"), ".4f"),
         "loss": number(result.get("loss"), ".4f"),
         **({} if certified is None else {"certified": "yes" if certified else "no"}),
+        **({"verdicts": Text(verdicts, "yellow")} if verdicts else {}),
         **_miscalculations(result.get("miscalculations")),
         **({} if script is None else {"script": script.description}),
         "result": str(file),

@@ -98,7 +98,7 @@ def describe_lowered(lowered: Sequence[LoweredJson] | None) -> list[str]:
         last = "all of it" if one["factor"] == 1 else _percent_below_all(one["factor"])
         lines.append(
             f"{one['member']} kept {_percent_below_all(one['mean'])} of its weight in {rounds}, and {last} in its last "
-            f"one. Its updates {_CAUSES.get(one['cause'], 'differed from the others’')}."
+            f"one, before any clipping. Its updates {_CAUSES.get(one['cause'], 'differed from the others’')}."
         )
     return lines and [*lines, f"{NO_PROOF}."]
 
