@@ -1,4 +1,4 @@
-"""Tells a command that uses a model whether the model's run has failed.
+"""Tells a command that uses a model whether the model's run has failed, or has found that model useless.
 
 An export cannot tell how its run has ended: the members sign a model before each site judges it.
 """
@@ -14,6 +14,8 @@ from p2pnode.node.endings.record import read_record
 from p2pnode.outputs.export import FailureJson
 from p2pnode.storage.homes.run_files import about, genesis_in
 from p2pnode.storage.homes.runs import Runs
+
+_RUINOUS = "no better", "like a constant", "higher loss", "weights exploded"
 
 
 def failure_of(files: Home) -> str | None:
@@ -60,6 +62,13 @@ def warn_of(failure: str | None) -> FailureJson:
         return {}
     print_status("[yellow]warning[/]", f"this run has failed: {failure}")
     return {"failure": failure}
+
+
+def warn_of_verdicts(files: Home) -> None:
+    """Repeats the verdicts which say that the model of the run with these files may be useless."""
+    for verdict in about(files.result).get("verdicts", ()):
+        if verdict["kind"] in _RUINOUS:
+            print_status("[yellow]warning[/]", verdict["text"])
 
 
 def warn_of_file(model: Path) -> FailureJson:

@@ -61,7 +61,8 @@ def test_dead_model_gets_a_verdict_although_its_loss_falls(tmp_path, recipe, tra
     draw.model = nn.Sequential(nn.Linear(8, 8), nn.ReLU(), nn.Linear(8, 2))
     nn.init.constant_(draw.model[0].bias, -20)
     assert run(draw, tmp_path, recipe, train, faulty=False, sites=1)[1] == [["verdict.like-a-constant"]]
-    assert "constant" in CliRunner().invoke(app, ["status", str(tmp_path / "node0")]).stdout
+    for words in (f"status {tmp_path}/node0", f"export {tmp_path}/node0 {tmp_path}/model.safetensors"):
+        assert "constant" in CliRunner().invoke(app, words).output
 
 
 @pytest.mark.nightly

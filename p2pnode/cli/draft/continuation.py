@@ -16,7 +16,7 @@ import typer
 from p2pnode.cli.console import print_status
 from p2pnode.cli.draft.drafting import Draft
 from p2pnode.cli.draft.start_file import ANEW, Misfit, misfits, trained_on
-from p2pnode.cli.failures import failure_of
+from p2pnode.cli.failures import failure_of, warn_of_verdicts
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.config.genesis import Genesis, Training
 from p2pnode.config.settings import check
@@ -268,6 +268,7 @@ def _to_continue(home: Home, chosen: Choices, script: Sequence[str]) -> Certifie
             f"if it has one, or a file from `p2pnode export {home.path} FILE --run NUMBER`",
             code="continue.failed-run",
         )
+    warn_of_verdicts(model.files)
     return model
 
 

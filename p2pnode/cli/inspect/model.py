@@ -9,7 +9,7 @@ import typer
 from p2pnode.cli import rendering
 from p2pnode.cli.agreement import began_as
 from p2pnode.cli.console import print_result, print_status
-from p2pnode.cli.failures import failure_near, failure_of, warn_of, warn_of_file
+from p2pnode.cli.failures import failure_near, failure_of, warn_of, warn_of_file, warn_of_verdicts
 from p2pnode.cli.inspect.runs import EndStep, RunNumber, chosen_run, refuse_choice
 from p2pnode.cli.options import AsJson, DataDir, HomeFolder, UserCode
 from p2pnode.config.genesis import Genesis
@@ -62,6 +62,8 @@ def export(
 
     folder, chosen = out.endswith("/") or Path(out).is_dir(), _chosen_model(home, run, step)
     failed = warn_of(failure_of(chosen))
+    if not failed:
+        warn_of_verdicts(chosen)
     if file_format == "onnx":
         from p2pnode.export.onnx_export import export_onnx
 
