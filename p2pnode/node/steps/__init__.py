@@ -25,6 +25,15 @@ node only proposes θ'. Its own model is still θ.
 refuses a second header for a slot. All peers get the header as a `Proposal`, and the vector by a separate transfer.
 If the model is large, `updates.chain` first rounds θ', so that only a short difference from the last proposal travels.
 
+**The link** (`node.core`, `node.runtime.event_loop`, `node.runtime.driver`, `network.mesh`, `network.link`,
+`network.channels`).
+The protocol itself sends nothing. `NodeCore.handle` returns the proposal in the action `SendAll`, and
+`Drivers.run_batch` first makes its signature durable. `Mesh.broadcast` then encodes it once, and gives the bytes to the
+`ControlChannel` of each `Link`, which is a TLS connection. At the peer, that channel cuts the stream into frames within
+the sender's rate limit, and `Link.message` decodes each. `NodeRuntime.received` posts the event `Received`, which goes
+to the peer's own `NodeCore.handle` with the next batch. The vector takes the link's `VectorChannel`, so that it delays
+no message. That channel asks `NodeCore.admit` before it allocates any memory for the vector.
+
 **The signed echo** (`protocols.broadcasts.signed_echo`, `storage.vector_store`).
 A peer answers with a signed `Echo` once it has the header, and `VectorStore.take` has found the vector finite. It
 echoes only the origin's first header of the slot (`SignedEchoBroadcast._may_echo`), and its signer keeps that promise
