@@ -197,6 +197,8 @@ def _standing_out(nodes: Sequence[Observation], proven: Collection[str]) -> list
     # An account without a status is that of a stored result.
     has_ended = any(node.finished or node.status is None for node in nodes if node.account and not node.removed)
     remedy = remedy_for(account, first["name"], me, finished=has_ended)
+    if not has_ended and any(node.status and node.status.get("proposals") for node in nodes):
+        remedy += ". A change of the network is open already; `p2pnode members show HOME` shows it"
     return [{"kind": "stands out", "text": f"{text} {NO_PROOF}.", "proofs": [], "remedy": remedy}]
 
 

@@ -12,7 +12,8 @@ NO_PROOF = "This proves no attack: unusual data or settings, or other members, c
 
 _LEGEND = (
     "The weight is what the rule kept of an equal one. The length is that of the updates over the median. Agreement "
-    "and response, from -1 to +1, say whether they point and change as the others' do."
+    "and response, from -1 to +1, say whether they point and change as the others' do. Both are near 0 "
+    "among unlike sites, so compare the rows."
 )
 
 _CAUSES = {
@@ -73,7 +74,7 @@ def remedy_for(account: AccountJson, member: str, me: str | None, *, finished: b
     if account["can_spare_one"]:
         return f"{ask}. To train without it, run `{command}`"
     if finished:
-        return f"{ask}. To train without it and keep f, replace it: `{command} --add NAME`"
+        return f"{ask}. To train without it and keep f, invite another site in its place: `{command} --add NAME`"
     return f"{ask}. To train without it and keep f, invite another site first, and then run `{command}`"
 
 

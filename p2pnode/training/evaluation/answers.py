@@ -33,6 +33,9 @@ _SEPARATION = 0.2
 """The probability of a class follows the labels if it is so many standard deviations higher for the samples of that
 class, which is an AUC of about 0.56."""
 
+_ODDS = 0.05
+"""Its odds must also be this share higher. A model whose weights have vanished may still rank the samples."""
+
 _ROUNDING = 1e-6
 """Outputs are the same up to this relative difference."""
 
@@ -192,5 +195,8 @@ class _Sums:
         figures = f"{error:.3g}, against {constant:.3g} for the best constant"
         if numbers:
             return f"its squared error is {figures}"
-        follows = (xy - x * y).sum() > _SEPARATION * (variance * spread).sum()
+        assert self._origin is not None
+        mean = x + self._origin[0].cpu()
+        needed = torch.maximum(_SEPARATION * spread, _ODDS * mean * (1 - mean))
+        follows = (xy - x * y).sum() > (variance * needed).sum()
         return "" if follows else f"its answers hardly follow the labels, and its Brier score is {figures}"

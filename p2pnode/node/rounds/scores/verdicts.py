@@ -198,7 +198,7 @@ def of_claims(record: Record, exported: Mapping[str, Score], f: int) -> Iterator
         yield ModelVerdict(
             "worse than earlier",
             f"by their own claims, the exported model is much worse than an earlier one at {sites}. Remedy: "
-            "ask these sites for their verdicts",
+            "ask each such site for its own verdict",
         )
 
 

@@ -16,7 +16,10 @@ def terms_of(folder, nodes, **recipe):
 def test_under_masks_the_account_says_that_nobody_can_be_named(tmp_path):
     why = terms_of(tmp_path, 5, name="consensus", secure_aggregation=True).not_compared
     found = account(book_of(scaled(30)), not_compared=why)
-    assert (named(found), found["notes"]) == ({}, ["The masks hide each member's update, so nobody can be named."])
+    assert (named(found), found["notes"]) == (
+        {},
+        ["The masks hide each member's update, so nobody can be named for a fault."],
+    )
 
 
 @pytest.mark.parametrize(("recipe", "least"), [("trimmed", 5), ("consensus", 4)])

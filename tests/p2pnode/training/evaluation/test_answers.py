@@ -129,3 +129,8 @@ def test_evaluation_may_warm_up_on_zeros_and_trace_the_model():
 
     watched = measure_final(evaluate, model)
     assert (watched.loss, watched.like_constant) == (0, "")
+
+
+def test_model_whose_weights_have_vanished_is_found_although_it_still_ranks():
+    loss, outputs, labels = sample("classes")
+    assert "hardly follow" in finding(loss, outputs / 1000 + torch.arange(4) / 100, labels)
