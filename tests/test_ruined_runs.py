@@ -29,6 +29,11 @@ def told(draw, path, site):
     return kinds
 
 
+def is_beaten(draw, weights, site):
+    """A regression that is sound on the pooled data may really be worse than the mean of an unlike site."""
+    return not draw.classes and draw.evaluate(site, draw.model_of(weights))["loss"] >= draw.test[site][1].var(False)
+
+
 @pytest.mark.parametrize(
     ("seeds", "least", "share"), [(16, 5, 0.8), pytest.param(450, 197, 0.9, marks=pytest.mark.nightly)]
 )
@@ -38,8 +43,9 @@ def test_ruined_runs_are_reported_and_sound_ones_are_not(seeds, least, share):
         sites = [told(draw, path, site) for site in range(SITES)]
         counts = ruined if is_ruined else sound
         counts.update(set().union(*sites), runs=1, some_site=int(any(sites)), every_site=int(all(sites)))
+        counts["undeserved"] += any(kinds and not is_beaten(draw, path[-1], site) for site, kinds in enumerate(sites))
     print(f"\nruined: {dict(ruined)}\nsound: {dict(sound)}")
     assert ruined["runs"] >= least
     assert ruined["some_site"] >= share * ruined["runs"]
     assert not sound["fails"]
-    assert sound["some_site"] <= max(1, 0.03 * sound["runs"])
+    assert sound["undeserved"] <= max(1, 0.03 * sound["runs"])

@@ -11,7 +11,14 @@ from p2pnode.config.class_shares import SKEWED_LABELS
 HARM = 5
 """A fault is harmful if it costs any site so many points, also the faulty one."""
 
-_OF_DATA = "account.", "usage.trimmed-away", "verdict.worse-than-local", "run.data", "run.statistics-differ"
+_OF_DATA = (
+    "account.",
+    "usage.trimmed-away",
+    "verdict.worse-than-local",
+    "run.data",
+    "run.statistics-differ",
+    "run.inputs-differ",
+)
 """Findings with these codes say that a site's data or updates are unlike the others'."""
 
 _NAMING = (*_OF_DATA, "verdict.", "run.peer-rarely-counts")

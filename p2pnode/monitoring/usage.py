@@ -21,8 +21,8 @@ from p2pnode.protocols.header import PeerId
 WINDOW_STEPS = 200
 """A report covers the latest steps, so that a change shows in a long run."""
 
-LITTLE = 0.5
-"""A site with a smaller weight is mostly trimmed away."""
+LITTLE = 0.33
+"""A site with a smaller weight is mostly trimmed away. Sound but unlike sites often keep less than a half."""
 
 SMALLER_BATCHES = "lower `local_batch` in its node.toml"
 

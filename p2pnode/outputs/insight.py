@@ -44,7 +44,7 @@ class UsedByPeersJson(TypedDict):
     reports: int
     """The number of peers that have reported."""
     problem: str | None
-    """`shut out` if `counted` is below 25 %, or `trimmed away` if `weight` is below 50 %."""
+    """`shut out` if `counted` is below 25 %, or `trimmed away` if `weight` is below 33 %."""
     warning: str | None
     """The cause and the remedy of that problem."""
 

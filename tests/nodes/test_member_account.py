@@ -78,3 +78,13 @@ def test_summary_names_wrong_labels_as_the_manual_shows(tmp_path):
     printed = subprocess.run([sys.executable, *words], capture_output=True, text=True, check=True).stdout
     assert_quoted("docs/operate/monitor.md", "stands out", printed)
     assert "node5 stands out: it opposes" in report.write(tmp_path / "run").read_text().partition("</header>")[0]
+
+
+@pytest.mark.parametrize("recipe", ["consensus", "trimmed"])
+def test_other_units_behind_batch_norm_are_named_at_the_end(tmp_path, recipe):
+    model = nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 1))
+    homes = homes_for(model, tmp_path, 3, name=recipe, scoring={"certify": recipe == "trimmed"})
+    loops = [Loop(model, seed) for seed in range(3)]
+    loops[1].model.register_forward_pre_hook(lambda _, inputs: 255 * inputs[0])
+    peer, *_ = results(started(loop.run, home) for loop, home in zip(loops, homes, strict=True))
+    assert [" at node1," in one.text for one in peer.result.findings if one.code == "run.inputs-differ"] == [True]

@@ -1,7 +1,7 @@
 """Compares the members' updates of one step with each other, at a fixed sample of the coordinates.
 
 Directions are compared by signs, which are alike under SGD and Adam, and which a few large weights cannot dominate.
-Each figure is a median over the other members, so a minority of them cannot choose it.
+Each figure is a median over the other members, so a minority of them can shift it only within the honest values.
 """
 
 from typing import NamedTuple

@@ -2,7 +2,7 @@
 
 A member is compared with the most extreme one that remains when just under a third of the members are set aside. So
 the limits widen where sites differ much, and at most that third stands out in one way. The limits were chosen on the
-seeds below 1,100 of `scripts/bench diagnosis`.
+seeds below 20,000 of `scripts/bench diagnosis`.
 """
 
 import math
@@ -14,6 +14,9 @@ from statistics import median
 from p2pnode.monitoring.members.figures import RECENT_STEPS, Figures, Mean
 from p2pnode.monitoring.members.measures import MEMBERS_MIN, SIGNS_MIN
 from p2pnode.outputs.account import Trait
+
+_GAP_MIN = 0.01
+"""Two figures that are closer count as equal, also near zero."""
 
 _INDEPENDENT_STEPS = 40
 """Chance evens out over at most so many steps, because a site's data are the same in all of them."""
@@ -27,8 +30,10 @@ class _Limit:
         margin, recent_margin: For the whole run, and for the recent steps. The second reveals a fault that begins late.
         sign: It is −1 if a high figure stands out.
         steps_min, signs_min: A figure of fewer steps or weights is not judged.
-        lasting_chance, passing_chance: The margin of a correlation grows by so many standard errors, of the choice of
-            the weights and of the choice of the steps.
+        is_lasting: Whether a correlation's chance part is the same in all steps. The margin then grows by its standard
+            error.
+        is_noisy: Whether the steps' values scatter as widely as the figure is large. The two members must then also
+            differ by the standard error of the mean.
     """
 
     measure: str
@@ -38,12 +43,8 @@ class _Limit:
     sign: int = 1
     steps_min: int = RECENT_STEPS
     signs_min: int = 0
-    lasting_chance: float = 0.0
-    passing_chance: float = 0.0
-
-    @property
-    def is_correlation(self) -> bool:
-        return bool(self.lasting_chance or self.passing_chance)
+    is_lasting: bool = False
+    is_noisy: bool = False
 
 
 _LIMITS: dict[Trait, _Limit] = {
@@ -51,8 +52,8 @@ _LIMITS: dict[Trait, _Limit] = {
     # With f = 0, one long update can end all training, so a single step must suffice.
     "long": _Limit("length", 1, math.log(3.5), math.log(10), sign=-1, steps_min=1),
     "short": _Limit("length", 1, math.log(3.5), signs_min=SIGNS_MIN),
-    "disagrees": _Limit("agreement", 0.65, 0.05, 0.15, signs_min=SIGNS_MIN, lasting_chance=2),
-    "responds differently": _Limit("response", 0.6, 0.005, 0.07, signs_min=SIGNS_MIN, passing_chance=1),
+    "disagrees": _Limit("agreement", 0.65, 0.07, 0.15, signs_min=SIGNS_MIN, is_lasting=True),
+    "responds differently": _Limit("response", 0.55, 0, 0.09, signs_min=SIGNS_MIN, is_noisy=True),
     "little weight": _Limit("weight", 0.25, 0.05),
 }
 
@@ -101,18 +102,17 @@ def _beyond(trait: Trait, means: Mapping[str, Mean], *, is_recent: bool) -> dict
     values = {name: limit.sign * (mean.recent if is_recent else mean.whole) for name, mean in means.items()}
     reference = sorted(values.values())[max(1, (len(values) - 1) // 3)]
     for name, value in values.items():
-        # Among three members, half of each peer's correlation is that with this member, which is taken out again.
-        compared = 2 * reference - value if limit.is_correlation and len(values) == MEMBERS_MIN else reference
-        margin = _margin(means[name], limit, is_recent=is_recent)
-        # The second bound matters if all figures are negative, as among unlike sites whose model has converged.
-        if value < min(limit.share * compared - margin, compared - margin / 2):
+        if value < _bound(reference, means[name], limit, is_recent=is_recent):
             usual = median(other for member, other in values.items() if member != name)
             found[name] = Outlier(name, trait, limit.sign * value, limit.sign * usual, is_recent)
     return found
 
 
-def _margin(mean: Mean, limit: _Limit, *, is_recent: bool) -> float:
+def _bound(reference: float, mean: Mean, limit: _Limit, *, is_recent: bool) -> float:
+    """Returns the figure below which a member with this mean stands out beside the `reference`."""
     steps = min(mean.steps, RECENT_STEPS if is_recent else _INDEPENDENT_STEPS)
     margin = (limit.recent_margin if is_recent else limit.margin) * math.sqrt(max(1, RECENT_STEPS / steps))
-    margin += limit.lasting_chance / math.sqrt(max(1, mean.signs))
-    return margin + limit.passing_chance * math.sqrt(mean.variance / steps)
+    margin += 1 / math.sqrt(mean.signs) if limit.is_lasting else 0
+    # The gap decides if all figures are near zero or negative, as among unlike sites whose model has converged.
+    gap = _GAP_MIN + margin / 2 + (math.sqrt(mean.variance / steps) if limit.is_noisy else 0)
+    return min(limit.share * reference - margin, reference - gap)

@@ -235,6 +235,8 @@ class RoundWorker(Worker):
         self._record_claims(agreed)
         with self._phases.during("aggregation"):
             self.replica.advance(agreed)
+        if slot.exchange == self.scores.pooling:
+            self.final.compare_inputs(agreed.effective)
         if slot.exchange != TRAINING:
             return
         self.model_step = self.position.step

@@ -78,6 +78,7 @@ class ClosingReplica:
         if self.plan.first_step == self.plan.steps:
             active = {member: True for member in active if active[member]}
         rows = [updates[member] for member in counted(active, f, self._genesis.revision)]
+        self._final.compare_inputs({member: update[self._split :] for member, update in updates.items()})
         if rows:
             self._model[:] = trimmed_mean([row[: self._split].view(np.float32) for row in rows], f)
             result = self._final.combine([row[self._split : -1].tobytes() for row in rows], f)

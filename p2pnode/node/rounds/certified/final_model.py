@@ -23,7 +23,8 @@ from p2pnode.node.final_weights.saving import final_content, save_final
 from p2pnode.node.rounds.certified.certificate import Certificate
 from p2pnode.node.rounds.certified.manifest import Manifest, outline
 from p2pnode.node.rounds.certified.rules import abstention, common_value, pooled_statistics
-from p2pnode.protocols.header import DIGEST_BYTES, Digest
+from p2pnode.node.rounds.replica import Payload
+from p2pnode.protocols.header import DIGEST_BYTES, Digest, PeerId
 from p2pnode.protocols.rounds.messages import ModelCertificate
 from p2pnode.training.learner import Learner
 from p2pnode.training.parameters.normalisation import unlike_statistics
@@ -58,6 +59,7 @@ class FinalModel:
         self._shared = np.repeat(
             np.array([id(mean) not in personal for mean in means] * 2, bool), [len(mean) for mean in means] * 2
         )
+        self._first_channels = next((len(mean) for mean in means if id(mean) not in personal), 0)
         running = [buffer for layer in learner.norm_layers for buffer in layer.buffers()]
         common = {id(tensor) for tensor in (*learner.exchanged, *running)}
         named = {name: id(tensor) for name, tensor in plain_names(tensors).items() if id(tensor) not in personal}
@@ -86,6 +88,16 @@ class FinalModel:
         statistics = pooled_statistics([self._statistics(payload) for payload in payloads], f, revision)
         digests = zip(*map(self._digests, payloads), strict=True)
         return statistics.tobytes() + b"".join(common_value(values, f, revision) for values in digests)
+
+    def compare_inputs(self, payloads: Mapping[PeerId, Payload]) -> None:
+        """Warns of each member whose running statistics, with which its payload begins, show other inputs."""
+        if self._first_channels:
+            from p2pnode.node.rounds.certified.input_sizes import unlike_inputs
+
+            members = self._genesis.members
+            rows = {members[member].name: self._statistics(one.tobytes()) for member, one in payloads.items()}
+            for reason in unlike_inputs(rows, self._first_channels):
+                self._log.warning("inputs differ", reason=reason)
 
     def apply(self, result: bytes) -> None:
         self._agreed = [digest.hex() if any(digest) else None for digest in self._digests(result)]

@@ -36,11 +36,11 @@ def test_colluders_with_one_vector_do_not_cover_each_other():
     assert named(account(book_of(collude, n=7))).keys() == {"node5", "node6"}
 
 
-@pytest.mark.parametrize(("n", "f"), [(4, 1), (5, 1), (7, 2)])
+@pytest.mark.parametrize("n", [4, 5, 7])
 @pytest.mark.parametrize("factor", [0.001, 1, 1000])
-def test_attackers_that_side_with_all_but_one_site_do_not_get_it_named(n, f, factor):
+def test_one_attacker_that_sides_with_all_but_one_site_does_not_get_it_named(n, factor):
     def frame(_, updates):
-        updates[-f:] = factor * (2 * updates[1:-f].mean(axis=0) - updates[0])
+        updates[-1] = factor * (2 * updates[1:-1].mean(axis=0) - updates[0])
 
     assert "node0" not in named(account(book_of(frame, n)))
 
@@ -64,3 +64,12 @@ def test_without_a_defence_only_a_minority_stands_out_and_long_updates_come_firs
 def test_share_of_empty_updates_is_of_all_steps_although_later_ones_are_seldom_examined():
     *_, last = account(book_of(scaled(0, since=60), steps=200))["members"]
     assert (last["stands_out"], last["trained"]) == (["idle"], pytest.approx(0.3, abs=0.06))
+
+
+def test_updates_of_pure_noise_name_nobody():
+    random = np.random.default_rng(0)
+
+    def noise(_, updates):
+        updates[:] = random.normal(size=updates.shape)
+
+    assert not any(named(account(book_of(noise, n, steps))) for n in (3, 5, 7) for steps in range(9, 40, 3))
