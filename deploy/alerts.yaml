@@ -58,7 +58,7 @@ groups:
           runbook: docs/reference/alerts.md#p2pnodememberlate
       - alert: P2PNodeSiteUnused
         expr: >-
-          (p2pnode_counted_by_peers_ratio < 0.25 or p2pnode_weight_at_peers_ratio < 0.5)
+          (p2pnode_counted_by_peers_ratio < 0.25 or p2pnode_weight_at_peers_ratio < 0.33)
           * on (instance) group_left (node) p2pnode_node_info
         for: 30m
         labels: {severity: warning}

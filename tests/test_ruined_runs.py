@@ -43,9 +43,11 @@ def test_ruined_runs_are_reported_and_sound_ones_are_not(seeds, least, share):
         sites = [told(draw, path, site) for site in range(SITES)]
         counts = ruined if is_ruined else sound
         counts.update(set().union(*sites), runs=1, some_site=int(any(sites)), every_site=int(all(sites)))
-        counts["undeserved"] += any(kinds and not is_beaten(draw, path[-1], site) for site, kinds in enumerate(sites))
+        deserved = [{"like a constant"} if is_beaten(draw, path[-1], site) else set() for site in range(SITES)]
+        counts["undeserved"] += any(map(set.difference, sites, deserved))
     print(f"\nruined: {dict(ruined)}\nsound: {dict(sound)}")
     assert ruined["runs"] >= least
     assert ruined["some_site"] >= share * ruined["runs"]
     assert not sound["fails"]
     assert sound["undeserved"] <= max(1, 0.03 * sound["runs"])
+    assert sound["some_site"] <= max(1, 0.07 * sound["runs"])

@@ -1,6 +1,6 @@
 """Checks the data of a user's own training loop. The loop reads them itself, so a misfit is refused, not matched."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import cache, partial
 
 import numpy as np
@@ -32,6 +32,8 @@ from p2pnode.training.datasets.batches import Batch
 from p2pnode.training.datasets.partition import Stream, seed_sequence
 from p2pnode.training.datasets.randomness import held_generators, rewound, seeded
 from p2pnode.training.datasets.samples import Samples
+
+_FEATURE_KEYS = "x", "features", "input", "inputs", "image", "pixel_values", "input_values", "input_features"
 
 _FEATURES = "the raw features as floats, (rows, columns)"
 
@@ -161,8 +163,14 @@ def _magnitude(samples: Samples, rows: Tensor | None) -> int | None:
 
 
 def _sure_features(inputs: Batch) -> Tensor | None:
-    """Returns a sample's first tensor with several values. A single value, or any later tensor, may be a label."""
-    return next((one for one in features_in(inputs) if one.numel() > 1), None)
+    """Returns a sample's features, or None if the tensor might be a label, whose size no site has agreed to send.
+
+    They are its first tensor if that has several values. In a mapping, they must have a usual name.
+    """
+    if isinstance(inputs, Mapping):
+        inputs = [part for name, part in inputs.items() if name in _FEATURE_KEYS]
+    first = next(features_in(inputs), None)
+    return first if first is not None and first.numel() > 1 else None
 
 
 def _require_same(what: str, own: Names | None, expected: Sequence[str]) -> None:

@@ -87,4 +87,6 @@ def test_other_units_behind_batch_norm_are_named_at_the_end(tmp_path, recipe):
     loops = [Loop(model, seed) for seed in range(3)]
     loops[1].model.register_forward_pre_hook(lambda _, inputs: 255 * inputs[0])
     peer, *_ = results(started(loop.run, home) for loop, home in zip(loops, homes, strict=True))
-    assert [" at node1," in one.text for one in peer.result.findings if one.code == "run.inputs-differ"] == [True]
+    (text,) = (one.text for one in peer.result.findings if one.code == "run.inputs-differ")
+    assert "layer '0'" in text
+    assert " at node1," in text

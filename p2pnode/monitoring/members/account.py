@@ -24,7 +24,7 @@ _SIZES_APART_MAX = 100
 
 _DECIMALS = 3
 
-_MASKED = "The masks hide each member's update, so nobody can be named for a fault."
+_MASKED = "The masks hide each member's update, so nobody can be named for a faulty one."
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,6 +20,7 @@ class Mean:
 
     Args:
         steps: The number of steps in which it was measured.
+        covered: The number of steps for which these stand.
         signs: The mean number of changing weights on which a step's value rests, if it is of weights.
         variance: That of the values of single steps.
     """
@@ -27,13 +28,14 @@ class Mean:
     whole: _Value = 0.0
     recent: _Value = 0.0
     steps: Annotated[int, Field(ge=0, lt=2**63)] = 0
+    covered: Annotated[int, Field(ge=0, lt=2**63)] = 0
     signs: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0
     variance: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0
 
     def add(self, value: float, signs: float = 0.0, *, steps: int = 1) -> None:
         """Adds a value that stands for so many `steps`."""
-        self.steps += steps
-        share, deviation = steps / self.steps, value - self.whole
+        self.steps, self.covered = self.steps + 1, self.covered + steps
+        share, deviation = steps / self.covered, value - self.whole
         self.whole += share * deviation
         self.recent += max(share, 1 / RECENT_STEPS) * (value - self.recent)
         self.signs += share * (signs - self.signs)

@@ -70,12 +70,12 @@ def remedy_for(account: AccountJson, member: str, me: str | None, *, finished: b
     if member == me:
         return "compare this site's script and data with those of its peers"
     command = f"p2pnode {'next' if finished else 'members'} propose HOME --remove {member}"
-    ask = f"ask {member} to compare its script and data with yours"
+    ask = f"ask {member} to compare its script and data with yours. If you then distrust it"
     if account["can_spare_one"]:
-        return f"{ask}. To train without it, run `{command}`"
+        return f"{ask}, run `{command}`"
     if finished:
-        return f"{ask}. To train without it and keep f, invite another site in its place: `{command} --add NAME`"
-    return f"{ask}. To train without it and keep f, invite another site first, and then run `{command}`"
+        return f"{ask}, invite another site in its place, which keeps f: `{command} --add NAME`"
+    return f"{ask}, keep f: invite another site first, and then run `{command}`"
 
 
 def findings_of(account: AccountJson, me: str | None, *, finished: bool) -> dict[str, Finding]:

@@ -61,10 +61,12 @@ def scores_of_script(examiner: Examiner, steps: int) -> tuple[Record, Score | No
     """Scores a script's initial and final model, and returns them as `OwnScores.comparable` does.
 
     The final one comes first, because the function may work only once, as over a generator. It comes again at the end,
-    so that whatever the function prints or saves is of that model. That also shows whether its scores are repeatable.
+    so that whatever a usual function prints or saves is of that model. That also shows if its scores are repeatable.
     """
-    final, initial, again = examiner.score(steps, whole=True), examiner.initial_score(), examiner.score(steps)
-    if initial is None or final is None or again is None or initial.samples != final.samples:
+    if (final := examiner.score(steps, whole=True)) is None:
+        return Record(), None
+    initial, again = examiner.initial_score(), examiner.score(steps)
+    if initial is None or again is None or initial.samples != final.samples:
         return Record(), final
     if not math.isclose(final.loss, again.loss, rel_tol=_REPEATED):
         return Record(), final

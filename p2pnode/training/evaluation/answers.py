@@ -36,11 +36,8 @@ class, which is an AUC of about 0.56."""
 _ODDS = 0.05
 """Its odds must also be this share higher. A model whose weights have vanished may still rank the samples."""
 
-_ROUNDING = 1e-6
-"""Outputs are the same up to this relative difference."""
-
-_SPREAD_MIN = 1e-3
-"""Answers clearly vary from this relative difference on."""
+_ROUNDING, _SCORED_ROUNDING = 1e-6, 1e-4
+"""Outputs are the same up to this relative difference. Those that a loss gets may have passed more arithmetic."""
 
 _CHUNK = 2**18
 """About this many outputs are copied at a time. Those of a language model may fill most of the memory."""
@@ -73,12 +70,20 @@ class AnswerWatch(TorchFunctionMode):
         if not _is_recorded() and function in _LOSSES and self._read < _TOTAL_MAX:
             with self._guarded():
                 given = inspect.signature(function).bind(*args, **(kwargs or {})).arguments
+                if self._first and given["input"].shape[1:] == self._first[0].shape:
+                    self._note_scored(given["input"])
                 for answers, labels, counted in _rows(function, given):
                     self._sums.setdefault((function, labels.shape[1]), _Sums()).add(answers, labels, counted)
                     self._read += answers.numel()
                     if self._read >= _TOTAL_MAX:
                         break
         return result
+
+    def _note_scored(self, outputs: Tensor) -> None:
+        """Notes if the samples of one loss differ. The outputs that the caller adds may be only those of a warm-up."""
+        if _is_plain(outputs):
+            lowest, highest = outputs.aminmax(dim=0)
+            self._varies = self._varies | ~lowest.isclose(highest, _SCORED_ROUNDING, _SCORED_ROUNDING).all()
 
     def add_outputs(self, outputs: Batch) -> None:
         """Compares each sample's outputs in this batch with those of the first sample."""
@@ -100,9 +105,9 @@ class AnswerWatch(TorchFunctionMode):
         with self._guarded():
             if self._has_failed:
                 return ""
-            # Where all labels are the same, a sound model may saturate. And the outputs may be only of a warm-up.
-            is_excused = any(sums.answers_vary or not sums.labels_vary for sums in self._sums.values())
-            if self._outputs >= _ENOUGH and not self._varies and not is_excused:
+            # Where all labels are the same, a sound model may saturate.
+            has_one_label = any(not sums.labels_vary for sums in self._sums.values())
+            if self._outputs >= _ENOUGH and not self._varies and not has_one_label:
                 return "it gives the same output for every test sample"
             found = [sums.finding(numbers=loss is functional.mse_loss) for (loss, _), sums in self._sums.items()]
             if found and all(found):
@@ -175,11 +180,6 @@ class _Sums:
         self._totals = self._totals + torch.stack([(each * counted).sum(0) for each in terms])
 
     @property
-    def answers_vary(self) -> bool:
-        assert self._origin is not None
-        return bool((self._totals[2] > self._rows * (_SPREAD_MIN * self._origin[0]).square()).any())
-
-    @property
     def labels_vary(self) -> bool:
         return bool(self._totals[3].any())
 
@@ -193,10 +193,13 @@ class _Sums:
         if not (telling >= _ENOUGH and error >= (1 - _BETTER) * constant > 0):
             return ""
         figures = f"{error:.3g}, against {constant:.3g} for the best constant"
-        if numbers:
-            return f"its squared error is {figures}"
         assert self._origin is not None
         mean = x + self._origin[0].cpu()
+        if numbers:
+            offset = float((mean - shares).norm())
+            is_shifted = error - offset**2 < (1 - _BETTER) * constant
+            shift = f". It would be better after a shift by its mean error here, which is {offset:.3g}" * is_shifted
+            return f"its squared error is {figures}{shift}"
         needed = torch.maximum(_SEPARATION * spread, _ODDS * mean * (1 - mean))
         follows = (xy - x * y).sum() > (variance * needed).sum()
         return "" if follows else f"its answers hardly follow the labels, and its Brier score is {figures}"

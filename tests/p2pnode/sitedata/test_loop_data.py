@@ -88,6 +88,8 @@ def test_integers_labels_and_unreadable_samples_have_no_size(init):
         "labels in the middle": TensorDataset(pixels, Y.float(), Y),
         "tokens": {"labels": Y.float(), "input_ids": pixels.long()},
         "target first": TensorDataset(Y.float(), X),
+        "targets after an index": TensorDataset(Y, X, Y),
+        "unknown key": [{"salaries": row} for row in X],
         "zeros": 0 * X,
         "objects": [object()] * 5,
         "workers": DataLoader(list(X), 4, num_workers=1),

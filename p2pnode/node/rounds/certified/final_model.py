@@ -59,7 +59,7 @@ class FinalModel:
         self._shared = np.repeat(
             np.array([id(mean) not in personal for mean in means] * 2, bool), [len(mean) for mean in means] * 2
         )
-        self._first_channels = next((len(mean) for mean in means if id(mean) not in personal), 0)
+        self._first_means = next((mean for mean in means if id(mean) not in personal), None)
         running = [buffer for layer in learner.norm_layers for buffer in layer.buffers()]
         common = {id(tensor) for tensor in (*learner.exchanged, *running)}
         named = {name: id(tensor) for name, tensor in plain_names(tensors).items() if id(tensor) not in personal}
@@ -91,12 +91,13 @@ class FinalModel:
 
     def compare_inputs(self, payloads: Mapping[PeerId, Payload]) -> None:
         """Warns of each member whose running statistics, with which its payload begins, show other inputs."""
-        if self._first_channels:
+        if self._first_means is not None:
             from p2pnode.node.rounds.certified.input_sizes import unlike_inputs
 
             members = self._genesis.members
             rows = {members[member].name: self._statistics(one.tobytes()) for member, one in payloads.items()}
-            for reason in unlike_inputs(rows, self._first_channels):
+            name = next((name for name, one in self._learner.module.named_buffers() if one is self._first_means), "")
+            for reason in unlike_inputs(rows, name.rpartition(".")[0], len(self._first_means)):
                 self._log.warning("inputs differ", reason=reason)
 
     def apply(self, result: bytes) -> None:

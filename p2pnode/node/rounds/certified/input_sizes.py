@@ -5,21 +5,21 @@ these statistics in the closing round anyway, also under masks.
 """
 
 from collections.abc import Iterator, Mapping
+from statistics import median_low
 
 import numpy as np
 
 from p2pnode.arrays.vectors import Vector
 
 _FACTOR = 10
-_MEMBERS_MIN = 3
 
 
-def unlike_inputs(statistics: Mapping[str, Vector], channels: int) -> Iterator[str]:
-    """Yields a warning for each such member.
+def unlike_inputs(statistics: Mapping[str, Vector], layer: str, channels: int) -> Iterator[str]:
+    """Yields a warning for each such member, if these are a minority.
 
     Args:
         statistics: Each member's running means, followed by its variances. They may hold any bits.
-        channels: Those of the first layer. Later layers get normalized inputs.
+        layer, channels: The name and the width of the first layer in them. Later layers get normalized inputs.
     """
     sizes = {}
     with np.errstate(all="ignore"):
@@ -28,12 +28,12 @@ def unlike_inputs(statistics: Mapping[str, Vector], channels: int) -> Iterator[s
             # A member that has not trained still has the initial means of zero.
             if means.any() and 0 < (size := float(np.sqrt(variances.mean()))) < np.inf:
                 sizes[name] = size
-    if len(sizes) < _MEMBERS_MIN:
-        return
-    usual = np.exp(np.median(np.log([*sizes.values()])))
-    for name, size in sizes.items():
-        if not 1 / _FACTOR < size / usual < _FACTOR:
+    usual = median_low(sizes.values() or [1.0])
+    # A running variance begins at 1. After fewer steps than the others', it may not have fallen as far.
+    unlike = {name: size for name, size in sizes.items() if not usual / _FACTOR < size <= max(usual * _FACTOR, 1)}
+    if 2 * len(unlike) < len(sizes):
+        for name, size in unlike.items():
             yield (
-                f"the inputs of the first BatchNorm layer vary by {size:.3g} at {name}, and by {usual:.3g} at the "
-                f"median site. Remedy: check that {name} has the others' units, preprocessing and learning rate"
+                f"the inputs of the layer {layer!r} vary by {size:.3g} at {name}, and by {usual:.3g} at the median "
+                f"site. Remedy: check that {name} has the others' units, preprocessing and learning rate"
             )

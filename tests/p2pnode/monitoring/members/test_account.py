@@ -18,7 +18,7 @@ def test_under_masks_the_account_says_that_nobody_can_be_named(tmp_path):
     found = account(book_of(scaled(30)), not_compared=why)
     assert (named(found), found["notes"]) == (
         {},
-        ["The masks hide each member's update, so nobody can be named for a fault."],
+        ["The masks hide each member's update, so nobody can be named for a faulty one."],
     )
 
 

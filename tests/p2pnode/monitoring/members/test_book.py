@@ -52,3 +52,10 @@ def test_sample_that_misses_most_changing_weights_names_nobody():
     for _ in range(20):
         book.record_updates(range(5), updates)
     assert not named(account(book))
+
+
+def test_one_late_examination_does_not_count_as_many():
+    book = MemberBook("abc", 1)
+    book.is_due(4000)
+    book.record_updates(range(3), np.array([[0.0], [1], [1]]))
+    assert not named(account(book))

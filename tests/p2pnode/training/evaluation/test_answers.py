@@ -51,8 +51,7 @@ def test_only_answers_that_ignore_the_labels_are_found(kind, batch):
     loss, outputs, labels = sample(kind)
     assert not finding(loss, outputs, labels, batch)
     assert "best constant" in finding(loss, outputs.roll(1, 0), labels, batch)
-    same = outputs[:1, :, :1] if outputs.dim() == 3 else outputs[:1]
-    assert "same output" in finding(loss, same.expand_as(outputs), labels)
+    assert "same output" in finding(loss, outputs[:1].expand_as(outputs), labels)
 
 
 def test_too_few_samples_or_events_show_nothing():
@@ -116,7 +115,10 @@ def test_script_gets_the_same_score_from_one_watched_call(way, dead):
 
 def test_numbers_that_are_further_off_than_the_sites_mean_are_found():
     labels = torch.linspace(-1, 1, ROWS)
-    assert finding(nn.MSELoss(), labels + 1, labels).startswith("its squared error is 1, against 0.33")
+    shifted = finding(nn.MSELoss(), labels + 2, labels)
+    assert shifted.startswith("its squared error is 4, against 0.33")
+    assert shifted.endswith("its mean error here, which is 2")
+    assert "shift" not in finding(nn.MSELoss(), -labels, labels)
 
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit")
