@@ -94,7 +94,7 @@ def test_training_and_use_of_the_model(call, warm, capsys):
     shown = output("export", "runs/heart/node0", "heart.safetensors")
     assert re.search(r"converged in round (\d+) of", shown)[1] == re.search(r"in +\d+ of (\d+) rounds", shown)[1]
     shown += output("verify-model", "heart.safetensors", "--genesis=runs/heart/node0/genesis.json")
-    assert_quoted("docs/train/use-the-model.md", "valid  ", shown, rf"{NETWORK_NAME}|(?<=members:).*")
+    assert_quoted("docs/train/use-the-model.md", "valid  ", shown, rf"{NETWORK_NAME}|(?<=enough:).*")
     assert_quoted("docs/reference/exports.md", "log-odds", output("coefficients", "heart.safetensors"))
     predict = typed("docs/train/tables.md", "predict")
     assert_quoted("docs/train/tables.md", "row,age", output(*predict))

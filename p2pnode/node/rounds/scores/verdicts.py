@@ -54,7 +54,7 @@ class ModelVerdict:
         """Returns a verdict on a bad model with these words before its remedy. Any other verdict stays as it is."""
         if self.kind in ("better without a site", "not checked", "not chosen"):
             return self
-        found = Finding.of("", "note", self.text)
+        found = Finding.of("verdict.no-better", "note", self.text)  # Only its split into text and remedy is used.
         return ModelVerdict(self.kind, replace(found, remedy=first_remedy + found.remedy).message)
 
 

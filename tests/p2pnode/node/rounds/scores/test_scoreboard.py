@@ -93,7 +93,7 @@ def test_best_round_survives_a_restart_and_a_transfer_and_the_newcomer_scores_it
 def test_without_keep_best_the_result_says_that_the_model_diverged(tmp_path):
     [result] = uvloop.run(to_the_end(homes_for(tmp_path, 1, 0)))
     [verdict] = result.verdicts
-    assert "diverged or overfitted after round" in verdict.text
+    assert "much worse than round" in verdict.text
     assert result.scores["final"]["all"]["loss"] == result.loss
 
 
