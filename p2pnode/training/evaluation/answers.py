@@ -125,7 +125,7 @@ class AnswerWatch(TorchFunctionMode):
 
 def _is_recorded() -> bool:
     """Returns whether torch records the present calls for a graph, which the watch's own operations must not enter."""
-    return torch.compiler.is_compiling() or bool(torch.jit.is_tracing())  # type: ignore[no-untyped-call]
+    return torch.compiler.is_compiling() or bool(torch.jit.is_tracing())
 
 
 def _is_plain(tensor: Tensor) -> bool:
