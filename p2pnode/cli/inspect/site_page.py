@@ -8,7 +8,7 @@ from p2pnode.cli.inspect.markup import Html, gap, html_table, joined, section, t
 from p2pnode.cli.inspect.study import SOURCES
 from p2pnode.cli.rendering.names import Names
 from p2pnode.export import contribution_words
-from p2pnode.monitoring.members.words import NO_PROOF, standing_out, table_of
+from p2pnode.monitoring.members.words import findings_of, table_of
 from p2pnode.node.runtime.spans import in_words
 from p2pnode.outputs.account import AccountJson
 from p2pnode.outputs.comparison import CalibrationJson
@@ -47,7 +47,7 @@ def closing(name: str, site: SiteJson) -> Html:
 
 def account_notice(account: AccountJson) -> Html:
     """Returns the line below the title that names the members which stand out, if any do."""
-    lines = (f"{one['name']} stands out: {one['observation']}. {NO_PROOF}." for one in standing_out(account))
+    lines = (f"{one.text}." for one in findings_of(account, None, finished=True).values())
     return joined(*(tag("p", tag("a", line, href="#account"), class_="state late") for line in lines))
 
 

@@ -123,9 +123,10 @@ class ComputeWorker(Worker):
             self.stepper.restore({name: torch.from_numpy(array) for name, array in checkpoint.tensors.items()})
             self.model_step = self.saved_step = checkpoint.step
         self._watch_from(member, checkpoint)
-        self._size = self._own_size = size_of(self.exchanged_model)
+        model = self.exchanged_model  # From a GPU, this is a copy.
+        self._size = self._own_size = size_of(model)
         """These are the sizes of the last adopted model, and of the node's own model in the present step."""
-        self._note_sample(self.exchanged_model)
+        self._note_sample(model)
         if genesis.certify:
             self.final = FinalModel(member.home, genesis, trainer, log)
             self.replica = ClosingReplica(self, self.final, genesis)
