@@ -20,7 +20,7 @@ def diagnosis(
         Path | None, typer.Option(help=f"Folder that holds {LAYOUT}. Default: only two tasks that need no files.")
     ] = None,
     networks: Annotated[int, typer.Option(min=1, help="Every second one has a fault.")] = 200,
-    seed: Annotated[int, typer.Option(min=0, help="Of the first network.")] = 20_000,
+    seed: Annotated[int, typer.Option(min=0, help="Of the first network.")] = 30_000,
     as_json: AsJson = False,
 ) -> None:
     """Whether real nodes name a faulty site, and leave sound but unlike ones alone."""

@@ -2,7 +2,7 @@
 
 A member is compared with the most extreme one that remains when just under a third of the members are set aside. So
 the limits widen where sites differ much, and at most that third stands out in one way. The limits were chosen on the
-seeds below 20,000 of `scripts/bench diagnosis`.
+seeds below 30,000 of `scripts/bench diagnosis`.
 """
 
 import math
@@ -15,8 +15,8 @@ from p2pnode.monitoring.members.figures import RECENT_STEPS, Figures, Mean
 from p2pnode.monitoring.members.measures import MEMBERS_MIN, SIGNS_MIN
 from p2pnode.outputs.account import Trait
 
-_GAP_MIN = 0.01
-"""Two figures that are closer count as equal, also near zero."""
+_FEW_STEPS = 4
+"""So few steps reveal only a large difference. A fault may end all training after hardly more."""
 
 _INDEPENDENT_STEPS = 40
 """Chance evens out over at most so many steps, because a site's data are the same in all of them."""
@@ -29,9 +29,11 @@ class _Limit:
     Args:
         margin, recent_margin: For the whole run, and for the recent steps. The second reveals a fault that begins late.
         sign: It is −1 if a high figure stands out.
-        steps_min, signs_min: A figure of fewer steps or weights is not judged.
-        is_lasting: Whether a correlation's chance part is the same in all steps. The margin then grows by its standard
-            error.
+        gap: Two figures that are closer count as equal, also near zero.
+        steps_min: A figure of fewer steps has the margin of the recent steps.
+        signs_min: A figure of fewer weights is not judged.
+        is_lasting: Whether a correlation's chance part is the same in all steps. The margin then grows by two standard
+            errors.
         is_noisy: Whether the steps' values scatter as widely as the figure is large. The two members must then also
             differ by the standard error of the mean.
     """
@@ -41,6 +43,7 @@ class _Limit:
     margin: float
     recent_margin: float = math.inf
     sign: int = 1
+    gap: float = 0.01
     steps_min: int = RECENT_STEPS
     signs_min: int = 0
     is_lasting: bool = False
@@ -51,9 +54,11 @@ _LIMITS: dict[Trait, _Limit] = {
     "idle": _Limit("trained", 0.5, 0.05),
     # With f = 0, one long update can end all training, so a single step must suffice.
     "long": _Limit("length", 1, math.log(3.5), math.log(10), sign=-1, steps_min=1),
-    "short": _Limit("length", 1, math.log(3.5), signs_min=SIGNS_MIN),
-    "disagrees": _Limit("agreement", 0.65, 0.07, 0.15, signs_min=SIGNS_MIN, is_lasting=True),
-    "responds differently": _Limit("response", 0.55, 0, 0.09, signs_min=SIGNS_MIN, is_noisy=True),
+    "short": _Limit("length", 1, math.log(4.5), signs_min=SIGNS_MIN),
+    # Among unlike sites, all agreements are near zero and a sound one may be negative. The wide gap allows for that.
+    "disagrees": _Limit("agreement", 0.8, 0.02, 0.17, gap=0.07, signs_min=SIGNS_MIN, is_lasting=True),
+    # The noise of a small batch can halve a sound site's response.
+    "responds differently": _Limit("response", 0.45, 0, 0.09, signs_min=SIGNS_MIN, is_noisy=True),
     "little weight": _Limit("weight", 0.25, 0.05),
 }
 
@@ -94,7 +99,7 @@ def clearest_minority(found: Sequence[Outlier], members: int) -> list[Outlier]:
 
 
 def _can_judge(mean: Mean, limit: _Limit) -> bool:
-    return mean.steps >= limit.steps_min and mean.signs >= limit.signs_min
+    return mean.steps >= min(limit.steps_min, _FEW_STEPS) and mean.signs >= limit.signs_min
 
 
 def _beyond(trait: Trait, means: Mapping[str, Mean], *, is_recent: bool) -> dict[str, Outlier]:
@@ -111,8 +116,9 @@ def _beyond(trait: Trait, means: Mapping[str, Mean], *, is_recent: bool) -> dict
 def _bound(reference: float, mean: Mean, limit: _Limit, *, is_recent: bool) -> float:
     """Returns the figure below which a member with this mean stands out beside the `reference`."""
     steps = min(mean.steps, RECENT_STEPS if is_recent else _INDEPENDENT_STEPS)
-    margin = (limit.recent_margin if is_recent else limit.margin) * math.sqrt(max(1, RECENT_STEPS / steps))
-    margin += 1 / math.sqrt(mean.signs) if limit.is_lasting else 0
+    margin = limit.recent_margin if is_recent or mean.steps < limit.steps_min else limit.margin
+    margin *= math.sqrt(max(1, RECENT_STEPS / steps))
+    margin += 2 / math.sqrt(mean.signs) if limit.is_lasting else 0
     # The gap decides if all figures are near zero or negative, as among unlike sites whose model has converged.
-    gap = _GAP_MIN + margin / 2 + (math.sqrt(mean.variance / steps) if limit.is_noisy else 0)
+    gap = limit.gap + margin / 2 + (math.sqrt(mean.variance / steps) if limit.is_noisy else 0)
     return min(limit.share * reference - margin, reference - gap)

@@ -3,6 +3,8 @@
 import numpy as np
 import pytest
 
+from p2pnode.monitoring.members.figures import Figures, Mean
+from p2pnode.monitoring.members.outliers import outliers
 from tests.member_updates import account, book_of, named, scaled
 
 
@@ -72,4 +74,22 @@ def test_updates_of_pure_noise_name_nobody():
     def noise(_, updates):
         updates[:] = random.normal(size=updates.shape)
 
-    assert not any(named(account(book_of(noise, n, steps))) for n in (3, 5, 7) for steps in range(9, 40, 3))
+    assert not any(named(account(book_of(noise, n, steps))) for n in (3, 5, 7) for steps in range(4, 40, 3))
+
+
+def test_wrong_sign_is_named_although_all_training_ends_after_five_steps():
+    assert named(account(book_of(scaled(-1), steps=5))).keys() == {"node4"}
+
+
+@pytest.mark.parametrize(
+    ("measure", "values", "is_named"),
+    [
+        ("response", [0.06, 0.11, 0.12, 0.13, 0.15], False),  # a sound site with a small batch
+        ("response", [0.01, 0.11, 0.12, 0.13, 0.15], True),  # other units
+        ("agreement", [-0.11, -0.025, -0.02, -0.01, 0.01], False),  # a sound site with other shares of the classes
+        ("agreement", [-0.01, 0.10, 0.10, 0.11, 0.11], True),  # another order of the words
+    ],
+)
+def test_figures_of_measured_sites_are_told_apart(measure, values, is_named):
+    figures = {str(site): Figures(**{measure: Mean(one, one, 40, 40, 4000)}) for site, one in enumerate(values)}
+    assert [one.member for one in outliers(figures)] == ["0"] * is_named
