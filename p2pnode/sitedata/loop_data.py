@@ -167,10 +167,14 @@ def _sure_features(inputs: Batch) -> Tensor | None:
 
     They are its first tensor if that has several values. In a mapping, they must have a usual name.
     """
+    first = next(features_in(_without_other_names(inputs)), None)
+    return first if first is not None and first.numel() > 1 else None
+
+
+def _without_other_names(inputs: Batch) -> Batch:
     if isinstance(inputs, Mapping):
         inputs = [part for name, part in inputs.items() if name in _FEATURE_KEYS]
-    first = next(features_in(inputs), None)
-    return first if first is not None and first.numel() > 1 else None
+    return [*map(_without_other_names, inputs)] if isinstance(inputs, list | tuple) else inputs
 
 
 def _require_same(what: str, own: Names | None, expected: Sequence[str]) -> None:

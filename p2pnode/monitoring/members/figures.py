@@ -34,7 +34,7 @@ class Mean:
 
     def add(self, value: float, signs: float = 0.0, *, steps: int = 1) -> None:
         """Adds a value that stands for so many `steps`."""
-        self.steps, self.covered = self.steps + 1, self.covered + steps
+        self.steps, self.covered = self.steps + 1, max(self.covered, self.steps) + steps
         share, deviation = steps / self.covered, value - self.whole
         self.whole += share * deviation
         self.recent += max(share, 1 / RECENT_STEPS) * (value - self.recent)

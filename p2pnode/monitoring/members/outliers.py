@@ -7,7 +7,7 @@ seeds below 30,000 of `scripts/bench diagnosis`.
 
 import math
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median
 
@@ -30,7 +30,8 @@ class _Limit:
         margin, recent_margin: For the whole run, and for the recent steps. The second reveals a fault that begins late.
         sign: It is −1 if a high figure stands out.
         gap: Two figures that are closer count as equal, also near zero.
-        steps_min: A figure of fewer steps has the margin of the recent steps.
+        enough: A higher figure never stands out, however alike the others are.
+        steps_min: A figure of fewer steps has the margin of the recent steps. Without one, it is not judged.
         signs_min: A figure of fewer weights is not judged.
         is_lasting: Whether a correlation's chance part is the same in all steps. The margin then grows by two standard
             errors.
@@ -44,6 +45,7 @@ class _Limit:
     recent_margin: float = math.inf
     sign: int = 1
     gap: float = 0.01
+    enough: float = math.inf
     steps_min: int = RECENT_STEPS
     signs_min: int = 0
     is_lasting: bool = False
@@ -56,7 +58,7 @@ _LIMITS: dict[Trait, _Limit] = {
     "long": _Limit("length", 1, math.log(3.5), math.log(10), sign=-1, steps_min=1),
     "short": _Limit("length", 1, math.log(4.5), signs_min=SIGNS_MIN),
     # Among unlike sites, all agreements are near zero and a sound one may be negative. The wide gap allows for that.
-    "disagrees": _Limit("agreement", 0.8, 0.02, 0.17, gap=0.07, signs_min=SIGNS_MIN, is_lasting=True),
+    "disagrees": _Limit("agreement", 0.8, 0.02, 0.17, gap=0.07, enough=0.2, signs_min=SIGNS_MIN, is_lasting=True),
     # The noise of a small batch can halve a sound site's response.
     "responds differently": _Limit("response", 0.45, 0, 0.09, signs_min=SIGNS_MIN, is_noisy=True),
     "little weight": _Limit("weight", 0.25, 0.05),
@@ -99,18 +101,26 @@ def clearest_minority(found: Sequence[Outlier], members: int) -> list[Outlier]:
 
 
 def _can_judge(mean: Mean, limit: _Limit) -> bool:
-    return mean.steps >= min(limit.steps_min, _FEW_STEPS) and mean.signs >= limit.signs_min
+    steps_min = limit.steps_min if limit.recent_margin == math.inf else min(limit.steps_min, _FEW_STEPS)
+    return mean.steps >= steps_min and mean.signs >= limit.signs_min
 
 
 def _beyond(trait: Trait, means: Mapping[str, Mean], *, is_recent: bool) -> dict[str, Outlier]:
     limit, found = _LIMITS[trait], {}
     values = {name: limit.sign * (mean.recent if is_recent else mean.whole) for name, mean in means.items()}
-    reference = sorted(values.values())[max(1, (len(values) - 1) // 3)]
+    ordinary, lately = _reference(values.values()), _reference([limit.sign * mean.recent for mean in means.values()])
+    usual_steps = median(mean.steps for mean in means.values())
     for name, value in values.items():
+        # A member that came late has missed the first steps, in which all agree most.
+        reference = min(ordinary, lately) if means[name].steps + _FEW_STEPS < usual_steps else ordinary
         if value < _bound(reference, means[name], limit, is_recent=is_recent):
             usual = median(other for member, other in values.items() if member != name)
             found[name] = Outlier(name, trait, limit.sign * value, limit.sign * usual, is_recent)
     return found
+
+
+def _reference(values: Collection[float]) -> float:
+    return sorted(values)[max(1, (len(values) - 1) // 3)]
 
 
 def _bound(reference: float, mean: Mean, limit: _Limit, *, is_recent: bool) -> float:
@@ -121,4 +131,4 @@ def _bound(reference: float, mean: Mean, limit: _Limit, *, is_recent: bool) -> f
     margin += 2 / math.sqrt(mean.signs) if limit.is_lasting else 0
     # The gap decides if all figures are near zero or negative, as among unlike sites whose model has converged.
     gap = limit.gap + margin / 2 + (math.sqrt(mean.variance / steps) if limit.is_noisy else 0)
-    return min(limit.share * reference - margin, reference - gap)
+    return min(limit.share * reference - margin, reference - gap, limit.enough)

@@ -56,6 +56,7 @@ class AnswerWatch(TorchFunctionMode):
         super().__init__()
         self._sums: dict[tuple[object, int], _Sums] = {}
         self._first: list[Tensor] = []
+        self._first_scored: dict[object, Tensor] = {}
         self._varies: Tensor | bool = False
         self._outputs, self._read, self._has_failed = 0, 0, False
 
@@ -70,8 +71,8 @@ class AnswerWatch(TorchFunctionMode):
         if not _is_recorded() and function in _LOSSES and self._read < _TOTAL_MAX:
             with self._guarded():
                 given = inspect.signature(function).bind(*args, **(kwargs or {})).arguments
-                if self._first and given["input"].shape[1:] == self._first[0].shape:
-                    self._note_scored(given["input"])
+                if self._first and given["input"].shape[1:].numel() == self._first[0].numel():
+                    self._note_scored(function, given["input"])
                 for answers, labels, counted in _rows(function, given):
                     self._sums.setdefault((function, labels.shape[1]), _Sums()).add(answers, labels, counted)
                     self._read += answers.numel()
@@ -79,11 +80,13 @@ class AnswerWatch(TorchFunctionMode):
                         break
         return result
 
-    def _note_scored(self, outputs: Tensor) -> None:
-        """Notes if the samples of one loss differ. The outputs that the caller adds may be only those of a warm-up."""
+    def _note_scored(self, loss: object, outputs: Tensor) -> None:
+        """Notes if the samples that losses get differ. Those that the caller adds may be only of a warm-up."""
         if _is_plain(outputs):
-            lowest, highest = outputs.aminmax(dim=0)
-            self._varies = self._varies | ~lowest.isclose(highest, _SCORED_ROUNDING, _SCORED_ROUNDING).all()
+            first = self._first_scored.setdefault(loss, outputs[0].flatten().clone())
+            for extreme in outputs.aminmax(dim=0):
+                is_same = extreme.flatten().isclose(first, _SCORED_ROUNDING, _SCORED_ROUNDING).all()
+                self._varies = self._varies | ~is_same
 
     def add_outputs(self, outputs: Batch) -> None:
         """Compares each sample's outputs in this batch with those of the first sample."""
@@ -198,7 +201,7 @@ class _Sums:
         if numbers:
             offset = float((mean - shares).norm())
             is_shifted = error - offset**2 < (1 - _BETTER) * constant
-            shift = f". It would be better after a shift by its mean error here, which is {offset:.3g}" * is_shifted
+            shift = f". It would be better after a shift by its mean error here, of size {offset:.3g}" * is_shifted
             return f"its squared error is {figures}{shift}"
         needed = torch.maximum(_SEPARATION * spread, _ODDS * mean * (1 - mean))
         follows = (xy - x * y).sum() > (variance * needed).sum()

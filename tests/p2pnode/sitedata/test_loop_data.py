@@ -71,6 +71,7 @@ def test_each_form_of_data_has_the_size_that_a_task_states(init):
         "halves": (x.half(), Y),
         "mappings": [{"labels": 0.5, "x": row} for row in x],
         "other keys first": [{"id": 3, "salary": 65000.0, "x": row} for row in x],
+        "nested mappings": [({"labels": row / 1000, "x": row}, row, 0) for row in x],
         "unequal shapes": [(row.repeat(1 + i % 3), 0) for i, row in enumerate(x)],
         "tensors with workers": DataLoader(TensorDataset(x, Y), 4, num_workers=1),
         "sampler": DataLoader(TensorDataset(torch.cat([1e6 * X, x]), Y.repeat(2)), 4, sampler=range(120, 240)),

@@ -5,7 +5,7 @@ these statistics in the closing round anyway, also under masks.
 """
 
 from collections.abc import Iterator, Mapping
-from statistics import median_low
+from statistics import median_high, median_low
 
 import numpy as np
 
@@ -30,7 +30,8 @@ def unlike_inputs(statistics: Mapping[str, Vector], layer: str, channels: int) -
                 sizes[name] = size
     usual = median_low(sizes.values() or [1.0])
     # A running variance begins at 1. After fewer steps than the others', it may not have fallen as far.
-    unlike = {name: size for name, size in sizes.items() if not usual / _FACTOR < size <= max(usual * _FACTOR, 1)}
+    largest = max(median_high(sizes.values() or [1.0]) * _FACTOR, 1)
+    unlike = {name: size for name, size in sizes.items() if not usual / _FACTOR < size <= largest}
     if 2 * len(unlike) < len(sizes):
         for name, size in unlike.items():
             yield (

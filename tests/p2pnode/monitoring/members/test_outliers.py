@@ -87,9 +87,23 @@ def test_wrong_sign_is_named_although_all_training_ends_after_five_steps():
         ("response", [0.06, 0.11, 0.12, 0.13, 0.15], False),  # a sound site with a small batch
         ("response", [0.01, 0.11, 0.12, 0.13, 0.15], True),  # other units
         ("agreement", [-0.11, -0.025, -0.02, -0.01, 0.01], False),  # a sound site with other shares of the classes
+        ("agreement", [0.46, 0.66, 0.66, 0.67], False),  # a small batch among alike sites
         ("agreement", [-0.01, 0.10, 0.10, 0.11, 0.11], True),  # another order of the words
     ],
 )
 def test_figures_of_measured_sites_are_told_apart(measure, values, is_named):
     figures = {str(site): Figures(**{measure: Mean(one, one, 40, 40, 4000)}) for site, one in enumerate(values)}
     assert [one.member for one in outliers(figures)] == ["0"] * is_named
+
+
+@pytest.mark.parametrize(("agreement", "is_named"), [(0.02, False), (-0.2, True)])
+def test_newcomer_is_not_compared_with_steps_that_it_has_missed(agreement, is_named):
+    figures = {name: Figures(agreement=Mean(0.4, 0.02, 60, 60, 4000)) for name in "abcd"}
+    figures["new"] = Figures(agreement=Mean(agreement, agreement, 40, 40, 4000))
+    assert [one.member for one in outliers(figures)] == ["new"] * is_named
+
+
+def test_member_with_few_steps_hides_no_other():
+    weights = {"a": (1, 40), "b": (1, 40), "c": (1, 40), "light": (0.05, 40), "rare": (0.3, 4)}
+    figures = {name: Figures(weight=Mean(one, one, steps, steps)) for name, (one, steps) in weights.items()}
+    assert [one.member for one in outliers(figures)] == ["light"]

@@ -9,6 +9,7 @@ from torch import nn
 from torch.nn import functional
 
 from p2pnode.loop.evaluation import measure, measure_final
+from p2pnode.training.evaluation.answers import AnswerWatch
 from p2pnode.training.evaluation.scoring import Scorer
 
 ROWS = 600
@@ -117,7 +118,7 @@ def test_numbers_that_are_further_off_than_the_sites_mean_are_found():
     labels = torch.linspace(-1, 1, ROWS)
     shifted = finding(nn.MSELoss(), labels + 2, labels)
     assert shifted.startswith("its squared error is 4, against 0.33")
-    assert shifted.endswith("its mean error here, which is 2")
+    assert shifted.endswith("its mean error here, of size 2")
     assert "shift" not in finding(nn.MSELoss(), -labels, labels)
 
 
@@ -136,3 +137,13 @@ def test_evaluation_may_warm_up_on_zeros_and_trace_the_model():
 def test_model_whose_weights_have_vanished_is_found_although_it_still_ranks():
     loss, outputs, labels = sample("classes")
     assert "hardly follow" in finding(loss, outputs / 1000 + torch.arange(4) / 100, labels)
+
+
+@pytest.mark.parametrize("batches", [lambda x: [x.squeeze(1)], lambda x: x.split(1)], ids=["squeezed", "single"])
+def test_outputs_that_only_a_loss_sees_vary_in_any_batches(batches):
+    watch, x = AnswerWatch(), torch.linspace(-1, 1, 50)[:, None]
+    watch.add_outputs(0 * x)
+    with watch:
+        for batch in batches(x):
+            torch.nn.functional.mse_loss(batch, batch)
+    assert watch.finding() == ""
