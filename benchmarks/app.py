@@ -55,6 +55,8 @@ app = typer.Typer(add_completion=False, no_args_is_help=True, context_settings={
 def main() -> None:
     """Measure p2pnode on this machine.
 
+    scripts/bench headline --data-dir data/fashion-mnist  both recipes and ByzFL under their worst attacks
+
     scripts/bench papers --data-dir data       one small experiment for each paper, and whether it shows the claim
 
     scripts/bench rules                        every rule at three sizes

@@ -3,6 +3,7 @@
 from importlib import import_module
 
 MODULES = (
+    "benchmarks.headline.command",
     "benchmarks.attacks.balance",
     "benchmarks.speed.busy",
     "benchmarks.overhead.byzfl_peer",

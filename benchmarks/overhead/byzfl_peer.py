@@ -10,17 +10,13 @@ is 1−β times that. ByzFL's ALIE adds sample deviations, while ours subtracts 
 
 import math
 import statistics
-import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, replace
-from importlib import import_module
 from itertools import product
 from multiprocessing import get_context
 from pathlib import Path
-from types import ModuleType
 from typing import Annotated, TypeAlias, cast
 
 import torch
@@ -28,21 +24,20 @@ import typer
 from torch.nn.utils import parameters_to_vector
 from torch.utils.data import DataLoader, TensorDataset
 
-from benchmarks.app import AsJson, BenchFailed, Quick, Steps, app, report, tracked
+from benchmarks.app import AsJson, Quick, Steps, app, report, tracked
+from benchmarks.support.byzfl_library import VERSION, imported, install, new_client, new_server, next_momenta
 from benchmarks.support.memory import forget_peak, peak
 from p2pnode.testbed.experiments.grid import TrialSettings
 from p2pnode.testbed.simulation.trial import Trial, perform
 from p2pnode.training.datasets.partition import batch
-from p2pnode.training.tasks.builtin_data import LABELS
 from p2pnode.training.tasks.task import build
-
-VERSION = "0.0.11"
-LIBRARY = Path(sys.prefix) / f"byzfl-{VERSION}"
-"""ByzFL is installed here without its dependencies. The folder is not on the path, so no other command sees it."""
 
 TASK, WORKERS, BYZANTINE, BATCH = "mnist-mlp", 17, 3, 25
 HONEST = WORKERS - BYZANTINE
 MOMENTUM, STEP_SIZE, ALIE = 0.9, 0.5, 1.5
+
+MODEL = "fc_mnist"
+"""ByzFL's name of the task's model."""
 
 RULES = {"trimmed-mean": "TrMean", "median": "Median", "mean-around-median": "Meamed"}
 """Our name of each rule, and ByzFL's."""
@@ -122,7 +117,7 @@ def beside_byzfl(
 ) -> None:
     """CPU time, memory and accuracy of experiments with a server, compared with ByzFL's. Needs Linux."""
     steps, seeds = steps or (QUICK_STEPS if quick else STEPS), QUICK_SEEDS if quick else SEEDS
-    _install()
+    install()
     report(
         _measure(data_dir.resolve(), steps, seeds),
         as_json,
@@ -206,48 +201,19 @@ def ours(run: Run, stepped: Callable[[], None]) -> float:
 
 def theirs(run: Run, stepped: Callable[[], None]) -> float:
     """This is the `Side` of ByzFL. Its step is the one that ByzFL's own benchmark takes for DSGD."""
-    byzfl, task = _imported(), build(TASK, run.data_dir)
+    byzfl, task = imported(), build(TASK, run.data_dir)
     everything = cast("torch.Tensor", slice(None))  # A slice copies nothing, so both sides hold the data once.
     train, test = (TensorDataset(*samples.take(everything)) for samples in (task.train, task.test))
-    common = {"model_name": "fc_mnist", "device": "cpu"}
     clients = []
     for worker in range(HONEST):
         part = task.part(worker, WORKERS, run.seed, None)
         batches = [part[batch(len(part), BATCH, run.seed, worker, step)].tolist() for step in range(run.steps)]
-        settings = {"loss_name": "NLLLoss", "momentum": MOMENTUM, "nb_labels": LABELS}
-        unused = {"LabelFlipping": False, "store_per_client_metrics": False}
-        loader = DataLoader(train, batch_sampler=batches)
-        clients.append(byzfl.Client({**common, **settings, **unused, "training_dataloader": loader}))
-    descent = {"optimizer_name": "SGD", "learning_rate": STEP_SIZE}
-    constant = {"weight_decay": 0.0, "milestones": [], "learning_rate_decay": 1.0}
-    rule = {"aggregator_info": {"name": RULES[run.rule], "parameters": {"f": BYZANTINE}}, "pre_agg_list": []}
-    server = byzfl.Server({**common, **descent, **constant, **rule, "test_loader": DataLoader(test, 1000)})
+        clients.append(new_client(MODEL, "NLLLoss", MOMENTUM, DataLoader(train, batch_sampler=batches)))
+    server = new_server(MODEL, RULES[run.rule], BYZANTINE, STEP_SIZE, DataLoader(test, 1000))
     server.set_parameters(parameters_to_vector(task.model(run.seed).parameters()).detach())
     attackers = byzfl.ByzantineClient({"name": ATTACKS[run.attack][1], "f": BYZANTINE, "parameters": {"tau": ALIE}})
     for _ in range(run.steps):
-        model = server.get_dict_parameters()
-        for client in clients:
-            client.set_model_state(model)
-            client.compute_gradients()
-        honest = [client.get_flat_gradients_with_momentum() for client in clients]
+        honest = next_momenta(server, clients)
         server.update_model_with_gradients(honest + attackers.apply_attack(honest))
         stepped()
     return float(server.compute_test_accuracy())
-
-
-def _imported() -> ModuleType:
-    """Imports ByzFL without its package `benchmark`, which alone needs torchvision and downloads data sets."""
-    if str(LIBRARY) not in sys.path:
-        sys.path.append(str(LIBRARY))
-    sys.modules.setdefault("byzfl.benchmark", ModuleType("byzfl.benchmark"))
-    return import_module("byzfl")
-
-
-def _install() -> None:
-    """Installs ByzFL into `LIBRARY`, unless it is there."""
-    if (LIBRARY / "byzfl").is_dir():
-        return
-    print(f"installing byzfl {VERSION} into {LIBRARY} (once)", file=sys.stderr)
-    command = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target", str(LIBRARY)]
-    if subprocess.run([*command, f"byzfl=={VERSION}"], stdout=2, check=False).returncode:
-        raise BenchFailed("ByzFL is not installed: see above. Remedy: check the network")

@@ -1,6 +1,7 @@
-"""Keeps the finished runs of `scripts/bench quality`, so that a measurement can go on after an interruption."""
+"""Keeps the finished runs of a measurement, so that it can go on after an interruption."""
 
 import json
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -19,11 +20,20 @@ class Run(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """`digest` identifies the certified tensors of a network, and `seconds` is the run's time on the clock."""
+    """The final score of a run.
+
+    Args:
+        digest: It identifies the certified tensors of a network.
+        seconds: The run's time on the clock.
+        reached: The share of the aggregations that had the attacker's vector.
+        curve: Pairs of the gradients that a site has computed, and the score then.
+    """
 
     score: float
     digest: str | None = None
     seconds: float = 0.0
+    reached: float | None = None
+    curve: Sequence[tuple[int, float]] | None = None
 
 
 class Results:
@@ -35,14 +45,18 @@ class Results:
         if file is not None:
             self._read(file)
 
+    def __iter__(self) -> Iterator[Run]:
+        return iter(self._known)
+
     def get(self, run: Run) -> Result | None:
         return self._known.get(run)
 
     def add(self, run: Run, result: Result) -> None:
         self._known[run] = result
         if self._file is not None:
+            fields = {name: value for name, value in asdict(result).items() if value is not None or name == "digest"}
             with self._file.open("a", encoding="utf-8") as lines:
-                lines.write(json.dumps(run._asdict() | asdict(result)) + "\n")
+                lines.write(json.dumps(run._asdict() | fields) + "\n")
 
     def _read(self, file: Path) -> None:
         try:

@@ -136,7 +136,7 @@ class WorstAttacks:
             self._tell(label, len(scores), max(scores, key=_harm))
             return [*map(_harm, new)]
 
-        finalists = Search(harms).finalists(settings.budget, _lies(first), scopes=_scopes(first), runs=_runs(first))
+        finalists = finalists_against(first, harms, settings.budget)
         ranked = sorted(zip(self._scores(trials, finalists), finalists, strict=True), key=lambda one: -_harm(one[0]))
         seeds, measured = [trial.seed for trial in trials], [score for score, _ in ranked]
         found = WorstAttack(label, len(scores), settings.seeds, seeds, measured, next(iter(failures), None))
@@ -165,6 +165,13 @@ class WorstAttacks:
         return Score(
             ",".join(trials[0].attack), "accuracy" if is_accuracy else "loss", value, reached.mean if reached else None
         )
+
+
+def finalists_against(
+    trial: Trial, harms: Callable[[Sequence[Attacks]], Sequence[float]], budget: int
+) -> list[Attacks]:
+    """Returns the `Search.finalists` among all attacks that this trial's task and recipe allow."""
+    return Search(harms).finalists(budget, _lies(trial), scopes=_scopes(trial), runs=_runs(trial))
 
 
 def _under(trial: Trial, attacks: Attacks) -> Trial:

@@ -1,0 +1,41 @@
+"""The command that measures the headline, prints its table and draws its picture."""
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+from rich.console import Console
+
+from benchmarks.app import AsJson, app, report
+from benchmarks.headline.measurement import Measurement
+from benchmarks.headline.networks import SEEDS, Setting
+from benchmarks.headline.picture import draw
+from benchmarks.headline.table import rows
+from benchmarks.quality.results import Results
+from benchmarks.support import byzfl_library
+from p2pnode.errors import ConfigError
+
+
+@app.command()
+def headline(
+    data_dir: Annotated[Path, typer.Option(help="Folder with Fashion-MNIST.")],
+    out: Annotated[Path, typer.Option(help="Folder for the picture and the runs.")] = Path("runs/headline"),
+    as_json: AsJson = False,
+) -> None:
+    """Both recipes and ByzFL's best rule, each under the worst attack that a search finds.
+
+    It takes hours. It skips the runs that --out has, so use a new folder after the code has changed.
+    """
+    try:
+        out.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise ConfigError(f"--out {out}: {error.strerror}", remedy="choose another folder") from error
+    console, source = Console(stderr=True, highlight=False), out / "headline.jsonl"
+    known = Results(source)
+    byzfl_library.install()
+    Measurement(Setting(data_dir), known, lambda run: console.out(f"training {run}")).complete()
+    figures = "network all_honest fifth_absent fifth_attacks worst_seed on_real_nodes"
+    title = f"Test accuracy in percent; seeds {', '.join(map(str, SEEDS))}"
+    report(rows(known), as_json, title, figures, "network reached attack")
+    draw(known, out / "headline.png")
+    console.out(f"The runs are from {source}, and their picture is {out / 'headline.png'}.")

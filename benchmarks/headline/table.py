@@ -1,0 +1,83 @@
+"""Makes the headline's table from stored runs. Each run is stored under its network, its seed and its attack."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from statistics import fmean
+
+from benchmarks.headline.networks import ABSENT, ALONE, BYZFL, REAL, RECIPES, SEEDS, UNDEFENDED
+from benchmarks.quality.results import Result, Results, Run
+from p2pnode.errors import ConfigError
+from p2pnode.testbed.experiments.grid import NO_ATTACK
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """Each figure is a test accuracy in percent, and a mean over the seeds unless its name says otherwise.
+
+    Args:
+        all_honest, fifth_absent, fifth_attacks: The fifth site trains, sends nothing, or runs the worst `attack`.
+        worst_seed, on_real_nodes: These are under the same attack.
+        reached: The attack took part in at least this percentage of a run's aggregations.
+    """
+
+    network: str
+    all_honest: float
+    fifth_absent: float | None = None
+    fifth_attacks: float | None = None
+    worst_seed: float | None = None
+    on_real_nodes: float | None = None
+    reached: float | None = None
+    attack: str | None = None
+
+
+def rows(known: Results) -> Iterator[Row]:
+    """Raises a `ConfigError` if a run is missing."""
+    for network in (*RECIPES, best_of_byzfl(known), UNDEFENDED):
+        attack = worst_attack(known, network)
+        attacked = results_of(known, network, attack)
+        real = results_of(known, REAL + network, attack) if network in RECIPES else []
+        yield Row(
+            network,
+            _percent(results_of(known, network, NO_ATTACK)),
+            _percent(results_of(known, network, ABSENT)),
+            _percent(attacked),
+            worst_seed=100 * min(one.score for one in attacked),
+            on_real_nodes=_percent(real) if real else None,
+            reached=100 * min(one.reached or 0.0 for one in attacked + real),
+            attack=attack,
+        )
+    yield Row(ALONE, _percent(results_of(known, ALONE, NO_ATTACK)))
+
+
+def worst_attack(known: Results, network: str) -> str:
+    """Returns the worst of all attacks that this network has met on the table's seeds."""
+    if not (attacks := [run.column for run in _attacked(known) if run.workload == network]):
+        raise _incomplete(f"{network} under an attack")
+    return min(attacks, key=lambda attack: _percent(results_of(known, network, attack)))
+
+
+def best_of_byzfl(known: Results) -> str:
+    """Returns the network of ByzFL that keeps most under its own worst attack."""
+    if not (networks := [run.workload for run in _attacked(known) if run.workload.startswith(BYZFL)]):
+        raise _incomplete("ByzFL under an attack")
+    return max(networks, key=lambda network: _percent(results_of(known, network, worst_attack(known, network))))
+
+
+def results_of(known: Results, network: str, attack: str) -> list[Result]:
+    """Returns the result of each of the table's seeds."""
+    found = [result for seed in SEEDS if (result := known.get(Run(network, seed, attack)))]
+    if len(found) < len(SEEDS):
+        raise _incomplete(f"{network} with the attack {attack}")
+    return found
+
+
+def _attacked(known: Results) -> list[Run]:
+    return [run for run in known if run.seed == SEEDS[-1] and run.column not in (NO_ATTACK, ABSENT)]
+
+
+def _percent(results: list[Result]) -> float:
+    return 100 * fmean(one.score for one in results)
+
+
+def _incomplete(what: str) -> ConfigError:
+    return ConfigError(f"the results lack a run of {what}", remedy="let the measurement finish")
