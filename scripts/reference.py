@@ -22,7 +22,7 @@ from p2pnode.monitoring.metrics import families
 from p2pnode.node.runtime.event_loop import PHASES
 from p2pnode.testbed.experiments.grid import ExperimentFile, Options, Plot, SearchSettings, TrialSettings
 from p2pnode.testbed.testnet.perturbations import Perturbation, Perturbations
-from scripts import reference_findings, reference_guarantees, reference_outputs, reference_python
+from scripts import measured_tables, reference_findings, reference_guarantees, reference_outputs, reference_python
 
 ROOT = Path(__file__).parents[1]
 PAGE = ROOT / "docs" / "reference" / "commands.md"
@@ -304,6 +304,7 @@ PAGES = {
     PAGE.with_name("python.md"): reference_python.page,
     reference_findings.PAGE: reference_findings.page,
     reference_outputs.PAGE: reference_outputs.page,
+    **measured_tables.PAGES,
 }
 
 if __name__ == "__main__":
