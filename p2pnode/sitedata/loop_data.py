@@ -20,7 +20,6 @@ from p2pnode.sitedata.names import class_names, column_names
 from p2pnode.sitedata.own_data import (
     digest_of,
     feature_matrix,
-    features_in,
     magnitude_of,
     require_no_infinity,
     rows_to_measure,
@@ -165,16 +164,13 @@ def _magnitude(samples: Samples, rows: Tensor | None) -> int | None:
 def _sure_features(inputs: Batch) -> Tensor | None:
     """Returns a sample's features, or None if the tensor might be a label, whose size no site has agreed to send.
 
-    They are its first tensor if that has several values. In a mapping, they must have a usual name.
+    They are its first part, if that is a tensor of several values. In a mapping, they must have a usual name.
     """
-    first = next(features_in(_without_other_names(inputs)), None)
-    return first if first is not None and first.numel() > 1 else None
-
-
-def _without_other_names(inputs: Batch) -> Batch:
     if isinstance(inputs, Mapping):
         inputs = [part for name, part in inputs.items() if name in _FEATURE_KEYS]
-    return [*map(_without_other_names, inputs)] if isinstance(inputs, list | tuple) else inputs
+    if isinstance(inputs, list | tuple):
+        return _sure_features(inputs[0]) if inputs else None
+    return inputs if isinstance(inputs, Tensor) and inputs.numel() > 1 else None
 
 
 def _require_same(what: str, own: Names | None, expected: Sequence[str]) -> None:

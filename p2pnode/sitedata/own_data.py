@@ -202,6 +202,8 @@ def features_in(inputs: Batch) -> Iterator[Tensor]:
     """Yields the tensors of a batch's inputs. It skips the labels in a mapping, whose size no site agreed to send."""
     if isinstance(inputs, Mapping):
         inputs = [part for name, part in inputs.items() if name not in _LABEL_KEYS]
+    if isinstance(inputs, list | tuple):
+        return (tensor for part in inputs for tensor in features_in(part))
     return tensors_in(inputs)
 
 

@@ -91,6 +91,8 @@ def test_integers_labels_and_unreadable_samples_have_no_size(init):
         "target first": TensorDataset(Y.float(), X),
         "targets after an index": TensorDataset(Y, X, Y),
         "unknown key": [{"salaries": row} for row in X],
+        "targets after an unknown key": [({"tokens": row}, row, 0) for row in X],
+        "targets after a text": [("a question", row, 0) for row in X],
         "zeros": 0 * X,
         "objects": [object()] * 5,
         "workers": DataLoader(list(X), 4, num_workers=1),
