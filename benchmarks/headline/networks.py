@@ -27,10 +27,10 @@ REAL = "real "
 """A network of real nodes is named by this and its recipe."""
 
 ABSENT = "silent"
-"""Under this attack, the fifth site sends nothing."""
+"""Under this attack, the fifth site sends nothing. Each rule keeps f = 1, and so cuts honest vectors."""
 
 SEEDS, SEARCH_SEED = (31, 32, 33), 1000
-"""The measured seeds have chosen no setting."""
+"""The measured seeds have chosen none of our settings. They do choose among the searched rules of ByzFL."""
 
 _POINTS = 25
 """A curve has at most so many."""
