@@ -144,5 +144,5 @@ def test_sharded_site_of_trimmed_scores_the_same_initial_and_final_model_as_a_pl
         (home,) = homes_for(Script().model(), folder := tmp_path / str(count), personal="2", name="trimmed")
         with ranks(count, folder, Script(mesh=mesh, scores=True, options={"personal": "2"}).run, home) as site:
             scored += [rank["scored"] for rank in site.results()]
-    initial, final = scored[0]
-    assert scored[1:] == 2 * [pytest.approx([initial, final], abs=1e-5)]
+    final, initial, _ = scored[0]
+    assert scored == 3 * [pytest.approx([final, initial, final], abs=1e-5)]
