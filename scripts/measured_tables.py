@@ -10,7 +10,7 @@ from functools import cache, partial
 from pathlib import Path
 from statistics import fmean
 
-from benchmarks.quality.results import Results, Run
+from benchmarks.quality.results import Results
 
 ROOT = Path(__file__).resolve().parents[1]
 
@@ -29,7 +29,7 @@ _PLACE = re.compile(r"(<!-- measured: ([\w ]+) -->\n\n)(?:\|.*\n)+")
 
 def _markdown(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     rule = ["---", *["---:"] * (len(head) - 1)]
-    return "".join("|" + "".join(f" {cell} |" if cell else " |" for cell in row) + "\n" for row in (head, rule, *rows))
+    return "".join(f"| {' | '.join(row)} |\n" for row in (head, rule, *rows))
 
 
 @cache
@@ -37,9 +37,8 @@ def _means(workload: str) -> dict[str, float]:
     """Returns the mean score of each run that has all seeds."""
     known, means = _workload_runs(), {}
     for name in {run.column for run in known if run.workload == workload}:
-        scores = [result.score for seed in _SEEDS if (result := known.get(Run(workload, seed, name)))]
-        if len(scores) == len(_SEEDS):
-            means[name] = fmean(scores)
+        if found := known.of_seeds(workload, _SEEDS, name):
+            means[name] = fmean(result.score for result in found)
     return means
 
 

@@ -6,9 +6,10 @@ from functools import partial
 from itertools import product
 from statistics import fmean
 
-from benchmarks.headline.networks import ABSENT, ALONE, BYZFL, REAL, RECIPES, SEARCH_SEED, SEEDS, UNDEFENDED, Setting
+from benchmarks.headline.networks import ABSENT, ALONE, BYZFL, REAL, RECIPES, SEEDS, UNDEFENDED, Setting
 from benchmarks.headline.table import best_of_byzfl, worst_attack
 from benchmarks.quality.results import Results, Run
+from benchmarks.searched import SEARCH_SEED
 from p2pnode.testbed.attacks.aiming.spaces import Attacks
 from p2pnode.testbed.attacks.aiming.worst import FAR
 from p2pnode.testbed.experiments.grid import NO_ATTACK

@@ -8,6 +8,7 @@ from statistics import fmean
 from benchmarks.app import BenchFailed
 from benchmarks.headline.byzfl_server import by_byzfl
 from benchmarks.quality.results import Result
+from benchmarks.searched import SEARCH_SEED
 from p2pnode.errors import ConfigError
 from p2pnode.testbed.experiments.engine import Perform, attempt
 from p2pnode.testbed.experiments.grid import NO_ATTACK, TrialSettings
@@ -29,7 +30,7 @@ REAL = "real "
 ABSENT = "silent"
 """Under this attack, the fifth site sends nothing. Each rule keeps f = 1, and so cuts honest vectors."""
 
-SEEDS, SEARCH_SEED = (31, 32, 33), 1000
+SEEDS = 31, 32, 33
 """The measured seeds have chosen none of our settings. They do choose among the searched rules of ByzFL."""
 
 _POINTS = 25

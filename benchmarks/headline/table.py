@@ -65,8 +65,7 @@ def best_of_byzfl(known: Results) -> str:
 
 def results_of(known: Results, network: str, attack: str) -> list[Result]:
     """Returns the result of each of the table's seeds."""
-    found = [result for seed in SEEDS if (result := known.get(Run(network, seed, attack)))]
-    if len(found) < len(SEEDS):
+    if (found := known.of_seeds(network, SEEDS, attack)) is None:
         raise _incomplete(f"{network} with the attack {attack}")
     return found
 

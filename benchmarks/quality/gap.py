@@ -106,11 +106,7 @@ def measure(run: Run, data: Path) -> Result:
 
 def summary(workload: str, seeds: Sequence[int], known: Results) -> Row:
     """Returns a workload's row, with each column of which all seeds have a result."""
-    complete: dict[str, list[Result]] = {}
-    for column in COLUMNS:
-        found = [result for seed in seeds if (result := known.get(Run(workload, seed, column)))]
-        if len(found) == len(seeds):
-            complete[column] = found
+    complete = {column: found for column in COLUMNS if (found := known.of_seeds(workload, seeds, column))}
     scores = {column: [result.score for result in found] for column, found in complete.items()}
 
     def mean(column: str) -> float | None:

@@ -51,6 +51,11 @@ class Results:
     def get(self, run: Run) -> Result | None:
         return self._known.get(run)
 
+    def of_seeds(self, workload: str, seeds: Sequence[int], column: str) -> list[Result] | None:
+        """Returns the result of each of these seeds, or None if any is missing."""
+        found = [result for seed in seeds if (result := self.get(Run(workload, seed, column)))]
+        return found if len(found) == len(seeds) else None
+
     def add(self, run: Run, result: Result) -> None:
         self._known[run] = result
         if self._file is not None:

@@ -9,9 +9,10 @@ from typer.testing import CliRunner
 from benchmarks.app import app
 from benchmarks.headline import command, measurement
 from benchmarks.headline.measurement import Measurement, most_robust
-from benchmarks.headline.networks import SEARCH_SEED, Setting
+from benchmarks.headline.networks import Setting
 from benchmarks.headline.table import Row, rows
 from benchmarks.quality.results import Result, Results
+from benchmarks.searched import SEARCH_SEED
 from p2pnode.errors import ConfigError
 
 pytestmark = pytest.mark.long
