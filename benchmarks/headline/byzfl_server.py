@@ -1,4 +1,4 @@
-"""Trains a trial by ByzFL's clients and trusted server. Only the task, its batches and the attackers are ours."""
+"""Trains a trial by ByzFL's clients and trusted server. The task, batches, step sizes and attackers are ours."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -48,8 +48,8 @@ class _Federation:
             rows = [part[batch(len(part), settings.local_batch, seed, member, step)] for step in range(trial.steps)]
             batches = DataLoader(train, sampler=rows, batch_size=None)
             self._clients[member] = byzfl_library.new_client(_MODEL, "CrossEntropyLoss", settings.momentum, batches)
-        step_size = settings.lr / (1 - settings.momentum)  # Our rate has torch's meaning.
-        self.server = byzfl_library.new_server(_MODEL, rule, trial.f, step_size, DataLoader(test))
+        self._step_size_at = partial(settings.step_size_at, local_steps=1, gradients=trial.steps)
+        self.server = byzfl_library.new_server(_MODEL, rule, trial.f, settings.step_size, DataLoader(test))
         self.model: Tensor = self.server.get_flat_parameters()
 
     def propose(self, step: int, attackers: Sequence[PeerId]) -> Proposals:
@@ -61,6 +61,7 @@ class _Federation:
         """Drops a vector that is too long or not finite, as a node does. ByzFL has no such check."""
         valid = {member: one for member, one in vectors.items() if len(one) == len(self.model) and is_finite(one)}
         self.arrivals.count(valid.keys())
+        self.server.optimizer.param_groups[0]["lr"] = self._step_size_at(step)
         # The clients return their own buffers, and some rules of ByzFL clip in place.
         self.server.update_model_with_gradients([one.clone() for one in valid.values()])
         self.model = self.server.get_flat_parameters()

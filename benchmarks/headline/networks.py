@@ -9,6 +9,7 @@ from benchmarks.app import BenchFailed
 from benchmarks.headline.byzfl_server import by_byzfl
 from benchmarks.quality.results import Result
 from benchmarks.searched import SEARCH_SEED
+from p2pnode.config import recipe_templates
 from p2pnode.errors import ConfigError
 from p2pnode.testbed.experiments.engine import Perform, attempt
 from p2pnode.testbed.experiments.grid import NO_ATTACK, TrialSettings
@@ -32,6 +33,9 @@ ABSENT = "silent"
 
 SEEDS = 31, 32, 33
 """The measured seeds have chosen none of our settings. They do choose among the searched rules of ByzFL."""
+
+_COOLDOWN = recipe_templates.RECIPES["trimmed"].lr_cooldown
+"""ByzFL, plain averaging and a site alone lower their learning rate as `trimmed` does by default."""
 
 _POINTS = 25
 """A curve has at most so many."""
@@ -60,6 +64,8 @@ class Setting:
             # The search of `trimmed` leaves out the protocol, which would take three quarters of its time.
             "server": recipe == "resam" or (recipe == "trimmed" and seed == SEARCH_SEED),
         }
+        if recipe not in RECIPES:
+            settings["lr_cooldown"] = _COOLDOWN
         if recipe == UNDEFENDED and attack == ABSENT:
             settings |= {"f": 1, "beyond_the_bound": True}  # The nodes would otherwise wait for the fifth one.
         trial = TrialSettings.model_validate({key: one for key, one in settings.items() if one is not None}).trial()
