@@ -55,7 +55,7 @@ app = typer.Typer(add_completion=False, no_args_is_help=True, context_settings={
 def main() -> None:
     """Measure p2pnode on this machine.
 
-    scripts/bench headline --data-dir data/fashion-mnist  both recipes and ByzFL under their worst attacks
+    scripts/bench headline                     the README's table: both recipes and ByzFL under their worst attacks
 
     scripts/bench papers --data-dir data       one small experiment for each paper, and whether it shows the claim
 

@@ -10,6 +10,8 @@ from functools import cache, partial
 from pathlib import Path
 from statistics import fmean
 
+from benchmarks.headline import table as headline
+from benchmarks.headline.networks import ALONE, BYZFL, UNDEFENDED
 from benchmarks.quality.results import Results
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -70,7 +72,24 @@ def _workloads(columns: Mapping[str, str]) -> str:
     return _markdown(["workload", *columns], rows)
 
 
+def _network(name: str) -> str:
+    if name.startswith(BYZFL):
+        return "ByzFL's best rule, with a trusted server"
+    return {UNDEFENDED: "plain averaging, undefended", ALONE: "one site alone"}.get(name, f"`{name}`")
+
+
+def _headline() -> str:
+    def cells(row: headline.Row) -> list[str]:
+        figures = row.all_honest, row.fifth_absent, row.fifth_attacks, row.worst_seed, row.on_real_nodes, row.longer_run
+        return [_network(row.network), *("–" if one is None else f"{one:.0f} %" for one in figures)]
+
+    attacked = "one attacks", "attacked: worst seed", "attacked: real nodes", "attacked: 4 times as long"
+    head = "test accuracy", "all honest", "one is absent", *attacked
+    return _markdown(head, map(cells, headline.rows(Results(headline.STORED))))
+
+
 TABLES: dict[str, Callable[[], str]] = {
+    "headline": _headline,
     "no attacker": partial(
         _workloads,
         {

@@ -10,7 +10,7 @@ from benchmarks.app import AsJson, app, report
 from benchmarks.headline.measurement import Measurement
 from benchmarks.headline.networks import SEEDS, Setting
 from benchmarks.headline.picture import draw
-from benchmarks.headline.table import rows
+from benchmarks.headline.table import STORED, rows
 from benchmarks.quality.results import Results
 from benchmarks.support import byzfl_library
 from p2pnode.errors import ConfigError
@@ -18,24 +18,27 @@ from p2pnode.errors import ConfigError
 
 @app.command()
 def headline(
-    data_dir: Annotated[Path, typer.Option(help="Folder with Fashion-MNIST.")],
+    data_dir: Annotated[Path | None, typer.Option(help="Folder with Fashion-MNIST, to train again.")] = None,
     out: Annotated[Path, typer.Option(help="Folder for the picture and the runs.")] = Path("runs/headline"),
     as_json: AsJson = False,
 ) -> None:
-    """Both recipes and ByzFL's best rule, each under the worst attack that a search finds.
+    """The README's table: both recipes and ByzFL's best rule, each under the worst attack that a search finds.
 
-    It takes hours. It skips the runs that --out has, so use a new folder after the code has changed.
+    It prints our stored runs. With --data-dir, it searches and trains again, which takes hours.
+    It then skips the runs that --out has, so use a new folder after the code has changed.
     """
     try:
         out.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise ConfigError(f"--out {out}: {error.strerror}", remedy="choose another folder") from error
-    console, source = Console(stderr=True, highlight=False), out / "headline.jsonl"
+    console = Console(stderr=True, highlight=False)
+    source = STORED if data_dir is None else out / STORED.name
     known = Results(source)
-    byzfl_library.install()
-    Measurement(Setting(data_dir), known, lambda run: console.out(f"training {run}")).complete()
-    figures = "network all_honest fifth_absent fifth_attacks worst_seed on_real_nodes"
+    if data_dir is not None:
+        byzfl_library.install()
+        Measurement(Setting(data_dir), known, lambda run: console.out(f"training {run}")).complete()
+    figures = "network all_honest fifth_absent fifth_attacks worst_seed on_real_nodes longer_run"
     title = f"Test accuracy in percent; seeds {', '.join(map(str, SEEDS))}"
-    report(rows(known), as_json, title, figures, "network reached attack")
+    report(rows(known), as_json, title, figures, "network reached attack", "network longer_attack")
     draw(known, out / "headline.png")
     console.out(f"The runs are from {source}, and their picture is {out / 'headline.png'}.")

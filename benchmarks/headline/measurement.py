@@ -1,12 +1,13 @@
 """Searches each network's worst attack and ByzFL's best rule, and trains all that the table needs."""
 
-from collections.abc import Callable, Iterable, Sequence
+import math
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import product
 from statistics import fmean
 
-from benchmarks.headline.networks import ABSENT, ALONE, BYZFL, REAL, RECIPES, SEEDS, UNDEFENDED, Setting
+from benchmarks.headline.networks import ABSENT, ALONE, BYZFL, LONGER, REAL, RECIPES, SEEDS, UNDEFENDED, Setting
 from benchmarks.headline.table import best_of_byzfl, worst_attack
 from benchmarks.quality.results import Results, Run
 from benchmarks.searched import SEARCH_SEED
@@ -36,13 +37,21 @@ SCREENING = (
 SEARCHED_RULES = 3
 """At most so many rules of ByzFL get a search."""
 
+STEADY = "huge"
+"""This attack sends the same vector in every step. Its pulls add up, so a search on short runs underrates it."""
 
-def most_robust(networks: Iterable[str], attacks: Sequence[str], score: Callable[[str, str], float]) -> str:
-    """Returns the network whose lowest score under these attacks is highest. Only the leader meets a further attack."""
-    scores = {network: [score(network, attacks[0])] for network in networks}
-    while len(scores[leader := max(scores, key=lambda one: min(scores[one]))]) < len(attacks):
-        scores[leader].append(score(leader, attacks[len(scores[leader])]))
-    return leader
+
+def most_robust(met: Mapping[str, dict[str, float]], attacks: Sequence[str], score: Callable[[str, str], float]) -> str:
+    """Returns the network whose lowest score under these attacks is highest.
+
+    Args:
+        met: For each network, its scores under the attacks that it has met. Only the leader meets a further one.
+    """
+    while True:
+        leader = max(met, key=lambda network: min(met[network].values(), default=math.inf))
+        if (attack := next((one for one in attacks if one not in met[leader]), None)) is None:
+            return leader
+        met[leader][attack] = score(leader, attack)
 
 
 class Measurement:
@@ -59,10 +68,15 @@ class Measurement:
         for network, attack in product(searched, [worst_attack(self._known, one) for one in searched]):
             if self._setting.can_run(network, attack):
                 self._score(network, attack)
-        for network, attack in product([*RECIPES, best_of_byzfl(self._known), UNDEFENDED], [NO_ATTACK, ABSENT]):
+        defended = [*RECIPES, best_of_byzfl(self._known)]
+        for network, attack in product([*defended, UNDEFENDED], [NO_ATTACK, ABSENT]):
             self._score(network, attack)
         self._score(UNDEFENDED, FAR)
         self._score(ALONE, NO_ATTACK)
+        self._score(LONGER + ALONE, NO_ATTACK)
+        for network in defended:
+            self._score(LONGER + network, worst_attack(self._known, network))
+            self._score(LONGER + network, STEADY)
         for recipe in RECIPES:
             self._score(REAL + recipe, worst_attack(self._known, recipe))
 
@@ -81,12 +95,14 @@ class Measurement:
     def _search_byzfl(self) -> list[str]:
         """Returns the networks that had a search. Each was the most robust one under all attacks found until then."""
         attacks, searched = [*SCREENING], list[str]()
+        met = {BYZFL + rule: dict[str, float]() for rule in BYZFL_RULES}
         while len(searched) < SEARCHED_RULES:
-            leader = most_robust((BYZFL + rule for rule in BYZFL_RULES), attacks, self._practice)
+            leader = most_robust(met, attacks, self._practice)
             if leader in searched:
                 break
             searched.append(leader)
-            attacks += sorted(self._search(leader), key=partial(self._practice, leader))
+            # The order does not change the next leader, but strong attacks rule the others out sooner.
+            attacks = sorted(self._search(leader), key=partial(self._practice, leader)) + attacks
         return searched
 
     def _practice(self, network: str, attack: str) -> float:

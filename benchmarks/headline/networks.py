@@ -28,6 +28,11 @@ BYZFL = "ByzFL "
 REAL = "real "
 """A network of real nodes is named by this and its recipe."""
 
+LONGER = "longer "
+"""A network whose name begins with this computes `_TIMES_AS_LONG` the gradients."""
+
+_TIMES_AS_LONG = 4
+
 ABSENT = "silent"
 """Under this attack, the fifth site sends nothing. Each rule keeps f = 1, and so cuts honest vectors."""
 
@@ -86,6 +91,9 @@ class Setting:
         Raises:
             BenchFailed: if the training fails, or breaks a guarantee of the protocol.
         """
+        if network.startswith(LONGER):
+            longer = replace(self, gradients=_TIMES_AS_LONG * self.gradients)
+            return longer.train(network.removeprefix(LONGER), attack, seed)
         if network == ALONE:
             return Result(_alone(self.trial(UNDEFENDED, NO_ATTACK, seed)))
         run: Perform = on_testnet if network.startswith(REAL) else perform

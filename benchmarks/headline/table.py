@@ -4,10 +4,13 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from statistics import fmean
 
-from benchmarks.headline.networks import ABSENT, ALONE, BYZFL, REAL, RECIPES, SEEDS, UNDEFENDED
+from benchmarks.headline.networks import ABSENT, ALONE, BYZFL, LONGER, REAL, RECIPES, ROOT, SEEDS, UNDEFENDED
 from benchmarks.quality.results import Result, Results, Run
 from p2pnode.errors import ConfigError
 from p2pnode.testbed.experiments.grid import NO_ATTACK
+
+STORED = ROOT / "benchmarks" / "measured" / "headline.jsonl"
+"""The README's table is made from these runs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -17,36 +20,49 @@ class Row:
     Args:
         all_honest, fifth_absent, fifth_attacks: The fifth site trains, sends nothing, or runs the worst `attack`.
         worst_seed, on_real_nodes: These are under the same attack.
-        reached: The attack took part in at least this percentage of a run's aggregations.
+        longer_run: A run of four times the length meets the `longer_attack`. It has had no search of its own.
+        reached: The attacks took part in at least this percentage of a run's aggregations.
     """
 
     network: str
     all_honest: float
-    fifth_absent: float | None = None
-    fifth_attacks: float | None = None
-    worst_seed: float | None = None
+    fifth_absent: float
+    fifth_attacks: float
+    worst_seed: float
     on_real_nodes: float | None = None
+    longer_run: float | None = None
     reached: float | None = None
     attack: str | None = None
+    longer_attack: str | None = None
 
 
 def rows(known: Results) -> Iterator[Row]:
     """Raises a `ConfigError` if a run is missing."""
     for network in (*RECIPES, best_of_byzfl(known), UNDEFENDED):
-        attack = worst_attack(known, network)
-        attacked = results_of(known, network, attack)
-        real = results_of(known, REAL + network, attack) if network in RECIPES else []
-        yield Row(
-            network,
-            _percent(results_of(known, network, NO_ATTACK)),
-            _percent(results_of(known, network, ABSENT)),
-            _percent(attacked),
-            worst_seed=100 * min(one.score for one in attacked),
-            on_real_nodes=_percent(real) if real else None,
-            reached=100 * min(one.reached or 0.0 for one in attacked + real),
-            attack=attack,
-        )
-    yield Row(ALONE, _percent(results_of(known, ALONE, NO_ATTACK)))
+        yield _row(known, network)
+    alone, longer = (results_of(known, network, NO_ATTACK) for network in (ALONE, LONGER + ALONE))
+    mean = _percent(alone)  # The fifth site does not matter to it.
+    yield Row(ALONE, mean, mean, mean, _lowest_percent(alone), longer_run=_percent(longer))
+
+
+def _row(known: Results, network: str) -> Row:
+    attack = worst_attack(known, network)
+    attacked = results_of(known, network, attack)
+    real = results_of(known, REAL + network, attack) if network in RECIPES else []
+    longer_attack = None if network == UNDEFENDED else worst_attack(known, LONGER + network)
+    longer = results_of(known, LONGER + network, longer_attack) if longer_attack else []
+    return Row(
+        network,
+        _percent(results_of(known, network, NO_ATTACK)),
+        _percent(results_of(known, network, ABSENT)),
+        _percent(attacked),
+        worst_seed=_lowest_percent(attacked),
+        on_real_nodes=_percent(real) if real else None,
+        longer_run=_percent(longer) if longer else None,
+        reached=100 * min(one.reached or 0.0 for one in attacked + real + longer),
+        attack=attack,
+        longer_attack=longer_attack,
+    )
 
 
 def worst_attack(known: Results, network: str) -> str:
@@ -76,6 +92,10 @@ def _attacked(known: Results) -> list[Run]:
 
 def _percent(results: list[Result]) -> float:
     return 100 * fmean(one.score for one in results)
+
+
+def _lowest_percent(results: list[Result]) -> float:
+    return 100 * min(one.score for one in results)
 
 
 def _incomplete(what: str) -> ConfigError:

@@ -2,6 +2,7 @@
 
 import json
 import random
+import re
 
 import pytest
 from typer.testing import CliRunner
@@ -9,7 +10,7 @@ from typer.testing import CliRunner
 from benchmarks.app import app
 from benchmarks.headline import command, measurement
 from benchmarks.headline.measurement import Measurement, most_robust
-from benchmarks.headline.networks import Setting
+from benchmarks.headline.networks import ROOT, Setting
 from benchmarks.headline.table import Row, rows
 from benchmarks.quality.results import Result, Results
 from benchmarks.searched import SEARCH_SEED
@@ -26,6 +27,8 @@ WEAKNESSES = {
     ("trimmed", "rotated=alie"): 0.5,
     ("trimmed", "ipm=2"): 0.4,
     ("real trimmed", "ipm=2"): 0.45,
+    ("longer trimmed", "ipm=2"): 0.3,
+    ("longer consensus", "huge"): 0.2,
     ("ByzFL Krum", "ipm=4"): 0.1,
     ("ByzFL Median", "ipm=4"): 0.72,
 }
@@ -56,6 +59,12 @@ def test_network_meets_the_worst_attack_on_another_and_real_nodes_repeat_it(meas
     assert ("consensus", "rotated=alie") not in {(run.workload, run.column) for run in trained}
 
 
+def test_longer_run_has_the_worse_of_the_found_and_the_steady_attack(measure):
+    table, _ = measure()
+    found = [(table[recipe].longer_attack, round(table[recipe].longer_run)) for recipe in ("consensus", "trimmed")]
+    assert found == [("huge", 20), ("ipm=2", 30)]
+
+
 def test_rule_of_byzfl_that_its_search_breaks_gives_way_to_the_next(measure):
     assert measure()[0]["ByzFL Median"].fifth_attacks == pytest.approx(72)
 
@@ -77,9 +86,20 @@ def test_command_prints_and_draws_the_runs_of_its_folder(measure, monkeypatch, t
     assert (tmp_path / "headline.png").read_bytes().startswith(b"\x89PNG")
 
 
+def test_command_without_data_prints_the_figures_of_the_readme(tmp_path):
+    done = CliRunner().invoke(app, f"headline --json --out {tmp_path}", catch_exceptions=False)
+    printed = [json.loads(line) for line in done.stdout.splitlines()]
+    table = (ROOT / "README.md").read_text().split("<!-- measured: headline -->")[1].split("\n\n")[1]
+    for row, line in zip(printed, table.splitlines()[2:], strict=True):
+        assert row.pop("reached") == (None if row["network"] == "alone" else 100)
+        assert re.findall(r"(\d+) %", line) == [f"{one:.0f}" for one in row.values() if isinstance(one, float)]
+
+
 @pytest.mark.parametrize("seed", range(10))
 def test_most_robust_is_that_of_all_pairs(seed):
     draw = random.Random(seed)
     scores = {network: {attack: draw.random() for attack in "wxyz"} for network in "abcdef"}
     best = max(scores, key=lambda network: min(scores[network].values()))
-    assert most_robust(scores, "wxyz", lambda network, attack: scores[network][attack]) == best
+    met = {network: {} for network in scores}
+    leaders = [most_robust(met, attacks, lambda network, attack: scores[network][attack]) for attacks in ("yz", "wxyz")]
+    assert leaders[-1] == best

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from benchmarks.headline.networks import ABSENT, ALONE, RECIPES, SEEDS, UNDEFENDED, Setting
+from benchmarks.headline.networks import ABSENT, ALONE, LONGER, RECIPES, SEEDS, UNDEFENDED, Setting
 from benchmarks.support import byzfl_library
 from p2pnode.testbed.attacks.aiming.worst import FAR
 
@@ -37,6 +37,15 @@ def test_measured_recipe_has_its_protocol_and_withstands_what_ruins_the_mean(set
     assert (defended.reached, undefended.reached) == (1, 1)
     assert defended.curve[-1] == (20, pytest.approx(defended.score, abs=0.001))
     assert defended.score > undefended.score + 0.1
+
+
+def test_longer_run_has_four_times_the_gradients(setting):
+    assert setting.train(LONGER + "consensus", "huge", SEEDS[0]).curve[-1][0] == 80
+
+
+@pytest.mark.parametrize("network", [UNDEFENDED, "ByzFL Median"])
+def test_control_trains_with_the_settings_of_trimmed(setting, network):
+    assert setting.trial(network, FAR, SEEDS[0]).training() == setting.trial("trimmed", FAR, SEEDS[0]).training()
 
 
 def test_site_alone_learns_less_than_the_four_together(setting):
