@@ -74,7 +74,7 @@ def _workloads(columns: Mapping[str, str]) -> str:
 
 def _network(name: str) -> str:
     if name.startswith(BYZFL):
-        return "ByzFL's best rule, with a trusted server"
+        return "ByzFL's most robust rule, with a trusted server"
     return {UNDEFENDED: "plain averaging, undefended", ALONE: "one site alone"}.get(name, f"`{name}`")
 
 
@@ -83,7 +83,7 @@ def _headline() -> str:
         figures = row.all_honest, row.fifth_absent, row.fifth_attacks, row.worst_seed, row.on_real_nodes, row.longer_run
         return [_network(row.network), *("–" if one is None else f"{one:.0f} %" for one in figures)]
 
-    attacked = "one attacks", "attacked: worst seed", "attacked: real nodes", "attacked: 4 times as long"
+    attacked = "one attacks", "attacked: worst seed", "attacked: real nodes", "attacked: 4 times the steps"
     head = "test accuracy", "all honest", "one is absent", *attacked
     return _markdown(head, map(cells, headline.rows(Results(headline.STORED))))
 

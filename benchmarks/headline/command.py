@@ -39,6 +39,7 @@ def headline(
         Measurement(Setting(data_dir), known, lambda run: console.out(f"training {run}")).complete()
     figures = "network all_honest fifth_absent fifth_attacks worst_seed on_real_nodes longer_run"
     title = f"Test accuracy in percent; seeds {', '.join(map(str, SEEDS))}"
-    report(rows(known), as_json, title, figures, "network reached attack", "network longer_attack")
-    draw(known, out / "headline.png")
-    console.out(f"The runs are from {source}, and their picture is {out / 'headline.png'}.")
+    report(rows(known), as_json, title, figures, "network reached attack longer_attack")
+    picture = out / ("stored.png" if data_dir is None else "headline.png")
+    draw(known, picture)
+    console.out(f"The runs are from {source}, and their picture is {picture}.")

@@ -28,7 +28,7 @@ def draw(known: Results, file: Path) -> None:
     assert alone.longer_run is not None
     for axes, title, percent in (
         (searched, "One of five sites runs the worst attack found", alone.all_honest),
-        (longer, "Attacked runs of four times the length", alone.longer_run),
+        (longer, "Longer runs, under that attack or a constant vector", alone.longer_run),
     ):
         axes.axhline(percent / 100, color="black", linestyle=":", linewidth=1, label="one site alone, at its end")
         axes.set_title(title, loc="left", fontsize="medium", fontweight="bold")
@@ -54,5 +54,5 @@ def _curves(known: Results, network: str, attack: str) -> NDArray[np.float64]:
 
 def _label(network: str) -> str:
     if network.startswith(BYZFL):
-        return "ByzFL's best rule"
+        return "ByzFL's most robust rule"
     return "plain averaging" if network == UNDEFENDED else network
