@@ -46,7 +46,7 @@ def _means(workload: str) -> dict[str, float]:
 
 @cache
 def _workload_runs() -> Results:
-    return Results(ROOT / "benchmarks" / "measured" / "under-attack.jsonl")
+    return Results(ROOT / "benchmarks" / "measured" / "under-attack.jsonl", read_only=True)
 
 
 def _cell(workload: str, run: str) -> str:
@@ -85,7 +85,7 @@ def _headline() -> str:
 
     attacked = "one attacks", "attacked: worst seed", "attacked: real nodes", "attacked: 4 times the steps"
     head = "test accuracy", "all honest", "one is absent", *attacked
-    return _markdown(head, map(cells, headline.rows(Results(headline.STORED))))
+    return _markdown(head, map(cells, headline.rows(Results(headline.STORED, read_only=True))))
 
 
 TABLES: dict[str, Callable[[], str]] = {

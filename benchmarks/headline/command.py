@@ -24,7 +24,7 @@ def headline(
 ) -> None:
     """The README's table: both recipes and ByzFL's best rule, each under the worst attack that a search finds.
 
-    It prints our stored runs. With --data-dir, it searches and trains again, which takes hours.
+    It prints our stored runs. With --data-dir, it installs ByzFL, searches and trains again, which takes hours.
     It then skips the runs that --out has, so use a new folder after the code has changed.
     """
     try:
@@ -33,12 +33,13 @@ def headline(
         raise ConfigError(f"--out {out}: {error.strerror}", remedy="choose another folder") from error
     console = Console(stderr=True, highlight=False)
     source = STORED if data_dir is None else out / STORED.name
-    known = Results(source)
+    known = Results(source, read_only=data_dir is None)
     if data_dir is not None:
         byzfl_library.install()
         Measurement(Setting(data_dir), known, lambda run: console.out(f"training {run}")).complete()
     figures = "network all_honest fifth_absent fifth_attacks worst_seed on_real_nodes longer_run"
-    title = f"Test accuracy in percent; seeds {', '.join(map(str, SEEDS))}"
+    seeds = ", ".join(map(str, SEEDS))
+    title = f"Test accuracy, and the aggregations that the attacks reached, in percent; seeds {seeds}"
     report(rows(known), as_json, title, figures, "network reached attack longer_attack")
     picture = out / ("stored.png" if data_dir is None else "headline.png")
     draw(known, picture)

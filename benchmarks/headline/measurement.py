@@ -77,6 +77,9 @@ class Measurement:
         for network in defended:
             self._score(LONGER + network, worst_attack(self._known, network))
             self._score(LONGER + network, STEADY)
+        # The table has no cells for these two. They confirm its lowest figure, and give the search's seed a control.
+        self._score(LONGER + REAL + "consensus", worst_attack(self._known, LONGER + "consensus"))
+        self._practice(ALONE, NO_ATTACK)
         for recipe in RECIPES:
             self._score(REAL + recipe, worst_attack(self._known, recipe))
 

@@ -37,10 +37,14 @@ class Result:
 
 
 class Results:
-    """Holds the result of each finished run. A file, if one is given, has one JSON object for each of them."""
+    """Holds the result of each finished run. A file, if one is given, has one JSON object for each of them.
 
-    def __init__(self, file: Path | None = None) -> None:
-        self._file = file
+    Args:
+        read_only: The file stays untouched, and further results are only held in memory.
+    """
+
+    def __init__(self, file: Path | None = None, *, read_only: bool = False) -> None:
+        self._file = None if read_only else file
         self._known: dict[Run, Result] = {}
         if file is not None:
             self._read(file)
@@ -65,7 +69,8 @@ class Results:
 
     def _read(self, file: Path) -> None:
         try:
-            file.touch()  # a file that cannot be written must fail before the first run
+            if self._file is not None:
+                file.touch()  # a file that cannot be written must fail before the first run
             lines = file.read_bytes().splitlines()
         except OSError as error:
             raise ConfigError(f"--results {file}: {error.strerror}", remedy="name a file that you can write") from error

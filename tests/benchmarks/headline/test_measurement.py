@@ -11,7 +11,7 @@ from benchmarks.app import app
 from benchmarks.headline import command, measurement
 from benchmarks.headline.measurement import Measurement, most_robust
 from benchmarks.headline.networks import ROOT, Setting
-from benchmarks.headline.table import Row, rows
+from benchmarks.headline.table import STORED, Row, rows
 from benchmarks.quality.results import Result, Results
 from benchmarks.searched import SEARCH_SEED
 from p2pnode.errors import ConfigError
@@ -60,9 +60,10 @@ def test_network_meets_the_worst_attack_on_another_and_real_nodes_repeat_it(meas
 
 
 def test_longer_run_has_the_worse_of_the_found_and_the_steady_attack(measure):
-    table, _ = measure()
+    table, trained = measure()
     found = [(table[recipe].longer_attack, round(table[recipe].longer_run)) for recipe in ("consensus", "trimmed")]
     assert found == [("huge", 20), ("ipm=2", 30)]
+    assert {run.column for run in trained if run.workload == "longer real consensus"} == {"huge"}
 
 
 def test_rule_of_byzfl_that_its_search_breaks_gives_way_to_the_next(measure):
@@ -87,7 +88,9 @@ def test_command_prints_and_draws_the_runs_of_its_folder(measure, monkeypatch, t
 
 
 def test_command_without_data_prints_the_figures_of_the_readme(tmp_path):
+    modified = STORED.stat().st_mtime_ns
     done = CliRunner().invoke(app, f"headline --json --out {tmp_path}", catch_exceptions=False)
+    assert STORED.stat().st_mtime_ns == modified, "a clone may be read-only"
     printed = [json.loads(line) for line in done.stdout.splitlines()]
     table = (ROOT / "README.md").read_text().split("<!-- measured: headline -->")[1].split("\n\n")[1]
     for row, line in zip(printed, table.splitlines()[2:], strict=True):
