@@ -77,7 +77,7 @@ class Measurement:
         for network in defended:
             self._score(LONGER + network, worst_attack(self._known, network))
             self._score(LONGER + network, STEADY)
-        # The table has no cells for these two. They confirm its lowest figure, and give the search's seed a control.
+        # These two have no cells. They confirm the long run of `consensus`, and give the search's seed a control.
         self._score(LONGER + REAL + "consensus", worst_attack(self._known, LONGER + "consensus"))
         self._practice(ALONE, NO_ATTACK)
         for recipe in RECIPES:
