@@ -7,7 +7,7 @@ import re
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -37,6 +37,9 @@ EVERY_S = 0.5
 """Interval of queries and updates: a late peer shows within a second."""
 
 _TIMEOUT_S = 1.0
+
+_FIRST_ANSWER_S = 10.0
+"""A table that is printed only once waits at most so long for a busy machine to query its nodes and read their homes."""
 
 _TRAIL = 20
 """Samples for the speed in steps/s."""
@@ -151,21 +154,21 @@ class Watched:
         self._record = RunRecord()
         self._running = True
         self._answered = 0.0
-        self._pending: Future[StatusJson | FinishedNode | None] | None = None
+        self.pending: Future[StatusJson | FinishedNode | None] | None = None
         self._trail: deque[tuple[float, int]] = deque(maxlen=_TRAIL)
 
     def update(self, threads: ThreadPoolExecutor, now: float) -> None:
         """Take the node's answer, if there is one, and query it again."""
-        if self._pending is not None:
-            if not self._pending.done():
+        if self.pending is not None:
+            if not self.pending.done():
                 return
-            if self._pending.exception() is not None:  # it starts, stops or hangs
+            if self.pending.exception() is not None:  # it starts, stops or hangs
                 self._running, self._finished = True, None
-            elif isinstance(found := self._pending.result(), dict):
+            elif isinstance(found := self.pending.result(), dict):
                 self._take(found, now)
             else:
                 self._running, self._finished = False, found
-        self._pending = threads.submit(self._look)
+        self.pending = threads.submit(self._look)
 
     def _look(self) -> StatusJson | FinishedNode | None:
         try:
@@ -250,13 +253,18 @@ def _finished_row(node: FinishedNode) -> AnsweredRowJson:
     }
 
 
-def watch(homes: Sequence[Home], every_s: float = EVERY_S) -> Iterator[Overview]:
-    """Yields an overview of all nodes at intervals, up to one that is over."""
+def watch(homes: Sequence[Home], every_s: float = EVERY_S, patience_s: float = 0.0) -> Iterator[Overview]:
+    """Yields an overview of all nodes at intervals, up to one that is over.
+
+    Args:
+        patience_s: The first overview waits at most so long until the first query of each node has ended.
+    """
     nodes = [Watched(home, lambda home: node_status(home, _TIMEOUT_S)) for home in homes]
     threads = ThreadPoolExecutor(len(nodes), thread_name_prefix="top")
     try:
         for node in nodes:
             node.update(threads, time.monotonic())
+        wait([node.pending for node in nodes if node.pending is not None], patience_s)
         while True:
             time.sleep(every_s)
             now = time.monotonic()
@@ -279,8 +287,8 @@ def show(homes: Sequence[Home], console: Console, every_s: float, *, once: bool,
         P2PNodeError: if they are printed once, and no node answers or has finished.
         typer.Exit: if they are printed once, and only finished nodes are found. Scripts wait for the end by this code.
     """
-    updates = watch(homes, every_s)
     if once or not (as_json or console.is_terminal):
+        updates = watch(homes, every_s, _FIRST_ANSWER_S)
         first = next(updates)
         overview = next(updates, first)  # the speed needs two samples
         if all(row["silent"] is None for row in overview.rows):
@@ -289,6 +297,7 @@ def show(homes: Sequence[Home], console: Console, every_s: float, *, once: bool,
         if not any(row["running"] and row["silent"] is not None for row in overview.rows):
             raise typer.Exit(EXIT_FAILED)
         return
+    updates = watch(homes, every_s)
     with suppress(KeyboardInterrupt):
         if as_json:
             for overview in updates:

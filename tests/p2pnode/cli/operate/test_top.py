@@ -214,6 +214,25 @@ def test_table_is_printed_once_without_a_terminal_and_fails_without_an_answer(tm
         show([Home(tmp_path / "node0")], Console(), 0.05, once=True, as_json=True)
 
 
+def test_single_table_awaits_a_slow_node_but_not_one_that_hangs(tmp_path, monkeypatch, capsys):
+    free = threading.Event()
+
+    def ask(home, patience):
+        free.wait(0.1 if home.path.name == "slow" else None)
+        return STATUS
+
+    monkeypatch.setattr(top, "node_status", ask)
+    show([Home(tmp_path / "slow")], Console(), 0, once=True, as_json=True)
+    assert json.loads(capsys.readouterr().out)["nodes"][0]["step"] == 3
+
+    monkeypatch.setattr(top, "_FIRST_ANSWER_S", 0.01)
+    try:
+        with raises("node.not-running", P2PNodeError):
+            show([Home(tmp_path / "hanging")], Console(), 0, once=True, as_json=True)
+    finally:
+        free.set()
+
+
 @pytest.mark.parametrize("as_json", [True, False])
 def test_ctrl_c_ends_top_without_an_error(tmp_path, monkeypatch, as_json):
     def two(homes, every):
