@@ -3,7 +3,7 @@
 import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
-from itertools import product
+from itertools import pairwise, product
 from pathlib import Path
 from statistics import fmean
 from typing import Annotated
@@ -128,7 +128,13 @@ def quality_under_attack(
     recipe: Annotated[
         str, typer.Option(help="consensus, masked for that with masks, or trimmed beside dsgd.")
     ] = "consensus",
-    attacks: Annotated[str, typer.Option(help="A list of attacks on vectors to try in place of the search.")] = "",
+    attacks: Annotated[
+        str,
+        typer.Option(
+            help="A list of attacks on vectors to try in place of the search. "
+            "A lie about gradient sizes, such as sizes-zero, joins the attack before it."
+        ),
+    ] = "",
 ) -> None:
     """How much of the gap to pooled training is closed under the worst attack that the searches find.
 
@@ -136,8 +142,8 @@ def quality_under_attack(
     """
     chosen = [name if ":" in name else one_of("workloads", name, WORKLOADS) for name in names(workloads)]
     known, wanted = Results(results), [one_of("columns", name, COLUMNS) for name in names(columns)]
-    recipe, listed = one_of("recipe", recipe, NETWORKS), names(attacks) if attacks else ()
-    _require_runnable(listed, recipe)
+    recipe = one_of("recipe", recipe, NETWORKS)
+    listed = _listed(names(attacks), recipe) if attacks else []
     torch.set_num_threads(1)
     cells = tracked([*product(attackers or NODES[recipe], chosen)])
     rows = (_Grid(name, recipe, f, data_dir, known).row(seed or SEEDS, wanted, budget, listed) for f, name in cells)
@@ -148,14 +154,26 @@ def _runs(attack: str) -> bool:
     return runs_anywhere(attack) or parse(attack).trains or parse(attack).name == ASCENT
 
 
-def _require_runnable(attacks: Sequence[str], recipe: str) -> None:
+def _listed(attacks: Sequence[str], recipe: str) -> list[str]:
+    """Returns the attacks of each run, as a search names them: one on vectors, and perhaps a lie about sizes."""
     require_rounds(attacks, NETWORKS[recipe]["default"][0])
-    for name in attacks:
-        if strategy_of(parse(name)) is None or not _runs(name):
+    runs: list[str] = []
+    for before, name in pairwise([None, *attacks]):
+        if name in ON_SIZES:
+            if before is None or before in ON_SIZES:
+                raise ConfigError(
+                    f"--attacks {name}: a lie about gradient sizes joins the attack on vectors before it",
+                    remedy=f"name one for each lie, as in ascent,{name}",
+                )
+            runs[-1] += f",{name}"
+        elif strategy_of(parse(name)) is None or not _runs(name):
             raise ConfigError(
                 f"--attacks {name}: here, an attacker only computes one vector from the honest ones",
                 remedy="choose such an attack, as alie or fang, or one that trains, as climb or ascent",
             )
+        else:
+            runs.append(name)
+    return runs
 
 
 @dataclass(frozen=True)

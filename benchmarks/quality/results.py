@@ -73,11 +73,11 @@ class Results:
                 file.touch()  # a file that cannot be written must fail before the first run
             lines = file.read_bytes().splitlines()
         except OSError as error:
-            raise ConfigError(f"--results {file}: {error.strerror}", remedy="name a file that you can write") from error
+            raise ConfigError(f"{file}: {error.strerror}", remedy="keep the results where you can write") from error
         for number, line in enumerate(lines, 1):
             try:
                 fields = dict(json.loads(line))
                 run = Run(*map(fields.pop, Run._fields))
                 self._known[run] = Result(**fields)
             except (ValueError, KeyError, TypeError) as error:
-                raise ConfigError(f"--results {file}: line {number} is no result", remedy="delete that line") from error
+                raise ConfigError(f"{file}: line {number} is no result", remedy="delete that line") from error

@@ -1,4 +1,5 @@
 import json
+import re
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -8,6 +9,7 @@ import torch
 from typer.testing import CliRunner
 
 from benchmarks.app import app
+from benchmarks.headline.networks import ROOT
 from benchmarks.quality import attacked, workloads
 from benchmarks.quality.lockstep import attacked_score
 from benchmarks.quality.results import Result, Results, Run
@@ -62,6 +64,34 @@ def test_climber_is_worse_than_its_opposite(trimmed_row):
 def test_attack_that_needs_a_whole_node_is_refused(trimmed_row, attack):
     with pytest.raises(ConfigError, match="only computes one vector"):
         trimmed_row(f"--attacks={attack}")
+
+
+@pytest.mark.parametrize(
+    ("recipe", "attacks", "cause"),
+    [
+        ("trimmed", "fang,sizes-zero", "choose --recipe consensus"),
+        ("consensus", "sizes-zero,fang", "joins the attack"),
+        ("consensus", "fang,sizes-zero,sizes-huge", "joins the attack"),
+    ],
+)
+def test_lie_that_would_do_nothing_is_refused(trimmed_row, recipe, attacks, cause):
+    with pytest.raises(ConfigError, match=cause):
+        trimmed_row(f"--recipe={recipe}", f"--attacks={attacks}")
+
+
+@pytest.mark.long
+def test_command_accepts_each_stored_attack_and_finds_its_runs(monkeypatch):
+    stored = Results(ROOT / "benchmarks" / "measured" / "under-attack.jsonl", read_only=True)
+    monkeypatch.setattr(torch, "set_num_threads", lambda _: None)
+    monkeypatch.setattr(attacked, "Results", lambda _: stored)
+    monkeypatch.setattr(attacked.training, "prepare", lambda *run: pytest.fail(f"it trains {run}"))
+    name = re.compile(r"(?:(\w+), )?(\d) of \d: default (?!calm)(.+)")
+    runs = [(run.workload, *found.groups()) for run in stored if run.seed == 7 and (found := name.match(run.column))]
+    assert any("sizes-" in attack for *_, attack in runs)
+    for workload, recipe, attackers, attack in runs:
+        options = f"--workloads={workload} --recipe={recipe or 'consensus'} --attackers={attackers} --attacks={attack}"
+        command = f"quality-under-attack --json --data-dir=. --seed=5 --seed=6 --seed=7 --columns=default {options}"
+        assert json.loads(CliRunner().invoke(app, command, catch_exceptions=False).stdout)["default_under"] == attack
 
 
 @pytest.mark.long
