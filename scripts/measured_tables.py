@@ -83,7 +83,7 @@ def _headline() -> str:
         figures = row.all_honest, row.fifth_absent, row.fifth_attacks, row.worst_seed, row.on_real_nodes, row.longer_run
         return [_network(row.network), *("–" if one is None else f"{one:.0f} %" for one in figures)]
 
-    attacked = "one attacks", "attacked: worst seed", "attacked: real nodes", "attacked: 4 times the steps"
+    attacked = "one attacks", "attacked: worst seed", "attacked: real nodes", "attacked: 2,000 steps"
     head = "test accuracy", "all honest", "one is absent", *attacked
     return _markdown(head, map(cells, headline.rows(Results(headline.STORED, read_only=True))))
 
@@ -104,7 +104,7 @@ TABLES: dict[str, Callable[[], str]] = {
         {
             "one site alone": "1 of 5: alone",
             "`consensus`": "1 of 5: default worst",
-            "with masks": "masked, 1 of 5: default worst",
+            "with secure aggregation": "masked, 1 of 5: default worst",
             "`trimmed`": "trimmed, 1 of 5: default worst",
             "undefended": "1 of 5: undefended worst",
         },

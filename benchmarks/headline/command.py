@@ -39,7 +39,7 @@ def headline(
         Measurement(Setting(data_dir), known, lambda run: console.out(f"training {run}")).complete()
     figures = "network all_honest fifth_absent fifth_attacks worst_seed on_real_nodes longer_run"
     seeds = ", ".join(map(str, SEEDS))
-    title = f"Test accuracy, and the aggregations that the attacks reached, in percent; seeds {seeds}"
+    title = f"Test accuracy in %, seeds {seeds}. 'reached' is the % of aggregations that had the attacker's vector"
     report(rows(known), as_json, title, figures, "network reached attack longer_attack")
     picture = out / ("stored.png" if data_dir is None else "headline.png")
     draw(known, picture)

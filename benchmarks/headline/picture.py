@@ -28,11 +28,11 @@ def draw(known: Results, file: Path) -> None:
     assert alone.longer_run is not None
     for axes, title, percent in (
         (searched, "One of five sites runs the worst attack found", alone.all_honest),
-        (longer, "Longer runs, under that attack or a constant vector", alone.longer_run),
+        (longer, "Longer runs, without a search of their own", alone.longer_run),
     ):
-        axes.axhline(percent / 100, color="black", linestyle=":", linewidth=1, label="one site alone, at its end")
+        axes.axhline(percent / 100, color="black", linestyle=":", linewidth=1, label="one site alone, final accuracy")
         axes.set_title(title, loc="left", fontsize="medium", fontweight="bold")
-        axes.set(xlabel="gradients computed at each site", ylim=(0, 0.9), xmargin=0)
+        axes.set(xlabel="steps of SGD at each site", ylim=(0, 0.9), xmargin=0)
         axes.spines[["top", "right"]].set_visible(False)
     searched.set_ylabel("test accuracy")
     searched.yaxis.set_major_formatter(PercentFormatter(1))
@@ -55,4 +55,4 @@ def _curves(known: Results, network: str, attack: str) -> NDArray[np.float64]:
 def _label(network: str) -> str:
     if network.startswith(BYZFL):
         return "ByzFL's most robust rule"
-    return "plain averaging" if network == UNDEFENDED else network
+    return "plain averaging, attacked" if network == UNDEFENDED else network
