@@ -4,14 +4,15 @@ Each node is queried in its own thread, so a stopped node does not delay the oth
 """
 
 import re
+import threading
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from concurrent.futures import Executor, Future, wait
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TypeAlias, TypedDict, final
+from typing import ParamSpec, TypeAlias, TypedDict, TypeVar, final
 
 import typer
 from rich.console import Console, ConsoleOptions, RenderResult
@@ -26,7 +27,7 @@ from p2pnode.cli.rendering.headlines import Headlines
 from p2pnode.config.site.home import Home
 from p2pnode.errors import EXIT_FAILED, ConfigError, P2PNodeError
 from p2pnode.findings import Finding
-from p2pnode.monitoring.client import NodeNotRunning, node_status
+from p2pnode.monitoring.client import TIMEOUT_S, NodeNotRunning, node_status
 from p2pnode.monitoring.headlines import HeadlineJson, Observation, headlines
 from p2pnode.node.endings.record import read_record
 from p2pnode.node.endings.states import RunRecord
@@ -38,13 +39,16 @@ EVERY_S = 0.5
 
 _TIMEOUT_S = 1.0
 
-_FIRST_ANSWER_S = 10.0
-"""A table that is printed only once waits at most so long for a busy machine to query its nodes and read their homes."""
+_FIRST_ANSWER_S = 2 * TIMEOUT_S
+"""A single table waits at most so long for a busy machine to query its nodes and read their homes."""
 
 _TRAIL = 20
 """Samples for the speed in steps/s."""
 
 _NUMBERS = ("step", "steps/s", "loss", "accuracy", "MiB")
+
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
 
 
 @final
@@ -90,10 +94,15 @@ RowJson: TypeAlias = AnsweredRowJson | UnansweredRowJson
 
 @dataclass(frozen=True, slots=True)
 class Overview:
-    """Holds what `top` shows at one moment."""
+    """Holds what `top` shows at one moment.
+
+    Args:
+        errors: They say why nodes that may be running have not answered their latest query.
+    """
 
     rows: list[RowJson]
     headlines: list[HeadlineJson]
+    errors: Sequence[P2PNodeError] = ()
 
     @property
     def is_over(self) -> bool:
@@ -143,6 +152,22 @@ def _natural_order(name: str) -> list[tuple[int, str]]:
     return [(int(part), "") if part.isdigit() else (0, part) for part in re.split(r"(\d+)", name)]
 
 
+class _DaemonThreads(Executor):
+    """Runs each job in a thread of its own. Unlike that of a pool, a thread that hangs does not delay the exit."""
+
+    def submit(self, job: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> Future[_T]:
+        future: Future[_T] = Future()
+
+        def run() -> None:
+            try:
+                future.set_result(job(*args, **kwargs))
+            except Exception as error:
+                future.set_exception(error)
+
+        threading.Thread(target=run, name="top", daemon=True).start()
+        return future
+
+
 class Watched:
     """The latest status of one node, or its result once it has ended."""
 
@@ -155,14 +180,17 @@ class Watched:
         self._running = True
         self._answered = 0.0
         self.pending: Future[StatusJson | FinishedNode | None] | None = None
+        self.error: P2PNodeError | None = None
         self._trail: deque[tuple[float, int]] = deque(maxlen=_TRAIL)
 
-    def update(self, threads: ThreadPoolExecutor, now: float) -> None:
+    def update(self, threads: Executor, now: float) -> None:
         """Take the node's answer, if there is one, and query it again."""
         if self.pending is not None:
             if not self.pending.done():
                 return
-            if self.pending.exception() is not None:  # it starts, stops or hangs
+            error = self.pending.exception()
+            self.error = error if isinstance(error, P2PNodeError) else None
+            if error is not None:  # it starts, stops or hangs
                 self._running, self._finished = True, None
             elif isinstance(found := self.pending.result(), dict):
                 self._take(found, now)
@@ -253,29 +281,31 @@ def _finished_row(node: FinishedNode) -> AnsweredRowJson:
     }
 
 
-def watch(homes: Sequence[Home], every_s: float = EVERY_S, patience_s: float = 0.0) -> Iterator[Overview]:
+def watch(homes: Sequence[Home], every_s: float = EVERY_S, *, is_patient: bool = False) -> Iterator[Overview]:
     """Yields an overview of all nodes at intervals, up to one that is over.
 
     Args:
-        patience_s: The first overview waits at most so long until the first query of each node has ended.
+        is_patient: Each node has as long to answer as for `status`, and the first overview awaits these answers.
     """
-    nodes = [Watched(home, lambda home: node_status(home, _TIMEOUT_S)) for home in homes]
-    threads = ThreadPoolExecutor(len(nodes), thread_name_prefix="top")
-    try:
+    timeout_s = TIMEOUT_S if is_patient else _TIMEOUT_S
+    nodes, threads = [Watched(home, lambda home: node_status(home, timeout_s)) for home in homes], _DaemonThreads()
+    for node in nodes:
+        node.update(threads, time.monotonic())
+    if is_patient:
+        wait([node.pending for node in nodes if node.pending is not None], _FIRST_ANSWER_S)
+    while True:
+        time.sleep(every_s)
+        now = time.monotonic()
         for node in nodes:
-            node.update(threads, time.monotonic())
-        wait([node.pending for node in nodes if node.pending is not None], patience_s)
-        while True:
-            time.sleep(every_s)
-            now = time.monotonic()
-            for node in nodes:
-                node.update(threads, now)
-            overview = Overview([node.row(now) for node in nodes], headlines([node.observation(now) for node in nodes]))
-            yield overview
-            if overview.is_over:
-                return
-    finally:
-        threads.shutdown(wait=False, cancel_futures=True)
+            node.update(threads, now)
+        overview = Overview(
+            [node.row(now) for node in nodes],
+            headlines([node.observation(now) for node in nodes]),
+            [node.error for node in nodes if node.error is not None],
+        )
+        yield overview
+        if overview.is_over:
+            return
 
 
 def show(homes: Sequence[Home], console: Console, every_s: float, *, once: bool, as_json: bool) -> None:
@@ -288,7 +318,7 @@ def show(homes: Sequence[Home], console: Console, every_s: float, *, once: bool,
         typer.Exit: if they are printed once, and only finished nodes are found. Scripts wait for the end by this code.
     """
     if once or not (as_json or console.is_terminal):
-        updates = watch(homes, every_s, _FIRST_ANSWER_S)
+        updates = watch(homes, every_s, is_patient=True)
         first = next(updates)
         overview = next(updates, first)  # the speed needs two samples
         if all(row["silent"] is None for row in overview.rows):
@@ -307,6 +337,15 @@ def show(homes: Sequence[Home], console: Console, every_s: float, *, once: bool,
 
 
 def _no_answer(overview: Overview) -> P2PNodeError:
+    """Advises starting a node only if it is known that none runs."""
+    if overview.errors:
+        return overview.errors[0]
+    if any(row["running"] for row in overview.rows):
+        return P2PNodeError(
+            f"no node answers within {_FIRST_ANSWER_S:.0f} s",
+            remedy="check the load of this machine, and the disk of the homes",
+            code="node.no-answer",
+        )
     text, remedy = "no node answers", "start one with `p2pnode run HOME`"
     for headline in overview.headlines:
         if headline["kind"] == "failed":

@@ -1,8 +1,10 @@
 import json
+import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from io import StringIO
 from itertools import islice
+from queue import Queue
 
 import pytest
 from rich.console import Console
@@ -12,7 +14,7 @@ from p2pnode.cli.operate.finished import finished_node
 from p2pnode.cli.operate.top import Overview, Watched, homes_of, show, table, watch
 from p2pnode.config.site.home import Home
 from p2pnode.errors import P2PNodeError
-from p2pnode.monitoring.client import NodeNotRunning
+from p2pnode.monitoring.client import TIMEOUT_S, NodeNotRunning
 from p2pnode.monitoring.headlines import Observation, headlines
 from p2pnode.storage.homes.run_changes import take_up
 from tests.loopback import found_network
@@ -210,25 +212,44 @@ def test_table_is_printed_once_without_a_terminal_and_fails_without_an_answer(tm
     assert "late node2" in capsys.readouterr().out
 
     monkeypatch.undo()
+    (tmp_path / "node0").mkdir()
     with raises("node.not-running", P2PNodeError, match="`p2pnode run HOME`"):
         show([Home(tmp_path / "node0")], Console(), 0.05, once=True, as_json=True)
 
 
-def test_single_table_awaits_a_slow_node_but_not_one_that_hangs(tmp_path, monkeypatch, capsys):
-    free = threading.Event()
-
+def test_single_table_awaits_a_slow_node_as_long_as_status_does(tmp_path, monkeypatch, capsys):
     def ask(home, patience):
-        free.wait(0.1 if home.path.name == "slow" else None)
+        assert patience == TIMEOUT_S
+        threading.Event().wait(0.1)  # longer than the two intervals of 0 s
         return STATUS
 
     monkeypatch.setattr(top, "node_status", ask)
-    show([Home(tmp_path / "slow")], Console(), 0, once=True, as_json=True)
+    show([Home(tmp_path / "node0")], Console(), 0, once=True, as_json=True)
     assert json.loads(capsys.readouterr().out)["nodes"][0]["step"] == 3
 
+
+def test_single_table_does_not_advise_starting_a_suspended_node(tmp_path, monkeypatch):
+    monkeypatch.setattr(top, "TIMEOUT_S", 0.05)
+    home = Home(tmp_path)
+    with socket.create_server(("127.0.0.1", 0)) as suspended:
+        home.admin.write_text(f"127.0.0.1:{suspended.getsockname()[1]}")
+        with raises("node.no-answer", P2PNodeError, match="SIGCONT"):
+            show([home], Console(), 0, once=True, as_json=True)
+
+
+def test_query_that_hangs_delays_neither_a_single_table_nor_the_exit(tmp_path, monkeypatch):
+    free, asking = threading.Event(), Queue()
+
+    def ask(home, patience):
+        asking.put(threading.current_thread())
+        free.wait()
+
+    monkeypatch.setattr(top, "node_status", ask)
     monkeypatch.setattr(top, "_FIRST_ANSWER_S", 0.01)
     try:
-        with raises("node.not-running", P2PNodeError):
-            show([Home(tmp_path / "hanging")], Console(), 0, once=True, as_json=True)
+        with raises("node.no-answer", P2PNodeError, match="the load of this machine"):
+            show([Home(tmp_path / "node0")], Console(), 0, once=True, as_json=True)
+        assert asking.get().daemon
     finally:
         free.set()
 
