@@ -158,9 +158,9 @@ def _listed(attacks: Sequence[str], recipe: str) -> list[str]:
     """Returns the attacks of each run, as a search names them: one on vectors, and perhaps a lie about sizes."""
     require_rounds(attacks, NETWORKS[recipe]["default"][0])
     runs: list[str] = []
-    for before, name in pairwise([None, *attacks]):
+    for before, name in pairwise(["", *attacks]):
         if name in ON_SIZES:
-            if before is None or before in ON_SIZES:
+            if not before or before in ON_SIZES:
                 raise ConfigError(
                     f"--attacks {name}: a lie about gradient sizes joins the attack on vectors before it",
                     remedy=f"name one for each lie, as in ascent,{name}",
