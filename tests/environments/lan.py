@@ -10,7 +10,8 @@ import sys
 import time
 from contextlib import suppress
 
-PATIENCE_S = 240.0
+PATIENCE_S = 600.0
+"""Five machines that load torch at once need minutes while other jobs share the two cores."""
 
 DASHBOARD = "http://localhost:7001"
 
