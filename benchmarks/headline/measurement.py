@@ -77,8 +77,9 @@ class Measurement:
         for network in defended:
             self._score(LONGER + network, worst_attack(self._known, network))
             self._score(LONGER + network, STEADY)
-        # These two have no cells. They confirm the long run of `consensus`, and give the search's seed a control.
-        self._score(LONGER + REAL + "consensus", worst_attack(self._known, LONGER + "consensus"))
+        # These have no cells. They confirm the long runs, and give the search's seed a control.
+        for recipe in RECIPES:
+            self._score(LONGER + REAL + recipe, worst_attack(self._known, LONGER + recipe))
         self._practice(ALONE, NO_ATTACK)
         for recipe in RECIPES:
             self._score(REAL + recipe, worst_attack(self._known, recipe))

@@ -63,7 +63,8 @@ def test_longer_run_has_the_worse_of_the_found_and_the_steady_attack(measure):
     table, trained = measure()
     found = [(table[recipe].longer_attack, round(table[recipe].longer_run)) for recipe in ("consensus", "trimmed")]
     assert found == [("huge", 20), ("ipm=2", 30)]
-    assert {run.column for run in trained if run.workload == "longer real consensus"} == {"huge"}
+    confirmed = {(run.workload, run.column) for run in trained if run.workload.startswith("longer real")}
+    assert confirmed == {("longer real consensus", "huge"), ("longer real trimmed", "ipm=2")}
 
 
 def test_rule_of_byzfl_that_its_search_breaks_gives_way_to_the_next(measure):
