@@ -8,6 +8,7 @@ from statistics import fmean
 import torch
 from torch import Tensor, nn
 
+from benchmarks.quality.long_workloads import LONG_WORKLOADS
 from benchmarks.quality.workloads import SITES, WORKLOADS, Workload, cross_entropy
 from p2pnode.extensions.user_code import import_object
 
@@ -48,8 +49,8 @@ def batches(work: Workload, part: int, seed: int) -> Tensor:
 
 
 def prepare(name: str, data: Path, seed: int, sites: int = SITES) -> tuple[Workload, nn.Module]:
-    """Returns a workload and its initial model. The name is a key of `WORKLOADS`, or a function as FILE.py:NAME."""
-    work = (WORKLOADS.get(name) or import_object(name, "workload"))(data, seed, sites)
+    """Returns a workload and its initial model. The name is that of a built-in one, or a function as FILE.py:NAME."""
+    work = ((WORKLOADS | LONG_WORKLOADS).get(name) or import_object(name, "workload"))(data, seed, sites)
     return work, initial_model(work, seed)
 
 

@@ -69,10 +69,14 @@ class Workload:
     @torch.no_grad()
     def score(self, model: nn.Module) -> float:
         """Returns the test loss if the workload has a `loss`, and else the test accuracy."""
-        torch.manual_seed(0)  # the loss of `vae` draws random numbers
         x, y = self.test
-        model.eval()
-        return float(self.loss(model, x, y) if self.loss else (model(x).argmax(1) == y).float().mean())
+        return self.test_loss(model) if self.loss else float((model.eval()(x).argmax(1) == y).float().mean())
+
+    @torch.no_grad()
+    def test_loss(self, model: nn.Module) -> float:
+        """Returns the mean loss on the test samples. It can grow without bound while the accuracy still holds."""
+        torch.manual_seed(0)  # the loss of `vae` draws random numbers
+        return float((self.loss or cross_entropy)(model.eval(), *self.test))
 
 
 class Transformer(nn.Module):
@@ -109,8 +113,8 @@ class Adapter(nn.Module):
         return adapted
 
 
-def perceptron() -> nn.Sequential:
-    return nn.Sequential(nn.Linear(784, 100), nn.ReLU(), nn.Linear(100, 10))
+def perceptron(inputs: int = 784, hidden: int = 100) -> nn.Sequential:
+    return nn.Sequential(nn.Linear(inputs, hidden), nn.ReLU(), nn.Linear(hidden, 10))
 
 
 def split(samples: Samples, seed: int, sites: int, alpha: float | None) -> list[Tensor]:
