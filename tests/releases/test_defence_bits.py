@@ -1,0 +1,127 @@
+"""Each released rule and revision computes the bits that release fab99b31 computed, in every round of an attacked run.
+
+Members of one network may run different releases, and a home resumes under a later one. So never change a digest in
+`defence_bits.json`: other arithmetic needs another rule or revision. To add a run, let the release compute its digests:
+
+    PYTHONPATH=RELEASE:. python -P -m tests.releases.test_defence_bits > tests/releases/defence_bits.json
+"""
+
+import json
+from collections import defaultdict
+from hashlib import sha256
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from tests.releases.defended_runs import consensus, masks, shared_noise, trimmed
+
+REMEMBERING = "sized-huber-mean", "remembering-huber-mean"
+HUBER_MEANS = *REMEMBERING, "narrow-huber-mean", "group-huber-mean", "huber-mean"
+RULES = *HUBER_MEANS, "geometric-median", "mean", "trimmed-mean", "median"
+SIZED, ROTATED = {"rule": "sized-huber-mean", "revision": 5}, {"rule": "rotated-trimmed-mean", "revision": 7}
+STEADY = SIZED | {"length": 4200, "steps": 40}
+COPIED = SIZED | {"n": 7, "f": 2, "attack": "copy"}
+"""Two copies of an honest update shrink the radius to its floor."""
+
+QUICK = [
+    (consensus, SIZED | {"n": 7, "f": 2}),
+    # These three attackers lose weight by their sway, their setback and their winning.
+    (consensus, STEADY | {"n": 7, "f": 2, "attack": "push"}),
+    (consensus, STEADY | {"n": 4, "attack": "undo"}),
+    (consensus, STEADY | {"attack": "cancel"}),
+    *((masks, {"revision": revision}) for revision in (5, 7)),
+    (trimmed, ROTATED | {"codec": "int4"}),
+]
+
+LONG = [
+    # A genesis that states nothing has the first rule and revision.
+    *((run, {}) for run in (consensus, masks, trimmed)),
+    *(
+        (consensus, {"rule": rule, "revision": 5, "n": 7 if f == 2 else 5, "f": f})
+        for rule in RULES
+        for f in (0, 1, 2)
+        if not (f and rule == "mean") and (rule, f) != ("sized-huber-mean", 2)
+    ),
+    *((consensus, {"rule": rule, "revision": 5, "n": 10, "f": 2}) for rule in HUBER_MEANS),
+    *(
+        (consensus, {"rule": rule, "revision": revision})
+        for rule in (*REMEMBERING, "huber-mean", "trimmed-mean")
+        for revision in (1, 2, 3, 4, 6, 7)
+    ),
+    *(
+        (consensus, {"rule": f"{before}+{rule}", "revision": 5})
+        for rule in (*REMEMBERING, "huber-mean", "trimmed-mean")
+        for before in ("arc", "nnm", "clip=0.8", "clip+arc+nnm")
+    ),
+    *(
+        (consensus, {"rule": rule, "revision": 5, "n": 10, "f": 2, "steps": 30, "attack": attack})
+        for rule in REMEMBERING
+        for attack in ("undo", "sensitive")
+    ),
+    *((consensus, SIZED | {"codec": codec}) for codec in ("int8", "float32", "sparse")),
+    *((consensus, SIZED | {"length": length}) for length in (999, 1000, 33000)),
+    *((consensus, SIZED | {"steps": steps}) for steps in (1, 9, 10)),
+    (consensus, STEADY | {"attack": "sensitive"}),
+    (consensus, SIZED | {"n": 10, "f": 3}),
+    (consensus, SIZED | {"sizes": False}),
+    (consensus, SIZED | {"outer_momentum": 0.0}),
+    (consensus, SIZED | {"outer_momentum": 0.0, "outer_lr": 0.5}),
+    (consensus, SIZED | {"outer_momentum": 0.8, "outer_lr": 1.2}),
+    (consensus, SIZED | {"local_steps": 2, "outer_momentum": 0.9}),
+    (consensus, SIZED | {"training": {"average_samples": None, "momentum": 0.0}}),
+    *((consensus, COPIED | {"rule": rule}) for rule in HUBER_MEANS),
+    *((consensus, COPIED | {"rule": rule, "training": {"newton": True}}) for rule in REMEMBERING),
+    *((masks, {"revision": revision, "sizes": False}) for revision in (2, 3, 4, 5, 6, 7)),
+    *((masks, {"revision": 7, "length": length, "attack": "spike", "steps": 6}) for length in (4095, 4096, 33000)),
+    (masks, {"revision": 7, "n": 9, "attack": "spike", "steps": 6}),
+    (masks, {"revision": 7, "n": 3, "f": 0}),
+    (masks, {"revision": 7, "n": 9, "f": 2, "collusion": 1}),
+    (masks, {"revision": 7, "average_samples": None, "outer_momentum": 0.0}),
+    *((shared_noise, {"revision": revision}) for revision in (5, 7)),
+    *((trimmed, ROTATED | {"revision": revision}) for revision in (None, 5, 6, 7)),
+    *(
+        (trimmed, {"rule": rule, "revision": 7} | options)
+        for rule in ("trimmed-mean", "rotated-trimmed-mean")
+        for options in ({"n": 3, "f": 0}, {"n": 9, "f": 2}, {"codec": "int8"}, {"wire": "bfloat16"}, {"slices": 3})
+    ),
+    (trimmed, ROTATED | {"codec": "int4", "sub_rounds": 2}),
+    *((trimmed, ROTATED | {"codec": "int4", "steps": 36, "away": range(4, back)}) for back in (11, 12)),
+]
+
+
+def name_of(run, options):
+    return " ".join([run.__name__, *(f"{key}={value}" for key, value in options.items())])
+
+
+def digests(run, options):
+    """Returns one digest for each part of the state, over all rounds. A float64 holds each float32 exactly."""
+    hashes = defaultdict(sha256)
+    for state in run(**options):
+        for part, values in state.items():
+            numbers = np.ascontiguousarray(values, "<f8")
+            assert np.isfinite(numbers).all()
+            hashes[part].update(numbers.tobytes())
+    return {part: one.hexdigest()[:12] for part, one in hashes.items()}
+
+
+@pytest.fixture(scope="module")
+def released():
+    return json.loads(Path(__file__).with_name("defence_bits.json").read_text())
+
+
+@pytest.mark.parametrize(
+    ("run", "options"),
+    [pytest.param(*one, id=name_of(*one), marks=[] if one in QUICK else pytest.mark.long) for one in QUICK + LONG],
+)
+def test_attacked_run_has_the_released_bits(run, options, released):
+    assert digests(run, options) == released[name_of(run, options)]
+
+
+def test_no_pinned_run_is_dropped(released):
+    assert sorted(released) == sorted(name_of(*one) for one in QUICK + LONG)
+
+
+if __name__ == "__main__":
+    lines = (f'  "{name_of(*one)}": {json.dumps(digests(*one))}' for one in QUICK + LONG)
+    print("{", ",\n".join(lines), "}", sep="\n")
