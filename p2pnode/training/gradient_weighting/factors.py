@@ -4,6 +4,7 @@ import math
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from functools import cached_property
+from itertools import compress
 from threading import get_ident
 
 import numpy as np
@@ -12,8 +13,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from p2pnode.aggregation.gradient_sizes import SIZES, UNSTATED, Codes, Part, next_to_largest
+from p2pnode.arrays.vectors import Vector
 from p2pnode.training.devices import CPU
-from p2pnode.training.gradient_weighting.sizes import SizeFormat
+from p2pnode.training.gradient_weighting.sizes import SizeFormat, mean_of
 
 LONGEST = 1.5
 """A weighed update is at most so many times as long as it was.
@@ -47,16 +49,13 @@ class Factors:
     ) -> None:
         self._takes_part = stated != UNSTATED
         self._prior = prior.astype(np.float32)[:, None]
-        shared = [
-            (part, is_whole)
-            for part, is_whole in zip(form.parts, whole, strict=True)
-            if self._takes_part[0, part.rows].all() and self._takes_part[1:, part.rows].any()
-        ]
+        is_shared = form.in_all_rows(self._takes_part[0]) & ~form.in_all_rows(~self._takes_part[1:].any(axis=0))
+        shared = list(compress(zip(form.parts, whole, strict=True), is_shared))
         self._parts = [part for part, is_whole in shared if not is_whole]
         self._stops = [part.weights.stop for part in self._parts]
         self._codes = _winsorized(form.aligned(stated), f)
         self._inflation = self._own_over_mean([part for part, _ in shared])
-        self._memory: dict[int, Tensor] = {}
+        self._memory: dict[int, Vector] = {}
         self._squares: list[tuple[float, float]] = []
         """The squared length of each piece of the update, before and after it is weighed."""
 
@@ -72,8 +71,8 @@ class Factors:
             rows = SIZES.take(self._codes[:, part.rows])
             if part.has_columns:
                 rows = rows * SIZES.take(self._codes[:, part.columns]).mean(axis=1, keepdims=True)
-            own += part.length * float(rows[0].mean())
-            mean += part.length * float((rows * self._shares(part.rows)).sum(axis=0).mean())
+            own += part.length * mean_of(rows[0])
+            mean += part.length * mean_of((rows * self._shares(part.rows)).sum(axis=0))
         return max(1.0, own / mean) if mean else 1.0
 
     def _shares(self, rows: slice) -> NDArray[np.float32]:
@@ -123,19 +122,19 @@ class Factors:
         rows = slice(part.rows.start + first, part.rows.start + last) if part.has_rows else part.rows
         left = self._relative(rows) * self._shares(rows) * np.float32(self._inflation)
         if part.has_columns:
-            right = torch.from_numpy(self._relative(part.columns))
+            right, whole = self._relative(part.columns), self._work(left.shape[1] * part.width).reshape(-1, part.width)
             # With `out`, the product is in float32 also inside the script's autocast.
-            whole = torch.mm(
-                torch.from_numpy(left).T, right, out=self._work(left.shape[1] * part.width).view(-1, part.width)
-            )
+            torch.mm(torch.from_numpy(left.T), torch.from_numpy(right), out=torch.from_numpy(whole))
         else:
-            whole = torch.from_numpy(left.sum(axis=0)[:, None])
-        return whole.expand(last - first, part.width).reshape(-1)[start - first * part.width :][: stop - start]
+            whole = left.sum(axis=0)[:, None]
+        if whole.shape != (last - first, part.width):
+            whole = torch.from_numpy(whole).expand(last - first, part.width).numpy()
+        return torch.from_numpy(whole.reshape(-1)[start - first * part.width :][: stop - start])
 
-    def _work(self, length: int) -> Tensor:
+    def _work(self, length: int) -> Vector:
         """Returns so many numbers of this thread's working memory. New memory for each chunk would cost page faults."""
         if (memory := self._memory.get(get_ident())) is None or len(memory) < length:
-            memory = self._memory[get_ident()] = torch.empty(length, dtype=torch.float32, device=CPU)
+            memory = self._memory[get_ident()] = torch.empty(length, dtype=torch.float32, device=CPU).numpy()
         return memory[:length]
 
     def _relative(self, place: slice) -> NDArray[np.float32]:
@@ -151,7 +150,8 @@ def _winsorized(stated: Codes, f: int) -> Codes:
     Only stated codes count. Where they are too few to leave a range, the peers get the first statement's code.
     """
     # Negating a byte reverses the order of the stated codes, and keeps `UNSTATED` below them all.
-    highest, lowest = next_to_largest(stated, f), -next_to_largest(-stated, f)
+    highest, negated = next_to_largest(np.concatenate([stated, -stated], axis=1), f).reshape(2, -1)
+    lowest = -negated
     has_range = (lowest != UNSTATED) & (lowest <= highest)
     codes: Codes = np.where(has_range, np.minimum(np.maximum(stated, lowest), highest), stated[0])
     codes[0] = stated[0]

@@ -45,8 +45,9 @@ def is_understood(state: Mapping[str, Any], parameter: Tensor) -> bool:
 
 def sums_of(state: Mapping[str, Any], parameter: Tensor, part: Part) -> Sums | None:
     """Returns the sums of a parameter's second moment, or None if its state has none. The host waits for no GPU."""
-    whole, means = _whole(state, parameter), _factored(state, parameter)
-    if whole is None and means is not None and parameter.ndim > 2:
+    whole = _whole(state, parameter)
+    means = _factored(state, parameter) if whole is None else None
+    if means is not None and parameter.ndim > 2:
         # This is Adafactor's own estimate, which it also builds in each step.
         whole = means[0] / means[0].mean(dim=-2, keepdim=True).clamp(min=torch.finfo(means[0].dtype).tiny) * means[1]
     if whole is not None:
@@ -64,9 +65,9 @@ def _whole(state: Mapping[str, Any], parameter: Tensor) -> Tensor | None:
     """Returns this process's part of a second moment that has one number for each weight, if the state has one."""
     for name in _WHOLE:
         moment = state.get(name)
-        if isinstance(moment, Tensor) and moment.shape == parameter.shape and is_plain(local(moment)):
+        if isinstance(moment, Tensor) and moment.shape == parameter.shape and is_plain(held := local(moment)):
             alike = getattr(moment, "placements", None) == getattr(parameter, "placements", None)
-            return local(moment) if alike else None
+            return held if alike else None
     return None
 
 

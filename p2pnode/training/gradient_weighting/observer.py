@@ -15,7 +15,7 @@ from p2pnode.training.gradient_weighting.reach import Reach, reach_of
 from p2pnode.training.gradient_weighting.sizes import SizeFormat
 from p2pnode.training.gradient_weighting.weighting import Reading
 from p2pnode.training.gradient_weighting.writes import WriteWatch
-from p2pnode.training.host_copies import grouped, on_host
+from p2pnode.training.host_copies import each_on_host, grouped
 from p2pnode.training.parameters.sharded import Box, is_sharded, local
 
 _Addresses: TypeAlias = tuple[tuple[int, ...], ...]
@@ -37,9 +37,6 @@ class _Watches:
             (WriteWatch([memory for _, _, memory in each]), [(index, group) for index, group, _ in each])
             for each in grouped(held, lambda one: (one[2].device, 0), 0)
         ]
-
-    def __iter__(self) -> Iterator[WriteWatch]:
-        return (watch for watch, _ in self.by_device)
 
     def note_settings(self, optimizer: Optimizer, *, may_wait: bool) -> None:
         """Records the optimizer's present settings. One that is on a GPU is read only if the host may wait."""
@@ -89,26 +86,26 @@ class Observer:
     def before_step(self, optimizer: Optimizer) -> None:
         """Notes that an optimizer of the model is about to step."""
         watches = self._stepping[optimizer] = None if optimizer in self._ignored else self._watches_of(optimizer)
-        for watch in watches or ():
+        for watch, _ in watches.by_device if watches else ():
             watch.compare()
 
     def after_step(self, optimizer: Optimizer) -> None:
         """Notes that an optimizer has stepped. It ignores one for which `before_step` was never called."""
         if (watches := self._stepping.get(optimizer)) is not None:
-            for watch in watches:
+            for watch, _ in watches.by_device:
                 watch.stepped()
             watches.note_settings(optimizer, may_wait=False)
 
     def compare(self) -> None:
         """Records the changes since the last step as writes. Call it before the node changes trained weights."""
         for watches in list(self._watches.values()):
-            for watch in watches:
+            for watch, _ in watches.by_device:
                 watch.compare()
 
     def accept(self) -> None:
         """Notes that the node itself has changed the weights, which is no write of the script."""
         for watches in list(self._watches.values()):
-            for watch in watches:
+            for watch, _ in watches.by_device:
                 watch.accept()
 
     def read(self, add_up: Callable[[NDArray[np.float64]], None] = lambda _: None) -> Reading:
@@ -119,10 +116,10 @@ class Observer:
         """
         form = self._format
         optimizers, numbers = self._understood(), np.zeros(form.nbytes + 2 * len(form.parts))
-        sums, copies, written = np.split(numbers, [form.nbytes, form.nbytes + len(form.parts)])
+        sums, (copies, written) = numbers[: form.nbytes], numbers[form.nbytes :].reshape(2, -1)
         self._collect(optimizers, sums, copies, written)
         add_up(numbers)
-        for part, count in zip(form.parts, copies, strict=True):
+        for part, count in zip(form.parts, copies.tolist(), strict=True):
             # Replicas of a model count a tensor several times, and its shards count it once together.
             counted = count * part.length or 1.0
             sums[part.rows] *= len(sums[part.rows]) / counted
@@ -153,18 +150,19 @@ class Observer:
         states = {each: moments.state_of(one, each) for one in optimizers for each, _ in self._held(one)}
         for parameter, state in states.items():
             index, box = self._indices[parameter], self._own_box(parameter)
-            part = self._format.parts[index]
+            part, length = self._format.parts[index], local(parameter).numel()
             found = moments.sums_of(state, parameter, part) if state else None
             # A parameter without a state has never had a gradient, so its sizes are zero.
             if found is not None or not state:
-                copies[index] += local(parameter).numel() / parameter.numel()
-            if found is not None and local(parameter).numel():
+                copies[index] += length / parameter.numel()
+            if found is not None and length:
                 arriving.append((found.rows, sums[part.rows][box[:1] if part.has_rows else ()]))
                 if found.columns is not None:
                     arriving.append((found.columns, sums[part.columns].reshape(parameter.shape[1:])[box[1:]]))
 
         ended = [(watches, *each) for watches in self._watches.values() for each in watches.by_device]
-        downloaded = iter(on_host([*(each for each, _ in arriving), *(watch.end_round() for _, watch, _ in ended)]))
+        evidence = [watch.end_round() for _, watch, _ in ended]
+        downloaded = each_on_host([*(each for each, _ in arriving), *evidence], copied=False)
         for _, place in arriving:
             place += next(downloaded).double().numpy().reshape(place.shape)
         for watches, watch, held in ended:

@@ -6,6 +6,7 @@ from the settings of a parameter group, under the names that torch and Transform
 
 import math
 from collections.abc import Mapping
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -57,11 +58,13 @@ class Reach(NamedTuple):
             steps: the number of steps.
             epsilon: the relative spacing of the numbers in the tensor's dtype. Rounding adds at most that to a move.
         """
-        if not (np.isfinite(moves).all() and np.isfinite(magnitudes).all()):
+        if not (math.isfinite(farthest := moves.max()) and math.isfinite(magnitudes.max())):
             return False
         scale = 1.0
         if self.least_scale:
             scale = max(self.least_scale, _SCALE_MARGIN * math.sqrt(np.square(magnitudes, dtype=np.float64).mean()))
+        if farthest / scale <= self.longest:
+            return True
         beyond = (moves - (self.decay + epsilon) * magnitudes) / scale
         # One weight may take all of a step of Adafactor. But by Markov's inequality, few take much in a round.
         single, common = (self.typical * math.sqrt(each) for each in (length, 2 * steps / _LONG_SHARE))
@@ -104,6 +107,7 @@ def reach_of(group: Mapping[str, Any], *, may_wait: bool) -> Reach:
     return Reach(rate * rates / (1 - momentum if momentum < 1 else 1) if rate else 0.0, decay=decay)
 
 
+@lru_cache
 def _adams_reach(first: float, second: float, *, nesterov: bool) -> float:
     """Returns the most learning rates by which Adam with these betas moves a weight. RMSprop's first beta is 0.
 

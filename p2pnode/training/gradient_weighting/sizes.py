@@ -37,6 +37,12 @@ class SizeFormat:
             if self.nbytes <= bytes_max(length) or least > length:
                 break
             least *= 2
+        self._starts = np.unique([(part.rows.start, part.rows.stop % self.nbytes) for part in self.parts])
+        self._rows = self._starts.searchsorted([part.rows.start for part in self.parts])
+
+    def in_all_rows(self, holds: NDArray[np.bool_]) -> NDArray[np.bool_]:
+        """Reduces a condition of shape (…, nbytes) to whether it holds in all rows of each tensor: (…, tensors)."""
+        return np.logical_and.reduceat(holds, self._starts, axis=-1).take(self._rows, axis=-1)
 
     def encode(self, moments: NDArray[np.float64], known: Sequence[bool]) -> Codes:
         """Returns a site's statement, of shape (nbytes,).
@@ -48,20 +54,21 @@ class SizeFormat:
             moments: the mean second moment of each row and column, in the places that `parts` name.
             known: for each tensor, whether its moments are known. Those that are not finite count as unknown.
         """
-        sizes, codes = np.sqrt(np.abs(moments)), np.full(self.nbytes, UNSTATED, np.uint8)
-        parts = [
-            part
-            for part, is_known in zip(self.parts, known, strict=True)
-            if is_known and np.isfinite(sizes[part.rows.start : part.columns.stop]).all()
-        ]
+        sizes, is_stated = np.sqrt(np.abs(moments)), np.zeros(self.nbytes, bool)
+        is_finite = np.logical_and.reduceat(np.isfinite(sizes), self._starts[self._rows])
+        parts = list(compress(self.parts, is_finite & known))
         total, length = 0.0, sum(part.length for part in parts)
         for part in parts:
-            columns, usual = sizes[part.columns], math.sqrt(np.square(sizes[part.rows]).mean())
-            columns[:] = columns / usual if usual else 1
-            total += part.length * sizes[part.rows].mean() * (columns.mean() if part.has_columns else 1)
+            rows, columns = sizes[part.rows], sizes[part.columns]
+            if part.has_columns:
+                usual = math.sqrt(mean_of(np.square(rows)))
+                columns[:] = columns / usual if usual else 1
+            total += part.length * mean_of(rows) * (mean_of(columns) if part.has_columns else 1)
         for part in parts if total else ():
-            codes[part.rows] = coded(sizes[part.rows] * (length / total))
-            codes[part.columns] = coded(sizes[part.columns])
+            sizes[part.rows] *= length / total
+            is_stated[part.rows.start : part.columns.stop] = True
+        codes = np.full(self.nbytes, UNSTATED, np.uint8)
+        codes[is_stated] = coded(sizes[is_stated])
         return codes
 
     def aligned(self, stated: Codes) -> Codes:
@@ -71,7 +78,9 @@ class SizeFormat:
         SGD, has another scale than its peers. A statement with other tensors than the first is shifted, so that both
         have the same total over the tensors that they share. All others stay as they are.
         """
-        is_stated = np.stack([stated[:, part.rows].all(axis=1) for part in self.parts], axis=1)
+        is_stated = self.in_all_rows(stated != UNSTATED)
+        if (is_stated == is_stated[0]).all():
+            return stated
         shared = is_stated & is_stated[0]
         unlike = np.flatnonzero((is_stated != is_stated[0]).any(axis=1) & shared.any(axis=1))
         if not len(unlike):
@@ -83,6 +92,11 @@ class SizeFormat:
             for part in compress(self.parts, is_stated[site]):
                 aligned[site, part.rows] = (stated[site, part.rows].astype(int) + shift).clip(1, len(SIZES) - 1)
         return aligned
+
+
+def mean_of(numbers: NDArray[np.floating]) -> float:
+    """Returns the mean of a vector with the bits of `np.mean`, which takes three times as long for a short one."""
+    return float(numbers.dtype.type(float(np.add.reduce(numbers)) / len(numbers)))
 
 
 def _totals(part: Part, stated: Codes) -> NDArray[np.float64]:

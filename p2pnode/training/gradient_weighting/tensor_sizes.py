@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Sequence
+from itertools import compress
 
 import numpy as np
 from torch import Tensor
@@ -20,8 +21,8 @@ class TensorSizes:
     """
 
     def __init__(self, exchanged: Sequence[Tensor]) -> None:
-        self._parts = SizeFormat([each.shape for each in exchanged]).parts
-        self.tensors = [part.weights for part in self._parts]
+        self._format = SizeFormat([each.shape for each in exchanged])
+        self.tensors = [part.weights for part in self._format.parts]
         self._reading: Reading | None = None
 
     def factors(self, step: int, reading: Reading | None) -> None:
@@ -35,10 +36,10 @@ class TensorSizes:
         outer step needs, and which limits an attacker in the tensors with small sizes.
         """
         reading, self._reading = self._reading, None
-        codes = np.full(len(self._parts), UNSTATED, np.uint8)
+        codes = np.full(len(self.tensors), UNSTATED, np.uint8)
         if reading is None:
             return codes
-        known = {index: part for index, part in enumerate(self._parts) if reading.sizes[part.rows].all()}
+        known = dict(compress(enumerate(self._format.parts), self._format.in_all_rows(reading.sizes != UNSTATED)))
         rows = [SIZES.take(reading.sizes[part.rows]) for part in known.values()]
         squared_sizes = np.array([_squared_length(one) / len(one) for one in rows])
         squared_lengths = np.array([_squared_length(update[part.weights]) for part in known.values()])

@@ -70,8 +70,7 @@ class Weighting:
         self._own = None if reading is None else reading.sizes
         if reading is None or not len(self._stated) or (reading.may_constrain and step + 1 == self._rounds):
             return None
-        parts = zip(self.format.parts, reading.written, strict=True)
-        whole = [is_written or not reading.sizes[part.rows].all() for part, is_written in parts]
+        whole = (~self.format.in_all_rows(reading.sizes != UNSTATED) | reading.written).tolist()
         return Factors(self.format, self._stated, self._prior, self._f, whole) or None
 
     def state_sizes(self, out: Codes, *, trained: bool) -> None:
@@ -84,9 +83,10 @@ class Weighting:
         `prior` names these members, each with its weight in a plain mean. Other statements are ignored.
         """
         self.forget()
-        sites = sorted((member for member in prior if stated[member].any()), key=lambda member: member != self._me)
+        stating = (member for member in prior if np.count_nonzero(stated[member]))
+        sites = sorted(stating, key=lambda member: member != self._me)
         if len(sites) > 1 and sites[0] == self._me:
-            self._stated = np.stack([stated[member] for member in sites])
+            self._stated = np.array([stated[member] for member in sites])
             self._prior = np.array([prior[member] for member in sites])
 
     def forget(self) -> None:

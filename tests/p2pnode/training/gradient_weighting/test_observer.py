@@ -13,6 +13,7 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 from p2pnode.aggregation.gradient_sizes import CODES_PER_OCTAVE, UNSTATED
 from p2pnode.training.gradient_weighting import writes
 from p2pnode.training.gradient_weighting.observer import Observer
+from p2pnode.training.gradient_weighting.reach import Reach
 from p2pnode.training.gradient_weighting.sizes import SizeFormat
 from p2pnode.training.gradient_weighting.writes import sample_of
 from p2pnode.training.parameters.sharded import box_of, local
@@ -132,6 +133,17 @@ def test_new_memory_counts_as_a_write_for_one_round_and_the_old_memory_is_freed(
     assert len(site.observer._watches) == 1
     assert site.round().written == [True, True]
     assert site.round().written == [False, False]
+
+
+@pytest.mark.parametrize("move", [lambda one: one.share_memory_(), lambda one: one.resize_(2 * one.nbytes())])
+def test_watch_follows_a_storage_that_moves(move):
+    weights = torch.ones(64, 64)
+    watch = writes.WriteWatch([weights])
+    move(weights.untyped_storage())
+    assert watch.written(watch.end_round(), [Reach()]) == [False]
+    watch.accept()
+    weights[0, 1] = 2
+    assert watch.written(watch.end_round(), [Reach()]) == [True]
 
 
 def test_load_inside_a_step_is_seen_if_the_learning_rate_is_a_tensor():
