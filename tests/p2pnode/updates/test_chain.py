@@ -102,6 +102,15 @@ def test_model_travels_whole_if_codes_would_be_long_or_wrong(step, factor):
     assert Sender().propose(Slot(step), model) is model
 
 
+def test_whole_model_carries_no_earlier_rounding_error_into_the_next_step():
+    sender, (large, small) = Sender(), RNG(0).standard_normal((2, LENGTH), np.float32) * np.float32([[0.1], [0.001]])
+    model, late = FIRST + large, BASE_STEPS_MAX + 2
+    assert np.linalg.norm(sender.propose(Slot(1), model, FIRST) - model) > 5 * np.linalg.norm(small)
+    assert sender.propose(Slot(late), model) is model
+    proposal = sender.propose(Slot(late + 1), model + small, model)
+    assert 0 < np.linalg.norm(proposal - model - small) < 0.13 * np.linalg.norm(small)
+
+
 @pytest.mark.parametrize(("n", "f", "codec"), [(5, 1, "int4"), (9, 2, "int8")])
 def test_worst_schedule_contracts_without_a_floor(n, f, codec):
     """Two camps gather different vectors, and the liars pull the first one away from the second."""
