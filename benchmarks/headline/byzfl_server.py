@@ -11,8 +11,8 @@ from torch.utils.data import DataLoader, TensorDataset
 from benchmarks.headline.byzfl_rules import reference_to
 from benchmarks.support import byzfl_library
 from p2pnode.protocols.header import PeerId
+from p2pnode.testbed.harness.lockstep import Colluders, Proposals, run_in_lockstep
 from p2pnode.testbed.simulation.learners import SharedMixer, SharedTraining
-from p2pnode.testbed.simulation.lockstep import Colluders, Proposals, run_in_lockstep
 from p2pnode.testbed.simulation.outcome import Arrivals, Measurements, Outcome
 from p2pnode.testbed.simulation.server import served
 from p2pnode.testbed.simulation.trial import Trial
@@ -28,7 +28,7 @@ _DIVERGED = 1e6
 
 
 class _Federation:
-    """ByzFL's server and honest clients, and our attackers' trainers, as `Learners`."""
+    """ByzFL's server and honest clients, and our attackers' trainers, as a `Network`."""
 
     def __init__(self, trial: Trial, rule: str, is_absent: bool) -> None:
         sweep, settings, seed = trial.sweep(), trial.training(), trial.seed

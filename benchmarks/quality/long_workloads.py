@@ -17,7 +17,7 @@ from benchmarks.quality.data import Samples, image_sets, question_sets
 from benchmarks.quality.workloads import SGD, SITES, Adam, Workload, constant, perceptron, split
 from p2pnode.training.tasks import builtin_data
 
-_long = partial(Workload, schedule=constant, steps=6000, batch=16)
+_long = partial(Workload, schedule=constant, steps=6000, batch=16, batched=True)
 
 
 def long_sgd(data: Path, seed: int, sites: int = SITES) -> Workload:
@@ -52,8 +52,8 @@ def long_alike(data: Path, seed: int, sites: int = SITES) -> Workload:
 class MeanEmbedding(nn.Embedding):
     """Averages the embeddings of a text's words. Unlike `nn.EmbeddingBag`, it runs under `vmap`."""
 
-    def forward(self, input: Tensor) -> Tensor:
-        return super().forward(input).mean(1)
+    def forward(self, words: Tensor) -> Tensor:
+        return super().forward(words).mean(1)
 
 
 @cache

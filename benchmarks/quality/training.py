@@ -1,7 +1,7 @@
 """The training loop of the workloads, and the two scores between which a network lies: alone and pooled."""
 
 import copy
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from statistics import fmean
 
@@ -11,13 +11,21 @@ from torch import Tensor, nn
 from benchmarks.quality.long_workloads import LONG_WORKLOADS
 from benchmarks.quality.workloads import SITES, WORKLOADS, Workload, cross_entropy
 from p2pnode.extensions.user_code import import_object
+from p2pnode.testbed.attacks.false_labels import mislabelled
 
 
 class Site:
     """A copy of a workload's script. Each of its steps joins one batch from each of the given parts.
 
     It trains a copy of the model. `vector` holds the trainable weights, and shares their memory.
+
+    Attributes:
+        steer: An attacker's function moves the vector by its gradient, in place of the optimizer.
+        mislabels: An attacker takes the model's best wrong answers as its labels.
     """
+
+    steer: Callable[[Tensor, Tensor], None] | None = None
+    mislabels = False
 
     def __init__(self, work: Workload, model: nn.Module, parts: Sequence[int], seed: int) -> None:
         self.work, self.model, self.done = work, copy.deepcopy(model).train(), 0
@@ -26,17 +34,22 @@ class Site:
         self.vector = nn.utils.parameters_to_vector(self.weights).detach()
         nn.utils.vector_to_parameters(self.vector, self.weights)
         self.optimizer = work.optimizer(self.weights, lr=work.lr)
-        self._batches = torch.cat([batches(work, part, seed) for part in parts], 1)
+        self.batches = torch.cat([batches(work, part, seed) for part in parts], 1)
 
     def train(self, steps: int) -> None:
         """Takes the next optimizer steps of the workload."""
         work, (x, y) = self.work, self.work.train
-        for rows in self._batches[self.done : self.done + steps]:
+        for rows in self.batches[self.done : self.done + steps]:
             self.optimizer.param_groups[0]["lr"] = work.lr * work.schedule(self.done / work.steps)
-            torch.autograd.backward((work.loss or cross_entropy)(self.model, x[rows], y[rows]))
+            batch = mislabelled(self.model, x[rows], y[rows]) if self.mislabels else (x[rows], y[rows])
+            torch.autograd.backward((work.loss or cross_entropy)(self.model, *batch))
             if work.clip:
                 nn.utils.clip_grad_norm_(self.weights, work.clip, foreach=True)
-            self.optimizer.step()
+            if self.steer is None:
+                self.optimizer.step()
+            else:
+                gradients = (torch.zeros_like(one) if one.grad is None else one.grad.to_dense() for one in self.weights)
+                self.steer(self.vector, torch.cat([one.flatten() for one in gradients]))
             self.optimizer.zero_grad()
             self.done += 1
 

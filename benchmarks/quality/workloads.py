@@ -52,6 +52,8 @@ class Workload:
         schedule: It maps the share of the steps that are done to a factor on `lr`.
         loss: The default is the cross-entropy.
         clip: A longer gradient is scaled down to this norm.
+        batched: The sites train as one batch if they can, which is faster and rounds differently. The model and the
+            loss are then traced once, so their Python code must do the same in every step.
     """
 
     model: Callable[[], nn.Module]
@@ -65,6 +67,7 @@ class Workload:
     batch: int
     loss: Callable[[nn.Module, Tensor, Tensor], Tensor] | None = None
     clip: float | None = None
+    batched: bool = False
 
     @torch.no_grad()
     def score(self, model: nn.Module) -> float:

@@ -21,6 +21,7 @@ _BELOW_P2PNODE = {
     "node.steps.stale_model": "protocols.steps.stale_model",
     "node.steps.step_protocol": "compat.step_protocol",
     "process": "node.runtime.process",
+    "testbed.simulation.lockstep": "testbed.harness.lockstep",
     # The modules of 0.3 that moved into subpackages.
     "aggregation.clipping": "aggregation.rules.clipping",
     "aggregation.coordinate": "aggregation.rules.coordinate",

@@ -5,6 +5,7 @@ the caches anyway; they run side by side, one node per thread. For 26 perceptron
 for 21 LeNets half as much again.
 """
 
+import warnings
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -12,7 +13,7 @@ from queue import SimpleQueue
 from typing import TypeAlias, TypeVar
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.func import functional_call, grad, vmap
 
 from p2pnode.config.genesis import Training
@@ -36,11 +37,70 @@ _CALIBRATION_BATCH = 64
 _ACTIVATIONS_PER_FEATURE = 64
 """Upper bound of the activations kept for the backward pass; LeNet keeps 60 per feature."""
 
+_RESHAPES = (torch.ops.aten.view.default, torch.ops.aten._unsafe_view.default, torch.ops.aten.expand.default)
+"""vmap surrounds each product with these operations, also where they change nothing."""
+
 Tool = TypeVar("Tool")
 Input = TypeVar("Input")
 Output = TypeVar("Output")
 Job: TypeAlias = tuple[Tensor, Tensor, Tensor]
 """(d,) parameters, (batch, *shape) features, (batch,) labels."""
+
+
+def stacked_gradients(
+    module: nn.Module, loss: Callable[..., Tensor], chunk: int | None = None
+) -> Callable[..., Tensor]:
+    """Returns a function from n models, as (n, d) parameters, and their stacked batches to the (n, d) gradients.
+
+    That function raises a `RuntimeError` if the module draws random numbers, writes a buffer or branches on a value.
+
+    Args:
+        loss: takes a model, which it may only call, and the tensors of one batch.
+        chunk: at most so many models are computed at once.
+    """
+    shapes = {name: parameter.shape for name, parameter in trainable_parameters(module).items()}
+
+    def loss_at(vector: Tensor, *batch: Tensor) -> Tensor:
+        parts = torch.split(vector, [shape.numel() for shape in shapes.values()])
+        parameters = {name: part.view(shapes[name]) for name, part in zip(shapes, parts, strict=True)}
+        return loss(lambda *inputs: functional_call(module, parameters, inputs), *batch)
+
+    return vmap(grad(loss_at), chunk_size=chunk)
+
+
+def _embedding_gradient(output: Tensor, indices: Tensor, rows: int, padding: int, by_frequency: bool) -> Tensor:
+    """Adds all rows in one pass. Torch's own kernel calls another one for each row."""
+    if padding >= 0 or by_frequency:
+        return NotImplemented  # type: ignore[no-any-return]
+    width = output.shape[-1]
+    places = torch.arange(rows * width).view(rows, width).index_select(0, indices.flatten())
+    return output.new_zeros(rows * width).scatter_add(0, places.flatten(), output.flatten()).view(rows, width)
+
+
+_CHEAPER = {
+    torch.ops.aten.embedding_dense_backward.default: _embedding_gradient,
+    # The backward pass then needs no value of the loss.
+    torch.ops.aten.ones_like.default: lambda like, dtype=None, **_: torch.ones(like.shape, dtype=dtype or like.dtype),
+}
+
+
+def traced(function: Callable[..., Tensor], *example: Tensor) -> Callable[..., Tensor]:
+    """Records a function's operations, and returns one that replays them on tensors with the example's layout.
+
+    For a few thousand weights, `stacked_gradients` spends nine tenths of its time in Python and in the dispatch of its
+    transforms. The replay is as fast as gradients that are written by hand, and needs no compiler.
+    """
+    from torch.fx.experimental.proxy_tensor import make_fx  # This import is slow.
+
+    recorded = make_fx(function, _CHEAPER)(*example)
+    for node in recorded.graph.nodes:
+        if node.target in _RESHAPES and node.meta["val"].shape == node.args[0].meta["val"].shape:
+            node.replace_all_uses_with(node.args[0])
+    recorded.graph.eliminate_dead_code()
+    recorded.recompile()
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+        replay: Callable[..., Tensor] = torch.jit.trace(recorded, example, check_trace=False)  # type: ignore[no-untyped-call]
+    return replay
 
 
 class BatchedGradients:
@@ -142,18 +202,9 @@ class BatchedGradients:
 
     def _as_batch(self, jobs: list[Job]) -> tuple[Tensor, ...]:
         replica = self._replicas.get()
-        module = replica.module
-        names, shapes = zip(
-            *((name, parameter.shape) for name, parameter in trainable_parameters(module).items()), strict=True
-        )
-        sizes = [shape.numel() for shape in shapes]
-
-        def loss(vector: Tensor, features: Tensor, labels: Tensor) -> Tensor:
-            parts = (part.view(shape) for part, shape in zip(torch.split(vector, sizes), shapes, strict=True))
-            return self._task.loss(functional_call(module, dict(zip(names, parts, strict=True)), (features,)), labels)
-
         held = 3 * replica.vector.numel() + _ACTIVATIONS_PER_FEATURE * jobs[0][1].numel()
-        of_all = vmap(grad(loss), chunk_size=max(1, CHUNK_NUMBERS_MAX // held))
+        chunk = max(1, CHUNK_NUMBERS_MAX // held)
+        of_all = stacked_gradients(replica.module, lambda model, x, y: self._task.loss(model(x), y), chunk)
         try:
             gradients: Tensor = of_all(*map(torch.stack, zip(*jobs, strict=True)))
         finally:

@@ -18,8 +18,8 @@ from p2pnode.errors import ConfigError, NonFinite
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import PeerId
 from p2pnode.testbed.attacks.registry import INVALID_VECTORS, ON_THE_PROTOCOL, TO_EACH, parse
+from p2pnode.testbed.harness.lockstep import Colluders, Proposals, run_in_lockstep
 from p2pnode.testbed.simulation.learners import ComputeConfig, SharedTraining
-from p2pnode.testbed.simulation.lockstep import Colluders, Proposals, run_in_lockstep
 from p2pnode.testbed.simulation.outcome import Arrivals
 from p2pnode.testbed.simulation.scenario import SIMULATED_ATTACKS, Scenario
 from p2pnode.training.local_step import aggregate_received

@@ -11,7 +11,7 @@ from p2pnode.protocols.header import PeerId
 from p2pnode.testbed.attacks.registry import COMMON_VECTORS, parse
 from p2pnode.testbed.attacks.strategies import strategy_of
 from p2pnode.testbed.experiments.grid import TrialSettings, canonical, key_of
-from p2pnode.testbed.simulation.lockstep import Colluders, Proposals
+from p2pnode.testbed.harness.lockstep import Colluders, Proposals
 from p2pnode.testbed.simulation.server import Server
 from p2pnode.testbed.simulation.trial import perform
 from p2pnode.training.tasks.user_task import load_task

@@ -1,7 +1,4 @@
-"""The loop of a training without a protocol: every vector counts, and the attackers see the honest ones first.
-
-The server of an experiment runs it with the node's trainers, and the benchmarks of quality with their own workloads.
-"""
+"""The loop of a training without a protocol: every vector counts, and the attackers see the honest ones first."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -36,7 +33,7 @@ class Proposals:
     shapes: tuple[tuple[int, ...], ...] = ()
 
 
-class Learners(Protocol):
+class Network(Protocol):
     """The members that train one common model."""
 
     def propose(self, step: int, attackers: Sequence[PeerId]) -> Proposals:
@@ -107,9 +104,9 @@ class Colluders:
         )
 
 
-def run_in_lockstep(learners: Learners, colluders: Colluders, steps: int) -> Iterator[int]:
+def run_in_lockstep(network: Network, colluders: Colluders, steps: int) -> Iterator[int]:
     """Trains for so many steps, and yields the number of steps taken after each."""
     for step in range(steps):
-        proposals = learners.propose(step, colluders.training(step))
-        learners.aggregate(step, {**proposals.honest, **colluders.answer(step, proposals)})
+        proposals = network.propose(step, colluders.training(step))
+        network.aggregate(step, {**proposals.honest, **colluders.answer(step, proposals)})
         yield step + 1

@@ -1,0 +1,86 @@
+"""The recipe `consensus` without its protocol. It has the node's own gradient weighting, codec, rule and outer step."""
+
+from collections.abc import Mapping, Sequence
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from p2pnode.aggregation.gradient_sizes import Codes, Statements
+from p2pnode.config.genesis import Training
+from p2pnode.config.recipe import Recipe
+from p2pnode.node.rounds.first_model import first_model
+from p2pnode.protocols.committee import Committee
+from p2pnode.protocols.header import PeerId
+from p2pnode.testbed.attacks.false_sizes import false_sizes, median_sizes
+from p2pnode.testbed.harness.lockstep import Proposals
+from p2pnode.testbed.harness.sites import Sites, Update, initial_vector
+from p2pnode.training.gradient_weighting.sizes import SizeFormat
+from p2pnode.training.gradient_weighting.weighting import Weighting
+from p2pnode.updates.codecs.codec import Bytes
+from p2pnode.updates.payload import Claim
+
+
+class Consensus:
+    """A `Network` whose members send their updates in the clear. It weighs those of sites that have gradient sizes.
+
+    Args:
+        lie: of the attackers about their gradient sizes. Without one, they state none.
+    """
+
+    def __init__(self, sites: Sites, recipe: Recipe, training: Training, committee: Committee, lie: str | None) -> None:
+        self.vector = initial_vector(sites)
+        self.common = first_model(self.vector.numpy(), recipe, training, committee.f)
+        self._sites, self._lie, self._false_claim = sites, lie, Claim(recipe.local_steps)
+        self._shapes = tuple(one.shape for one in sites.exchanged)
+        self._size_format = SizeFormat(self._shapes)
+        self._weightings = [Weighting(sites.exchanged, one, committee.f, training.steps) for one in sites.honest]
+        self._sizes = np.zeros((len(sites.honest), self._size_format.nbytes), np.uint8)
+        self._residuals = [torch.zeros_like(self.vector) for _ in sites.honest]
+        self._payloads: dict[PeerId, Bytes] = {}
+
+    def propose(self, step: int, attackers: Sequence[PeerId]) -> Proposals:
+        updates = self._sites.updates(step, [*self._sites.honest, *attackers], self.vector)
+        own = {member: updates.pop(member).change for member in attackers}
+        self._payloads = {member: self._encoded(step, member, update) for member, update in updates.items()}
+        return Proposals(
+            {member: torch.from_numpy(self.common.format.decode(one)) for member, one in self._payloads.items()},
+            own,
+            centre=self.vector * 0,
+            model=self.vector,
+            gradient_sizes=lambda: median_sizes(self._size_format, self._sizes[list(updates)]),
+            shapes=self._shapes,
+        )
+
+    def _encoded(self, step: int, member: PeerId, update: Update) -> Bytes:
+        """Weighs an honest update, and encodes it together with the rounding error of the member's last one."""
+        weighting, residual, whole = self._weightings[member], self._residuals[member], slice(0, len(self.vector))
+        if (factors := weighting.factors(step, update.reading)) is None:
+            residual.add_(update.change)
+        else:
+            factors.apply(weighed := update.change.clone(), whole)
+            residual.add_(weighed)
+            if factors.excess:
+                factors.take_back(update.change, whole, residual)
+        weighting.state_sizes(self._sizes[member], trained=True)
+        return self.common.format.take(residual.numpy(), update.claim)
+
+    def aggregate(self, step: int, vectors: Mapping[PeerId, Tensor]) -> None:
+        form, payloads = self.common.format, self._payloads
+        for member, vector in vectors.items():
+            if member not in payloads and form.is_valid(false := form.encode(vector.numpy(), self._false_claim)):
+                payloads[member] = false
+        if self._lie is None and not self._sizes.any():
+            self.common.advance(step, payloads)
+            return
+        false_statement = attackers_sizes(self._sizes, self._lie)
+        stated = {one: self._sizes[one] if one in self._sites.honest else false_statement for one in payloads}
+        self.common.advance(step, payloads, Statements(self._size_format.parts, stated))
+        prior = self.common.prior([form.claim(one) for one in payloads.values()])
+        for weighting in self._weightings:
+            weighting.receive(stated, dict(zip(payloads, prior.tolist(), strict=True)))
+
+
+def attackers_sizes(honest: Codes, lie: str | None) -> Codes:
+    """Returns each attacker's statement, given the honest ones as rows. It is empty without a lie."""
+    return np.zeros_like(honest[0]) if lie is None else false_sizes(lie, honest)
