@@ -20,7 +20,7 @@ COORDINATE_RULES = ("trimmed-mean", "median")
 
 SIZED_RULE = "sized-huber-mean"
 REMEMBERING_RULES = SIZED_RULE, "remembering-huber-mean"
-"""The rules that have a state from round to round; see `p2pnode.updates.accounts`."""
+"""The rules that have a state from round to round; see `p2pnode.defence.stages.accounts`."""
 
 RULES = (
     *REMEMBERING_RULES,
@@ -28,7 +28,7 @@ RULES = (
     *COORDINATE_RULES,
 )
 PRE_AGGREGATIONS = ("arc", "nnm", "clip")
-"""The parts of a rule that give the same bits on every machine; see `p2pnode.updates.rule`."""
+"""The parts of a rule that give the same bits on every machine; see `p2pnode.defence.choose`."""
 
 PATIENCE_S, GROWN_PATIENCE_S = 5.0, 600.0
 """How long a short and a long round wait for the last f members by default. A new genesis states the second."""

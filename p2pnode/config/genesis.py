@@ -32,6 +32,7 @@ from p2pnode.config.newton import too_wide_for_estimates
 from p2pnode.config.recipe import Recipe, build_recipe, default_patience_max
 from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.config.relay_url import RELAYS_MAX, RelayText, RelayUrl
+from p2pnode.config.round_settings import features_of
 from p2pnode.config.settings import Address, Harmless, Settings, check, is_loopback
 from p2pnode.config.settings.declaration import Choices, Facts
 from p2pnode.config.settings.network import NetworkFields
@@ -192,7 +193,8 @@ class RecipeSettings(RecipeFields):
             options["rule"] = RECIPES[self.name].unstated_rule
         recipe = build_recipe(committee=committee, rounds=options.pop("sub_rounds"), guarded=guarded, **options)
         if recipe.consensus is None:
-            return replace(recipe, keeps_unanimous=False) if recipe.rotates and (self.revision or 1) < 7 else recipe
+            keeps_unanimous = features_of(self.revision or 1).keeps_unanimous
+            return replace(recipe, keeps_unanimous=keeps_unanimous) if recipe.rotates else recipe
         return replace(recipe, consensus=replace(recipe.consensus, revision=self.revision or 1))
 
 

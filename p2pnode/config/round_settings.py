@@ -1,21 +1,13 @@
 """Holds the settings of `consensus` that the trusted core reads. `p2pnode.config.consensus` checks them."""
 
 from dataclasses import dataclass
+from typing import NamedTuple
 
 REVISION = 7
 """The newest revision of the arithmetic that all members compute in a round or a step.
 
 A new genesis states the newest revision that concerns it, and a genesis that states none has revision 1. A network
 keeps its revision, so its results do not change with a new release.
-
-- Since revision 2, f members cannot stop a round by abstaining (`p2pnode.updates.rule.counted`). Nor can they shrink
-  the scale of a column or a running variance, or take a constant buffer out of the model certificate.
-- Since revision 3, the outer step is plain averaging where momentum would do harm (`p2pnode.updates.outer_step`).
-- Since revision 4, f+1 honest claims that agree decide which round was the best (`p2pnode.node.rounds.scores.claims`).
-- Since revision 5, momentum makes no outer step longer than a usual update.
-- Since revision 6, Newton's method leaves a liar less room (`p2pnode.node.rounds.newton`).
-- Since revision 7, the spikes of a masked mean are cut (`p2pnode.masking.spikes`). Outside `consensus`, a rule that
-  rotates keeps the weights on which all models agree (`p2pnode.training.parameters.unanimous`).
 """
 
 NEWTON_REVISION = 6
@@ -23,6 +15,43 @@ NEWTON_REVISION = 6
 
 DESCENT_REVISION = 5
 """The newest revision that concerns a network which neither uses that method, nor cuts spikes, nor rotates."""
+
+
+class Features(NamedTuple):
+    """What the members of a network compute. All other code asks for these, and compares no revisions.
+
+    Args:
+        tolerates_abstention: abstaining members stop no round, and take no constant buffer out of the certificate.
+        guards_scales: f members cannot shrink the scale of a column, or a running variance.
+        averages_jumps: the outer step is plain averaging where momentum would do harm.
+        accepts_few_claims: f+1 honest claims that agree decide which round was the best.
+        limits_outer_step: momentum makes no outer step longer than a usual update.
+        guards_newton: Newton's method limits what a liar can do to a single term.
+        cuts_spikes: the spikes of a masked mean are cut.
+        keeps_unanimous: a rule that rotates keeps the weights on which all models agree.
+    """
+
+    tolerates_abstention: bool
+    guards_scales: bool
+    averages_jumps: bool
+    accepts_few_claims: bool
+    limits_outer_step: bool
+    guards_newton: bool
+    cuts_spikes: bool
+    keeps_unanimous: bool
+
+
+def features_of(revision: int) -> Features:
+    return Features(
+        tolerates_abstention=revision >= 2,
+        guards_scales=revision >= 2,
+        averages_jumps=revision >= 3,
+        accepts_few_claims=revision >= 4,
+        limits_outer_step=revision >= 5,
+        guards_newton=revision >= 6,
+        cuts_spikes=revision >= 7,
+        keeps_unanimous=revision >= 7,
+    )
 
 
 @dataclass(frozen=True, slots=True)

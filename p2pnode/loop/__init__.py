@@ -28,7 +28,7 @@ modules of `p2pnode`:
    echo.
 6. `protocols.rounds.timing.patience` waits for late members. The members vote in `protocols.ballots` on which updates
    count.
-7. `updates.rule` aggregates these updates, and `updates.common_model` applies the aggregate to the common model. Every
+7. `defence.consensus` aggregates these updates, and `defence.common_model` applies the result to the model. Every
    member gets the same bits.
 8. `loop.weights.live_model` writes the new common model into the parameters, and `optimizer.step()` returns.
 

@@ -12,7 +12,7 @@ sum alone.
 - An origin calls `rounding.rounded` and then `origin.mask`.
 - Its peers check the result with `payload.Payload`, and add up the decided payloads with `opening.Opening`.
 - `seeds` wraps the cryptographic libraries, `proof` has the polynomials of the proofs, `votes` the vote on the updates'
-  length, `norm` the factors with which it is measured, and `kernels` the compiled loops.
+  length, and `kernels` the compiled loops. `p2pnode.defence.masked` turns the opened sum into an aggregate.
 
 With shared noise (`docs/specification/shared-noise.md`), x comes from `rounding.with_noise`, and opening the sum needs
 a common random value from `coin`.

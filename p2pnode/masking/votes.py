@@ -1,6 +1,6 @@
 """Finds the median length of masked updates by a vote, since no member may see a single update's length.
 
-Each masked update carries a one-hot vote for the step of a logarithmic scale that is nearest to its length in `norm`.
+Each masked update carries a one-hot vote for the step of a logarithmic scale that is nearest to its length.
 Only the sum of the votes, a histogram, is opened.
 """
 

@@ -25,8 +25,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pnode.aggregation import trimming
-from p2pnode.config.consensus import REVISION
 from p2pnode.config.data_schema import MAGNITUDE_MAX, DataSchema
+from p2pnode.config.round_settings import REVISION, features_of
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.committee import honest_majority_quorum, one_honest_quorum
 from p2pnode.sitedata.wording import listed
@@ -124,14 +124,14 @@ def _combined(reports: Sequence[tuple[float, float]], f: int, revision: int) -> 
     if not valid:
         return 0.0, 1.0, 0.0, 0.0, 0
     means, spreads = zip(*valid, strict=True)
-    few = revision > 1 and len(valid) < honest_majority_quorum(f)
+    few = features_of(revision).guards_scales and len(valid) < honest_majority_quorum(f)
     centre = _cautious(0.0, means, f) if few else _trimmed_mean(means, f)
     squares = [spread * spread + (mean - centre) * (mean - centre) for mean, spread in valid]
     scale, usual = math.sqrt(_trimmed_mean(squares, f)), _trimmed_mean(spreads, len(valid))
     varying = [math.sqrt(square) for square, same in zip(squares, _at_the_constant(valid), strict=True) if not same]
     if few:
         scale = _cautious(1.0, varying, f)
-    elif revision > 1 and one_honest_quorum(f) <= len(varying) < honest_majority_quorum(f):
+    elif features_of(revision).guards_scales and one_honest_quorum(f) <= len(varying) < honest_majority_quorum(f):
         least = _cautious(1.0, varying, f)
         scale, usual = max(scale, least), 0.0 if least > _WIDER * scale else usual
     if scale <= max(_ROUNDING * abs(centre), 1 / MAGNITUDE_MAX):  # a constant

@@ -24,11 +24,12 @@ from p2pnode.aggregation.registry import ROTATED
 from p2pnode.arrays.rounding import rounding_harm
 from p2pnode.arrays.vectors import Vector, WireVector, from_wire
 from p2pnode.config.recipe import Recipe
+from p2pnode.defence import trimmed
+from p2pnode.defence.stages.constraints import ConstraintFinder, projected
+from p2pnode.defence.stages.unanimous import Unanimous
 from p2pnode.errors import NonFinite
 from p2pnode.protocols.committee import honest_majority_quorum
-from p2pnode.training.parameters.constraints import Constraint, ConstraintFinder, projected
 from p2pnode.training.parameters.rotation import exchange_basis, model_basis
-from p2pnode.training.parameters.unanimous import Unanimous
 from p2pnode.training.short_wires import aggregate_in_pieces, has_pieces
 from p2pnode.training.stepped_learner import SteppedLearner
 from p2pnode.training.trainer import Trainer
@@ -70,13 +71,10 @@ class LocalStep:
         self._checks_rounding = recipe.wire_dtype != "float32"
         self._exchange_basis = cache(partial(exchange_basis, self.basis, recipe)) if recipe.rotates else None
         adds_noise = f > 0 and find(recipe.exchanges[-1].rule).rotates and recipe.exchanges[-1].what == "model"
-        self._finder = ConstraintFinder(self.basis, _array(trainer.vector), f) if adds_noise else None
-        self._candidates: list[slice] = []
-        """The node looks for constraints in these segments of the first models that it gathers in this step."""
-        self._constraints: list[Constraint] = []
-        self._keeps_unanimous = adds_noise and recipe.keeps_unanimous
-        self._unanimous: dict[int, Unanimous] = {}
-        """This holds the present step, with the weights on which its first gathered models agree."""
+        self._defence: trimmed.State | None = None
+        if adds_noise:
+            finder = ConstraintFinder(self.basis, _array(trainer.vector), f)
+            self._defence = trimmed.State(finder, recipe.keeps_unanimous)
 
     @cached_property
     def basis(self) -> Basis:
@@ -101,20 +99,17 @@ class LocalStep:
         """Ends a step with the outcome of its last exchange, and returns the node's next model.
 
         With several slices, the outcome replaces only the step's slice. The rest keeps the node's own update.
-        Under a rule that rotates, frozen and pruned weights return to their values here, and clamped ones to their
-        bounds.
         """
-        if step in self._unanimous:
-            outcome = self._unanimous.pop(step).restored(outcome)
-        model = outcome = projected(outcome, self._constraints)
-        self._next_step, self._constraints = step + 1, []
+        if self._defence is not None:
+            outcome = trimmed.next_model(self._defence, step, outcome)
+        model, self._next_step = outcome, step + 1
         if self._recipe.slices > 1:
             # A Byzantine node may not have trained.
             model = _array(self.trainer.vector) if self._updated is None else self._updated
             model[self._recipe.slice_at(step, len(model))] = outcome
             self._updated = None
-        if self._finder is not None:
-            self._finder.note_adopted(model)
+        if self._defence is not None:
+            self._defence.finder.note_adopted(model)
         self.trainer.adopt(torch.from_numpy(model))
         return model
 
@@ -138,26 +133,37 @@ class LocalStep:
         if self._recipe.exchanges[exchange].what == "gradient":
             own = np.zeros_like(own)
         median = median_of_peers(rows, self._f, own, self.basis_at(step, exchange))
-        if self._keeps_unanimous:
-            median = Unanimous(_filled(rows, self._f, own)).restored(median)
-        self._choose_candidates(step, None)
-        return projected(median, self._constraints_among(step, exchange, _filled(rows, self._f, own)))
+        if (state := self._defence) is None:
+            return median
+        rows, exchanged = _filled(rows, self._f, own), self._exchanged(step)
+        state.begin_step(exchanged, None)
+        if state.keeps_unanimous:
+            median = Unanimous(rows).restored(median)
+        if self._recipe.exchanges[exchange].what != "model":
+            return median
+        return projected(median, state.finder.among(step, rows, exchanged, state.candidates))
 
     def mix(
         self, step: int, exchange: int, rows: Sequence[WireVector], own: int | None
     ) -> tuple[Vector, tuple[int, ...]]:
         """Returns the aggregate of the gathered vectors `rows`, and the indices of those that contribute to it.
 
-        `own` is the index of the node's own vector. If the trainer cuts a vector into parts, each is aggregated
-        separately. Otherwise, the distances in a long part would hide false values in a short one.
+        `own` is the index of the node's own vector.
+        """
+        by_rule = partial(self._by_rule, step, exchange, own)
+        if self._defence is None or self._recipe.exchanges[exchange].what != "model":
+            return by_rule(rows)
+        return trimmed.sub_round(self._defence, step, self._exchanged(step), rows, by_rule)
+
+    def _by_rule(
+        self, step: int, exchange: int, own: int | None, rows: Sequence[WireVector]
+    ) -> tuple[Vector, tuple[int, ...]]:
+        """Applies the exchange's rule, separately to each part into which the trainer cuts a vector.
+
+        Otherwise, the distances in a long part would hide false values in a short one.
         """
         rule, basis = self._recipe.exchanges[exchange].rule, self.basis_at(step, exchange)
         centre = None if own is None else self._centre(step, exchange, rows[own])
-        if self._candidates and self._recipe.exchanges[exchange].what == "model":
-            # Only these vectors count, because those of later sub-rounds have the rule's noise.
-            self._constraints, self._candidates = self._constraints_among(step, exchange, rows), []
-        if self._keeps_unanimous and self._recipe.exchanges[exchange].what == "model" and step not in self._unanimous:
-            self._unanimous = {step: Unanimous(rows)}
 
         def aggregate(
             part: Sequence[WireVector], centre: Tensor | None, basis: Basis | None
@@ -204,20 +210,13 @@ class LocalStep:
             if harm is not None:
                 self._checks_rounding = False
                 self._warn("small updates", step, harm)
-        # After a restart, the node may repeat a saved proposal that has zeros which its checkpoint still lacks.
-        self._choose_candidates(step, updated if step == self._next_step else None)
+        if self._defence is not None:
+            # After a restart, the node may repeat a saved proposal that has zeros which its checkpoint still lacks.
+            self._defence.begin_step(self._exchanged(step), updated if step == self._next_step else None)
         return updated
 
-    def _choose_candidates(self, step: int, updated: Vector | None) -> None:
-        """Chooses the segments in which this step looks for constraints. `updated` is None if it may be stale."""
-        if self._finder is not None:
-            exchanged = self._recipe.slice_at(step, self.basis.length)
-            self._candidates, self._constraints = self._finder.candidates(exchanged, updated), []
-
-    def _constraints_among(self, step: int, exchange: int, rows: Sequence[WireVector]) -> list[Constraint]:
-        if self._finder is None or self._recipe.exchanges[exchange].what != "model":
-            return []
-        return self._finder.among(step, rows, self._recipe.slice_at(step, self.basis.length), self._candidates)
+    def _exchanged(self, step: int) -> slice:
+        return self._recipe.slice_at(step, self.basis.length)
 
     def _update(self, step: int) -> Tensor:
         """Returns the model after the node's own update. In the last pass over several slices, there is no update."""

@@ -38,7 +38,7 @@ class Claim(NamedTuple):
 
     Args:
         steps: the number of local steps that the member took. With 0 the member abstains, and its update is left out,
-            unless the rule needs it to have enough inputs; see `p2pnode.updates.rule.counted`.
+            unless the rule needs it to have enough inputs; see `p2pnode.defence.stages.members.counted`.
         samples: the number of samples in the member's data, or 0 if the member does not state it.
     """
 

@@ -33,12 +33,12 @@ from p2pnode.config.identity.keys import NodeKey, certificate_der, certified_key
 from p2pnode.config.leave_one_out import without
 from p2pnode.config.settings import check
 from p2pnode.config.site.node_config import NodeConfig
+from p2pnode.defence.stages.tensor_norm import TensorNorm
 from p2pnode.errors import ConfigError, JournalCorrupt, Malformed, NonCanonical
 from p2pnode.export import contribution_words
 from p2pnode.export.checked_contributions import contradiction
 from p2pnode.export.contributions import Contributions
 from p2pnode.export.set_files import find_set
-from p2pnode.masking.norm import TensorNorm
 from p2pnode.network.channels import ControlChannel, VectorChannel
 from p2pnode.network.codec import (
     EVIDENCE_MAGIC,

@@ -11,7 +11,7 @@ import p2pnode
 from p2pnode.aggregation.gradient_sizes import CODE_OF_ONE
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.disclosure import disclosures
-from p2pnode.masking.norm import TensorNorm
+from p2pnode.defence.stages.tensor_norm import TensorNorm
 from tests.loops import results, started
 from tests.raising import raises
 from tests.ranks import ranks

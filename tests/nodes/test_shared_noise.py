@@ -9,11 +9,11 @@ import torch
 import uvloop
 
 from p2pnode.config.changes import ChangeDocument, next_genesis
+from p2pnode.defence.common_model import CommonModel
 from p2pnode.errors import DiskError
 from p2pnode.node.rounds.masked.work import MaskedWork
 from p2pnode.node.runtime.build import build_node
 from p2pnode.testbed.attacks.byzantine_node import byzantine
-from p2pnode.updates.common_model import CommonModel
 from tests.loopback import LogBook, found_network
 from tests.nodes.test_reconfiguration import Member, change
 from tests.nodes.test_rounds import assert_one_certified_model, run_beside

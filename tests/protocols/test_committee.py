@@ -208,10 +208,10 @@ EXEMPT = {
     ),
     "A robust rule cuts off or selects values by their rank. That defines the rule, and is no quorum.": (
         "p2pnode/aggregation/",
-        "p2pnode/updates/rule.py _pre_aggregation",
-        "p2pnode/updates/last_round.py SupportedMoves.reader.read",
+        *(f"p2pnode/defence/{one}.py" for one in ("stages/huber", "stages/norms", "former/weights", "former/mixing")),
+        "p2pnode/defence/stages/last_round.py SupportedMoves.reader.read",
         "p2pnode/training/local_step.py _median_rule",
-        *(f"p2pnode/updates/accounts.py {function}" for function in ("_entries", "_excess", "_factors")),
+        *(f"p2pnode/defence/stages/accounts.py {function}" for function in ("_entries", "_excess", "_factors")),
         "p2pnode/training/optimizers/common_epoch.py CommonEpoch.length",
         "p2pnode/node/rounds/scores/claims.py is_better",
         "p2pnode/node/rounds/newton/plain.py PlainNewtonSection._aggregate",

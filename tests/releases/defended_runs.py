@@ -15,7 +15,7 @@ from torch import nn
 from p2pnode.aggregation.gradient_sizes import Part, Statements
 from p2pnode.arrays.vectors import digest_of, to_wire
 from p2pnode.config.genesis import RecipeSettings, Training
-from p2pnode.masking.norm import TensorNorm
+from p2pnode.defence.stages.tensor_norm import TensorNorm
 from p2pnode.masking.opening import Sum
 from p2pnode.node.rounds.first_model import first_model
 from p2pnode.node.rounds.masked.member import MaskingMember, scheme_of

@@ -6,15 +6,11 @@ from math import sqrt
 import numpy as np
 from torch import Tensor
 
-from p2pnode.aggregation.reproducible import (
-    floored_huber_weights,
-    group_huber_weights,
-    huber_weights,
-    narrow_huber_weights,
-)
 from p2pnode.aggregation.rules.coordinate import median
 from p2pnode.aggregation.rules.points import Array, RuleResult, WeightedPoints
 from p2pnode.aggregation.rules.pre_aggregation import shortening
+from p2pnode.defence.former.weights import group_huber_weights, narrow_huber_weights
+from p2pnode.defence.stages.huber import floored_huber_weights, huber_weights
 
 STEPS_MAX = 2_000
 """Weiszfeld's algorithm for the geometric median takes at most this many iterations.
@@ -56,7 +52,7 @@ def geometric_median(points: WeightedPoints) -> RuleResult:
 def huber_mean(points: WeightedPoints, f: int) -> RuleResult:
     """Return a weighted mean of the points, on which the f farthest ones pull only as hard as the next farthest one.
 
-    `p2pnode.aggregation.reproducible.huber_weights` computes the weights. With f = 0 the result is the plain mean.
+    `huber_weights` computes the weights. With f = 0 the result is the plain mean.
     """
     return _weighted_by(huber_weights, points, f)
 
@@ -64,8 +60,7 @@ def huber_mean(points: WeightedPoints, f: int) -> RuleResult:
 def group_huber_mean(points: WeightedPoints, f: int) -> RuleResult:
     """Return a weighted mean that limits the pull of far points, and also the joint pull of points in one direction.
 
-    So f colluding points cannot simply add up their pulls. `p2pnode.aggregation.reproducible.group_huber_weights`
-    computes the weights.
+    So f colluding points cannot simply add up their pulls. `group_huber_weights` computes the weights.
     """
     return _weighted_by(group_huber_weights, points, f)
 
@@ -74,7 +69,7 @@ def narrow_huber_mean(points: WeightedPoints, f: int) -> RuleResult:
     """Return a weighted mean that limits the pull of far points and of groups, more tightly than `group_huber_mean`.
 
     The radius beyond which a point's pull is limited is the (2f+1)-th largest distance from the mean, not the 2f-th.
-    `p2pnode.aggregation.reproducible.narrow_huber_weights` computes the weights.
+    `narrow_huber_weights` computes the weights.
     """
     return _weighted_by(narrow_huber_weights, points, f)
 
@@ -82,8 +77,7 @@ def narrow_huber_mean(points: WeightedPoints, f: int) -> RuleResult:
 def floored_huber_mean(points: WeightedPoints, f: int) -> RuleResult:
     """Return what `remembering-huber-mean` computes while it has lowered no weight.
 
-    `p2pnode.aggregation.reproducible.floored_huber_weights` computes the weights. Only the rounds of `consensus` keep
-    the accounts; see `p2pnode.updates.accounts`. Only they have the further norms of `sized-huber-mean`, too.
+    It is only the first stage of `sized-huber-mean`. `p2pnode.Aggregator` is the whole rule, with its memory.
     """
     return _weighted_by(floored_huber_weights, points, f)
 

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from p2pnode.config.class_shares import AGREED
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.newton import CELL_PATIENTS_MIN, ROWS_PER_TERM
+from p2pnode.config.round_settings import features_of
 from p2pnode.config.settings import is_loopback
 from p2pnode.config.settings.declaration import Choices
 from p2pnode.config.site.node_config import NodeConfig
@@ -167,7 +168,7 @@ def _of_matrices(genesis: Genesis, config: NodeConfig | None) -> Iterator[tuple[
         "does not. `cell_patients_min` in node.toml sets this limit, and `refuse_matrices = true` refuses such "
         "networks.",
     )
-    if genesis.f and genesis.revision >= 6:
+    if genesis.f and features_of(genesis.revision).guards_newton:
         yield "own effects", "Each effect that this site's training rows show clearly by themselves, with its size."
     if genesis.has_estimates:
         yield (

@@ -6,11 +6,10 @@ from p2pnode.aggregation.registry import find
 from p2pnode.aggregation.reproducible import PlainPreAggregation, PlainRule
 from p2pnode.aggregation.rule import PreAggregation
 from p2pnode.arrays.vectors import Vector
-from p2pnode.config.consensus import REMEMBERING_RULES, SIZED_RULE
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
-from p2pnode.updates.accounts import Accounts
-from p2pnode.updates.common_model import CommonModel
+from p2pnode.defence.choose import new_accounts
+from p2pnode.defence.common_model import CommonModel
 
 
 def first_model(vector: Vector, recipe: Recipe, training: Training, f: int, names: Sequence[str] = ()) -> CommonModel:
@@ -21,7 +20,6 @@ def first_model(vector: Vector, recipe: Recipe, training: Training, f: int, name
     """
     assert recipe.consensus is not None
     rule = plain_rule(recipe.exchanges[0].rule)
-    remembers = rule.name in REMEMBERING_RULES and not training.newton
     return CommonModel(
         vector,
         recipe.consensus,
@@ -30,7 +28,7 @@ def first_model(vector: Vector, recipe: Recipe, training: Training, f: int, name
         steps=training.steps,
         memory=recipe.local_steps * (1 - training.momentum),
         average_samples=training.average_samples,
-        accounts=Accounts(len(vector), names, is_sized=rule.name == SIZED_RULE) if remembers else None,
+        accounts=None if training.newton else new_accounts(rule, len(vector), names),
     )
 
 

@@ -25,7 +25,7 @@ from p2pnode.testbed.attacks.registry import ON_SIZES
 from p2pnode.training.gradient_weighting.sizes import SizeFormat
 
 if TYPE_CHECKING:
-    from p2pnode.masking.norm import TensorNorm
+    from p2pnode.defence.stages.tensor_norm import TensorNorm
 
 SMALLEST, LARGEST = np.uint8(UNSTATED + 1), np.uint8(len(SIZES) - 1)
 

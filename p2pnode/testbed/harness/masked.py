@@ -14,7 +14,7 @@ from p2pnode.aggregation.gradient_sizes import Codes
 from p2pnode.arrays.vectors import Vector
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
-from p2pnode.masking.norm import TensorNorm
+from p2pnode.defence.stages.tensor_norm import TensorNorm
 from p2pnode.masking.opening import Sum
 from p2pnode.masking.scheme import VOTES, Scheme
 from p2pnode.node.rounds.first_model import first_model

@@ -28,6 +28,7 @@ from p2pnode.config.recipe import Recipe
 from p2pnode.config.site.cores import usable_cores
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.threads import threads_for
+from p2pnode.defence.stages.outer_step import Chunks
 from p2pnode.errors import full_disk_errors
 from p2pnode.network.tls import client_context, server_context
 from p2pnode.node.membership.network_creation import MemberSpec, create_network
@@ -43,7 +44,6 @@ from p2pnode.training.local_step import aggregate_received
 from p2pnode.training.parameters.transfers import Transfers
 from p2pnode.updates.chain import Chain
 from p2pnode.updates.differences import DifferenceFormat
-from p2pnode.updates.outer_step import Chunks
 from p2pnode.updates.payload import Claim
 
 ROUNDS = 4

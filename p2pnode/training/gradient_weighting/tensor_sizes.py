@@ -14,7 +14,7 @@ from p2pnode.training.gradient_weighting.weighting import Reading
 
 
 class TensorSizes:
-    """The `SizeReader` of a site under masks. It weighs nothing; its statements choose `p2pnode.masking.norm`.
+    """The `SizeReader` of a site under masks. It weighs nothing; its statements choose the `TensorNorm`.
 
     Attributes:
         tensors: the place of each exchanged tensor in the flat vector.

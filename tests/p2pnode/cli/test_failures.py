@@ -5,11 +5,11 @@ import json
 import pytest
 
 from p2pnode.cli.failures import failure_near, failure_of
+from p2pnode.defence.common_model import CommonModel
 from p2pnode.node.rounds import disputes
 from p2pnode.node.runtime.process import run_node
 from p2pnode.storage.homes.run_changes import take_up
 from p2pnode.training.trainer import Trainer
-from p2pnode.updates.common_model import CommonModel
 from tests.loopback import PATIENCE_S, found_network
 from tests.loops import Loop, a_model, homes_for, started
 

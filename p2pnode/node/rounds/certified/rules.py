@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from p2pnode.aggregation import trimming
 from p2pnode.arrays.vectors import Vector
-from p2pnode.config.consensus import REVISION
+from p2pnode.config.round_settings import REVISION, features_of
 from p2pnode.protocols.committee import all_but_faulty, honest_majority_quorum, one_honest_quorum
 from p2pnode.updates.kernels import chunks, ieee_arithmetic
 
@@ -41,7 +41,7 @@ def pooled_statistics(rows: Sequence[Vector], f: int, revision: int = REVISION) 
     statistics are left out, and if all are, the result is NaN.
     """
     sites = [np.split(row, 2) for row in rows]
-    if revision > 1:
+    if features_of(revision).guards_scales:
         sites = [site for site in sites if np.isfinite(site).all()]
         if not sites:
             return np.full(len(rows[0]), np.nan, np.float32)
@@ -49,7 +49,7 @@ def pooled_statistics(rows: Sequence[Vector], f: int, revision: int = REVISION) 
     with ieee_arithmetic(), np.errstate(all="ignore"):
         spreads = [variance + np.square(mean.astype(np.float64) - centre) for mean, variance in sites]
         pooled = trimmed_mean(spreads, f)
-        if revision > 1:
+        if features_of(revision).guards_scales:
             alive = np.array([variance > _DEAD for _, variance in sites])
             least = np.minimum(trimming.cautious(1.0, np.where(alive, spreads, np.nan), f), 1)
             doubtful = alive.any(axis=0) & ~alive.all(axis=0) & (alive.sum(axis=0) < honest_majority_quorum(f))
@@ -59,7 +59,7 @@ def pooled_statistics(rows: Sequence[Vector], f: int, revision: int = REVISION) 
 
 def abstention(length: int, revision: int) -> bytes:
     """The value of a member that does not know it. Revision 1 has none, and counts it as a vote for zeros."""
-    return (b"\xff" if revision > 1 else b"\0") * length
+    return (b"\xff" if features_of(revision).tolerates_abstention else b"\0") * length
 
 
 def common_value(values: Sequence[bytes], f: int, revision: int = REVISION) -> bytes:
@@ -68,6 +68,7 @@ def common_value(values: Sequence[bytes], f: int, revision: int = REVISION) -> b
     It is that of the honest members if more than f of them know it, and these agree.
     """
     length = len(values[0])
-    votes = [value for value in values if revision == 1 or value != abstention(length, revision)]
+    no_vote = abstention(length, revision) if features_of(revision).tolerates_abstention else None
+    votes = [value for value in values if value != no_vote]
     value, count = max(Counter(votes).items(), key=lambda item: item[1], default=(b"", 0))
     return value if count >= max(one_honest_quorum(f), all_but_faulty(len(votes), f)) else bytes(length)

@@ -6,7 +6,8 @@ import numpy as np
 
 from p2pnode.arrays import scratch
 from p2pnode.arrays.vectors import Vector
-from p2pnode.masking.norm import TensorNorm
+from p2pnode.defence.common_model import CommonModel
+from p2pnode.defence.stages.tensor_norm import TensorNorm
 from p2pnode.node.rounds.local_training import LocalTraining
 from p2pnode.node.rounds.masked.updates import MaskedUpdates
 from p2pnode.node.rounds.replica import Payload
@@ -18,7 +19,6 @@ from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.protocols.rounds.plan import TRAINING, Plan
 from p2pnode.storage.cold_vectors import in_memory
 from p2pnode.training.gradient_weighting.tensor_sizes import TensorSizes
-from p2pnode.updates.common_model import CommonModel
 
 _BOUND, _NORM = "bound", "tensor_sizes"
 """The names of the masks' bound and of its norm in a checkpoint."""

@@ -2,23 +2,21 @@
 
 import math
 from dataclasses import dataclass, replace
-from functools import partial
 
 import numpy as np
 
 from p2pnode.arrays.vectors import Vector
 from p2pnode.config.genesis import Training
-from p2pnode.masking.norm import TensorNorm
+from p2pnode.defence.common_model import CommonModel, Contribution
+from p2pnode.defence.stages.outer_step import Chunks
+from p2pnode.defence.stages.tensor_norm import TensorNorm
 from p2pnode.masking.opening import Sum
 from p2pnode.masking.scheme import NoisyScheme
-from p2pnode.masking.spikes import cut_spikes
 from p2pnode.node.rounds.masked.member import MaskingMember
 from p2pnode.protocols.header import PeerId
 from p2pnode.protocols.rounds.plan import Plan
 from p2pnode.protocols.rounds.transfers.retention import with_room_for_masks
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX, Bytes
-from p2pnode.updates.common_model import CommonModel, Contribution
-from p2pnode.updates.outer_step import Chunks
 from p2pnode.updates.payload import Claim
 
 UNKNOWN = Contribution(None, math.nan)
@@ -86,10 +84,8 @@ class MaskedUpdates:
         if (opened := self.opened) is None:
             return {}
         self.kept = self._kept_in(step, opened.total.median)
-        mean = opened.total.mean(bound := float(self.bound[0]))
-        if model.revision >= 7:
-            cut_spikes(mean, opened.total.byzantine_length(bound), partial(self.norm.multiplied_at, model.vector))
-        model.move(step, Chunks(self.norm.divide(mean)), opened.total.median)
+        mean = model.stages.masked_mean(opened.total, float(self.bound[0]), self.norm, model.vector)
+        model.move(step, Chunks(mean), opened.total.median)
         self.bound[0] = opened.total.next_bound
         return dict.fromkeys(opened.members, UNKNOWN)
 

@@ -6,6 +6,7 @@ from weakref import WeakKeyDictionary
 
 import numpy as np
 
+from p2pnode.defence.common_model import CommonModel
 from p2pnode.node.rounds.local_training import LocalTraining
 from p2pnode.node.rounds.newton.plain import PlainNewtonSection
 from p2pnode.node.rounds.newton.run import NewtonRun
@@ -18,7 +19,6 @@ from p2pnode.sitedata.tables.regression.defence.pooled_fits import PooledFits
 from p2pnode.sitedata.tables.regression.site_model import SiteModel
 from p2pnode.sitedata.tables.regression.terms import effect_contrasts
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX
-from p2pnode.updates.common_model import CommonModel
 
 _UNLOWERED = 1e30
 """The ceiling while the fit is checked. No honest matrix reaches it, but one that no rows can have is still refused."""

@@ -1,5 +1,6 @@
 """Lists the sections of Newton's method. The first takes the place of the update."""
 
+from p2pnode.defence.common_model import CommonModel
 from p2pnode.node.rounds.local_training import LocalTraining
 from p2pnode.node.rounds.newton.guarded import GuardedNewtonSection
 from p2pnode.node.rounds.newton.plain import PlainNewtonSection
@@ -7,7 +8,6 @@ from p2pnode.node.rounds.newton.run import NewtonRun
 from p2pnode.node.rounds.newton.study import StudySection
 from p2pnode.node.rounds.replica_config import ReplicaConfig
 from p2pnode.node.rounds.sections.section import Section
-from p2pnode.updates.common_model import CommonModel
 
 
 def newton_sections(

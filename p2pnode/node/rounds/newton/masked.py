@@ -18,6 +18,7 @@ import numpy as np
 
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.config.newton import coefficients_of
+from p2pnode.defence.common_model import CommonModel
 from p2pnode.masking.opening import Sum
 from p2pnode.masking.scheme import USUAL_ENTRY
 from p2pnode.node.rounds.local_training import LocalTraining
@@ -32,7 +33,6 @@ from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.regression import algebra, matrices
 from p2pnode.sitedata.tables.regression.defence.false_curvature import Ridge
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX
-from p2pnode.updates.common_model import CommonModel
 from p2pnode.updates.kernels import ieee_arithmetic
 from p2pnode.updates.payload import Claim
 

@@ -8,6 +8,7 @@ import numpy as np
 
 from p2pnode.aggregation.reproducible import total
 from p2pnode.config.round_settings import Consensus
+from p2pnode.defence.common_model import CommonModel
 from p2pnode.node.rounds.first_model import first_model
 from p2pnode.node.rounds.local_training import LocalTraining
 from p2pnode.node.rounds.newton.run import NewtonRun
@@ -19,7 +20,6 @@ from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.regression import algebra, matrices
 from p2pnode.updates.codecs.codec import MAGNITUDE_MAX
-from p2pnode.updates.common_model import CommonModel
 from p2pnode.updates.kernels import ieee_arithmetic
 from p2pnode.updates.payload import Claim
 

@@ -6,6 +6,7 @@ import numpy as np
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.newton import EMPTY_ROUNDS_MAX, NARROWER, too_wide_for_estimates
+from p2pnode.config.round_settings import features_of
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.sitedata.fit_record import FitRecord, ModelOutcome, write_fit
 from p2pnode.sitedata.tables.regression.model_fit import ModelFit
@@ -81,7 +82,7 @@ class NewtonRun:
         study = None if self.study is None else self.study.record([one.name for one in self.genesis.members])
         schema, scaler = self._task.schema, self._task.scaler
         # Earlier revisions have signed the marks of the pooled fit. With f = 0, the model has no defence to keep.
-        trusts_pooled = self.genesis.revision < 6 or not self.genesis.f
+        trusts_pooled = not features_of(self.genesis.revision).guards_newton or not self.genesis.f
         outcome = ModelOutcome(
             converged=self.fit.has_converged,
             steps=self.fit.steps,

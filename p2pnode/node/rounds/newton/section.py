@@ -5,13 +5,13 @@ import json
 import blake3
 import numpy as np
 
+from p2pnode.defence.common_model import CommonModel
 from p2pnode.node.rounds.local_training import LocalTraining
 from p2pnode.node.rounds.newton.run import NewtonRun
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.node.rounds.sections.section import AgreedRound, Arrays
 from p2pnode.node.rounds.sections.update import MODEL, UpdateSection
 from p2pnode.protocols.header import PeerId, Slot
-from p2pnode.updates.common_model import CommonModel
 
 _FIT, _STUDY, _MEMBERS, _STEPS, _ROUNDS = "newton", "study", "newton_members", "newton_steps", "newton_rounds"
 _DEFENCE = "newton_defence_"

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Literal, NamedTuple, TypeAlias, get_args
 
-from p2pnode.config.consensus import REVISION
+from p2pnode.config.round_settings import REVISION, features_of
 from p2pnode.outputs.scores import ScoreJson, ValidationScoreJson
 from p2pnode.protocols.committee import one_honest_quorum
 from p2pnode.system.json_text import finite
@@ -145,4 +145,4 @@ def is_better(changes: Collection[int], f: int, revision: int = REVISION) -> boo
     if len(changes) < one_honest_quorum(f):
         return None
     ordered = sorted(changes)
-    return sum(ordered[f : len(ordered) - f] or [ordered[f if revision >= 4 else -1]]) < 0
+    return sum(ordered[f : len(ordered) - f] or [ordered[f if features_of(revision).accepts_few_claims else -1]]) < 0

@@ -1,5 +1,6 @@
 """Lists the sections that a network's rounds have."""
 
+from p2pnode.defence.common_model import CommonModel
 from p2pnode.node.rounds.local_training import LocalTraining
 from p2pnode.node.rounds.replica_config import ReplicaConfig
 from p2pnode.node.rounds.sections.extra_round import ExtraRoundSection
@@ -8,7 +9,6 @@ from p2pnode.node.rounds.sections.scores import ScoresSection
 from p2pnode.node.rounds.sections.section import Section
 from p2pnode.node.rounds.sections.update import PlainUpdateSection
 from p2pnode.protocols.rounds.plan import CLOSING, OPENING
-from p2pnode.updates.common_model import CommonModel
 
 
 def list_sections(config: ReplicaConfig, model: CommonModel, training: LocalTraining) -> list[Section]:

@@ -2,13 +2,13 @@
 
 from collections.abc import Callable
 
+from p2pnode.defence.common_model import CommonModel
 from p2pnode.node.rounds.local_training import LocalTraining
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.node.rounds.scores.scoreboard import Scoreboard
 from p2pnode.node.rounds.sections.section import AgreedRound, Arrays, Section
 from p2pnode.protocols.header import Slot
 from p2pnode.protocols.rounds.plan import TRAINING
-from p2pnode.updates.common_model import CommonModel
 
 
 class ScoresSection(Section):

@@ -7,13 +7,13 @@ import numpy as np
 
 from p2pnode.aggregation.gradient_sizes import Statements
 from p2pnode.arrays import scratch
+from p2pnode.defence.common_model import CommonModel, Contribution
 from p2pnode.node.rounds.local_training import LocalTraining
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.node.rounds.replica_config import SiteOptions
 from p2pnode.node.rounds.sections.section import AgreedRound, Arrays, Section
 from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.protocols.rounds.plan import TRAINING, Plan
-from p2pnode.updates.common_model import CommonModel, Contribution
 
 MODEL, OUTER_MOMENTUM, ACCOUNTS = "model", "outer_momentum", "accounts"
 """The names of the common model, its momentum and the rule's memory in a checkpoint."""

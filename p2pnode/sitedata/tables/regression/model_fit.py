@@ -16,9 +16,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pnode.arrays.vectors import Vector
-from p2pnode.config.consensus import REVISION
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.config.newton import ROUNDS, model_shape
+from p2pnode.config.round_settings import REVISION, features_of
 from p2pnode.sitedata.statistics import Numbers
 from p2pnode.sitedata.tables.regression import algebra
 from p2pnode.sitedata.tables.regression.newton import Fields, Flatness, Search, Secants, damped_factor
@@ -93,7 +93,7 @@ class ModelFit:
         state: NDArray[np.uint8] | None = None,
     ) -> None:
         self.schema, self._shape, self._robust = schema, model_shape(schema), robust
-        self.guards_terms = robust and revision >= 6
+        self.guards_terms = robust and features_of(revision).guards_newton
         self.size = size = math.prod(self._shape)
         fields: Fields = [
             *Search.fields(size),
@@ -103,7 +103,7 @@ class ModelFit:
             *((name, "<i8", ()) for name in ("stage", "steps", "awaits_information")),
             ("error", "<f8", ()),
             # The state outlasts a change of f, so its size must not depend on that.
-            *((name, "<f8", (size * (revision >= 6),)) for name in ("correction", "held")),
+            *((name, "<f8", (size * features_of(revision).guards_newton,)) for name in ("correction", "held")),
         ]
         self._record = np.zeros((), fields) if state is None else state.view(fields).reshape(())
         self.state = self._record.reshape(1).view(np.uint8)

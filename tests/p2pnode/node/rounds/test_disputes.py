@@ -6,9 +6,9 @@ import pytest
 import uvloop
 from torch import nn
 
+from p2pnode.defence.common_model import CommonModel
 from p2pnode.node.rounds import disputes
 from p2pnode.storage.round_log import log_files
-from p2pnode.updates.common_model import CommonModel
 from tests.loopback import PATIENCE_S, found_network
 from tests.loops import Loop, homes_for, started
 from tests.nodes.test_rounds import assert_one_certified_model, consensus

@@ -6,12 +6,12 @@ import numpy as np
 import pytest
 import torch
 
+from p2pnode.defence.common_model import CommonModel
 from p2pnode.testbed.attacks import line_search, vector_attacks
 from p2pnode.testbed.attacks.registry import ON_VECTORS, SCOPES
 from p2pnode.testbed.attacks.rounds import masks
 from p2pnode.testbed.experiments.grid import Options, TrialSettings
 from p2pnode.testbed.simulation.trial import perform
-from p2pnode.updates.common_model import CommonModel
 from p2pnode.updates.payload import Claim, UpdateFormat
 
 pytestmark = pytest.mark.long

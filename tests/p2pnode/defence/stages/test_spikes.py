@@ -2,8 +2,8 @@ import numpy as np
 import pytest
 
 from p2pnode.config.genesis import RecipeSettings
-from p2pnode.masking.norm import TensorNorm
-from p2pnode.masking.spikes import LENGTH_MIN, RANK, cut_spikes
+from p2pnode.defence.stages.spikes import LENGTH_MIN, RANK, cut_spikes
+from p2pnode.defence.stages.tensor_norm import TensorNorm
 from p2pnode.updates.kernels import CHUNK
 from tests.p2pnode.node.rounds.masked.test_updates import Sites
 

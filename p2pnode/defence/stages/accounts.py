@@ -1,4 +1,4 @@
-"""The memory of `sized-huber-mean` and `remembering-huber-mean`: it lowers the weights of members that keep doing harm.
+"""The memory of the rule: it lowers the weights of members that keep doing harm.
 
 A member's *pull* is its update minus the round's aggregate, clipped to the radius of the Huber mean, in units of that
 radius. The Huber mean must leave room for honest noise, which points somewhere new in each round. An attacker aims all
@@ -7,8 +7,7 @@ of that room. So each member has accounts, which are running means of a part of 
 - Its *sway* is the size of the part along the aggregate. An attacker that cancels or steers the aggregate has much.
 - Its *setback* is the part against the outer momentum. An attacker that undoes earlier rounds' progress has much.
 - Its *winning* is the part along that momentum, in the norm of the gradient sizes. An honest pull fades when the model
-  follows it, because the site's loss has a floor. The pull of an attacker that raises a loss does not. Only
-  `sized-huber-mean` keeps this account.
+  follows it, because the site's loss has a floor. The pull of an attacker that raises a loss does not.
 
 All compare a pull with the way that the model really takes. They do not ask how long a member's pulls add up to be,
 or whether its peers undo them. By those measures, a site that alone has a class looks worse than most attackers. So an
@@ -26,6 +25,7 @@ import numpy as np
 from blake3 import blake3
 
 from p2pnode.aggregation.reproducible import Array, clipping, distances_from, total
+from p2pnode.defence.updates import Updates
 from p2pnode.protocols.committee import honest_majority_quorum
 from p2pnode.protocols.rounds.plan import ROUND_MEMBERS_MAX
 
@@ -73,29 +73,15 @@ The lowered members may be honest, and the Huber mean follows the others as they
 _ROWS = _SWAY, _SETBACK, _LENGTH, _DEBT, _CAUSE, _LOST, _ROUNDS, _LOST_IN_ALL, _OWNER, _WINNING = range(10)
 """The rows of the table. They hold two accounts, and the running mean of the aggregate's length; 1 minus the
 standing, and the index of its cause in `CAUSES`; the share of the weight that the last round took, the number of rounds
-that took any, and the sum of these shares; a number that stands for the member's name; and the third account, if the
-rule has it."""
+that took any, and the sum of these shares; a number that stands for the member's name; and the third account."""
 
 _DECAYS = np.array([[SWAY_DECAY], [SETBACK_DECAY], [SWAY_DECAY]])
 
-_RAISE = 1.05
+RAISE = 1.05
 """The step by which the lowest factors are raised until they meet `HEAVIEST_MAX`."""
 
 _OWNER_BYTES = 6
 """A float64 holds so many bytes of a name's hash exactly."""
-
-
-class Geometry(NamedTuple):
-    """The inner products of a round's q updates, in one norm.
-
-    Args:
-        products: those of the updates with each other, of shape (q, q).
-        momentum: the q products of the updates with the outer momentum, and then its own with itself. They are zeros
-            if there is no momentum.
-    """
-
-    products: Array
-    momentum: Array
 
 
 class Lowered(NamedTuple):
@@ -123,19 +109,21 @@ class Accounts:
         length: the number of the model's parameters.
         names: the members' names, in the order of their indices. An account follows its name through a change of the
             members. A network that never changes needs no names.
-        is_sized: whether the rule is `sized-huber-mean`.
-
-    Attributes:
-        table: the whole state, with a column for each index that a member can have. It is zero in a new network. It
-            keeps its size and its bytes when the members change; the next round sorts its columns anew.
     """
 
-    def __init__(self, length: int, names: Sequence[str] = (), *, is_sized: bool = False) -> None:
-        self.is_sized = is_sized
-        self.table = np.zeros((len(_ROWS) if is_sized else _WINNING, ROUND_MEMBERS_MAX))
+    def __init__(self, length: int, names: Sequence[str] = ()) -> None:
+        self._table = np.zeros((len(_ROWS), ROUND_MEMBERS_MAX))
         self._chance = CHANCE / math.sqrt(max(1, length))
         self._owners = np.zeros(ROUND_MEMBERS_MAX)
         self._owners[: len(names)] = [int.from_bytes(blake3(name.encode()).digest(_OWNER_BYTES)) for name in names]
+
+    @property
+    def table(self) -> Array:
+        """The whole state, with a column for each index that a member can have. It is zero in a new network.
+
+        It keeps its size and its bytes when the members change; the next round sorts its columns anew.
+        """
+        return self._table
 
     def lowered(self) -> dict[int, Lowered]:
         """Returns the members whose weights were lowered in any round, by their indices."""
@@ -146,30 +134,18 @@ class Accounts:
             if rounds
         }
 
-    def weights(
-        self,
-        members: Sequence[int],
-        weigh: Callable[[Array], Array],
-        plain: Geometry,
-        sized: Geometry | None,
-        f: int,
-        prior: Array,
-    ) -> Array:
-        """Enters a round's q > 2f updates into the accounts, and returns their weights in the aggregate.
+    def enter(self, updates: Updates, weigh: Callable[[Array], Array]) -> Array:
+        """Enters a round's updates into the accounts, and returns the factor on each one's weight.
 
         A round of only 2f+1 updates needs each of them, and may have been filled up with abstaining members. So it
         lowers no weight, and changes no account. Neither does a round with f = 0.
 
         Args:
-            members: the senders of the updates.
             weigh: returns the weights of a robust mean, from the weights in a plain mean.
-            plain: the updates' Euclidean inner products.
-            sized: those in the norm of the gradient sizes, if the members state any.
-            f: the number of updates that may be Byzantine.
-            prior: the updates' weights in a plain mean.
         """
-        self.table[:] = self._in_order()
-        own = self.table[:, members]
+        members, f = updates.members, updates.f
+        self._table[:] = self._in_order()
+        own = self._table[:, members]
         factors = np.ones(len(members))
         if f and len(members) > honest_majority_quorum(f):
             # Here all members weigh alike. One that states many samples could else cancel the aggregate, choose the
@@ -177,27 +153,25 @@ class Accounts:
             alike = factors / len(members)
             lowered = alike * _factors(1 - own[_DEBT], f, alike)
             weights = weigh(lowered)
-            own[:_DEBT] = _DECAYS * own[:_DEBT] + (1 - _DECAYS) * _entries(*plain, weights, f)
-            if self.is_sized:
-                # The account never falls below zero, so a member cannot save up for an attack by losing first.
-                winning = 0 if sized is None else _winning(*sized, weights, lowered)
-                own[_WINNING] = np.maximum(WINNING_DECAY * own[_WINNING] + (1 - WINNING_DECAY) * winning, 0)
+            own[:_DEBT] = _DECAYS * own[:_DEBT] + (1 - _DECAYS) * _entries(*updates.euclidean, weights, f)
+            # This account never falls below zero, so a member cannot save up for an attack by losing first.
+            winning = 0 if updates.sized is None else _winning(*updates.sized, weights, lowered)
+            own[_WINNING] = np.maximum(WINNING_DECAY * own[_WINNING] + (1 - WINNING_DECAY) * winning, 0)
             self._judge(own, f)
-            factors = _factors(1 - own[_DEBT], f, prior)
+            factors = _factors(1 - own[_DEBT], f, updates.prior)
         own[_LOST] = 1 - factors
         own[_ROUNDS] += factors < 1
         own[_LOST_IN_ALL] += own[_LOST]
-        self.table[:, members] = own
-        return weigh(prior * factors)
+        self._table[:, members] = own
+        return factors
 
     def _judge(self, own: Array, f: int) -> None:
         """Changes the standings in these columns of the table, by their accounts."""
         excesses = [
             _excess(own[_SWAY], f, self._chance + OWN_SWAY * own[_LENGTH].max(), SHARED_SWAY),
             _excess(own[_SETBACK], f, self._chance, SHARED_SETBACK),
+            _excess(own[_WINNING], f, self._chance + OWN_WINNING, SHARED_WINNING),
         ]
-        if self.is_sized:
-            excesses.append(_excess(own[_WINNING], f, self._chance + OWN_WINNING, SHARED_WINNING))
         # The fourth power makes it useless to exceed a limit. Squares have the same bits everywhere, but `pow` has not.
         allowed, recovered = 1 / np.square(np.square(np.max(excesses, axis=0))), RECOVERY * (1 - own[_DEBT])
         own[_DEBT] = 1 - np.maximum(np.minimum(allowed, recovered), STANDING_MIN)
@@ -205,12 +179,12 @@ class Accounts:
 
     def _in_order(self) -> Array:
         """Returns the table with the columns of the present members, in their order. A new member gets zeros."""
-        if np.array_equal(self.table[_OWNER], self._owners):
-            return self.table
-        table, places = np.zeros_like(self.table), {owner: place for place, owner in enumerate(self.table[_OWNER])}
+        if np.array_equal(self._table[_OWNER], self._owners):
+            return self._table
+        table, places = np.zeros_like(self._table), {owner: place for place, owner in enumerate(self._table[_OWNER])}
         for member, owner in enumerate(self._owners):
             if owner and owner in places:
-                table[:, member] = self.table[:, places[owner]]
+                table[:, member] = self._table[:, places[owner]]
         table[_OWNER] = self._owners
         return table
 
@@ -223,7 +197,7 @@ def _factors(standings: Array, f: int, prior: Array) -> Array:
     factors: Array = np.minimum(standings / np.sort(standings)[f], 1)
     most = max(HEAVIEST_MAX, f / honest_majority_quorum(f))
     while (lowest := factors.min()) < 1 and total(np.sort(prior * factors)[-f:]) > most * total(prior * factors):
-        factors = np.clip(factors, _RAISE * lowest, 1)
+        factors = np.clip(factors, RAISE * lowest, 1)
     return factors
 
 

@@ -4,16 +4,19 @@ import torch
 
 from p2pnode.aggregation import aggregate
 from p2pnode.config.consensus import RULES
+from p2pnode.defence.choose import apply_rule
+from p2pnode.defence.stages.members import capped_weights
+from p2pnode.defence.updates import Updates
 from p2pnode.node.rounds.first_model import plain_rule
 from p2pnode.updates.kernels import CHUNK, span_buffer
 from p2pnode.updates.payload import Claim, UpdateFormat
-from p2pnode.updates.rule import Aggregate, capped_weights
 
 
 def aggregated(rule, rows, f, samples=None):
     form = UpdateFormat("float32", rows.shape[1])
     prior = capped_weights(samples or [1] * len(rows), f)
-    outcome = Aggregate(form, [form.encode(row, Claim()) for row in rows], plain_rule(rule), f, prior)
+    updates = Updates(form, range(len(rows)), [form.encode(row, Claim()) for row in rows], prior, f, 0, 1, None, None)
+    outcome = apply_rule(plain_rule(rule), updates, None)
     outcome.reader()(slice(0, form.length), numbers := span_buffer(form.length))
     return numbers[: form.length], outcome
 
@@ -133,7 +136,7 @@ def test_trimmed_mean_that_trims_nothing_has_exact_shares(rule, last):
 def test_f_members_cannot_move_the_usual_length_beyond_the_honest_lengths(f, false):
     for honest in (f + 1, f + 2, 3 * f):
         lengths = [false] * f + list(range(1, honest + 1))
-        assert 1 <= aggregated("mean", np.diag(lengths), f)[1].usual_length <= honest
+        assert 1 <= aggregated("mean", np.diag(lengths), f)[1].updates.usual_length <= honest
 
 
 @pytest.mark.parametrize("f", range(1, 4))

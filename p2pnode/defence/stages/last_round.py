@@ -1,19 +1,18 @@
-"""Limits the last round of `sized-huber-mean` to the moves that more than f members make.
+"""Limits the last round of a run to the moves that more than f members make.
 
 The honest sites undo most harm of a round in the next one. So an attacker saves up weights behind a unit that no site
 uses, and brings that unit into use when no round is left. No norm tells these savings from the rows that one honest
 site alone trains. But such a site loses little if just one of its many rounds does not count for these rows.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 import numpy as np
 
 from p2pnode.arrays.vectors import Vector
+from p2pnode.defence.updates import Aggregate
 from p2pnode.updates import kernels
-from p2pnode.updates.codecs.codec import Bytes
-from p2pnode.updates.outer_step import Direction, Products
-from p2pnode.updates.payload import Reader, UpdateFormat
+from p2pnode.updates.payload import Reader
 
 ROUNDS_MIN = 10
 """A shorter run has no such limit. Its last round is a large part of the training, and an attacker can save little."""
@@ -22,28 +21,33 @@ ROOM = 2
 """A weight may move so many times as far as f+1 members move it. So the mean of sites that agree stays as it is."""
 
 
-class SupportedMoves:
-    """A `Direction` that shortens each coordinate of an aggregate to what f+1 of the round's updates support.
+def limited_in_last_round(mean: Aggregate) -> Aggregate:
+    """Returns the `SupportedMoves` of the mean in the last round of a run, and else the mean itself."""
+    updates = mean.updates
+    is_limited = updates.f > 0 and ROUNDS_MIN <= updates.step + 1 == updates.steps
+    return SupportedMoves(updates, mean.weights) if is_limited else mean
+
+
+class SupportedMoves(Aggregate):
+    """Shortens each coordinate of a weighted mean to what f+1 of the round's updates support.
 
     One of these is honest, so no weight moves in a direction in which no honest site has moved it.
     """
 
-    products: Products | None = None
-
-    def __init__(self, aggregate: Direction, form: UpdateFormat, payloads: Sequence[Bytes], f: int) -> None:
-        self._aggregate, self._form, self._payloads, self._f = aggregate, form, payloads, f
+    products = None
 
     def reader(self) -> Callable[[slice, Vector], None]:
-        read_aggregate, updates = self._aggregate.reader(), Reader(self._form, self._payloads)
+        payloads, f = self.updates.payloads, self.updates.f
+        read_aggregate, updates = super().reader(), Reader(self.updates.form, payloads)
 
         def read(span: slice, out: Vector) -> None:
             read_aggregate(span, out)
             for part in kernels.chunks(span.stop - span.start):
                 moves = out[part.start :][: kernels.CHUNK]
-                rows = np.empty((len(self._payloads), len(moves)), np.float32)
+                rows = np.empty((len(payloads), len(moves)), np.float32)
                 updates.decode(slice(span.start + part.start, span.start + part.stop), rows)
                 rows.sort(axis=0)
-                low, high = np.minimum(rows[self._f], 0), np.maximum(rows[-1 - self._f], 0)
+                low, high = np.minimum(rows[f], 0), np.maximum(rows[-1 - f], 0)
                 np.clip(moves, ROOM * low, ROOM * high, out=moves)
                 moves += 0  # Machines differ in which of −0 and 0 is the smaller one. This turns both into 0.
 

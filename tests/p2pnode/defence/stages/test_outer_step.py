@@ -3,7 +3,8 @@ import numpy as np
 import pytest
 
 from p2pnode.config.consensus import Consensus
-from p2pnode.updates.outer_step import Chunks, OuterStep
+from p2pnode.defence.choose import stages_of
+from p2pnode.defence.stages.outer_step import Chunks, OuterStep
 
 LENGTH = 200
 
@@ -11,7 +12,8 @@ LENGTH = 200
 def run(sites, rounds, **settings):
     """The model after each round. `sites` gives their models for the round and the common one."""
     model, seen = np.arange(LENGTH, dtype=np.float32) / 64 - 1.51, []
-    outer = OuterStep(Consensus(**settings), LENGTH, rounds, 1.0)
+    settings = Consensus(**settings)
+    outer = stages_of(settings.revision).outer_step(settings, LENGTH, rounds, 1.0)
     for step in range(rounds):
         updates = np.float32(sites(step, model.copy())) - model
         outer.take(

@@ -10,17 +10,16 @@ makes progress. Where sites agree, the same momentum would multiply the user's l
 would diverge. So the momentum is shortened to a share of the *usual length*, the median Euclidean norm of the round's
 updates.
 
-That still nearly doubles a learning rate that the user has tuned. So since revision 5 (see
-`p2pnode.config.round_settings.REVISION`), momentum only makes up for what cancels: the step is mixed with the plain
-aggregate until it is no longer than the usual length, or than the aggregate. This mixing does not change the stored
-momentum. The usual length lies between the lengths of two honest updates, so f members cannot push the limit below all
-honest lengths.
+That still nearly doubles a learning rate that the user has tuned. So momentum only makes up for what cancels: the step
+is mixed with the plain aggregate until it is no longer than the usual length, or than the aggregate. This mixing does
+not change the stored momentum. The usual length lies between the lengths of two honest updates, so f members cannot
+push the limit below all honest lengths.
 
 Momentum treats every change as a gradient step, but solvers converge, and scripts prune, clamp, freeze and load
-weights. So since revision 3 the step is plain averaging, θ ← θ + g, in these cases:
+weights. So the step is plain averaging, θ ← θ + g, in these cases:
 
 - The round is the last one. The final model is then an average of the sites' models, and keeps their convex
-  constraints, unless `p2pnode.updates.last_round` shortens some of its coordinates.
+  constraints, unless `last_round` shortens some of its coordinates.
 - The round is a *jump*: it is the first one, or its aggregate is much longer than the momentum. The momentum is then
   reset to zero.
 - The sites left a weight unchanged, or set it to zero. Only this weight is then averaged, and it loses its momentum.
@@ -124,7 +123,7 @@ class OuterStep:
     """The outer optimizer of a run: it holds the momentum, and moves the common model along each round's aggregate.
 
     Args:
-        settings: the outer learning rate, the momentum factor, the codec and the revision of the arithmetic.
+        settings: the outer learning rate, the momentum factor and the codec.
         length: the number of the model's exchanged parameters.
         steps: the number of rounds in the run.
         memory: the local steps of a round, divided by the number of steps that the momentum of the sites' own
@@ -144,7 +143,7 @@ class OuterStep:
 
         A caller can then compute them while it aggregates, and offer them as `Direction.products` to save a pass.
         """
-        return self._settings.revision >= 5 and bool(self._settings.outer_momentum) and not self._averages(step)
+        return bool(self._settings.outer_momentum) and not self._averages(step)
 
     def take(self, vector: Vector, step: int, direction: Direction, usual_length: float) -> None:
         """Takes the outer step of one round: moves the model along the aggregate, and updates the momentum.
@@ -157,62 +156,43 @@ class OuterStep:
             direction: the aggregate of the round's updates.
             usual_length: the median Euclidean norm of the round's updates, which limits the momentum and the step.
         """
-        settings = self._settings
-        if not settings.outer_momentum:
-            self._add(vector, direction, settings.outer_lr)
-            return
-        if self._averages(step):
-            self._add(vector, direction, 1.0)
-            return
-        products = (direction.products or self._measure(direction)) if self.needs_products(step) else None
-        length = math.sqrt(products.mm) if products else self._momentum_length()
-        if settings.revision >= 3 and self._jumps(direction, products, length, usual_length):
+        if not self._settings.outer_momentum:
+            self._add(vector, direction, self._settings.outer_lr)
+        elif self._averages(step) or (move := self._accelerated(step, direction, usual_length)) is None:
             self._add(vector, direction, 1.0)
         else:
-            self._nesterov(vector, step, direction, products, length, usual_length)
+            self._each_span(direction, lambda span, g, m: move(vector[span], m, g), vector)
 
     def _averages(self, step: int) -> bool:
-        """Returns whether round `step` adds the plain aggregate because it is the first or the last of the run.
+        """Returns whether round `step` adds the plain aggregate because it is the first or the last of the run."""
+        return step in (0, self._steps - 1)
 
-        Revisions before 3 make no such exception.
-        """
-        return self._settings.revision >= 3 and step in (0, self._steps - 1)
+    def _accelerated(self, step: int, direction: Direction, usual_length: float) -> kernels.Nesterov | None:
+        """Returns the round's step with momentum, or None if the round is a jump."""
+        products = direction.products or self._measure(direction)
+        length = math.sqrt(products.mm)
+        if self._jumps(direction, products, length, usual_length):
+            return None
+        inherited, beta, rate = self._factors(step, length, usual_length)
+        longest = usual_length * max(1.0, self._settings.outer_lr / USUAL_RATE)
+        share = _share(products, rate * (1 + beta) - 1, rate * beta * inherited, longest)
+        # The mixture (1 − share)·g + share·rate·(g + β·m) is again a Nesterov step, with another rate and β.
+        mixed = 1 - share + share * rate
+        return self._nesterov(inherited, beta * (share * rate / mixed), mixed)
 
-    def _nesterov(
-        self,
-        vector: Vector,
-        step: int,
-        direction: Direction,
-        products: Products | None,
-        length: float,
-        usual_length: float,
-    ) -> None:
-        """Moves the model `vector` in place by a step with Nesterov momentum, and updates the momentum.
-
-        `length` is the norm of the present momentum, and `usual_length` the median norm of the round's updates. If
-        `products` are given, as they are since revision 5, the length of the step is limited too.
-        """
-        settings = self._settings
-        beta = inherited = settings.outer_momentum
+    def _factors(self, step: int, length: float, usual_length: float) -> tuple[float, float, float]:
+        """Returns the factor on the present momentum, whose norm is `length`, and then β and the round's rate."""
+        beta = inherited = self._settings.outer_momentum
         # The momentum is shortened, because it would otherwise multiply the learning rate where sites agree.
         if length > (reach := self._reach * usual_length):
             inherited *= reach / length
         left = min(1.0, 2 * (self._steps - step) / self._steps)
-        rate = settings.outer_lr * (LAST_RATE + (1 - LAST_RATE) * left)
-        if products is not None:
-            longest = usual_length * max(1.0, settings.outer_lr / USUAL_RATE)
-            share = _share(products, rate * (1 + beta) - 1, rate * beta * inherited, longest)
-            # The mixture (1 − share)·g + share·rate·(g + β·m) is again a Nesterov step, with another rate and β.
-            mixed = 1 - share + share * rate
-            beta, rate = beta * (share * rate / mixed), mixed
-        heeds_writes = settings.revision >= 3
+        return inherited, beta, self._settings.outer_lr * (LAST_RATE + (1 - LAST_RATE) * left)
+
+    def _nesterov(self, inherited: float, beta: float, rate: float) -> kernels.Nesterov:
         # The sparse codec sends a zero for most weights that changed, so there a zero does not show that the sites left
         # a weight unchanged.
-        keeps_unchanged = heeds_writes and settings.codec != "sparse"
-        move = kernels.Nesterov(
-            inherited, beta, rate, ZEROED if heeds_writes else None, keeps_unchanged=keeps_unchanged
-        )
-        self._each_span(direction, lambda span, g, m: move(vector[span], m, g), vector)
+        return kernels.Nesterov(inherited, beta, rate, ZEROED, keeps_unchanged=self._settings.codec != "sparse")
 
     def _add(self, vector: Vector, direction: Direction, rate: float) -> None:
         """Adds `rate` times the round's aggregate to the model `vector` in place, and resets the momentum to zero."""
@@ -247,18 +227,6 @@ class OuterStep:
 
         self._each_span(direction, multiply)
         return Products(*(math.fsum(table[:, i, j]) for i, j in ((0, 0), (0, 1), (1, 1))))
-
-    def _momentum_length(self) -> float:
-        """Returns the Euclidean norm of the outer momentum, as revisions before 5 compute it.
-
-        These revisions run one sum through the whole vector. One thread must compute it, since another order of
-        additions would give other bits.
-        """
-        squared = kernels.SquaredLength()
-        for span in kernels.spans(len(self.momentum)):
-            squared.add(self.momentum[span])
-            scratch.touched(self.momentum[span])
-        return math.sqrt(squared.total())
 
     def _each_span(self, direction: Direction, use: Callable[[slice, Vector, Vector], None], *used: Vector) -> None:
         """Calls `use(span, g, m)` for each range of the model's coordinates, possibly in several threads.

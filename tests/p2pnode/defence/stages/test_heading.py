@@ -3,7 +3,7 @@
 import numpy as np
 
 from p2pnode.updates.payload import Claim
-from tests.p2pnode.updates.test_common_model import common
+from tests.p2pnode.defence.test_common_model import common
 
 LENGTH, PUSHED, UNUSED = 4096, 0, 1
 

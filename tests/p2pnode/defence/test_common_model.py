@@ -14,12 +14,12 @@ from p2pnode.arrays import scratch
 from p2pnode.config.consensus import RULES, Consensus
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import build_recipe
+from p2pnode.defence.common_model import CommonModel
+from p2pnode.defence.stages.outer_step import Chunks
 from p2pnode.node.rounds.first_model import first_model, plain_rule
 from p2pnode.protocols.committee import Committee
 from p2pnode.training.gradient_weighting.sizes import SizeFormat
-from p2pnode.updates.common_model import CommonModel
 from p2pnode.updates.kernels import CHUNK, SPAN
-from p2pnode.updates.outer_step import Chunks
 from p2pnode.updates.payload import Claim
 from tests.p2pnode.aggregation import oracle
 
@@ -124,7 +124,7 @@ def test_bits_are_the_same_with_the_oldest_instruction_set_and_other_threads():
     code = (
         "import llvmlite.binding as llvm\n"
         "llvm.get_host_cpu_name, llvm.get_host_cpu_features = lambda: 'generic', llvm.FeatureMap\n"
-        "from tests.p2pnode.updates.test_common_model import digest_of_rounds\n"
+        "from tests.p2pnode.defence.test_common_model import digest_of_rounds\n"
         "print(digest_of_rounds())"
     )
     newer = " ".join(np.show_config("dicts")["SIMD Extensions"].get("found", ()))

@@ -6,11 +6,11 @@ import pytest
 from p2pnode.aggregation.gradient_sizes import Statements
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import build_recipe
+from p2pnode.defence.stages.accounts import HEAVIEST_MAX, RECOVERY, STANDING_MIN, Accounts, _excess
 from p2pnode.errors import ConfigError
 from p2pnode.node.rounds.first_model import first_model
 from p2pnode.protocols.committee import Committee
 from p2pnode.training.gradient_weighting.sizes import SizeFormat
-from p2pnode.updates.accounts import HEAVIEST_MAX, RECOVERY, STANDING_MIN, Accounts, _excess
 from p2pnode.updates.payload import Claim
 
 LENGTH = 4096
@@ -160,7 +160,7 @@ def test_any_updates_leave_the_state_finite_and_lower_at_most_f_weights(seed):
 
 def test_accounts_follow_their_names_through_a_change_of_members():
     old = Network(names="abcde").run(20, pulling(against_mean)).model.accounts
-    moved, removed = (Accounts(LENGTH, names, is_sized=True) for names in ("xbayde", "xbcde"))
+    moved, removed = (Accounts(LENGTH, names) for names in ("xbayde", "xbcde"))
     moved.table[:] = removed.table[:] = old.table
     assert (moved.lowered(), removed.lowered()) == ({2: old.lowered()[0]}, {})
     following = Network(6, names="xbayde")

@@ -4,7 +4,7 @@ import pytest
 from p2pnode.updates.codecs import CODECS
 from p2pnode.updates.kernels import CHUNK, SPAN
 from p2pnode.updates.payload import Claim
-from tests.p2pnode.updates.test_common_model import common
+from tests.p2pnode.defence.test_common_model import common
 
 LENGTH = CHUNK + 77
 

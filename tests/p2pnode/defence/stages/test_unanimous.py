@@ -4,10 +4,10 @@ import numpy as np
 import pytest
 
 from p2pnode.config.genesis import RecipeSettings
+from p2pnode.defence.stages.unanimous import Unanimous
 from p2pnode.protocols.committee import Committee
-from p2pnode.training.parameters.unanimous import Unanimous
-from tests.p2pnode.training.parameters import test_constraints
-from tests.p2pnode.training.parameters.test_constraints import DENSE, KEPT, run
+from tests.p2pnode.defence.stages import test_constraints
+from tests.p2pnode.defence.stages.test_constraints import DENSE, KEPT, run
 
 
 @pytest.mark.parametrize("network", [{}, {"n": 9, "f": 2}, {"rounds": 2}, {"slices": 3}], ids=str)

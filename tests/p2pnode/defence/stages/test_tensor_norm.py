@@ -3,7 +3,7 @@ import pytest
 import torch
 
 from p2pnode.aggregation.gradient_sizes import CODE_OF_ONE, UNSTATED
-from p2pnode.masking.norm import TensorNorm
+from p2pnode.defence.stages.tensor_norm import TensorNorm
 from p2pnode.training.gradient_weighting.sizes import SizeFormat
 from p2pnode.training.gradient_weighting.tensor_sizes import TensorSizes
 from p2pnode.training.gradient_weighting.weighting import Reading

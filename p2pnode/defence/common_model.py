@@ -2,20 +2,24 @@
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from copy import deepcopy
 from typing import NamedTuple
+
+import numpy as np
 
 from p2pnode.aggregation.gradient_sizes import Statements
 from p2pnode.aggregation.reproducible import Array, PlainRule
 from p2pnode.arrays.vectors import Vector
 from p2pnode.config.round_settings import Consensus
+from p2pnode.defence.choose import apply_rule, stages_of
+from p2pnode.defence.stages.accounts import Accounts
+from p2pnode.defence.stages.members import capped_weights
+from p2pnode.defence.stages.outer_step import Direction
+from p2pnode.defence.updates import Updates
 from p2pnode.protocols.header import PeerId
 from p2pnode.updates import kernels
-from p2pnode.updates.accounts import Accounts
 from p2pnode.updates.codecs.codec import Bytes
-from p2pnode.updates.last_round import ROUNDS_MIN, SupportedMoves
-from p2pnode.updates.outer_step import Direction, OuterStep
 from p2pnode.updates.payload import Claim, UpdateFormat
-from p2pnode.updates.rule import Aggregate, capped_weights, counted
 
 
 class Contribution(NamedTuple):
@@ -65,9 +69,9 @@ class CommonModel:
     ) -> None:
         self._settings, self._rule = settings, rule
         self._f, self._steps, self._average_samples = f, steps, average_samples
-        self._outer = OuterStep(settings, len(vector), steps, memory)
+        self.stages = stages_of(settings.revision)
+        self._outer = self.stages.outer_step(settings, len(vector), steps, memory)
         self.format = UpdateFormat(self._settings.codec, len(vector))
-        self.revision = settings.revision
         self.vector = vector
         self.momentum = self._outer.momentum
         self.accounts = accounts
@@ -82,47 +86,43 @@ class CommonModel:
         local step, the model does not change and the result is empty; see `counted`. An honest member that took no
         local step sends zeros. `stated` has the gradient sizes of the same members, if the network sends any.
         """
-        claims = {member: self.format.claim(update) for member, update in updates.items()}
-        if not (members := self.counted(claims)):
+        if (inputs := self._inputs(step, updates, stated)) is None:
             return {}
-        payloads = [updates[one] for one in members]
-        aggregate = self.aggregate(step, payloads, {one: claims[one] for one in members}, stated)
-        direction = SupportedMoves(aggregate, self.format, payloads, self._f) if self._is_limited(step) else aggregate
-        self.move(step, direction, aggregate.usual_length)
+        with kernels.ieee_arithmetic():
+            aggregate = apply_rule(self._rule, inputs, self.accounts)
+        self.move(step, aggregate, aggregate.updates.usual_length)
         with kernels.ieee_arithmetic():
             shares = [share if math.isfinite(share) else None for share in aggregate.shares.tolist()]
-        used = zip(members, map(Contribution, shares, aggregate.distances.tolist()), strict=True)
-        return {member: contribution for member, contribution in used if claims[member].steps}
+            used = zip(inputs.members, map(Contribution, shares, aggregate.distances.tolist()), strict=True)
+        return {member: contribution for member, contribution in used if self.format.claim(updates[member]).steps}
 
-    def _is_limited(self, step: int) -> bool:
-        """Returns whether this round has the limit of `p2pnode.updates.last_round`."""
-        is_sized = self.accounts is not None and self.accounts.is_sized
-        return is_sized and self._f > 0 and ROUNDS_MIN <= step + 1 == self._steps
+    def preview(self, step: int, updates: Mapping[PeerId, Bytes], stated: Statements | None = None) -> Vector:
+        """Returns the aggregate along which `advance` would move the model, and changes no state."""
+        aggregate = np.zeros(kernels.padded(len(self.vector)), np.float32)
+        if (inputs := self._inputs(step, updates, stated)) is not None:
+            with kernels.ieee_arithmetic():
+                read = apply_rule(self._rule, inputs, deepcopy(self.accounts)).reader()
+                for span in kernels.spans(len(self.vector)):
+                    read(span, aggregate[span.start : kernels.padded(span.stop)])
+        return aggregate[: len(self.vector)]
 
-    def aggregate(
-        self, step: int, updates: Sequence[Bytes], claims: Mapping[PeerId, Claim], stated: Statements | None = None
-    ) -> Aggregate:
-        """Applies the aggregation rule to the updates of round `step`, and returns the aggregate without moving the
-        model.
-
-        `updates` and `claims` belong to the members that `counted` returned, in the same order. The result may hold
-        inner products with the present momentum, so it is valid only until the model moves. A rule with a memory enters
-        the updates into its accounts, so each round calls this once.
-        """
+    def _inputs(self, step: int, updates: Mapping[PeerId, Bytes], stated: Statements | None) -> Updates | None:
+        """Returns what the rule gets of a round, or None if too few members have trained."""
+        claims = {member: self.format.claim(update) for member, update in updates.items()}
+        if not (members := self.counted(claims)):
+            return None
+        payloads, prior = [updates[one] for one in members], self.prior([claims[one] for one in members])
         momentum = self.momentum if self._outer.needs_products(step) else None
-        accounts = None if self.accounts is None else (self.accounts, [*claims])
-        with kernels.ieee_arithmetic():
-            prior = self.prior([*claims.values()])
-            return Aggregate(self.format, updates, self._rule, self._f, prior, momentum, accounts, stated)
+        return Updates(self.format, members, payloads, prior, self._f, step, self._steps, momentum, stated)
 
     def counted(self, claims: Mapping[PeerId, Claim]) -> list[PeerId]:
         """Returns the members whose updates go into a round's aggregate, or none if too few state that they took a
         local step.
 
-        `p2pnode.updates.rule.counted` explains the thresholds.
+        `p2pnode.defence.stages.members.counted` explains the thresholds.
         """
         active = {member: claim.steps > 0 for member, claim in claims.items()}
-        return counted(active, self._f, self.revision)
+        return self.stages.counted(active, self._f)
 
     def prior(self, claims: Sequence[Claim]) -> Array:
         """Returns the weight that each of these members' updates would have in a plain mean. The weights add up to 1.

@@ -9,11 +9,11 @@ from p2pnode.aggregation.basis import Basis
 from p2pnode.aggregation.registry import ROTATED
 from p2pnode.arrays.vectors import to_wire
 from p2pnode.config.recipe import build_recipe
+from p2pnode.defence.stages.constraints import ConstraintFinder, projected
+from p2pnode.defence.stages.unanimous import Unanimous
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import Slot
 from p2pnode.training.local_step import LocalStep, aggregate_received
-from p2pnode.training.parameters.constraints import ConstraintFinder, projected
-from p2pnode.training.parameters.unanimous import Unanimous
 from tests.p2pnode.updates.test_chain import Sender
 
 SIZE, STEPS = 400, 5

@@ -4,15 +4,16 @@ import numpy as np
 import pytest
 
 from p2pnode.aggregation.gradient_sizes import CODE_OF_ONE, SIZES, Statements, WeightSizes
-from p2pnode.aggregation.reproducible import Norm, clipped_again, floored_huber_weights
+from p2pnode.defence.stages.huber import floored_huber_weights
+from p2pnode.defence.stages.members import capped_weights
+from p2pnode.defence.stages.norms import Norm, clipped_again
 from p2pnode.training.gradient_weighting.sizes import SizeFormat
 from p2pnode.updates.codecs import CODECS
 from p2pnode.updates.kernels import SPAN, padded
 from p2pnode.updates.payload import Claim, UpdateFormat
-from p2pnode.updates.rule import capped_weights
 from tests.p2pnode.aggregation.test_gradient_sizes import whole
-from tests.p2pnode.updates.test_accounts import LENGTH, SIGNAL, Network, pulling, unit
-from tests.p2pnode.updates.test_common_model import common
+from tests.p2pnode.defence.stages.test_accounts import LENGTH, SIGNAL, Network, pulling, unit
+from tests.p2pnode.defence.test_common_model import common
 
 FORMER = "remembering-huber-mean"
 IS_SENSITIVE = np.arange(LENGTH) < 128

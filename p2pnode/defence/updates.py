@@ -1,0 +1,112 @@
+"""Gives a rule the inner products and the weighted means of a round's encoded updates.
+
+The weights of a robust mean follow from inner products alone, and a last pass adds the updates up. So no update is ever
+decoded as a whole, which saves memory.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import NamedTuple
+
+import numpy as np
+
+from p2pnode.aggregation.gradient_sizes import Statements
+from p2pnode.aggregation.reproducible import Array, distances_from, total
+from p2pnode.arrays.vectors import Vector
+from p2pnode.defence.stages.outer_step import Products
+from p2pnode.protocols.header import PeerId
+from p2pnode.updates.codecs.codec import Bytes
+from p2pnode.updates.payload import Reader, Scales, UpdateFormat
+
+
+class Geometry(NamedTuple):
+    """The inner products of a round's q updates, in one norm.
+
+    Args:
+        products: those of the updates with each other, of shape (q, q).
+        momentum: the q products of the updates with the outer momentum, and then its own with itself. They are zeros
+            if there is no momentum.
+    """
+
+    products: Array
+    momentum: Array
+
+
+@dataclass(frozen=True, eq=False)
+class Updates:
+    """All that a rule knows of one round. It is valid only until the model moves, which changes the momentum.
+
+    Args:
+        form: the format in which the updates are encoded.
+        members: the senders of the q > 2f updates.
+        payloads: their valid, encoded updates.
+        prior: their weights in a plain mean, of shape (q,), positive and of sum 1.
+        f: the number of updates that may be Byzantine.
+        step: the number of the round, counted from 0.
+        steps: the number of rounds in the run.
+        momentum: the outer momentum, if the round uses it.
+        stated: the senders' gradient sizes, if the network sends any.
+    """
+
+    form: UpdateFormat
+    members: Sequence[PeerId]
+    payloads: Sequence[Bytes]
+    prior: Array
+    f: int
+    step: int
+    steps: int
+    momentum: Vector | None
+    stated: Statements | None
+
+    @cached_property
+    def euclidean(self) -> Geometry:
+        return self.geometry(None, self.momentum)
+
+    @cached_property
+    def sized(self) -> Geometry | None:
+        """The inner products in the norm of the median gradient sizes, or None if most members state none."""
+        sizes = None if self.stated is None else self.stated.median(self.members)
+        return None if sizes is None else self.geometry(sizes.read, self.momentum)
+
+    @property
+    def usual_length(self) -> float:
+        """The median Euclidean norm of the updates. It lies between the norms of two honest updates."""
+        return float(np.sqrt(np.sort(self.euclidean.products.diagonal())[len(self.members) // 2]))
+
+    def geometry(self, scales: Scales | None, momentum: Vector | None = None) -> Geometry:
+        """Takes one pass over the updates, and returns their inner products in the norm of these scales."""
+        whole, q = self.form.products(self.payloads, momentum, scales), len(self.members)
+        return Geometry(whole[:q, :q], np.zeros(q + 1) if momentum is None else whole[:, q])
+
+    def mean(self, weights: Array) -> "Aggregate":
+        return Aggregate(self, weights)
+
+
+class Aggregate:
+    """A weighted mean of updates. It is a `Direction`, whose coordinates are computed only when they are read."""
+
+    def __init__(self, updates: Updates, weights: Array) -> None:
+        self.updates, self.weights = updates, weights
+
+    @property
+    def shares(self) -> Array:
+        """The weight of each update, where 1 is its weight in a plain mean, and 0 means that it was ignored."""
+        return self.weights / self.updates.prior
+
+    @property
+    def distances(self) -> Array:
+        """The Euclidean distance of each update from the weighted mean."""
+        return distances_from(self.updates.euclidean.products, self.weights)
+
+    @property
+    def products(self) -> Products | None:
+        if self.updates.momentum is None:
+            return None
+        (products, momentum), weights = self.updates.euclidean, self.weights
+        squared = float(total(total(products * weights[:, None]) * weights))
+        return Products(max(0.0, squared), float(total(momentum[:-1] * weights)), float(momentum[-1]))
+
+    def reader(self) -> Callable[[slice, Vector], None]:
+        reader = Reader(self.updates.form, self.updates.payloads)
+        return lambda span, out: reader.weighted_sum(span, self.weights, out)
