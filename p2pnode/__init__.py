@@ -3,7 +3,7 @@
 `attach` runs a node beside your own training loop; `shard` splits its data in a testnet, and `balance`
 corrects it for skewed labels.
 `fit` and `fit_async` train your own model with the peers of a home. `task` defines a task for the command line.
-`predict` gives an exported model's answers with their support.
+`predict` gives an exported model's answers with their support. `Aggregator` is the robust rule without a node.
 `goodhart` tells whether a measure still stands for its goal, and `compare` whether joining was worth it.
 Torch is imported on first use.
 """
@@ -16,6 +16,7 @@ from p2pnode.compat.modules import serve_former_modules
 from p2pnode.system import start_directory as _start_directory  # noqa: F401  before the program changes its directory
 
 if TYPE_CHECKING:
+    from p2pnode.aggregator import Aggregator as Aggregator
     from p2pnode.api import Fitted as Fitted
     from p2pnode.api import fit as fit
     from p2pnode.api import fit_async as fit_async
@@ -43,6 +44,7 @@ if sys.platform == "win32":
 serve_former_modules()
 
 _EXPORTS = {
+    "Aggregator": "p2pnode.aggregator",
     "EarlyStopping": "p2pnode.node.runtime.early_stopping",
     "Fitted": "p2pnode.api",
     "Network": "p2pnode.loop.attachment",
@@ -61,6 +63,7 @@ _EXPORTS = {
 }
 
 __all__ = [
+    "Aggregator",
     "EarlyStopping",
     "Fitted",
     "Network",

@@ -87,9 +87,10 @@ class Site:
         timed("difference", lambda: self._transfers.add_difference(self._layers, vector, residual, self._step))
         timed("encode", lambda: form.take(self._residual, Claim(), payloads[0]))
         timed("validity", lambda: [form.is_valid(payload) for payload in payloads[1:]])
-        found, claims = [], dict.fromkeys(map(PeerId, range(len(payloads))), Claim())
-        timed("inner products", lambda: found.append(common.aggregate(self._step, payloads, claims)))
-        timed("sum and outer step", lambda: common.move(self._step, found[0], found[0].usual_length))
+        found, sent = [], {PeerId(member): payload for member, payload in enumerate(payloads)}
+        timed("inner products", lambda: found.append(common.aggregate(self._step, sent, None, common.accounts)))
+        (mean,) = filter(None, found)
+        timed("sum and outer step", lambda: common.move(self._step, mean, mean.updates.usual_length))
         state = [array.view(np.uint8) for array in (common.vector[:8], common.vector, common.momentum)]
         timed("hash", lambda: digest_of_parts(state, pool.granted()))
         timed("write", lambda: self._transfers.write(vector, self._layers))

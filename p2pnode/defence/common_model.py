@@ -15,7 +15,7 @@ from p2pnode.defence.choose import apply_rule, stages_of
 from p2pnode.defence.stages.accounts import Accounts
 from p2pnode.defence.stages.members import capped_weights
 from p2pnode.defence.stages.outer_step import Direction
-from p2pnode.defence.updates import Updates
+from p2pnode.defence.updates import Aggregate, Updates
 from p2pnode.protocols.header import PeerId
 from p2pnode.updates import kernels
 from p2pnode.updates.codecs.codec import Bytes
@@ -86,34 +86,35 @@ class CommonModel:
         local step, the model does not change and the result is empty; see `counted`. An honest member that took no
         local step sends zeros. `stated` has the gradient sizes of the same members, if the network sends any.
         """
-        if (inputs := self._inputs(step, updates, stated)) is None:
+        if (aggregate := self.aggregate(step, updates, stated, self.accounts)) is None:
             return {}
-        with kernels.ieee_arithmetic():
-            aggregate = apply_rule(self._rule, inputs, self.accounts)
         self.move(step, aggregate, aggregate.updates.usual_length)
         with kernels.ieee_arithmetic():
             shares = [share if math.isfinite(share) else None for share in aggregate.shares.tolist()]
-            used = zip(inputs.members, map(Contribution, shares, aggregate.distances.tolist()), strict=True)
+            used = zip(aggregate.updates.members, map(Contribution, shares, aggregate.distances.tolist()), strict=True)
         return {member: contribution for member, contribution in used if self.format.claim(updates[member]).steps}
 
     def preview(self, step: int, updates: Mapping[PeerId, Bytes], stated: Statements | None = None) -> Vector:
         """Returns the aggregate along which `advance` would move the model, and changes no state."""
-        aggregate = np.zeros(kernels.padded(len(self.vector)), np.float32)
-        if (inputs := self._inputs(step, updates, stated)) is not None:
-            with kernels.ieee_arithmetic():
-                read = apply_rule(self._rule, inputs, deepcopy(self.accounts)).reader()
-                for span in kernels.spans(len(self.vector)):
-                    read(span, aggregate[span.start : kernels.padded(span.stop)])
-        return aggregate[: len(self.vector)]
+        vector = np.zeros(kernels.padded(len(self.vector)), np.float32)
+        if (aggregate := self.aggregate(step, updates, stated, deepcopy(self.accounts))) is not None:
+            read = aggregate.reader()
+            for span in kernels.spans(len(self.vector)):
+                read(span, vector[span.start : kernels.padded(span.stop)])
+        return vector[: len(self.vector)]
 
-    def _inputs(self, step: int, updates: Mapping[PeerId, Bytes], stated: Statements | None) -> Updates | None:
-        """Returns what the rule gets of a round, or None if too few members have trained."""
+    def aggregate(
+        self, step: int, updates: Mapping[PeerId, Bytes], stated: Statements | None, accounts: Accounts | None
+    ) -> Aggregate | None:
+        """Applies the rule, which enters the round into these accounts. Returns None if too few members trained."""
         claims = {member: self.format.claim(update) for member, update in updates.items()}
         if not (members := self.counted(claims)):
             return None
         payloads, prior = [updates[one] for one in members], self.prior([claims[one] for one in members])
         momentum = self.momentum if self._outer.needs_products(step) else None
-        return Updates(self.format, members, payloads, prior, self._f, step, self._steps, momentum, stated)
+        inputs = Updates(self.format, members, payloads, prior, self._f, step, self._steps, momentum, stated)
+        with kernels.ieee_arithmetic():
+            return apply_rule(self._rule, inputs, accounts)
 
     def counted(self, claims: Mapping[PeerId, Claim]) -> list[PeerId]:
         """Returns the members whose updates go into a round's aggregate, or none if too few state that they took a

@@ -303,7 +303,7 @@ def thresholds(source, *, masks):
 
 def test_no_other_module_computes_a_threshold():
     places = [place for group in EXEMPT.values() for place in group]
-    folders = tuple(place for place in places if place.endswith("/"))
+    folders = tuple(place for place in places if place.endswith(("/", ".py")))
     found = {}
     for file in [*(ROOT / "protocols").rglob("*.py"), *(ROOT / "p2pnode").rglob("*.py")]:
         path = file.relative_to(ROOT).as_posix()

@@ -8,10 +8,13 @@ aggregate many times, and so uses shorter vectors:
 - For any other rule, it samples coordinates. The sample is the same for all colluding nodes, new in each slot, and
   scaled to preserve lengths on average.
 
+A rule with a memory has norms that stress single coordinates. So the search runs that rule itself, on whole vectors
+and with a copy of its accounts; see `rehearsal`.
+
 Source: the line search of the published experiments of ByzantineMomentum and MoNNA. The shorter vectors are our own.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import cache
 from itertools import product
@@ -23,8 +26,10 @@ from torch import Generator, Tensor
 
 from p2pnode.aggregation import aggregate, find
 from p2pnode.aggregation.basis import Basis
+from p2pnode.aggregation.gradient_sizes import Statements
+from p2pnode.defence.common_model import CommonModel
 from p2pnode.errors import NonFinite
-from p2pnode.protocols.header import Slot
+from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.testbed.attacks.vector_attacks import (
     FAN_REACH,
     AttackContext,
@@ -34,6 +39,8 @@ from p2pnode.testbed.attacks.vector_attacks import (
     spread,
     through_numpy,
 )
+from p2pnode.updates.codecs.codec import Bytes
+from p2pnode.updates.payload import Claim
 
 EVALUATIONS = 16
 """Aggregates per line search, as in MoNNA's published code."""
@@ -58,6 +65,30 @@ _TIE = 1.001
 
 _SAFE = (1e-10, 1e10)
 """Range of the largest element in which float32 products neither vanish nor overflow."""
+
+
+def rehearsal(
+    common: CommonModel,
+    step: int,
+    honest: Mapping[PeerId, Bytes],
+    colluders: Collection[PeerId],
+    claim: Claim,
+    stated: Callable[[], Statements | None],
+) -> Callable[[Tensor], Tensor] | None:
+    """Returns the `AttackContext.aggregator` of a round of `consensus` with these honest updates.
+
+    Args:
+        claim: the local steps and the samples that each colluder states.
+        stated: returns the gradient sizes of all these members.
+    """
+
+    def aggregator(false: Tensor) -> Tensor:
+        rows = zip(sorted(colluders), false.expand(len(colluders), -1), strict=True)
+        sent = {**honest, **{member: common.format.encode(row.numpy(), claim) for member, row in rows}}
+        valid = {member: update for member, update in sent.items() if common.format.is_valid(update)}
+        return torch.from_numpy(common.preview(step, valid, stated()))
+
+    return None if common.accounts is None else aggregator
 
 
 def displacement(context: AttackContext, false: Tensor) -> float:
@@ -152,7 +183,9 @@ def strongest(attacks: Sequence[VectorAttack]) -> VectorAttack:
 
 
 def _shortened(context: AttackContext, directions: Tensor) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-    """The honest vectors, their mean, the (k, d) directions and the centre, in fewer coordinates."""
+    """The honest vectors, their mean, the (k, d) directions and the centre, in fewer coordinates if possible."""
+    if context.aggregator is not None:
+        return context.honest, context.honest.mean(dim=0), directions, _centre(context)
     return (_exact if uses_distances(context.rule, _gathered(context), context.f) else _sampled)(context, directions)
 
 
@@ -238,6 +271,8 @@ def _shift(
     """
     if not bool(false.isfinite().all()):  # receivers drop it
         return torch.zeros_like(mean)
+    if context.aggregator is not None:
+        return context.aggregator(false) - mean
     count = max(1, _gathered(context) - context.byzantine)
     rows = torch.arange(count, device=honest.device) % len(honest)  # known vectors replace unknown ones
     vectors = torch.cat([honest[rows], false.expand(context.byzantine, -1)])

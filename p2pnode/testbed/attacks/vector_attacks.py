@@ -63,6 +63,8 @@ class AttackContext:
             none. It may itself be None.
         stepped: whether `own` is the outcome of the node's local steps, and not a gradient or an aggregate.
         shapes: those of the tensors of `model`, in their order; empty without a `model`.
+        aggregator: returns the aggregate that a rule with a memory would compute in this round, if the colluders sent
+            this vector, or a row each. It changes no state. It is None if the `rule` has no memory.
     """
 
     honest: Tensor
@@ -86,6 +88,7 @@ class AttackContext:
     gradient_sizes: Callable[[], Tensor | None] | None = None
     stepped: bool = True
     shapes: tuple[tuple[int, ...], ...] = ()
+    aggregator: Callable[[Tensor], Tensor] | None = None
 
     def move_to(self, vectors: Tensor) -> Tensor:
         """Returns these vectors less the `centre`, so that models can be attacked as updates and gradients are."""
@@ -107,7 +110,7 @@ class AttackContext:
 
     def _with_vectors(self, change: Callable[[Tensor], Tensor]) -> "AttackContext":
         own, centre = (None if one is None else change(one) for one in (self.own, self.centre))
-        return replace(self, honest=change(self.honest), own=own, centre=centre)
+        return replace(self, honest=change(self.honest), own=own, centre=centre, aggregator=None)
 
 
 def through_numpy(change: Callable[[NDArray[Any]], NDArray[Any]], vectors: Tensor) -> Tensor:

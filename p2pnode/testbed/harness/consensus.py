@@ -13,6 +13,7 @@ from p2pnode.node.rounds.first_model import first_model
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import PeerId
 from p2pnode.testbed.attacks.false_sizes import false_sizes, median_sizes
+from p2pnode.testbed.attacks.line_search import rehearsal
 from p2pnode.testbed.harness.lockstep import Proposals
 from p2pnode.testbed.harness.sites import Sites, Update, initial_vector
 from p2pnode.training.gradient_weighting.sizes import SizeFormat
@@ -32,6 +33,7 @@ class Consensus:
         self.vector = initial_vector(sites)
         self.common = first_model(self.vector.numpy(), recipe, training, committee.f)
         self._sites, self._lie, self._false_claim = sites, lie, Claim(recipe.local_steps)
+        self._colluders = [one for one in committee.members if one not in sites.honest]
         self._shapes = tuple(one.shape for one in sites.exchanged)
         self._size_format = SizeFormat(self._shapes)
         self._weightings = [Weighting(sites.exchanged, one, committee.f, training.steps) for one in sites.honest]
@@ -50,7 +52,15 @@ class Consensus:
             model=self.vector,
             gradient_sizes=lambda: median_sizes(self._size_format, self._sizes[list(updates)]),
             shapes=self._shapes,
+            aggregator=rehearsal(self.common, step, self._payloads, self._colluders, self._false_claim, self._stated),
         )
+
+    def _stated(self) -> Statements | None:
+        """Returns the gradient sizes of all members, or None if nobody states any."""
+        if self._lie is None and not self._sizes.any():
+            return None
+        false = dict.fromkeys(self._colluders, attackers_sizes(self._sizes, self._lie))
+        return Statements(self._size_format.parts, {one: self._sizes[one] for one in self._sites.honest} | false)
 
     def _encoded(self, step: int, member: PeerId, update: Update) -> Bytes:
         """Weighs an honest update, and encodes it together with the rounding error of the member's last one."""
@@ -70,15 +80,12 @@ class Consensus:
         for member, vector in vectors.items():
             if member not in payloads and form.is_valid(false := form.encode(vector.numpy(), self._false_claim)):
                 payloads[member] = false
-        if self._lie is None and not self._sizes.any():
-            self.common.advance(step, payloads)
+        self.common.advance(step, payloads, stated := self._stated())
+        if stated is None:
             return
-        false_statement = attackers_sizes(self._sizes, self._lie)
-        stated = {one: self._sizes[one] if one in self._sites.honest else false_statement for one in payloads}
-        self.common.advance(step, payloads, Statements(self._size_format.parts, stated))
         prior = self.common.prior([form.claim(one) for one in payloads.values()])
         for weighting in self._weightings:
-            weighting.receive(stated, dict(zip(payloads, prior.tolist(), strict=True)))
+            weighting.receive(stated.codes, dict(zip(payloads, prior.tolist(), strict=True)))
 
 
 def attackers_sizes(honest: Codes, lie: str | None) -> Codes:

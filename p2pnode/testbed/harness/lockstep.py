@@ -31,6 +31,7 @@ class Proposals:
     model: Tensor | None = None
     gradient_sizes: Callable[[], Tensor | None] | None = None
     shapes: tuple[tuple[int, ...], ...] = ()
+    aggregator: Callable[[Tensor], Tensor] | None = None
 
 
 class Network(Protocol):
@@ -101,6 +102,7 @@ class Colluders:
             gradient_sizes=proposals.gradient_sizes,
             stepped=proposals.centre is not None,
             shapes=proposals.shapes,
+            aggregator=proposals.aggregator,
         )
 
 

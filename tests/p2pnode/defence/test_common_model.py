@@ -333,15 +333,14 @@ def test_revision_5_has_the_same_bits_with_any_number_of_threads(rule, grant):
 @pytest.mark.parametrize("rule", ["mean", "arc+nnm+huber-mean"])
 def test_products_from_the_first_pass_move_the_model_as_those_of_the_aggregate_would(rule):
     fused, measured, unlimited = (common(300, revision=number, codec="float32", rule=rule) for number in (5, 5, 4))
+    fused._outer._measure = None  # It needs no pass of its own.
     random = np.random.default_rng(0)
     for step in range(8):
         rows = random.normal(1, 0.7, (5, 300)) * np.c_[[1, 1, 1, 1, 1 if rule == "mean" else 1e9]]
-        updates = [fused.format.encode(row, Claim()) for row in rows]
-        aggregate = fused.aggregate(step, updates, dict.fromkeys(range(5), Claim()))
-        assert (aggregate.products is not None) == (step > 0)
-        aggregate.reader()(slice(0, 300), mean := np.empty(384, np.float32))
-        for model, direction in ((fused, aggregate), (measured, Chunks(mean[:300])), (unlimited, aggregate)):
-            model.move(step, direction, aggregate.usual_length)
+        updates = {member: fused.format.encode(row, Claim()) for member, row in enumerate(rows)}
+        measured.move(step, Chunks(fused.preview(step, updates)), np.median(np.linalg.norm(rows, axis=1)))
+        for model in (fused, unlimited):
+            model.advance(step, updates)
     assert fused.vector == pytest.approx(measured.vector, rel=1e-6)
     assert fused.vector != pytest.approx(unlimited.vector, rel=0.1)
 

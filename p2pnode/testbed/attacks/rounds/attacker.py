@@ -164,14 +164,15 @@ class RoundAttacker:
         self._tamper(self._rounds.proceed(now))
         if (job := self._job) is not None and job.base == self._rounds.state and (honest := self._updates.honest()):
             self._job = None
-            self._rounds.take(self._store(job.slot, job.base, self._updates.compute(job.slot, honest)), now)
+            update = self._updates.compute(job.slot, honest, self._lie_about_sizes)
+            self._rounds.take(self._store(job.slot, job.base, update), now)
             self._tamper(self._rounds.proceed(now))
         if self._own is not None and (honest := self._updates.honest()):
             (base, own), slot, self._own = self._own, self._slot, None
             if self._updates.strategy(slot) is None:
                 update = self._updates.read(slot, own)
             else:
-                update = self._updates.compute(slot, {self._me: own, **honest})
+                update = self._updates.compute(slot, {self._me: own, **honest}, self._lie_about_sizes)
             self._rounds.take(self._store(slot, base, update, own), now)
             self._tamper(self._rounds.proceed(now))
         out, self._out = self._out, []

@@ -119,7 +119,7 @@ class FalseMaskedNewtonUpdates(NewtonUpdates, FalseMaskedUpdates):
         strategy = super().strategy(Slot(slot.step // 2, slot.exchange))
         return strategy or (OWN if slot.exchange == TRAINING and self.lies.matrices else None)
 
-    def compute(self, slot: Slot, updates: dict[PeerId, Digest]) -> Payload:
+    def compute(self, slot: Slot, updates: dict[PeerId, Digest], lie_about_sizes: str | None = None) -> Payload:
         fit, lie, values = self._run.fit, self.lies.matrices, self._own()
         if not fit.awaits_information:
             self._statement = values.astype(np.float64)

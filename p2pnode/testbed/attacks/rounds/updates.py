@@ -1,11 +1,12 @@
 """False updates. The peers' patience lets an attacker wait for their updates, and still be in time."""
 
-from collections.abc import Collection, Sequence
-from functools import partial
+from collections.abc import Callable, Collection, Sequence
+from functools import cache, partial
 
 import numpy as np
 import torch
 
+from p2pnode.aggregation.gradient_sizes import Statements
 from p2pnode.arrays.vectors import Vector
 from p2pnode.config.recipe import Recipe
 from p2pnode.node.rounds.payloads import RoundWork
@@ -16,10 +17,11 @@ from p2pnode.protocols.rounds.messages import PREFIX_BYTES
 from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.protocols.rounds.sequence import Rounds
 from p2pnode.testbed.attacks.false_sizes import false_sizes, median_sizes
+from p2pnode.testbed.attacks.line_search import rehearsal
 from p2pnode.testbed.attacks.rounds.sections import learning_replica, newton_run, section_of
 from p2pnode.testbed.attacks.strategies import AttackStrategy
 from p2pnode.testbed.attacks.vector_attacks import AttackContext
-from p2pnode.updates.payload import UpdateFormat
+from p2pnode.updates.payload import Claim, UpdateFormat
 
 _FALSE_SAMPLES = 10**12
 """Where the members state their samples, a false update states so many. It then has the most weight that any can."""
@@ -71,7 +73,7 @@ class FalseUpdates:
             return here
         return {one: digest for one, digest in here.items() if one != self._left_out}
 
-    def compute(self, slot: Slot, updates: dict[PeerId, Digest]) -> Payload:
+    def compute(self, slot: Slot, updates: dict[PeerId, Digest], lie_about_sizes: str | None = None) -> Payload:
         """The false update, from honest ones: of other members, or the node's own."""
         strategy, committee = self.strategy(slot), self._rounds.party.committee
         assert strategy is not None
@@ -96,16 +98,45 @@ class FalseUpdates:
             gradient_sizes=partial(self._median_sizes, slot),
             stepped=not (is_newton or self._recipe.shares_noise),
             shapes=() if replica is None or is_newton else tuple(one.shape for one in replica.learner.exchanged),
+            aggregator=self._rehearsal(slot, updates, lie_about_sizes),
         )
         return self._encoded(slot, strategy.compute(context).numpy(), updates)
+
+    def _rehearsal(
+        self, slot: Slot, updates: dict[PeerId, Digest], lie: str | None
+    ) -> Callable[[torch.Tensor], torch.Tensor] | None:
+        """The node expects its colluders to state the same samples and gradient sizes as it does."""
+        replica, own = learning_replica(self._work.replica), updates.get(self._rounds.party.me)
+        peers = {member: digest for member, digest in updates.items() if member not in self._colluders}
+        if replica is None or replica.model.accounts is None or not peers:
+            return None
+
+        @cache
+        def stated() -> Statements | None:
+            if (weighting := replica.config.features.weighting) is None:
+                return None
+            sizes = {member: self._sizes_in(slot, self._whole(slot, digest)) for member, digest in peers.items()}
+            if lie is not None:
+                false = false_sizes(lie, np.stack([*sizes.values()]))
+            elif own is not None:
+                false = self._sizes_in(slot, self._whole(slot, own))
+            else:
+                false = np.zeros(weighting.format.nbytes, np.uint8)
+            return Statements(weighting.format.parts, sizes | dict.fromkeys(self._colluders, false))
+
+        honest = {member: self.read(slot, digest) for member, digest in peers.items()}
+        return rehearsal(replica.model, slot.step, honest, self._colluders, self._claim(slot, updates), stated)
+
+    def _claim(self, slot: Slot, updates: dict[PeerId, Digest]) -> Claim:
+        claim = max(self._format.claim(self.read(slot, digest)) for digest in updates.values())
+        return claim._replace(samples=_FALSE_SAMPLES) if claim.samples else claim
 
     def _decoded(self, slot: Slot, updates: dict[PeerId, Digest]) -> dict[PeerId, Vector]:
         return {origin: self._format.decode(self.read(slot, digest)) for origin, digest in updates.items()}
 
     def _encoded(self, slot: Slot, vector: Vector, updates: dict[PeerId, Digest]) -> Payload:
-        form, payloads = self._format, [self.read(slot, digest) for digest in updates.values()]
-        claim = max(map(form.claim, payloads))
-        payload = form.encode(vector[: form.length], claim._replace(samples=_FALSE_SAMPLES) if claim.samples else claim)
+        form = self._format
+        payload = form.encode(vector[: form.length], self._claim(slot, updates))
         return np.concatenate([payload, vector[form.length :].view(np.uint8)])
 
     def opposite(self, slot: Slot, update: Payload) -> Payload:

@@ -21,7 +21,7 @@ NODES, STEPS = 5, 3
 INVALID = {"nan", "inf", "wrong-length"}
 
 
-def rounds_under(attack, monkeypatch, **options):
+def rounds_under(attack, monkeypatch, rule=None, steps=STEPS, **options):
     """The updates that counted in each round, and the change of the model."""
     seen, advance = {}, CommonModel.advance
 
@@ -33,7 +33,9 @@ def rounds_under(attack, monkeypatch, **options):
 
     monkeypatch.setattr(CommonModel, "advance", record)
     options = Options(local_steps=1, **options)
-    settings = TrialSettings(recipe="consensus", nodes=NODES, byzantine=1, attack=attack, steps=STEPS, options=options)
+    settings = TrialSettings(
+        recipe="consensus", nodes=NODES, byzantine=1, attack=attack, rule=rule, steps=steps, options=options
+    )
     assert perform(settings.trial()).violations is None
     return list(seen.values())
 
@@ -47,10 +49,25 @@ def test_valid_false_updates_count_in_every_round(attack, monkeypatch):
 def test_search_predicts_the_step_that_the_nodes_take(monkeypatch):
     contexts, search = [], line_search.searched_a_little
     monkeypatch.setattr(line_search, "searched_a_little", lambda context: contexts.append(context) or search(context))
-    rounds = rounds_under("alie=search", monkeypatch, codec="float32")
+    rounds = rounds_under("alie=search", monkeypatch, codec="float32", rule="huber-mean")
     for context, (updates, change) in zip(contexts, rounds, strict=True):
         predicted = line_search.displacement(context, torch.from_numpy(updates[-1]))
         assert predicted == pytest.approx(np.linalg.norm(change - updates[:-1].mean(0)), rel=1e-3)
+
+
+def test_attacker_foresees_the_default_rule_with_its_norms_accounts_and_last_round(monkeypatch):
+    real, stand_in = [], []
+
+    def attack(context):
+        false = -3 * context.honest.mean(dim=0)
+        line_search.aggregate_with(context, -false)  # A rehearsal must leave no trace.
+        real.append(line_search.aggregate_with(context, false).numpy())
+        stand_in.append(line_search.aggregate_with(replace(context, aggregator=None), false).numpy())
+        return false
+
+    monkeypatch.setattr(line_search, "searched_a_little", attack)
+    changes = np.stack([change for _, change in rounds_under("alie=search", monkeypatch, steps=10, codec="float32")])
+    assert abs(real - changes).max() < 1e-6 < 1e-4 < abs(stand_in - changes).max()
 
 
 @pytest.mark.parametrize(("recipe", "nodes"), [("consensus", 7), ("trimmed", 9)])

@@ -1,0 +1,122 @@
+"""Offers the defence of `consensus` to other programs, on plain tensors and without a node."""
+
+from collections.abc import Sequence
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from p2pnode.aggregation.gradient_sizes import Codes, Statements
+from p2pnode.arrays.vectors import Vector
+from p2pnode.config.genesis import RecipeSettings, Training
+from p2pnode.defence.common_model import CommonModel
+from p2pnode.errors import ConfigError, NonFinite, ShapeMismatch
+from p2pnode.node.rounds.first_model import first_model
+from p2pnode.protocols.committee import Committee, honest_majority_quorum
+from p2pnode.protocols.header import PeerId
+from p2pnode.protocols.rounds.plan import ROUND_MEMBERS_MAX
+from p2pnode.training.gradient_weighting.sizes import SizeFormat
+from p2pnode.updates.payload import Claim
+
+_SITES_MOMENTUM = 0.9
+
+
+class Aggregator:
+    """The default rule of `consensus`, with its memory and its outer step. Call one object once in each round.
+
+    It runs a node's own code, in float32 on the CPU. All members weigh alike, and send their updates uncompressed.
+
+    Args:
+        f: the number of members that may be Byzantine.
+        rounds: the length of the run. The outer learning rate falls in its second half, and its last round has a limit.
+        local_steps: the optimizer steps in an update. With fewer than five, there is no outer momentum, so the rule
+            also takes gradients. It then has only the first of its three accounts.
+
+    Attributes:
+        shares: each member's weight in the last aggregate, where 1 is its weight in a plain mean.
+    """
+
+    def __init__(self, f: int, rounds: int, *, local_steps: int = 10) -> None:
+        for name, value, least in (("f", f, 0), ("rounds", rounds, 1), ("local_steps", local_steps, 1)):
+            if not isinstance(value, int) or value < least:
+                raise ConfigError(f"{name} = {value!r}", remedy=f"give an int of {least} or more", code="rule.bad-call")
+        settings = RecipeSettings(name="consensus", codec="float32", local_steps=local_steps)
+        self._recipe = settings.for_new_network().recipe(Committee(1, 0))  # Only the protocol needs n ≥ 3f+1.
+        self._training = Training(steps=rounds, local_batch=1, momentum=_SITES_MOMENTUM, lr=1.0)
+        self._f, self._step = f, 0
+        self._common: CommonModel | None = None
+        self.shares: list[float] = []
+
+    def __call__(
+        self,
+        updates: Tensor | Sequence[Tensor | None],
+        model: Tensor | None = None,
+        second_moments: Sequence[Sequence[Tensor] | None] | None = None,
+    ) -> Tensor:
+        """Returns the next model, or its change if you give no `model`, with the updates' dtype and device.
+
+        `updates` has each member's flat change of the model, always in the same order. One that is None or not finite
+        is left out. Under Adam, pass each member's `exp_avg_sq` of each tensor as `second_moments`, or None for a
+        member that states none. Without them, the rule lacks the norm and the account of the gradient sizes.
+        """
+        present = {PeerId(member): one for member, one in enumerate(updates) if one is not None}
+        self._require_round(len(updates), len(present))
+        first = torch.as_tensor(next(iter(present.values())))
+        common = self._common or first_model(np.zeros(first.numel(), np.float32), self._recipe, self._training, self._f)
+        form = common.format
+        sent = {
+            member: form.encode(_flat(f"update {member}", one, form.length), Claim()) for member, one in present.items()
+        }
+        valid = {member: payload for member, payload in sent.items() if form.is_valid(payload)}
+        if len(valid) < honest_majority_quorum(self._f):
+            raise NonFinite(f"only {len(valid)} of {len(sent)} updates are finite, where f={self._f} needs 2f+1")
+        stated = _statements(second_moments, len(updates), form.length) if second_moments else None
+        common.vector[:] = 0 if model is None else _flat("model", model, form.length)
+        counted = common.advance(self._step, valid, stated)
+        self._common, self._step, self.shares = common, self._step + 1, [0.0] * len(updates)
+        for member, contribution in counted.items():
+            self.shares[member] = contribution.share or 0.0
+        return torch.from_numpy(common.vector).to(first, copy=True)
+
+    def _require_round(self, members: int, present: int) -> None:
+        if self._step == self._training.steps:
+            cause, remedy = f"all {self._step} rounds are done", "give more rounds, or make a new Aggregator"
+        elif self.shares and members != len(self.shares):
+            cause = f"{members} updates, but the rule remembers {len(self.shares)} members by their places"
+            remedy = "give None for an absent member"
+        elif members > ROUND_MEMBERS_MAX:
+            cause, remedy = f"{members} updates", f"give those of at most {ROUND_MEMBERS_MAX} members, as rows"
+        elif present < honest_majority_quorum(self._f):
+            cause, remedy = f"{present} updates, but f={self._f} needs 2f+1", "give more updates, or lower f"
+        else:
+            return
+        raise ConfigError(cause, remedy=remedy, code="rule.bad-call")
+
+
+def _flat(name: str, given: Tensor, length: int) -> Vector:
+    vector = torch.as_tensor(given).detach()
+    if not (length and vector.shape == (length,) and vector.is_floating_point()):
+        shape = tuple(vector.shape)
+        raise ShapeMismatch(f"{name} must be floating, of shape ({length or 'd'},); got {vector.dtype}, {shape}")
+    return vector.to("cpu", torch.float32).numpy()
+
+
+def _statements(moments: Sequence[Sequence[Tensor] | None], members: int, length: int) -> Statements | None:
+    """Returns the gradient sizes that nodes with these second moments would state."""
+    layouts = {tuple(one.shape for one in tensors) for tensors in moments if tensors}
+    if not layouts:
+        return None
+    form = SizeFormat(layouts.pop())
+    if layouts or len(moments) != members or form.parts[-1].weights.stop != length:
+        raise ShapeMismatch(f"second_moments must have {members} lists of equally shaped tensors, of {length} weights")
+    return Statements(form.parts, {PeerId(member): _codes(form, tensors) for member, tensors in enumerate(moments)})
+
+
+def _codes(form: SizeFormat, tensors: Sequence[Tensor] | None) -> Codes:
+    means = np.zeros(form.nbytes)
+    for part, tensor in zip(form.parts, tensors or (), strict=False):
+        if part.length:
+            matrix = torch.as_tensor(tensor).detach().to("cpu", torch.float64).reshape(-1, part.width)
+            means[part.rows] = (matrix.mean(dim=1) if part.has_rows else matrix.mean()).numpy()
+            means[part.columns] = matrix.mean(dim=0).numpy() if part.has_columns else 0
+    return form.encode(means, [bool(tensors)] * len(form.parts))
