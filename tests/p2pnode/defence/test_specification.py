@@ -1,0 +1,120 @@
+"""The default of `consensus` agrees with `from_specification`, which was written from the manual alone."""
+
+import copy
+import re
+from fractions import Fraction
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+from p2pnode.aggregation import weight_cap
+from p2pnode.aggregation.gradient_sizes import Statements
+from p2pnode.config.genesis import RecipeSettings, Training
+from p2pnode.defence.stages import accounts, huber, last_round, norms, outer_step
+from p2pnode.node.rounds.first_model import first_model
+from p2pnode.protocols.committee import Committee
+from p2pnode.training.gradient_weighting import factors
+from p2pnode.training.gradient_weighting.observer import Observer
+from p2pnode.training.gradient_weighting.weighting import Weighting
+from p2pnode.training.parameters.transfers import Transfers
+from p2pnode.updates.payload import Claim
+from tests.p2pnode.defence import from_specification as outsider
+from tests.test_architecture import ROOT
+
+ROUNDS, LOCAL_STEPS, FEATURES, CLASSES = 50, 5, 60, 10
+
+
+class Site:
+    """It trains by Adam on five of ten classes. The first feature is its own at site 0, and nobody has the second."""
+
+    def __init__(self, me, model, centres, f):
+        self.model, self.labels = copy.deepcopy(model), (2 * me + torch.arange(200) % 5) % CLASSES
+        self.rows = centres[self.labels] + 3 * torch.randn(200, FEATURES)
+        self.rows[:, me == 0 : 2] = 0
+        self.weights = [*self.model.parameters()]
+        self.vector = nn.utils.parameters_to_vector(self.weights).detach()
+        nn.utils.vector_to_parameters(self.vector, self.weights)
+        self.optimizer = torch.optim.Adam(self.weights, 0.002, fused=True)
+        self.observer, self.weighting = Observer(self.weights), Weighting(self.weights, me, f, ROUNDS)
+
+    def train(self, step, common):
+        """Returns its plain update, its weighed one, and its sizes."""
+        self.vector.copy_(common)
+        self.observer.accept()
+        for batch in torch.randint(200, (LOCAL_STEPS, 16)):
+            self.optimizer.zero_grad()
+            nn.functional.cross_entropy(self.model(self.rows[batch]), self.labels[batch]).backward()
+            self.observer.before_step(self.optimizer)
+            self.optimizer.step()
+            self.observer.after_step(self.optimizer)
+        reading, weighed = self.observer.read(), torch.zeros_like(common)
+        Transfers().add_difference([self.vector], common, weighed, step, self.weighting.factors(step, reading))
+        theirs = outsider.stated_sizes([self.optimizer.state[one]["exp_avg_sq"].numpy() for one in self.weights])
+        assert abs(theirs.astype(int) - reading.sizes).sum() <= 1  # A size may lie just between two bytes.
+        return (self.vector - common).numpy(), weighed.numpy(), reading.sizes.copy()
+
+
+def false_update(step, honest, momentum, random):
+    """The attacks take turns, so that each stage has to act."""
+    mean, spike = honest.mean(axis=0), np.arange(honest.shape[1]) < 5
+    pulls = [momentum - mean * (momentum @ mean) / (mean @ mean), 1.0 * spike, 0 * mean, -momentum, -mean]
+    pull = pulls[step // 10] + 1e-4 * random.normal(size=len(mean))
+    radius = np.linalg.norm(honest - mean, axis=1).max()
+    return honest[0] if step // 10 == 2 else np.float32(mean + 2 * radius * pull / np.linalg.norm(pull))
+
+
+def distance(ours, theirs):
+    return np.linalg.norm(ours - theirs) / max(np.linalg.norm(ours), 1e-30)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("n", "f"), [(7, 2), (5, 1)])
+def test_rule_that_follows_the_page_agrees_over_fifty_attacked_rounds_of_adam(n, f):
+    torch.manual_seed(n)
+    model = nn.Sequential(nn.Linear(FEATURES, 48), nn.ReLU(), nn.Linear(48, CLASSES))
+    centres, random = torch.randn(CLASSES, FEATURES), np.random.default_rng(n)
+    sites = [Site(me, model, centres, f) for me in range(n - f)]
+    start, shapes = sites[0].vector.numpy().copy(), [tuple(one.shape) for one in model.parameters()]
+    settings = RecipeSettings(name="consensus", codec="float32", local_steps=LOCAL_STEPS).for_new_network()
+    training = Training(steps=ROUNDS, local_batch=1, momentum=0.9, lr=1.0, average_samples=100)
+    ours = first_model(start.copy(), settings.recipe(Committee(n, f)), training, f)
+    theirs, stated, causes = outsider.Network(start, shapes, f, ROUNDS, LOCAL_STEPS), {}, set()
+    for step in range(ROUNDS):
+        before, stated, sent = stated, {}, {}
+        for me, site in enumerate(sites):
+            if (step, me) not in ((7, 1), (33, 1)):
+                plain, sent[me], stated[me] = site.train(step, torch.from_numpy(ours.vector))
+                assert distance(sent[me], outsider.weighed(plain, me, before, theirs.p, shapes, f)) < 1e-5
+        honest = np.stack([*sent.values()])
+        for liar in range(n - f, n):
+            sent[liar] = false_update(step, honest, ours.momentum[: len(start)], random)
+            stated[liar] = random.integers(1, 256, len(stated[0]), np.uint8) * (step % 3 > 0)
+        samples = {member: 10**6 if member == n - 1 else 90 + 5 * member for member in sent}
+        claims = {member: Claim(LOCAL_STEPS, samples[member]) for member in sent}
+        payloads = {member: ours.format.encode(sent[member], claims[member]) for member in sent}
+        ours.advance(step, payloads, Statements(sites[0].weighting.format.parts, stated))
+        for site in sites:
+            site.weighting.receive(stated, dict(zip(sent, ours.prior([*claims.values()]), strict=True)))
+        theirs.advance(step, sent, stated, samples)
+        assert distance(ours.vector - start, theirs.model - start) < 1e-5
+        assert distance(ours.momentum[: len(start)], theirs.momentum) < 1e-5
+        theirs.model[:] = ours.vector  # Otherwise, rounding would sometimes decide whether a weight counts as pruned.
+        causes |= {one.cause for one in ours.accounts.lowered().values()}
+    assert len(causes) >= 2
+
+
+def test_table_has_each_constant_of_the_stages_with_its_value():
+    page = (ROOT / "docs/specification/updates.md").read_text(encoding="utf-8").partition("\n## Constants")[2]
+    rows = re.findall(r"^\| (`[A-Z_`, ]+`) \| ([\d./]+) \|", page, re.MULTILINE)
+    listed = {name: float(Fraction(value)) for names, value in rows for name in re.findall(r"\w+", names)}
+    in_code = {
+        name: float(value)
+        for module in (factors, weight_cap, huber, norms, accounts, last_round, outer_step)
+        for name, value in vars(module).items()
+        if isinstance(value, int | float | Fraction)
+        and name[0] != "_"
+        and name not in ("UNSTATED", "ROUND_MEMBERS_MAX")
+    }
+    assert listed == in_code

@@ -1,0 +1,96 @@
+"""`Aggregator` computes what a node computes, and refuses what it cannot aggregate."""
+
+import runpy
+
+import numpy as np
+import pytest
+import torch
+
+import p2pnode
+from benchmarks.support import byzfl_library
+from p2pnode.aggregation import aggregate
+from p2pnode.aggregation.gradient_sizes import Statements
+from p2pnode.config.genesis import RecipeSettings, Training
+from p2pnode.errors import ConfigError, NonFinite, ShapeMismatch
+from p2pnode.node.rounds.first_model import first_model
+from p2pnode.protocols.committee import Committee
+from p2pnode.training.gradient_weighting.sizes import SizeFormat
+from p2pnode.updates.payload import Claim
+from tests.p2pnode.defence.from_specification import stated_sizes
+from tests.test_architecture import ROOT
+
+SHAPES, LENGTH = [(40, 10, 3), (40,)], 1240
+
+
+def attacked(seed, n=5, f=1):
+    rows = 0.3 + torch.randn(n, LENGTH, generator=torch.Generator().manual_seed(seed))
+    rows[-f:] = -3 * rows[:-f].mean(dim=0)
+    return rows
+
+
+@pytest.mark.parametrize(("n", "f", "local_steps"), [(5, 1, 10), (7, 2, 6), (5, 1, 1)])
+def test_models_have_the_bits_of_a_node(n, f, local_steps):
+    settings = RecipeSettings(name="consensus", codec="float32", local_steps=local_steps).for_new_network()
+    training = Training(steps=12, local_batch=1, momentum=0.9, lr=1.0)
+    node = first_model(np.ones(LENGTH, np.float32), settings.recipe(Committee(n, f)), training, f)
+    rule, model, random = (
+        p2pnode.Aggregator(f, 12, local_steps=local_steps),
+        torch.ones(LENGTH),
+        np.random.default_rng(0),
+    )
+    moments = [random.lognormal(0, 4, shape) for shape in SHAPES]
+    stated = Statements(SizeFormat(SHAPES).parts, dict.fromkeys(range(n), stated_sizes(moments)))
+    for step in range(12):
+        rows = [None if step == 3 and not at else row for at, row in enumerate(attacked(step, n, f))]
+        sent = {at: node.format.encode(row.numpy(), Claim()) for at, row in enumerate(rows) if row is not None}
+        node.advance(step, sent, stated)
+        model = rule(rows, model, [[*map(torch.tensor, moments)]] * (n - 1) + [None])
+        assert model.numpy().tobytes() == node.vector.tobytes()
+    assert n - 1 in node.accounts.lowered()
+
+
+def test_it_has_the_norms_that_aggregate_lacks():
+    rows = attacked(0)
+    rows[4], rows[4, :3] = 0, 30
+    assert p2pnode.Aggregator(1, 5)(rows)[:3].mean() < aggregate("sized-huber-mean", rows, f=1)[:3].mean() / 2
+
+
+def test_update_that_is_not_finite_counts_as_an_absent_one():
+    rows, rule = attacked(0).double(), p2pnode.Aggregator(1, 5)
+    rows[2, 7] = torch.inf
+    change = rule(rows)
+    assert torch.equal(change, p2pnode.Aggregator(1, 5)([*rows[:2], None, *rows[3:]]))
+    assert (change.dtype, rule.shares[2]) == (torch.float64, 0)
+
+
+@pytest.mark.parametrize(
+    ("call", "error", "words"),
+    [
+        (lambda rows: [rows[:4]], ConfigError, "remembers 5 members"),
+        (lambda rows: [[*rows[:2], None, None, None]], ConfigError, "needs 2f"),
+        (lambda rows: [rows * torch.nan], NonFinite, "0 of 5"),
+        (lambda rows: [rows[:, 1:]], ShapeMismatch, "update 0"),
+        (lambda rows: [rows.int()], ShapeMismatch, "floating"),
+        (lambda rows: [rows, rows], ShapeMismatch, "model"),
+        (lambda rows: [rows, None, [[rows[0]]] * 4], ShapeMismatch, "second_moments"),
+        (lambda rows: [rows, None, [[rows[0, 1:]]] * 5], ShapeMismatch, "second_moments"),
+    ],
+)
+def test_refused_call_changes_nothing(call, error, words):
+    disturbed, other = p2pnode.Aggregator(1, 3), p2pnode.Aggregator(1, 3)
+    for step in range(2):
+        assert torch.equal(disturbed(attacked(step)), other(attacked(step)))
+        with pytest.raises(error, match=words):
+            disturbed(*call(attacked(9)))
+    assert torch.equal(disturbed(attacked(2)), other(attacked(2)))
+    with pytest.raises(ConfigError, match="all 3 rounds are done"):
+        disturbed(attacked(3))
+
+
+@pytest.mark.nightly
+def test_example_learns_in_the_loop_of_byzfl_where_its_mean_does_not(capsys):
+    byzfl_library.install()
+    byzfl_library.imported()
+    runpy.run_path(str(ROOT / "examples/byzfl_loop.py"))
+    mean, ours = (float(line.split()[-1]) for line in capsys.readouterr().out.splitlines())
+    assert mean < 0.2 < 0.8 < ours
