@@ -42,4 +42,4 @@ def accuracy_with(rule: Callable[[list[torch.Tensor]], torch.Tensor]) -> float:
 
 
 print(f"plain mean  {accuracy_with(byzfl.Average()):.2f}")
-print(f"p2pnode     {accuracy_with(p2pnode.Aggregator(F, ROUNDS, local_steps=LOCAL_STEPS)):.2f}")
+print(f"Aggregator  {accuracy_with(p2pnode.Aggregator(F, ROUNDS, local_steps=LOCAL_STEPS)):.2f}")

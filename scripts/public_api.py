@@ -80,10 +80,11 @@ def fields_of(owner: type) -> list[str]:
 
 
 def members_of(owner: type) -> list[str]:
-    """Returns a line for each field, attribute and method of a class, unless its name begins with an underscore."""
+    """Returns a line for each public field, attribute and method of a class, and for its `__call__`."""
     data = [*fields_of(owner), *(name for base in _own_bases(owner) for name in _assigned(base))]
     names = dict.fromkeys([*data, *(name for base in _own_bases(owner) for name in vars(base))])
-    return [name if name in data else line_of(name, getattr(owner, name)) for name in names if not name.startswith("_")]
+    public = (name for name in names if name == "__call__" or not name.startswith("_"))
+    return [name if name in data else line_of(name, getattr(owner, name)) for name in public]
 
 
 def _own_bases(owner: type) -> list[type]:
