@@ -17,7 +17,7 @@ pytestmark = pytest.mark.long
 ROOT = Path(__file__).parents[2]
 SOURCES = {file: ast.parse(file.read_text()) for file in sorted((ROOT / "benchmarks").rglob("*.py"))}
 
-RELEASE = ROOT / "tests/releases/d84338d4.keys"
+RELEASE = ROOT / "tests/releases/fab99b31.keys"
 NEGATIONS = {("overlap-accuracy", "--no-balance"), ("pretrained", "--no-calm")}
 """The released flags that the file does not list."""
 
@@ -31,7 +31,7 @@ def test_released_commands_keep_their_flags():
     commands = get_command(app).commands.items()
     now = {(name, flag) for name, one in commands for each in one.params for flag in each.opts + each.secondary_opts}
     released = {*re.findall(r"^scripts/bench (\S+)\t(\S+)\tflag$", RELEASE.read_text(), re.MULTILINE), *NEGATIONS}
-    assert len({name for name, _ in released}) == 62
+    assert len({name for name, _ in released}) == 65
     assert released - now == set()
 
 

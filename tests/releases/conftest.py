@@ -9,7 +9,8 @@ members that use outer momentum. 5cfcf9a7 has `set`, four members with Adam, gra
 that stopped in their second run, and in `cox` a certified Cox model. ec9eb0ee has `memory`, four members whose rule
 keeps accounts; `trimmed`, five members with that recipe's default rule; and in `study` a finished logistic regression.
 d84338d4 has `rotated`, five members of `trimmed` with the rotated rule and a cooldown; `adam`, four of `consensus`; and
-in `failed` one home whose run has failed, with its log.
+in `failed` one home whose run has failed, with its log. fab99b31 has `sized`, four members of `consensus` with Adam;
+`chain`, five of `trimmed` with `int4`; and `masks`, five with secure aggregation and tensor sizes.
 `COMMIT.txt` lists the commands, flags, names, settings, signatures and imports, with their defaults.
 `COMMIT.keys` lists what `survey.py` found in the release's output.
 """
@@ -38,7 +39,14 @@ def release(request):
 @pytest.fixture
 def network(release):
     """The network that a test uses if the release has several, and the test names none."""
-    usual = {"e53cc0b": "masked", "8788f7f": "plain", "5cfcf9a7": "set", "ec9eb0ee": "memory", "d84338d4": "adam"}
+    usual = {
+        "e53cc0b": "masked",
+        "8788f7f": "plain",
+        "5cfcf9a7": "set",
+        "ec9eb0ee": "memory",
+        "d84338d4": "adam",
+        "fab99b31": "sized",
+    }
     return usual.get(release)
 
 

@@ -66,6 +66,15 @@ def test_network_whose_rule_keeps_accounts_resumes_to_the_same_loss(homes, froze
     assert_one_certified_model(homes, frozen, call)
 
 
+@pytest.mark.long
+@pytest.mark.usefixtures("full_rounds")
+@pytest.mark.parametrize("release", ["fab99b31"])
+def test_network_that_clips_in_further_norms_resumes_to_one_certified_model(homes, frozen, call):
+    """After so many steps of Adam, the loss differs between processors in the fourth decimal."""
+    assert [result.loss for result in resume(homes, 150)] == pytest.approx([0.1] * 4, abs=0.002)
+    assert_one_certified_model(homes, frozen, call)
+
+
 @pytest.mark.parametrize(("release", "network"), [("ec9eb0ee", "study")])
 def test_finished_study_gives_the_same_estimates(frozen, call):
     assert call("estimates", frozen / "node0", "--csv", frozen / "now.csv")[0] == 0

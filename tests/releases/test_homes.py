@@ -39,6 +39,7 @@ STEP_SIZES = {
     "5cfcf9a7": 0.1,
     "ec9eb0ee": 0.1,
     "d84338d4": 0.1,
+    "fab99b31": 0.1,
 }
 
 of_trimmed = pytest.mark.parametrize("release", ["ed30eb0", "8267d2e"])
@@ -78,6 +79,8 @@ def test_genesis_keeps_hash_and_meaning_when_it_is_saved_again(frozen, release):
         ("ec9eb0ee", "trimmed", "trimmed-mean"),
         ("d84338d4", "rotated", "rotated-trimmed-mean"),
         ("d84338d4", "adam", "remembering-huber-mean"),
+        ("fab99b31", "chain", "rotated-trimmed-mean"),
+        ("fab99b31", "sized", "sized-huber-mean"),
     ],
 )
 def test_genesis_keeps_the_default_rule_of_its_release(frozen, rule):
@@ -86,7 +89,11 @@ def test_genesis_keeps_the_default_rule_of_its_release(frozen, rule):
 
 @pytest.mark.parametrize(
     ("release", "network", "stopped", "steps", "loss"),
-    [("ec9eb0ee", "trimmed", 40, 200, 0.078), ("d84338d4", "rotated", 81, 400, 0.079)],
+    [
+        ("ec9eb0ee", "trimmed", 40, 200, 0.078),
+        ("d84338d4", "rotated", 81, 400, 0.079),
+        ("fab99b31", "chain", 71, 400, 0.074),
+    ],
 )
 def test_network_of_trimmed_on_a_task_of_its_own_resumes_to_its_end(homes, stopped, steps, loss):
     """The order of arrivals decides which four vectors a step takes, and so the last digits of the loss."""

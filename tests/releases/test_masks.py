@@ -47,3 +47,10 @@ def test_network_with_shared_noise_resumes_to_a_certified_model_within_its_budge
         assert list(runs) == [network]
         assert runs[network].items() >= released[network].items(), "the key and the plan of the noise stay the same"
         assert rows.model_dump().items() >= released["rows"].items()
+
+
+@pytest.mark.parametrize(("release", "network"), [("fab99b31", "masks")])
+def test_network_with_tensor_sizes_resumes_to_one_certified_model(homes, frozen, call):
+    for result in resume(homes, 60):
+        assert result.loss == pytest.approx(0.080, abs=0.005)  # masks round at random
+    assert_one_certified_model(homes, frozen, call)
