@@ -2,6 +2,8 @@
 
 import asyncio
 import json
+import os
+import subprocess
 import sys
 import time
 from asyncio import StreamReader, StreamWriter
@@ -222,6 +224,21 @@ def tracked(items: Sequence[Item], describe: Callable[[Item], str] = str) -> Ite
                 console.print(f"{number} of {len(items)} done, now {describe(item)}", highlight=False, soft_wrap=True)
             yield item
             progress.advance(bar)
+
+
+def run_p2pnode(*words: object) -> str:
+    """Runs a command of p2pnode, and returns its output. If it fails, `BenchFailed` has the end of its errors."""
+    command = ["p2pnode", *map(str, words)]
+    done = subprocess.run([sys.executable, "-m", *command], capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise BenchFailed(f"{' '.join(command)}: {done.stderr[-800:]}")
+    return done.stdout
+
+
+def processor_seconds(pid: int | None) -> float:
+    """Returns the CPU time of a running process. It needs Linux, and raises `OSError` otherwise."""
+    user, system = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]
+    return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
 
 
 @asynccontextmanager

@@ -6,8 +6,6 @@
 import json
 import math
 import statistics
-import subprocess
-import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,7 +16,7 @@ import numpy as np
 import typer
 from numpy.typing import NDArray
 
-from benchmarks.app import AsJson, BenchFailed, Repeats, app, report, tracked
+from benchmarks.app import AsJson, BenchFailed, Repeats, app, report, run_p2pnode, tracked
 from benchmarks.searched import SEARCH_SEED, finalists
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.errors import ConfigError
@@ -91,7 +89,7 @@ def split(data_dir: Path, site: str, folder: Path) -> list[str]:
 
 
 def _run(network: str, options: Sequence[str], seeds: Sequence[int]) -> Row:
-    summaries = [json.loads(_p2pnode("testnet", *options, *network.split(), f"--seed={seed}")) for seed in seeds]
+    summaries = [json.loads(run_p2pnode("testnet", *options, *network.split(), f"--seed={seed}")) for seed in seeds]
     joined, pooled = ([one["joining"]["all"][model] for one in summaries] for model in ("joined", "pooled"))
     counted = [liar["aggregated"] / liar["exchanges"] for one in summaries for liar in one["attackers"]]
     losses = [statistics.fmean([node["loss"] for node in one["honest"][:4]], _TEST_ROWS) for one in summaries]
@@ -103,15 +101,6 @@ def _file(data_dir: Path, site: str) -> Path:
     if not (file := data_dir / f"processed.{site}.data").is_file():
         raise ConfigError(f"{file}: no such file. Remedy: download it as in docs/train/tables.md")
     return file
-
-
-def _p2pnode(*words: object) -> str:
-    """Runs a command of p2pnode, and returns its output."""
-    command = [*map(str, words)]
-    done = subprocess.run([sys.executable, "-m", "p2pnode", *command], capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise BenchFailed(f"p2pnode {' '.join(command)}: {done.stderr[-500:]}")
-    return done.stdout
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,8 +140,8 @@ def hospitals_left_out(
     with TemporaryDirectory() as name:
         (written := Path(name, "heart.toml")).write_text(schema_text(schema), encoding="utf-8")
         options = [f"--schema={written}", *(f"--table={file}" for file in files), *network.split()]
-        _p2pnode("testnet", *options, "--leave-one-out", f"--out={name}/run")
-        found = json.loads(_p2pnode("report", f"{name}/run", "--json"))["left_out"]
+        run_p2pnode("testnet", *options, "--leave-one-out", f"--out={name}/run")
+        found = json.loads(run_p2pnode("report", f"{name}/run", "--json"))["left_out"]
     report(_compared(schema, files, found["sites"]), as_json, "AUC on all rows of the hospital that was left out")
 
 

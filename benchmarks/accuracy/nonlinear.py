@@ -1,8 +1,6 @@
 """How far the MLP of tables gets from the linear model towards gradient boosting on the pooled rows."""
 
 import json
-import subprocess
-import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,7 +10,7 @@ from typing import Annotated
 import numpy as np
 import typer
 
-from benchmarks.app import AsJson, BenchFailed, app, report, tracked
+from benchmarks.app import AsJson, app, report, run_p2pnode, tracked
 from p2pnode.errors import ConfigError
 
 TARGETS = {"concrete": "compressive_strength", "quakes": "depth", "mlc_churn": "churn"}
@@ -84,8 +82,5 @@ def measure(file: Path, target: str, seed: int) -> Row:
 
 
 def _measures(options: Sequence[str]) -> dict[str, float]:
-    command = [sys.executable, "-m", "p2pnode", "testnet", *options, "--model=mlp", "--f=1", "--json"]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise BenchFailed(f"testnet: {done.stderr[-500:]}")
-    return {name: one["joined"] for name, one in json.loads(done.stdout)["joining"]["all"]["measures"].items()}
+    summary = json.loads(run_p2pnode("testnet", *options, "--model=mlp", "--f=1", "--json"))
+    return {name: one["joined"] for name, one in summary["joining"]["all"]["measures"].items()}

@@ -8,7 +8,6 @@ others. The processor time of the victim is therefore reported too.
 """
 
 import asyncio
-import os
 import statistics
 import time
 from collections.abc import Iterator, Sequence
@@ -19,7 +18,7 @@ from typing import Annotated
 
 import typer
 
-from benchmarks.app import AsJson, Quick, app, report, running, tracked
+from benchmarks.app import AsJson, Quick, app, processor_seconds, report, running, tracked
 from benchmarks.speed.rounds import HonestTestnet, Network, settings_of
 from benchmarks.support.flood_client import FLOODS, OFF, ON
 from p2pnode.config.site.node_config import NodeConfig
@@ -38,8 +37,6 @@ _STEPS = 10**6
 _FIRST_STEPS = 3
 _POLL_S = 0.05
 _STALL_S = 60.0
-_USER_TIME = 11
-"""Index in /proc/PID/stat after the name; the system time follows."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,8 +173,6 @@ class FloodedTestnet(HonestTestnet):
 def _processor_seconds(pid: int) -> float:
     """Processor time of a process; 0 without Linux."""
     try:
-        stat = Path(f"/proc/{pid}/stat").read_text(encoding="ascii")
+        return processor_seconds(pid)
     except OSError:
         return 0.0
-    fields = stat.rpartition(")")[2].split()
-    return (int(fields[_USER_TIME]) + int(fields[_USER_TIME + 1])) / os.sysconf("SC_CLK_TCK")

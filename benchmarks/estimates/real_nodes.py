@@ -1,8 +1,6 @@
 """Runs generated and public tables on real nodes, by `p2pnode testnet`."""
 
 import json
-import subprocess
-import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -11,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from benchmarks.accuracy.hospitals import SITES, tutorial_schema
-from benchmarks.app import BenchFailed
+from benchmarks.app import BenchFailed, run_p2pnode
 from benchmarks.estimates.comparison import Comparison
 from benchmarks.estimates.in_process import Results
 from benchmarks.estimates.tables import Table, draw, outcome_of, table_of
@@ -95,7 +93,7 @@ def run(network: Network, folder: Path) -> tuple[Comparison, Results, SummaryJso
             part.to_csv(path := folder / f"{option}-{site}.csv", index=False)
             options.append(f"--{option}={path}")
             files.append((path, site, option == "table", part.get("patient")))
-    summary = as_summary(json.loads(_p2pnode("testnet", *options, "--no-compare", "--json", f"--out={folder}/run")))
+    summary = as_summary(json.loads(run_p2pnode("testnet", *options, "--no-compare", "--json", f"--out={folder}/run")))
     home, comparison = folder / "run" / "node0", Comparison()
     results = _results(home / "model.safetensors")
     table, is_trained = _read(network.name, results.model.schema, files)
@@ -106,7 +104,7 @@ def run(network: Network, folder: Path) -> tuple[Comparison, Results, SummaryJso
     if _ROBUST not in options:
         comparison.of_model(table.only(is_trained), results)
     if _SET in options:
-        _p2pnode("export", str(home), f"{folder}/model.safetensors")
+        run_p2pnode("export", str(home), f"{folder}/model.safetensors")
         (exported,) = folder.glob("*.leave-one-out")
         for site, path in zip(table.members, sorted(exported.glob("*.safetensors")), strict=True):
             comparison.of_model(table.only(is_trained & (table.sites != site)), _results(path))
@@ -140,10 +138,3 @@ def _read(name: str, schema: DataSchema, files: Sequence[tuple[Path, int, bool, 
     sizes, of_patients = [len(part) for part in parts], None if schema.group is None else np.concatenate(patients)
     table = Table(name, regression_of(schema), schema, np.concatenate(parts), np.repeat(sites, sizes), of_patients)
     return table, np.repeat(are_trained, sizes)
-
-
-def _p2pnode(*words: str) -> str:
-    done = subprocess.run([sys.executable, "-m", "p2pnode", *words], capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise BenchFailed(f"{words[0]}: {done.stderr[-800:]}")
-    return done.stdout

@@ -14,7 +14,7 @@ from typing import Annotated
 import numpy as np
 import typer
 
-from benchmarks.app import AsJson, BenchFailed, Repeats, app, report, tracked
+from benchmarks.app import AsJson, Repeats, app, report, run_p2pnode, tracked
 
 _ROWS = 900
 
@@ -70,9 +70,7 @@ def _measure(network: str, options: Sequence[str], processes: int, repeats: int)
 def _seconds(options: Sequence[str], processes: int) -> float:
     with _busy(processes):
         began = time.monotonic()
-        done = subprocess.run([sys.executable, "-m", "p2pnode", "testnet", *options], capture_output=True, check=False)
-        if done.returncode:
-            raise BenchFailed(f"the testnet failed: {done.stderr[-500:].decode(errors='replace')}")
+        run_p2pnode("testnet", *options)
         return time.monotonic() - began
 
 

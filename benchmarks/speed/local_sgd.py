@@ -7,7 +7,6 @@ out channels last; torch runs with that layout, and on loopback also without.
 
 import asyncio
 import json
-import os
 import time
 from collections.abc import Sequence
 from contextlib import nullcontext, suppress
@@ -20,7 +19,7 @@ from typing import Annotated, NamedTuple
 import numpy as np
 import typer
 
-from benchmarks.app import AsJson, BenchFailed, DataDir, Quick, Repeats, app, report, tracked
+from benchmarks.app import AsJson, BenchFailed, DataDir, Quick, Repeats, app, processor_seconds, report, tracked
 from benchmarks.speed.rounds import run_ddp
 from benchmarks.support.ddp_baseline import LR, MOMENTUM, Run
 from p2pnode.cli.options import names
@@ -155,8 +154,7 @@ class _ProcessorClock:
 
     def read(self, nodes: Sequence[NodeView]) -> None:
         with suppress(OSError):
-            fields = [Path(f"/proc/{node.pid}/stat").read_text().rpartition(")")[2].split() for node in nodes]
-            self._samples[time.time()] = fmean(int(one[11]) + int(one[12]) for one in fields) / os.sysconf("SC_CLK_TCK")
+            self._samples[time.time()] = fmean(processor_seconds(node.pid) for node in nodes)
 
     def load(self, began: float, ended: float) -> float | None:
         """Returns the share of a core that a node has used between these times, if samples lie between them."""

@@ -6,7 +6,6 @@ sender and receiver share the machine with it.
 
 import asyncio
 import json
-import os
 import shutil
 import socket
 import statistics
@@ -23,7 +22,7 @@ from typing import Annotated
 import typer
 import uvloop
 
-from benchmarks.app import AsJson, BenchFailed, Quick, Steps, app, report, tracked
+from benchmarks.app import AsJson, BenchFailed, Quick, Steps, app, processor_seconds, report, run_p2pnode, tracked
 from benchmarks.support import memory
 from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.relay_url import CONNECTIONS_MAX, RelayUrl
@@ -165,15 +164,10 @@ async def _rates(pid: int, pair: Pair, nbytes: int) -> tuple[float, float]:
                 raise BenchFailed("the forwarder closed the stream")
             left -= count
 
-    used, began = _processor_seconds(pid), time.perf_counter()
+    used, began = processor_seconds(pid), time.perf_counter()
     await asyncio.gather(send(), receive())
     gigabits = 8e-9 * pieces * len(_PIECE)
-    return gigabits / (_processor_seconds(pid) - used), gigabits / (time.perf_counter() - began)
-
-
-def _processor_seconds(pid: int) -> float:
-    user, system = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]
-    return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
+    return gigabits / (processor_seconds(pid) - used), gigabits / (time.perf_counter() - began)
 
 
 async def _fill(end: socket.socket) -> None:
@@ -210,9 +204,7 @@ def _round(steps: int, link_mbit: float, *, relayed: bool) -> tuple[float, float
         f"--patience 60 --evaluations 1 --engine netns --link-mbit {link_mbit} --json" + " --relay" * relayed
     )
     with TemporaryDirectory() as folder:
-        command = [sys.executable, "-m", "p2pnode", "testnet", "--task", _TASK, "--out", folder, *options.split()]
-        if subprocess.run(command, stdout=subprocess.DEVNULL, check=False).returncode:
-            raise BenchFailed("the testnet failed; its error is above")
+        run_p2pnode("testnet", "--task", _TASK, "--out", folder, *options.split())
         results = [json.loads(path.read_text()) for path in Path(folder).glob("*/result.json")]
     if any(set(result["aggregated"].values()) != {steps} for result in results):
         raise BenchFailed("a round lacked an update, so the runs did unequal work")

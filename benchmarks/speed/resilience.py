@@ -9,7 +9,7 @@ The parts of a step are CPU seconds of the node's threads. A thread that waits f
 import statistics
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
 from multiprocessing import get_context
@@ -21,7 +21,7 @@ from unittest.mock import patch
 import torch
 import uvloop
 
-from benchmarks.app import BenchFailed
+from benchmarks.app import BenchFailed, Item
 from benchmarks.speed.rounds import PLAIN
 from benchmarks.support.link_endpoints import HOST
 from p2pnode.config.site.home import Home
@@ -129,6 +129,13 @@ def row_of(recipe: str, cost: Mapping[str, float], plain: Mapping[str, float]) -
 
 def measure(values: Mapping[str, Any], nodes: int, data_dir: Path | None) -> dict[str, float]:
     """Runs the network of these genesis values, and returns the means of `record` with the least accuracy."""
+    recorded = in_forks(record, values, nodes, data_dir)
+    means = {name: statistics.mean(node[name] for node in recorded) for name in recorded[0]}
+    return means | {"accuracy": min(node["accuracy"] for node in recorded)}
+
+
+def in_forks(run: Callable[[Path], Item], values: Mapping[str, Any], nodes: int, data_dir: Path | None) -> list[Item]:
+    """Creates the network of these genesis values, and calls `run` for each home in a fork of this process."""
     data = None if data_dir is None else data_dir.resolve()
     settings = {"threads": 1, "evaluate_every": 0} | ({} if data is None else {"data_dir": str(data)})
     members = [MemberSpec(f"node{i}", f"{HOST}:{port}", settings) for i, port in enumerate(free_ports(nodes))]
@@ -138,11 +145,9 @@ def measure(values: Mapping[str, Any], nodes: int, data_dir: Path | None) -> dic
         build(values["training"]["task"], data)  # for all nodes to share
         with TemporaryDirectory(prefix="p2pnode-") as folder, ProcessPoolExecutor(nodes, get_context("fork")) as pool:
             create_network(Path(folder), members, values)
-            recorded = list(pool.map(record, [Path(folder) / member.name for member in members]))
+            return list(pool.map(run, [Path(folder) / member.name for member in members]))
     finally:
         torch.set_num_threads(threads)
-    means = {name: statistics.mean(node[name] for node in recorded) for name in recorded[0]}
-    return means | {"accuracy": min(node["accuracy"] for node in recorded)}
 
 
 def record(home: Path) -> dict[str, float]:

@@ -6,11 +6,8 @@ The nodes are forks of this process, and ordinary nodes otherwise. All processes
 import json
 import time
 from collections.abc import Sequence
-from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
-from multiprocessing import get_context
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Annotated, Any, ClassVar
 from unittest.mock import patch
 
@@ -20,16 +17,13 @@ import uvloop
 from rich.console import Console
 
 from benchmarks.app import DataDir, app
+from benchmarks.speed.resilience import in_forks
 from benchmarks.speed.rounds import Network, settings_of
-from benchmarks.support.link_endpoints import HOST
 from p2pnode.config.site.home import Home
 from p2pnode.monitoring.log import open_log
 from p2pnode.monitoring.phase_timer import PhaseTimer
-from p2pnode.node.membership.network_creation import MemberSpec, create_network
 from p2pnode.node.runtime.build import build_node
 from p2pnode.node.runtime.event_loop import PHASES
-from p2pnode.testbed.testnet.testnet import free_ports
-from p2pnode.training.tasks.task import build
 
 STEPS = 16
 """Steps of the run. One in the middle is drawn: the first ones compile and connect."""
@@ -58,13 +52,7 @@ def trace(
     """Draw one step of all nodes as a trace for https://ui.perfetto.dev, to see what a step waits for."""
     torch.set_num_threads(1)  # a thread pool does not survive a fork
     values = settings_of(Network("trimmed", nodes, 1, "plain", local_steps=local_steps), data_dir, STEPS * local_steps)
-    data = None if data_dir is None else data_dir.resolve()
-    build(values["training"]["task"], data)  # for all nodes to share
-    settings = {"threads": 1} | ({} if data is None else {"data_dir": str(data)})
-    members = [MemberSpec(f"node{i}", f"{HOST}:{port}", settings) for i, port in enumerate(free_ports(nodes))]
-    with TemporaryDirectory(prefix="p2pnode-") as folder, ProcessPoolExecutor(nodes, get_context("fork")) as processes:
-        create_network(Path(folder), members, values)
-        recorded = list(processes.map(record, [Path(folder) / member.name for member in members]))
+    recorded = in_forks(record, values, nodes, data_dir)
     out.write_text(json.dumps({"traceEvents": events(recorded, STEPS // 2)}))
     Console().print(f"{out} has one step of {nodes} nodes. Open it in https://ui.perfetto.dev")
 
