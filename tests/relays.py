@@ -10,8 +10,14 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from p2pnode.config.relay_url import RelayUrl
+from p2pnode.network.relay.connect import StreamEnd, connect, streams_of
 from p2pnode.network.relay.server import Relay, new_token
 from tests.loopback import PATIENCE_S
+
+
+async def open_stream(route, seconds=10.0):
+    """Connects without TLS, and returns a reader and a writer."""
+    return streams_of(await connect(route, StreamEnd, None, None, seconds))
 
 
 def linger_for_ever(monkeypatch):

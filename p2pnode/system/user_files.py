@@ -158,18 +158,12 @@ def read_json(path: Path, limit: int, remedy: str, damaged: str = "mend it, or c
     return value
 
 
-def read_toml(path: Path, limit: int, remedy: str) -> dict[str, Any]:
-    """Returns the parsed content of a TOML file of at most `limit` bytes.
+def parse_toml(text: str, path: Path) -> dict[str, Any]:
+    """Returns the values in the text of a TOML file.
 
     Raises:
-        ConfigError: if the file is too large, is not TOML, has a key of more than `KEY_PARTS_MAX` parts, or cannot be
-            read. In the last case, the error gives `remedy` as its advice.
+        ConfigError: if the text is not TOML, or has a key of more than `KEY_PARTS_MAX` parts.
     """
-    return parse_toml(read_text(path, limit, remedy), path)
-
-
-def parse_toml(text: str, path: Path) -> dict[str, Any]:
-    """Returns the values in the text of a TOML file, and raises ConfigError as `read_toml` does."""
     # Strings and comments are masked first, because their dots are no parts of a key.
     masked = STRING_OR_COMMENT.sub("_", text)
     if _LONG_KEY.search(masked):

@@ -8,9 +8,9 @@ from p2pnode.node.rounds.payloads import RoundWork
 from p2pnode.protocols.rounds.peers import Vouches
 from p2pnode.protocols.rounds.sequence import Rounds
 from p2pnode.testbed.simulation.invariants import Violation
-from p2pnode.testbed.simulation.rounds.miscalculations import MiscalculatingNetwork
 from p2pnode.testbed.simulation.schedules import SCHEDULES, TIMELY_SCHEDULE
 from p2pnode.testbed.simulation.sweep import PARAMETERS_IN_TURN, Sweep
+from tests.simulation.miscalculations import MiscalculatingNetwork
 
 SCHEDULES_IN_TURN = (TIMELY_SCHEDULE, *SCHEDULES, TIMELY_SCHEDULE)
 

@@ -147,16 +147,6 @@ async def connect(
                 outcome.transport.abort()
 
 
-async def open_stream(
-    route: Route,
-    tls: ssl.SSLContext | None = None,
-    check: Callable[[asyncio.Transport], None] | None = None,
-    seconds: float = 10.0,
-) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """As `connect`, with the result of `asyncio.open_connection`."""
-    return streams_of(await connect(route, StreamEnd, tls, check, seconds))
-
-
 class StreamEnd(asyncio.StreamReaderProtocol):
     """A protocol for `connect` that `streams_of` turns into streams."""
 

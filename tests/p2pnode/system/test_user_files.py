@@ -9,9 +9,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2pnode.system.user_files import read_bytes, read_json, read_toml
+from p2pnode.system.user_files import parse_toml, read_bytes, read_json, read_text
 from tests.p2pnode.config.test_genesis import GENESIS, VALUES, changed
 from tests.raising import raises
+
+
+def read_toml(path, limit, remedy):
+    return parse_toml(read_text(path, limit, remedy), path)
 
 
 @pytest.fixture(scope="module")

@@ -14,14 +14,14 @@ from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.relay_url import RelayUrl
 from p2pnode.network.relay import connect as connecting
 from p2pnode.network.relay.client import listen_at
-from p2pnode.network.relay.connect import Route, check_relay, connect, open_stream
+from p2pnode.network.relay.connect import Route, check_relay, connect
 from p2pnode.network.relay.failures import Cause, Unreachable
 from p2pnode.network.relay.server import new_token, relay_context
 from p2pnode.testbed.testnet.testnet import free_ports
 from tests.loopback import until
 from tests.nat import ConnectProxy, copy
 from tests.p2pnode.network.test_mesh import on_both_loops
-from tests.relays import certificate_file, linger_for_ever, relaying
+from tests.relays import certificate_file, linger_for_ever, open_stream, relaying
 
 pytestmark = pytest.mark.long
 

@@ -12,7 +12,7 @@ from p2pnode.config.identity.keys import NodeKey
 from p2pnode.config.settings import split_address
 from p2pnode.network.relay import server
 from p2pnode.network.relay.client import listen_at
-from p2pnode.network.relay.connect import check_relay, open_stream
+from p2pnode.network.relay.connect import check_relay
 from p2pnode.network.relay.failures import Cause
 from p2pnode.network.relay.greeting import CHUNK_BYTES_MAX, PATH, RelayAnswer, RelayRequest, Request, place_of
 from p2pnode.network.relay.outbound import is_exempt
@@ -20,7 +20,7 @@ from p2pnode.network.relay.seats import Seats
 from tests.loopback import until
 from tests.p2pnode.network.relay.test_connect import CALLEE, CALLER, causes, echoed, echoing, route
 from tests.p2pnode.network.test_mesh import on_both_loops
-from tests.relays import relaying
+from tests.relays import open_stream, relaying
 
 pytestmark = pytest.mark.long
 
