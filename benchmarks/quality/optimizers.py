@@ -1,11 +1,11 @@
 """Trains a small regression by each optimizer of torch, in both recipes, beside a plain loop on the pooled data.
 
-The sites run in one process, with the node's own trainer, rule, outer step and mending of the optimizer's state. The
+The sites run in the harness, with the node's own trainer, rule, outer step and mending of the optimizer's state. The
 protocol and gradient weighting are left out. Each step uses all of a site's samples, as L-BFGS and Rprop need.
 """
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Annotated, Any, TypeAlias
@@ -16,16 +16,17 @@ from torch import Tensor, nn, optim
 from torch.nn.functional import mse_loss
 
 from benchmarks.app import AsJson, Quick, app, report, tracked
-from p2pnode.aggregation import aggregate
 from p2pnode.config.genesis import RecipeSettings, Training
 from p2pnode.config.recipe import Recipe
 from p2pnode.errors import ConfigError, NonFinite
 from p2pnode.loop.weights.live_model import LiveModel
-from p2pnode.node.rounds.first_model import first_model
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import PeerId
+from p2pnode.testbed.harness.averaging import Averaging
+from p2pnode.testbed.harness.consensus import Consensus
+from p2pnode.testbed.harness.lockstep import Colluders, run_in_lockstep
+from p2pnode.testbed.harness.sites import Sites, Update
 from p2pnode.training.optimizers.memories import Memories
-from p2pnode.training.parameters.rotation import model_basis
 from p2pnode.training.tasks.user_task import make_task
 from p2pnode.training.trainer import Trainer
 from p2pnode.updates.payload import Claim
@@ -156,6 +157,25 @@ class Fitted(Trainer):
         super().__init__(task, torch.arange(SAMPLES), 0, 0, _training(rounds), recipe, "cpu")
 
 
+class _Sites(Sites):
+    """Lets the harness train these sites. They state no gradient sizes."""
+
+    def __init__(self, sites: Sequence[Script | Fitted]) -> None:
+        self._sites, self.module = sites, network()
+        self.honest, self.exchanged = [*map(PeerId, range(len(sites)))], [*self.module.parameters()]
+
+    def models(self, step: int, starts: Mapping[PeerId, Tensor]) -> dict[PeerId, Tensor]:
+        for member, start in starts.items():
+            self._sites[member].adopt(start)
+        return {member: self._sites[member].step(step) for member in starts}
+
+    def updates(self, step: int, members: Sequence[PeerId], common: Tensor) -> dict[PeerId, Update]:
+        models = self.models(step, dict.fromkeys(members, common))
+        if not all(model.isfinite().all() for model in models.values()):
+            raise NonFinite("a site has diverged")
+        return {member: Update(model - common, Claim(), None) for member, model in models.items()}
+
+
 _RECIPES = (RecipeSettings(name="consensus", local_steps=LOCAL_STEPS, codec="float32"), RecipeSettings(name="trimmed"))
 
 
@@ -169,24 +189,21 @@ def together(
     """Returns the test loss of the sites' common model after so many optimizer steps, or None if they are refused."""
     if name.startswith("LBFGS"):  # Such a script gets this default.
         settings = settings.model_copy(update={"local_steps": 1})
-    recipe = settings.for_new_network().recipe(Committee(len(parts), F))
-    rounds, start = steps // recipe.local_steps, LiveModel(network())
+    recipe = settings.for_new_network().recipe(committee := Committee(len(parts), F))
+    rounds = steps // recipe.local_steps
     try:
-        sites = [kind(name, part, recipe, rounds) for part in parts]
+        sites = _Sites([kind(name, part, recipe, rounds) for part in parts])
     except ConfigError:
         return None
-    vector, basis = start.read(), model_basis(start.module, start.exchanged, recipe)
-    common = first_model(vector.numpy(), recipe, _training(rounds), F) if recipe.consensus else None
+    run: Averaging | Consensus
+    if recipe.consensus is None:
+        run = Averaging(sites, recipe, F, rounds)
+    else:
+        run = Consensus(sites, recipe, _training(rounds), committee, lie=None)
     try:
-        for t in range(rounds):
-            models = [site.step(t) for site in sites]
-            if common is None:
-                vector = aggregate(recipe.exchanges[0].rule, models, f=F, basis=basis)
-            else:
-                updates = (common.format.encode((one - vector).numpy(), Claim(recipe.local_steps)) for one in models)
-                common.advance(t, {PeerId(at): one for at, one in enumerate(updates) if common.format.is_valid(one)})
-            for site in sites:
-                site.adopt(vector)
+        for _ in run_in_lockstep(run, Colluders((), 0, committee, recipe.exchanges[0].rule, rounds, 0), rounds):
+            pass
     except NonFinite:
         return math.inf
-    return mse_loss(sites[0].module(test[0]), test[1]).item()
+    nn.utils.vector_to_parameters(run.vector, sites.exchanged)
+    return mse_loss(sites.module(test[0]), test[1]).item()
