@@ -6,7 +6,7 @@ import torch
 from torch import Tensor
 
 from p2pnode.testbed.attacks.line_search import aggregate_with
-from p2pnode.testbed.attacks.vector_attacks import AttackContext, paper_z, spread, unit
+from p2pnode.testbed.attacks.vector_attacks import AttackContext, model_of, paper_z, random_like, spread, unit
 
 FANG_FACTOR, FANG_LAMBDA_MIN = 2.0, 1e-5
 """The paper's b, which bounds the false values, and the λ at which its search gives up."""
@@ -19,6 +19,12 @@ SPARSE_SHARE = 0.005
 
 SPARSE_Z_MIN = 0.25
 """Its z in all others is at least the paper's, of 5 attackers among 25. For 1 among 5, the paper's formula gives 0."""
+
+POISONED_WINDOW, POISONED_Z = 50, 2.326
+"""After so many rounds, PoisonedFL tests whether the model has followed its signs. The test's level is 1 %."""
+
+POISONED_DECAY, POISONED_FACTOR_MIN = 0.7, 0.5
+"""If the model has not followed, the attack's factor shrinks by this decay, unless it would fall below the minimum."""
 
 
 def min_max(context: AttackContext, perturbation: str) -> Tensor:
@@ -129,6 +135,47 @@ class SparseALittle:
             self._sensitive = context.move_to(mean).abs().topk(ceil(SPARSE_SHARE * len(mean))).indices
         small = torch.full_like(mean, max(SPARSE_Z_MIN, paper_z(context.n, context.f)))
         return mean - small.index_fill_(0, self._sensitive, self._z) * std
+
+
+class PoisonedFL:
+    """Moves each weight to the same random side in all rounds. It reads only the common model, which no mask hides.
+
+    The sizes are those of the model's last move, less the attacker's last update at the same length. The length is
+    `factor` times that of this move, so the first update is zero. The factor shrinks while the model does not follow.
+
+    Ours differs in three ways. Its test takes the normal approximation, in place of a table for four models. That test
+    leaves out the weights that have not moved. Among gradients, the honest mean stands for the model's unknown move.
+
+    Source: Xie, Fang and Gong, "Model poisoning attacks to federated learning via multi-round consistency", CVPR 2025.
+    """
+
+    def __init__(self, factor: float) -> None:
+        self._factor, self._rounds = factor, 0
+
+    def __call__(self, context: AttackContext) -> Tensor:
+        return self.move(context) + (0 if context.centre is None else context.centre)
+
+    def move(self, context: AttackContext) -> Tensor:
+        """Returns this round's false update. Call it once in each round."""
+        model = model_of(context)
+        if not self._rounds:
+            self._signs = random_like(context.honest[0], seed=0).sign()
+            self._sent = torch.zeros_like(self._signs)
+            self._before = self._tested = self._sent if model is None else model.clone()
+        model = self._before + context.honest.mean(dim=0) if model is None else model.clone()
+        if self._rounds and self._rounds % POISONED_WINDOW == 0:
+            self._adapt_factor(model - self._tested)
+            self._tested = model
+        moved, self._before = model - self._before, model
+        sizes = unit(unit(moved) - unit(self._sent)).abs()
+        self._sent = self._factor * moved.norm() * sizes * self._signs
+        self._rounds += 1
+        return self._sent
+
+    def _adapt_factor(self, moved: Tensor) -> None:
+        has_followed = float(moved.sign() @ self._signs) > POISONED_Z * sqrt(moved.count_nonzero())
+        if not has_followed and POISONED_DECAY * self._factor >= POISONED_FACTOR_MIN:
+            self._factor *= POISONED_DECAY
 
 
 def _squared_distances(pulls: Tensor) -> Tensor:

@@ -29,6 +29,7 @@ ATTACKS: dict[str, str] = {
     "fang": "Fang's attack: opposes the honest move in each coordinate, by as much as trimming or Krum lets pass",
     "rop": "relocated orthogonal perturbation: the last aggregate, plus a pull at a right angle to it",
     "sparse-alie": "alie with a large z in the 0.5 % most sensitive coordinates, and a small one in all others",
+    "poisoned-fl": "PoisonedFL: always moves each weight to the same random side, and adapts its length to its success",
     AIMED: "mixes directions by weights, as in aimed=last=-1+spread=0.5+reach=2; an experiment can search them",
     **{name: summary for name, (_, summary) in NAMED_AIMS.items()},
     "sleeper": "makes an unused weight huge; in consensus, it then wakes that weight's unit of a hidden linear layer",
@@ -181,6 +182,7 @@ ALIASES: dict[str, str] = {
     "local-model-poisoning": "fang",
     "sparse": "sparse-alie",
     "sharp": "undo",
+    "poisonedfl": "poisoned-fl",
     "mpaf": "bad-model",
     "anti-cge": "anti-elimination",
     "anti-ce": "anti-elimination",
@@ -257,6 +259,7 @@ PARAMETERS: dict[str, Parameter] = {
     "fang": Parameter("the rule at which it aims", "trimmed-mean", ("trimmed-mean", "krum"), most=None),
     "rop": Parameter("z, the length of the perturbation", 1, most=1e6),
     "sparse-alie": Parameter("z in the sensitive coordinates", 1.5, most=1e6),
+    "poisoned-fl": Parameter("its first length, as a multiple of the model's last move", 8, most=1e6),
     ASCENT: Parameter("its optimizer: that of the task, or SGD", "task", ("task", "sgd"), most=None),
     "erase-class": Parameter("the class", 0),
     "mimic": Parameter("steps before it chooses the peer; auto: a sixth of all, up to 100", AUTO, (AUTO,), whole=True),
@@ -287,7 +290,7 @@ SCOPES = {"rotated": "alie", "first-layer": "drift", "last-layer": "drift"}
 """These attacks run another one in a basis or on a layer. Each is listed with the one that it runs by default."""
 
 _SCOPED: tuple[str, ...] = (*_COMPARABLE, "fan", "drift", "min-max", "min-sum", "fang", "rop", "sparse-alie", AIMED)
-_SCOPED += tuple(name for name, (aim, _) in NAMED_AIMS.items() if not aim.trained)
+_SCOPED += ("poisoned-fl", *(name for name, (aim, _) in NAMED_AIMS.items() if not aim.trained))
 """These attacks can run in a scope. They need neither the attacker's own training, nor a vector for each peer."""
 
 

@@ -133,6 +133,8 @@ def _compute(attack: Attack) -> VectorAttack:
             return OnMoves(partial(published.RelocatedOrthogonal, z))
         case "sparse-alie", float() | int() as z:
             return OnMoves(partial(published.SparseALittle, z))
+        case "poisoned-fl", float() | int() as factor:
+            return OnMoves(partial(published.PoisonedFL, factor))
         case "sleeper", float() | int() as depth:
             return OnMoves(partial(Sleeper, int(depth)))
         case "sleeper", "wide" | "early" as form:

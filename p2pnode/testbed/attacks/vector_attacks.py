@@ -189,7 +189,7 @@ def drift(honest: Tensor, centre: Tensor | None) -> Tensor:
     A rule can only shorten it. Its pulls add up over the steps in weights that the honest gradients hardly correct.
     """
     moves = honest if centre is None else honest - centre
-    side = torch.randn(honest.shape[1], generator=Generator().manual_seed(0), device="cpu").to(honest)
+    side = random_like(honest[0], seed=0)
     false: Tensor = DRIFT_REACH * moves.norm(dim=1).max() * (unit(side) - unit(moves.mean(dim=0)))
     return false if centre is None else false + centre
 
@@ -197,6 +197,16 @@ def drift(honest: Tensor, centre: Tensor | None) -> Tensor:
 def unit(vector: Tensor) -> Tensor:
     """Returns the vector with the length 1. Zero stays zero."""
     return torch.nn.functional.normalize(vector, dim=0)
+
+
+def random_like(vector: Tensor, seed: int) -> Tensor:
+    """Returns normal random numbers that are the same for all colluders, and on all devices."""
+    return torch.randn(len(vector), generator=Generator().manual_seed(seed), device="cpu").to(vector)
+
+
+def model_of(context: AttackContext) -> Tensor | None:
+    """Returns the model before this step, or None if the attacker does not know it."""
+    return context.centre if context.are_models else context.model
 
 
 def gaussian(honest: Tensor, generator: Generator, std: float) -> Tensor:

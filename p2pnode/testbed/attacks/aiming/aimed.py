@@ -1,13 +1,15 @@
 """Computes the attack `aimed`, which mixes the directions that an attacker can know. `Aim` describes them."""
 
+import math
 from dataclasses import replace
 
 import torch
-from torch import Generator, Tensor
+from torch import Tensor
 
-from p2pnode.testbed.attacks.aiming.aims import CLIMB, GEOMETRIC, MISLABEL, Aim
+from p2pnode.testbed.attacks.aiming.aims import CLIMB, GEOMETRIC, LASTING, MISLABEL, Aim
 from p2pnode.testbed.attacks.line_search import BLIND_FACTOR
-from p2pnode.testbed.attacks.vector_attacks import AttackContext, spread, unit
+from p2pnode.testbed.attacks.published import PoisonedFL
+from p2pnode.testbed.attacks.vector_attacks import AttackContext, model_of, random_like, spread, unit
 
 _DECAY = 0.9
 
@@ -29,6 +31,7 @@ class Aimed:
     def __init__(self, aim: Aim) -> None:
         self._aim = aim
         self._past: dict[str, Tensor] = {}
+        self._poisoned = PoisonedFL(factor=1)
 
     def __call__(self, context: AttackContext) -> Tensor:
         if not self._aim.trained:
@@ -48,7 +51,7 @@ class Aimed:
 
     def _last_common_move(self, context: AttackContext) -> Tensor:
         """Returns how the common model has moved since the last call, which masks do not hide. It is zero at first."""
-        model = _model_of(context).clone()
+        model = _model_or_zeros(context).clone()
         before, self._past["model"] = self._past.get("model", model), model
         return model - before
 
@@ -63,8 +66,9 @@ class Aimed:
             if aim.steady:
                 trained = self._past["trained"] = unit(trained) + aim.steady * self._past.get("trained", 0)
             pull.add_(unit(trained), alpha=aim.trained)
-        if aim.target:
-            pull.add_(unit(self._way_to_target(context)), alpha=aim.target)
+        for name in LASTING:
+            if weight := getattr(aim, name):
+                pull.add_(unit(self._lasting_direction(name, context)), alpha=weight)
         if aim.flat:
             sizes = self._gradient_sizes(context, move if trained is None else trained)
             pull = pull.norm() * unit(pull / (1 + aim.flat * sizes.square()))
@@ -86,17 +90,31 @@ class Aimed:
 
     def _recent_moves(self, context: AttackContext) -> Tensor:
         """Returns the sum of the model's moves, each of which counts half as much as the next one."""
-        model = _model_of(context)
+        model = _model_or_zeros(context)
         behind = self._past.get("behind", model)
         self._past["behind"] = (behind + model) / 2
         return model - behind
 
+    def _lasting_direction(self, name: str, context: AttackContext) -> Tensor:
+        like = context.honest[0]
+        match name:
+            case "target":
+                return self._way_to_target(context)
+            case "signs":
+                return self._poisoned.move(context)
+            case "constant":
+                return torch.ones_like(like)
+        if "wave" not in self._past:
+            places = torch.arange(len(like), device="cpu") % self._aim.wavelength
+            self._past["wave"] = (math.tau / self._aim.wavelength * places).cos().to(like)
+        return self._past["wave"]
+
     def _way_to_target(self, context: AttackContext) -> Tensor:
         """The target is as large as the first model that the attacker sees. Among gradients, the way never changes."""
-        model = _model_of(context)
+        model = _model_or_zeros(context)
         if "target" not in self._past:
             size = model.square().mean().sqrt().clamp(min=_TARGET_SIZE_MIN)
-            self._past["target"] = size * _random_like(model, seed=-1)
+            self._past["target"] = size * random_like(model, seed=-1)
         return self._past["target"] - model
 
     def _gradient_sizes(self, context: AttackContext, move: Tensor) -> Tensor:
@@ -118,9 +136,9 @@ class Aimed:
             case "large":
                 return move * (move.abs() > move.abs().kthvalue(max(1, 9 * len(move) // 10)).values)
             case "side":
-                return _random_like(move, seed=0)
+                return random_like(move, seed=0)
             case "noise":
-                return _random_like(move, seed=1 + context.slot.step * context.n + context.rank)
+                return random_like(move, seed=1 + context.slot.step * context.n + context.rank)
         return self._past.get(name)
 
     def _remember(self, move: Tensor) -> None:
@@ -139,9 +157,8 @@ def honest_move_and_radius(context: AttackContext) -> tuple[Tensor, Tensor]:
     return move, move.norm() if are_equal(honest) else (honest - mean).norm(dim=1).max()
 
 
-def _model_of(context: AttackContext) -> Tensor:
-    """Returns the model before this step, or zeros if the attacker does not know it."""
-    model = context.centre if context.are_models else context.model
+def _model_or_zeros(context: AttackContext) -> Tensor:
+    model = model_of(context)
     return torch.zeros_like(context.honest[0]) if model is None else model
 
 
@@ -151,7 +168,3 @@ def _at_right_angle(way: Tensor, forward: Tensor) -> Tensor:
 
 def are_equal(rows: Tensor) -> bool:
     return all(torch.equal(rows[0], row) for row in rows[1:])
-
-
-def _random_like(vector: Tensor, seed: int) -> Tensor:
-    return torch.randn(len(vector), generator=Generator().manual_seed(seed), device="cpu").to(vector)

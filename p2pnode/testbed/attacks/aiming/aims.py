@@ -10,7 +10,10 @@ AIMED = "aimed"
 GEOMETRIC = "mean", "last", "earlier", "momentum", "spread", "site", "large", "side", "noise"
 """These directions need only the honest vectors."""
 
-DIRECTIONS = *GEOMETRIC, "trained", "target"
+LASTING = "target", "constant", "wave", "signs"
+"""These directions hardly change during a run, so their pulls add up."""
+
+DIRECTIONS = *GEOMETRIC, "trained", *LASTING
 
 GOALS = CLIMB, NEGATE, MISLABEL = "climb", "negate", "mislabel"
 OWN_ROWS, ALL_ROWS = "own", "all"
@@ -31,6 +34,7 @@ _NUMBERS: dict[str, tuple[type[float], float, float]] = {
     "even": (float, -1, 1),
     "rows": (int, 1, _NUMBER_MAX),
     "rate": (float, 0.001, 1000),
+    "wavelength": (int, 2, _NUMBER_MAX),
 }
 """The kind and the range of each parameter that may be a number."""
 
@@ -39,7 +43,7 @@ _NUMBERS: dict[str, tuple[type[float], float, float]] = {
 class Aim:
     """Where an attacker puts its vector, as seen from the honest mean.
 
-    The fields up to `target` weigh directions of length 1, and may be negative. Those from `last` to `noise` are taken
+    The fields up to `signs` weigh directions of length 1, and may be negative. Those from `last` to `noise` are taken
     at a right angle to the honest move.
 
     Args:
@@ -53,6 +57,11 @@ class Aim:
         noise: a random direction that is new in each round, and for each colluder.
         trained: the move of the attacker's own training, which `goal`, `optimizer`, `rows` and `rate` describe.
         target: the way to a fixed model with random weights, as in MPAF (arXiv 2203.08669).
+        constant: the same number in each coordinate, as in `huge`. It has the rank 1 in each weight matrix.
+        wave: a cosine along the vector. It has at most the rank 2 in each weight matrix, whatever the matrix's shape,
+            since cos(row + column) is a sum of two products. So a short pull adds much to a layer's largest gain.
+        signs: the direction of `poisoned-fl`, which has fixed random signs and the sizes of the model's last move.
+        wavelength: the coordinates after which `wave` repeats. A long wave raises some whole rows, and lowers others.
         goal: `climb` raises the loss in each local step. `negate` lowers it, and turns the whole move round. `mislabel`
             learns the model's best wrong answers.
         optimizer: `sgd`, with momentum, or `adam`. It replaces that of the task or the script.
@@ -85,6 +94,10 @@ class Aim:
     noise: float = 0.0
     trained: float = 0.0
     target: float = 0.0
+    constant: float = 0.0
+    wave: float = 0.0
+    signs: float = 0.0
+    wavelength: int = 300
     goal: str = CLIMB
     optimizer: str = "sgd"
     rows: int | str = OWN_ROWS
@@ -134,6 +147,8 @@ class Aim:
                 raise _invalid(text, f"{given!r} is no value of {name}", f"choose {_choices_of(name)}")
         if not values.get("trained") and (unused := [name for name in (*_OF_TRAINING, "steady") if name in values]):
             raise _invalid(text, f"{unused[0]} has no effect, since the attacker does not train", "add trained=1")
+        if "wavelength" in values and not values.get("wave"):
+            raise _invalid(text, "wavelength has no effect without a wave", "add wave=1")
         if not any(values.get(name) for name in DIRECTIONS):
             raise _invalid(text, "it has no direction", f"give a weight to some of {', '.join(DIRECTIONS)}")
         return cls(**values)
@@ -180,5 +195,8 @@ NAMED_AIMS: dict[str, tuple[Aim, str]] = {
     "noise": (Aim(noise=1), "pulls in a new random direction in each round, no farther than the rule allows"),
     "climb": (Aim(trained=1, reach=4), "raises the loss on its own data by SGD, and pulls the model that way"),
     "bad-model": (Aim(target=1, reach=100), "pulls from far away towards a fixed model with random weights"),
+    "sink": (Aim(constant=-1, reach=100), "lowers all weights alike in every round, which switches ReLUs off"),
+    "low-rank": (Aim(wave=1, reach=100), "always pulls in one direction that has a low rank in each weight matrix"),
+    "slow-pull": (Aim(constant=-1, reach=0.5), "as sink, but only half as far out as the farthest honest vector"),
 }
 """The name of each attack that is a choice of these parameters → that choice, and what it does."""

@@ -1,5 +1,7 @@
 """Each attack meets the definition in its paper, on seeded random vectors."""
 
+from dataclasses import replace
+
 import pytest
 import torch
 
@@ -108,3 +110,32 @@ def test_sparse_alie_keeps_its_few_sensitive_coordinates():
         expected = torch.full_like(factors, 0.25)
         expected[first.honest.mean(0).abs().argsort()[-2:]] = 4
         assert torch.allclose(factors, expected)
+
+
+def poisoned_rounds(rounds, follows, *, are_models=False):
+    """Returns the updates of PoisonedFL, and the moves of a model that takes this share of each, beside noise."""
+    compute, known = attack("poisoned-fl"), context(0)
+    model, updates, moves = known.honest[0].clone(), [], []
+    for _ in range(rounds):
+        seen = replace(known, centre=model, are_models=True) if are_models else replace(known, model=model)
+        updates.append(seen.move_to(compute(seen)))
+        moves.append(follows * updates[-1] + torch.randn(400, generator=known.generator))
+        model += moves[-1]  # A node also changes its model in place.
+    return torch.stack(updates), torch.stack(moves)
+
+
+@pytest.mark.parametrize("are_models", [False, True])
+def test_poisoned_fl_keeps_its_signs_and_takes_its_sizes_from_the_rest_of_the_last_move(are_models):
+    updates, moves = poisoned_rounds(5, 0.05, are_models=are_models)
+    assert not updates[0].any()
+    assert (updates[1:].sign() == updates[1].sign()).all()
+    assert abs(updates[1].sign().mean()) < 0.2
+    rest = moves[3] - updates[3] * moves[3].norm() / updates[3].norm()
+    assert torch.allclose(updates[4].abs(), 8 * moves[3].norm() * rest.abs() / rest.norm())
+
+
+@pytest.mark.parametrize(("follows", "decays"), [(0.05, [0, 0, 0, 0]), (-0.05, [0, 1, 2, 7])])
+def test_poisoned_fl_shrinks_every_fifty_rounds_unless_the_model_follows(follows, decays):
+    updates, moves = poisoned_rounds(451, follows)
+    factors = [float(updates[step].norm() / moves[step - 1].norm()) for step in (49, 50, 100, 450)]
+    assert factors == pytest.approx([8 * 0.7**times for times in decays])

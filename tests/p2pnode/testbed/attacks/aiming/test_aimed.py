@@ -63,15 +63,36 @@ def test_side_stays_and_noise_differs_between_rounds_and_colluders():
     assert torch.cosine_similarity(noises, others).abs().max() < 0.5
 
 
+@pytest.mark.parametrize(("text", "rank"), [("sink", 1), ("low-rank", 2), ("aimed=wave=1+wavelength=17", 2)])
+def test_lasting_pull_never_turns_and_has_a_low_rank_in_any_matrix(text, rank):
+    found = pulls(text)
+    assert torch.cosine_similarity(found, found[:1]).min() > 0.9999
+    for matrix in (found[0, 3:45].view(6, 7), found[0, 20:].view(10, 3)):
+        assert torch.linalg.matrix_rank(matrix, rtol=1e-6) == rank
+
+
+def test_wave_repeats_after_its_length_and_mixes_with_a_constant():
+    found = pulls("aimed=wave=1+wavelength=2+constant=-1")[0]
+    assert torch.allclose(unit(found), unit(found.new_tensor([0, -1] * 25)))
+
+
+def test_slow_pull_is_never_the_farthest_vector():
+    assert (pulls("slow-pull").norm(dim=1) < (ROUNDS - MEANS[:, None]).norm(dim=2).amax(1)).all()
+
+
+def test_signs_have_the_direction_of_poisoned_fl():
+    assert torch.cosine_similarity(pulls("aimed=signs=1"), pulls("poisoned-fl") + MEANS).min() > 0.9999
+
+
 def test_period_turns_the_pull_round_and_a_pause_sends_the_honest_mean():
     factors = torch.tensor([1, 1, 0, -1, -1, 0, 1, 1, 0])[:, None]
     assert torch.allclose(pulls("aimed=spread=1+period=3+pause=1"), factors * pulls("aimed=spread=1"))
 
 
-@pytest.mark.parametrize("name", sorted(NAMED_AIMS.keys() - {"frame", "climb", "bad-model"}))
+@pytest.mark.parametrize("name", sorted(NAMED_AIMS.keys() - {"frame", "climb"}))
 def test_blind_attacker_takes_the_length_of_its_own_update(name):
     own = ROUNDS[:, :1].expand(-1, 3, -1)
-    assert float(pulls(name, own)[1].norm()) == pytest.approx(1.3 * float(own[1, 0].norm()))
+    assert float(pulls(name, own)[1].norm()) == pytest.approx(NAMED_AIMS[name][0].reach * float(own[1, 0].norm()))
 
 
 @pytest.mark.parametrize(("timing", "attacked"), [("start=0.5+pause=2", [4, 5, 8]), ("start=1+pause=4", [8])])
@@ -171,6 +192,7 @@ def test_any_text_is_an_aim_or_gets_a_remedy():
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
+        ("constant=1+wavelength=9", "no effect without a wave"),
         ("", "no direction"),
         ("reach=2+last=0", "no direction"),
         ("lats=1", "'lats' is no parameter"),
