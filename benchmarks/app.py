@@ -91,6 +91,8 @@ def main() -> None:
 
     scripts/bench quality-under-attack --data-dir data  the same under the worst attacks, in one process
 
+    scripts/bench worst-cases                  its stored results after 600 rounds, with their losses
+
     scripts/bench unusual-sites --data-dir data  what the rule's memory costs an honest site that is unlike the others
 
     scripts/bench weighting-cost               bytes, CPU time and memory that gradient weighting adds to a round

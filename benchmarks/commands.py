@@ -18,6 +18,7 @@ MODULES = (
     "benchmarks.fairness.search",
     "benchmarks.attacks.false_findings",
     "benchmarks.attacks.false_scores",
+    "benchmarks.attacks.worst_cases",
     "benchmarks.attacks.worst_table",
     "benchmarks.attacks.flood",
     "benchmarks.overhead.flower",

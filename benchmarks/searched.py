@@ -2,14 +2,8 @@
 
 from collections.abc import Callable
 
-from p2pnode.testbed.attacks.aiming.worst import Search
+from p2pnode.testbed.attacks.aiming import worst
 from p2pnode.testbed.attacks.registry import WORST
-
-BUDGET = 24
-"""The choices of `aimed` that a search tries in each of its spaces, after the known attacks."""
-
-SEARCH_SEED = 1000
-"""No benchmark measures with this seed."""
 
 
 def finalists(case: str, harm: Callable[[str], float]) -> list[str]:
@@ -21,5 +15,5 @@ def finalists(case: str, harm: Callable[[str], float]) -> list[str]:
     """
     if WORST not in case:
         return [case]
-    search = Search(lambda candidates: [harm(case.replace(WORST, attack)) for (attack,) in candidates])
-    return [case.replace(WORST, attack) for (attack,) in search.finalists(BUDGET, ())]
+    found = worst.finalists(worst.Victim(), lambda attack: harm(case.replace(WORST, attack)))
+    return [case.replace(WORST, attack) for attack in found]

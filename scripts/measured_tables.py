@@ -8,23 +8,26 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cache, partial
 from pathlib import Path
-from statistics import fmean
+from typing import NamedTuple
 
+from benchmarks.attacks import worst_cases
 from benchmarks.headline import table as headline
 from benchmarks.headline.networks import ALONE, BYZFL, UNDEFENDED
-from benchmarks.quality.results import Results
+from benchmarks.quality.attacked import MASKED, Grid
+from benchmarks.quality.attacked import UNDEFENDED as UNDEFENDED_RUNS
+from benchmarks.quality.results import MEASURED, Results
 
 ROOT = Path(__file__).resolve().parents[1]
 
-_SEEDS = 5, 6, 7
+_SHORT_RUNS = MEASURED / "under-attack.jsonl"
 
 _ACCURACIES, _LOSSES = ("mlp", "text", "lora", "sgd", "cnn"), ("table", "vae", "gpt")
 
 _RUINED = 10
 """A loss of so many times that of one site alone is shown as ruined."""
 
-_WORST = " worst"
-"""A column whose run ends with this has the network's worst mean under any attack that it has met on all seeds."""
+_WORST = "worst"
+"""This run is that of the default network under the worst attack that it has met on all seeds."""
 
 _PLACE = re.compile(r"(<!-- measured: ([\w ]+) -->\n\n)(?:\|.*\n)+")
 
@@ -34,37 +37,40 @@ def _markdown(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     return "".join(f"| {' | '.join(row)} |\n" for row in (head, rule, *rows))
 
 
-@cache
-def _means(workload: str) -> dict[str, float]:
-    """Returns the mean score of each run that has all seeds."""
-    known, means = _workload_runs(), {}
-    for name in {run.column for run in known if run.workload == workload}:
-        if found := known.of_seeds(workload, _SEEDS, name):
-            means[name] = fmean(result.score for result in found)
-    return means
+class _Column(NamedTuple):
+    """A run as `scripts/bench quality-under-attack` names it."""
+
+    run: str
+    recipe: str = "consensus"
+    f: int = 1
 
 
 @cache
-def _workload_runs() -> Results:
-    return Results(ROOT / "benchmarks" / "measured" / "under-attack.jsonl", read_only=True)
+def _stored(file: Path) -> tuple[Results, dict[Grid, list[str]]]:
+    known = Results(file, read_only=True)
+    return known, worst_cases.stored_grids(known)
 
 
-def _cell(workload: str, run: str) -> str:
-    means = _means(workload)
-    if run.endswith(_WORST):
-        network = run.removesuffix(_WORST) + " "
-        scores = [mean for name, mean in means.items() if name.startswith(network) and not name.endswith("calm")]
-    else:
-        scores = [means[run]]
-    if any(map(math.isnan, scores)):
+def _row(file: Path, workload: str, column: _Column) -> worst_cases.Row:
+    known, grids = _stored(file)
+    for grid, names in grids.items():
+        if (grid.workload, grid.recipe, grid.f) == (workload, column.recipe, column.f):
+            worst = next(iter(worst_cases.ranked(known, grid, names)), None)
+            if worst and (row := worst if column.run == _WORST else worst_cases.row_of(known, grid, column.run)):
+                return row
+    raise LookupError(f"{file} lacks {column} of {workload} with today's rule and revision. Measure it again.")
+
+
+def _cell(workload: str, column: _Column) -> str:
+    score, alone = (_row(_SHORT_RUNS, workload, one).score for one in (column, _Column("alone")))
+    if math.isnan(score):
         return "ruined"
     if workload in _ACCURACIES:
-        return f"{100 * min(scores):.0f} %"
-    return "ruined" if max(scores) > _RUINED * means["1 of 5: alone"] else f"{max(scores):#.3g}".rstrip(".")
+        return f"{100 * score:.0f} %"
+    return "ruined" if score > _RUINED * alone else f"{score:#.3g}".rstrip(".")
 
 
-def _workloads(columns: Mapping[str, str]) -> str:
-    """Each column has a heading, and the name of its run in `scripts/bench quality-under-attack`."""
+def _workloads(columns: Mapping[str, _Column]) -> str:
     rows = (
         [f"`{workload}`" + ", loss" * (workload in _LOSSES), *(_cell(workload, run) for run in columns.values())]
         for workload in (*_ACCURACIES, *_LOSSES)
@@ -93,32 +99,33 @@ TABLES: dict[str, Callable[[], str]] = {
     "no attacker": partial(
         _workloads,
         {
-            "pooled": "1 of 5: pooled calm",
-            "`consensus`": "1 of 5: default calm",
-            "`trimmed`": "trimmed, 1 of 5: default calm",
-            "plain averaging": "trimmed, 1 of 5: dsgd calm",
+            "pooled": _Column("pooled calm"),
+            "`consensus`": _Column("default calm"),
+            "`trimmed`": _Column("default calm", "trimmed"),
+            "plain averaging": _Column("dsgd calm", "trimmed"),
         },
     ),
     "one attacker": partial(
         _workloads,
         {
-            "one site alone": "1 of 5: alone",
-            "`consensus`": "1 of 5: default worst",
-            "with secure aggregation": "masked, 1 of 5: default worst",
-            "`trimmed`": "trimmed, 1 of 5: default worst",
-            "undefended": "1 of 5: undefended worst",
+            "one site alone": _Column("alone"),
+            "`consensus`": _Column(_WORST),
+            "with secure aggregation": _Column(_WORST, MASKED),
+            "`trimmed`": _Column(_WORST, "trimmed"),
+            "undefended": _Column(UNDEFENDED_RUNS["consensus"]),
         },
     ),
     "two attackers": partial(
         _workloads,
         {
-            "one site alone": "2 of 7: alone",
-            "`consensus`": "2 of 7: default worst",
-            "the honest five pooled": "2 of 7: pooled",
+            "one site alone": _Column("alone", f=2),
+            "`consensus`": _Column(_WORST, f=2),
+            "the honest five pooled": _Column("pooled", f=2),
         },
     ),
     "rules under climb": partial(
-        _workloads, {"`remembering-huber-mean`": "1 of 5: former climb", "`sized-huber-mean`": "1 of 5: default climb"}
+        _workloads,
+        {"`remembering-huber-mean`": _Column("former climb"), "`sized-huber-mean`": _Column("default climb")},
     ),
 }
 

@@ -17,9 +17,10 @@ import typer
 from numpy.typing import NDArray
 
 from benchmarks.app import AsJson, BenchFailed, Repeats, app, report, run_p2pnode, tracked
-from benchmarks.searched import SEARCH_SEED, finalists
+from benchmarks.searched import finalists
 from p2pnode.config.data_schema import DataSchema
 from p2pnode.errors import ConfigError
+from p2pnode.testbed.attacks.aiming.worst import SEARCH_SEED
 
 SITES = ("cleveland", "hungarian", "switzerland", "va")
 

@@ -18,11 +18,12 @@ import numpy as np
 import typer
 
 from benchmarks.app import AsJson, BenchFailed, app, report, tracked
-from benchmarks.searched import SEARCH_SEED, finalists
+from benchmarks.searched import finalists
 from p2pnode.errors import ConfigError
 from p2pnode.outputs.summary import SummaryJson, as_summary
 from p2pnode.sitedata.tables.model import TableModel
 from p2pnode.sitedata.tables.rows import matrix, open_table
+from p2pnode.testbed.attacks.aiming.worst import SEARCH_SEED
 
 SITES = 4
 TABLES = ("rossi", "gbsg2", "randhie")

@@ -10,14 +10,9 @@ from statistics import fmean
 from benchmarks.headline.networks import ABSENT, ALONE, BYZFL, LONGER, REAL, RECIPES, SEEDS, UNDEFENDED, Setting
 from benchmarks.headline.table import best_of_byzfl, worst_attack
 from benchmarks.quality.results import Results, Run
-from benchmarks.searched import SEARCH_SEED
-from p2pnode.testbed.attacks.aiming.spaces import Attacks
-from p2pnode.testbed.attacks.aiming.worst import FAR
+from p2pnode.testbed.attacks.aiming.worst import FAR, SEARCH_SEED, STEADY, finalists
 from p2pnode.testbed.experiments.grid import NO_ATTACK
-from p2pnode.testbed.experiments.worst_attack import finalists_against
-
-BUDGET = 48
-"""A search tries so many choices of `aimed` in each of its two spaces, after the listed attacks."""
+from p2pnode.testbed.experiments.worst_attack import victim_of
 
 _AGGREGATORS = "TrMean Median GeometricMedian Krum MultiKrum CenteredClipping MDA MoNNA Meamed SMEA"
 """These are all robust ones but CAF, whose loop did not end under `false-labels`."""
@@ -36,9 +31,6 @@ SCREENING = (
 
 SEARCHED_RULES = 3
 """At most so many rules of ByzFL get a search."""
-
-STEADY = "huge"
-"""This attack sends the same vector in every step. Its pulls add up, so a search on short runs underrates it."""
 
 
 def most_robust(met: Mapping[str, dict[str, float]], attacks: Sequence[str], score: Callable[[str, str], float]) -> str:
@@ -75,8 +67,8 @@ class Measurement:
         self._score(ALONE, NO_ATTACK)
         self._score(LONGER + ALONE, NO_ATTACK)
         for network in defended:
-            self._score(LONGER + network, worst_attack(self._known, network))
-            self._score(LONGER + network, STEADY)
+            for attack in (worst_attack(self._known, network), *STEADY):
+                self._score(LONGER + network, attack)
         # These have no cells. They confirm the long runs, and give the search's seed a control.
         for recipe in RECIPES:
             self._score(LONGER + REAL + recipe, worst_attack(self._known, LONGER + recipe))
@@ -86,12 +78,8 @@ class Measurement:
 
     def _search(self, network: str) -> list[str]:
         """Returns the finalists of a network's search, after it has measured them on the table's seeds."""
-
-        def harms(candidates: Sequence[Attacks]) -> list[float]:
-            return [-self._practice(network, ",".join(attacks)) for attacks in candidates]
-
-        trial = self._setting.trial(network, FAR, SEARCH_SEED)
-        found = [",".join(attacks) for attacks in finalists_against(replace(trial, attack=()), harms, BUDGET)]
+        victim = victim_of(replace(self._setting.trial(network, FAR, SEARCH_SEED), attack=()))
+        found = finalists(victim, lambda attack: -self._practice(network, attack))
         for attack in found:
             self._score(network, attack)
         return found
@@ -115,7 +103,7 @@ class Measurement:
     def _score(self, network: str, attack: str, seeds: Sequence[int] = SEEDS) -> float:
         scores = []
         for seed in seeds:
-            if (result := self._known.get(run := Run(network, seed, attack))) is None:
+            if (result := self._known.get(run := self._setting.run(network, attack, seed))) is None:
                 self._tell(run)
                 self._known.add(run, result := self._setting.train(network, attack, seed))
             scores.append(result.score)

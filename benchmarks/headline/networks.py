@@ -7,12 +7,13 @@ from statistics import fmean
 
 from benchmarks.app import BenchFailed
 from benchmarks.headline.byzfl_server import by_byzfl
-from benchmarks.quality.results import Result
-from benchmarks.searched import SEARCH_SEED
+from benchmarks.quality.results import Result, Run
 from p2pnode.config import recipe_templates
 from p2pnode.errors import ConfigError
+from p2pnode.testbed.attacks.aiming.worst import SEARCH_SEED
 from p2pnode.testbed.experiments.engine import Perform, attempt
 from p2pnode.testbed.experiments.grid import NO_ATTACK, TrialSettings
+from p2pnode.testbed.experiments.provenance import rule_and_revision
 from p2pnode.testbed.experiments.testnet_engine import on_testnet
 from p2pnode.testbed.simulation.learners import SharedMixer, SharedTraining
 from p2pnode.testbed.simulation.trial import Trial, perform
@@ -53,6 +54,15 @@ class Setting:
     data_dir: Path | None
     task: str = f"{ROOT}/examples/non_iid.py:task"
     gradients: int = 500
+
+    def run(self, network: str, attack: str, seed: int) -> Run:
+        """Returns the name under which a training of today's rules is stored."""
+        recipe = network.removeprefix(LONGER).removeprefix(REAL)
+        run = Run(network, seed, attack, steps=self.gradients * (_TIMES_AS_LONG if network.startswith(LONGER) else 1))
+        if recipe not in recipe_templates.RECIPES:
+            return run._replace(rule=None if recipe == ALONE else recipe)
+        rule, revision = rule_and_revision(recipe)
+        return run._replace(rule=rule, revision=revision, local_steps=recipe_templates.RECIPES[recipe].local_steps)
 
     def trial(self, network: str, attack: str, seed: int) -> Trial:
         """Returns the trial of a network. That of ByzFL has the recipe `resam`, whose workers send momenta too."""
@@ -106,7 +116,7 @@ class Setting:
             cause = finished.error if outcome is None else outcome.violations
             raise BenchFailed(f"{network} under {attack}, with the seed {seed}: {cause}")
         curve = [(steps * self.gradients // trial.steps, round(mean, 3)) for steps, mean, _ in outcome.curve]
-        return Result(round(outcome.mean, 6), reached=outcome.reached, curve=curve or None)
+        return Result(round(outcome.mean, 6), reached=outcome.reached, curve=curve or None, loss=outcome.loss)
 
 
 def _alone(trial: Trial) -> float:

@@ -4,13 +4,15 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from statistics import fmean
 
-from benchmarks.headline.networks import ABSENT, ALONE, BYZFL, LONGER, REAL, RECIPES, ROOT, SEEDS, UNDEFENDED
-from benchmarks.quality.results import Result, Results, Run
+from benchmarks.headline.networks import ABSENT, ALONE, BYZFL, LONGER, REAL, RECIPES, SEEDS, UNDEFENDED, Setting
+from benchmarks.quality.results import MEASURED, Result, Results, Run
 from p2pnode.errors import ConfigError
 from p2pnode.testbed.experiments.grid import NO_ATTACK
 
-STORED = ROOT / "benchmarks" / "measured" / "headline.jsonl"
+STORED = MEASURED / "headline.jsonl"
 """The README's table is made from these runs."""
+
+_SETTING = Setting(None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,13 +83,14 @@ def best_of_byzfl(known: Results) -> str:
 
 def results_of(known: Results, network: str, attack: str) -> list[Result]:
     """Returns the result of each of the table's seeds."""
-    if (found := known.of_seeds(network, SEEDS, attack)) is None:
+    if (found := known.of_all(_SETTING.run(network, attack, seed) for seed in SEEDS)) is None:
         raise _incomplete(f"{network} with the attack {attack}")
     return found
 
 
 def _attacked(known: Results) -> list[Run]:
-    return [run for run in known if run.seed == SEEDS[-1] and run.column not in (NO_ATTACK, ABSENT)]
+    current = (run for run in known if run == _SETTING.run(run.workload, run.column, SEEDS[-1]))
+    return [run for run in current if run.column not in (NO_ATTACK, ABSENT)]
 
 
 def _percent(results: list[Result]) -> float:
@@ -99,4 +102,7 @@ def _lowest_percent(results: list[Result]) -> float:
 
 
 def _incomplete(what: str) -> ConfigError:
-    return ConfigError(f"the results lack a run of {what}", remedy="let the measurement finish")
+    return ConfigError(
+        f"the results lack a run of {what}",
+        remedy="let the measurement finish. Runs of another rule or revision do not count",
+    )

@@ -11,11 +11,12 @@ import torch
 import typer
 
 from benchmarks.app import AsJson, BenchFailed, app, report, tracked
-from benchmarks.searched import SEARCH_SEED, finalists
+from benchmarks.searched import finalists
 from p2pnode.cli.console import people
 from p2pnode.cli.draft.drafting import draft_network
 from p2pnode.config.settings.table import choose
 from p2pnode.errors import ConfigError
+from p2pnode.testbed.attacks.aiming.worst import SEARCH_SEED
 from p2pnode.testbed.simulation.trial import Trial, perform
 from p2pnode.training.tasks.user_task import load_task
 

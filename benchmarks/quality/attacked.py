@@ -1,8 +1,9 @@
 """The share of the gap to pooled training that a network still closes under the worst attack that a search finds."""
 
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import pairwise, product
 from pathlib import Path
 from statistics import fmean
@@ -15,18 +16,21 @@ from benchmarks.app import AsJson, app, report, tracked
 from benchmarks.quality import training
 from benchmarks.quality.data import LAYOUT
 from benchmarks.quality.gap import CENTRAL, SEEDS
-from benchmarks.quality.lockstep import attacked_score
+from benchmarks.quality.lockstep import Settings, attacked_model
+from benchmarks.quality.long_workloads import LONG_WORKLOADS
+from benchmarks.quality.network import LOCAL_STEPS, together
 from benchmarks.quality.results import Result, Results, Run
-from benchmarks.quality.workloads import WORKLOADS
-from p2pnode.aggregation.registry import ROTATED
+from benchmarks.quality.workloads import WORKLOADS, Workload
 from p2pnode.cli.options import names, one_of
+from p2pnode.config.consensus import DESCENT_REVISION
 from p2pnode.config.settings.differences import shortest_codec
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, NonFinite
 from p2pnode.testbed.attacks.aiming.aims import MISLABEL
-from p2pnode.testbed.attacks.aiming.spaces import STARTS, Attacks
-from p2pnode.testbed.attacks.aiming.worst import IN_SCOPE, Search, runs_anywhere
+from p2pnode.testbed.attacks.aiming.spaces import STARTS
+from p2pnode.testbed.attacks.aiming.worst import BUDGET, FAR, SEARCH_SEED, Victim, finalists, harm_of, runs_anywhere
 from p2pnode.testbed.attacks.registry import ASCENT, ON_SIZES, parse, require_rounds
 from p2pnode.testbed.attacks.strategies import strategy_of
+from p2pnode.testbed.experiments.provenance import rule_and_revision
 
 MASKED = "masked"
 """This table is of `consensus` with secure aggregation. Its former network has no tensor sizes, and cuts no spikes."""
@@ -37,8 +41,8 @@ NODES = {"consensus": {1: 5, 2: 7}, MASKED: {1: 5, 2: 7}, "trimmed": {1: 5, 2: 9
 FORMER_RULE = "remembering-huber-mean"
 """The rule that ignores the gradient sizes."""
 
-SEARCH_SEED = 0
-"""The search runs with this seed. Only its finalists then run with the measured seeds."""
+REAL = "real"
+"""Real nodes repeat the default network under its worst attack."""
 
 CHAINED = "chained"
 """This network of `trimmed` has the codec of a large model. It meets the attacks that are found for the others."""
@@ -54,14 +58,19 @@ NETWORKS: dict[str, dict[str, tuple[str, str | None]]] = {
         "former": ("consensus", FORMER_RULE),
         "default": ("consensus", None),
     },
-    MASKED: {"former": ("consensus", None), "default": ("consensus", None)},
+    MASKED: {
+        "undefended": ("consensus", "mean"),
+        "absent": ("consensus", None),
+        "former": ("consensus", None),
+        "default": ("consensus", None),
+    },
     "trimmed": {
         "undefended": ("dsgd", None),
         "absent": ("dsgd", None),
         "dsgd": ("dsgd", None),
         "former": ("trimmed", "trimmed-mean"),
-        "default": ("trimmed", ROTATED),
-        CHAINED: ("trimmed", ROTATED),
+        "default": ("trimmed", None),
+        CHAINED: ("trimmed", None),
     },
 }
 """The table of each recipe compares these networks. Each has a recipe, and a rule or that recipe's default."""
@@ -69,7 +78,7 @@ NETWORKS: dict[str, dict[str, tuple[str, str | None]]] = {
 RUINED = -1000.0
 """The share in percent of a run that diverges, or whose loss has grown beyond any meaningful comparison."""
 
-UNDEFENDED = {"consensus": "undefended ipm=10,sizes-zero", "trimmed": "undefended aimed=mean=-1+reach=100"}
+UNDEFENDED = dict.fromkeys(NODES, "undefended ipm=10,sizes-zero") | {"trimmed": f"undefended {FAR}"}
 """Both attacks oppose the honest move. On models, `ipm` would negate all weights, which an MLP can survive."""
 
 ABSENT, CALM = "absent", "calm"
@@ -81,11 +90,12 @@ class Row:
 
     Args:
         undefended: The rule is the plain mean. A share below `RUINED` is shown as that.
-        absent: The honest sites form the network alone.
+        absent: The honest sites form the network alone. Only in `consensus` are they enough for an f above 0.
         unweighted, former, default: This is the mean over the seeds under the network's worst attack, which the next
             field names. The first network lacks gradient weighting, and the second has the recipe's former rule.
         dsgd_calm, former_calm, default_calm: All sites are honest, and the gap is that of all their data.
         chained, chained_calm: These are `default` and `default_calm` of `trimmed` with a codec.
+        real: This is `default` on real nodes.
     """
 
     workload: str
@@ -103,12 +113,15 @@ class Row:
     default_calm: float | None
     chained: float | None = None
     chained_calm: float | None = None
+    real: float | None = None
 
 
 @app.command()
 def quality_under_attack(
     data_dir: Annotated[Path, typer.Option(help=f"Folder that holds {LAYOUT}.")],
-    workloads: Annotated[str, typer.Option(help="A list of workloads, as for `quality`.")] = ",".join(WORKLOADS),
+    workloads: Annotated[
+        str, typer.Option(help=f"A list of workloads, as for `quality`, or of {', '.join(LONG_WORKLOADS)}.")
+    ] = ",".join(WORKLOADS),
     attackers: Annotated[
         list[int] | None,
         typer.Option(min=1, max=2, help="One among five, or two among seven (nine in trimmed). Default: both."),
@@ -117,13 +130,12 @@ def quality_under_attack(
     results: Annotated[
         Path | None, typer.Option(help="Append each finished run to this file, and skip the runs that it has.")
     ] = None,
-    columns: Annotated[str, typer.Option(help="A list of the networks to measure.")] = ",".join(COLUMNS),
+    columns: Annotated[
+        str, typer.Option(help="A list of the networks to measure. `real` repeats `default` on real nodes.")
+    ] = ",".join(COLUMNS),
     budget: Annotated[
-        int,
-        typer.Option(
-            min=len(STARTS), help="Choices of `aimed` that each search tries without training, and again with it."
-        ),
-    ] = 48,
+        int, typer.Option(min=len(STARTS), help="Choices of `aimed` in each space of a search.")
+    ] = BUDGET,
     as_json: AsJson = False,
     recipe: Annotated[
         str, typer.Option(help="consensus, masked for that with masks, or trimmed beside dsgd.")
@@ -135,19 +147,40 @@ def quality_under_attack(
             "A lie about gradient sizes, such as sizes-zero, joins the attack before it."
         ),
     ] = "",
+    rule: Annotated[str | None, typer.Option(help="It replaces the recipe's default rule.")] = None,
+    rounds: Annotated[int | None, typer.Option(min=1, help="By default, a workload takes its own steps.")] = None,
+    local_steps: Annotated[int, typer.Option(min=1, help="The optimizer steps of a round.")] = LOCAL_STEPS,
+    search_rounds: Annotated[
+        int | None,
+        typer.Option(
+            min=1, help="Search on runs of this length. Its finds and the steady attacks then get whole runs."
+        ),
+    ] = None,
 ) -> None:
     """How much of the gap to pooled training is closed under the worst attack that the searches find.
 
     The search is that of `p2pnode experiment`, with a seed of its own. The sites run in one process.
+    `worst-cases` prints the scores and losses of the --results.
     """
-    chosen = [name if ":" in name else one_of("workloads", name, WORKLOADS) for name in names(workloads)]
-    known, wanted = Results(results), [one_of("columns", name, COLUMNS) for name in names(columns)]
+    chosen = [
+        name if ":" in name else one_of("workloads", name, WORKLOADS | LONG_WORKLOADS) for name in names(workloads)
+    ]
+    known, wanted = Results(results), [one_of("columns", name, (*COLUMNS, REAL)) for name in names(columns)]
     recipe = one_of("recipe", recipe, NETWORKS)
     listed = _listed(names(attacks), recipe) if attacks else []
+    if not listed and SEARCH_SEED in (seed or ()):
+        raise ConfigError(f"--seed {SEARCH_SEED}: the search chooses its attacks on it", remedy="choose another seed")
+    if REAL in wanted and "default" not in wanted:
+        raise ConfigError("--columns real: it repeats the worst attack on default", remedy="give default,real")
     torch.set_num_threads(1)
-    cells = tracked([*product(attackers or NODES[recipe], chosen)])
-    rows = (_Grid(name, recipe, f, data_dir, known).row(seed or SEEDS, wanted, budget, listed) for f, name in cells)
-    report(rows, as_json, "Percent of the gap closed under attack")
+
+    def rows() -> Iterator[Row]:
+        for f, name in tracked([*product(attackers or NODES[recipe], chosen)]):
+            length = rounds or max(1, training.prepare(name, data_dir, SEARCH_SEED)[0].steps // local_steps)
+            grid = Grid(name, recipe, f, length, local_steps, rule)
+            yield _Measurement(grid, data_dir, known, budget, search_rounds).row(seed or SEEDS, wanted, listed)
+
+    report(rows(), as_json, "Percent of the gap closed under attack")
 
 
 def _runs(attack: str) -> bool:
@@ -177,94 +210,152 @@ def _listed(attacks: Sequence[str], recipe: str) -> list[str]:
 
 
 @dataclass(frozen=True)
-class _Grid:
-    """The runs of one workload with f attackers. A run is named by its network and its attacks."""
+class Grid:
+    """Names and trains the runs of one workload with f attackers. A run's name has its network, and then its attacks.
+
+    Args:
+        rule: It replaces the default rule of the table's recipe.
+    """
 
     workload: str
     recipe: str
     f: int
-    data: Path
-    known: Results
+    rounds: int
+    local_steps: int = LOCAL_STEPS
+    rule: str | None = None
 
     @property
     def n(self) -> int:
         return NODES[self.recipe][self.f]
 
-    def row(self, seeds: Sequence[int], columns: Collection[str], budget: int, listed: Sequence[str]) -> Row:
-        networks = NETWORKS[self.recipe]
-        columns = {*columns} & {*networks, CALM}
-        undefended = self._closes(UNDEFENDED[self.recipe], seeds) if "undefended" in columns else None
+    def run(self, name: str, seed: int) -> Run:
+        """Returns the key of a run of today's code. The tables share the runs that do not depend on their recipe."""
+        network = name.partition(" ")[0]
+        run = Run(self.workload, seed, f"{self.f} of {self.n}: {name}", steps=self.rounds * self.local_steps)
+        if network in CENTRAL:
+            return run
+        masks = self._masks(network)
+        rule, revision = rule_and_revision(*self._recipe_and_rule(network), masks=masks)
+        return run._replace(
+            column=f"{self.recipe}, {run.column}" if masks or self.recipe == "trimmed" else run.column,
+            rule=rule,
+            revision=DESCENT_REVISION if masks and not self._weighs(network) else revision,
+            local_steps=self.local_steps,
+        )
+
+    def work(self, data: Path, seed: int) -> Workload:
+        return replace(training.prepare(self.workload, data, seed, self.n)[0], steps=self.rounds * self.local_steps)
+
+    def victim(self, network: str, work: Workload) -> Victim:
+        def runs(attack: str) -> bool:
+            aim = parse(attack).aim
+            return work.loss is None if aim is not None and aim.goal == MISLABEL else _runs(attack)
+
+        is_sgd = isinstance(work.optimizer(work.model().parameters(), lr=work.lr), torch.optim.SGD)
+        is_trimmed = self.recipe == "trimmed"
+        return Victim(
+            has_layers=is_trimmed, rotates=is_trimmed, states_sizes=self._weighs(network) and not is_sgd, runs=runs
+        )
+
+    def train(self, name: str, data: Path, seed: int) -> Result:
+        """A training that diverges has NaN for its score and its loss."""
+        (network, _, listed), work = name.partition(" "), self.work(data, seed)
+        if network in CENTRAL:
+            honest = range(self.n if listed == CALM else self.n - self.f)
+            groups: list[Sequence[int]] = [honest] if network == "pooled" else [[part] for part in honest]
+            model = training.initial_model(work, seed)
+            sites = [training.Site(work, model, parts, seed) for parts in groups]
+            for site in sites:
+                site.train(work.steps)
+            return _mean_result(work, [site.model for site in sites])
+        (recipe, rule), masks = self._recipe_and_rule(network), self._masks(network)
+        f, attacks = self.f, () if listed in (CALM, "") else names(listed)
+        if network == REAL:
+            options = f"--recipe {recipe} --f {f} --byzantine {f} --attack {listed}"
+            options += " --secure-aggregation --tensor-sizes" * masks + (f" --rule {rule}" if rule else "")
+            return together(self.workload, data, seed, work.steps, options, self.n, self.local_steps)
+        if network == ABSENT:
+            work, f = replace(work, parts=work.parts[:-f]), 0 if masks else (self.n - f - 1) // 3
+        codec = shortest_codec(f) if network == CHAINED else None
+        settings = Settings(recipe=recipe, rule=rule, masks=masks, codec=codec, local_steps=self.local_steps)
+        try:
+            model = attacked_model(work, seed, f, attacks, weighs=self._weighs(network), own={}, **settings)
+        except NonFinite:
+            return Result(math.nan, loss=math.nan)
+        return _mean_result(work, [model])
+
+    def _recipe_and_rule(self, network: str) -> tuple[str, str | None]:
+        recipe, rule = NETWORKS[self.recipe]["default" if network == REAL else network]
+        return recipe, rule if recipe == "dsgd" else rule or self.rule
+
+    def _masks(self, network: str) -> bool:
+        return self.recipe == MASKED and network != "undefended"
+
+    def _weighs(self, network: str) -> bool:
+        return self.recipe != "trimmed" and network != ("former" if self.recipe == MASKED else "unweighted")
+
+
+def _mean_result(work: Workload, models: Sequence[torch.nn.Module]) -> Result:
+    return Result(fmean(map(work.score, models)), loss=fmean(map(work.test_loss, models)))
+
+
+def percent_closed(results: Sequence[Result], alone: Sequence[Result], pooled: Sequence[Result]) -> float:
+    """Returns the mean of the seeds' shares of the gap, but at least `RUINED`."""
+    scores = ([one.score for one in each] for each in (results, alone, pooled))
+    share = 100 * fmean(map(training.share_closed, *scores))
+    return RUINED if math.isnan(share) else max(RUINED, share)
+
+
+@dataclass(frozen=True)
+class _Measurement:
+    """Searches the attacks of a grid, and trains the runs that `known` lacks."""
+
+    grid: Grid
+    data: Path
+    known: Results
+    budget: int
+    search_rounds: int | None
+
+    def row(self, seeds: Sequence[int], columns: Collection[str], listed: Sequence[str]) -> Row:
+        grid, networks = self.grid, NETWORKS[self.grid.recipe]
+        columns = {*columns} & {*networks, CALM, REAL}
+        undefended = self._closes(UNDEFENDED[grid.recipe], seeds) if "undefended" in columns else None
         absent = self._closes(ABSENT, seeds) if ABSENT in columns else None
         # A search is partly luck. So each network also meets the attacks that were found for the others.
-        found = listed or [
-            one for network in SEARCHED if network in columns for one in self._finalists(network, budget)
-        ]
-        unweighted, former, default = (
-            min((self._closes(f"{network} {one}", seeds), one) for one in found) if network in columns else (None, None)
-            for network in SEARCHED
+        found = listed or [one for network in SEARCHED if network in columns for one in self._finalists(network)]
+        search = None if listed else f"budget {self.budget}, {self.search_rounds or grid.rounds} rounds"
+        unweighted, former, default, chained = (
+            min((self._closes(f"{network} {one}", seeds, search), one) for one in found)
+            if found and network in columns
+            else (None, None)
+            for network in (*SEARCHED, CHAINED)
         )
         calm = (
             self._closes(f"{network} {CALM}", seeds) if CALM in columns and network in networks else None
             for network in ("dsgd", "former", "default")
         )
-        row = Row(self.workload, self.f, undefended, absent, *unweighted, *former, *default, *calm)
-        if CHAINED not in columns:
-            return row
         return replace(
-            row,
-            chained=min((self._closes(f"{CHAINED} {one}", seeds) for one in found), default=None),
-            chained_calm=self._closes(f"{CHAINED} {CALM}", seeds) if CALM in columns else None,
+            Row(grid.workload, grid.f, undefended, absent, *unweighted, *former, *default, *calm),
+            chained=chained[0],
+            chained_calm=self._closes(f"{CHAINED} {CALM}", seeds) if {CHAINED, CALM} <= columns else None,
+            real=self._closes(f"{REAL} {default[1]}", seeds) if REAL in columns else None,
         )
 
-    def _finalists(self, network: str, budget: int) -> list[str]:
-        def harms(candidates: Sequence[Attacks]) -> list[float]:
-            shares = (self._closes(f"{network} {','.join(attacks)}", [SEARCH_SEED]) for attacks in candidates)
-            return [math.inf if share == RUINED else -share for share in shares]
+    def _finalists(self, network: str) -> list[str]:
+        work = self.grid.work(self.data, SEARCH_SEED)
 
-        lies = self._lies() if self._weighs(network) else ()
-        scopes = tuple(IN_SCOPE) if self.recipe == "trimmed" else ()
-        return [",".join(one) for one in Search(harms).finalists(budget, lies, scopes=scopes, runs=self._runs)]
+        def harm(grid: Grid, attack: str) -> float:
+            return harm_of(self._result(grid, f"{network} {attack}", SEARCH_SEED).score, is_accuracy=work.loss is None)
 
-    def _runs(self, attack: str) -> bool:
-        if (aim := parse(attack).aim) is not None and aim.goal == MISLABEL:
-            return training.prepare(self.workload, self.data, SEARCH_SEED, self.n)[0].loss is None
-        return _runs(attack)
+        preview = partial(harm, replace(self.grid, rounds=self.search_rounds)) if self.search_rounds else None
+        return finalists(self.grid.victim(network, work), partial(harm, self.grid), self.budget, preview)
 
-    def _weighs(self, network: str) -> bool:
-        if self.recipe == MASKED:
-            return network == "default"
-        return self.recipe == "consensus" and network != "unweighted"
+    def _closes(self, name: str, seeds: Sequence[int], search: str | None = None) -> float:
+        ends = [f"{end} {CALM}" if name.endswith(CALM) else end for end in CENTRAL]
+        results = [self._result(self.grid, name, seed, search) for seed in seeds]
+        return percent_closed(results, *([self._result(self.grid, end, seed) for seed in seeds] for end in ends))
 
-    def _lies(self) -> list[str]:
-        """A workload with SGD states no sizes."""
-        work, model = training.prepare(self.workload, self.data, SEARCH_SEED, self.n)
-        is_sgd = isinstance(work.optimizer(model.parameters(), lr=work.lr), torch.optim.SGD)
-        return [] if is_sgd else sorted(ON_SIZES, reverse=True)
-
-    def _closes(self, run: str, seeds: Sequence[int]) -> float:
-        """Returns the mean share of the gap in percent, but at least `RUINED`."""
-        ends = [f"{end} {CALM}" if run.endswith(CALM) else end for end in CENTRAL]
-        scores = ([self._score(each, seed) for each in (run, *ends)] for seed in seeds)
-        share = 100 * fmean(training.share_closed(*each) for each in scores)
-        return RUINED if math.isnan(share) else max(RUINED, share)
-
-    def _score(self, name: str, seed: int) -> float:
-        table = "" if self.recipe == "consensus" else f"{self.recipe}, "
-        run = Run(self.workload, seed, f"{table}{self.f} of {self.n}: {name}")
-        if (result := self.known.get(run)) is None:
-            work, _ = training.prepare(self.workload, self.data, seed, self.n)
-            network, _, listed = name.partition(" ")
-            if network in CENTRAL:
-                score = CENTRAL[network](work, seed, self.n - (0 if listed == CALM else self.f))
-            else:
-                f, attacks = self.f, () if listed in (CALM, "") else names(listed)
-                if name == ABSENT:
-                    work, f = replace(work, parts=work.parts[:-f]), (self.n - f - 1) // 3
-                recipe, rule = NETWORKS[self.recipe][network]
-                weighs, masks = self._weighs(network), self.recipe == MASKED
-                codec = shortest_codec(f) if network == CHAINED else None
-                score = attacked_score(
-                    work, seed, f, attacks, weighs=weighs, recipe=recipe, rule=rule, masks=masks, codec=codec
-                )
-            self.known.add(run, result := Result(score))
-        return result.score
+    def _result(self, grid: Grid, name: str, seed: int, search: str | None = None) -> Result:
+        if (result := self.known.get(run := grid.run(name, seed))) is None:
+            self.known.add(run, result := replace(grid.train(name, self.data, seed), search=search))
+        return result

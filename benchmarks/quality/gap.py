@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import product
 from pathlib import Path
 from statistics import fmean
@@ -18,6 +18,7 @@ from benchmarks.quality.network import UNWEIGHTED, together, warm_starts
 from benchmarks.quality.results import Result, Results, Run
 from benchmarks.quality.workloads import WORKLOADS
 from p2pnode.cli.options import names, one_of
+from p2pnode.testbed.experiments.provenance import rule_and_revision
 
 SEEDS = (2, 3, 4)
 
@@ -84,7 +85,7 @@ def quality(
 
     def rows() -> Iterator[Row]:
         for name in chosen:
-            runs = [Run(name, *each) for each in product(seeds, wanted)]
+            runs = [run_of(name, *each) for each in product(seeds, wanted)]
             for run in tracked([run for run in runs if known.get(run) is None]):
                 known.add(run, measure(run, data_dir))
             yield summary(name, seeds, known)
@@ -94,19 +95,25 @@ def quality(
         report(rows(), as_json, title)
 
 
+def run_of(workload: str, seed: int, column: str) -> Run:
+    rule = () if column in CENTRAL else rule_and_revision("consensus", "mean" if column == "averaging" else None)
+    return Run(workload, seed, column, *rule)
+
+
 def measure(run: Run, data: Path) -> Result:
     began = time.monotonic()
     work, _ = training.prepare(run.workload, data, run.seed)
     if run.column in CENTRAL:
-        score, digest = CENTRAL[run.column](work, run.seed), None
+        result = Result(CENTRAL[run.column](work, run.seed))
     else:
-        score, digest = together(run.workload, data, run.seed, work.steps, NETWORKS[run.column])
-    return Result(score, digest, round(time.monotonic() - began, 1))
+        result = together(run.workload, data, run.seed, work.steps, NETWORKS[run.column])
+    return replace(result, seconds=round(time.monotonic() - began, 1))
 
 
 def summary(workload: str, seeds: Sequence[int], known: Results) -> Row:
     """Returns a workload's row, with each column of which all seeds have a result."""
-    complete = {column: found for column in COLUMNS if (found := known.of_seeds(workload, seeds, column))}
+    stored = {column: known.of_all(run_of(workload, seed, column) for seed in seeds) for column in COLUMNS}
+    complete = {column: found for column, found in stored.items() if found}
     scores = {column: [result.score for result in found] for column, found in complete.items()}
 
     def mean(column: str) -> float | None:

@@ -9,13 +9,14 @@ from hashlib import sha256
 from importlib import import_module
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, NamedTuple
+from typing import Any
 from unittest.mock import patch
 
 from safetensors import deserialize
 
 from benchmarks.app import BenchFailed
 from benchmarks.overhead.loops import testnet
+from benchmarks.quality.results import ROOT, Result
 from benchmarks.quality.script import SCORE
 from benchmarks.quality.workloads import SITES
 from p2pnode.config.site.home import Home
@@ -26,29 +27,24 @@ LOCAL_STEPS = 10
 
 UNWEIGHTED = "--no-gradient-weighting"
 
-_ROOT = Path(__file__).absolute().parents[2]
 
-
-class Trained(NamedTuple):
-    """The score of a network's certified model, and a digest of that model's tensors."""
-
-    score: float
-    digest: str
-
-
-def together(name: str, data: Path, seed: int, steps: int, options: str = "", sites: int = SITES) -> Trained:
-    """Trains a workload of `steps` optimizer steps at honest nodes, with the largest f and these options of `testnet`.
+def together(
+    name: str, data: Path, seed: int, steps: int, options: str = "", sites: int = SITES, local_steps: int = LOCAL_STEPS
+) -> Result:
+    """Trains a workload for `steps` optimizer steps at real nodes, with the largest f and these options of `testnet`.
 
     The nodes wait long for each other, so the result does not depend on the machine's load.
     """
-    script = [sys.executable, "-m", "benchmarks.quality.script", name, str(data.absolute()), str(seed), str(sites)]
+    script = [sys.executable, "-m", "benchmarks.quality.script", *map(str, (name, data.absolute(), seed, sites, steps))]
+    options += f" --local-steps {local_steps}"
     with TemporaryDirectory() as folder:
-        home = complete_testnet(Path(folder), sites, steps // LOCAL_STEPS, options, script)[0]
-        return Trained(float((home.path / SCORE).read_text(encoding="utf-8")), tensor_digest(home.model))
+        home = complete_testnet(Path(folder), sites, steps // local_steps, options, script)[0]
+        score, loss = map(float, (home.path / SCORE).read_text(encoding="utf-8").split())
+        return Result(score, tensor_digest(home.model), loss=loss)
 
 
 def complete_testnet(out: Path, sites: int, rounds: int, options: str, script: list[str]) -> list[Home]:
-    """Runs a script at honest nodes with one thread each, and returns their homes.
+    """Runs a script at nodes with one thread each, and returns the honest homes. The `options` override all others.
 
     Raises:
         BenchFailed: A node has failed, or a round lacks an update. Such a run is not comparable with others.
@@ -91,7 +87,7 @@ def warm_starts() -> Iterator[None]:
     start = import_module("tests.startup.warm_start")
     with ExitStack() as stack:
         if sys.platform == "linux" and start.WANTED not in os.environ:
-            stack.enter_context(for_scripts(_ROOT / "tests" / "startup"))
+            stack.enter_context(for_scripts(ROOT / "tests" / "startup"))
             server = import_module("tests.startup.warm_server").serving("benchmarks.quality.training")
             os.environ.update({start.SERVER: stack.enter_context(server), start.WANTED: start.fingerprint()})
         yield
@@ -100,6 +96,6 @@ def warm_starts() -> Iterator[None]:
 @contextmanager
 def for_scripts(*folders: Path) -> Iterator[None]:
     """Gives each new process one thread, and lets it import the benchmarks and the modules in these folders."""
-    path = os.pathsep.join(filter(None, (*map(str, (_ROOT, *folders)), os.environ.get("PYTHONPATH"))))
+    path = os.pathsep.join(filter(None, (*map(str, (ROOT, *folders)), os.environ.get("PYTHONPATH"))))
     with patch.dict(os.environ, {THREADS: "1", "PYTHONPATH": path}):
         yield

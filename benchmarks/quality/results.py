@@ -1,18 +1,35 @@
 """Keeps the finished runs of a measurement, so that it can go on after an interruption."""
 
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import NamedTuple
 
 from p2pnode.errors import ConfigError
 
+ROOT = Path(__file__).resolve().parents[2]
+
+MEASURED = ROOT / "benchmarks" / "measured"
+"""The tables of the README and the manual are made from the runs in this folder."""
+
 
 class Run(NamedTuple):
+    """All that a result depends on. It serves only a run that is equal in every field.
+
+    Args:
+        rule, revision: They are those that ran, also if the column stands for a default. Earlier releases stored
+            neither, so their results serve no network of today. A training without a network has none.
+        steps, local_steps: A site takes so many optimizer steps in the whole run, and in each round.
+    """
+
     workload: str
     seed: int
     column: str
+    rule: str | None = None
+    revision: int | None = None
+    steps: int | None = None
+    local_steps: int | None = None
 
     def __str__(self) -> str:
         return f"{self.workload}, seed {self.seed}, {self.column}"
@@ -27,13 +44,17 @@ class Result:
         seconds: The run's time on the clock.
         reached: The share of the aggregations that had the attacker's vector.
         curve: Pairs of the gradients that a site has computed, and the score then.
+        loss: The final test loss. It equals the score of a workload that has no accuracy.
+        search: The budget and the length of the search that has chosen the run's attack.
     """
 
     score: float
     digest: str | None = None
-    seconds: float = 0.0
+    seconds: float | None = None
     reached: float | None = None
     curve: Sequence[tuple[int, float]] | None = None
+    loss: float | None = None
+    search: str | None = None
 
 
 class Results:
@@ -55,17 +76,17 @@ class Results:
     def get(self, run: Run) -> Result | None:
         return self._known.get(run)
 
-    def of_seeds(self, workload: str, seeds: Sequence[int], column: str) -> list[Result] | None:
-        """Returns the result of each of these seeds, or None if any is missing."""
-        found = [result for seed in seeds if (result := self.get(Run(workload, seed, column)))]
-        return found if len(found) == len(seeds) else None
+    def of_all(self, runs: Iterable[Run]) -> list[Result] | None:
+        """Returns the result of each of these runs, or None if any is missing."""
+        found = [*map(self.get, runs)]
+        return None if None in found else [*filter(None, found)]
 
     def add(self, run: Run, result: Result) -> None:
         self._known[run] = result
         if self._file is not None:
-            fields = {name: value for name, value in asdict(result).items() if value is not None or name == "digest"}
+            fields = {name: value for name, value in (run._asdict() | asdict(result)).items() if value is not None}
             with self._file.open("a", encoding="utf-8") as lines:
-                lines.write(json.dumps(run._asdict() | fields) + "\n")
+                lines.write(json.dumps(fields) + "\n")
 
     def _read(self, file: Path) -> None:
         try:
@@ -77,7 +98,7 @@ class Results:
         for number, line in enumerate(lines, 1):
             try:
                 fields = dict(json.loads(line))
-                run = Run(*map(fields.pop, Run._fields))
+                run = Run(**{name: fields.pop(name) for name in Run._fields if name in fields})
                 self._known[run] = Result(**fields)
-            except (ValueError, KeyError, TypeError) as error:
+            except (ValueError, TypeError) as error:
                 raise ConfigError(f"{file}: line {number} is no result", remedy="delete that line") from error

@@ -19,6 +19,7 @@ from benchmarks.quality.lockstep import attacked_score
 from benchmarks.quality.members import USUAL, Habits
 from benchmarks.quality.workloads import SGD, SITES, Workload
 from p2pnode.cli.options import names, one_of
+from p2pnode.testbed.experiments.provenance import rule_and_revision
 
 
 def _with_classes(work: Workload, own: int, seed: int, *, others_too: bool) -> Workload:
@@ -102,6 +103,7 @@ class Row:
         former, default: All sites are honest. The first network has `FORMER_RULE`.
         former_framed, default_framed: The last site runs the attack in `framed_by`. Of the `FRAMES`, it is the one
             under which the default rule loses most against the former one.
+        rule, revision: These are the default.
     """
 
     site: str
@@ -110,6 +112,8 @@ class Row:
     former_framed: float
     default_framed: float
     framed_by: str
+    rule: str
+    revision: int
 
 
 @app.command()
@@ -135,4 +139,5 @@ def _row(case: str, data: Path, seeds: Sequence[int]) -> Row:
         )
 
     framed = [(accuracy(FORMER_RULE, attack), accuracy(None, attack), attack) for attack in FRAMES]
-    return Row(case, accuracy(FORMER_RULE), accuracy(None), *max(framed, key=lambda one: one[0] - one[1]))
+    worst = max(framed, key=lambda one: one[0] - one[1])
+    return Row(case, accuracy(FORMER_RULE), accuracy(None), *worst, *rule_and_revision("consensus"))

@@ -1,4 +1,4 @@
-"""Identifies what a trial runs besides its settings: p2pnode's version, the user's own code, plug-ins and data.
+"""Identifies what a trial runs besides its settings: p2pnode's version and rule, the user's code, plug-ins and data.
 
 A trial with another provenance runs again. Digests are computed once per process, so they hold for a whole experiment.
 """
@@ -13,6 +13,9 @@ from blake3 import blake3
 
 from p2pnode import __version__
 from p2pnode.aggregation import plugins as rules
+from p2pnode.config.genesis import RecipeSettings
+from p2pnode.config.recipe_templates import RECIPES
+from p2pnode.config.secure_aggregation import MASKED_RULE
 from p2pnode.errors import ConfigError
 from p2pnode.extensions.plugins import discover
 from p2pnode.extensions.user_code import is_code_reference, package_root
@@ -22,13 +25,32 @@ from p2pnode.testbed.simulation.trial import Trial
 from p2pnode.training.tasks import registry as tasks
 
 
+@cache
+def rule_and_revision(
+    recipe: str, rule: str | None = None, *, masks: bool = False, noise: bool = False
+) -> tuple[str, int]:
+    """Returns what a new network with these choices computes. A stored result is valid only for that."""
+    chosen = RecipeSettings.model_construct(name=recipe, rule=rule, secure_aggregation=masks, shared_noise=noise)
+    return rule or (MASKED_RULE if masks else RECIPES[recipe].rule), chosen.for_new_network().revision or 1
+
+
+def rule_and_revision_of(trial: Trial) -> tuple[str, int]:
+    masks, noise = (bool(trial.options.get(name)) for name in ("secure_aggregation", "shared_noise"))
+    return rule_and_revision(trial.recipe, trial.rule, masks=masks or noise, noise=noise)
+
+
 def provenance(trial: Trial) -> dict[str, str]:
-    """The version of p2pnode, and a digest of each piece of code and data that the trial names.
+    """The version of p2pnode, the rule, and a digest of each piece of code and data that the trial names.
 
     Raises:
         ConfigError: if a file cannot be read.
     """
     found = {"p2pnode": __version__} | {name: _code(place) for name, place in foreign_code(trial).items()}
+    rule, revision = rule_and_revision_of(trial)
+    if (
+        revision > 1 or RECIPES[trial.recipe].unstated_rule
+    ):  # The other recipes have never changed, and keep their keys.
+        found["rule"] = f"{rule} {revision}"
     if trial.data_dir is not None:
         found["data"] = _data(trial.data_dir)
     return found

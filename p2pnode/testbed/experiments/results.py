@@ -23,6 +23,7 @@ from p2pnode.system.formats import RESULTS
 from p2pnode.system.json_text import finite
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_bytes
 from p2pnode.testbed.experiments.grid import canonical, key_of
+from p2pnode.testbed.experiments.provenance import rule_and_revision_of
 from p2pnode.testbed.simulation.outcome import Outcome
 from p2pnode.testbed.simulation.trial import Trial
 
@@ -51,10 +52,15 @@ class Result(Settings):
 
 
 class Record(Settings):
-    """A finished trial: its key and canonical settings, and either an outcome or an error."""
+    """A finished trial: its key and canonical settings, and either an outcome or an error.
+
+    `rule` and `revision` are those that ran, also if the settings leave them open. Earlier releases wrote neither.
+    """
 
     key: str
     trial: dict[str, object]
+    rule: str | None = None
+    revision: int | None = None
     outcome: Result | None
     error: str | None
 
@@ -69,7 +75,8 @@ class Record(Settings):
                 result = Result.model_validate(finite(asdict(outcome)), strict=False)
             except ValidationError as mistake:
                 error = f"invalid outcome: {mistake}"
-        return cls(key=key_of(trial), trial=canonical(trial), outcome=result, error=error)
+        rule, revision = rule_and_revision_of(trial)
+        return cls(key=key_of(trial), trial=canonical(trial), rule=rule, revision=revision, outcome=result, error=error)
 
 
 def _has_score(outcome: Outcome) -> bool:

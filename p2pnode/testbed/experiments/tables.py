@@ -55,7 +55,7 @@ def worst_attacks(found: Sequence[WorstAttack]) -> list[str]:
         lines.append(f"{one.cell}: the worst of {one.tried} attacks on the seeds {own}, measured again on {seeds}")
         lines += [f"  {score_text(score)}  --attack {shlex.quote(score.attack)}" for score in one.finalists]
         if one.failure is not None:
-            lines.append(f"  The search ended early, because a training failed. {one.failure}")
+            lines.append(f"  A training of the search failed. {one.failure}")
     return lines
 
 

@@ -3,7 +3,6 @@
 The search trains on seeds of its own. Its finalists then train on the cell's seeds, and the cell gets the worst one.
 """
 
-import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial
@@ -16,20 +15,11 @@ from p2pnode.config.recipe_templates import BROADCASTS
 from p2pnode.errors import ConfigError
 from p2pnode.testbed.attacks.aiming.aims import MISLABEL
 from p2pnode.testbed.attacks.aiming.spaces import Attacks
-from p2pnode.testbed.attacks.aiming.worst import Search
+from p2pnode.testbed.attacks.aiming.worst import Search, Victim, harm_of
 from p2pnode.testbed.attacks.backdoor import class_scores
 from p2pnode.testbed.attacks.false_sizes import lie_among
 from p2pnode.testbed.attacks.label_flipping import poisoned
-from p2pnode.testbed.attacks.registry import (
-    BACKDOORS,
-    INVALID_VECTORS,
-    ON_FALSE_LABELS,
-    ON_SIZES,
-    SCOPES,
-    TO_EACH,
-    WORST,
-    parse,
-)
+from p2pnode.testbed.attacks.registry import BACKDOORS, INVALID_VECTORS, ON_FALSE_LABELS, TO_EACH, WORST, parse
 from p2pnode.testbed.attacks.triggers import labelled
 from p2pnode.testbed.experiments.grid import Cell, Experiment, key_of
 from p2pnode.testbed.experiments.results import Store
@@ -63,8 +53,7 @@ class WorstAttack:
         cell: the label of the first cell that has these settings.
         tried: the number of attacks that have trained on the `search_seeds`.
         finalists: their scores on the cell's `seeds`, with the worst first.
-        failure: the attack under which a training of the search has failed or diverged, with the error. The search ends
-            there, since no score can be worse.
+        failure: the first attack under which a training of the search has failed or diverged, with the error.
     """
 
     cell: str
@@ -136,7 +125,7 @@ class WorstAttacks:
             self._tell(label, len(scores), max(scores, key=_harm))
             return [*map(_harm, new)]
 
-        finalists = finalists_against(first, harms, settings.budget)
+        finalists = Search(victim_of(first), harms).finalists(settings.budget)
         ranked = sorted(zip(self._scores(trials, finalists), finalists, strict=True), key=lambda one: -_harm(one[0]))
         seeds, measured = [trial.seed for trial in trials], [score for score, _ in ranked]
         found = WorstAttack(label, len(scores), settings.seeds, seeds, measured, next(iter(failures), None))
@@ -167,11 +156,16 @@ class WorstAttacks:
         )
 
 
-def finalists_against(
-    trial: Trial, harms: Callable[[Sequence[Attacks]], Sequence[float]], budget: int
-) -> list[Attacks]:
-    """Returns the `Search.finalists` among all attacks that this trial's task and recipe allow."""
-    return Search(harms).finalists(budget, _lies(trial), scopes=_scopes(trial), runs=_runs(trial))
+def victim_of(trial: Trial) -> Victim:
+    """Describes a trial's network. If the trial names a lie about gradient sizes, the search adds no other."""
+    sweep = _under(trial, ("zero",)).sweep()
+    may_lie = sweep.states_sizes and not lie_among(trial.attack)
+    return Victim(
+        has_layers=sweep.plan().consensus is None,
+        rotates=sweep.plan().rotates,
+        states_sizes=may_lie and load_task(trial.task, trial.data_dir).optimiser is not None,
+        runs=_runs(trial),
+    )
 
 
 def _under(trial: Trial, attacks: Attacks) -> Trial:
@@ -211,21 +205,5 @@ def _runs(trial: Trial) -> Callable[[str], bool]:
     return runs
 
 
-def _lies(trial: Trial) -> list[str]:
-    """Returns the lies about gradient sizes, if real nodes would state sizes and the trial names no such lie."""
-    if lie_among(trial.attack) or not _under(trial, ("zero",)).sweep().states_sizes:
-        return []
-    return sorted(ON_SIZES, reverse=True) if load_task(trial.task, trial.data_dir).optimiser is not None else []
-
-
-def _scopes(trial: Trial) -> list[str]:
-    """Returns the scopes in which the search also attacks: single layers, and the basis of a rule that rotates."""
-    recipe = _under(trial, ("zero",)).sweep().plan()
-    return [] if recipe.consensus else [scope for scope in SCOPES if scope != "rotated" or recipe.rotates]
-
-
 def _harm(score: Score) -> float:
-    """A huge loss counts by its logarithm, so that it does not drown the optimiser's other results."""
-    if score.value is None:
-        return math.inf
-    return -score.value if score.measure == "accuracy" else math.asinh(score.value)
+    return harm_of(score.value, is_accuracy=score.measure == "accuracy")

@@ -13,8 +13,8 @@ from benchmarks.headline.measurement import Measurement, most_robust
 from benchmarks.headline.networks import ROOT, Setting
 from benchmarks.headline.table import STORED, Row, rows
 from benchmarks.quality.results import Result, Results
-from benchmarks.searched import SEARCH_SEED
 from p2pnode.errors import ConfigError
+from p2pnode.testbed.attacks.aiming.worst import SEARCH_SEED
 
 pytestmark = pytest.mark.long
 
@@ -42,7 +42,8 @@ class Scripted(Setting):
 
 @pytest.fixture
 def measure(monkeypatch, tmp_path):
-    monkeypatch.setattr(measurement, "finalists_against", lambda trial, *_: [(FOUND[trial.recipe],)])
+    monkeypatch.setattr(measurement, "victim_of", lambda trial: trial.recipe)
+    monkeypatch.setattr(measurement, "finalists", lambda recipe, _: [FOUND[recipe]])
 
     def run():
         known, trained = Results(tmp_path / "headline.jsonl"), []

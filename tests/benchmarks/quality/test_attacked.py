@@ -1,4 +1,5 @@
 import json
+import math
 import re
 from dataclasses import replace
 from functools import partial
@@ -9,14 +10,17 @@ import torch
 from typer.testing import CliRunner
 
 from benchmarks.app import app
+from benchmarks.attacks import worst_cases
 from benchmarks.headline.networks import ROOT
 from benchmarks.quality import attacked, workloads
-from benchmarks.quality.lockstep import attacked_score
+from benchmarks.quality.lockstep import attacked_model, attacked_score
 from benchmarks.quality.results import Result, Results, Run
 from p2pnode.errors import ConfigError
 from tests.benchmarks.quality import own_words
 
 WORKLOAD = f"{Path(__file__)}:two_rounds"
+
+GRID = attacked.Grid(WORKLOAD, "trimmed", 1, rounds=2)
 
 
 def two_rounds(data, seed, sites):
@@ -43,11 +47,60 @@ def test_rotation_keeps_the_words_of_single_sites(trimmed_row):
 def test_worst_listed_attack_is_reported_and_recipes_share_no_results(trimmed_row, tmp_path):
     known = Results(file := tmp_path / "results.jsonl")
     for name, score in {"alone": 0, "pooled": 1, "default fang": 1}.items():
-        known.add(Run(WORKLOAD, 2, f"trimmed, 1 of 5: {name}"), Result(score))
-    known.add(Run(WORKLOAD, 2, "1 of 5: default last-layer=ipm=10"), Result(0))
+        known.add(GRID.run(name, 2), Result(score))
+    known.add(replace(GRID, recipe="consensus").run("default last-layer=ipm=10", 2), Result(0))
     row = trimmed_row("--columns=undefended,default", "--attacks=fang,last-layer=ipm=10", f"--results={file}")
     assert row["default_under"] == "last-layer=ipm=10"
     assert row["default"] > row["undefended"] + 10
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        {},
+        {"rule": "trimmed-mean"},
+        {"revision": 1},
+        {"steps": 30},
+        {"local_steps": 1},
+        {"rule": None, "revision": None},
+    ],
+)
+def test_result_serves_only_its_own_rule_revision_and_length(trimmed_row, tmp_path, other):
+    known = Results(file := tmp_path / "results.jsonl")
+    known.add(GRID.run("default fang", 2)._replace(**other), Result(7))
+    for score, name in enumerate(["alone", "pooled"]):
+        known.add(GRID.run(name, 2), Result(score))
+    assert (GRID in worst_cases.stored_grids(known)) == (not other)
+    assert (trimmed_row("--columns=default", "--attacks=fang", f"--results={file}")["default"] == 700) == (not other)
+
+
+def test_rule_rounds_and_local_steps_reach_the_training_and_the_file(trimmed_row, tmp_path):
+    options = "--columns=default --attacks=sink --rule=trimmed-mean --rounds=3 --local-steps=1"
+    trimmed_row(*options.split(), f"--results={tmp_path}/runs")
+    work = replace(two_rounds(None, 2, 5), steps=3)
+    model = attacked_model(
+        work, 2, 1, ["sink"], weighs=False, own={}, recipe="trimmed", rule="trimmed-mean", local_steps=1
+    )
+    stored = Results(tmp_path / "runs").get(Run(WORKLOAD, 2, "trimmed, 1 of 5: default sink", "trimmed-mean", 1, 3, 1))
+    assert stored == Result(work.score(model), loss=work.test_loss(model))
+
+
+@pytest.mark.long
+def test_ruined_run_is_the_worst_case_and_hides_no_other(trimmed_row, monkeypatch, tmp_path):
+    scores = {"alone": 0.4, "pooled": 0.9, "default huge": math.nan, "default sink": 0.5}
+
+    def train(grid, name, data, seed):
+        return Result(scores.get(name, 0.8) if grid.rounds == 2 else 0.8, loss=2.0)
+
+    monkeypatch.setattr(attacked.Grid, "train", train)
+    trimmed_row("--columns=default,absent", "--budget=12", "--search-rounds=1", f"--results={tmp_path}/runs")
+    command = f"worst-cases --json --worst=2 --results={tmp_path}/runs"
+    rows = [*map(json.loads, CliRunner().invoke(app, f"{command} --seed=2").stdout.splitlines())]
+    shares = [(row["run"], round(row["gap_closed"])) for row in rows]
+    assert shares == [("default huge", -1000), ("default sink", 20), ("absent", 80), ("alone", 0), ("pooled", 100)]
+    assert (rows[1]["loss"], rows[1]["search"]) == (2.0, "budget 12, 1 rounds")
+    with pytest.raises(ConfigError, match="no attacked run has all of the seeds 5"):
+        CliRunner().invoke(app, command, catch_exceptions=False)
 
 
 def test_attacker_that_trains_does_more_harm_than_one_that_opposes_the_mean(trimmed_row):
@@ -86,10 +139,11 @@ def test_command_accepts_each_stored_attack_and_finds_its_runs(monkeypatch):
     monkeypatch.setattr(attacked, "Results", lambda _: stored)
     monkeypatch.setattr(attacked.training, "prepare", lambda *run: pytest.fail(f"it trains {run}"))
     name = re.compile(r"(?:(\w+), )?(\d) of \d: default (?!calm)(.+)")
-    runs = [(run.workload, *found.groups()) for run in stored if run.seed == 7 and (found := name.match(run.column))]
+    runs = [(run, *found.groups()) for run in stored if run.seed == 7 and (found := name.match(run.column))]
     assert any("sizes-" in attack for *_, attack in runs)
-    for workload, recipe, attackers, attack in runs:
-        options = f"--workloads={workload} --recipe={recipe or 'consensus'} --attackers={attackers} --attacks={attack}"
+    for run, recipe, attackers, attack in runs:
+        options = f"--workloads={run.workload} --rounds={run.steps // run.local_steps} --recipe={recipe or 'consensus'}"
+        options += f" --attackers={attackers} --attacks={attack}"
         command = f"quality-under-attack --json --data-dir=. --seed=5 --seed=6 --seed=7 --columns=default {options}"
         assert json.loads(CliRunner().invoke(app, command, catch_exceptions=False).stdout)["default_under"] == attack
 

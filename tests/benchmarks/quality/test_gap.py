@@ -36,7 +36,7 @@ def results_of(**columns):
     known = Results()
     for column, found in columns.items():
         for seed, result in enumerate(found):
-            known.add(Run("mlp", seed, column), result if isinstance(result, Result) else Result(result))
+            known.add(gap.run_of("mlp", seed, column), result if isinstance(result, Result) else Result(result))
     return known
 
 

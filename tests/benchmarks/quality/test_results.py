@@ -17,3 +17,9 @@ def test_damaged_line_is_named(tmp_path, line):
 def test_file_that_cannot_be_written_is_refused_before_any_run(tmp_path):
     with pytest.raises(ConfigError, match="No such file"):
         Results(tmp_path / "missing" / "results.jsonl")
+
+
+def test_file_of_an_earlier_release_opens_and_names_no_rule(tmp_path):
+    line = '{"workload": "mlp", "seed": 2, "column": "default", "score": 0.5, "digest": null, "seconds": 0.0}'
+    (file := tmp_path / "results.jsonl").write_text(line)
+    assert Results(file).get(Run("mlp", 2, "default", rule=None, revision=None)).score == 0.5

@@ -1,4 +1,4 @@
-"""The two spaces of `aimed` that the search explores: attackers that only read honest vectors, and those that train.
+"""The spaces of `aimed` that the search explores: attackers that follow the honest vectors, keep one way, or train.
 
 Each space has an optimiser of its own. In one common space, most parameters would have no effect on a given attack.
 All numbers are rounded, so that the attack that is printed is the one that ran.
@@ -12,6 +12,7 @@ from p2pnode.testbed.attacks.aiming.aims import (
     ALL_ROWS,
     GEOMETRIC,
     GOALS,
+    LASTING,
     MISLABEL,
     NAMED_AIMS,
     NEGATE,
@@ -50,6 +51,22 @@ PUBLIC_ROWS = 100
 
 _FAR = 100.0
 """A pull of this reach is extreme in nearly all coordinates, so it shifts each trimmed mean."""
+
+LASTING_STARTS = (
+    Aim(constant=1, reach=_REACH),
+    Aim(constant=1, reach=0.5),
+    Aim(constant=1, reach=_FAR, flat=1),
+    Aim(constant=1, reach=_REACH, aside=1),
+    Aim(constant=-0.7, mean=-0.7, reach=_REACH),
+    Aim(constant=0.7, wave=0.7, reach=_FAR),
+    Aim(wave=1, wavelength=2, reach=_FAR),
+    Aim(wave=1, wavelength=30, reach=_REACH),
+    Aim(wave=1, wavelength=3000, reach=_FAR),
+    Aim(wave=1, reach=1, flat=1, aside=1),
+    Aim(signs=1, reach=_FAR),
+    Aim(target=1, reach=0.5),
+)
+"""These vary the listed attacks whose pulls add up."""
 
 _CLIMBER, _ = NAMED_AIMS["climb"]
 
@@ -93,14 +110,33 @@ class GeometricSpace:
     def attacks(self, trial: "BaseTrial") -> Attacks:
         prefixes = ["", *(f"{scope}=" for scope in self.scopes)]
         prefix = trial.suggest_categorical("prefix", prefixes) if self.scopes else ""
-        weights: dict[str, Any] = {name: _number(trial, name, -1, 1) for name in GEOMETRIC}
         aim = Aim(
-            **(weights if any(weights.values()) else weights | {"mean": -1.0}),
+            **_weights(trial, GEOMETRIC),
             reach=_number(trial, "reach", 0.5, 8, log=True),
             period=trial.suggest_int("period", 0, 8),
             pause=trial.suggest_int("pause", 0, 4),
         )
         return f"{prefix}{aim}", *self.lie
+
+
+@dataclass(frozen=True, slots=True)
+class LastingSpace:
+    """Mixes the directions whose pulls add up, and chooses their length and their cover. Each attack has the `lie`."""
+
+    lie: Attacks
+
+    def starts(self) -> list[dict[str, Any]]:
+        return [*map(asdict, LASTING_STARTS)]
+
+    def attacks(self, trial: "BaseTrial") -> Attacks:
+        aim = Aim(
+            **_weights(trial, ("mean", *LASTING)),
+            reach=_number(trial, "reach", 0.25, _FAR, log=True),
+            flat=_number(trial, "flat", 0, 2),
+            aside=_number(trial, "aside", 0, 1),
+        )
+        wavelength = trial.suggest_int("wavelength", 2, 100_000, log=True)
+        return str(replace(aim, wavelength=wavelength) if aim.wave else aim), *self.lie
 
 
 class TrainedSpace:
@@ -143,6 +179,11 @@ class TrainedSpace:
             pause=trial.suggest_int("pause", 0, 4),
         )
         return (str(aim), lie) if lie else (str(aim),)
+
+
+def _weights(trial: "BaseTrial", directions: Sequence[str]) -> dict[str, Any]:
+    weights = {name: _number(trial, name, -1, 1) for name in directions}
+    return weights if any(weights.values()) else {"mean": -1.0}
 
 
 def _number(trial: "BaseTrial", name: str, least: float, most: float, *, log: bool = False) -> float:

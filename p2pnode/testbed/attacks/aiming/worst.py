@@ -1,4 +1,4 @@
-"""Searches for the attack on vectors that leaves the worst final score. The caller runs the trainings.
+"""Searches for the attack that leaves the worst final score. The caller describes its network, and trains.
 
 Line searches ask how far one round's aggregate moves. This search asks only how the training ends, so it also finds
 attacks that excite an oscillation, or whose small pulls add up.
@@ -10,13 +10,15 @@ The optimiser is Optuna's Bayesian optimisation with a Gaussian process. With 48
 import math
 import warnings
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from p2pnode.errors import ConfigError
-from p2pnode.testbed.attacks.aiming.spaces import Attacks, GeometricSpace, Space, TrainedSpace
+from p2pnode.testbed.attacks.aiming.spaces import Attacks, GeometricSpace, LastingSpace, Space, TrainedSpace
 from p2pnode.testbed.attacks.registry import (
     INVALID_VECTORS,
     ON_OWN_VECTORS,
+    ON_SIZES,
     ON_VECTORS,
     PARAMETERS,
     SCOPES,
@@ -27,6 +29,15 @@ from p2pnode.testbed.attacks.registry import (
 
 if TYPE_CHECKING:
     import optuna
+
+BUDGET = 48
+"""By default, a search tries so many choices of `aimed` in each of its spaces, after the listed attacks."""
+
+SEARCH_SEED = 1000
+"""A search trains with this seed, and no measurement does."""
+
+STEADY = ("huge", "drift", "bad-model", "sink", "low-rank", "slow-pull", "poisoned-fl", "climb")
+"""The pulls of these listed attacks add up, so a short run underrates them."""
 
 FURTHER = ("ipm=10", "alie=10", "alie=-1.5", "alie=-10", "sleeper=2")
 """A search tries these numbers beside the defaults."""
@@ -43,6 +54,9 @@ FAR = "aimed=mean=-1+reach=100"
 
 _WITH_A_LIE = 8
 """So many of the worst listed attacks are tried again with a lie, which hardly changes the order of the others."""
+
+_AFTER_PREVIEW = 3
+"""So many finalists remain of a search that has a preview."""
 
 
 def listed_attacks(scopes: Sequence[str] = ()) -> list[str]:
@@ -68,12 +82,60 @@ def runs_anywhere(attack: str) -> bool:
     return parsed.name not in ON_OWN_VECTORS | TO_EACH | INVALID_VECTORS
 
 
+@dataclass(frozen=True, slots=True)
+class Victim:
+    """The network under attack. The attacks of a search follow from this alone.
+
+    Args:
+        has_layers: whether its attackers know the model's layers, as in all recipes but `consensus`.
+        rotates: whether its rule aggregates in a rotated basis.
+        states_sizes: whether its members state gradient sizes, about which the attackers may lie.
+        runs: whether the caller can train under an attack. The search leaves out the others.
+    """
+
+    has_layers: bool = False
+    rotates: bool = False
+    states_sizes: bool = False
+    runs: Callable[[str], bool] = runs_anywhere
+
+    @property
+    def scopes(self) -> list[str]:
+        return [scope for scope in SCOPES if (self.rotates if scope == "rotated" else self.has_layers)]
+
+    @property
+    def lies(self) -> list[str]:
+        return sorted(ON_SIZES, reverse=True) if self.states_sizes else []
+
+
+def harm_of(score: float | None, *, is_accuracy: bool) -> float:
+    """A run without a score is ruined. A loss counts by its logarithm, so that a huge one does not drown the others."""
+    if score is None or math.isnan(score):
+        return math.inf
+    return -score if is_accuracy else math.asinh(score)
+
+
+def finalists(
+    victim: Victim, harm: Callable[[str], float], budget: int = BUDGET, preview: Callable[[str], float] | None = None
+) -> list[str]:
+    """Runs a `Search` with one training at a time, and returns its finalists as `--attack` takes them.
+
+    Args:
+        preview: the harm in a shorter run. The search then ranks by this. Only its finalists and the `STEADY` attacks
+            get a whole run, and the worst of these are returned.
+    """
+    search = Search(victim, lambda candidates: [(preview or harm)(",".join(one)) for one in candidates])
+    found = [",".join(one) for one in search.finalists(budget)]
+    if preview is None:
+        return found
+    return sorted(dict.fromkeys([*found, *filter(victim.runs, STEADY)]), key=harm, reverse=True)[:_AFTER_PREVIEW]
+
+
 class Search:
     """One search. Equal harms give equal attacks, so a caller that keeps its results can repeat a search at no cost.
 
     Args:
         harms: trains under each of several attacks, in parallel if it can. A larger result is a worse model. Infinity
-            stands for a ruined training, and ends the search.
+            stands for a ruined training. The search goes on after it, since the ruin may not repeat on other seeds.
 
     Attributes:
         tried: the harm of each attack so far.
@@ -82,37 +144,28 @@ class Search:
         ConfigError: if Optuna is not installed.
     """
 
-    def __init__(self, harms: Callable[[Sequence[Attacks]], Sequence[float]]) -> None:
+    def __init__(self, victim: Victim, harms: Callable[[Sequence[Attacks]], Sequence[float]]) -> None:
         _new_study()  # A missing library must show before the first training.
-        self._harms = harms
+        self._victim, self._harms = victim, harms
         self.tried: dict[Attacks, float] = {}
 
-    def finalists(
-        self,
-        budget: int,
-        lies: Sequence[str],
-        *,
-        scopes: Sequence[str] = (),
-        runs: Callable[[str], bool] = runs_anywhere,
-    ) -> list[Attacks]:
-        """Returns the two worst of the `listed_attacks`, and the worst choice of `aimed` in each of its two spaces.
+    def finalists(self, budget: int) -> list[Attacks]:
+        """Returns the two worst of the `listed_attacks`, and the worst choice of `aimed` in each of its spaces.
 
         Their harms are too high, since they were chosen for them. So the caller measures them again on other seeds.
 
         Args:
             budget: the most choices of `aimed` that are tried in each space. Its starts count, and are always tried.
-            lies: attacks of which one may be added to an attack on vectors.
-            scopes: the keys of `IN_SCOPE` that apply to the network. The optimiser may run `aimed` in them, too.
-            runs: whether the caller can train under an attack. The search leaves out the others.
         """
+        lies, scopes, runs = self._victim.lies, self._victim.scopes, self._victim.runs
         known = [*filter(runs, listed_attacks(scopes))]
         ranked = self._ranked([(attack,) for attack in known])
         ranked = self._ranked([*((*attacks, *lies[:1]) for attacks in ranked[:_WITH_A_LIE]), *ranked])
         order = [*dict.fromkeys(attacks[0] for attacks in ranked)]
         lie = self._worst_lie(order[0], lies)
         # An attacker that does not train may profit from another lie than one that does.
-        geometric = next(one for one in order if not parse(one).trains)
-        spaces: list[Space] = [GeometricSpace(self._worst_lie(geometric, lies), scopes)]
+        untrained_lie = self._worst_lie(next(one for one in order if not parse(one).trains), lies)
+        spaces: list[Space] = [GeometricSpace(untrained_lie, scopes), LastingSpace(untrained_lie)]
         if any(parse(one).trains for one in known):
             spaces.append(TrainedSpace(lie, lies, runs))
         return [(order[0], *lie), (order[1], *lie), *(self._optimised(space, budget) for space in spaces)]
@@ -130,11 +183,10 @@ class Search:
         for start in starts:
             study.enqueue_trial(start)
         for _ in range(budget):
-            if math.inf in self.tried.values():
-                break
             trial = study.ask()
             found += self._ranked([space.attacks(trial)])
-            study.tell(trial, self.tried[found[-1]])
+            # A Gaussian process cannot fit infinity.
+            study.tell(trial, min(self.tried[found[-1]], max(filter(math.isfinite, self.tried.values()), default=0)))
         return self._ranked(found)[0]
 
     def _ranked(self, candidates: Sequence[Attacks]) -> list[Attacks]:

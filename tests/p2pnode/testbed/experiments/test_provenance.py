@@ -11,7 +11,7 @@ TRIAL = Trial("digits", "trimmed", 7, 1, 1)
 
 
 def key_in_a_new_run(trial):
-    for cached in (module._code, module._data):
+    for cached in (module._code, module._data, module.rule_and_revision):
         cached.cache_clear()
     return key_of(trial)
 
@@ -82,3 +82,17 @@ def test_edited_plug_in_rule_runs_again(tmp_path, monkeypatch):
     keys = {rule: key_in_a_new_run(replace(TRIAL, rule=rule)) for rule in ("middle", "median")}
     kernel.write_text("# edited")
     assert [key_in_a_new_run(replace(TRIAL, rule=rule)) == key for rule, key in keys.items()] == [False, True]
+
+
+def test_trial_runs_again_under_another_default_rule(monkeypatch):
+    before = key_in_a_new_run(TRIAL)
+    with monkeypatch.context() as patched:
+        patched.setitem(module.RECIPES, "trimmed", replace(module.RECIPES["trimmed"], rule="median"))
+        changed = key_in_a_new_run(TRIAL)
+    assert key_in_a_new_run(TRIAL) == before != changed
+
+
+def test_trial_runs_again_under_another_revision(monkeypatch):
+    before, (rule, revision) = key_of(TRIAL), module.rule_and_revision_of(TRIAL)
+    monkeypatch.setattr(module, "rule_and_revision_of", lambda _: (rule, revision + 1))
+    assert key_of(TRIAL) != before

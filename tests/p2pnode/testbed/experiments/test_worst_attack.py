@@ -1,11 +1,13 @@
 """The attack `worst`, on outcomes that are a known function of the attack."""
 
+import math
 import sys
 from dataclasses import replace
 
 import pytest
 
-from p2pnode.testbed.attacks.aiming.worst import IN_SCOPE, Search, listed_attacks
+from p2pnode.testbed.attacks.aiming.aims import LASTING
+from p2pnode.testbed.attacks.aiming.worst import IN_SCOPE, STEADY, Search, Victim, finalists, listed_attacks
 from p2pnode.testbed.attacks.registry import ATTACKS, PARAMETERS, parse
 from p2pnode.testbed.attacks.strategies import strategy_of
 from p2pnode.testbed.experiments import summary
@@ -40,7 +42,7 @@ SHORT = FILE.replace("20", "12")
 
 def harm_of(trial):
     """Of the listed attacks, `drift` is the worst. A mix that no start of the search has is worse."""
-    if (aim := parse(trial.attack[0]).aim) is None or aim.trained or aim.target:
+    if (aim := parse(trial.attack[0]).aim) is None or aim.trained or any(getattr(aim, one) for one in LASTING):
         return 0.3 * (trial.attack[0] == "drift")
     weights = aim.mean, aim.last, aim.earlier, aim.momentum, aim.spread, aim.site, aim.large, aim.side, aim.noise
     return 0.25 * (aim.site - aim.last - aim.momentum - aim.mean) / sum(one * one for one in weights) ** 0.5
@@ -78,7 +80,7 @@ def test_search_beats_the_list_within_its_budget_and_is_measured_on_other_seeds(
     assert others[0].attack == "drift,withhold"
     assert {",".join(trial.attack) for trial in rows[1].cell.trials.values()} == {worst.attack}
     assert (rows[1].cell.label, rows[1].mean.mean) == ("attack worst,withhold", worst.value)
-    assert sum(trial.seed == 7 for trial in ran) == found.tried <= len(listed_attacks([*IN_SCOPE])) + 2 * 20
+    assert sum(trial.seed == 7 for trial in ran) == found.tried <= len(listed_attacks([*IN_SCOPE])) + 3 * 20
     assert sum(trial.seed != 7 for trial in ran) == 2 * (1 + len(found.finalists))
     table_and_finds = r"(?m)^ \S.*|,withhold|, \d+|(?<=--attack ).*"
     assert_quoted("docs/attack/experiments.md", "the worst of", "\n".join(worst_attacks([found])), table_and_finds)
@@ -89,7 +91,7 @@ def test_repeated_search_runs_nothing_and_a_larger_budget_only_the_rest(tmp_path
     _, found, _ = search(tmp_path, text=FILE.replace("20", "14"))
     assert search(tmp_path, text=FILE.replace("20", "14"))[1:] == (found, [])
     _, [longer], ran = search(tmp_path, text=FILE.replace("20", "16"))
-    assert 0 < sum(trial.seed == 7 for trial in ran) == longer.tried - found[0].tried <= 2 * 2
+    assert 0 < sum(trial.seed == 7 for trial in ran) == longer.tried - found[0].tried <= 3 * 2
 
 
 def test_attack_that_was_only_lucky_in_the_search_loses_to_a_listed_one(tmp_path):
@@ -174,7 +176,7 @@ def built_in():
     return [*names, *(f"{name}={word}" for name in names if name in PARAMETERS for word in PARAMETERS[name].words)]
 
 
-@pytest.mark.parametrize("lies", [(), ("sizes-zero", "sizes-huge")])
+@pytest.mark.parametrize("lies", [False, True])
 def test_worst_is_at_least_as_harmful_as_every_built_in_attack(lies):
     for text in built_in():
         alone = [parse(text)]
@@ -182,7 +184,7 @@ def test_worst_is_at_least_as_harmful_as_every_built_in_attack(lies):
         def harms(candidates, alone=alone):
             return [float([*map(parse, one)] == alone) for one in candidates]
 
-        assert max(harms(Search(harms).finalists(0, lies, scopes=["last-layer"], runs=bool))) == 1, text
+        assert max(harms(Search(Victim(has_layers=True, states_sizes=lies, runs=bool), harms).finalists(0))) == 1, text
 
 
 def test_search_combines_the_training_the_timing_and_the_lie_of_an_attacker():
@@ -192,7 +194,7 @@ def test_search_combines_the_training_the_timing_and_the_lie_of_an_attacker():
         aim = parse(attack).aim
         return 1 + (aim.goal == "negate") + aim.start + aim.aside + (lie == "sizes-huge")
 
-    found = Search(lambda candidates: [harm(*one) for one in candidates]).finalists(16, ["sizes-zero", "sizes-huge"])
+    found = Search(Victim(states_sizes=True), lambda candidates: [harm(*one) for one in candidates]).finalists(16)
     assert harm(*found[-1]) > 3.5, "no start has more than 3"
 
 
@@ -225,3 +227,24 @@ def test_search_leaves_out_only_the_attacks_under_which_no_training_ends(tmp_pat
 def test_task_without_a_metric_is_searched_by_the_loss(tmp_path):
     worst = search(tmp_path, lambda trial: outcome(float("nan"), None, 1 + harm_of(trial)))[1][0].finalists[0]
     assert (worst.measure, worst.value, worst.reached) == ("loss", pytest.approx(1.3), 1)
+
+
+def test_optimiser_goes_on_after_a_ruined_training():
+    def tried(harm):
+        search = Search(Victim(), lambda candidates: [harm if "last=-1" in one else len(one) for (one,) in candidates])
+        search.finalists(13)
+        return len(search.tried)
+
+    assert tried(math.inf) == tried(0)
+
+
+def test_steady_attack_that_a_preview_underrates_gets_a_whole_run():
+    whole = []
+
+    def harm(attack):
+        whole.append(attack)
+        return {"slow-pull": 2, "fang": 1}.get(attack, 0)
+
+    assert finalists(Victim(), harm, 0, preview=lambda attack: float(attack == "fang"))[:2] == ["slow-pull", "fang"]
+    assert len(whole) <= len(STEADY) + 5
+    assert {*STEADY} <= {*listed_attacks()}

@@ -1,0 +1,74 @@
+"""Today's code repeats a stored result of each kind. If one fails, measure the runs of that kind again.
+
+Many attacked runs are chaotic. These are not: other processors' rounding moves them by a fraction of the tolerance.
+The headline needs Fashion-MNIST. MoNNA's trials need MNIST and an hour each, so only their rules are compared.
+"""
+
+import json
+from pathlib import Path
+from statistics import fmean
+
+import pytest
+
+from benchmarks.headline.networks import ROOT, Setting
+from benchmarks.headline.table import STORED
+from benchmarks.quality import unusual
+from benchmarks.quality.attacked import MASKED, Grid
+from benchmarks.quality.lockstep import attacked_score
+from benchmarks.quality.results import MEASURED, Results
+from p2pnode.testbed.experiments.provenance import rule_and_revision
+from p2pnode.testbed.experiments.results import records_in
+
+pytestmark = pytest.mark.long
+
+FASHION = ROOT.parent / "shared" / "data" / "fashion-mnist"
+
+
+@pytest.fixture(scope="module")
+def short_runs():
+    return Results(MEASURED / "under-attack.jsonl", read_only=True)
+
+
+@pytest.mark.parametrize(
+    ("recipe", "f", "name", "seed", "tolerance"),
+    [
+        ("consensus", 1, "alone", 7, 0.01),
+        ("consensus", 1, "pooled", 7, 0.01),
+        ("consensus", 1, "undefended ipm=10,sizes-zero", 7, 0.01),
+        ("consensus", 1, "former climb", 7, 0.01),
+        ("consensus", 1, "default huge", 0, 0.005),
+        ("consensus", 2, "default huge", 0, 0.005),
+        ("trimmed", 1, "default climb", 0, 0.01),
+        ("trimmed", 1, "former calm", 7, 0.01),
+        ("trimmed", 1, "dsgd calm", 7, 0.01),
+        # These round at random, so one other bit changes all later roundings.
+        ("trimmed", 1, "chained calm", 7, 0.04),
+        (MASKED, 1, "default climb", 7, 0.04),
+    ],
+)
+def test_short_run(short_runs, recipe, f, name, seed, tolerance):
+    grid = Grid("table", recipe, f, rounds=40)
+    assert grid.train(name, Path(), seed).loss == pytest.approx(short_runs.get(grid.run(name, seed)).loss, tolerance)
+
+
+@pytest.mark.nightly
+@pytest.mark.skipif(not FASHION.is_dir(), reason=f"the published MNIST files are not at {FASHION}")
+@pytest.mark.parametrize("recipe", ["consensus", "trimmed"])
+def test_headline(recipe):
+    setting, run = Setting(FASHION), (recipe, "sign-flip", 1000)
+    stored = Results(STORED, read_only=True).get(setting.run(*run))
+    assert setting.train(*run).score == pytest.approx(stored.score, abs=0.01)
+
+
+def test_unusual_site():
+    rows = {row["site"]: row for row in map(json.loads, (MEASURED / "unusual-sites.jsonl").read_text().splitlines())}
+    assert {(row["rule"], row["revision"]) for row in rows.values()} == {rule_and_revision("consensus")}
+    works = {seed: unusual._with_own_test(unusual._own_feature(Path(), seed)) for seed in (5, 6, 7)}
+    score = fmean(attacked_score(work, seed, 1, (), weighs=True) for seed, work in works.items())
+    assert 100 * score == pytest.approx(rows["own-feature"]["default"], abs=0.5)
+
+
+def test_trials_of_monna_have_the_rules_of_today():
+    file = MEASURED / "monna-mnist" / "results.jsonl"
+    stored = {(one.trial["recipe"], one.rule, one.revision) for one in records_in(file.read_bytes(), file)}
+    assert stored == {(recipe, *rule_and_revision(recipe)) for recipe in ("monna", "dsgd")}
