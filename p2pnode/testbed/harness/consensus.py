@@ -6,7 +6,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from p2pnode.aggregation.gradient_sizes import Codes, Statements
+from p2pnode.aggregation.gradient_sizes import Statements
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
 from p2pnode.node.rounds.first_model import first_model
@@ -26,41 +26,55 @@ class Consensus:
     """A `Network` whose members send their updates in the clear. It weighs those of sites that have gradient sizes.
 
     Args:
-        lie: of the attackers about their gradient sizes. Without one, they state none.
+        lie: of the attackers about their gradient sizes.
+        attackers_are_nodes: whether an attacker that trains first weighs and rounds its update, and states its true
+            sizes unless it lies, as a Byzantine node does. Otherwise it attacks with its exact update, and states none.
     """
 
-    def __init__(self, sites: Sites, recipe: Recipe, training: Training, committee: Committee, lie: str | None) -> None:
+    def __init__(
+        self,
+        sites: Sites,
+        recipe: Recipe,
+        training: Training,
+        committee: Committee,
+        lie: str | None,
+        *,
+        attackers_are_nodes: bool = False,
+    ) -> None:
         self.vector = initial_vector(sites)
         self.common = first_model(self.vector.numpy(), recipe, training, committee.f)
         self._sites, self._lie, self._false_claim = sites, lie, Claim(recipe.local_steps)
         self._colluders = [one for one in committee.members if one not in sites.honest]
+        self._nodes = committee.members if attackers_are_nodes else sites.honest
         self._shapes = tuple(one.shape for one in sites.exchanged)
         self._size_format = SizeFormat(self._shapes)
-        self._weightings = [Weighting(sites.exchanged, one, committee.f, training.steps) for one in sites.honest]
-        self._sizes = np.zeros((len(sites.honest), self._size_format.nbytes), np.uint8)
-        self._residuals = [torch.zeros_like(self.vector) for _ in sites.honest]
+        self._weightings = [Weighting(sites.exchanged, one, committee.f, training.steps) for one in self._nodes]
+        self._sizes = np.zeros((committee.n, self._size_format.nbytes), np.uint8)
+        self._residuals = [torch.zeros_like(self.vector) for _ in self._nodes]
         self._payloads: dict[PeerId, Bytes] = {}
 
     def propose(self, step: int, attackers: Sequence[PeerId]) -> Proposals:
         updates = self._sites.updates(step, [*self._sites.honest, *attackers], self.vector)
-        own = {member: updates.pop(member).change for member in attackers}
-        self._payloads = {member: self._encoded(step, member, update) for member, update in updates.items()}
+        payloads = {one: self._encoded(step, one, update) for one, update in updates.items() if one in self._nodes}
+        honest = {member: torch.from_numpy(self.common.format.decode(one)) for member, one in payloads.items()}
+        own = {member: honest.pop(member, updates[member].change) for member in attackers}
+        self._payloads = {member: payloads[member] for member in honest}
         return Proposals(
-            {member: torch.from_numpy(self.common.format.decode(one)) for member, one in self._payloads.items()},
+            honest,
             own,
             centre=self.vector * 0,
             model=self.vector,
-            gradient_sizes=lambda: median_sizes(self._size_format, self._sizes[list(updates)]),
+            gradient_sizes=lambda: median_sizes(self._size_format, self._sizes[list(honest)]),
             shapes=self._shapes,
             aggregator=rehearsal(self.common, step, self._payloads, self._colluders, self._false_claim, self._stated),
         )
 
     def _stated(self) -> Statements | None:
         """Returns the gradient sizes of all members, or None if nobody states any."""
-        if self._lie is None and not self._sizes.any():
-            return None
-        false = dict.fromkeys(self._colluders, attackers_sizes(self._sizes, self._lie))
-        return Statements(self._size_format.parts, {one: self._sizes[one] for one in self._sites.honest} | false)
+        if self._lie is not None:
+            self._sizes[self._colluders] = false_sizes(self._lie, self._sizes[list(self._sites.honest)])
+        stated = {PeerId(member): sizes for member, sizes in enumerate(self._sizes)}
+        return Statements(self._size_format.parts, stated) if self._sizes.any() else None
 
     def _encoded(self, step: int, member: PeerId, update: Update) -> Bytes:
         """Weighs an honest update, and encodes it together with the rounding error of the member's last one."""
@@ -86,8 +100,3 @@ class Consensus:
         prior = self.common.prior([form.claim(one) for one in payloads.values()])
         for weighting in self._weightings:
             weighting.receive(stated.codes, dict(zip(payloads, prior.tolist(), strict=True)))
-
-
-def attackers_sizes(honest: Codes, lie: str | None) -> Codes:
-    """Returns each attacker's statement, given the honest ones as rows. It is empty without a lie."""
-    return np.zeros_like(honest[0]) if lie is None else false_sizes(lie, honest)

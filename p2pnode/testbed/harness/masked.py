@@ -22,9 +22,8 @@ from p2pnode.node.rounds.masked.member import MaskingMember
 from p2pnode.node.rounds.masked.updates import MaskedUpdates, Opened
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import PeerId
-from p2pnode.testbed.attacks.false_sizes import sizes_in_norm
+from p2pnode.testbed.attacks.false_sizes import false_sizes, sizes_in_norm
 from p2pnode.testbed.attacks.rounds.masks import up_to_the_bound
-from p2pnode.testbed.harness.consensus import attackers_sizes
 from p2pnode.testbed.harness.lockstep import Proposals
 from p2pnode.testbed.harness.sites import Sites, Update, initial_vector
 from p2pnode.training.gradient_weighting.tensor_sizes import TensorSizes
@@ -76,7 +75,8 @@ class MaskedConsensus:
         masked, scheme = self._masked, self._scheme
         stated = [self._statement(step, one) for one in self._updates.values()]
         false = [vectors[member] for member in self._attackers if is_finite(vectors[member])]
-        stated += [attackers_sizes(np.stack(stated), self._lie)] * len(false)
+        lie = np.zeros_like(stated[0]) if self._lie is None else false_sizes(self._lie, np.stack(stated))
+        stated += [lie] * len(false)
         updates = [one.change.numpy() for one in self._updates.values()]
         updates += [up_to_the_bound(one, masked).numpy().copy() for one in false]
         total = np.add.reduce([masked.take(step, one, Claim()).view(np.int32) for one in updates], dtype=np.int32)
