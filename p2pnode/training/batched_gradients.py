@@ -1,12 +1,12 @@
 """Computes the gradients of many nodes together, for networks that run in one process.
 
 Small models, and all models on a GPU, run as one batch: vmap(grad) over stacked parameters. On a CPU, large models fill
-the caches anyway; they run side by side, one node per thread. For 26 perceptrons the batch takes a quarter of the time,
-for 21 LeNets half as much again.
+the caches anyway; they run side by side, on the trainers' own modules. For 26 perceptrons the batch takes a quarter of
+the time, for 21 LeNets half as much again.
 """
 
 import warnings
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from queue import SimpleQueue
@@ -20,13 +20,17 @@ from p2pnode.config.genesis import Training
 from p2pnode.errors import ConfigError
 from p2pnode.training.devices import is_thread_safe, resolve_devices, stay_on
 from p2pnode.training.evaluation.scoring import Evaluation
-from p2pnode.training.parameters.flat_model import FlatModel, trainable_parameters
+from p2pnode.training.host_copies import joined
+from p2pnode.training.parameters.flat_model import trainable_parameters
 from p2pnode.training.tasks.registry import TASKS
 from p2pnode.training.tasks.task import Task
 from p2pnode.training.trainer import Trainer
 
 BATCHED_PARAMETERS_MAX = 2**16
 """Largest model that runs as a batch on a CPU: one of its layers fits into a core's cache."""
+
+GROUP_MAX, GROUPED_PARAMETERS_MAX = 16, 2**17
+"""Side by side, so many models of up to this size share one backward pass. For larger ones its fixed cost is small."""
 
 CHUNK_NUMBERS_MAX = 2**28
 """Numbers held at once by a batch: 1 GiB of parameters, gradients and activations. Larger batches are split."""
@@ -40,7 +44,6 @@ _ACTIVATIONS_PER_FEATURE = 64
 _RESHAPES = (torch.ops.aten.view.default, torch.ops.aten._unsafe_view.default, torch.ops.aten.expand.default)
 """vmap surrounds each product with these operations, also where they change nothing."""
 
-Tool = TypeVar("Tool")
 Input = TypeVar("Input")
 Output = TypeVar("Output")
 Job: TypeAlias = tuple[Tensor, Tensor, Tensor]
@@ -130,14 +133,17 @@ class BatchedGradients:
         # Other models may draw from the global randomness.
         workers = workers if task.name in TASKS and is_thread_safe(self._device) else 1
         self._workers = workers
+        self._module = task.model(seed=0).to(self._device).train()
         small = self._device.type != "cpu" or task.dimension <= BATCHED_PARAMETERS_MAX
-        rounded = any(each.dtype != torch.float32 for each in trainable_parameters(task.model(seed=0)).values())
+        rounded = any(each.dtype != torch.float32 for each in trainable_parameters(self._module).values())
         self._batched = small and not rounded
-        self._replicas = _pool(self._replica, workers)
+        self._group = 1 if small or task.dimension > GROUPED_PARAMETERS_MAX else GROUP_MAX
         everything = torch.arange(len(task.train), device="cpu")  # running statistics are those of all data
         size = min(_CALIBRATION_BATCH, len(everything))
         schedule = Training(steps=1, local_batch=size, momentum=0.0, lr=1.0)
-        self._evaluators = _pool(lambda: evaluator(task, everything, 0, 0, schedule, device=device), workers)
+        self._evaluators = SimpleQueue[Trainer]()
+        for _ in range(workers):
+            self._evaluators.put(evaluator(task, everything, 0, 0, schedule, device=device))
 
     def supply(self, requests: Sequence[tuple[Trainer, int]], at: Mapping[Trainer, Tensor] | None = None) -> None:
         """Give each trainer the gradient for its next `step` or `direction` of that step.
@@ -151,44 +157,45 @@ class BatchedGradients:
         """
         at = at or {}
         if self._task.name not in TASKS or any(trainer.computes_alone for trainer, _ in requests):
-            for trainer, t in requests:
-                if trainer in at:
-                    trainer.prefetch_gradient(t, at[trainer])
+            _prefetch(requests, at)
             return
-        jobs = [(at.get(trainer, trainer.vector).to(self._device), *trainer.minibatch(t)) for trainer, t in requests]
-        if not jobs:
-            return
-        for (trainer, t), gradient in zip(requests, self._gradients(jobs), strict=True):
-            trainer.supply(t, gradient)
+        if self._batched:
+            jobs = [(at.get(one, one.vector).to(self._device), *one.minibatch(t)) for one, t in requests]
+            try:
+                for (trainer, t), gradient in zip(requests, self._as_batches(jobs), strict=True):
+                    trainer.supply(t, gradient)
+            except RuntimeError:  # vmap does not support a layer, or memory is short
+                self._batched = False
+        if not self._batched:
+            size = max(1, min(self._group, -(-len(requests) // self._workers)))
+            groups = [requests[start : start + size] for start in range(0, len(requests), size)]
+            self._share(lambda group: self._side_by_side(group, at), groups)
 
     def evaluate(self, vectors: Sequence[Tensor], limit: int | None = None) -> list[Evaluation]:
         """Evaluate (d,) float32 models as `Trainer.evaluate` does."""
 
-        def evaluate(evaluator: Trainer, vector: Tensor) -> Evaluation:
-            evaluator.adopt(vector)
-            return evaluator.evaluate(limit)
-
-        return self._share(self._evaluators, evaluate, vectors)
-
-    def _replica(self) -> FlatModel:
-        """A model for gradients. It stays in training mode, since the evaluators have models of their own."""
-        replica = FlatModel(self._task.model(seed=0), self._device)
-        replica.train()
-        return replica
-
-    def _gradients(self, jobs: list[Job]) -> Sequence[Tensor]:
-        if self._batched:
+        def evaluate(vector: Tensor) -> Evaluation:
+            evaluator = self._evaluators.get()
             try:
-                return self._as_batches(jobs)
-            except RuntimeError:  # vmap does not support a layer, or memory is short
-                self._batched = False
-        return self._share(self._replicas, self._gradient, jobs)
+                evaluator.adopt(vector)
+                return evaluator.evaluate(limit)
+            finally:
+                self._evaluators.put(evaluator)
 
-    def _gradient(self, replica: FlatModel, job: Job) -> Tensor:
-        vector, features, labels = job
-        replica.load(vector)
-        replica.backward(self._task.loss(replica.module(features), labels))
-        return replica.gradient.clone()
+        return self._share(evaluate, vectors)
+
+    def _side_by_side(self, requests: Sequence[tuple[Trainer, int]], at: Mapping[Trainer, Tensor]) -> None:
+        """Supplies a group of trainers. Each stage runs for all of them in turn, while its code is in the caches."""
+        _prefetch(requests, at)
+        if not (requests := [(trainer, t) for trainer, t in requests if trainer not in at]):
+            return
+        features, labels = zip(*(trainer.minibatch(t) for trainer, t in requests), strict=True)
+        outputs = [trainer.module(inputs) for (trainer, _), inputs in zip(requests, features, strict=True)]
+        total = torch.stack([*map(self._task.loss, outputs, labels)]).sum()
+        parameters = [each for trainer, _ in requests for each in trainer.exchanged]
+        parts = deque(torch.autograd.grad(total, parameters, materialize_grads=True))
+        for trainer, t in requests:
+            trainer.supply(t, joined([parts.popleft() for _ in trainer.exchanged]).float())
 
     def _as_batches(self, jobs: list[Job]) -> list[Tensor]:
         """One batch for each shape of mini-batch."""
@@ -201,39 +208,31 @@ class BatchedGradients:
         return [gradients[index] for index in range(len(jobs))]
 
     def _as_batch(self, jobs: list[Job]) -> tuple[Tensor, ...]:
-        replica = self._replicas.get()
-        held = 3 * replica.vector.numel() + _ACTIVATIONS_PER_FEATURE * jobs[0][1].numel()
+        held = 3 * self._task.dimension + _ACTIVATIONS_PER_FEATURE * jobs[0][1].numel()
         chunk = max(1, CHUNK_NUMBERS_MAX // held)
-        of_all = stacked_gradients(replica.module, lambda model, x, y: self._task.loss(model(x), y), chunk)
-        try:
-            gradients: Tensor = of_all(*map(torch.stack, zip(*jobs, strict=True)))
-        finally:
-            self._replicas.put(replica)
-        return gradients.unbind()
+        of_all = stacked_gradients(self._module, lambda model, x, y: self._task.loss(model(x), y), chunk)
+        return of_all(*map(torch.stack, zip(*jobs, strict=True))).unbind()
 
-    def _share(
-        self, tools: "SimpleQueue[Tool]", work: Callable[[Tool, Input], Output], inputs: Sequence[Input]
-    ) -> list[Output]:
-        """Apply `work` to all inputs in parallel, each worker with its own tool and one torch thread."""
+    def _share(self, work: Callable[[Input], Output], inputs: Sequence[Input]) -> list[Output]:
+        """Applies `work` to all inputs, with one torch thread for each worker. A single worker is the caller."""
 
-        def with_tool(one: Input) -> Output:
+        def prepare() -> None:
+            torch.set_num_threads(1)
             stay_on(self._device)
-            tool = tools.get()
-            try:
-                return work(tool, one)
-            finally:
-                tools.put(tool)
 
         threads = torch.get_num_threads()
         try:
-            with ThreadPoolExecutor(self._workers, initializer=torch.set_num_threads, initargs=(1,)) as pool:
-                return list(pool.map(with_tool, inputs))
+            if self._workers == 1:
+                prepare()
+                return list(map(work, inputs))
+            with ThreadPoolExecutor(self._workers, initializer=prepare) as pool:
+                return list(pool.map(work, inputs))
         finally:
             torch.set_num_threads(threads)  # set_num_threads is global
 
 
-def _pool(make: Callable[[], Tool], count: int) -> "SimpleQueue[Tool]":
-    tools: SimpleQueue[Tool] = SimpleQueue()
-    for _ in range(count):
-        tools.put(make())
-    return tools
+def _prefetch(requests: Sequence[tuple[Trainer, int]], at: Mapping[Trainer, Tensor]) -> None:
+    """Lets the trainers compute those gradients that are requested at other models than their own."""
+    for trainer, t in requests:
+        if trainer in at:
+            trainer.prefetch_gradient(t, at[trainer])

@@ -85,13 +85,13 @@ class LocalStep:
         """Returns the basis in which an exchange of this step aggregates, or None if its rule does not rotate."""
         return None if self._exchange_basis is None else self._exchange_basis(step % self._recipe.slices, exchange)
 
-    def train(self, step: int) -> Vector:
-        """Begins a step, and returns the vector that the node proposes in the step's first exchange."""
+    def train(self, step: int, *, copied: bool = True) -> Vector:
+        """Begins a step, and returns the node's proposal for its first exchange. `Trainer.direction` has `copied`."""
         match self._recipe.exchanges[0].what:
             case "parameters":
                 return _array(self.trainer.vector)
             case "gradient":
-                return self._direction(step, None)
+                return self._direction(step, None, copied=copied)
             case "model":
                 return self._sliced(step, self._checked(step, self._finite(step, lambda: self._update(step))))
 
@@ -236,8 +236,8 @@ class LocalStep:
         """Returns the whole model that the node has just announced, even if it sent only a slice of it."""
         return torch.from_numpy(from_wire(announced) if self._updated is None else self._updated.copy())
 
-    def _direction(self, step: int, at: Tensor | None) -> Vector:
-        return self._finite(step, lambda: self._with_gradients.direction(step, at), torch.zeros_like)
+    def _direction(self, step: int, at: Tensor | None, *, copied: bool = True) -> Vector:
+        return self._finite(step, lambda: self._with_gradients.direction(step, at, copied=copied), torch.zeros_like)
 
     def _finite(
         self, step: int, compute: Callable[[], Tensor], fallback: Callable[[Tensor], Tensor] = lambda model: model

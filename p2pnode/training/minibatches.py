@@ -16,7 +16,7 @@ from p2pnode.config.genesis import Training
 from p2pnode.config.settings.table import choose, require_compatible
 from p2pnode.errors import ConfigError
 from p2pnode.training.datasets.batches import Batch, channels_last, moved
-from p2pnode.training.datasets.partition import Stream, batch, cumulative, growing_batch_size, weighted_batch
+from p2pnode.training.datasets.partition import Stream, batch, batches, cumulative, growing_batch_size
 from p2pnode.training.datasets.randomness import Seeder
 from p2pnode.training.host_copies import BatchUploads
 from p2pnode.training.tasks.task import Task
@@ -25,6 +25,9 @@ if TYPE_CHECKING:
     from p2pnode.training.balance import Shares
     from p2pnode.training.datasets.read_ahead import ReadAhead
     from p2pnode.training.differential_privacy.private_gradients import PrivateSums
+
+_DRAWN_AHEAD = 16
+"""The samples of so many steps are chosen together."""
 
 
 def require_batch(schedule: Training, samples: int) -> None:
@@ -85,6 +88,7 @@ class MiniBatches:
         self._cumulative = None if weights is None else cumulative(weights)
         self._task = task
         self._indices = indices
+        self._chosen: dict[int, Tensor] = {}
         self._seed = seed
         self._node = node
         self._size = schedule.local_batch
@@ -169,14 +173,12 @@ class MiniBatches:
     def _numbers(self, t: int) -> Tensor:
         if self._private:
             return batch(len(self._open), min(self._size, len(self._open)), self._seed, self._node, t, None)
-        return self._indices[self._drawn(t)]
-
-    def _drawn(self, t: int) -> Tensor:
-        part = len(self._indices)
-        size = growing_batch_size(part, self._size, t) if self._grow else self._size
-        if self._cumulative is not None:
-            return weighted_batch(self._cumulative, size, self._seed, self._node, t)
-        return batch(part, size, self._seed, self._node, t)
+        if t not in (chosen := self._chosen):
+            part, steps = len(self._indices), range(t, t + _DRAWN_AHEAD)
+            sizes = {step: growing_batch_size(part, self._size, step) if self._grow else self._size for step in steps}
+            numbers = self._indices[batches(part, sizes, self._seed, self._node, self._cumulative)]
+            chosen = self._chosen = dict(zip(steps, torch.split(numbers, [*sizes.values()]), strict=True))
+        return chosen[t]
 
     def features(self, features: Batch) -> Batch:
         """Features on the device, in the layout that the task wants."""

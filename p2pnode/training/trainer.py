@@ -45,7 +45,7 @@ from p2pnode.training.parameters.normalisation import (
     recomputed_norm_stats,
     running_statistics,
 )
-from p2pnode.training.parameters.transfers import Scaling, Transfers
+from p2pnode.training.parameters.transfers import CHUNK, Scaling, Transfers
 from p2pnode.training.run_ahead import RunAhead
 from p2pnode.training.tasks.registry import TASKS
 from p2pnode.training.tasks.task import Task
@@ -102,6 +102,7 @@ class Trainer:
         private: "PrivateSums | None" = None,
         home: Path | None = None,
         common_epoch: "CommonEpoch | None" = None,
+        twin: "Trainer | None" = None,
     ) -> None:
         """Start from the common initial model.
 
@@ -114,6 +115,8 @@ class Trainer:
             private: draws samples and noise, if the schedule demands privacy. Without it this trainer only evaluates.
             home: the node's folder, whose disk takes the saved copy of a large optimiser state.
             common_epoch: collects the peers' epochs. Without it, a schedule by epochs counts this node's samples.
+            twin: a trainer that adopts the same vectors at the same times, and whose calls never overlap with this
+                one's. If the model is built in, both keep θ in the same memory.
 
         Raises:
             ConfigError: if a device is missing, the batch fits neither part nor devices, or the model cannot be copied.
@@ -144,11 +147,12 @@ class Trainer:
                 code="device.too-few-samples-each",
             )
         self._copies = [FlatModel(copied(module), other, task.personal) for other in others]
-        self._model = FlatModel(module, self._device, task.personal)
+        shared = twin._model.vector if twin is not None and twin.built_in else None
+        self._model: FlatModel = FlatModel(module, self._device, task.personal, shared)
         self.personal, self.exchanged = task.personal, list(exchanged_parameters(module, task.personal).values())
         if isinstance(task.loss, nn.Module):
             invoke(task.loss, "to", self._device)  # it may hold class weights
-        self.built_in = task.name in TASKS
+        self.built_in: bool = task.name in TASKS
         """Whether the model is the project's own: it draws nothing, and remembers nothing between batches."""
         self._generators = [] if self.built_in else held_generators(task, module)
         self.before_gradient: Callable[[], None] = lambda: None
@@ -445,12 +449,15 @@ class Trainer:
     def _load(self, exchanged: Tensor, personal: Tensor) -> None:
         model = self._model
         model.reattach()
-        self._transfers.write(exchanged, [model.exchanged])
+        if self.on_gpu or exchanged.numel() > CHUNK:
+            self._transfers.write(exchanged, [model.exchanged])
+        else:  # Preparing a transfer would take longer than this copy.
+            model.exchanged.copy_(exchanged)
         model.personal.copy_(personal)
         model.refresh()
         self._note_own_write()
 
-    def direction(self, t: int, at: Tensor | None = None) -> Tensor:
+    def direction(self, t: int, at: Tensor | None = None, *, copied: bool = True) -> Tensor:
         """Returns the momentum m, advanced by the gradient of batch t.
 
         With β = 0 or the placement "update", it returns the gradient itself. θ does not move, and the call may be
@@ -458,6 +465,7 @@ class Trainer:
 
         Args:
             at: (d,) float32, the model for the gradient. None: θ.
+            copied: false if the caller only reads the result, and only until `adopt`.
 
         Raises:
             ShapeMismatch: if `at` has another shape or dtype.
@@ -469,7 +477,7 @@ class Trainer:
             if self._recipe.momentum_placement == "worker":
                 direction = self._momentum.advance(direction)
             require_finite(direction, t)
-        return to_host(direction) if is_gpu(direction.device) else direction.clone()
+        return direction.clone() if copied and not self.on_gpu else to_host(direction)
 
     def descend(self, t: int, direction: Tensor) -> Tensor:
         """Returns θ − γ_t·direction. With the placement "update", the direction advances m, which takes its place.

@@ -184,7 +184,7 @@ class SharedTraining:
         samples = {f"node{node}": len(part) for node, part in enumerate(self._parts)}
         self.smaller_batches = smaller_batches(settings.local_batch, samples, is_default=fits_batch)
 
-    def trainer(self, node: int, attacks: Collection[str] = ()) -> Trainer:
+    def trainer(self, node: int, attacks: Collection[str] = (), twin: Trainer | None = None) -> Trainer:
         """A node's trainer, as in a real node. Attacks may poison its data, and drop its noise."""
         indices, settings = self._parts[node], self._settings
         if batch := self.smaller_batches.get(f"node{node}"):
@@ -192,11 +192,11 @@ class SharedTraining:
         task = attackers_task(self._task, attacks)
         private = seeded_sums(settings, self._recipe, len(indices), self._seed, node)
         make = trainer_class(self._recipe)
-        return make(task, indices, self._seed, node, settings, self._recipe, self._device, private=private)
+        return make(task, indices, self._seed, node, settings, self._recipe, self._device, private=private, twin=twin)
 
-    def learner(self, node: int, attacks: Collection[str] = ()) -> "SimulatedTrainer":
+    def learner(self, node: int, attacks: Collection[str] = (), twin: Trainer | None = None) -> "SimulatedTrainer":
         steps = self._settings.steps
-        return SimulatedTrainer(self, self.trainer(node, attacks), self._recipe, self._f, steps, self._aggregate)
+        return SimulatedTrainer(self, self.trainer(node, attacks, twin), self._recipe, self._f, steps, self._aggregate)
 
     def ask(self, trainer: Trainer, step: int, at: torch.Tensor | None = None) -> None:
         """Request the gradient of a step, at a model `at` or at the trainer's model when the batch is computed."""
@@ -241,9 +241,9 @@ class SimulatedTrainer(LocalStep):
         self._prefetched_step = step
         self._training.ask(self.trainer, step, self._announced_model(announced))
 
-    def train(self, step: int) -> Vector:
+    def train(self, step: int, *, copied: bool = True) -> Vector:
         self._training.teach(self.trainer)
-        return super().train(step)
+        return super().train(step, copied=copied)
 
     def resynchronise(self, step: int, exchange: int, rows: Sequence[WireVector]) -> Vector:
         self._training.forget(self.trainer)

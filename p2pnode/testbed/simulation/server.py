@@ -128,9 +128,11 @@ class Server:
             scenario.attacks, scenario.byzantine, scenario.committee, self._exchange.rule, scenario.steps, seed
         )
         training = {one for step in range(len(scenario.attacks)) for one in self._colluders.training(step)}
-        members = (*self._honest, *sorted(training))
-        self._workers = {member: self.training.learner(member, scenario.attacks_of(member)) for member in members}
-        self.first = self._workers[self._honest[0]]
+        first, *others = (*self._honest, *sorted(training))
+        self.first = self.training.learner(first, scenario.attacks_of(first))
+        self._workers = {first: self.first}
+        for member in others:
+            self._workers[member] = self.training.learner(member, scenario.attacks_of(member), self.first.trainer)
         self.model: Vector = self.first.trainer.vector.numpy()
         self.arrivals = Arrivals()
 
@@ -146,10 +148,8 @@ class Server:
         """See `Learners.propose`."""
         for member in (*self._honest, *attackers):
             self._workers[member].ask(step)
-        honest, own = (
-            {member: torch.from_numpy(self._workers[member].train(step)) for member in members}
-            for members in (self._honest, attackers)
-        )
+        honest = {member: torch.from_numpy(self._workers[member].train(step, copied=False)) for member in self._honest}
+        own = {member: torch.from_numpy(self._workers[member].train(step)) for member in attackers}
         are_models = self._exchange.what == "model"
         centre = torch.from_numpy(self.model) if are_models else None
         return Proposals(honest, own, centre, are_models, self.first.basis)

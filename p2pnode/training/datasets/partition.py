@@ -5,6 +5,7 @@ samples. Each purpose has its own random stream.
 """
 
 import math
+from collections.abc import Mapping
 from enum import IntEnum
 from functools import lru_cache
 
@@ -95,10 +96,7 @@ def batch(samples: int, size: int, seed: int, node: int, t: int, weights: Tensor
         weights: a non-negative weight for each sample, not all of them 0. The positions are then drawn in proportion to
             the weights, and may repeat.
     """
-    if weights is not None:
-        return weighted_batch(cumulative(weights), size, seed, node, t)
-    rng = np.random.default_rng(seed_sequence(seed, Stream.BATCH, node, t))
-    return torch.from_numpy(rng.choice(samples, size, replace=False, shuffle=False))
+    return batches(samples, {t: size}, seed, node, None if weights is None else cumulative(weights))
 
 
 def cumulative(weights: Tensor) -> Tensor:
@@ -107,14 +105,20 @@ def cumulative(weights: Tensor) -> Tensor:
     return sums / sums[-1]
 
 
-def weighted_batch(shares: Tensor, size: int, seed: int, node: int, t: int) -> Tensor:
-    """Returns the mini-batch of a node's step `t`, as `size` positions that are drawn by weight and with replacement.
+def batches(samples: int, sizes: Mapping[int, int], seed: int, node: int, shares: Tensor | None) -> Tensor:
+    """Returns the `batch` of each of several steps, joined. That takes a fraction of the time of separate draws.
 
-    `shares` holds the normalized running sums of the weights, as `cumulative` returns them. A draw therefore needs no
-    pass over all samples.
+    Args:
+        sizes: the size of the batch, by step.
+        shares: the `cumulative` weights, if there are any. A draw therefore needs no pass over all samples.
     """
-    rng = np.random.default_rng(seed_sequence(seed, Stream.BATCH, node, t))
-    return torch.searchsorted(shares, torch.from_numpy(rng.random(size)), right=True)
+    seeds = [seed_sequence(seed, Stream.BATCH, node, t) for t in sizes]
+    draws = list(zip(map(np.random.default_rng, seeds), sizes.values(), strict=True))
+    if shares is None:
+        positions = [rng.choice(samples, size, replace=False, shuffle=False) for rng, size in draws]
+        return torch.from_numpy(np.concatenate(positions))
+    uniform = np.concatenate([rng.random(size) for rng, size in draws])
+    return torch.searchsorted(shares, torch.from_numpy(uniform), right=True)
 
 
 def growing_batch_size(samples: int, least: int, t: int) -> int:

@@ -221,7 +221,7 @@ class Samples:
     def take(self, numbers: Tensor) -> tuple[Batch, Batch]:
         """Returns the samples with the indices `numbers`, in this order, as one batch of (features, labels)."""
         if self._tensors is not None:
-            return inputs_and_labels(map_tensors(lambda parts: parts[0][numbers], self._tensors))
+            return inputs_and_labels(map_tensors(lambda parts: _rows_at(parts[0], numbers), self._tensors))
         return inputs_and_labels(read_batch(self._dataset, numbers.tolist(), self._collate, self._what))
 
     def take_apart(self, numbers: Tensor) -> list[tuple[Batch, Batch]]:
@@ -335,6 +335,12 @@ def _spread(count: int, total: int) -> Tensor:
     """Returns `count` ascending indices, one from each of `count` equal parts of range(total)."""
     bounds = torch.arange(count + 1, device="cpu") * total // count
     return bounds[:-1] + (_scattered(count) * bounds.diff()).long()
+
+
+def _rows_at(tensor: Tensor, numbers: Tensor) -> Tensor:
+    """Returns `tensor[numbers]`. Of plain features it copies whole rows, where indexing would copy single numbers."""
+    is_plain = type(tensor) is type(numbers) is Tensor and tensor.layout == torch.strided and tensor.is_contiguous()
+    return tensor.index_select(0, numbers) if is_plain and tensor.dtype == torch.float32 else tensor[numbers]
 
 
 def _tensors(given: object) -> Batch | None:

@@ -42,11 +42,14 @@ class FlatModel:
         kept_in_evaluation: The layers that `train` leaves in evaluation mode.
     """
 
-    def __init__(self, module: nn.Module, device: torch.device, personal: str | None = None) -> None:
+    def __init__(
+        self, module: nn.Module, device: torch.device, personal: str | None = None, vector: Tensor | None = None
+    ) -> None:
         """Moves the module to the device, and its trainable parameters into one vector.
 
         Args:
             personal: The comma-separated names of the layers that stay at this site, or None if all are exchanged.
+            vector: The `vector` of an equal model, if both are to share its memory.
 
         Raises:
             ConfigError: `personal` does not divide the model into a personal and an exchanged part.
@@ -59,7 +62,9 @@ class FlatModel:
         exchanged = exchanged_parameters(module, personal)
         self.named = exchanged | trainable_parameters(module)
         self._parameters = list(self.named.values())
-        self.vector = torch.cat([parameter.detach().reshape(-1).float() for parameter in self._parameters])
+        if vector is None:
+            vector = torch.cat([parameter.detach().reshape(-1).float() for parameter in self._parameters])
+        self.vector = vector
         length = sum(parameter.numel() for parameter in exchanged.values())
         self.exchanged, self.personal = self.vector[:length], self.vector[length:]
         self.gradient = torch.zeros_like(self.vector)
@@ -212,12 +217,8 @@ class FlatModel:
             for parameter in trainable:
                 parameter.requires_grad = True
 
-    def backward(self, loss: Tensor) -> None:
-        """Sets `gradient` to the gradient of a scalar loss with respect to the trainable parameters."""
-        self.accumulate([loss])
-
     def differentiate(self, loss: Tensor) -> None:
-        """Sets `gradient` to the gradient of a scalar loss, without the steps of `backward` that zero and accumulate.
+        """Sets `gradient` to the gradient of a scalar loss, without the steps of `accumulate` that zero and add.
 
         Use it only for models whose code ignores `.grad`.
         """

@@ -145,16 +145,13 @@ def test_model_unsupported_by_vmap_runs_in_parallel():
         assert all(one.equal(other) for one, other in zip(ours, theirs, strict=True))
 
 
-def test_parallel_work_keeps_the_number_of_torch_threads(monkeypatch):
+@pytest.mark.parametrize("workers", [1, 2])
+def test_parallel_work_keeps_the_number_of_torch_threads(monkeypatch, workers):
     monkeypatch.setattr(computing, "BATCHED_PARAMETERS_MAX", 0)
     torch.set_num_threads(2)
-    of = task()
-    used = []
-    taken = computing.FlatModel.backward
-    monkeypatch.setattr(
-        computing.FlatModel, "backward", lambda self, loss: used.append(torch.get_num_threads()) or taken(self, loss)
-    )
-    batched, some = BatchedGradients(of, workers=2), trainers(of)
+    used, loss = [], task().loss
+    of = replace(task(), loss=lambda *arguments: used.append(torch.get_num_threads()) or loss(*arguments))
+    batched, some = BatchedGradients(of, workers=workers), trainers(of)
     batched.supply([(one, STEP) for one in some])
     assert used == [1] * NODES
     assert torch.get_num_threads() == 2
@@ -169,8 +166,9 @@ def test_evaluation_matches_the_trainers():
         assert batched.evaluate([one.vector for one in some], limit) == [one.evaluate(limit) for one in some]
 
 
-@pytest.mark.parametrize("name", ["digits", "own"])
-def test_gradient_can_be_computed_at_another_model(name):
+@pytest.mark.parametrize(("name", "batched"), [("digits", True), ("digits", False), ("own", False)])
+def test_gradient_can_be_computed_at_another_model(monkeypatch, name, batched):
+    monkeypatch.setattr(computing, "BATCHED_PARAMETERS_MAX", 10**9 if batched else 0)
     of = replace(task(), name=name)
     together, alone = trainers(of), trainers(of)
     at = {one: one.vector * (1 + node) for node, one in enumerate(together) if node % 2}
@@ -178,6 +176,21 @@ def test_gradient_can_be_computed_at_another_model(name):
     for one, other in zip(together, alone, strict=True):
         expected = other.direction(STEP, at.get(one))
         assert (one.direction(STEP) - expected).abs().max() <= ROUNDING * expected.abs().max()
+
+
+@pytest.mark.parametrize(("name", "shares"), [("digits", True), ("own", False)])
+def test_twins_share_only_a_built_in_model_and_get_their_own_gradients(monkeypatch, name, shares):
+    monkeypatch.setattr(computing, "BATCHED_PARAMETERS_MAX", 0)
+    of, schedule = replace(task(), name=name), Training(steps=9, local_batch=BATCH, momentum=0.9, lr=0.5)
+
+    def trainer(node, twin=None):
+        return Trainer(of, torch.arange(100), SEED, node, schedule, device="cpu", twin=twin)
+
+    twins = [first := trainer(0), trainer(1, first)]
+    assert (first.exchanged[0].data_ptr() == twins[1].exchanged[0].data_ptr()) == shares
+    BatchedGradients(of).supply([(one, STEP) for one in twins])
+    directions = [one.direction(STEP, copied=False) for one in twins]
+    assert all(one.equal(trainer(node).direction(STEP)) for node, one in enumerate(directions))
 
 
 def test_task_with_a_personal_part_is_refused():

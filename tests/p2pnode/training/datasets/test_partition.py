@@ -4,7 +4,15 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pnode.training.datasets.partition import Stream, batch, growing_batch_size, partition, seed_sequence
+from p2pnode.training.datasets.partition import (
+    Stream,
+    batch,
+    batches,
+    cumulative,
+    growing_batch_size,
+    partition,
+    seed_sequence,
+)
 from tests.raising import raises
 
 LABELS = torch.arange(1003) % 10
@@ -121,3 +129,10 @@ def test_growing_batch_has_one_sample_per_step_within_bounds():
     assert [growing_batch_size(100, 1, t) for t in range(5)] == [1, 2, 3, 4, 5]
     assert [growing_batch_size(100, 4, t) for t in (0, 3, 4, 98, 99, 100, 10**9)] == [4, 4, 5, 99, 100, 100, 100]
     assert [growing_batch_size(7, 7, t) for t in (0, 50)] == [7, 7]
+
+
+@pytest.mark.parametrize("weights", [None, torch.arange(60)])
+def test_batches_that_are_drawn_together_equal_those_drawn_apart(weights):
+    sizes = {3: 4, 4: 5, 9: 60}
+    together = batches(60, sizes, 7, 2, None if weights is None else cumulative(weights))
+    assert together.equal(torch.cat([batch(60, size, 7, 2, t, weights) for t, size in sizes.items()]))

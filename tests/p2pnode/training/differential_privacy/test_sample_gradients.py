@@ -65,7 +65,7 @@ def by_plain_loop(model, batch, norm):
     """The mean of scaled gradients, one backward pass a sample."""
     total = torch.zeros_like(model.vector)
     for features, label in zip(*batch, strict=True):
-        model.backward(functional.cross_entropy(model.module(features[None]), label[None]))
+        model.accumulate([functional.cross_entropy(model.module(features[None]), label[None])])
         total += model.gradient * min(1.0, norm / model.gradient.norm().item())
     return total / len(batch[0])
 
@@ -135,7 +135,7 @@ def test_samples_of_unequal_length_are_taken_by_themselves():
     trainer = a_trainer(task, 4)
     model, total = FlatModel(task.model(3), torch.device("cpu")), 0
     for features, label in texts:
-        model.backward(functional.cross_entropy(model.module(features[None]), label[None]))
+        model.accumulate([functional.cross_entropy(model.module(features[None]), label[None])])
         total += model.gradient * min(1.0, 0.1 / model.gradient.norm().item())
     torch.testing.assert_close(trainer.direction(0), total / 4)
 
@@ -151,7 +151,7 @@ def test_trainer_scales_down_the_gradient_of_each_sample():
     features, labels = trainer.minibatch(0)
     model = FlatModel(digits.model(3), torch.device("cpu"))
     torch.testing.assert_close(trainer.direction(0), by_plain_loop(model, (features, labels), 0.1))
-    model.backward(functional.cross_entropy(model.module(features), labels))
+    model.accumulate([functional.cross_entropy(model.module(features), labels)])
     torch.testing.assert_close(plain.direction(0), model.gradient, rtol=1e-4, atol=1e-6)
     assert plain.batch_loss == pytest.approx(functional.cross_entropy(model.module(features), labels).item())
 

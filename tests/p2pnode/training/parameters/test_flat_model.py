@@ -40,7 +40,7 @@ def test_parameters_and_gradients_are_views_before_and_after_training():
     model = FlatModel(network(), CPU)
     assert_views(model)
     for seed in range(3):
-        model.backward(a_loss(model, seed))
+        model.accumulate([a_loss(model, seed)])
         assert_views(model)
     model.module.zero_grad(set_to_none=False)
     assert_views(model)
@@ -117,7 +117,7 @@ def test_frozen_parameters_are_not_exchanged():
     frozen = module[0].weight.clone()
     model = FlatModel(module, CPU)
     assert len(model.vector) == sum(p.numel() for p in module[1:].parameters())
-    model.backward(a_loss(model))
+    model.accumulate([a_loss(model)])
     model.load(model.vector - model.gradient)
     assert torch.equal(module[0].weight, frozen)
     assert module[0].weight.grad is None
@@ -130,7 +130,7 @@ def test_small_steps_accumulate_for_parameters_of_other_dtypes(dtype):
     model = FlatModel(module, CPU)
     assert (model.vector.dtype, model.gradient.dtype) == (torch.float32, torch.float32)
     for _ in range(2):  # gradients do not accumulate
-        model.backward(module(torch.ones(5, 4, dtype=dtype)).square().mean())
+        model.accumulate([module(torch.ones(5, 4, dtype=dtype)).square().mean()])
     reference = nn.Sequential(nn.Linear(4, 3).to(dtype), nn.Linear(3, 2).to(dtype))
     reference.load_state_dict(dict(zip(reference.state_dict(), begun, strict=True)))
     reference(torch.ones(5, 4, dtype=dtype)).square().mean().backward()
@@ -172,12 +172,12 @@ def test_losses_are_differentiated_one_by_one_and_summed():
 def test_loss_that_is_no_single_tensor_is_rejected(made, reason):
     model = FlatModel(network(), CPU)
     with pytest.raises(TrainingError, match=f"the loss {reason}. Remedy: "):
-        model.backward(made(model.module(torch.ones(4, 1, 6, 6)).sum(1)))
+        model.accumulate([made(model.module(torch.ones(4, 1, 6, 6)).sum(1))])
 
 
 def test_loss_may_have_one_dimension():
     model = FlatModel(network(), CPU)
-    model.backward(a_loss(model).reshape(1))
+    model.accumulate([a_loss(model).reshape(1)])
     assert model.gradient.any()
 
 
