@@ -1,26 +1,27 @@
 """Computes the gradients of many nodes together, for networks that run in one process.
 
 Small models, and all models on a GPU, run as one batch: vmap(grad) over stacked parameters. On a CPU, large models fill
-the caches anyway; they run side by side, on the trainers' own modules. For 26 perceptrons the batch takes a quarter of
-the time, for 21 LeNets half as much again.
+the caches anyway; they run side by side, one node per thread. For 26 perceptrons the batch takes a quarter of the time,
+for 21 LeNets half as much again.
 """
 
 import warnings
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from queue import SimpleQueue
-from typing import TypeAlias, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 import torch
 from torch import Tensor, nn
 from torch.func import functional_call, grad, vmap
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves, tree_map_only
 
 from p2pnode.config.genesis import Training
 from p2pnode.errors import ConfigError
 from p2pnode.training.devices import is_thread_safe, resolve_devices, stay_on
 from p2pnode.training.evaluation.scoring import Evaluation
-from p2pnode.training.host_copies import joined
 from p2pnode.training.parameters.flat_model import trainable_parameters
 from p2pnode.training.tasks.registry import TASKS
 from p2pnode.training.tasks.task import Task
@@ -29,8 +30,8 @@ from p2pnode.training.trainer import Trainer
 BATCHED_PARAMETERS_MAX = 2**16
 """Largest model that runs as a batch on a CPU: one of its layers fits into a core's cache."""
 
-GROUP_MAX, GROUPED_PARAMETERS_MAX = 16, 2**17
-"""Side by side, so many models of up to this size share one backward pass. For larger ones its fixed cost is small."""
+TRACED_PARAMETERS_MAX = 2**17
+"""Largest model whose pass is `traced` when it runs side by side. Larger ones spend little of their time in Python."""
 
 CHUNK_NUMBERS_MAX = 2**28
 """Numbers held at once by a batch: 1 GiB of parameters, gradients and activations. Larger batches are split."""
@@ -41,8 +42,9 @@ _CALIBRATION_BATCH = 64
 _ACTIVATIONS_PER_FEATURE = 64
 """Upper bound of the activations kept for the backward pass; LeNet keeps 60 per feature."""
 
-_RESHAPES = (torch.ops.aten.view.default, torch.ops.aten._unsafe_view.default, torch.ops.aten.expand.default)
-"""vmap surrounds each product with these operations, also where they change nothing."""
+_aten = torch.ops.aten
+_RESHAPES = (_aten.view.default, _aten._unsafe_view.default, _aten.expand.default, _aten.detach.default)
+"""vmap and autograd surround each product with these operations, also where they change nothing."""
 
 Input = TypeVar("Input")
 Output = TypeVar("Output")
@@ -80,29 +82,63 @@ def _embedding_gradient(output: Tensor, indices: Tensor, rows: int, padding: int
     return output.new_zeros(rows * width).scatter_add(0, places.flatten(), output.flatten()).view(rows, width)
 
 
-_CHEAPER = {
-    torch.ops.aten.embedding_dense_backward.default: _embedding_gradient,
+_REPLACED: dict[object, Callable[..., Tensor]] = {
+    _aten.lift_fresh.default: torch.clone,  # Each replay needs its own copy of a `torch.tensor(…)`.
+    _aten.embedding_dense_backward.default: _embedding_gradient,
     # The backward pass then needs no value of the loss.
-    torch.ops.aten.ones_like.default: lambda like, dtype=None, **_: torch.ones(like.shape, dtype=dtype or like.dtype),
+    _aten.ones_like.default: lambda like, dtype=None, **_: torch.ones(like.shape, dtype=dtype or like.dtype),
 }
 
 
-def traced(function: Callable[..., Tensor], *example: Tensor) -> Callable[..., Tensor]:
+class _Tape(TorchDispatchMode):
+    """Records the operations below autograd and vmap. `make_fx` would load torch's compiler for that, with 80 MB."""
+
+    def __init__(self) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._calls: list[tuple[Any, Any, Any]] = []
+
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        return False
+
+    def __torch_dispatch__(self, func: Any, types: object, args: Any = (), kwargs: Any = None) -> object:  # noqa: ANN401
+        if torch.Tag.data_dependent_output in func.tags:
+            raise RuntimeError(f"{func} hands a tensor's value to Python, which a replay cannot follow")
+        kwargs = kwargs or {}
+        with self:
+            if func in _REPLACED and (result := _REPLACED[func](*args, **kwargs)) is not NotImplemented:
+                return result
+        result = func(*args, **kwargs)
+        is_idle = func in _RESHAPES and result.shape == args[0].shape
+        self._calls.append((None if is_idle else func, (args, kwargs), result))
+        return result
+
+    def replay(self, example: Sequence[Tensor], output: object, inputs: Sequence[Tensor]) -> object:
+        """Returns what the recorded `output` becomes if these inputs take the place of the example."""
+        values = dict(zip(map(id, example), inputs, strict=True))
+
+        def present(recorded: Tensor) -> Tensor:
+            return values.get(id(recorded), recorded)
+
+        for func, arguments, recorded in self._calls:
+            args, kwargs = tree_map_only(Tensor, present, arguments)
+            result = args[0] if func is None else func(*args, **kwargs)
+            values.update(zip(map(id, tree_leaves(recorded)), tree_leaves(result), strict=True))
+        return tree_map_only(Tensor, present, output)
+
+
+def traced(function: Callable[..., Output], *example: Tensor) -> Callable[..., Output]:
     """Records a function's operations, and returns one that replays them on tensors with the example's layout.
 
     For a few thousand weights, `stacked_gradients` spends nine tenths of its time in Python and in the dispatch of its
     transforms. The replay is as fast as gradients that are written by hand, and needs no compiler.
     """
-    from torch.fx.experimental.proxy_tensor import make_fx  # This import is slow.
-
-    recorded = make_fx(function, _CHEAPER)(*example)
-    for node in recorded.graph.nodes:
-        if node.target in _RESHAPES and node.meta["val"].shape == node.args[0].meta["val"].shape:
-            node.replace_all_uses_with(node.args[0])
-    recorded.graph.eliminate_dead_code()
-    recorded.recompile()
-    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
-        replay: Callable[..., Tensor] = torch.jit.trace(recorded, example, check_trace=False)  # type: ignore[no-untyped-call]
+    with _Tape() as tape:
+        output = function(*example)
+    with torch.no_grad(), warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+        replay: Callable[..., Output] = torch.jit.trace(
+            lambda *inputs: tape.replay(example, output, inputs), example, check_trace=False
+        )
     return replay
 
 
@@ -137,7 +173,9 @@ class BatchedGradients:
         small = self._device.type != "cpu" or task.dimension <= BATCHED_PARAMETERS_MAX
         rounded = any(each.dtype != torch.float32 for each in trainable_parameters(self._module).values())
         self._batched = small and not rounded
-        self._group = 1 if small or task.dimension > GROUPED_PARAMETERS_MAX else GROUP_MAX
+        self._may_trace = not (small or rounded) and task.dimension <= TRACED_PARAMETERS_MAX
+        self._passes: dict[torch.Size, Callable[..., tuple[Tensor, ...]]] = {}
+        """The traced pass, by the shape of its features. Batches may grow, so only the first shape gets one."""
         everything = torch.arange(len(task.train), device="cpu")  # running statistics are those of all data
         size = min(_CALIBRATION_BATCH, len(everything))
         schedule = Training(steps=1, local_batch=size, momentum=0.0, lr=1.0)
@@ -157,7 +195,9 @@ class BatchedGradients:
         """
         at = at or {}
         if self._task.name not in TASKS or any(trainer.computes_alone for trainer, _ in requests):
-            _prefetch(requests, at)
+            for trainer, t in requests:
+                if trainer in at:
+                    trainer.prefetch_gradient(t, at[trainer])
             return
         if self._batched:
             jobs = [(at.get(one, one.vector).to(self._device), *one.minibatch(t)) for one, t in requests]
@@ -167,9 +207,7 @@ class BatchedGradients:
             except RuntimeError:  # vmap does not support a layer, or memory is short
                 self._batched = False
         if not self._batched:
-            size = max(1, min(self._group, -(-len(requests) // self._workers)))
-            groups = [requests[start : start + size] for start in range(0, len(requests), size)]
-            self._share(lambda group: self._side_by_side(group, at), groups)
+            self._side_by_side(requests, at)
 
     def evaluate(self, vectors: Sequence[Tensor], limit: int | None = None) -> list[Evaluation]:
         """Evaluate (d,) float32 models as `Trainer.evaluate` does."""
@@ -185,17 +223,32 @@ class BatchedGradients:
         return self._share(evaluate, vectors)
 
     def _side_by_side(self, requests: Sequence[tuple[Trainer, int]], at: Mapping[Trainer, Tensor]) -> None:
-        """Supplies a group of trainers. Each stage runs for all of them in turn, while its code is in the caches."""
-        _prefetch(requests, at)
-        if not (requests := [(trainer, t) for trainer, t in requests if trainer not in at]):
-            return
-        features, labels = zip(*(trainer.minibatch(t) for trainer, t in requests), strict=True)
-        outputs = [trainer.module(inputs) for (trainer, _), inputs in zip(requests, features, strict=True)]
-        total = torch.stack([*map(self._task.loss, outputs, labels)]).sum()
-        parameters = [each for trainer, _ in requests for each in trainer.exchanged]
-        parts = deque(torch.autograd.grad(total, parameters, materialize_grads=True))
-        for trainer, t in requests:
-            trainer.supply(t, joined([parts.popleft() for _ in trainer.exchanged]).float())
+        batches = {(one, t): one.minibatch(t) for one, t in requests if self._may_trace and one not in at}
+        if batches and not self._passes:
+            self._trace(*next(iter(batches.values())))
+        replayed = [request for request, (features, _) in batches.items() if features.shape in self._passes]
+
+        def replay(share: Sequence[tuple[Trainer, int]]) -> None:
+            gradients = [trainer.exchanged[0].new_empty(self._task.dimension) for trainer, _ in share]
+            with torch.inference_mode(), torch.jit.optimized_execution(False):  # Optimizations would change the bits.
+                for (trainer, t), gradient in zip(share, gradients, strict=True):
+                    features, labels = batches[trainer, t]
+                    parts = self._passes[features.shape](features, labels, *trainer.exchanged)
+                    trainer.supply(t, torch.cat(parts, out=gradient))
+
+        self._share(replay, [replayed[first :: self._workers] for first in range(min(self._workers, len(replayed)))])
+        others = {trainer: t for trainer, t in requests if (trainer, t) not in replayed}
+        self._share(lambda trainer: trainer.prefetch_gradient(others[trainer], at.get(trainer)), list(others))
+
+    def _trace(self, *batch: Tensor) -> None:
+        def gradient(features: Tensor, labels: Tensor, *parameters: Tensor) -> tuple[Tensor, ...]:
+            loss = self._task.loss(self._module(features), labels)
+            return tuple(each.flatten() for each in torch.autograd.grad(loss, parameters, materialize_grads=True))
+
+        try:
+            self._passes[batch[0].shape] = traced(gradient, *batch, *trainable_parameters(self._module).values())
+        except RuntimeError:  # The tracer does not support a layer, such as a convolution.
+            self._may_trace = False
 
     def _as_batches(self, jobs: list[Job]) -> list[Tensor]:
         """One batch for each shape of mini-batch."""
@@ -229,10 +282,3 @@ class BatchedGradients:
                 return list(pool.map(work, inputs))
         finally:
             torch.set_num_threads(threads)  # set_num_threads is global
-
-
-def _prefetch(requests: Sequence[tuple[Trainer, int]], at: Mapping[Trainer, Tensor]) -> None:
-    """Lets the trainers compute those gradients that are requested at other models than their own."""
-    for trainer, t in requests:
-        if trainer in at:
-            trainer.prefetch_gradient(t, at[trainer])

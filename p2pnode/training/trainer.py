@@ -475,7 +475,8 @@ class Trainer:
             with nullcontext() if at is None else self._model_at(at):
                 direction = self._gradient(t)
             if self._recipe.momentum_placement == "worker":
-                direction = self._momentum.advance(direction)
+                # A momentum in a row of a batch's gradients would keep all of them alive.
+                direction = self._momentum.advance(direction, overwrite=direction._base is None)
             require_finite(direction, t)
         return direction.clone() if copied and not self.on_gpu else to_host(direction)
 
@@ -709,17 +710,17 @@ class Trainer:
 
     def supply(self, t: int, gradient: Tensor) -> None:
         """Use this gradient of step t's batch, (d,) float32 on the device and not copied, in the next `step` or
-        `direction` of t."""
+        `direction` of t, which may overwrite it."""
         require_like(gradient, self._model.vector)
         self._supplied = {t: gradient}
 
-    def prefetch_gradient(self, t: int, at: Tensor) -> None:
-        """Compute and `supply` the gradient of step t's batch at another model. θ does not move. Not part of `state`.
+    def prefetch_gradient(self, t: int, at: Tensor | None) -> None:
+        """Compute and `supply` the gradient of step t's batch at a model, or at θ, which stays. Not part of `state`.
 
         Raises:
             ShapeMismatch: if `at` has another shape or dtype.
         """
-        with self._model_at(self._whole(at)):
+        with nullcontext() if at is None else self._model_at(self._whole(at)):
             self.supply(t, self._computed(t).clone())
 
     def _gradient(self, t: int) -> Tensor:

@@ -94,9 +94,9 @@ class PolyakMomentum:
     def step(self, vector: Tensor, gradient: Tensor, number: int) -> None:
         self.descend(vector, self.advance(gradient), number, out=vector)
 
-    def advance(self, gradient: Tensor) -> Tensor:
+    def advance(self, gradient: Tensor, *, overwrite: bool = False) -> Tensor:
         """Updates the momentum m to βm + (1−β)·gradient, and returns it. It is valid until the next call."""
-        out = gradient if gradient is self._gradient else None
+        out = gradient if overwrite or gradient is self._gradient else None
         # An uncommitted momentum is updated in place, so `spare_gradient` has nothing to copy in later local steps.
         if self._momentum is not self._adopted:
             out = self._momentum

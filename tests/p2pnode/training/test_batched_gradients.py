@@ -104,6 +104,25 @@ def test_parallel_gradients_match_the_trainers_exactly(monkeypatch, workers):
     assert all(one.equal(other) for one, other in zip(ours, theirs, strict=True))
 
 
+def test_traced_pass_serves_the_first_size_of_batch_with_the_trainers_bits(monkeypatch):
+    monkeypatch.setattr(computing, "BATCHED_PARAMETERS_MAX", 0)
+    sizes, loss = [], task().loss
+    of = replace(task(), loss=lambda outputs, labels: sizes.append(len(labels)) or loss(outputs, labels))
+    ours, theirs = supplied(BatchedGradients(of), of, batches := (16, 16, 8, 16, 16))
+    assert all(one.equal(other) for one, other in zip(ours, theirs, strict=True))
+    assert sizes == [16, 8, *batches]
+
+
+def test_replay_begins_with_fresh_constants():
+    replay = computing.traced(lambda x: torch.tensor([1.0, 2.0]).add_(x), torch.ones(2))
+    assert [replay(torch.full([2], 3.0)).tolist() for _ in range(3)] == [[4, 5]] * 3
+
+
+def test_function_that_branches_on_a_value_is_not_traced():
+    with pytest.raises(RuntimeError, match="replay cannot follow"):
+        computing.traced(lambda x: x if x.sum() > 0 else -x, torch.ones(2))
+
+
 def test_size_limit_separates_digits_from_lenet():
     assert task().dimension <= computing.BATCHED_PARAMETERS_MAX < sum(p.numel() for p in lenet().parameters())
 
@@ -148,6 +167,7 @@ def test_model_unsupported_by_vmap_runs_in_parallel():
 @pytest.mark.parametrize("workers", [1, 2])
 def test_parallel_work_keeps_the_number_of_torch_threads(monkeypatch, workers):
     monkeypatch.setattr(computing, "BATCHED_PARAMETERS_MAX", 0)
+    monkeypatch.setattr(computing, "TRACED_PARAMETERS_MAX", 0)
     torch.set_num_threads(2)
     used, loss = [], task().loss
     of = replace(task(), loss=lambda *arguments: used.append(torch.get_num_threads()) or loss(*arguments))
