@@ -163,7 +163,7 @@ class BatchedGradients:
                 remedy="run it by `p2pnode testnet`",
                 code="personal.not-simulated",
             )
-        self._task = task
+        self.task = task
         self._device = resolve_devices(device)[0]
         stay_on(self._device)
         # Other models may draw from the global randomness.
@@ -194,7 +194,7 @@ class BatchedGradients:
             at: (d,) float32, the model for the gradient, where it is not the trainer's own.
         """
         at = at or {}
-        if self._task.name not in TASKS or any(trainer.computes_alone for trainer, _ in requests):
+        if self.task.name not in TASKS or any(trainer.computes_alone for trainer, _ in requests):
             for trainer, t in requests:
                 if trainer in at:
                     trainer.prefetch_gradient(t, at[trainer])
@@ -229,7 +229,7 @@ class BatchedGradients:
         replayed = [request for request, (features, _) in batches.items() if features.shape in self._passes]
 
         def replay(share: Sequence[tuple[Trainer, int]]) -> None:
-            gradients = [trainer.exchanged[0].new_empty(self._task.dimension) for trainer, _ in share]
+            gradients = [trainer.exchanged[0].new_empty(self.task.dimension) for trainer, _ in share]
             with torch.inference_mode(), torch.jit.optimized_execution(False):  # Optimizations would change the bits.
                 for (trainer, t), gradient in zip(share, gradients, strict=True):
                     features, labels = batches[trainer, t]
@@ -242,7 +242,7 @@ class BatchedGradients:
 
     def _trace(self, *batch: Tensor) -> None:
         def gradient(features: Tensor, labels: Tensor, *parameters: Tensor) -> tuple[Tensor, ...]:
-            loss = self._task.loss(self._module(features), labels)
+            loss = self.task.loss(self._module(features), labels)
             return tuple(each.flatten() for each in torch.autograd.grad(loss, parameters, materialize_grads=True))
 
         try:
@@ -261,9 +261,9 @@ class BatchedGradients:
         return [gradients[index] for index in range(len(jobs))]
 
     def _as_batch(self, jobs: list[Job]) -> tuple[Tensor, ...]:
-        held = 3 * self._task.dimension + _ACTIVATIONS_PER_FEATURE * jobs[0][1].numel()
+        held = 3 * self.task.dimension + _ACTIVATIONS_PER_FEATURE * jobs[0][1].numel()
         chunk = max(1, CHUNK_NUMBERS_MAX // held)
-        of_all = stacked_gradients(self._module, lambda model, x, y: self._task.loss(model(x), y), chunk)
+        of_all = stacked_gradients(self._module, lambda model, x, y: self.task.loss(model(x), y), chunk)
         return of_all(*map(torch.stack, zip(*jobs, strict=True))).unbind()
 
     def _share(self, work: Callable[[Input], Output], inputs: Sequence[Input]) -> list[Output]:

@@ -314,7 +314,9 @@ class RoundNetwork(PacedNetwork):
 
         assert isinstance(learner, SimulatedTrainer)
         masked = None if self.mask_checks is None else masked_updates(self.mask_checks.members[member], scenario.train)
-        states = scenario.states_sizes and learner.trainer.task.optimiser is not None  # the built-in SGD states none
+        assert self.computers.training is not None
+        # The built-in SGD states none. An attacker that drops the task's optimizer must still send the section.
+        states = scenario.states_sizes and self.computers.training.cohort.task.optimiser is not None
         exchanged = learner.trainer.exchanged
         features = Features(
             scores=scoreboard(scenario, member, learner.trainer),
