@@ -16,6 +16,20 @@ ATTACKS = (("equivocate",), ("stall",), ("selective",))
 class Aimed(RoundNetwork):
     """Beside the faults of its schedule, a node may lose its power while it writes or sends a batch signature."""
 
+    def __init__(self, scenario, seed):
+        self.restarts = Counter()
+        """How often honest nodes restarted, and in which states. It shows what a search has reached."""
+        super().__init__(scenario, seed)
+
+    def _restore(self, process):
+        if process.member in self._honest:
+            disk = process.disk
+            self.restarts["all"] += 1
+            self.restarts["lost records"] += disk.log.dirty
+            self.restarts["lost a batch signature"] += disk.has_unflushed_batch
+            self.restarts["in a round with a batch signature"] += process.rounds.position.step in disk.batched.values()
+        super()._restore(process)
+
     def _run_batch(self, process, actions):
         if fails := process.disk.has_unflushed_batch and process.member in self._honest and self.random.random() < 0.25:
             process.crash_after = self.random.choice((0, 0, 1, 2))

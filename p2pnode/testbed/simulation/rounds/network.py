@@ -4,7 +4,6 @@ Without real models, the seed also decides whether there are opening and closing
 starts without a state or once computes a wrong one. The protocol then sees the lengths of a nominal model.
 """
 
-from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from functools import partial
@@ -100,7 +99,6 @@ class RoundNetwork(PacedNetwork):
 
     Attributes:
         runtimes: the drivers of each process since its last start.
-        restarts: how often honest nodes restarted, and in which states. It shows what a search has reached.
     """
 
     _first_step = 0
@@ -124,7 +122,6 @@ class RoundNetwork(PacedNetwork):
         self.round_checks = RoundChecker(scenario)
         self.mask_checks: MaskChecker | None = None
         self.runtimes: dict[Process, SimulatedRuntime] = {}
-        self.restarts = Counter[str]()
         self._masks_busy: dict[Process, float] = {}
         self._committed = committed
         self._work: dict[Disk, RoundWork] = {}
@@ -225,11 +222,6 @@ class RoundNetwork(PacedNetwork):
         self._start_drivers(process)
 
     def _restore(self, process: Process) -> None:
-        if process.member in self._honest and isinstance(disk := process.disk, RoundDisk):
-            self.restarts["all"] += 1
-            self.restarts["lost records"] += disk.log.dirty
-            self.restarts["lost a batch signature"] += disk.has_unflushed_batch
-            self.restarts["in a round with a batch signature"] += process.rounds.position.step in disk.batched.values()
         process.disk.cut_power()
         if isinstance(self.mask_checks, NoiseChecker):
             self.mask_checks.restarted(process.member)
