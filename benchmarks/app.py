@@ -228,11 +228,14 @@ def tracked(items: Sequence[Item], describe: Callable[[Item], str] = str) -> Ite
             progress.advance(bar)
 
 
-def run_p2pnode(*words: object) -> str:
-    """Runs a command of p2pnode, and returns its output. If it fails, `BenchFailed` has the end of its errors."""
+def run_p2pnode(*words: object, may_fail: bool = False) -> str:
+    """Runs a command of p2pnode, and returns its output. If it fails, `BenchFailed` has the end of its errors.
+
+    With `may_fail`, it fails only without any output. An undefended run may diverge, and still has a summary.
+    """
     command = ["p2pnode", *map(str, words)]
     done = subprocess.run([sys.executable, "-m", *command], capture_output=True, text=True, check=False)
-    if done.returncode:
+    if done.returncode and not (may_fail and done.stdout):
         raise BenchFailed(f"{' '.join(command)}: {done.stderr[-800:]}")
     return done.stdout
 

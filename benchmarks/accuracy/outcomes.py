@@ -5,8 +5,6 @@ trial, and the RAND Health Insurance Experiment.
 """
 
 import json
-import subprocess
-import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -17,10 +15,10 @@ from typing import Annotated, Any
 import numpy as np
 import typer
 
-from benchmarks.app import AsJson, BenchFailed, app, report, tracked
+from benchmarks.app import AsJson, BenchFailed, app, report, run_p2pnode, tracked
 from benchmarks.searched import finalists
 from p2pnode.errors import ConfigError
-from p2pnode.outputs.summary import SummaryJson, as_summary
+from p2pnode.outputs.summary import as_summary
 from p2pnode.sitedata.tables.model import TableModel
 from p2pnode.sitedata.tables.rows import matrix, open_table
 from p2pnode.testbed.attacks.aiming.worst import SEARCH_SEED
@@ -109,7 +107,8 @@ def _compare(name: str, network: str, seed: int) -> Row:
             rows[(sites == site) & tested].to_csv(files["test-table"][site], index=False)
         outcome = ["--target=event", "--time=time"] if "event" in rows else ["--target=count", "--counts"]
         options = [f"--{option}={path}" for option, paths in files.items() for path in paths]
-        summary = _testnet([*options, *outcome, *network.split(), f"--out={folder}/run"])
+        options += [*outcome, *network.split(), f"--out={folder}/run", "--no-compare", "--json"]
+        summary = as_summary(json.loads(run_p2pnode("testnet", *options, may_fail=True)))
         model = TableModel.load(Path(folder, "run", "node0", "model.safetensors"))
         values = [open_table(path, model.schema, "point") for path in files["test-table"]]
         risks = [model.predict(matrix(one, model.schema.columns))[:, 0] for one in values]
@@ -125,14 +124,6 @@ def _compare(name: str, network: str, seed: int) -> Row:
         return Row(name, network, *gap, _c_index(tests, risks), _c_index(tests, predictors), None, None, counted)
     deviances = _deviance(tests, risks), _deviance(tests, [np.exp(one) for one in predictors])
     return Row(name, network, *gap, None, None, *deviances, counted)
-
-
-def _testnet(options: Sequence[str]) -> SummaryJson:
-    command = [sys.executable, "-m", "p2pnode", "testnet", *options, "--no-compare", "--json"]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    if not done.stdout:  # an undefended run may end with a failing verdict, and still have a model
-        raise BenchFailed(f"testnet: {done.stderr[-500:]}")
-    return as_summary(json.loads(done.stdout))
 
 
 def _with_dummies(rows: Any) -> Any:  # noqa: ANN401

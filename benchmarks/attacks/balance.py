@@ -1,8 +1,6 @@
 """Accuracy of real nodes with skewed labels and `--balance`, under attacks: `examples/non_iid.py`, Dirichlet(0.1)."""
 
 import json
-import subprocess
-import sys
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import fmean
@@ -11,7 +9,7 @@ from typing import Annotated
 
 import typer
 
-from benchmarks.app import AsJson, BenchFailed, app, report, tracked
+from benchmarks.app import AsJson, BenchFailed, app, report, run_p2pnode, tracked
 from benchmarks.support.non_iid import ALPHA, EXAMPLE, NODES, SEEDS
 from p2pnode.errors import ConfigError
 from p2pnode.extensions.user_code import import_object
@@ -67,9 +65,7 @@ def _accuracy(options: str, seed: int, data_dir: Path) -> float:
     common = f"--recipe consensus --nodes {NODES} --alpha {ALPHA} --score-every 0 --evaluations 1 --seed {seed} --json"
     with TemporaryDirectory() as folder:
         paths = [f"--task={EXAMPLE}:task", f"--data-dir={data_dir}", f"--out={folder}/run"]
-        command = [sys.executable, "-m", "p2pnode", "testnet", *paths, *common.split(), *options.split()]
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
-    # An undefended run may fail by its divergence, and still has an accuracy.
-    if (accuracy := json.loads(done.stdout or "{}").get("accuracy_min")) is None:
-        raise BenchFailed(f"testnet {options}: {done.stderr[-500:]}")
+        summary = json.loads(run_p2pnode("testnet", *paths, *common.split(), *options.split(), may_fail=True))
+    if (accuracy := summary.get("accuracy_min")) is None:
+        raise BenchFailed(f"testnet {options}: it has no accuracy: {summary.get('failures', summary)}")
     return float(accuracy)

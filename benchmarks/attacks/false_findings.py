@@ -69,23 +69,10 @@ def draw(seed: int) -> "Table":
 
 def terms_of(table: "Table", *, lies: bool) -> "list[TermJson]":
     """Runs the study as nodes would, and returns its table of estimates. The liar takes the last site's place."""
-    from benchmarks.estimates.in_process import statements_of
-    from p2pnode.config.newton import CELL_PATIENTS_MIN, ROUNDS
+    from benchmarks.estimates.in_process import study_of
     from p2pnode.sitedata.tables.regression.estimates import EstimatesTable
-    from p2pnode.sitedata.tables.regression.site_study import SiteStudy
-    from p2pnode.sitedata.tables.regression.study import Study
-    from p2pnode.testbed.attacks.false_findings import FalseFindings
-    from p2pnode.testbed.attacks.registry import FALSE_FINDINGS, PARAMETERS
 
-    schema, members = table.schema, len(table.members)
-    study = Study(schema, members)
-    sites = [SiteStudy(schema, one.rows, None, CELL_PATIENTS_MIN) for one in table.of_sites()[: members - lies]]
-    liar = FalseFindings(study, members - 1, float(PARAMETERS[FALSE_FINDINGS].default))
-    for _ in range(ROUNDS):
-        if not study.is_done:
-            parts = statements_of(study, sites)
-            study.receive(parts | {members - 1: liar.answer(parts.values())} if lies else parts)
-    return EstimatesTable(schema, study.record([f"node{member}" for member in range(members)])).terms()
+    return EstimatesTable(table.schema, study_of(table, lies=lies)).terms()
 
 
 def _outcomes(table: "Table") -> list[float]:

@@ -3,7 +3,6 @@
 The workers of four real nodes take their rounds in one process, without links. Each scores on a fifth of its digits.
 """
 
-import logging
 import statistics
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass
@@ -14,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from benchmarks.app import AsJson, BenchFailed, Repeats, app, report, tracked
+from benchmarks.support.networks import NO_LOG
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -87,7 +87,6 @@ def _run(keep_best: bool, f: int, attack: str, alpha: float, seed: int) -> tuple
 def _workers(
     folder: Path, values: dict[str, int], images: "Tensor", labels: "Tensor", alpha: float, seed: int
 ) -> Iterator["RoundWorker"]:
-    import structlog
     import torch
     from torch import nn
 
@@ -112,11 +111,10 @@ def _workers(
     members = [MemberSpec(f"node{i}", f"127.0.0.1:{i + 1}", {"device": "cpu", "threads": 1}) for i in range(_SITES)]
     initial = weights.to_safetensors(start, {}, start=True)
     create_network(folder, members, {**values, "recipe": recipe, "training": training}, initial)
-    log = structlog.wrap_logger(None, wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
     for site, member in enumerate(members):
         own = partition(labels[:_TRAINING_ROWS], site, _SITES, seed, alpha)
         train, test = ((images[rows], labels[rows]) for rows in (own[torch.arange(len(own)) % 5 > 0], own[::5]))
         task = make_task("diverging", model, train, nn.functional.cross_entropy, test=test, optimiser=optimizer)
-        worker = build_node(Home(folder / member.name), log, task=task).worker
+        worker = build_node(Home(folder / member.name), NO_LOG, task=task).worker
         assert isinstance(worker, RoundWorker)
         yield worker

@@ -19,6 +19,8 @@ from p2pnode.sitedata.tables.regression.small_cells import Patients
 from p2pnode.sitedata.tables.regression.study import Study
 from p2pnode.sitedata.tables.regression.undetermined import undetermined_terms
 from p2pnode.sitedata.tables.rows import features, labels, quantities
+from p2pnode.testbed.attacks.false_findings import FalseFindings
+from p2pnode.testbed.attacks.registry import FALSE_FINDINGS, PARAMETERS
 
 
 @dataclass(frozen=True, eq=False)
@@ -43,13 +45,16 @@ def statements_of(study: Study, sites: Sequence[SiteStudy]) -> dict[int, np.ndar
     return parts
 
 
-def study_of(table: Table, least: int = CELL_PATIENTS_MIN) -> StudyRecord:
-    """Runs the study for at most the rounds of a new network."""
-    sites = [SiteStudy(table.schema, one.rows, one.patients, least) for one in table.of_sites()]
-    study = Study(table.schema, len(sites))
+def study_of(table: Table, least: int = CELL_PATIENTS_MIN, *, lies: bool = False) -> StudyRecord:
+    """Runs the study for at most the rounds of a new network. If it `lies`, the last site runs `false-findings`."""
+    members = len(table.members)
+    sites = [SiteStudy(table.schema, one.rows, one.patients, least) for one in table.of_sites()[: members - lies]]
+    study = Study(table.schema, members)
+    liar = FalseFindings(study, members - 1, float(PARAMETERS[FALSE_FINDINGS].default)) if lies else None
     for _ in range(ROUNDS):
         if not study.is_done:
-            study.receive(statements_of(study, sites))
+            parts = statements_of(study, sites)
+            study.receive(parts if liar is None else parts | {members - 1: liar.answer(parts.values())})
     return study.record([f"node{member}" for member in table.members])
 
 

@@ -12,7 +12,6 @@ from dataclasses import asdict, dataclass
 from importlib import import_module
 from itertools import pairwise
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
 import torch
@@ -23,8 +22,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import p2pnode
 from benchmarks.app import AsJson, app, report
-from p2pnode.node.membership.network_creation import MemberSpec, create_network
-from p2pnode.testbed.testnet.testnet import free_ports
+from benchmarks.support.networks import temporary_homes
 from p2pnode.training.parameters import weights
 
 MakeOptimizer = Callable[[nn.Module], Optimizer]
@@ -178,7 +176,6 @@ def _home(model: nn.Module, local_steps: int, *, overlap: bool = False) -> Itera
         "recipe": {"name": "consensus", "local_steps": local_steps, "overlap": overlap},
         "training": {"task": "script", "model": asdict(weights.fingerprint(model)), **learning},
     }
-    member = MemberSpec("a", f"127.0.0.1:{free_ports(1)[0]}", {"device": _GPU, "threads": 1})
-    with TemporaryDirectory() as folder:
-        create_network(Path(folder), [member], values, weights.to_safetensors(model, {}, start=True))
-        yield Path(folder, member.name)
+    start = weights.to_safetensors(model, {}, start=True)
+    with temporary_homes(values, [{"device": _GPU, "threads": 1}], start) as (home,):
+        yield home.path

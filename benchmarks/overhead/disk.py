@@ -10,14 +10,13 @@ from typing import Annotated
 import typer
 
 from benchmarks.app import AsJson, BenchFailed, Quick, app, report
+from benchmarks.overhead.large_model import forecast
 from benchmarks.overhead.loops import testnet
 from benchmarks.support.home_size import home_sizes
 from p2pnode.cli.options import one_of
 from p2pnode.config.consensus import CODECS, Consensus
-from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.protocols.rounds.transfers.retention import HOME_MODELS
-from p2pnode.testbed.planning.footprint import footprint
 
 _MIB = 2**20
 
@@ -63,11 +62,8 @@ def disk(
             )
         if summary["failures"]:
             raise BenchFailed(summary["failures"][0])
-        genesis, result = Genesis.load(home.genesis), json.loads(home.result.read_bytes())
-        assert genesis.training.model is not None
-        parameters = genesis.training.model.parameters
-        moments = 2 * 4 * parameters if fit else None
-        planned = footprint(genesis.resolved_recipe, nodes, rounds, parameters, home.start.stat().st_size, moments)
+        result = json.loads(home.result.read_bytes())
+        parameters, planned = forecast(home, rounds, fit=fit)
     trainable, peak = 4 * parameters / _MIB, max(sizes) / _MIB
     row = Row(
         codec,

@@ -27,7 +27,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.config.site.threads import THREADS
 from p2pnode.loop import environment
-from p2pnode.testbed.planning.footprint import footprint
+from p2pnode.testbed.planning.footprint import Footprint, footprint
 from p2pnode.testbed.testnet.provider import free_ports
 
 DTYPES = ("float32", "bfloat16")
@@ -161,12 +161,18 @@ def network(setup: Setup, codec: str, *, lean_peers: bool = False) -> Measured:
         results = [json.loads(home.result.read_bytes()) for home in homes]
         if results[0]["aggregated"] != dict.fromkeys(names, setup.rounds):
             raise BenchFailed(f"not all updates counted: {results[0]['aggregated']}. Remedy: use an idle machine")
-        genesis = Genesis.load(homes[0].genesis)
-        assert genesis.training.model is not None
-        parameters, start_bytes = genesis.training.model.parameters, homes[0].start.stat().st_size
-        planned = footprint(genesis.resolved_recipe, setup.sites, setup.rounds, parameters, start_bytes)
+        parameters, planned = forecast(homes[0], setup.rounds)
         sent = statistics.fmean(result["bytes_sent"] for result in results) / setup.rounds
         return Measured(Usage.of(*measured), sent, parameters, planned.memory_bytes)
+
+
+def forecast(home: Home, rounds: int, *, fit: bool = False) -> tuple[int, Footprint]:
+    """Returns the number of a home's parameters, and what `p2pnode plan` expects. With `fit`, the node saves AdamW."""
+    genesis = Genesis.load(home.genesis)
+    assert genesis.training.model is not None
+    parameters, nodes = genesis.training.model.parameters, len(genesis.members)
+    moments = 2 * 4 * parameters if fit else None
+    return parameters, footprint(genesis.resolved_recipe, nodes, rounds, parameters, home.start.stat().st_size, moments)
 
 
 def _script(file: Path, setup: Setup, role: str) -> list[str]:

@@ -16,13 +16,12 @@ from typing import Annotated
 import typer
 
 from benchmarks.app import AsJson, BenchFailed, Quick, app, report
+from benchmarks.overhead.large_model import forecast
 from benchmarks.support.home_size import home_sizes
 from p2pnode.cli.options import one_of
-from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.loop import environment
 from p2pnode.outputs.summary import SummaryJson, as_summary
-from p2pnode.testbed.planning.footprint import footprint
 
 MODELS = ("minilm", "distilgpt2", "lora", "mlp")
 
@@ -73,11 +72,7 @@ def loops(
         with home_sizes(home) as sizes:
             testnet(net, options, script(attached))
         (speed, peak), (plain_speed, plain_peak) = _measured(attached), _measured(plain)
-        genesis = Genesis.load(home.genesis)
-        assert genesis.training.model is not None
-        parameters = genesis.training.model.parameters
-        moments = 2 * 4 * parameters if fit else None
-        planned = footprint(genesis.resolved_recipe, nodes, rounds, parameters, home.start.stat().st_size, moments)
+        parameters, planned = forecast(home, rounds, fit=fit)
     memory = (4 * parameters, plain_peak, peak - plain_peak, planned.memory_bytes)
     disk = (sizes[-1], planned.disk_bytes, max(sizes), planned.disk_peak_bytes)
     values = [each / _MIB for each in (*memory, *disk)] + [plain_speed, speed / plain_speed]

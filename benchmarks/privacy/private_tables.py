@@ -1,7 +1,6 @@
 """What `--privacy` costs a network of tables with all defaults, over several splits into training and test rows."""
 
 import asyncio
-import logging
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -14,6 +13,7 @@ import typer
 
 from benchmarks.accuracy.hospitals import SITES
 from benchmarks.app import AsJson, app, report, tracked
+from benchmarks.support.networks import NO_LOG, temporary_homes
 from p2pnode.cli.console import people
 from p2pnode.cli.draft.data_options import Data
 from p2pnode.cli.draft.drafting import draft_network
@@ -90,34 +90,24 @@ def _split(files: Sequence[Path], layout: Data, seed: int, folder: Path) -> Data
 
 def _run(data: Data, privacy: float | None, f: int, seed: int) -> tuple[str, float, float | None]:
     """The measure's name, its value and the slope, of real nodes in this process. The genesis is that of `init`."""
-    import structlog
     import torch
     import uvloop
 
     from p2pnode.export.trained_model import load_from_home
-    from p2pnode.node.membership.network_creation import MemberSpec, create_network
     from p2pnode.node.runtime.build import build_node
     from p2pnode.sitedata.evaluation import measures
     from p2pnode.sitedata.evaluation.comparison import Scores
-    from p2pnode.testbed.testnet.provider import free_ports
 
     torch.set_num_threads(1)
-    ports = free_ports(len(data.table or ()))
     with people.capture():
-        draft = draft_network(choose(privacy=privacy, seed=seed), f, data, sites=len(ports))
+        draft = draft_network(choose(privacy=privacy, seed=seed), f, data, sites=len(data.table or ()))
     settings = {"device": "cpu", "threads": 1, "compare": False}
-    members = [
-        MemberSpec(f"site{i}", f"127.0.0.1:{port}", settings | site)
-        for i, (port, site) in enumerate(zip(ports, draft.plan.sites, strict=True))
-    ]
-    log = structlog.wrap_logger(None, wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
 
     async def run(homes: Sequence[Home]) -> None:
-        await asyncio.gather(*[build_node(home, log).run() for home in homes])
+        await asyncio.gather(*[build_node(home, NO_LOG).run() for home in homes])
 
-    with TemporaryDirectory() as folder:
-        create_network(Path(folder), members, draft.values)
-        uvloop.run(run(homes := [Home(Path(folder, member.name)) for member in members]))
+    with temporary_homes(draft.values, [settings | site for site in draft.plan.sites]) as homes:
+        uvloop.run(run(homes))
         trainers: list[Any] = [load_from_home(home).trainer for home in homes]
         parts = [trainer.task.score(trainer.module) for trainer in trainers]
     outputs, truth = (np.concatenate([getattr(part, name) for part in parts]) for name in ("outputs", "truth"))

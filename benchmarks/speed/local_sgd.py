@@ -5,15 +5,11 @@ counts for neither, nor does the last one of the nodes, which overlap shortens. 
 out channels last; torch runs with that layout, and on loopback also without.
 """
 
-import asyncio
-import json
 import time
 from collections.abc import Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
-from pathlib import Path
 from statistics import fmean, median
-from tempfile import TemporaryDirectory
 from typing import Annotated, NamedTuple
 
 import numpy as np
@@ -22,13 +18,13 @@ import typer
 from benchmarks.app import AsJson, BenchFailed, DataDir, Quick, Repeats, app, processor_seconds, report, tracked
 from benchmarks.speed.rounds import run_ddp
 from benchmarks.support.ddp_baseline import LR, MOMENTUM, Run
+from benchmarks.support.networks import run_testnet
 from p2pnode.cli.options import names
 from p2pnode.config.settings.differences import shortest_codec
-from p2pnode.config.site.home import Home
 from p2pnode.outputs.summary import SummaryJson
 from p2pnode.testbed.testnet.netns import NetnsProvider
-from p2pnode.testbed.testnet.provider import PORTS, free_ports
-from p2pnode.testbed.testnet.testnet import NodeView, Testnet, TestnetConfig
+from p2pnode.testbed.testnet.processes import ProcessProvider
+from p2pnode.testbed.testnet.testnet import NodeView
 from p2pnode.training.tasks.registry import TASKS
 from p2pnode.training.tasks.user_task import defaults_of
 
@@ -37,7 +33,6 @@ ROUNDS, WIDE_ROUNDS, QUICK_ROUNDS = 12, 6, 2
 OVERLAP, WHOLE = "consensus --overlap", "trimmed --codec float32"
 
 _WIDE_TASK = "benchmarks.support.wide_task:task"
-_STALL_S = 600.0
 _SEARCHED_ROUNDS = (6, 8, 10, 12, 16, 24, 32, 64)
 """Lengths of the runs that try to reach an accuracy. Evaluations within one run would slow it down."""
 
@@ -86,7 +81,7 @@ def local_sgd(
     task = defaults_of(source)
     rounds = QUICK_ROUNDS if quick else WIDE_ROUNDS if wide else ROUNDS
     with nullcontext() if link_mbit is None else NetnsProvider(nodes, link_mbit) as hosts:
-        run = Run(source, data_dir, nodes, task.local_batch, rounds * local_steps, "", local_steps=local_steps)
+        run = Run(source, data_dir, nodes, task.local_batch, rounds * local_steps, local_steps=local_steps)
         peers = {"torch": run, "torch, channels last": replace(run, channels_last=True)}
         if hosts is not None:
             peers = {"torch, channels last, float16": replace(run, channels_last=True, wire="float16")}
@@ -97,14 +92,14 @@ def local_sgd(
         costs, learned = {}, {}
         for system in tracked(systems * (repeats or 1)):
             if system in peers:
-                taken[system].append(local_steps * _run_torch(peers[system], hosts))
+                taken[system].append(local_steps * run_ddp(peers[system], hosts).seconds)
             else:
                 _, round_s, costs[system] = _run_nodes(system, run, 2 + rounds, hosts)
                 taken[system].append(round_s)
         if accuracy is not None:
             for system, peer in peers.items():
                 longest = replace(peer, steps=_SEARCHED_ROUNDS[-1] * local_steps, accuracy=accuracy)
-                learned[system] = _run_torch(longest, hosts)
+                learned[system] = run_ddp(longest, hosts).seconds
             learned["consensus"] = _seconds_to(accuracy, run, hosts)
     seconds = {system: median(each) for system, each in taken.items()}
     best = min(seconds[system] for system in peers)
@@ -115,13 +110,6 @@ def local_sgd(
     report(rows, as_json, f"{task.name}, {nodes} nodes, {local_steps} local steps, medians of interleaved runs")
 
 
-def _run_torch(run: Run, hosts: NetnsProvider | None) -> float:
-    if hosts is None:
-        return run_ddp(replace(run, store=f"127.0.0.1:{free_ports(1)[0]}")).seconds
-    namespaces = tuple(map(hosts.namespace, range(run.world)))
-    return run_ddp(replace(run, store=f"{hosts.address(0)}:{PORTS[2]}", hosts=namespaces)).seconds
-
-
 def _run_nodes(system: str, run: Run, rounds: int, hosts: NetnsProvider | None) -> tuple[SummaryJson, float, _Cost]:
     """Returns the testnet's summary, the mean seconds of a round, and its other costs."""
     f, source = (run.world - 1) // 4, None if run.task in TASKS else run.task
@@ -130,13 +118,9 @@ def _run_nodes(system: str, run: Run, rounds: int, hosts: NetnsProvider | None) 
     if is_chained := system == "trimmed" and run.task != "digits":  # That model is too small for a codec.
         recipe["codec"] = shortest_codec(f)
     values = {"f": f, "recipe": recipe, "training": {**training, "lr": LR, "momentum": MOMENTUM}}
-    data, clock = None if run.data_dir is None else str(Path(run.data_dir).resolve()), _ProcessorClock()
-    with TemporaryDirectory(prefix="p2pnode-") as folder:
-        out = Path(folder) / "net"
-        plan = TestnetConfig(out, values, run.world, 0, (), data, _STALL_S, evaluations=0, poll_s=1.0, source=source)
-        net = Testnet(plan if hosts is None else replace(plan, provider=hosts), time.time(), clock.read)
-        summary = asyncio.run(net.run())
-        histories = [json.loads(Home(out / node["name"]).history.read_bytes()) for node in summary["honest"]]
+    clock, provider = _ProcessorClock(), hosts or ProcessProvider()
+    summary, finished = run_testnet(values, run.world, run.data_dir, watch=clock.read, source=source, provider=provider)
+    histories = [history for _, history in finished]
     timed = [(one["steps"][0], one["steps"][-2]) for one in histories]
     seconds = fmean((last["time"] - first["time"]) / (last["step"] - first["step"]) for first, last in timed)
     load = clock.load(*(fmean(step["time"] for step in ends) for ends in zip(*timed, strict=True)))

@@ -9,29 +9,22 @@ The parts of a step are CPU seconds of the node's threads. A thread that waits f
 import statistics
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import ProcessPoolExecutor
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from multiprocessing import get_context
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any, ClassVar
 from unittest.mock import patch
 
-import torch
 import uvloop
 
-from benchmarks.app import BenchFailed, Item
+from benchmarks.app import BenchFailed
 from benchmarks.speed.rounds import PLAIN
-from benchmarks.support.link_endpoints import HOST
+from benchmarks.support.networks import in_forks
 from p2pnode.config.site.home import Home
 from p2pnode.monitoring.log import open_log
 from p2pnode.monitoring.phase_timer import PhaseTimer
-from p2pnode.node.membership.network_creation import MemberSpec, create_network
 from p2pnode.node.runtime.build import build_node
 from p2pnode.node.runtime.worker import Step
-from p2pnode.testbed.testnet.testnet import free_ports
-from p2pnode.training.tasks.task import build
 
 WARM_STEPS = 3
 """These first steps are not measured, because the nodes connect and load their compiled rules in them."""
@@ -129,28 +122,12 @@ def row_of(recipe: str, cost: Mapping[str, float], plain: Mapping[str, float]) -
 
 def measure(values: Mapping[str, Any], nodes: int, data_dir: Path | None) -> dict[str, float]:
     """Runs the network of these genesis values, and returns the means of `record` with the least accuracy."""
-    recorded = in_forks(record, values, nodes, data_dir)
+    recorded = in_forks(record, values, nodes, data_dir, evaluate_every=0)
     means = {name: statistics.mean(node[name] for node in recorded) for name in recorded[0]}
     return means | {"accuracy": min(node["accuracy"] for node in recorded)}
 
 
-def in_forks(run: Callable[[Path], Item], values: Mapping[str, Any], nodes: int, data_dir: Path | None) -> list[Item]:
-    """Creates the network of these genesis values, and calls `run` for each home in a fork of this process."""
-    data = None if data_dir is None else data_dir.resolve()
-    settings = {"threads": 1, "evaluate_every": 0} | ({} if data is None else {"data_dir": str(data)})
-    members = [MemberSpec(f"node{i}", f"{HOST}:{port}", settings) for i, port in enumerate(free_ports(nodes))]
-    threads = torch.get_num_threads()
-    torch.set_num_threads(1)  # a thread pool does not survive a fork
-    try:
-        build(values["training"]["task"], data)  # for all nodes to share
-        with TemporaryDirectory(prefix="p2pnode-") as folder, ProcessPoolExecutor(nodes, get_context("fork")) as pool:
-            create_network(Path(folder), members, values)
-            return list(pool.map(run, [Path(folder) / member.name for member in members]))
-    finally:
-        torch.set_num_threads(threads)
-
-
-def record(home: Path) -> dict[str, float]:
+def record(home: Home) -> dict[str, float]:
     """Runs the node of a home to its end. Returns its accuracy, and the seconds and the bytes of one update."""
     event_loop = time.pthread_getcpuclockid(threading.get_ident())
     totals: dict[int, dict[str, float]] = {}
@@ -160,11 +137,11 @@ def record(home: Path) -> dict[str, float]:
         totals[done.step]["communication"] += time.clock_gettime(event_loop)
 
     with patch("p2pnode.node.runtime.build.PhaseTimer", CpuTimer):
-        node = build_node(Home(home), open_log(Home(home).log, home.name), on_step=note)
+        node = build_node(home, open_log(home.log, home.path.name), on_step=note)
     finished = uvloop.run(node.run())
     evaluation, measured = node.worker.evaluation, [step for step in totals if step >= WARM_STEPS]
     if finished is None or evaluation is None or evaluation.accuracy is None or len(measured) < 2:
-        raise BenchFailed(f"{home.name} has no accuracy, or took fewer than {WARM_STEPS + 1} steps")
+        raise BenchFailed(f"{home.path.name} has no accuracy, or took fewer than {WARM_STEPS + 1} steps")
     first, last = min(measured), max(measured)
     cost = {name: (total - totals[first][name]) / (last - first) for name, total in totals[last].items()}
     return cost | {"sent": node.status()["bytes_sent"] / last, "accuracy": evaluation.accuracy}

@@ -5,30 +5,23 @@ The nodes are forks of this process, and ordinary nodes otherwise. They count CP
 
 import gc
 import time
-from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
-from multiprocessing import get_context
 from pathlib import Path
 from pkgutil import resolve_name
 from statistics import fmean
-from tempfile import TemporaryDirectory
 from typing import Annotated
 from unittest.mock import patch
 
 import numpy as np
-import torch
 import typer
 import uvloop
 
 from benchmarks.app import AsJson, DataDir, app, report, tracked
 from benchmarks.speed.rounds import Network, settings_of
-from benchmarks.support.link_endpoints import HOST
+from benchmarks.support.networks import in_forks
 from p2pnode.config.site.home import Home
 from p2pnode.monitoring.log import open_log
-from p2pnode.node.membership.network_creation import MemberSpec, create_network
 from p2pnode.node.runtime.build import build_node
-from p2pnode.testbed.testnet.provider import free_ports
-from p2pnode.training.tasks.task import build
 
 LOCAL_STEPS = 16
 
@@ -65,8 +58,7 @@ def round_cost(
     as_json: AsJson = False,
 ) -> None:
     """Count the CPU time, the signature checks and the control bytes of one node's round of consensus."""
-    torch.set_num_threads(1)  # A thread pool does not survive a fork.
-    rows = (_measure(n, rounds, data_dir and data_dir.resolve()) for n in tracked(members or [5, 16, 48]))
+    rows = (_measure(n, rounds, data_dir) for n in tracked(members or [5, 16, 48]))
     report(rows, as_json, f"One node's round of consensus with {LOCAL_STEPS} local steps")
 
 
@@ -75,12 +67,7 @@ def _measure(n: int, rounds: int, data_dir: Path | None) -> Row:
     values = settings_of(network, data_dir, (rounds + 2) * LOCAL_STEPS)
     if data_dir is None:
         values["training"]["local_batch"] = _DIGITS_BATCH
-    build(values["training"]["task"], data_dir)  # All nodes then share the data.
-    settings = {"threads": 1} | ({} if data_dir is None else {"data_dir": str(data_dir)})
-    specs = [MemberSpec(f"node{index}", f"{HOST}:{port}", settings) for index, port in enumerate(free_ports(n))]
-    with TemporaryDirectory(prefix="p2pnode-") as folder, ProcessPoolExecutor(n, get_context("fork")) as processes:
-        create_network(Path(folder), specs, values)
-        costs = list(processes.map(_cost_of_a_round, [Home(Path(folder, spec.name)) for spec in specs]))
+    costs = in_forks(_cost_of_a_round, values, n, data_dir)
     return Row(n, *map(fmean, zip(*costs, strict=True)))
 
 

@@ -7,30 +7,28 @@ A silent node is either mute or absent. A mute node is connected, receives and t
 never starts: it leaves its share of the machine to the others, which retry its connections in vain.
 """
 
-import asyncio
 import json
 import os
 import statistics
 import subprocess
 import sys
-import time
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Annotated, Any
 
 import typer
 
 from benchmarks.app import AsJson, BenchFailed, DataDir, Quick, Repeats, Steps, app, report, tracked
 from benchmarks.support.ddp_baseline import Outcome, Run
+from benchmarks.support.networks import run_testnet
 from benchmarks.support.non_iid import ALPHA, EXAMPLE, NODES, SEEDS
 from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.node.runtime.event_loop import PHASES
-from p2pnode.outputs.history import HistoryJson, as_history
-from p2pnode.outputs.result import ResultJson
 from p2pnode.testbed.planning.proposal import exchange_after
-from p2pnode.testbed.testnet.testnet import NodeView, Testnet, TestnetConfig, free_ports
+from p2pnode.testbed.testnet.netns import NetnsProvider
+from p2pnode.testbed.testnet.provider import PORTS
+from p2pnode.testbed.testnet.testnet import NodeView, Testnet, free_ports
 from p2pnode.training.tasks import registry
 from p2pnode.training.tasks.user_task import defaults_of
 
@@ -89,12 +87,6 @@ STEPS, SILENCE_STEPS, QUICK_STEPS = 64, 100, 6
 REPEATS, QUICK_REPEATS = 5, 1
 
 NON_IID_ACCURACY, NON_IID_LR, NON_IID_STEPS, NON_IID_LOCAL_STEPS = 0.8, 0.03, 100, 5
-
-_STALL_S = 600.0
-"""Long, because a stalled network gives no result, and a busy machine may be slow."""
-
-_POLL_S = 1.0
-"""Rare status requests, because each takes some of the node's time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -238,13 +230,10 @@ def non_iid(
     training = task.schedule(RECIPES["trimmed"], {"steps": steps, "lr": NON_IID_LR, "alpha": ALPHA})
     recipe = {"name": "trimmed", "local_steps": NON_IID_LOCAL_STEPS}
     values = {"seed": seed, "f": 1, "recipe": recipe, "training": {"task": task.name, **training}}
-    with TemporaryDirectory(prefix="p2pnode-") as folder:
-        out = Path(folder) / "net"
-        plan = TestnetConfig(out, values, NODES, 0, (), data, _STALL_S, evaluations=0, poll_s=_POLL_S, source=source)
-        summary = asyncio.run(Testnet(plan, time.time(), lambda _: None).run())
+    summary, _ = run_testnet(values, NODES, data, source=source)
     accuracy, pace = summary["accuracy_min"] or 0.0, summary["steps_per_second"]
     seconds = (steps - 1) / pace if pace and accuracy >= NON_IID_ACCURACY else None
-    run = Run(source, data, NODES, task.local_batch, steps * NON_IID_LOCAL_STEPS, f"127.0.0.1:{free_ports(1)[0]}")
+    run = Run(source, data, NODES, task.local_batch, steps * NON_IID_LOCAL_STEPS)
     same = {name: training[name] for name in ("lr", "momentum", "alpha")}
     ddp = run_ddp(replace(run, accuracy=NON_IID_ACCURACY, evaluate=True, seed=seed, **same))
     rows = [AccuracyRow("trimmed", seconds, accuracy), AccuracyRow(DDP, ddp.seconds, ddp.accuracy)]
@@ -302,22 +291,8 @@ def _run(network: Network, data_dir: Path | None, steps: int) -> Timing:
     values = settings_of(network, data_dir, max(steps, 2 * network.local_steps))
     gradients = values["training"]["steps"] * network.local_steps
     silent = 0 if network.silent == NOBODY else network.f
-    data = None if data_dir is None else str(data_dir.resolve())
     kind = HonestTestnet if network.silent == ABSENT else Testnet
-
-    async def run(out: Path) -> list[tuple[ResultJson, HistoryJson]]:
-        """The result and the history of each node that finished."""
-        plan = TestnetConfig(out, values, network.n, silent, ("silent",), data, _STALL_S, evaluations=0, poll_s=_POLL_S)
-        net = kind(plan, time.time(), lambda _: None)
-        await net.run()
-        return [
-            (node.result, as_history(json.loads(node.home.history.read_text())))
-            for node in net.honest
-            if node.result is not None
-        ]
-
-    with TemporaryDirectory(prefix="p2pnode-") as folder:
-        finished = asyncio.run(run(Path(folder) / "net"))
+    _, finished = run_testnet(values, network.n, data_dir, kind, byzantine=silent, attacks=("silent",))
     began = max(result["first_step_at"] for result, _ in finished)
     ended = max(result["last_step_at"] for result, _ in finished)
     spent = [step["seconds"] for _, history in finished for step in history["steps"][1:]]
@@ -330,19 +305,21 @@ def _run(network: Network, data_dir: Path | None, steps: int) -> Timing:
 
 
 def _run_ddp(network: Network, data_dir: Path | None, steps: int) -> Timing:
-    task, store = _task(data_dir), f"127.0.0.1:{free_ports(1)[0]}"
-    run = Run(
-        task.name, data_dir, network.n, task.local_batch, steps, store, channels_last=network.layout == CHANNELS_LAST
-    )
+    task = _task(data_dir)
+    run = Run(task.name, data_dir, network.n, task.local_batch, steps, channels_last=network.layout == CHANNELS_LAST)
     return Timing(run_ddp(run).seconds, {})
 
 
-def run_ddp(run: Run) -> Outcome:
-    """Run `benchmarks.support.ddp_baseline`.
+def run_ddp(run: Run, hosts: NetnsProvider | None = None) -> Outcome:
+    """Run `benchmarks.support.ddp_baseline` on these hosts, or else on loopback.
 
     Raises:
         BenchFailed: if a rank failed.
     """
+    if hosts is None:
+        run = replace(run, store=f"127.0.0.1:{free_ports(1)[0]}")
+    else:
+        run = replace(run, store=f"{hosts.address(0)}:{PORTS[2]}", hosts=tuple(map(hosts.namespace, range(run.world))))
     command = [sys.executable, "-m", "benchmarks.support.ddp_baseline", json.dumps(asdict(run), default=str)]
     quiet = {**os.environ, "TORCH_CPP_LOG_LEVEL": "ERROR"}  # it warns of hosts without a name
     ended = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False, env=quiet)

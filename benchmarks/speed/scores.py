@@ -1,17 +1,16 @@
 """What scoring the common model costs a run, at the default interval. Two real nodes run in one process."""
 
 import asyncio
-import logging
 import statistics
 import time
 from dataclasses import dataclass
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Annotated
 
 import typer
 
 from benchmarks.app import AsJson, Repeats, app, report, tracked
+from benchmarks.support.networks import NO_LOG, temporary_homes
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,31 +68,25 @@ def scores(
 
 def _run(task: str, data_dir: Path | None, keep_best: bool | None, steps: int | None = None) -> Run:
     """With `keep_best` None, the sites evaluate at the end only, and share nothing."""
-    import structlog
     import uvloop
 
     from p2pnode.cli.draft.drafting import draft_network
     from p2pnode.config.settings.table import choose
     from p2pnode.config.site.home import Home
-    from p2pnode.node.membership.network_creation import MemberSpec, create_network
     from p2pnode.node.runtime.build import build_node
-    from p2pnode.testbed.testnet.provider import free_ports
 
     chosen = choose(recipe="consensus", task=task, data_dir=data_dir, steps=steps, keep_best=bool(keep_best))
     chosen |= {"score_every": 0 if keep_best is None else None}
     settings: dict[str, object] = {"device": "cpu", "threads": 1, "data_dir": data_dir and str(data_dir.resolve())}
     settings["evaluate_every"] = 0 if keep_best is None else 10**9  # no curve beside the scores
-    members = [MemberSpec(f"node{i}", f"127.0.0.1:{port}", settings) for i, port in enumerate(free_ports(2))]
-    log = structlog.wrap_logger(None, wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
 
-    async def run(folder: Path) -> Run:
-        nodes = [build_node(Home(folder / member.name), log) for member in members]
+    async def run(homes: list[Home]) -> Run:
+        nodes = [build_node(home, NO_LOG) for home in homes]
         began = time.monotonic()
         result, _ = await asyncio.gather(*(node.run() for node in nodes))
         assert result is not None
         seconds, evaluation = time.monotonic() - began, result.phases["evaluation"]
         return Run(result.steps, seconds, evaluation, (seconds - result.phases["gradient"] - evaluation) / result.steps)
 
-    with TemporaryDirectory() as folder:
-        create_network(Path(folder), members, draft_network(chosen, 0).values)
-        return uvloop.run(run(Path(folder)))
+    with temporary_homes(draft_network(chosen, 0).values, [settings] * 2) as homes:
+        return uvloop.run(run(homes))

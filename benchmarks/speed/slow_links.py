@@ -7,13 +7,10 @@ Each node or rank is a process in a network namespace of its own, behind a link 
 like average ones.
 """
 
-import asyncio
 import math
-import time
 from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import median
-from tempfile import TemporaryDirectory
 from typing import Annotated, Any
 
 import typer
@@ -21,16 +18,14 @@ import typer
 from benchmarks.app import AsJson, BenchFailed, Repeats, app, report, tracked
 from benchmarks.speed.rounds import CHANNELS_LAST, DDP, LAYOUTS, Network, run_ddp, settings_of
 from benchmarks.support.ddp_baseline import WIRES, Run
+from benchmarks.support.networks import run_testnet
 from p2pnode.testbed.testnet.netns import NetnsProvider
-from p2pnode.testbed.testnet.provider import PORTS
-from p2pnode.testbed.testnet.testnet import Testnet, TestnetConfig
+from p2pnode.testbed.testnet.testnet import POLL_S
 
 NODES = 5
 ATTACK = "sign-flip"
 REPEATS = 1
 LOCAL_SGD = "local-sgd-gloo"
-
-_STALL_S = 600.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,11 +83,9 @@ def slow_links(
 
 def _run_nodes(network: Network, hosts: NetnsProvider, data_dir: Path, values: dict[str, Any]) -> tuple[float, float]:
     """The seconds of a run with these settings of a genesis, and the accuracy after it."""
-    data = str(data_dir.resolve())
-    with TemporaryDirectory(prefix="p2pnode-") as folder:
-        out = Path(folder) / "net"
-        plan = TestnetConfig(out, values, NODES, network.f, (ATTACK,), data, _STALL_S, evaluations=0, provider=hosts)
-        summary = asyncio.run(Testnet(plan, time.time(), lambda _: None).run())
+    summary, _ = run_testnet(
+        values, NODES, data_dir, byzantine=network.f, attacks=(ATTACK,), provider=hosts, poll_s=POLL_S
+    )
     rate, accuracy = summary["steps_per_second"], summary["accuracy_min"]
     assert rate is not None, "the run has more than one step"
     return summary["steps"] / rate, math.nan if accuracy is None else accuracy
@@ -107,8 +100,6 @@ def _run_torch(network: Network, hosts: NetnsProvider, data_dir: Path, values: d
         NODES,
         training["local_batch"],
         training["steps"] * network.local_steps,
-        f"{hosts.address(0)}:{PORTS[2]}",
-        tuple(map(hosts.namespace, range(NODES))),
         local_steps=None if network.recipe == DDP else network.local_steps,
         wire=network.wire,
         channels_last=network.layout == CHANNELS_LAST,
@@ -117,6 +108,6 @@ def _run_torch(network: Network, hosts: NetnsProvider, data_dir: Path, values: d
         momentum=training["momentum"],
         lr_decay_every=training["lr_decay_every"],
     )
-    outcome = run_ddp(replace(run, steps=max(1, run.steps - run.warm_steps)))
+    outcome = run_ddp(replace(run, steps=max(1, run.steps - run.warm_steps)), hosts)
     assert outcome.accuracy is not None
     return outcome.seconds * run.steps, outcome.accuracy

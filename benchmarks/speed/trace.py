@@ -11,14 +11,13 @@ from pathlib import Path
 from typing import Annotated, Any, ClassVar
 from unittest.mock import patch
 
-import torch
 import typer
 import uvloop
 from rich.console import Console
 
 from benchmarks.app import DataDir, app
-from benchmarks.speed.resilience import in_forks
 from benchmarks.speed.rounds import Network, settings_of
+from benchmarks.support.networks import in_forks
 from p2pnode.config.site.home import Home
 from p2pnode.monitoring.log import open_log
 from p2pnode.monitoring.phase_timer import PhaseTimer
@@ -50,7 +49,6 @@ def trace(
     local_steps: Annotated[int, typer.Option(min=1, help="Gradients before each exchange of models.")] = 1,
 ) -> None:
     """Draw one step of all nodes as a trace for https://ui.perfetto.dev, to see what a step waits for."""
-    torch.set_num_threads(1)  # a thread pool does not survive a fork
     values = settings_of(Network("trimmed", nodes, 1, "plain", local_steps=local_steps), data_dir, STEPS * local_steps)
     recorded = in_forks(record, values, nodes, data_dir)
     out.write_text(json.dumps({"traceEvents": events(recorded, STEPS // 2)}))
@@ -78,12 +76,12 @@ class RecordingTimer(PhaseTimer):
             self.recorded.append((self._names[rank], self._began[rank], time.monotonic()))
 
 
-def record(home: Path) -> Recorded:
+def record(home: Home) -> Recorded:
     """Run the node of a home to its end."""
     steps: dict[int, float] = {}
     with patch("p2pnode.node.runtime.build.PhaseTimer", RecordingTimer):
-        log = open_log(Home(home).log, home.name)
-        node = build_node(Home(home), log, on_step=lambda done: steps.update({done.step: time.monotonic()}))
+        log = open_log(home.log, home.path.name)
+        node = build_node(home, log, on_step=lambda done: steps.update({done.step: time.monotonic()}))
     uvloop.run(node.run())
     return Recorded(RecordingTimer.recorded, steps)
 

@@ -40,7 +40,7 @@ class Run:
         world: ranks.
         batch: samples of a rank in a step.
         steps: most steps.
-        store: host:port where the ranks meet.
+        store: host:port where the ranks meet. `run_ddp` chooses it.
         hosts: a network namespace for each rank; by default all are on loopback.
         accuracy: ends the run once the model is so accurate on the test set.
         local_steps: after so many, `PeriodicModelAverager` averages the models. None: DDP averages each gradient.
@@ -55,7 +55,7 @@ class Run:
     world: int
     batch: int
     steps: int
-    store: str
+    store: str = ""
     hosts: tuple[str, ...] = ()
     accuracy: float | None = None
     local_steps: int | None = None

@@ -1,5 +1,5 @@
 import json
-from unittest.mock import AsyncMock, MagicMock
+from unittest.mock import MagicMock, create_autospec
 
 import pytest
 
@@ -7,6 +7,7 @@ from benchmarks.speed import rounds
 from benchmarks.speed.rounds import CHANNELS_LAST, DDP, DEFAULT_LAYOUT, LAYOUTS, PLAIN, Network
 from benchmarks.support.ddp_baseline import Outcome
 from p2pnode.node.runtime.event_loop import PHASES
+from p2pnode.testbed.testnet.testnet import Testnet
 
 pytestmark = pytest.mark.long
 
@@ -33,13 +34,13 @@ def test_networks_and_torch_are_compared_with_plain_averaging(bench, monkeypatch
 
 
 def test_time_on_non_iid_sites_needs_the_accuracy_and_torch_gets_the_same_settings(capsys, monkeypatch, tmp_path):
-    monkeypatch.setattr(rounds, "Testnet", testnet := MagicMock())
+    monkeypatch.setattr(Testnet, "run", testnet := create_autospec(Testnet.run))
     monkeypatch.setattr(rounds, "run_ddp", torch := MagicMock(return_value=Outcome(2.0, 0.8)))
     for accuracy in (0.81, 0.79):
-        testnet().run = AsyncMock(return_value={"accuracy_min": accuracy, "steps_per_second": 33.0})
+        testnet.return_value = {"accuracy_min": accuracy, "steps_per_second": 33.0}
         rounds.non_iid(tmp_path, as_json=True)
     assert [json.loads(row)["seconds"] for row in capsys.readouterr().out.splitlines()] == [3, 2, None, 2]
-    genesis, (run,) = testnet.call_args.args[0].draft(), torch.call_args.args
+    genesis, (run,) = testnet.call_args.args[0].plan.draft(), torch.call_args.args
     assert genesis.resolved_recipe.rotates
     assert genesis.training.lr_cooldown
     assert all(getattr(run, name) == getattr(genesis.training, name) for name in ("lr", "momentum", "alpha"))

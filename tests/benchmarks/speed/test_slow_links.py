@@ -1,7 +1,7 @@
 """The settings that both systems get, and the table. Stand-ins replace the runs, which need MNIST and minutes."""
 
 import json
-from unittest.mock import AsyncMock, MagicMock
+from unittest.mock import MagicMock
 
 import pytest
 
@@ -15,13 +15,11 @@ pytestmark = pytest.mark.long
 @pytest.fixture
 def compare(monkeypatch, capsys, tmp_path):
     """Returns the rows, the nodes' genesis, and torch's runs."""
-    config, testnet = MagicMock(), MagicMock()
-    testnet().run = AsyncMock(return_value={"steps": 3, "steps_per_second": 0.5, "accuracy_min": 0.99})
-    torch = MagicMock(side_effect=lambda run: Outcome(0.1 if run.channels_last else 0.2, 0.98))
+    testnet = MagicMock(return_value=({"steps": 3, "steps_per_second": 0.5, "accuracy_min": 0.99}, []))
+    torch = MagicMock(side_effect=lambda run, _: Outcome(0.1 if run.channels_last else 0.2, 0.98))
     for name, value in {
         "NetnsProvider": MagicMock(),
-        "TestnetConfig": config,
-        "Testnet": testnet,
+        "run_testnet": testnet,
         "run_ddp": torch,
     }.items():
         monkeypatch.setattr(slow_links, name, value)
@@ -29,7 +27,7 @@ def compare(monkeypatch, capsys, tmp_path):
     def run(**options):
         slow_links.slow_links(tmp_path, gradients=40, as_json=True, **options)
         rows = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
-        return rows, config.call_args.args[1], [call.args[0] for call in torch.call_args_list]
+        return rows, testnet.call_args.args[0], [call.args[0] for call in torch.call_args_list]
 
     return run
 
