@@ -142,6 +142,10 @@ def traced(function: Callable[..., Output], *example: Tensor) -> Callable[..., O
     return replay
 
 
+_PASSES: dict[object, Callable[..., tuple[Tensor, ...]]] = {}
+"""Torch never frees a traced function, so all trials of a model and a shape of batch share one."""
+
+
 class BatchedGradients:
     """Computes gradients for the trainers of one task.
 
@@ -246,7 +250,9 @@ class BatchedGradients:
             return tuple(each.flatten() for each in torch.autograd.grad(loss, parameters, materialize_grads=True))
 
         try:
-            self._passes[batch[0].shape] = traced(gradient, *batch, *trainable_parameters(self._module).values())
+            if (key := (self.task.factory, self.task.loss, batch[0].shape)) not in _PASSES:
+                _PASSES[key] = traced(gradient, *batch, *trainable_parameters(self._module).values())
+            self._passes[batch[0].shape] = _PASSES[key]
         except RuntimeError:  # The tracer does not support a layer, such as a convolution.
             self._may_trace = False
 

@@ -111,6 +111,8 @@ def test_traced_pass_serves_the_first_size_of_batch_with_the_trainers_bits(monke
     ours, theirs = supplied(BatchedGradients(of), of, batches := (16, 16, 8, 16, 16))
     assert all(one.equal(other) for one, other in zip(ours, theirs, strict=True))
     assert sizes == [16, 8, *batches]
+    BatchedGradients(of).supply([(trainers(of, batches)[0], STEP)])
+    assert sizes == [16, 8, *batches], "a later trial does not trace again"
 
 
 def test_replay_begins_with_fresh_constants():
