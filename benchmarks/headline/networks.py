@@ -85,7 +85,8 @@ class Setting:
             settings |= {"f": 1, "beyond_the_bound": True}  # The nodes would otherwise wait for the fifth one.
         trial = TrialSettings.model_validate({key: one for key, one in settings.items() if one is not None}).trial()
         steps = self.gradients // trial.sweep().plan().local_steps
-        return replace(trial, steps=steps, evaluate_every=0 if seed == SEARCH_SEED else -(-steps // _POINTS))
+        trial = replace(trial, steps=steps, evaluate_every=-(-steps // _POINTS))
+        return trial.as_candidate() if seed == SEARCH_SEED else trial
 
     def can_run(self, network: str, attack: str) -> bool:
         """Returns False for an attack that needs another recipe, as one in the rotated basis does."""

@@ -109,7 +109,7 @@ class WorstAttacks:
 
     def _search(self, label: str, trials: Sequence[Trial]) -> tuple[WorstAttack, Attacks]:
         settings, first = self._planned.search, trials[0]
-        practice = [replace(first, seed=seed, evaluate_every=0) for seed in settings.seeds]
+        practice = [replace(first, seed=seed).as_candidate() for seed in settings.seeds]
         scores, failures = list[Score](), list[str]()
 
         def harms(candidates: Sequence[Attacks]) -> list[float]:

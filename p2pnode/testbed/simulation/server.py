@@ -145,7 +145,7 @@ class Server:
         return run_in_lockstep(self, self._colluders, self._steps)
 
     def propose(self, step: int, attackers: Sequence[PeerId]) -> Proposals:
-        """See `Learners.propose`."""
+        """See `Network.propose`."""
         for member in (*self._honest, *attackers):
             self._workers[member].ask(step)
         honest = {member: torch.from_numpy(self._workers[member].train(step, copied=False)) for member in self._honest}
@@ -155,7 +155,7 @@ class Server:
         return Proposals(honest, own, centre, are_models, self.first.basis)
 
     def aggregate(self, step: int, vectors: Mapping[PeerId, Tensor]) -> None:
-        """See `Learners.aggregate`."""
+        """See `Network.aggregate`."""
         valid = {member: one for member, one in vectors.items() if member in self._honest or self._is_valid(one)}
         self.arrivals.count(list(valid))
         # A rule counts a row of NaN as one of the f, so it has enough rows although some were refused.

@@ -22,6 +22,7 @@ from p2pnode.testbed.simulation.outcome import Measurements, Outcome
 from p2pnode.testbed.simulation.rounds.network import network_class
 from p2pnode.testbed.simulation.scenario import training_settings
 from p2pnode.testbed.simulation.server import Server, require_server_attacks
+from p2pnode.testbed.simulation.shortcut import fits_harness, in_harness
 from p2pnode.testbed.simulation.sweep import ProgressTracker, Sweep
 
 
@@ -42,6 +43,7 @@ class Trial:
         evaluate_every: steps between two points of the curve; 0 for no curve.
         evaluate_samples: test samples for each point; None for all.
         server: whether a trusted server aggregates in place of the protocol; see `p2pnode.testbed.simulation.server`.
+        candidate: whether a search needs only the final scores. It then runs in the harness if that gives the same.
     """
 
     task: str
@@ -76,6 +78,11 @@ class Trial:
     lr_cooldown: float | None = None
     noise_multiplier: float | None = None
     server: bool | None = None
+    candidate: bool | None = None
+
+    def as_candidate(self) -> "Trial":
+        """Returns the trial as a search runs it. Recipes that never fit the harness keep their stored keys."""
+        return replace(self, evaluate_every=0, candidate=self.recipe == "consensus" or None)
 
     def training(self) -> Training:
         """The training settings, with all defaults applied.
@@ -137,7 +144,7 @@ def perform(trial: Trial, progress: Callable[[int, int], None] | None = None) ->
     _keep_freed_memory()
     try:
         began = time.monotonic()
-        outcome = (_with_server if trial.server else _with_protocol)(trial, workers, progress)
+        outcome = (_with_server if trial.server else _with_peers)(trial, workers, progress)
         return replace(outcome, seconds=round(time.monotonic() - began, 3))
     finally:
         torch.set_num_threads(workers)
@@ -182,10 +189,13 @@ def _with_server(trial: Trial, workers: int, progress: Callable[[int, int], None
     )
 
 
-def _with_protocol(trial: Trial, workers: int, progress: Callable[[int, int], None] | None) -> Outcome:
+def _with_peers(trial: Trial, workers: int, progress: Callable[[int, int], None] | None) -> Outcome:
     sweep = trial.sweep()
     machine = sweep.machine(workers)
     scenario = sweep.scenario(trial.seed)
+    if trial.candidate and fits_harness(scenario):
+        with suppress(NonFinite):  # The simulator knows how nodes go on after that.
+            return in_harness(scenario, trial.seed, machine)
     honest = len(scenario.honest)
     tracker = ProgressTracker(honest, lambda steps: progress(steps, trial.steps) if progress is not None else None)
 

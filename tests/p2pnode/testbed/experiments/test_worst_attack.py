@@ -224,6 +224,11 @@ def test_search_leaves_out_only_the_attacks_under_which_no_training_ends(tmp_pat
     assert {attack.name for attack in untried} == {"false-alarms", *unfit}
 
 
+def test_only_the_candidates_may_skip_the_protocol(tmp_path):
+    *_, ran = search(tmp_path, text=SHORT.replace("[base]", '[base]\nrecipe = "consensus"'))
+    assert {(one.seed, bool(one.candidate)) for one in ran} == {(7, True), (1, False), (2, False)}
+
+
 def test_task_without_a_metric_is_searched_by_the_loss(tmp_path):
     worst = search(tmp_path, lambda trial: outcome(float("nan"), None, 1 + harm_of(trial)))[1][0].finalists[0]
     assert (worst.measure, worst.value, worst.reached) == ("loss", pytest.approx(1.3), 1)
