@@ -70,10 +70,12 @@ def distances_from(products: Array, weights: Array) -> Array:
     and their rounding would let an attacker choose the honest points' distances.
     """
     along = total(products * weights[:, None])
-    distances: Array = np.sqrt(np.maximum(products.diagonal() - 2 * along + total(weights * along), 0))
+    distances: Array = np.sqrt(np.maximum(products.diagonal() - (along + along) + total(weights * along), 0.0))
     return distances
 
 
 def clipping(lengths: Array, radius: float) -> Array:
     """Returns for each length the factor that shortens it to `radius`, or 1 if it is not longer than that."""
+    if 0 < radius < np.inf:  # This takes half the time.
+        return radius / np.fmax(lengths, radius)
     return np.divide(radius, lengths, out=np.ones(lengths.shape), where=lengths > radius)

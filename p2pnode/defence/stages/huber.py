@@ -50,6 +50,8 @@ def floored_huber_weights(products: Array, f: int, prior: Array) -> Array:
     distance between points: each point's distance to its (f+1)-th nearest neighbour, and of these the (f+1)-th
     smallest. That is no more than the distance of two honest points.
     """
+    if f <= 1:
+        return huber_weights(products, f, prior)
     neighbour = min(f + 1, len(prior) - f - 1)
     typical = np.sqrt(np.sort(np.sort(squared_distances(products))[:, neighbour])[f])
     return grouped_weights(products, f, prior, 2 * f + 1, typical / 2)
@@ -101,7 +103,8 @@ def most_central(products: Array, f: int) -> Array:
     """Returns one-hot weights that select the most central point: the one that has all but f points within the smallest
     radius.
     """
-    weights: Array = np.eye(len(products))[np.argmin(np.sort(squared_distances(products))[:, -1 - f])]
+    weights = np.zeros(len(products))
+    weights[np.sort(squared_distances(products))[:, -1 - f].argmin()] = 1
     return weights
 
 

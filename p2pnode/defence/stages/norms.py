@@ -104,15 +104,15 @@ def _further_clipping(weights: Array, norm: Norm, f: int, prior: Array) -> Array
             groups = group_pulls(alignment(products, mean, distances), factors * pulls, f)
             factors *= clipping(groups, room * np.sort(groups)[-1 - f])
         before, mean = mean, _cut(weights, factors)
-        if (mean == before).all():
+        if mean.tobytes() == before.tobytes():
             break
     return factors
 
 
 def _cut(weights: Array, factors: Array) -> Array:
     """Returns the weights times the factors, scaled to the sum 1. The factors are raised to leave `LEFT_MIN`."""
-    if factors.min() == 1:
+    if factors[factors.argmin()] == 1:
         return weights
-    if (left := total(weights * factors)) < LEFT_MIN:
-        factors = factors + (1 - factors) * ((LEFT_MIN - left) / (1 - left))
-    return weights * factors / total(weights * factors)
+    if (left := total(lowered := weights * factors)) < LEFT_MIN:
+        left = total(lowered := weights * (factors + (1 - factors) * ((LEFT_MIN - left) / (1 - left))))
+    return lowered / left

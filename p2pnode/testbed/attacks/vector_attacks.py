@@ -196,7 +196,8 @@ def drift(honest: Tensor, centre: Tensor | None) -> Tensor:
 
 def unit(vector: Tensor) -> Tensor:
     """Returns the vector with the length 1. Zero stays zero."""
-    return torch.nn.functional.normalize(vector, dim=0)
+    length: Tensor = torch.linalg.vector_norm(vector, dim=0)  # `functional.normalize` takes twice as long.
+    return vector / length.clamp_min(1e-12)
 
 
 def random_like(vector: Tensor, seed: int) -> Tensor:

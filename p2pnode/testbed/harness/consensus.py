@@ -50,7 +50,7 @@ class Consensus:
         self._size_format = SizeFormat(self._shapes)
         self._weightings = [Weighting(sites.exchanged, one, committee.f, training.steps) for one in self._nodes]
         self._sizes = np.zeros((committee.n, self._size_format.nbytes), np.uint8)
-        self._residuals = [torch.zeros_like(self.vector) for _ in self._nodes]
+        self._residuals = [np.zeros(len(self.vector), np.float32) for _ in self._nodes]
         self._payloads: dict[PeerId, Bytes] = {}
 
     def propose(self, step: int, attackers: Sequence[PeerId]) -> Proposals:
@@ -80,14 +80,14 @@ class Consensus:
         """Weighs an honest update, and encodes it together with the rounding error of the member's last one."""
         weighting, residual, whole = self._weightings[member], self._residuals[member], slice(0, len(self.vector))
         if (factors := weighting.factors(step, update.reading)) is None:
-            residual.add_(update.change)
+            residual += update.change.numpy()
         else:
             factors.apply(weighed := update.change.clone(), whole)
-            residual.add_(weighed)
+            residual += weighed.numpy()
             if factors.excess:
-                factors.take_back(update.change, whole, residual)
+                factors.take_back(update.change, whole, torch.from_numpy(residual))
         weighting.state_sizes(self._sizes[member], trained=True)
-        return self.common.format.take(residual.numpy(), update.claim)
+        return self.common.format.take(residual, update.claim)
 
     def aggregate(self, step: int, vectors: Mapping[PeerId, Tensor]) -> None:
         form, payloads = self.common.format, self._payloads

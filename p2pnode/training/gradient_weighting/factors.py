@@ -49,6 +49,7 @@ class Factors:
     ) -> None:
         self._takes_part = stated != UNSTATED
         self._prior = prior.astype(np.float32)[:, None]
+        self._usual_shares: Vector | None = self._prior / self._prior.cumsum()[-1] if self._takes_part.all() else None
         is_shared = form.in_all_rows(self._takes_part[0]) & ~form.in_all_rows(~self._takes_part[1:].any(axis=0))
         shared = list(compress(zip(form.parts, whole, strict=True), is_shared))
         self._parts = [part for part, is_whole in shared if not is_whole]
@@ -77,6 +78,8 @@ class Factors:
 
     def _shares(self, rows: slice) -> NDArray[np.float32]:
         """Returns each site's weight in the mean size of each of these rows, which is 0 if it states none."""
+        if self._usual_shares is not None and rows.stop - rows.start > 1:  # NumPy adds a single row in another order.
+            return self._usual_shares
         prior = self._prior * self._takes_part[:, rows]
         shares: NDArray[np.float32] = prior / prior.sum(axis=0)
         return shares
