@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from p2pnode.sitedata.evaluation.comparison import compare as compare
     from p2pnode.training.tasks.user_task import task as task
 
-__version__ = "1.1.0"
+__version__ = "1.2.0"
 
 if sys.platform == "win32":
     raise ImportError(

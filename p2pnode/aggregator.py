@@ -53,7 +53,7 @@ class Aggregator:
         model: Tensor | None = None,
         second_moments: Sequence[Sequence[Tensor] | None] | None = None,
     ) -> Tensor:
-        """Returns the next model, or its change if you give no `model`, with the updates' dtype and device.
+        """Returns the next model, with the dtype and device of `model`. Without one, it returns the change in float32.
 
         `updates` has each member's flat change of the model, always in the same order. One that is None or not finite
         is left out. Under Adam, pass each member's `exp_avg_sq` of each tensor as `second_moments`, or None for a
@@ -70,13 +70,16 @@ class Aggregator:
         valid = {member: payload for member, payload in sent.items() if form.is_valid(payload)}
         if len(valid) < honest_majority_quorum(self._f):
             raise NonFinite(f"only {len(valid)} of {len(sent)} updates are finite, where f={self._f} needs 2f+1")
-        stated = _statements(second_moments, len(updates), form.length) if second_moments else None
+        stated = None if second_moments is None else _statements(second_moments, len(updates), form.length)
         common.vector[:] = 0 if model is None else _flat("model", model, form.length)
+        if not np.isfinite(common.vector).all():
+            raise NonFinite("the model has NaN or infinity")
         counted = common.advance(self._step, valid, stated)
         self._common, self._step, self.shares = common, self._step + 1, [0.0] * len(updates)
         for member, contribution in counted.items():
             self.shares[member] = contribution.share or 0.0
-        return torch.from_numpy(common.vector).to(first, copy=True)
+        result = torch.from_numpy(common.vector.copy())
+        return result.to(first.device) if model is None else result.to(torch.as_tensor(model))
 
     def _require_round(self, members: int, present: int) -> None:
         if self._step == self._training.steps:
@@ -103,6 +106,8 @@ def _flat(name: str, given: Tensor, length: int) -> Vector:
 
 def _statements(moments: Sequence[Sequence[Tensor] | None], members: int, length: int) -> Statements | None:
     """Returns the gradient sizes that nodes with these second moments would state."""
+    if not all(tensors is None or isinstance(tensors, Sequence) for tensors in moments):
+        raise ShapeMismatch("second_moments must have a list for each member, of tensors in the parameters' shapes")
     layouts = {tuple(one.shape for one in tensors) for tensors in moments if tensors}
     if not layouts:
         return None

@@ -60,7 +60,13 @@ def test_update_that_is_not_finite_counts_as_an_absent_one():
     rows[2, 7] = torch.inf
     change = rule(rows)
     assert torch.equal(change, p2pnode.Aggregator(1, 5)([*rows[:2], None, *rows[3:]]))
-    assert (change.dtype, rule.shares[2]) == (torch.float64, 0)
+    assert rule.shares[2] == 0
+
+
+def test_no_member_chooses_the_precision_of_the_result():
+    first, *others = attacked(0)
+    rule, updates = p2pnode.Aggregator(1, 5), [first.bfloat16(), *others]
+    assert (rule(updates).dtype, rule(updates, first.double()).dtype) == (torch.float32, torch.float64)
 
 
 @pytest.mark.parametrize(
@@ -71,6 +77,8 @@ def test_update_that_is_not_finite_counts_as_an_absent_one():
         (lambda rows: [rows * torch.nan], NonFinite, "0 of 5"),
         (lambda rows: [rows[:, 1:]], ShapeMismatch, "update 0"),
         (lambda rows: [rows.int()], ShapeMismatch, "floating"),
+        (lambda rows: [rows, rows[0] / 0], NonFinite, "model"),
+        (lambda rows: [rows, None, rows], ShapeMismatch, "a list for each"),
         (lambda rows: [rows, rows], ShapeMismatch, "model"),
         (lambda rows: [rows, None, [[rows[0]]] * 4], ShapeMismatch, "second_moments"),
         (lambda rows: [rows, None, [[rows[0, 1:]]] * 5], ShapeMismatch, "second_moments"),

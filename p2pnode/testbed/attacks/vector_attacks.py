@@ -110,7 +110,7 @@ class AttackContext:
 
     def _with_vectors(self, change: Callable[[Tensor], Tensor]) -> "AttackContext":
         own, centre = (None if one is None else change(one) for one in (self.own, self.centre))
-        return replace(self, honest=change(self.honest), own=own, centre=centre, aggregator=None)
+        return replace(self, honest=change(self.honest), own=own, centre=centre)
 
 
 def through_numpy(change: Callable[[NDArray[Any]], NDArray[Any]], vectors: Tensor) -> Tensor:

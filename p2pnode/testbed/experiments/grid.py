@@ -46,7 +46,7 @@ from p2pnode.extensions.user_code import is_code_reference
 from p2pnode.findings import Refusal
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
 from p2pnode.system.formats import SETTINGS
-from p2pnode.testbed.attacks.aiming.worst import BUDGET, SEARCH_SEED
+from p2pnode.testbed.attacks.aiming.worst import SEARCH_SEED
 from p2pnode.testbed.attacks.registry import (
     WORST,
     backdoor_among,
@@ -350,7 +350,7 @@ class SearchSettings(Settings):
         seeds: each attack of the search trains once for each of these. No cell may have one of them.
     """
 
-    budget: Annotated[int, Field(ge=12, le=10_000)] = Field(BUDGET, description="choose from 12 to 10,000 attacks")
+    budget: Annotated[int, Field(ge=12, le=10_000)] = Field(60, description="choose from 12 to 10,000 attacks")
     seeds: Annotated[tuple[Annotated[int, Field(ge=0, lt=2**63)], ...], Field(strict=False, min_length=1)] = Field(
         (SEARCH_SEED, SEARCH_SEED + 1), description="write a list of integers from 0"
     )

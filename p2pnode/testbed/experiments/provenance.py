@@ -46,11 +46,7 @@ def provenance(trial: Trial) -> dict[str, str]:
         ConfigError: if a file cannot be read.
     """
     found = {"p2pnode": __version__} | {name: _code(place) for name, place in foreign_code(trial).items()}
-    rule, revision = rule_and_revision_of(trial)
-    if (
-        revision > 1 or RECIPES[trial.recipe].unstated_rule
-    ):  # The other recipes have never changed, and keep their keys.
-        found["rule"] = f"{rule} {revision}"
+    found["rule"] = " ".join(map(str, rule_and_revision_of(trial)))
     if trial.data_dir is not None:
         found["data"] = _data(trial.data_dir)
     return found

@@ -54,9 +54,10 @@ class Result(Settings):
 class Record(Settings):
     """A finished trial: its key and canonical settings, and either an outcome or an error.
 
-    `rule` and `revision` are those that ran, also if the settings leave them open. Earlier releases wrote neither.
+    `rule` and `revision` are those that ran, also if the settings leave them open. Version 1 has neither.
     """
 
+    version: int = RESULTS.version
     key: str
     trial: dict[str, object]
     rule: str | None = None

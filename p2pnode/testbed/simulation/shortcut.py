@@ -1,5 +1,6 @@
 """Trains a scenario in the harness, where that gives the simulator's model in about half the time."""
 
+from p2pnode.config.consensus import PATIENCE_S
 from p2pnode.protocols.header import PeerId
 from p2pnode.testbed.attacks.false_sizes import lie_among
 from p2pnode.testbed.attacks.registry import INVALID_VECTORS, ON_SIZES, parse
@@ -23,6 +24,8 @@ def fits_harness(scenario: Scenario) -> bool:
         return False
     is_undisturbed = scenario.schedule in ("random", RUSHING_SCHEDULE) and scenario.placement == ADJACENT
     if not is_undisturbed or scenario.beyond_the_bound or train.clip_samples is not None:
+        return False
+    if scenario.recipe.patience_s < PATIENCE_S:  # A round may then end without the last updates.
         return False
     attacks = [one for one in scenario.attacks if one not in ON_SIZES]
     if len(attacks) != 1 or attacks[0] in SIMULATED_ATTACKS or attacks[0] in INVALID_VECTORS:

@@ -70,6 +70,7 @@ def test_candidate_that_diverges_runs_again_in_the_simulator():
     [
         {"recipe": "trimmed"},
         {"schedule": "crash"},
+        {"options": {"patience": 0.0}},
         {"attack": ("alie", "withhold")},
         {"attack": ("silent",)},
         {"attack": ("wrong-length",)},
