@@ -9,8 +9,8 @@ from tests.test_docs import PAGES
 FOLLOWED = {ROOT / page for page in ("README.md", *test_tutorials.PAGES, test_second_year.PAGE)}
 """A test types all commands of these pages."""
 
-NO_OUTPUT = ("docs/reference/python.md", "docs/specification/proofs.md", "docs/specification/wire.md")
-"""Their blocks are signatures, source and bytes, which `test_docs.py`, `test_proofs.py` and `test_wire.py` check."""
+NO_OUTPUT = ("docs/reference/python.md", *(f"docs/specification/{name}.md" for name in ("proofs", "wire", "updates")))
+"""Their blocks are signatures, source, bytes and formulas, which have tests of their own."""
 
 NOT_COMPARED = {
     ("docs/attack/experiments.md", "honest nodes"): "the example on the page prints it, after two testnets",

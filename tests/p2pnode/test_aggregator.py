@@ -17,6 +17,7 @@ from p2pnode.protocols.committee import Committee
 from p2pnode.training.gradient_weighting.sizes import SizeFormat
 from p2pnode.updates.payload import Claim
 from tests.p2pnode.defence.from_specification import stated_sizes
+from tests.quotations import assert_quoted
 from tests.test_architecture import ROOT
 
 SHAPES, LENGTH = [(40, 10, 3), (40,)], 1240
@@ -100,5 +101,6 @@ def test_example_learns_in_the_loop_of_byzfl_where_its_mean_does_not(capsys):
     byzfl_library.install()
     byzfl_library.imported()
     runpy.run_path(str(ROOT / "examples/byzfl_loop.py"))
-    mean, ours = (float(line.split()[-1]) for line in capsys.readouterr().out.splitlines())
+    assert_quoted("docs/attack/own-attack.md", "plain mean", output := capsys.readouterr().out)
+    mean, ours = (float(line.split()[-1]) for line in output.splitlines())
     assert mean < 0.2 < 0.8 < ours

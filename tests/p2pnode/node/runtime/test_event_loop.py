@@ -297,10 +297,10 @@ def test_non_finite_gradient_is_proposed_as_zero_and_non_finite_direction_skips_
         before = driver.worker.trainer.vector.numpy().copy()
         direction, descend, directions = driver.worker.trainer.direction, driver.worker.trainer.descend, []
 
-        def broken_direction(step, at=None):
+        def broken_direction(step, at=None, **options):
             if step == 0:
                 raise NonFinite("boom")
-            return direction(step, at)
+            return direction(step, at, **options)
 
         def broken_descend(step, along):
             directions.append(along.clone())

@@ -33,7 +33,7 @@ def test_records_survive_reopening(tmp_path, trials):
         assert store.records[key_of(trials[0])].outcome.mean == outcome.mean
         assert store.records[key_of(trials[0])].outcome.curve == tuple(outcome.curve)
     lines = [json.loads(line) for line in content.splitlines()]
-    assert [set(line) for line in lines] == [{"key", "trial", "rule", "revision", "outcome", "error"}] * 2
+    assert [set(line) for line in lines] == [{"version", "key", "trial", "rule", "revision", "outcome", "error"}] * 2
     assert lines[0]["rule"] == trials[0].sweep().plan().exchanges[0].rule
     assert lines[0]["trial"] == json.loads(json.dumps(canonical(trials[0])))
 
