@@ -207,7 +207,7 @@ def _cell(value: object) -> str:
         case int():
             return f"{value:,}"
         case float():
-            return f"{value:,.0f}" if abs(value) >= 100 else f"{value:.3g}"
+            return f"{value:,.0f}" if 100 <= abs(value) < 1e12 else f"{value:.3g}"
         case dict():
             return "\n".join(f"{key} {_cell(part)}" for key, part in value.items())
         case _:

@@ -14,7 +14,7 @@ from benchmarks.attacks import worst_cases
 from benchmarks.headline import table as headline
 from benchmarks.headline.networks import ALONE, BYZFL, UNDEFENDED
 from benchmarks.quality.attacked import MASKED, Grid
-from benchmarks.quality.attacked import UNDEFENDED as UNDEFENDED_RUNS
+from benchmarks.quality.long_workloads import LONG_WORKLOADS
 from benchmarks.quality.results import MEASURED, Results
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -26,9 +26,6 @@ _ACCURACIES, _LOSSES = ("mlp", "text", "lora", "sgd", "cnn"), ("table", "vae", "
 _RUINED = 10
 """A loss of so many times that of one site alone is shown as ruined."""
 
-_WORST = "worst"
-"""This run is that of the default network under the worst attack that it has met on all seeds."""
-
 _PLACE = re.compile(r"(<!-- measured: ([\w ]+) -->\n\n)(?:\|.*\n)+")
 
 
@@ -38,7 +35,7 @@ def _markdown(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 
 class _Column(NamedTuple):
-    """A run as `scripts/bench quality-under-attack` names it."""
+    """A run as `scripts/bench quality-under-attack` names it. A network alone stands for its worst attack."""
 
     run: str
     recipe: str = "consensus"
@@ -55,8 +52,8 @@ def _row(file: Path, workload: str, column: _Column) -> worst_cases.Row:
     known, grids = _stored(file)
     for grid, names in grids.items():
         if (grid.workload, grid.recipe, grid.f) == (workload, column.recipe, column.f):
-            worst = next(iter(worst_cases.ranked(known, grid, names)), None)
-            if worst and (row := worst if column.run == _WORST else worst_cases.row_of(known, grid, column.run)):
+            worst = {row.run.split()[0]: row for row in worst_cases.rows_of(known, grid, names)}
+            if worst and (row := worst.get(column.run) or worst_cases.row_of(known, grid, column.run)):
                 return row
     raise LookupError(f"{file} lacks {column} of {workload} with today's rule and revision. Measure it again.")
 
@@ -78,6 +75,25 @@ def _workloads(columns: Mapping[str, _Column]) -> str:
     return _markdown(["workload", *columns], rows)
 
 
+def _long_runs() -> str:
+    def cell(workload: str, column: _Column) -> str:
+        row = _row(worst_cases.LONG_RUNS, workload, column)
+        if row.loss is None or not math.isfinite(row.loss):
+            return "ruined"
+        return f"{100 * row.score:.0f} % ({row.loss:{'.2f' if row.loss < 10 else '.0f' if row.loss < 1e4 else '.0e'}})"
+
+    networks = {
+        "one site alone": _Column("alone"),
+        "`consensus`, attacker absent": _Column("absent"),
+        "`consensus`": _Column("default"),
+        "with secure aggregation": _Column("default", MASKED),
+        "`trimmed`": _Column("default", "trimmed"),
+        "undefended": _Column("undefended"),
+    }
+    rows = ([name, *(cell(workload, column) for workload in LONG_WORKLOADS)] for name, column in networks.items())
+    return _markdown(["accuracy (loss)", *(f"`{workload}`" for workload in LONG_WORKLOADS)], rows)
+
+
 def _network(name: str) -> str:
     if name.startswith(BYZFL):
         return "ByzFL's most robust rule, with a trusted server"
@@ -96,6 +112,7 @@ def _headline() -> str:
 
 TABLES: dict[str, Callable[[], str]] = {
     "headline": _headline,
+    "long runs": _long_runs,
     "no attacker": partial(
         _workloads,
         {
@@ -109,17 +126,17 @@ TABLES: dict[str, Callable[[], str]] = {
         _workloads,
         {
             "one site alone": _Column("alone"),
-            "`consensus`": _Column(_WORST),
-            "with secure aggregation": _Column(_WORST, MASKED),
-            "`trimmed`": _Column(_WORST, "trimmed"),
-            "undefended": _Column(UNDEFENDED_RUNS["consensus"]),
+            "`consensus`": _Column("default"),
+            "with secure aggregation": _Column("default", MASKED),
+            "`trimmed`": _Column("default", "trimmed"),
+            "undefended": _Column("undefended"),
         },
     ),
     "two attackers": partial(
         _workloads,
         {
             "one site alone": _Column("alone", f=2),
-            "`consensus`": _Column(_WORST, f=2),
+            "`consensus`": _Column("default", f=2),
             "the honest five pooled": _Column("pooled", f=2),
         },
     ),

@@ -11,7 +11,7 @@ from typing import Annotated
 import typer
 
 from benchmarks.app import AsJson, app, report
-from benchmarks.quality.attacked import ABSENT, CALM, REAL, UNDEFENDED, Grid, percent_closed
+from benchmarks.quality.attacked import ABSENT, CALM, REAL, Grid, percent_closed
 from benchmarks.quality.gap import CENTRAL
 from benchmarks.quality.results import MEASURED, Result, Results
 from p2pnode.errors import ConfigError
@@ -61,7 +61,7 @@ def worst_cases(
     """The worst attacks in stored runs, beside one site alone, the attacker's absence and no defence."""
     known, seeds = Results(results, read_only=True), seed or SEEDS
     found = [
-        row for grid, names in stored_grids(known, rule).items() for row in _rows(known, grid, names, seeds, worst)
+        row for grid, names in stored_grids(known, rule).items() for row in rows_of(known, grid, names, seeds, worst)
     ]
     if not found:
         raise ConfigError(
@@ -83,10 +83,9 @@ def stored_grids(known: Results, rule: str | None = None) -> dict[Grid, list[str
     return {grid: sorted(names) for grid, names in grids.items()}
 
 
-def ranked(known: Results, grid: Grid, names: Sequence[str], seeds: Sequence[int] = SEEDS) -> list[Row]:
-    """Returns a row for each attack on the default network that has all seeds, with the worst first."""
-    attacked = (name for name in names if name.startswith("default ") and name != f"default {CALM}")
-    rows = filter(None, (row_of(known, grid, name, seeds) for name in attacked))
+def _ranked(known: Results, grid: Grid, names: Sequence[str], seeds: Sequence[int]) -> list[Row]:
+    """Returns a row for each of these runs that has all seeds, with the worst first."""
+    rows = filter(None, (row_of(known, grid, name, seeds) for name in names))
     return sorted(rows, key=_harm, reverse=True)
 
 
@@ -107,11 +106,17 @@ def row_of(known: Results, grid: Grid, name: str, seeds: Sequence[int] = SEEDS) 
     )
 
 
-def _rows(known: Results, grid: Grid, names: Sequence[str], seeds: Sequence[int], worst: int) -> Iterator[Row]:
-    if attacked := ranked(known, grid, names, seeds):
-        beside = *(name for name in names if name.startswith(REAL)), ABSENT, UNDEFENDED[grid.recipe], *CENTRAL
+def rows_of(
+    known: Results, grid: Grid, names: Sequence[str], seeds: Sequence[int] = SEEDS, worst: int = 1
+) -> Iterator[Row]:
+    """Yields the worst attacks on the default network, and then the runs to compare them with."""
+    attacks = [name for name in names if name.startswith("default ") and name != f"default {CALM}"]
+    if attacked := _ranked(known, grid, attacks, seeds):
+        undefended = grid.undefended(row.run.partition(" ")[2] for row in attacked)
+        beside = *(name for name in names if name.startswith(REAL)), ABSENT, *CENTRAL
         yield from attacked[:worst]
         yield from filter(None, (row_of(known, grid, name, seeds) for name in beside))
+        yield from _ranked(known, grid, undefended, seeds)[:1]
 
 
 def _harm(one: Row | Result) -> float:

@@ -1,7 +1,7 @@
 """The share of the gap to pooled training that a network still closes under the worst attack that a search finds."""
 
 import math
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import pairwise, product
@@ -243,6 +243,10 @@ class Grid:
             local_steps=self.local_steps,
         )
 
+    def undefended(self, attacks: Iterable[str]) -> list[str]:
+        """Names the undefended runs. They also meet these attacks, as a model may survive `UNDEFENDED`."""
+        return [UNDEFENDED[self.recipe], *(f"undefended {attack}" for attack in attacks)]
+
     def work(self, data: Path, seed: int) -> Workload:
         return replace(training.prepare(self.workload, data, seed, self.n)[0], steps=self.rounds * self.local_steps)
 
@@ -271,7 +275,9 @@ class Grid:
         (recipe, rule), masks = self._recipe_and_rule(network), self._masks(network)
         f, attacks = self.f, () if listed in (CALM, "") else names(listed)
         if network == REAL:
-            options = f"--recipe {recipe} --f {f} --byzantine {f} --attack {listed}"
+            options = f"--recipe {recipe} --f {f} --byzantine {f} --attack {listed}" + " --certify" * (
+                recipe == "trimmed"
+            )
             options += " --secure-aggregation --tensor-sizes" * masks + (f" --rule {rule}" if rule else "")
             return together(self.workload, data, seed, work.steps, options, self.n, self.local_steps)
         if network == ABSENT:
@@ -319,7 +325,6 @@ class _Measurement:
     def row(self, seeds: Sequence[int], columns: Collection[str], listed: Sequence[str]) -> Row:
         grid, networks = self.grid, NETWORKS[self.grid.recipe]
         columns = {*columns} & {*networks, CALM, REAL}
-        undefended = self._closes(UNDEFENDED[grid.recipe], seeds) if "undefended" in columns else None
         absent = self._closes(ABSENT, seeds) if ABSENT in columns else None
         # A search is partly luck. So each network also meets the attacks that were found for the others.
         found = listed or [one for network in SEARCHED if network in columns for one in self._finalists(network)]
@@ -330,6 +335,8 @@ class _Measurement:
             else (None, None)
             for network in (*SEARCHED, CHAINED)
         )
+        controls = grid.undefended([default[1]] if default[1] else []) if "undefended" in columns else []
+        undefended = min((self._closes(name, seeds) for name in controls), default=None)
         calm = (
             self._closes(f"{network} {CALM}", seeds) if CALM in columns and network in networks else None
             for network in ("dsgd", "former", "default")

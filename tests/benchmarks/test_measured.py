@@ -10,6 +10,7 @@ from statistics import fmean
 
 import pytest
 
+from benchmarks.attacks.worst_cases import LONG_RUNS
 from benchmarks.headline.networks import ROOT, Setting
 from benchmarks.headline.table import STORED
 from benchmarks.quality import unusual
@@ -49,6 +50,16 @@ def short_runs():
 def test_short_run(short_runs, recipe, f, name, seed, tolerance):
     grid = Grid("table", recipe, f, rounds=40)
     assert grid.train(name, Path(), seed).loss == pytest.approx(short_runs.get(grid.run(name, seed)).loss, tolerance)
+
+
+@pytest.mark.parametrize(
+    ("recipe", "rounds", "attack", "seed"),
+    [("consensus", 600, "slow-pull", 5), (MASKED, 100, "poisoned-fl", 1000), ("trimmed", 100, "low-rank", 1000)],
+)
+def test_long_workload(recipe, rounds, attack, seed):
+    grid, name = Grid("long_adam", recipe, 1, rounds), f"default {attack}"
+    stored, repeated = Results(LONG_RUNS, read_only=True).get(grid.run(name, seed)), grid.train(name, Path(), seed)
+    assert (repeated.score, repeated.loss) == pytest.approx((stored.score, stored.loss), rel=0.03)
 
 
 @pytest.mark.nightly

@@ -87,20 +87,29 @@ def test_rule_rounds_and_local_steps_reach_the_training_and_the_file(trimmed_row
 
 @pytest.mark.long
 def test_ruined_run_is_the_worst_case_and_hides_no_other(trimmed_row, monkeypatch, tmp_path):
-    scores = {"alone": 0.4, "pooled": 0.9, "default huge": math.nan, "default sink": 0.5}
+    scores = {"alone": 0.4, "pooled": 0.9, "default huge": math.nan, "default sink": 0.5, "undefended huge": 0.1}
 
     def train(grid, name, data, seed):
         return Result(scores.get(name, 0.8) if grid.rounds == 2 else 0.8, loss=2.0)
 
     monkeypatch.setattr(attacked.Grid, "train", train)
-    trimmed_row("--columns=default,absent", "--budget=12", "--search-rounds=1", f"--results={tmp_path}/runs")
+    trimmed_row("--columns=default,absent,undefended", "--budget=12", "--search-rounds=1", f"--results={tmp_path}/runs")
     command = f"worst-cases --json --worst=2 --results={tmp_path}/runs"
     rows = [*map(json.loads, CliRunner().invoke(app, f"{command} --seed=2").stdout.splitlines())]
     shares = [(row["run"], round(row["gap_closed"])) for row in rows]
+    assert shares.pop() == ("undefended huge", -60)
     assert shares == [("default huge", -1000), ("default sink", 20), ("absent", 80), ("alone", 0), ("pooled", 100)]
     assert (rows[1]["loss"], rows[1]["search"]) == (2.0, "budget 12, 1 rounds")
     with pytest.raises(ConfigError, match="no attacked run has all of the seeds 5"):
         CliRunner().invoke(app, command, catch_exceptions=False)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("recipe", attacked.NETWORKS)
+def test_real_nodes_repeat_an_attacked_run(recipe):
+    grid = attacked.Grid("long_adam", recipe, 1, rounds=10, local_steps=5)
+    real, here = (grid.train(f"{network} low-rank", Path(), 2).loss for network in (attacked.REAL, "default"))
+    assert abs(real - here) < 0.2 * abs(grid.train("default calm", Path(), 2).loss - here)
 
 
 def test_attacker_that_trains_does_more_harm_than_one_that_opposes_the_mean(trimmed_row):
