@@ -40,6 +40,7 @@ from torch.nn.utils import prune
 from torch.testing._internal.distributed.fake_pg import FakeStore
 from torch.utils.data import DataLoader
 
+from p2pnode.arrays.replay import traced
 from p2pnode.training.differential_privacy.precision import true_float32
 from tests.test_architecture import ROOT, sources
 
@@ -496,3 +497,17 @@ def test_hooks_name_their_parameters_after_the_weight_that_they_compute():
 @asserts("_dynamo")
 def test_optimizers_import_the_module_that_workers_load_beforehand():
     assert "import torch._dynamo" in inspect.getsource(torch._disable_dynamo)
+
+
+@asserts("_python_dispatch", "_pytree", "_unsafe_view")
+def test_dispatch_mode_sees_the_operations_below_vmap():
+    gradients, rows = torch.func.vmap(torch.func.grad(lambda row: row @ row)), torch.arange(6.0).view(2, 3)
+    assert torch.equal(traced(gradients, torch.ones(2, 3))(rows), 2 * rows)
+    assert torch.equal(torch.ops.aten._unsafe_view(rows, (2, 3)), rows)
+
+
+@asserts("_base")
+def test_only_a_view_has_a_base():
+    rows = torch.zeros(2, 3)
+    assert rows._base is None
+    assert rows.unbind()[0]._base is rows

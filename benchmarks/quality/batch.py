@@ -10,8 +10,9 @@ from torch import Tensor, nn
 
 from benchmarks.quality.training import Site
 from benchmarks.quality.workloads import SGD, Adam, Workload
+from p2pnode.arrays.replay import traced
 from p2pnode.testbed.attacks.false_labels import mislabelled
-from p2pnode.training.batched_gradients import BATCHED_PARAMETERS_MAX, stacked_gradients, traced
+from p2pnode.training.batched_gradients import BATCHED_PARAMETERS_MAX, stacked_gradients
 from p2pnode.training.gradient_weighting.sizes import SizeFormat
 from p2pnode.training.gradient_weighting.weighting import Reading
 
