@@ -1,6 +1,7 @@
 """Offers the defence of `consensus` to other programs, on plain tensors and without a node."""
 
 from collections.abc import Sequence
+from statistics import mode
 
 import numpy as np
 import torch
@@ -25,6 +26,7 @@ class Aggregator:
     """The default rule of `consensus`, with its memory and its outer step. Call one object once in each round.
 
     It runs a node's own code, in float32 on the CPU. All members weigh alike, and send their updates uncompressed.
+    Gradient weighting is not included. A refused call raises a `P2PNodeError`, and changes nothing.
 
     Args:
         f: the number of members that may be Byzantine.
@@ -59,19 +61,17 @@ class Aggregator:
         is left out. Under Adam, pass each member's `exp_avg_sq` of each tensor as `second_moments`, or None for a
         member that states none. Without them, the rule lacks the norm and the account of the gradient sizes.
         """
-        present = {PeerId(member): one for member, one in enumerate(updates) if one is not None}
+        present = {PeerId(at): _flat(f"update {at}", one) for at, one in enumerate(updates) if one is not None}
         self._require_round(len(updates), len(present))
-        first = torch.as_tensor(next(iter(present.values())))
-        common = self._common or first_model(np.zeros(first.numel(), np.float32), self._recipe, self._training, self._f)
+        start = np.zeros(mode(map(len, present.values())), np.float32)
+        common = self._common or first_model(start, self._recipe, self._training, self._f)
         form = common.format
-        sent = {
-            member: form.encode(_flat(f"update {member}", one, form.length), Claim()) for member, one in present.items()
-        }
+        sent = {at: form.encode(_array(f"update {at}", one, form.length), Claim()) for at, one in present.items()}
         valid = {member: payload for member, payload in sent.items() if form.is_valid(payload)}
         if len(valid) < honest_majority_quorum(self._f):
             raise NonFinite(f"only {len(valid)} of {len(sent)} updates are finite, where f={self._f} needs 2f+1")
         stated = None if second_moments is None else _statements(second_moments, len(updates), form.length)
-        common.vector[:] = 0 if model is None else _flat("model", model, form.length)
+        common.vector[:] = 0 if model is None else _array("model", _flat("model", model), form.length)
         if not np.isfinite(common.vector).all():
             raise NonFinite("the model has NaN or infinity")
         counted = common.advance(self._step, valid, stated)
@@ -79,7 +79,7 @@ class Aggregator:
         for member, contribution in counted.items():
             self.shares[member] = contribution.share or 0.0
         result = torch.from_numpy(common.vector.copy())
-        return result.to(first.device) if model is None else result.to(torch.as_tensor(model))
+        return result.to(present[min(valid)].device) if model is None else result.to(torch.as_tensor(model))
 
     def _require_round(self, members: int, present: int) -> None:
         if self._step == self._training.steps:
@@ -90,24 +90,38 @@ class Aggregator:
         elif members > ROUND_MEMBERS_MAX:
             cause, remedy = f"{members} updates", f"give those of at most {ROUND_MEMBERS_MAX} members, as rows"
         elif present < honest_majority_quorum(self._f):
-            cause, remedy = f"{present} updates, but f={self._f} needs 2f+1", "give more updates, or lower f"
+            cause, remedy = (
+                f"{present} updates are present, but f={self._f} needs 2f+1",
+                "give more updates, or lower f",
+            )
         else:
             return
         raise ConfigError(cause, remedy=remedy, code="rule.bad-call")
 
 
-def _flat(name: str, given: Tensor, length: int) -> Vector:
+def _flat(name: str, given: object) -> Tensor:
+    if not isinstance(given, Tensor | np.ndarray):
+        raise TypeError(f"{name} must be one flat tensor, as from parameters_to_vector; got {type(given).__name__}")
     vector = torch.as_tensor(given).detach()
-    if not (length and vector.shape == (length,) and vector.is_floating_point()):
-        shape = tuple(vector.shape)
-        raise ShapeMismatch(f"{name} must be floating, of shape ({length or 'd'},); got {vector.dtype}, {shape}")
+    if not (vector.ndim == 1 and len(vector) and vector.is_floating_point()):
+        raise ShapeMismatch(f"{name} must be floating, of shape (d,); got {vector.dtype}, {tuple(vector.shape)}")
+    return vector
+
+
+def _array(name: str, vector: Tensor, length: int) -> Vector:
+    if len(vector) != length:
+        raise ShapeMismatch(f"{name} has {len(vector)} weights, but the other updates have {length}")
     return vector.to("cpu", torch.float32).numpy()
 
 
 def _statements(moments: Sequence[Sequence[Tensor] | None], members: int, length: int) -> Statements | None:
     """Returns the gradient sizes that nodes with these second moments would state."""
-    if not all(tensors is None or isinstance(tensors, Sequence) for tensors in moments):
-        raise ShapeMismatch("second_moments must have a list for each member, of tensors in the parameters' shapes")
+    for tensors in (one for one in moments if one is not None):
+        if not isinstance(tensors, Sequence) or not all(isinstance(one, Tensor | np.ndarray) for one in tensors):
+            raise ShapeMismatch(
+                "second_moments must have a list for each member, of tensors in the parameters' shapes",
+                remedy="give zeros for a parameter that has had no gradient",
+            )
     layouts = {tuple(one.shape for one in tensors) for tensors in moments if tensors}
     if not layouts:
         return None

@@ -1,10 +1,13 @@
 """Keeps the finished runs of a measurement, so that it can go on after an interruption."""
 
 import json
+import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
+
+from pydantic import ConfigDict, TypeAdapter
 
 from p2pnode.errors import ConfigError
 
@@ -15,7 +18,7 @@ MEASURED = ROOT / "benchmarks" / "measured"
 
 
 class Run(NamedTuple):
-    """All that a result depends on. It serves only a run that is equal in every field.
+    """The settings of a run. A result serves only a run that is equal in every field.
 
     Args:
         rule, revision: They are those that ran, also if the column stands for a default. Earlier releases stored
@@ -48,6 +51,8 @@ class Result:
         search: The budget and the length of the search that has chosen the run's attack.
     """
 
+    __pydantic_config__ = ConfigDict(extra="forbid")
+
     score: float
     digest: str | None = None
     seconds: float | None = None
@@ -55,6 +60,9 @@ class Result:
     curve: Sequence[tuple[int, float]] | None = None
     loss: float | None = None
     search: str | None = None
+
+
+_RUN, _RESULT = TypeAdapter(Run), TypeAdapter(Result)
 
 
 class Results:
@@ -94,11 +102,18 @@ class Results:
                 file.touch()  # a file that cannot be written must fail before the first run
             lines = file.read_bytes().splitlines()
         except OSError as error:
-            raise ConfigError(f"{file}: {error.strerror}", remedy="keep the results where you can write") from error
+            remedy = "name a file of results" if self._file is None else "keep the results where you can write"
+            raise ConfigError(f"{file}: {error.strerror}", remedy=remedy) from error
         for number, line in enumerate(lines, 1):
             try:
-                fields = dict(json.loads(line))
-                run = Run(**{name: fields.pop(name) for name in Run._fields if name in fields})
-                self._known[run] = Result(**fields)
+                if line.strip():
+                    self._take(dict(json.loads(line)))
             except (ValueError, TypeError) as error:
-                raise ConfigError(f"{file}: line {number} is no result", remedy="delete that line") from error
+                remedy = "delete that line" if self._known else "give a file in UTF-8, with a JSON object in each line"
+                raise ConfigError(f"{file}: line {number} is no result", remedy=remedy) from error
+
+    def _take(self, fields: dict[str, Any]) -> None:
+        if "score" in fields and fields["score"] is None:  # Other tools write the NaN of a diverged run as null.
+            fields |= {"score": math.nan, "loss": math.nan}
+        run = _RUN.validate_python({name: fields.pop(name) for name in Run._fields if name in fields})
+        self._known[run] = _RESULT.validate_python(fields)

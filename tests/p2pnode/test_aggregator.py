@@ -64,6 +64,12 @@ def test_update_that_is_not_finite_counts_as_an_absent_one():
     assert rule.shares[2] == 0
 
 
+def test_first_member_does_not_choose_the_length():
+    first, *others = attacked(0)
+    with pytest.raises(ShapeMismatch, match="update 0 has 9 weights"):
+        p2pnode.Aggregator(1, 5)([first[:9], *others])
+
+
 def test_no_member_chooses_the_precision_of_the_result():
     first, *others = attacked(0)
     rule, updates = p2pnode.Aggregator(1, 5), [first.bfloat16(), *others]
@@ -80,6 +86,8 @@ def test_no_member_chooses_the_precision_of_the_result():
         (lambda rows: [rows.int()], ShapeMismatch, "floating"),
         (lambda rows: [rows, rows[0] / 0], NonFinite, "model"),
         (lambda rows: [rows, None, rows], ShapeMismatch, "a list for each"),
+        (lambda rows: [rows, torch.nn.Linear(1, 1)], TypeError, "got Linear"),
+        (lambda rows: [rows, None, [[rows[0], None]] * 5], ShapeMismatch, "give zeros"),
         (lambda rows: [rows, rows], ShapeMismatch, "model"),
         (lambda rows: [rows, None, [[rows[0]]] * 4], ShapeMismatch, "second_moments"),
         (lambda rows: [rows, None, [[rows[0, 1:]]] * 5], ShapeMismatch, "second_moments"),
