@@ -79,7 +79,7 @@ class Aggregator:
         for member, contribution in counted.items():
             self.shares[member] = contribution.share or 0.0
         result = torch.from_numpy(common.vector.copy())
-        return result.to(present[min(valid)].device) if model is None else result.to(torch.as_tensor(model))
+        return result.to(present[min(valid)].device) if model is None else result.to(_flat("model", model))
 
     def _require_round(self, members: int, present: int) -> None:
         if self._step == self._training.steps:
@@ -102,7 +102,7 @@ class Aggregator:
 def _flat(name: str, given: object) -> Tensor:
     if not isinstance(given, Tensor | np.ndarray):
         raise TypeError(f"{name} must be one flat tensor, as from parameters_to_vector; got {type(given).__name__}")
-    vector = torch.as_tensor(given).detach()
+    vector = given.detach() if isinstance(given, Tensor) else torch.from_numpy(given.copy())
     if not (vector.ndim == 1 and len(vector) and vector.is_floating_point()):
         raise ShapeMismatch(f"{name} must be floating, of shape (d,); got {vector.dtype}, {tuple(vector.shape)}")
     return vector
@@ -135,7 +135,7 @@ def _codes(form: SizeFormat, tensors: Sequence[Tensor] | None) -> Codes:
     means = np.zeros(form.nbytes)
     for part, tensor in zip(form.parts, tensors or (), strict=False):
         if part.length:
-            matrix = torch.as_tensor(tensor).detach().to("cpu", torch.float64).reshape(-1, part.width)
+            matrix = torch.as_tensor(tensor, device="cpu").detach().double().reshape(-1, part.width)
             means[part.rows] = (matrix.mean(dim=1) if part.has_rows else matrix.mean()).numpy()
             means[part.columns] = matrix.mean(dim=0).numpy() if part.has_columns else 0
     return form.encode(means, [bool(tensors)] * len(form.parts))

@@ -21,7 +21,7 @@ def _embedding_gradient(output: Tensor, indices: Tensor, rows: int, padding: int
     if padding >= 0 or by_frequency:
         return NotImplemented  # type: ignore[no-any-return]
     width = output.shape[-1]
-    places = torch.arange(rows * width).view(rows, width).index_select(0, indices.flatten())
+    places = torch.arange(rows * width, device=output.device).view(rows, width).index_select(0, indices.flatten())
     return output.new_zeros(rows * width).scatter_add(0, places.flatten(), output.flatten()).view(rows, width)
 
 
@@ -29,7 +29,9 @@ _REPLACED: dict[object, Callable[..., Tensor]] = {
     _aten.lift_fresh.default: torch.clone,  # Each replay needs its own copy of a `torch.tensor(…)`.
     _aten.embedding_dense_backward.default: _embedding_gradient,
     # The backward pass then needs no value of the loss.
-    _aten.ones_like.default: lambda like, dtype=None, **_: torch.ones(like.shape, dtype=dtype or like.dtype),
+    _aten.ones_like.default: lambda like, dtype=None, **_: torch.ones(
+        like.shape, dtype=dtype or like.dtype, device=like.device
+    ),
 }
 
 

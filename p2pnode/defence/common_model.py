@@ -69,9 +69,10 @@ class CommonModel:
     ) -> None:
         self._settings, self._rule = settings, rule
         self._f, self._steps, self._average_samples = f, steps, average_samples
-        self.stages = stages_of(settings.revision)
-        self._outer = self.stages.outer_step(settings, len(vector), steps, memory)
+        self._stages = stages_of(settings.revision)
+        self._outer = self._stages.outer_step(settings, len(vector), steps, memory)
         self.format = UpdateFormat(self._settings.codec, len(vector))
+        self.revision = settings.revision
         self.vector = vector
         self.momentum = self._outer.momentum
         self.accounts = accounts
@@ -88,7 +89,9 @@ class CommonModel:
         """
         if (aggregate := self.aggregate(step, updates, stated, self.accounts)) is None:
             return {}
-        self.move(step, aggregate, aggregate.updates.usual_length)
+        with kernels.ieee_arithmetic():
+            usual_length = aggregate.updates.usual_length
+        self.move(step, aggregate, usual_length)
         with kernels.ieee_arithmetic():
             shares = [share if math.isfinite(share) else None for share in aggregate.shares.tolist()]
             used = zip(aggregate.updates.members, map(Contribution, shares, aggregate.distances.tolist()), strict=True)
@@ -123,7 +126,7 @@ class CommonModel:
         `p2pnode.defence.stages.members.counted` explains the thresholds.
         """
         active = {member: claim.steps > 0 for member, claim in claims.items()}
-        return self.stages.counted(active, self._f)
+        return self._stages.counted(active, self._f)
 
     def prior(self, claims: Sequence[Claim]) -> Array:
         """Returns the weight that each of these members' updates would have in a plain mean. The weights add up to 1.

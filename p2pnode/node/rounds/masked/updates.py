@@ -7,6 +7,7 @@ import numpy as np
 
 from p2pnode.arrays.vectors import Vector
 from p2pnode.config.genesis import Training
+from p2pnode.defence.choose import masked_mean_of
 from p2pnode.defence.common_model import CommonModel, Contribution
 from p2pnode.defence.stages.outer_step import Chunks
 from p2pnode.defence.stages.tensor_norm import TensorNorm
@@ -84,7 +85,7 @@ class MaskedUpdates:
         if (opened := self.opened) is None:
             return {}
         self.kept = self._kept_in(step, opened.total.median)
-        mean = model.stages.masked_mean(opened.total, float(self.bound[0]), self.norm, model.vector)
+        mean = masked_mean_of(model.revision)(opened.total, float(self.bound[0]), self.norm, model.vector)
         model.move(step, Chunks(mean), opened.total.median)
         self.bound[0] = opened.total.next_bound
         return dict.fromkeys(opened.members, UNKNOWN)
