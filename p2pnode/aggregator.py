@@ -26,7 +26,7 @@ class Aggregator:
     """The default rule of `consensus`, with its memory and its outer step. Call one object once in each round.
 
     It runs a node's own code, in float32 on the CPU. All members weigh alike, and send their updates uncompressed.
-    Gradient weighting is not included. A refused call raises a `P2PNodeError`, and changes nothing.
+    Gradient weighting is not included. A refused call changes nothing.
 
     Args:
         f: the number of members that may be Byzantine.
@@ -70,7 +70,7 @@ class Aggregator:
         valid = {member: payload for member, payload in sent.items() if form.is_valid(payload)}
         if len(valid) < honest_majority_quorum(self._f):
             raise NonFinite(f"only {len(valid)} of {len(sent)} updates are finite, where f={self._f} needs 2f+1")
-        stated = None if second_moments is None else _statements(second_moments, len(updates), form.length)
+        stated = None if second_moments is None else _statements([*second_moments], len(updates), form.length)
         common.vector[:] = 0 if model is None else _array("model", _flat("model", model), form.length)
         if not np.isfinite(common.vector).all():
             raise NonFinite("the model has NaN or infinity")

@@ -109,7 +109,7 @@ class Results:
                 if line.strip():
                     self._take(dict(json.loads(line)))
             except (ValueError, TypeError) as error:
-                remedy = "delete that line" if self._known else "give a file in UTF-8, with a JSON object in each line"
+                remedy = "delete that line, or give the file as --results wrote it"
                 raise ConfigError(f"{file}: line {number} is no result", remedy=remedy) from error
 
     def _take(self, fields: dict[str, Any]) -> None:

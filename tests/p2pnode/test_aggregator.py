@@ -43,9 +43,10 @@ def test_models_have_the_bits_of_a_node(n, f, local_steps):
     stated = Statements(SizeFormat(SHAPES).parts, dict.fromkeys(range(n), stated_sizes(moments)))
     for step in range(12):
         rows = [None if step == 3 and not at else row for at, row in enumerate(attacked(step, n, f))]
+        rows[-1][moments[0].argmax()] += 9  # Only the norm of the sizes sees this.
         sent = {at: node.format.encode(row.numpy(), Claim()) for at, row in enumerate(rows) if row is not None}
         node.advance(step, sent, stated)
-        model = rule(rows, model, [[*map(torch.tensor, moments)]] * (n - 1) + [None])
+        model = rule(rows, model, iter([[*map(torch.tensor, moments)]] * (n - 1) + [None]))
         assert model.numpy().tobytes() == node.vector.tobytes()
     assert n - 1 in node.accounts.lowered()
 

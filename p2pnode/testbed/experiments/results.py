@@ -19,7 +19,7 @@ from pydantic_core import from_json
 from p2pnode.config.settings import Settings
 from p2pnode.errors import ConfigError
 from p2pnode.system.files import flush
-from p2pnode.system.formats import RESULTS
+from p2pnode.system.formats import TRIALS
 from p2pnode.system.json_text import finite
 from p2pnode.system.user_files import RESULTS_BYTES_MAX, read_bytes
 from p2pnode.testbed.experiments.grid import canonical, key_of
@@ -57,7 +57,7 @@ class Record(Settings):
     `rule` and `revision` are those that ran, also if the settings leave them open. Version 1 has neither.
     """
 
-    version: int = RESULTS.version
+    version: int = TRIALS.version
     key: str
     trial: dict[str, object]
     rule: str | None = None
@@ -162,7 +162,7 @@ def records_in(content: bytes, source: Path) -> Iterator[Record]:
     for line in content.removeprefix(BOM_UTF8).splitlines():
         try:
             if isinstance(values := from_json(line), dict):
-                RESULTS.refuse_newer(values.get("version"), source)
+                TRIALS.refuse_newer(values.get("version"), source)
             yield Record.model_validate_json(line)
         except ValueError:
             continue
