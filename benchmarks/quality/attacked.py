@@ -265,19 +265,13 @@ class Grid:
         """A training that diverges has NaN for its score and its loss."""
         (network, _, listed), work = name.partition(" "), self.work(data, seed)
         if network in CENTRAL:
-            honest = range(self.n if listed == CALM else self.n - self.f)
-            groups: list[Sequence[int]] = [honest] if network == "pooled" else [[part] for part in honest]
-            model = training.initial_model(work, seed)
-            sites = [training.Site(work, model, parts, seed) for parts in groups]
-            for site in sites:
-                site.train(work.steps)
-            return _mean_result(work, [site.model for site in sites])
+            honest = self.n if listed == CALM else self.n - self.f
+            return training.without_network(work, seed, honest, pools=network == "pooled")
         (recipe, rule), masks = self._recipe_and_rule(network), self._masks(network)
         f, attacks = self.f, () if listed in (CALM, "") else names(listed)
         if network == REAL:
-            options = f"--recipe {recipe} --f {f} --byzantine {f} --attack {listed}" + " --certify" * (
-                recipe == "trimmed"
-            )
+            options = f"--recipe {recipe} --f {f} --byzantine {f} --attack {listed}"
+            options += " --certify" * (recipe == "trimmed")
             options += " --secure-aggregation --tensor-sizes" * masks + (f" --rule {rule}" if rule else "")
             return together(self.workload, data, seed, work.steps, options, self.n, self.local_steps)
         if network == ABSENT:
@@ -288,7 +282,7 @@ class Grid:
             model = attacked_model(work, seed, f, attacks, weighs=self._weighs(network), own={}, **settings)
         except NonFinite:
             return Result(math.nan, loss=math.nan)
-        return _mean_result(work, [model])
+        return Result(work.score(model), loss=work.test_loss(model))
 
     def _recipe_and_rule(self, network: str) -> tuple[str, str | None]:
         recipe, rule = NETWORKS[self.recipe]["default" if network == REAL else network]
@@ -299,10 +293,6 @@ class Grid:
 
     def _weighs(self, network: str) -> bool:
         return self.recipe != "trimmed" and network != ("former" if self.recipe == MASKED else "unweighted")
-
-
-def _mean_result(work: Workload, models: Sequence[torch.nn.Module]) -> Result:
-    return Result(fmean(map(work.score, models)), loss=fmean(map(work.test_loss, models)))
 
 
 def percent_closed(results: Sequence[Result], alone: Sequence[Result], pooled: Sequence[Result]) -> float:

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from benchmarks.quality.long_workloads import LONG_WORKLOADS
+from benchmarks.quality.results import Result
 from benchmarks.quality.workloads import SITES, WORKLOADS, Workload, cross_entropy
 from p2pnode.extensions.user_code import import_object
 from p2pnode.testbed.attacks.false_labels import mislabelled
@@ -75,13 +76,12 @@ def initial_model(work: Workload, seed: int) -> nn.Module:
 
 def alone(work: Workload, seed: int, honest: int | None = None) -> float:
     """Returns the mean score of the first `honest` sites if each trains by itself. By default all sites are honest."""
-    model = initial_model(work, seed)
-    return fmean(_trained_score(work, model, [part], seed) for part in range(honest or len(work.parts)))
+    return without_network(work, seed, honest, pools=False).score
 
 
 def pooled(work: Workload, seed: int, honest: int | None = None) -> float:
     """Returns the score of one script that joins the batches of the first `honest` sites, as DDP would."""
-    return _trained_score(work, initial_model(work, seed), range(honest or len(work.parts)), seed)
+    return without_network(work, seed, honest, pools=True).score
 
 
 def share_closed(score: float, alone: float, pooled: float) -> float:
@@ -89,7 +89,13 @@ def share_closed(score: float, alone: float, pooled: float) -> float:
     return (score - alone) / (pooled - alone)
 
 
-def _trained_score(work: Workload, model: nn.Module, parts: Sequence[int], seed: int) -> float:
-    site = Site(work, model, parts, seed)
-    site.train(work.steps)
-    return work.score(site.model)
+def without_network(work: Workload, seed: int, honest: int | None, *, pools: bool) -> Result:
+    """Returns the score and the loss of `pooled`, or else of `alone`."""
+    model, sites = initial_model(work, seed), list(range(honest or len(work.parts)))
+    scores, losses = [], []
+    for parts in [sites] if pools else [[part] for part in sites]:
+        site = Site(work, model, parts, seed)
+        site.train(work.steps)
+        scores.append(work.score(site.model))
+        losses.append(work.test_loss(site.model))
+    return Result(fmean(scores), loss=fmean(losses))
