@@ -63,15 +63,17 @@ class Aggregator:
         """
         present = {PeerId(at): _flat(f"update {at}", one) for at, one in enumerate(updates) if one is not None}
         self._require_round(len(updates), len(present))
-        start = np.zeros(mode(map(len, present.values())), np.float32)
-        common = self._common or first_model(start, self._recipe, self._training, self._f)
+        if (common := self._common) is None:
+            length = mode(map(len, present.values()))
+            common = first_model(np.zeros(length, np.float32), self._recipe, self._training, self._f)
         form = common.format
         sent = {at: form.encode(_array(f"update {at}", one, form.length), Claim()) for at, one in present.items()}
         valid = {member: payload for member, payload in sent.items() if form.is_valid(payload)}
         if len(valid) < honest_majority_quorum(self._f):
             raise NonFinite(f"only {len(valid)} of {len(sent)} updates are finite, where f={self._f} needs 2f+1")
         stated = None if second_moments is None else _statements([*second_moments], len(updates), form.length)
-        common.vector[:] = 0 if model is None else _array("model", _flat("model", model), form.length)
+        model = None if model is None else _flat("model", model)
+        common.vector[:] = 0 if model is None else _array("model", model, form.length)
         if not np.isfinite(common.vector).all():
             raise NonFinite("the model has NaN or infinity")
         counted = common.advance(self._step, valid, stated)
@@ -79,7 +81,7 @@ class Aggregator:
         for member, contribution in counted.items():
             self.shares[member] = contribution.share or 0.0
         result = torch.from_numpy(common.vector.copy())
-        return result.to(present[min(valid)].device) if model is None else result.to(_flat("model", model))
+        return result.to(present[min(valid)].device) if model is None else result.to(model)
 
     def _require_round(self, members: int, present: int) -> None:
         if self._step == self._training.steps:

@@ -16,7 +16,7 @@ BRANCHES_MIN = 95
 
 TESTS = """
     protocols regressions test_error_codes.py p2pnode/test_errors.py p2pnode/test_loop.py
-    p2pnode/aggregation/kernels p2pnode/aggregation/test_influence.py p2pnode/defence
+    p2pnode/aggregation/kernels p2pnode/aggregation/test_influence.py p2pnode/defence p2pnode/test_defence.py
     p2pnode/aggregation/test_weight_cap.py p2pnode/arrays p2pnode/masking p2pnode/storage p2pnode/system p2pnode/updates
     p2pnode/config/identity p2pnode/config/test_shared_noise.py
     p2pnode/network/test_codec.py p2pnode/network/test_peer_scores.py

@@ -7,7 +7,7 @@ from statistics import fmean
 
 from benchmarks.app import BenchFailed
 from benchmarks.headline.byzfl_server import by_byzfl
-from benchmarks.quality.results import Result, Run
+from benchmarks.quality.results import ROOT, Result, Run
 from p2pnode.config import recipe_templates
 from p2pnode.errors import ConfigError
 from p2pnode.testbed.attacks.aiming.worst import SEARCH_SEED
@@ -17,8 +17,6 @@ from p2pnode.testbed.experiments.provenance import rule_and_revision
 from p2pnode.testbed.experiments.testnet_engine import on_testnet
 from p2pnode.testbed.simulation.learners import SharedMixer, SharedTraining
 from p2pnode.testbed.simulation.trial import Trial, perform
-
-ROOT = Path(__file__).resolve().parents[2]
 
 RECIPES = "consensus", "trimmed"
 UNDEFENDED, ALONE = "dsgd", "alone"

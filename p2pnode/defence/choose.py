@@ -28,9 +28,11 @@ def new_accounts(rule: PlainRule, length: int, names: Sequence[str]) -> Accounts
     """Returns the memory with which a rule begins, or None if it has none. `Accounts` describes the arguments."""
     if rule.name == _DEFAULT:
         return Accounts(length, names)
-    from p2pnode.defence.former.rules import TwoAccounts
+    if rule.name == _REMEMBERING:
+        from p2pnode.defence.former.rules import TwoAccounts
 
-    return TwoAccounts(length, names) if rule.name == _REMEMBERING else None
+        return TwoAccounts(length, names)
+    return None
 
 
 def apply_rule(rule: PlainRule, updates: Updates, accounts: Accounts | None) -> Aggregate:
@@ -84,7 +86,10 @@ def stages_of(revision: int) -> Stages:
 
 
 def masked_mean_of(revision: int) -> "Callable[[OpenedSum, float, TensorNorm, Vector], Vector]":
-    from p2pnode.defence.former.revisions import mean_with_spikes
-    from p2pnode.defence.masked import bounded_mean
+    if features_of(revision).cuts_spikes:
+        from p2pnode.defence.masked import bounded_mean
 
-    return bounded_mean if features_of(revision).cuts_spikes else mean_with_spikes
+        return bounded_mean
+    from p2pnode.defence.former.revisions import mean_with_spikes
+
+    return mean_with_spikes

@@ -79,8 +79,9 @@ def rehearsal(
 
     Args:
         claim: the local steps and the samples that each colluder states.
-        stated: returns the gradient sizes of all these members.
+        stated: returns the gradient sizes of all these members. It is called at most once.
     """
+    stated = cache(stated)
 
     def aggregator(false: Tensor) -> Tensor:
         rows = zip(sorted(colluders), false.expand(len(colluders), -1), strict=True)

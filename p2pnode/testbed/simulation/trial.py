@@ -81,8 +81,8 @@ class Trial:
     candidate: bool | None = None
 
     def as_candidate(self) -> "Trial":
-        """Returns the trial as a search runs it. Recipes that never fit the harness keep their stored keys."""
-        return replace(self, evaluate_every=0, candidate=self.recipe == "consensus" or None)
+        """Returns the trial as a search runs it."""
+        return replace(self, evaluate_every=0, candidate=True)
 
     def training(self) -> Training:
         """The training settings, with all defaults applied.

@@ -1,7 +1,7 @@
 """False updates. The peers' patience lets an attacker wait for their updates, and still be in time."""
 
 from collections.abc import Callable, Collection, Sequence
-from functools import cache, partial
+from functools import partial
 
 import numpy as np
 import torch
@@ -111,7 +111,6 @@ class FalseUpdates:
         if replica is None or replica.model.accounts is None or not peers:
             return None
 
-        @cache
         def stated() -> Statements | None:
             if (weighting := replica.config.features.weighting) is None:
                 return None
