@@ -11,6 +11,7 @@ from p2pnode.aggregation.gradient_sizes import Codes, Statements
 from p2pnode.arrays.vectors import Vector
 from p2pnode.config.genesis import RecipeSettings, Training
 from p2pnode.defence.common_model import CommonModel
+from p2pnode.defence.stages.work import Judge
 from p2pnode.errors import ConfigError, NonFinite, ShapeMismatch
 from p2pnode.node.rounds.first_model import first_model
 from p2pnode.protocols.committee import Committee, honest_majority_quorum
@@ -26,13 +27,14 @@ class Aggregator:
     """The default rule of `consensus`, with its memory and its outer step. Call one object once in each round.
 
     It runs a node's own code, in float32 on the CPU. All members weigh alike, and send their updates uncompressed.
-    Gradient weighting is not included. A refused call changes nothing.
+    Gradient weighting is not included. One judge keeps the account of work for all members, and the secret of its
+    sketches follows from torch's seed. A refused call changes nothing.
 
     Args:
         f: the number of members that may be Byzantine.
         rounds: the length of the run. The outer learning rate falls in its second half, and its last round has a limit.
         local_steps: the optimizer steps in an update. With fewer than five, there is no outer momentum, so the rule
-            also takes gradients. It then has only the first of its three accounts.
+            also takes gradients. It then lacks the account of the setback.
 
     Attributes:
         shares: each member's weight in the last aggregate, where 1 is its weight in a plain mean.
@@ -59,13 +61,17 @@ class Aggregator:
 
         `updates` has each member's flat change of the model, always in the same order. One that is None or not finite
         is left out. Under Adam, pass each member's `exp_avg_sq` of each tensor as `second_moments`, or None for a
-        member that states none. Without them, the rule lacks the norm and the account of the gradient sizes.
+        member that states none. Without them, the rule lacks the norm of the gradient sizes, and treats the sites
+        as if they trained by SGD.
         """
         present = {PeerId(at): _flat(f"update {at}", one) for at, one in enumerate(updates) if one is not None}
         self._require_round(len(updates), len(present))
         if (common := self._common) is None:
             length = mode(map(len, present.values()))
             common = first_model(np.zeros(length, np.float32), self._recipe, self._training, self._f)
+            if common.needs_opinions:
+                secret = str(torch.initial_seed()).encode()
+                common.judges.append(Judge(length, [*map(str, range(len(updates)))], secret))
         form = common.format
         sent = {at: form.encode(_array(f"update {at}", one, form.length), Claim()) for at, one in present.items()}
         valid = {member: payload for member, payload in sent.items() if form.is_valid(payload)}
@@ -76,7 +82,8 @@ class Aggregator:
         common.vector[:] = 0 if model is None else _array("model", model, form.length)
         if not np.isfinite(common.vector).all():
             raise NonFinite("the model has NaN or infinity")
-        counted = common.advance(self._step, valid, stated)
+        opinions = {member: judge.opinions() for judge in common.judges for member in valid}
+        counted = common.advance(self._step, valid, stated, opinions)
         self._common, self._step, self.shares = common, self._step + 1, [0.0] * len(updates)
         for member, contribution in counted.items():
             self.shares[member] = contribution.share or 0.0

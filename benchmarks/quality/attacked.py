@@ -22,7 +22,7 @@ from benchmarks.quality.network import LOCAL_STEPS, together
 from benchmarks.quality.results import Result, Results, Run
 from benchmarks.quality.workloads import WORKLOADS, Workload
 from p2pnode.cli.options import names, one_of
-from p2pnode.config.consensus import DESCENT_REVISION
+from p2pnode.config.consensus import DESCENT_REVISION, JUDGED_RULE, REVISION
 from p2pnode.config.settings.differences import shortest_codec
 from p2pnode.errors import ConfigError, NonFinite
 from p2pnode.testbed.attacks.aiming.aims import MISLABEL
@@ -148,6 +148,9 @@ def quality_under_attack(
         ),
     ] = "",
     rule: Annotated[str | None, typer.Option(help="It replaces the recipe's default rule.")] = None,
+    revision: Annotated[
+        int | None, typer.Option(min=1, max=REVISION, help="It replaces the revision of a new network.")
+    ] = None,
     rounds: Annotated[int | None, typer.Option(min=1, help="By default, a workload takes its own steps.")] = None,
     local_steps: Annotated[int, typer.Option(min=1, help="The optimizer steps of a round.")] = LOCAL_STEPS,
     search_rounds: Annotated[
@@ -172,12 +175,14 @@ def quality_under_attack(
         raise ConfigError(f"--seed {SEARCH_SEED}: the search chooses its attacks on it", remedy="choose another seed")
     if REAL in wanted and "default" not in wanted:
         raise ConfigError("--columns real: it repeats the worst attack on default", remedy="give default,real")
+    if REAL in wanted and revision is not None:
+        raise ConfigError("--revision: real nodes have that of a new network", remedy="leave out the column real")
     torch.set_num_threads(1)
 
     def rows() -> Iterator[Row]:
         for f, name in tracked([*product(attackers or NODES[recipe], chosen)]):
             length = rounds or max(1, training.prepare(name, data_dir, SEARCH_SEED)[0].steps // local_steps)
-            grid = Grid(name, recipe, f, length, local_steps, rule)
+            grid = Grid(name, recipe, f, length, local_steps, rule, revision)
             yield _Measurement(grid, data_dir, known, budget, search_rounds).row(seed or SEEDS, wanted, listed)
 
     report(rows(), as_json, "Percent of the gap closed under attack")
@@ -214,7 +219,7 @@ class Grid:
     """Names and trains the runs of one workload with f attackers. A run's name has its network, and then its attacks.
 
     Args:
-        rule: It replaces the default rule of the table's recipe.
+        rule, revision: They replace the defaults of the table's recipe. The undefended network keeps its own.
     """
 
     workload: str
@@ -223,6 +228,7 @@ class Grid:
     rounds: int
     local_steps: int = LOCAL_STEPS
     rule: str | None = None
+    revision: int | None = None
 
     @property
     def n(self) -> int:
@@ -239,7 +245,7 @@ class Grid:
         return run._replace(
             column=f"{self.recipe}, {run.column}" if masks or self.recipe == "trimmed" else run.column,
             rule=rule,
-            revision=DESCENT_REVISION if masks and not self._weighs(network) else revision,
+            revision=DESCENT_REVISION if masks and not self._weighs(network) else self._revision(network) or revision,
             local_steps=self.local_steps,
         )
 
@@ -258,7 +264,11 @@ class Grid:
         is_sgd = isinstance(work.optimizer(work.model().parameters(), lr=work.lr), torch.optim.SGD)
         is_trimmed = self.recipe == "trimmed"
         return Victim(
-            has_layers=is_trimmed, rotates=is_trimmed, states_sizes=self._weighs(network) and not is_sgd, runs=runs
+            has_layers=is_trimmed,
+            rotates=is_trimmed,
+            states_sizes=self._weighs(network) and not is_sgd,
+            runs=runs,
+            judges_work=self.run(network, SEARCH_SEED).rule == JUDGED_RULE,
         )
 
     def train(self, name: str, data: Path, seed: int) -> Result:
@@ -278,6 +288,7 @@ class Grid:
             work, f = replace(work, parts=work.parts[:-f]), 0 if masks else (self.n - f - 1) // 3
         codec = shortest_codec(f) if network == CHAINED else None
         settings = Settings(recipe=recipe, rule=rule, masks=masks, codec=codec, local_steps=self.local_steps)
+        settings["revision"] = self._revision(network)
         try:
             model = attacked_model(work, seed, f, attacks, weighs=self._weighs(network), own={}, **settings)
         except NonFinite:
@@ -287,6 +298,9 @@ class Grid:
     def _recipe_and_rule(self, network: str) -> tuple[str, str | None]:
         recipe, rule = NETWORKS[self.recipe]["default" if network == REAL else network]
         return recipe, rule if recipe == "dsgd" else rule or self.rule
+
+    def _revision(self, network: str) -> int | None:
+        return None if network == "undefended" else self.revision
 
     def _masks(self, network: str) -> bool:
         return self.recipe == MASKED and network != "undefended"

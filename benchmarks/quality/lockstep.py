@@ -35,6 +35,7 @@ class Settings(TypedDict, total=False):
     masks: bool
     codec: str | None
     local_steps: int
+    revision: int | None
 
 
 def resolved_recipe(
@@ -47,6 +48,7 @@ def resolved_recipe(
     masks: bool = False,
     codec: str | None = None,
     local_steps: int = LOCAL_STEPS,
+    revision: int | None = None,
 ) -> Recipe:
     """Returns the recipe of a run with all its defaults, such as the rule and the revision.
 
@@ -58,8 +60,7 @@ def resolved_recipe(
     if codec is None and recipe == "consensus" and not masks and length <= SMALL_MODEL:
         codec = "float32"
     settings = RecipeSettings(name=recipe, rule=rule, codec=codec, local_steps=local_steps, secure_aggregation=masks)
-    if masks and not weighs:
-        settings = settings.model_copy(update={"revision": DESCENT_REVISION})
+    settings = settings.model_copy(update={"revision": DESCENT_REVISION if masks and not weighs else revision})
     return settings.for_new_network().recipe(_committee(work, f, recipe))
 
 

@@ -150,13 +150,12 @@ class _Steps:
 
 def _learn(task: Task, settings: RecipeSettings, training: Training, ahead: int, seed: int) -> float:
     recipe, steps, sites = settings.recipe(Committee(SITES, 1)), _Steps(), []
+    terms = RoundTerms(recipe, training, 1, names=tuple(map(str, range(SITES))))
     for site in range(SITES):
         trainer = Trainer(task, task.part(site, SITES, seed, training.alpha), seed, site, training, recipe, "cpu")
         trainer.before_gradient = steps
         trainer.overlap(Overlap(ahead, training.steps))
-        sites.append(
-            LearningReplica(trainer, ReplicaConfig(RoundTerms(recipe, training, 1), SiteOptions(PeerId(site))))
-        )
+        sites.append(LearningReplica(trainer, ReplicaConfig(terms, SiteOptions(PeerId(site)))))
     for t in range(training.steps):
         slot, updates = sites[0].position, {}
         for member, replica in enumerate(sites):

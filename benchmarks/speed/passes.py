@@ -9,6 +9,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from typing import Annotated
 
 import numpy as np
@@ -21,6 +22,7 @@ from p2pnode.arrays.vectors import digest_of_parts
 from p2pnode.config.consensus import CODECS
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import build_recipe
+from p2pnode.defence.stages.work import Judge
 from p2pnode.errors import ConfigError
 from p2pnode.node.rounds.first_model import first_model
 from p2pnode.protocols.committee import Committee
@@ -66,6 +68,7 @@ class Site:
         self._common = first_model(self._random.standard_normal(length, np.float32), recipe, training, f)
         self._layers = [part.clone() for part in torch.split(torch.from_numpy(self._common.vector), _LAYER)]
         self._residual, self._transfers, self._step = np.zeros(length, np.float32), Transfers(), 0
+        self._judge = Judge(length, [*map(str, range(updates))], b"")
         encode = self._common.format.encode
         self._payloads = [
             encode(_DRIFT * self._random.standard_normal(length, np.float32), Claim()) for _ in range(updates)
@@ -88,9 +91,11 @@ class Site:
         timed("encode", lambda: form.take(self._residual, Claim(), payloads[0]))
         timed("validity", lambda: [form.is_valid(payload) for payload in payloads[1:]])
         found, sent = [], {PeerId(member): payload for member, payload in enumerate(payloads)}
-        timed("inner products", lambda: found.append(common.aggregate(self._step, sent, None, common.accounts)))
-        (mean,) = filter(None, found)
-        timed("sum and outer step", lambda: common.move(self._step, mean, mean.updates.usual_length))
+        timed("inner products", lambda: found.append(common.aggregate(self._step, sent)))
+        ((mean, usual_length),) = filter(None, found)
+        if mean.pulls is not None and common.needs_opinions:
+            timed("account of work", partial(self._judge.enter, mean.pulls))
+        timed("sum and outer step", lambda: common.move(self._step, mean, usual_length))
         state = [array.view(np.uint8) for array in (common.vector[:8], common.vector, common.momentum)]
         timed("hash", lambda: digest_of_parts(state, pool.granted()))
         timed("write", lambda: self._transfers.write(vector, self._layers))

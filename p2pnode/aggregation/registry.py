@@ -189,6 +189,14 @@ _RULES = (
         summary="remembering-huber-mean that, in consensus, also clips pulls at sensitive or fast-moving weights",
     ),
     Rule(
+        name="judged-huber-mean",
+        aliases=("judged-huber",),
+        kernel="clipping:floored_huber_mean",
+        arguments=("f",),
+        **_unproven(MAJORITY, "centred clipping, arXiv 2012.10333, in three norms and with our own account of work"),
+        summary="sized-huber-mean that, in consensus, also limits how far a member moves the model over a long run",
+    ),
+    Rule(
         name="krum",
         kernel="krum:krum",
         arguments=("f",),

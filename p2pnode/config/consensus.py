@@ -7,6 +7,7 @@ from p2pnode.aggregation.rule import Rule
 from p2pnode.config.round_settings import DESCENT_REVISION as DESCENT_REVISION
 from p2pnode.config.round_settings import NEWTON_REVISION as NEWTON_REVISION
 from p2pnode.config.round_settings import REVISION as REVISION
+from p2pnode.config.round_settings import ROTATED_REVISION as ROTATED_REVISION
 from p2pnode.config.round_settings import Consensus as Consensus
 from p2pnode.config.settings import require_known
 from p2pnode.errors import ConfigError
@@ -18,8 +19,8 @@ CODECS = ("int4", "int8", "float32", "sparse")
 
 COORDINATE_RULES = ("trimmed-mean", "median")
 
-SIZED_RULE = "sized-huber-mean"
-REMEMBERING_RULES = SIZED_RULE, "remembering-huber-mean"
+JUDGED_RULE, SIZED_RULE = "judged-huber-mean", "sized-huber-mean"
+REMEMBERING_RULES = JUDGED_RULE, SIZED_RULE, "remembering-huber-mean"
 """The rules that have a state from round to round; see `p2pnode.defence.stages.accounts`."""
 
 RULES = (
@@ -105,7 +106,7 @@ def collusion_risk(rule: str, f: int) -> str | None:
         return None
     return (
         f"if the sites' data differ much, {f} colluding members can stop {rule} from learning. "
-        f"Remedy: create a new genesis with --rule {SIZED_RULE}"
+        f"Remedy: create a new genesis with --rule {JUDGED_RULE}"
     )
 
 

@@ -25,7 +25,7 @@ from pydantic import (
 from p2pnode.aggregation.registry import ROTATED
 from p2pnode.config import class_shares as shares
 from p2pnode.config import genesis_versions as versions
-from p2pnode.config.consensus import DESCENT_REVISION, NEWTON_REVISION, REVISION
+from p2pnode.config.consensus import DESCENT_REVISION, NEWTON_REVISION, REVISION, ROTATED_REVISION
 from p2pnode.config.data_schema import DataSchema, Scaling, is_of_tables
 from p2pnode.config.identity.keys import certificate_der, certified_key
 from p2pnode.config.newton import too_wide_for_estimates
@@ -170,7 +170,7 @@ class RecipeSettings(RecipeFields):
         if self._leaves_rule_open:
             stated["rule"] = RECIPES[self.name].rule
         if self.revision is None and str(stated.get("rule", self.rule)).endswith(ROTATED):
-            stated["revision"] = REVISION
+            stated["revision"] = ROTATED_REVISION
         elif self.revision is None and (certify or self.name == "consensus"):
             of_descent = REVISION if self.secure_aggregation and not self.shared_noise else DESCENT_REVISION
             stated["revision"] = NEWTON_REVISION if newton else of_descent

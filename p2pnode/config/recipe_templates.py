@@ -93,7 +93,7 @@ RECIPES: dict[str, RecipeTemplate] = {
     ),
     "consensus": RecipeTemplate(
         "signed-echo",
-        "sized-huber-mean",
+        "judged-huber-mean",
         "one certified model, for sites with different data: local steps, then agreed updates of 4 bits, n ≥ 3f+1",
         (ExchangeTemplate("model", rounds="once"),),
         local_steps=10,

@@ -3,18 +3,21 @@
 from dataclasses import dataclass
 from typing import NamedTuple
 
-REVISION = 7
+REVISION = 8
 """The newest revision of the arithmetic that all members compute in a round or a step.
 
 A new genesis states the newest revision that concerns it, and a genesis that states none has revision 1. A network
 keeps its revision, so its results do not change with a new release.
 """
 
+ROTATED_REVISION = 7
+"""The newest revision that concerns a network whose rule rotates."""
+
 NEWTON_REVISION = 6
 """The newest revision that concerns a network with Newton's method."""
 
 DESCENT_REVISION = 5
-"""The newest revision that concerns a network which neither uses that method, nor cuts spikes, nor rotates."""
+"""The newest revision that concerns a network which has neither that method, nor a masked mean, nor a rotation."""
 
 
 class Features(NamedTuple):
@@ -29,6 +32,7 @@ class Features(NamedTuple):
         guards_newton: Newton's method limits what a liar can do to a single term.
         cuts_spikes: the spikes of a masked mean are cut.
         keeps_unanimous: a rule that rotates keeps the weights on which all models agree.
+        caps_masked_growth: the length of masked updates cannot grow with the weights.
     """
 
     tolerates_abstention: bool
@@ -39,6 +43,7 @@ class Features(NamedTuple):
     guards_newton: bool
     cuts_spikes: bool
     keeps_unanimous: bool
+    caps_masked_growth: bool
 
 
 def features_of(revision: int) -> Features:
@@ -51,6 +56,7 @@ def features_of(revision: int) -> Features:
         guards_newton=revision >= 6,
         cuts_spikes=revision >= 7,
         keeps_unanimous=revision >= 7,
+        caps_masked_growth=revision >= 8,
     )
 
 

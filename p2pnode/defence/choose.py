@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from p2pnode.aggregation.reproducible import PlainRule
 from p2pnode.arrays.vectors import Vector
-from p2pnode.config.round_settings import features_of
-from p2pnode.defence.consensus import sized_huber_mean
+from p2pnode.config.round_settings import Consensus, features_of
+from p2pnode.defence.consensus import judged_huber_mean
 from p2pnode.defence.stages import huber, members
 from p2pnode.defence.stages.accounts import Accounts
+from p2pnode.defence.stages.growth import GrowthCap
 from p2pnode.defence.stages.outer_step import OuterStep
 from p2pnode.defence.updates import Aggregate, Updates
 from p2pnode.protocols.header import PeerId
@@ -21,18 +22,30 @@ if TYPE_CHECKING:
     from p2pnode.defence.masked import OpenedSum
     from p2pnode.defence.stages.tensor_norm import TensorNorm
 
-_DEFAULT, _REMEMBERING = "sized-huber-mean", "remembering-huber-mean"
+_DEFAULT, _SIZED, _REMEMBERING = "judged-huber-mean", "sized-huber-mean", "remembering-huber-mean"
 
 
 def new_accounts(rule: PlainRule, length: int, names: Sequence[str]) -> Accounts | None:
     """Returns the memory with which a rule begins, or None if it has none. `Accounts` describes the arguments."""
     if rule.name == _DEFAULT:
         return Accounts(length, names)
-    if rule.name == _REMEMBERING:
-        from p2pnode.defence.former.rules import TwoAccounts
+    if rule.name in (_SIZED, _REMEMBERING):
+        from p2pnode.defence.former.accounts import TwoAccounts, WinningAccounts
 
-        return TwoAccounts(length, names)
+        return (WinningAccounts if rule.name == _SIZED else TwoAccounts)(length, names)
     return None
+
+
+def new_cap(rule: PlainRule, settings: Consensus) -> GrowthCap | None:
+    """Returns the cap with which a network begins, or None if it has none. Shared noise has a constant bound."""
+    is_masked = settings.collusion and not settings.shared_noise
+    is_capped = features_of(settings.revision).caps_masked_growth if is_masked else rule.name == _DEFAULT
+    return GrowthCap() if is_capped else None
+
+
+def judges_work(rule: PlainRule, f: int) -> bool:
+    """Returns whether the rule needs the members' opinions of each other's work."""
+    return rule.name == _DEFAULT and f > 0
 
 
 def apply_rule(rule: PlainRule, updates: Updates, accounts: Accounts | None) -> Aggregate:
@@ -43,13 +56,15 @@ def apply_rule(rule: PlainRule, updates: Updates, accounts: Accounts | None) -> 
         steps = [nearest_neighbours if name == "nnm" else partial(clipped_lengths, at) for name, at in rule.before]
         updates = mixed(updates, steps)
     if rule.name == _DEFAULT and accounts is not None:
-        return sized_huber_mean(updates, accounts)
+        return judged_huber_mean(updates, accounts)
     return _apply_former(rule.name, updates, accounts)
 
 
 def _apply_former(name: str, updates: Updates, accounts: Accounts | None) -> Aggregate:
     from p2pnode.defence.former import rules, weights
 
+    if name == _SIZED and accounts is not None:
+        return rules.sized_huber_mean(updates, accounts)
     if name == _REMEMBERING and accounts is not None:
         return rules.remembering_huber_mean(updates, accounts)
     if name in ("trimmed-mean", "median"):
@@ -57,7 +72,8 @@ def _apply_former(name: str, updates: Updates, accounts: Accounts | None) -> Agg
     if name == "mean":
         return updates.mean(updates.prior)
     weigh = {
-        _DEFAULT: huber.floored_huber_weights,  # Newton's method runs these two without their memory.
+        _DEFAULT: huber.floored_huber_weights,  # Newton's method runs these three without their memory.
+        _SIZED: huber.floored_huber_weights,
         _REMEMBERING: huber.floored_huber_weights,
         "narrow-huber-mean": weights.narrow_huber_weights,
         "group-huber-mean": weights.group_huber_weights,

@@ -2,19 +2,21 @@
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from copy import deepcopy
+from copy import copy, deepcopy
 from typing import NamedTuple
 
 import numpy as np
 
-from p2pnode.aggregation.gradient_sizes import Statements
+from p2pnode.aggregation.gradient_sizes import Codes, Statements
 from p2pnode.aggregation.reproducible import Array, PlainRule
 from p2pnode.arrays.vectors import Vector
 from p2pnode.config.round_settings import Consensus
-from p2pnode.defence.choose import apply_rule, stages_of
+from p2pnode.defence.choose import apply_rule, judges_work, stages_of
 from p2pnode.defence.stages.accounts import Accounts
+from p2pnode.defence.stages.growth import GrowthCap
 from p2pnode.defence.stages.members import capped_weights
 from p2pnode.defence.stages.outer_step import Direction
+from p2pnode.defence.stages.work import Judge, verdict
 from p2pnode.defence.updates import Aggregate, Updates
 from p2pnode.protocols.header import PeerId
 from p2pnode.updates import kernels
@@ -50,8 +52,11 @@ class CommonModel:
         average_samples: the number of samples that is assumed for a member that states none. If it is None, all members
             weigh the same, whatever they state.
         accounts: what the rule remembers, or None if it has no memory. Each round changes them in place.
+        cap: limits the growth of the updates, or is None. Each round changes it in place.
 
     Attributes:
+        needs_opinions: whether the rule has the account of work. Each honest member must then keep a `Judge`.
+        judges: each round is entered into these. They are no part of the common state.
         before_move: is called with the arguments `step` and `usual_length` of each `move`, and may read the model.
     """
 
@@ -66,6 +71,7 @@ class CommonModel:
         memory: float,
         average_samples: float | None,
         accounts: Accounts | None = None,
+        cap: GrowthCap | None = None,
     ) -> None:
         self._settings, self._rule = settings, rule
         self._f, self._steps, self._average_samples = f, steps, average_samples
@@ -75,49 +81,82 @@ class CommonModel:
         self.revision = settings.revision
         self.vector = vector
         self.momentum = self._outer.momentum
-        self.accounts = accounts
+        self.accounts, self.cap = accounts, cap
+        self.needs_opinions = accounts is not None and judges_work(rule, f)
+        self.judges: list[Judge] = []
         self.before_move: Callable[[int, float], None] = lambda step, usual_length: None
 
     def advance(
-        self, step: int, updates: Mapping[PeerId, Bytes], stated: Statements | None = None
+        self,
+        step: int,
+        updates: Mapping[PeerId, Bytes],
+        stated: Statements | None = None,
+        opinions: Mapping[PeerId, Codes] | None = None,
     ) -> dict[PeerId, Contribution]:
         """Aggregates the valid, encoded updates of round `step`, and moves the model by the outer step.
 
         Returns the contribution of each member that trained and whose update was aggregated. If too few members took a
         local step, the model does not change and the result is empty; see `counted`. An honest member that took no
         local step sends zeros. `stated` has the gradient sizes of the same members, if the network sends any.
+        `opinions` has those of their judges. Without any, nobody is accused.
         """
-        if (aggregate := self.aggregate(step, updates, stated, self.accounts)) is None:
+        if (outcome := self.aggregate(step, updates, stated, opinions)) is None:
             return {}
-        with kernels.ieee_arithmetic():
-            usual_length = aggregate.updates.usual_length
+        aggregate, usual_length = outcome
         self.move(step, aggregate, usual_length)
         with kernels.ieee_arithmetic():
+            for judge in self.judges:
+                assert aggregate.pulls is not None
+                judge.enter(aggregate.pulls)
             shares = [share if math.isfinite(share) else None for share in aggregate.shares.tolist()]
             used = zip(aggregate.updates.members, map(Contribution, shares, aggregate.distances.tolist()), strict=True)
         return {member: contribution for member, contribution in used if self.format.claim(updates[member]).steps}
 
-    def preview(self, step: int, updates: Mapping[PeerId, Bytes], stated: Statements | None = None) -> Vector:
+    def preview(
+        self,
+        step: int,
+        updates: Mapping[PeerId, Bytes],
+        stated: Statements | None = None,
+        opinions: Mapping[PeerId, Codes] | None = None,
+    ) -> Vector:
         """Returns the aggregate along which `advance` would move the model, and changes no state."""
-        vector = np.zeros(kernels.padded(len(self.vector)), np.float32)
-        if (aggregate := self.aggregate(step, updates, stated, deepcopy(self.accounts))) is not None:
-            read = aggregate.reader()
+        vector, twin = np.zeros(kernels.padded(len(self.vector)), np.float32), copy(self)
+        twin.accounts, twin.cap = deepcopy((self.accounts, self.cap))
+        if (outcome := twin.aggregate(step, updates, stated, opinions)) is not None:
+            read = outcome[0].reader()
             for span in kernels.spans(len(self.vector)):
                 read(span, vector[span.start : kernels.padded(span.stop)])
         return vector[: len(self.vector)]
 
     def aggregate(
-        self, step: int, updates: Mapping[PeerId, Bytes], stated: Statements | None, accounts: Accounts | None
-    ) -> Aggregate | None:
-        """Applies the rule, which enters the round into these accounts. Returns None if too few members trained."""
+        self,
+        step: int,
+        updates: Mapping[PeerId, Bytes],
+        stated: Statements | None = None,
+        opinions: Mapping[PeerId, Codes] | None = None,
+    ) -> tuple[Aggregate, float] | None:
+        """Applies the cap and the rule, which remember the round.
+
+        Returns the aggregate and the usual length of the capped updates, or None if too few members trained.
+        """
         claims = {member: self.format.claim(update) for member, update in updates.items()}
         if not (members := self.counted(claims)):
             return None
         payloads, prior = [updates[one] for one in members], self.prior([claims[one] for one in members])
         momentum = self.momentum if self._outer.needs_products(step) else None
-        inputs = Updates(self.format, members, payloads, prior, self._f, step, self._steps, momentum, stated)
+        accused = verdict(opinions, self._f)[members] if opinions else np.ones(len(members))
+        inputs = Updates(self.format, members, payloads, prior, self._f, step, self._steps, momentum, stated, accused)
         with kernels.ieee_arithmetic():
-            return apply_rule(self._rule, inputs, accounts)
+            if self.cap is not None and self._f:
+                inputs = self.cap.shortened(inputs, self.vector)
+            return apply_rule(self._rule, inputs, self.accounts), inputs.usual_length
+
+    def capped(self, step: int, mean: Vector, usual_length: float) -> float:
+        """Applies the cap to a masked mean in place, and returns the usual length after it."""
+        if self.cap is None or not self._f:
+            return usual_length
+        with kernels.ieee_arithmetic():
+            return self.cap.shorten_mean(mean, usual_length, self.vector, is_last=step + 1 == self._steps)
 
     def counted(self, claims: Mapping[PeerId, Claim]) -> list[PeerId]:
         """Returns the members whose updates go into a round's aggregate, or none if too few state that they took a

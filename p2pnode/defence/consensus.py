@@ -1,33 +1,47 @@
-"""The default rule of `consensus`. `CommonModel.advance` chooses its inputs, and then takes the outer step."""
+"""The default rule of `consensus`.
 
-from collections.abc import Callable
-from functools import cache, partial
+`CommonModel.advance` chooses its inputs and caps their growth. It then takes the outer step, and shows the pulls to the
+node's `Judge`.
+"""
+
+from functools import cache
 
 import numpy as np
 
 from p2pnode.aggregation.reproducible import Array
-from p2pnode.defence.stages.accounts import Accounts
+from p2pnode.defence.stages.accounts import Accounts, Weigh
 from p2pnode.defence.stages.huber import floored_huber_weights
 from p2pnode.defence.stages.last_round import limited_in_last_round
 from p2pnode.defence.stages.norms import clipped_again, heading_norm, sizes_norm
-from p2pnode.defence.updates import Aggregate, Updates
+from p2pnode.defence.updates import Aggregate, Pulls, Updates
 
 
-def sized_huber_mean(updates: Updates, accounts: Accounts) -> Aggregate:
-    """Returns the aggregate of a round's updates, and enters them into the accounts, which are the only state."""
-    huber = _cached(partial(floored_huber_weights, updates.euclidean.products, updates.f))
-    norms = heading_norm(updates, huber(updates.prior)), sizes_norm(updates)
-
-    @_cached
-    def robust_weights(prior: Array) -> Array:
-        return clipped_again(huber(prior), norms, updates.f, prior)
-
-    factors = accounts.enter(updates, robust_weights)
-    mean = updates.mean(robust_weights(updates.prior * factors))
-    return limited_in_last_round(mean)
+def judged_huber_mean(updates: Updates, accounts: Accounts) -> Aggregate:
+    """Returns the aggregate of a round's updates, and enters them into the accounts."""
+    weigh = robust_weights(updates)
+    factors = accounts.enter(updates, weigh)
+    weights = weigh(updates.prior, factors)
+    aggregate = limited_in_last_round(updates.mean(weights))
+    aggregate.pulls = _clipped_pulls(updates, weights, factors)
+    return aggregate
 
 
-def _cached(weigh: Callable[[Array], Array]) -> Callable[[Array], Array]:
-    """Computes the weights once for each prior. While all members weigh alike, each stage asks for the same ones."""
-    of_bytes = cache(lambda prior: weigh(np.frombuffer(prior)))
-    return lambda prior: of_bytes(prior.tobytes())
+def robust_weights(updates: Updates) -> Weigh:
+    """Returns the weights of the Huber mean in three norms, as a function of the prior and the standings' factors."""
+    products, f = updates.euclidean.products, updates.f
+    huber = _cached(lambda prior, factors: floored_huber_weights(products, f, prior * factors, factors))
+    norms = heading_norm(updates, huber(updates.prior, np.ones(len(products)))), sizes_norm(updates)
+    return _cached(lambda prior, factors: clipped_again(huber(prior, factors), norms, f, prior * factors, factors))
+
+
+def _clipped_pulls(updates: Updates, weights: Array, factors: Array) -> Pulls:
+    """A pull is clipped as the rule has clipped it, but not lowered. So a lowered member is judged by what it tries."""
+    kept = weights / (updates.prior * factors)
+    pulls = (kept / kept.max())[:, None] * (np.eye(len(weights)) - weights)
+    return updates.pulls(np.vstack([pulls, weights]))
+
+
+def _cached(weigh: Weigh) -> Weigh:
+    """Computes the weights once for equal arguments. While nobody is lowered, each stage asks for the same ones."""
+    of_bytes = cache(lambda prior, factors: weigh(np.frombuffer(prior), np.frombuffer(factors)))
+    return lambda prior, factors: of_bytes(prior.tobytes(), factors.tobytes())

@@ -5,14 +5,14 @@ decoded as a whole, which saves memory.
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from functools import cached_property
-from typing import NamedTuple
+from typing import NamedTuple, Self
 
 import numpy as np
 
-from p2pnode.aggregation.gradient_sizes import Statements
-from p2pnode.aggregation.reproducible import Array, distances_from, total
+from p2pnode.aggregation.gradient_sizes import Statements, WeightSizes
+from p2pnode.aggregation.reproducible import Array, distances_from, product, total
 from p2pnode.arrays.vectors import Vector
 from p2pnode.defence.stages.outer_step import Products
 from p2pnode.protocols.header import PeerId
@@ -47,6 +47,7 @@ class Updates:
         steps: the number of rounds in the run.
         momentum: the outer momentum, if the round uses it.
         stated: the senders' gradient sizes, if the network sends any.
+        accused: how many times each sender has used up its limit of work, but at least 1; see `verdict`.
     """
 
     form: UpdateFormat
@@ -58,16 +59,21 @@ class Updates:
     steps: int
     momentum: Vector | None
     stated: Statements | None
+    accused: Array
 
     @cached_property
     def euclidean(self) -> Geometry:
         return self.geometry(None, self.momentum)
 
     @cached_property
+    def sizes(self) -> WeightSizes | None:
+        """The median gradient sizes, or None if most members state none."""
+        return None if self.stated is None else self.stated.median(self.members)
+
+    @cached_property
     def sized(self) -> Geometry | None:
-        """The inner products in the norm of the median gradient sizes, or None if most members state none."""
-        sizes = None if self.stated is None else self.stated.median(self.members)
-        return None if sizes is None else self.geometry(sizes.read, self.momentum)
+        """The inner products in the norm of these sizes."""
+        return None if self.sizes is None else self.geometry(self.sizes.read, self.momentum)
 
     @property
     def usual_length(self) -> float:
@@ -82,9 +88,52 @@ class Updates:
     def mean(self, weights: Array) -> "Aggregate":
         return Aggregate(self, weights)
 
+    def pulls(self, matrix: Array) -> "Pulls":
+        return Pulls(self, matrix)
+
+
+@dataclass(frozen=True, eq=False)
+class MixedUpdates(Updates):
+    """Shows a rule the product of a (q, q) `matrix` and the updates that were `sent`, without a pass over them."""
+
+    sent: Updates
+    matrix: Array
+
+    @classmethod
+    def of(cls, sent: Updates, matrix: Array) -> Self:
+        return cls(**{one.name: getattr(sent, one.name) for one in fields(Updates)}, sent=sent, matrix=matrix)
+
+    @cached_property
+    def sizes(self) -> WeightSizes | None:
+        return None if self.stated is None else self.sent.sizes
+
+    def geometry(self, scales: Scales | None, momentum: Vector | None = None) -> Geometry:
+        products, along = self.sent.euclidean if scales is None else self.sent.geometry(scales, momentum)
+        with_momentum = np.append(total(self.matrix.T * along[:-1, None]), along[-1])
+        return Geometry(product(product(self.matrix, products), self.matrix.T), with_momentum)
+
+    def mean(self, weights: Array) -> "Aggregate":
+        return self.sent.mean(total(self.matrix * weights[:, None]))
+
+    def pulls(self, matrix: Array) -> "Pulls":
+        return self.sent.pulls(product(matrix, self.matrix))
+
+
+class Pulls(NamedTuple):
+    """Each member's clipped pull, and then the aggregate, as a (q+1, q) `matrix` times the `sent` updates."""
+
+    sent: Updates
+    matrix: Array
+
 
 class Aggregate:
-    """A weighted mean of updates. It is a `Direction`, whose coordinates are computed only when they are read."""
+    """A weighted mean of updates. It is a `Direction`, whose coordinates are computed only when they are read.
+
+    Attributes:
+        pulls: what a `Judge` needs of the round, if the rule has the account of work.
+    """
+
+    pulls: Pulls | None = None
 
     def __init__(self, updates: Updates, weights: Array) -> None:
         self.updates, self.weights = updates, weights

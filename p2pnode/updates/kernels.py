@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from p2pnode.aggregation.kernels import llvm, threads
 from p2pnode.aggregation.kernels.llvm import Value, at, load_at, loop, splat, type_index, type_pointer
 from p2pnode.aggregation.reproducible import Array, total
+from p2pnode.arrays import scratch
 from p2pnode.arrays.vectors import Vector
 
 BLOCK = 128
@@ -38,10 +39,10 @@ LANES = 32
 _FLOAT, _DOUBLE = ir.FloatType(), ir.DoubleType()
 _FLOATS, _DOUBLES = ir.VectorType(_FLOAT, LANES), ir.VectorType(_DOUBLE, LANES)
 
-_NEGLIGIBLE = 2.0**-60
-"""A tiny number that the outer step adds to the momentum and subtracts again, which rounds far smaller values to zero.
+NEGLIGIBLE = 2.0**-60
+"""A tiny number that is added to a running mean and subtracted again, which rounds far smaller values to zero.
 
-This keeps a fading momentum from becoming subnormal, which is slow on many CPUs.
+This keeps a fading mean from becoming subnormal, which is slow on many CPUs.
 """
 
 
@@ -107,6 +108,15 @@ class SquaredLength:
     def total(self) -> float:
         """Returns the sum of the squares of all numbers that were added so far."""
         return float(total(self._lanes[:, None])[0])
+
+
+def squared_length(vector: Vector) -> float:
+    """Returns the squared Euclidean norm. One thread runs one sum through the vector, so its order is fixed."""
+    squared = SquaredLength()
+    for span in spans(len(vector)):
+        squared.add(whole_blocks(vector[span]))
+        scratch.touched(vector[span])
+    return squared.total()
 
 
 def weighted_sum(rows: Vector, weights: Array, out: Vector) -> None:
@@ -245,7 +255,7 @@ def _nesterov(zeroes: bool, keeps_unchanged: bool) -> llvm.Kernel:
             addresses = [at(builder, vector, position, _FLOAT) for vector in vectors]
             w, m, g = (builder.load(address, typ=_FLOATS, align=1) for address in addresses)
             m = builder.fadd(builder.fmul(inherited, m), g)
-            m = builder.fsub(builder.fadd(m, _FLOATS(_NEGLIGIBLE)), _FLOATS(_NEGLIGIBLE))
+            m = builder.fsub(builder.fadd(m, _FLOATS(NEGLIGIBLE)), _FLOATS(NEGLIGIBLE))
             moved = builder.fadd(w, builder.fmul(builder.fadd(g, builder.fmul(beta, m)), rate))
             if keeps_unchanged:
                 still = builder.fcmp_ordered("==", g, zero)

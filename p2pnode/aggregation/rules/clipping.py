@@ -77,7 +77,7 @@ def narrow_huber_mean(points: WeightedPoints, f: int) -> RuleResult:
 def floored_huber_mean(points: WeightedPoints, f: int) -> RuleResult:
     """Return what `remembering-huber-mean` computes while it has lowered no weight.
 
-    It is only the first stage of `sized-huber-mean`. `p2pnode.Aggregator` is the whole rule, with its memory.
+    It is only the first stage of `judged-huber-mean`. `p2pnode.Aggregator` is the whole rule, with its memory.
     """
     return _weighted_by(floored_huber_weights, points, f)
 

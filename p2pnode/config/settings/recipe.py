@@ -642,6 +642,6 @@ class RecipeFields(Growing):
         Setting(
             f"Of the common computation; by default 1. A new genesis with rounds has {consensus.DESCENT_REVISION}, "
             f"or {consensus.NEWTON_REVISION} with Newton's method, or else {consensus.REVISION} with masks and no "
-            f"shared noise. One whose rule rotates has {consensus.REVISION}, too."
+            f"shared noise. One whose rule rotates has {consensus.ROTATED_REVISION}."
         ),
     ] = Field(None, description="upgrade p2pnode")

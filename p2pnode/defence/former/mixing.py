@@ -5,34 +5,15 @@ inner products follow without another pass over the updates.
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, fields
 from typing import TypeAlias
 
 import numpy as np
 
 from p2pnode.aggregation.reproducible import Array, clipping, product, squared_distances, total
-from p2pnode.arrays.vectors import Vector
-from p2pnode.defence.updates import Aggregate, Geometry, Updates
-from p2pnode.updates.payload import Scales
+from p2pnode.defence.updates import MixedUpdates, Updates
 
 Mixing: TypeAlias = Callable[[Array, int, Array], Array]
 """Returns the matrix of a step, from the vectors' inner products, f, and their weights in a plain mean."""
-
-
-@dataclass(frozen=True, eq=False)
-class MixedUpdates(Updates):
-    """Shows a rule the product of `matrix` and the updates that were `sent`."""
-
-    sent: Updates
-    matrix: Array
-
-    def geometry(self, scales: Scales | None, momentum: Vector | None = None) -> Geometry:
-        products, along = self.sent.euclidean if scales is None else self.sent.geometry(scales, momentum)
-        with_momentum = np.append(total(self.matrix.T * along[:-1, None]), along[-1])
-        return Geometry(product(product(self.matrix, products), self.matrix.T), with_momentum)
-
-    def mean(self, weights: Array) -> Aggregate:
-        return self.sent.mean(total(self.matrix * weights[:, None]))
 
 
 def mixed(sent: Updates, steps: Sequence[Mixing]) -> Updates:
@@ -40,7 +21,7 @@ def mixed(sent: Updates, steps: Sequence[Mixing]) -> Updates:
     updates, matrix = sent, np.eye(len(sent.members))
     for step in steps:
         matrix = product(step(updates.euclidean.products, sent.f, sent.prior), matrix)
-        updates = MixedUpdates(**{one.name: getattr(sent, one.name) for one in fields(sent)}, sent=sent, matrix=matrix)
+        updates = MixedUpdates.of(sent, matrix)
     return updates
 
 

@@ -3,7 +3,6 @@
 import math
 from collections.abc import Mapping
 
-from p2pnode.arrays import scratch
 from p2pnode.arrays.vectors import Vector
 from p2pnode.defence.masked import OpenedSum
 from p2pnode.defence.stages.outer_step import Direction, OuterStep
@@ -33,18 +32,10 @@ class UnlimitedOuterStep(OuterStep):
         return False
 
     def _accelerated(self, step: int, direction: Direction, usual_length: float) -> kernels.Nesterov | None:
-        length = self._momentum_length()
+        length = math.sqrt(kernels.squared_length(self.momentum))
         if self._jumps(direction, None, length, usual_length):
             return None
         return self._nesterov(*self._factors(step, length, usual_length))
-
-    def _momentum_length(self) -> float:
-        """Runs one sum through the whole momentum in one thread, since another order would give other bits."""
-        squared = kernels.SquaredLength()
-        for span in kernels.spans(len(self.momentum)):
-            squared.add(self.momentum[span])
-            scratch.touched(self.momentum[span])
-        return math.sqrt(squared.total())
 
 
 class PureNesterovStep(UnlimitedOuterStep):
@@ -54,5 +45,5 @@ class PureNesterovStep(UnlimitedOuterStep):
         return False
 
     def _accelerated(self, step: int, direction: Direction, usual_length: float) -> kernels.Nesterov:
-        factors = self._factors(step, self._momentum_length(), usual_length)
+        factors = self._factors(step, math.sqrt(kernels.squared_length(self.momentum)), usual_length)
         return kernels.Nesterov(*factors, None, keeps_unchanged=False)

@@ -1,7 +1,6 @@
 """The further rules of `consensus` that are more than a function of `weights`."""
 
 from collections.abc import Callable
-from dataclasses import replace
 from functools import partial
 
 import numpy as np
@@ -9,10 +8,11 @@ import numpy as np
 from p2pnode.aggregation import influence
 from p2pnode.aggregation.reproducible import Array, total
 from p2pnode.arrays.vectors import Vector
-from p2pnode.defence.former.mixing import MixedUpdates
+from p2pnode.defence.consensus import robust_weights
 from p2pnode.defence.stages.accounts import Accounts
 from p2pnode.defence.stages.huber import floored_huber_weights, huber_weights
-from p2pnode.defence.updates import Aggregate, Updates
+from p2pnode.defence.stages.last_round import limited_in_last_round
+from p2pnode.defence.updates import Aggregate, MixedUpdates, Updates
 from p2pnode.updates import kernels
 from p2pnode.updates.payload import Reader
 
@@ -23,19 +23,17 @@ The estimate is only reported. The model never depends on it.
 """
 
 
-class TwoAccounts(Accounts):
-    """The accounts without the third one, which stays zero and is not stored."""
-
-    @property
-    def table(self) -> Array:
-        return super().table[:-1]
+def sized_huber_mean(updates: Updates, accounts: Accounts) -> Aggregate:
+    """Is `judged_huber_mean` with other accounts. The distance of a lowered member counts in full for each radius."""
+    weigh = robust_weights(updates)
+    factors = accounts.enter(updates, lambda prior, factors: weigh(prior * factors, np.ones(len(prior))))
+    return limited_in_last_round(updates.mean(weigh(updates.prior * factors, np.ones(len(factors)))))
 
 
 def remembering_huber_mean(updates: Updates, accounts: Accounts) -> Aggregate:
     """Is `sized_huber_mean` without the gradient sizes, the heading and the limit of the last round."""
-    updates = replace(updates, stated=None)
     huber = partial(floored_huber_weights, updates.euclidean.products, updates.f)
-    return updates.mean(huber(updates.prior * accounts.enter(updates, huber)))
+    return updates.mean(huber(updates.prior * accounts.enter(updates, lambda prior, factors: huber(prior * factors))))
 
 
 class TrimmedMean(Aggregate):

@@ -2,19 +2,19 @@
 
 A member's *pull* is its update minus the round's aggregate, clipped to the radius of the Huber mean, in units of that
 radius. The Huber mean must leave room for honest noise, which points somewhere new in each round. An attacker aims all
-of that room. So each member has accounts, which are running means of a part of its pulls:
+of that room. So each member has three accounts:
 
-- Its *sway* is the size of the part along the aggregate. An attacker that cancels or steers the aggregate has much.
-- Its *setback* is the part against the outer momentum. An attacker that undoes earlier rounds' progress has much.
-- Its *winning* is the part along that momentum, in the norm of the gradient sizes. An honest pull fades when the model
-  follows it, because the site's loss has a floor. The pull of an attacker that raises a loss does not.
+- Its *sway* is the running mean of the size of its pull along the aggregate. An attacker that cancels or steers the
+  aggregate has much.
+- Its *setback* is that of its pull against the outer momentum. An attacker that undoes earlier progress has much.
+- Its *work* is its share of the way that the model has come. Each node keeps that account by itself; see `work`.
 
 All compare a pull with the way that the model really takes. They do not ask how long a member's pulls add up to be,
 or whether its peers undo them. By those measures, a site that alone has a class looks worse than most attackers. So an
-attacker that pulls steadily aside, as such a site does, keeps its weight.
+attacker that only holds the model in a worse place, as such a site holds it in a better one, keeps its weight.
 
-All numbers follow from the inner products that the clipping needs anyway, in a fixed order of operations. They have the
-same bits at every node, and need no memory that grows with the model.
+All numbers here follow from the inner products that the clipping needs anyway, and from the nodes' opinions, in a fixed
+order of operations. They have the same bits at every node, and need no memory that grows with the model.
 """
 
 import math
@@ -29,10 +29,12 @@ from p2pnode.defence.updates import Updates
 from p2pnode.protocols.committee import honest_majority_quorum
 from p2pnode.protocols.rounds.plan import ROUND_MEMBERS_MAX
 
-Cause: TypeAlias = Literal["sway", "setback", "winning"]
-CAUSES: tuple[Cause, ...] = "sway", "setback", "winning"
+Cause: TypeAlias = Literal["sway", "setback", "work", "winning"]
 
-SWAY_DECAY, SETBACK_DECAY, WINNING_DECAY = 0.8, 0.95, 0.8
+Weigh: TypeAlias = Callable[[Array, Array], Array]
+"""Returns the weights of a robust mean, from the weights in a plain mean and the factors that lower them."""
+
+SWAY_DECAY, SETBACK_DECAY = 0.8, 0.95
 """The share of each account that a round keeps.
 
 A site with classes of its own opposes the momentum for some rounds, while its peers unlearn these classes. The setback
@@ -45,24 +47,25 @@ OWN_SWAY = 0.7
 A slow site sends a short update, whose pull is nearly the whole aggregate, turned round.
 """
 
-OWN_WINNING = 0.15
-"""A member's winning may exceed the usual ones by so much.
-
-A site with most samples of some classes wins for a while, and so does one that trains by SGD among sites with Adam.
-"""
-
 CHANCE = 2.0
 """Among d parameters, a pull has about 1/√d of its length along any direction. Each account has room for so many times
 that, so the members of a model with a few parameters are never suspect."""
 
-SHARED_SWAY, SHARED_SETBACK, SHARED_WINNING = 0.03, 0.07, 0.07
+SHARED_SWAY, SHARED_SETBACK = 0.03, 0.07
 """All members that are beyond their own limits share this further room, so colluders cannot each use it."""
 
 RECOVERY = 1.05
-"""The factor by which a member's standing may grow in a round. It falls at once, so bursts gain nothing."""
+"""The factor by which a member's standing may grow in a round. It falls faster, so bursts gain nothing."""
 
-STANDING_MIN = 0.02
-"""The lowest standing. A member that stays within its limits recovers from it in 81 rounds."""
+WORK_FALL = 0.8
+"""The least share of its standing that a member keeps in a round, whatever its work is.
+
+In a tug of war, a slightly lower weight already turns the model round. A deep fall would hand the model to the other
+side, which may be the attacker.
+"""
+
+STANDING_MIN = 0.002
+"""The lowest standing. A member that stays within its limits recovers from it in 128 rounds."""
 
 HEAVIEST_MAX = 0.4
 """The most that any f members may weigh together after weights were lowered, unless f of 2f+1 equal ones weigh more.
@@ -70,10 +73,10 @@ HEAVIEST_MAX = 0.4
 The lowered members may be honest, and the Huber mean follows the others as they near a half of the weight.
 """
 
-_ROWS = _SWAY, _SETBACK, _LENGTH, _DEBT, _CAUSE, _LOST, _ROUNDS, _LOST_IN_ALL, _OWNER, _WINNING = range(10)
+_ROWS = _SWAY, _SETBACK, _LENGTH, _DEBT, _CAUSE, _LOST, _ROUNDS, _LOST_IN_ALL, _OWNER = range(9)
 """The rows of the table. They hold two accounts, and the running mean of the aggregate's length; 1 minus the
-standing, and the index of its cause in `CAUSES`; the share of the weight that the last round took, the number of rounds
-that took any, and the sum of these shares; a number that stands for the member's name; and the third account."""
+standing, and the index of its cause; the share of the weight that the last round took, the number of rounds
+that took any, and the sum of these shares; and a number that stands for the member's name."""
 
 _DECAYS = np.array([[SWAY_DECAY], [SETBACK_DECAY], [SWAY_DECAY]])
 
@@ -111,8 +114,11 @@ class Accounts:
             members. A network that never changes needs no names.
     """
 
+    causes: tuple[Cause, ...] = "sway", "setback", "work"
+    rows, standing_min = len(_ROWS), STANDING_MIN
+
     def __init__(self, length: int, names: Sequence[str] = ()) -> None:
-        self._table = np.zeros((len(_ROWS), ROUND_MEMBERS_MAX))
+        self._table = np.zeros((self.rows, ROUND_MEMBERS_MAX))
         self._chance = CHANCE / math.sqrt(max(1, length))
         self._owners = np.zeros(ROUND_MEMBERS_MAX)
         self._owners[: len(names)] = [int.from_bytes(blake3(name.encode()).digest(_OWNER_BYTES)) for name in names]
@@ -129,19 +135,16 @@ class Accounts:
         """Returns the members whose weights were lowered in any round, by their indices."""
         rows = self._in_order()[[_LOST, _ROUNDS, _LOST_IN_ALL, _CAUSE]]
         return {
-            member: Lowered(1 - lost, int(rounds), 1 - lost_in_all / rounds, CAUSES[int(cause)])
+            member: Lowered(1 - lost, int(rounds), 1 - lost_in_all / rounds, self.causes[int(cause)])
             for member, (lost, rounds, lost_in_all, cause) in enumerate(rows.T.tolist())
             if rounds
         }
 
-    def enter(self, updates: Updates, weigh: Callable[[Array], Array]) -> Array:
+    def enter(self, updates: Updates, weigh: Weigh) -> Array:
         """Enters a round's updates into the accounts, and returns the factor on each one's weight.
 
         A round of only 2f+1 updates needs each of them, and may have been filled up with abstaining members. So it
         lowers no weight, and changes no account. Neither does a round with f = 0.
-
-        Args:
-            weigh: returns the weights of a robust mean, from the weights in a plain mean.
         """
         members, f = updates.members, updates.f
         self._table[:] = self._in_order()
@@ -151,13 +154,10 @@ class Accounts:
             # Here all members weigh alike. One that states many samples could else cancel the aggregate, choose the
             # direction of the rest, and so make an honest member sway.
             alike = factors / len(members)
-            lowered = alike * _factors(1 - own[_DEBT], f, alike)
-            weights = weigh(lowered)
+            lowered = _factors(1 - own[_DEBT], f, alike)
+            weights = weigh(alike, lowered)
             own[:_DEBT] = _DECAYS * own[:_DEBT] + (1 - _DECAYS) * _entries(*updates.euclidean, weights, f)
-            # This account never falls below zero, so a member cannot save up for an attack by losing first.
-            winning = 0 if updates.sized is None else _winning(*updates.sized, weights, lowered)
-            own[_WINNING] = np.maximum(WINNING_DECAY * own[_WINNING] + (1 - WINNING_DECAY) * winning, 0)
-            self._judge(own, f)
+            self._judge(own, f, self._third_excess(own, updates, weights, alike * lowered))
             factors = _factors(1 - own[_DEBT], f, updates.prior)
         own[_LOST] = 1 - factors
         own[_ROUNDS] += factors < 1
@@ -165,16 +165,24 @@ class Accounts:
         self._table[:, members] = own
         return factors
 
-    def _judge(self, own: Array, f: int) -> None:
+    def _third_excess(self, own: Array, updates: Updates, weights: Array, prior: Array) -> Array:
+        """Returns how many times each member has used up its limit of work, as far as that may count in one round.
+
+        A former rule has another third account, for which it needs the `weights` of the robust mean and their `prior`.
+        """
+        excess: Array = np.minimum(updates.accused, 1 / np.sqrt(np.sqrt(WORK_FALL * (1 - own[_DEBT]))))
+        return excess
+
+    def _judge(self, own: Array, f: int, third_excess: Array) -> None:
         """Changes the standings in these columns of the table, by their accounts."""
         excesses = [
-            _excess(own[_SWAY], f, self._chance + OWN_SWAY * own[_LENGTH].max(), SHARED_SWAY),
-            _excess(own[_SETBACK], f, self._chance, SHARED_SETBACK),
-            _excess(own[_WINNING], f, self._chance + OWN_WINNING, SHARED_WINNING),
+            excess_of(own[_SWAY], f, self._chance + OWN_SWAY * own[_LENGTH].max(), SHARED_SWAY),
+            excess_of(own[_SETBACK], f, self._chance, SHARED_SETBACK),
+            third_excess,
         ]
         # The fourth power makes it useless to exceed a limit. Squares have the same bits everywhere, but `pow` has not.
         allowed, recovered = 1 / np.square(np.square(np.max(excesses, axis=0))), RECOVERY * (1 - own[_DEBT])
-        own[_DEBT] = 1 - np.maximum(np.minimum(allowed, recovered), STANDING_MIN)
+        own[_DEBT] = 1 - np.maximum(np.minimum(allowed, recovered), self.standing_min)
         own[_CAUSE] = np.where(allowed < np.minimum(recovered, 1), np.argmax(excesses, axis=0), own[_CAUSE])
 
     def _in_order(self) -> Array:
@@ -232,23 +240,7 @@ def _entries(products: Array, momentum: Array, weights: Array, f: int) -> Array:
     return entries
 
 
-def _winning(products: Array, momentum: Array, weights: Array, prior: Array) -> Array:
-    """Returns the part of each clipped pull along the momentum, less that of the aggregate, as a share of the pull.
-
-    A site with a higher rate or with larger batches leads where the others follow. The aggregate then moves that way
-    too, and so excuses it. A pull that is shorter than the median one counts as a share of that.
-    """
-    kept = weights / prior
-    kept /= kept.max()
-    pulls = kept * distances_from(products, weights)
-    lengths = np.maximum(pulls, np.sort(pulls)[len(pulls) // 2]) * np.sqrt(momentum[-1])
-    forward = total(weights * momentum[:-1])
-    ahead = np.clip(kept * (momentum[:-1] - forward) - np.maximum(forward, 0), -lengths, lengths)
-    shares: Array = np.divide(ahead, lengths, out=np.zeros_like(lengths), where=lengths > 0)
-    return shares
-
-
-def _excess(accounts: Array, f: int, own_room: float, shared_room: float) -> Array:
+def excess_of(accounts: Array, f: int, own_room: float, shared_room: float) -> Array:
     """Returns for each account how many times it has used up its room, but at least 1.
 
     The room begins at the (f+1)-th largest account. It is as wide as the accounts from there down to the f-th smallest

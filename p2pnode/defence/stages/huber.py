@@ -1,5 +1,7 @@
 """Computes the Huber mean of q points from their inner products. It limits each point's pull to a radius."""
 
+from typing import TypeAlias
+
 import numpy as np
 
 from p2pnode.aggregation.reproducible import Array, clipping, distances_from, squared_distances, total
@@ -10,8 +12,14 @@ HUBER_STEPS = 12
 With q points of which f are Byzantine, each iteration leaves about f/(q−f) of the remaining error.
 """
 
+Presence: TypeAlias = Array | float
+"""The factor with which each point's distance counts when a radius is chosen. With 0, the point counts as absent.
 
-def huber_weights(products: Array, f: int, prior: Array) -> Array:
+An honest site whose weight was lowered falls far behind the model. Its distance must not widen an attacker's room.
+"""
+
+
+def huber_weights(products: Array, f: int, prior: Array, presence: Presence = 1.0) -> Array:
     """Returns each point's weight in the Huber mean, a robust mean on which the f farthest points pull only as hard as
     the next one.
 
@@ -28,17 +36,18 @@ def huber_weights(products: Array, f: int, prior: Array) -> Array:
             distances serve as well.
         f: the number of points that may be Byzantine.
         prior: the points' positive weights in a plain mean, of shape (q,).
+        presence: see `Presence`.
     """
     if not f:
         return prior / total(prior)
     weights = most_central(products, f)
     for _ in range(HUBER_STEPS):
         distances = distances_from(products, weights)
-        weights = reweighted(prior, distances, np.sort(distances)[-1 - f])
+        weights = reweighted(prior, distances, np.sort(presence * distances)[-1 - f])
     return weights
 
 
-def floored_huber_weights(products: Array, f: int, prior: Array) -> Array:
+def floored_huber_weights(products: Array, f: int, prior: Array, presence: Presence = 1.0) -> Array:
     """Returns the weights of the default's Huber mean: `grouped_weights`, with a radius that colluders cannot choose.
 
     Byzantine points choose their own distances, and can steer the cut of groups onto f honest points, which then lie
@@ -51,13 +60,15 @@ def floored_huber_weights(products: Array, f: int, prior: Array) -> Array:
     smallest. That is no more than the distance of two honest points.
     """
     if f <= 1:
-        return huber_weights(products, f, prior)
+        return huber_weights(products, f, prior, presence)
     neighbour = min(f + 1, len(prior) - f - 1)
     typical = np.sqrt(np.sort(np.sort(squared_distances(products))[:, neighbour])[f])
-    return grouped_weights(products, f, prior, 2 * f + 1, typical / 2)
+    return grouped_weights(products, f, prior, 2 * f + 1, typical / 2, presence)
 
 
-def grouped_weights(products: Array, f: int, prior: Array, rank: int, least: float = 0.0) -> Array:
+def grouped_weights(
+    products: Array, f: int, prior: Array, rank: int, least: float = 0.0, presence: Presence = 1.0
+) -> Array:
     """Returns each point's weight in a Huber mean in which points that pull the same way share one limit.
 
     In the plain Huber mean, f equal Byzantine points pull f times as hard as the farthest honest one. But h honest
@@ -70,13 +81,13 @@ def grouped_weights(products: Array, f: int, prior: Array, rank: int, least: flo
     `least`. The other arguments are those of `huber_weights`, and for f ≤ 1 so is the result.
     """
     if f <= 1:
-        return huber_weights(products, f, prior)
+        return huber_weights(products, f, prior, presence)
     weights = most_central(products, f)
     for _ in range(HUBER_STEPS):
         distances = distances_from(products, weights)
-        factors = clipping(distances, max(least, np.sort(distances)[max(f, len(prior) - rank)]))
+        factors = clipping(distances, max(least, np.sort(presence * distances)[max(f, len(prior) - rank)]))
         groups = group_pulls(alignment(products, weights, distances), factors * distances, f)
-        weights = reweighted(prior * factors, groups, np.sort(groups)[-1 - f])
+        weights = reweighted(prior * factors, groups, np.sort(presence * groups)[-1 - f])
     return weights
 
 

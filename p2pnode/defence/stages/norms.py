@@ -13,7 +13,7 @@ import numpy as np
 from p2pnode.aggregation.reproducible import Array, clipping, distances_from, total
 from p2pnode.arrays import scratch
 from p2pnode.arrays.vectors import Vector
-from p2pnode.defence.stages.huber import HUBER_STEPS, alignment, group_pulls, most_central
+from p2pnode.defence.stages.huber import HUBER_STEPS, Presence, alignment, group_pulls, most_central
 from p2pnode.defence.updates import Updates
 
 SIZES_ROOM, HEADING_ROOM = 1.5, 2.0
@@ -72,7 +72,9 @@ def sizes_norm(updates: Updates) -> Norm | None:
     return Norm(updates.sized.products, SIZES_ROOM) if updates.f and updates.sized else None
 
 
-def clipped_again(weights: Array, norms: Sequence[Norm | None], f: int, prior: Array) -> Array:
+def clipped_again(
+    weights: Array, norms: Sequence[Norm | None], f: int, prior: Array, presence: Presence = 1.0
+) -> Array:
     """Returns the weights of a Huber mean after its pulls were also clipped in further norms.
 
     Args:
@@ -80,14 +82,15 @@ def clipped_again(weights: Array, norms: Sequence[Norm | None], f: int, prior: A
         norms: each weight gets the lowest factor that any of them asks for. None is a norm that the round lacks.
         f: the number of points that may be Byzantine. It must be at least 1 if there is a further norm.
         prior: the weights in a plain mean, from which `weights` were computed.
+        presence: see `Presence`.
     """
     factors = np.ones(len(weights))
     for norm in filter(None, norms):
-        factors = np.minimum(factors, _further_clipping(weights, norm, f, prior))
+        factors = np.minimum(factors, _further_clipping(weights, norm, f, prior, presence))
     return _cut(weights, factors)
 
 
-def _further_clipping(weights: Array, norm: Norm, f: int, prior: Array) -> Array:
+def _further_clipping(weights: Array, norm: Norm, f: int, prior: Array, presence: Presence) -> Array:
     """Returns the factors on the weights after which no pull exceeds its room in this norm.
 
     The same limit applies to the pulls of groups; see `grouped_weights`. The pulls are measured from the resulting
@@ -99,10 +102,10 @@ def _further_clipping(weights: Array, norm: Norm, f: int, prior: Array) -> Array
     for _ in range(HUBER_STEPS):
         distances = distances_from(products, mean)
         pulls = kept * distances
-        factors = clipping(pulls, room * np.sort(pulls)[-1 - f])
+        factors = clipping(pulls, room * np.sort(presence * pulls)[-1 - f])
         if f > 1:
             groups = group_pulls(alignment(products, mean, distances), factors * pulls, f)
-            factors *= clipping(groups, room * np.sort(groups)[-1 - f])
+            factors *= clipping(groups, room * np.sort(presence * groups)[-1 - f])
         before, mean = mean, _cut(weights, factors)
         if mean.tobytes() == before.tobytes():
             break

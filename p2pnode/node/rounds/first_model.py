@@ -8,15 +8,15 @@ from p2pnode.aggregation.rule import PreAggregation
 from p2pnode.arrays.vectors import Vector
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
-from p2pnode.defence.choose import new_accounts
+from p2pnode.defence.choose import new_accounts, new_cap
 from p2pnode.defence.common_model import CommonModel
 
 
 def first_model(vector: Vector, recipe: Recipe, training: Training, f: int, names: Sequence[str] = ()) -> CommonModel:
     """Returns the common model that starts at `vector`, of shape (d,), and changes this vector in place.
 
-    `names` are the members' names; see `Accounts`. Newton's method keeps no accounts: it converges only if equal
-    statements always get equal weights.
+    `names` are the members' names; see `Accounts`. Newton's method keeps no accounts and no cap: it converges only if
+    equal statements always get equal weights.
     """
     assert recipe.consensus is not None
     rule = plain_rule(recipe.exchanges[0].rule)
@@ -29,6 +29,7 @@ def first_model(vector: Vector, recipe: Recipe, training: Training, f: int, name
         memory=recipe.local_steps * (1 - training.momentum),
         average_samples=training.average_samples,
         accounts=None if training.newton else new_accounts(rule, len(vector), names),
+        cap=None if training.newton else new_cap(rule, recipe.consensus),
     )
 
 

@@ -16,6 +16,7 @@ from p2pnode.node.rounds.replica import Payload
 from p2pnode.node.rounds.replica_config import ReplicaConfig
 from p2pnode.node.rounds.scores.best import BEST_MODEL
 from p2pnode.node.rounds.sections.listing import list_sections
+from p2pnode.node.rounds.sections.opinions import without_judge
 from p2pnode.node.rounds.sections.section import AgreedRound, Arrays, Layout
 from p2pnode.node.rounds.sections.update import MODEL, OUTER_MOMENTUM, UpdateSection
 from p2pnode.protocols.header import Digest, PeerId, Slot
@@ -190,7 +191,7 @@ class LearningReplica:
         for name, array in self._common().items():
             scratch.copy(tensors.pop(name), array)
         tensors[MODEL] = self.model.vector
-        self.learner.restore({name: torch.from_numpy(array) for name, array in tensors.items()})
+        self.learner.restore({name: torch.from_numpy(array) for name, array in without_judge(tensors).items()})
         self._resume()
 
     def model_digest(self) -> Digest:

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Self
 
 from p2pnode.config.genesis import Genesis, Training
@@ -59,6 +59,7 @@ class SiteOptions:
         discarded: receives the step and the reason if the local steps gave no finite update. The node then abstains.
         allocate: makes the vectors that are read only once a round.
         timed: surrounds the making of an update, or of the payload of an extra round.
+        secret: the key of this member's sketches; see `p2pnode.defence.stages.sketch`. No peer may know it.
     """
 
     me: PeerId
@@ -70,6 +71,7 @@ class SiteOptions:
     discarded: Callable[[int, str], None] = lambda _step, _why: None
     allocate: Allocate = in_memory
     timed: Callable[[], AbstractContextManager[object]] = nullcontext
+    secret: bytes = field(default=b"", repr=False)
 
 
 @dataclass(frozen=True, slots=True)

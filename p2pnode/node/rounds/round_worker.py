@@ -45,6 +45,8 @@ if TYPE_CHECKING:
     from p2pnode.training.gradient_weighting.tensor_sizes import TensorSizes
     from p2pnode.training.gradient_weighting.weighting import Weighting
 
+_SKETCH_PURPOSE = "p2pnode account of work"
+
 _HURRIED_ROUNDS = 5
 """Rounds in a row with fewer local steps after which the node warns. Single ones happen on any busy machine."""
 
@@ -157,6 +159,7 @@ class RoundWorker(Worker):
             discarded=lambda step, why: self._report_discarded("update", step, why),
             allocate=allocate,
             timed=lambda: self._phases.during("aggregation"),  # the learner tells when it trains; the rest is encoding
+            secret=member.key.secret(_SKETCH_PURPOSE, member.genesis.first_network),
         )
 
     # The worker adds nothing to these parts of `Replica`.

@@ -201,7 +201,9 @@ class Worker(ABC):
     def _write_checkpoint(self, checkpoint: Checkpoint) -> None:
         if (privacy := self.privacy) is not None:
             checkpoint.tensors["epsilon"] = np.array([privacy["epsilon"]], np.float32)
-        checkpoint.tensors.update(self._watch.state())
+        watched = self._watch.state()
+        assert watched.keys().isdisjoint(checkpoint.tensors), "two parts of a checkpoint have one name"
+        checkpoint.tensors.update(watched)
         with self._phases.during("journal"), self._timer.saving():
             self.tally.save()
             save_checkpoint(self._checkpoint, self._first_network, checkpoint)

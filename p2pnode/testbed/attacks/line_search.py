@@ -30,6 +30,7 @@ from p2pnode.aggregation.gradient_sizes import Statements
 from p2pnode.defence.common_model import CommonModel
 from p2pnode.errors import NonFinite
 from p2pnode.protocols.header import PeerId, Slot
+from p2pnode.testbed.attacks.aiming.insider import Insider
 from p2pnode.testbed.attacks.vector_attacks import (
     FAN_REACH,
     AttackContext,
@@ -74,12 +75,14 @@ def rehearsal(
     colluders: Collection[PeerId],
     claim: Claim,
     stated: Callable[[], Statements | None],
+    insider: Insider | None,
 ) -> Callable[[Tensor], Tensor] | None:
     """Returns the `AttackContext.aggregator` of a round of `consensus` with these honest updates.
 
     Args:
         claim: the local steps and the samples that each colluder states.
         stated: returns the gradient sizes of all these members. It is called at most once.
+        insider: has the round's opinions, if the rule needs any.
     """
     stated = cache(stated)
 
@@ -87,7 +90,7 @@ def rehearsal(
         rows = zip(sorted(colluders), false.expand(len(colluders), -1), strict=True)
         sent = {**honest, **{member: common.format.encode(row.numpy(), claim) for member, row in rows}}
         valid = {member: update for member, update in sent.items() if common.format.is_valid(update)}
-        return torch.from_numpy(common.preview(step, valid, stated()))
+        return torch.from_numpy(common.preview(step, valid, stated(), insider and insider.opinions))
 
     return None if common.accounts is None else aggregator
 

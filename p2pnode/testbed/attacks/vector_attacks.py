@@ -21,6 +21,7 @@ from p2pnode import compat
 from p2pnode.aggregation.basis import Basis
 from p2pnode.aggregation.registry import ROTATED
 from p2pnode.protocols.header import Slot
+from p2pnode.testbed.attacks.aiming.insider import Insider
 
 ALIE_Z = 1.5
 """Standard deviations of a-little-is-enough, as in the published code of ByzantineMomentum and ByzFL."""
@@ -65,6 +66,7 @@ class AttackContext:
         shapes: those of the tensors of `model`, in their order; empty without a `model`.
         aggregator: returns the aggregate that a rule with a memory would compute in this round, if the colluders sent
             this vector, or a row each. It changes no state. It is None if the `rule` has no memory.
+        insider: what the colluders know of the account of work, or None if the `rule` has no such account.
     """
 
     honest: Tensor
@@ -89,6 +91,7 @@ class AttackContext:
     stepped: bool = True
     shapes: tuple[tuple[int, ...], ...] = ()
     aggregator: Callable[[Tensor], Tensor] | None = None
+    insider: Insider | None = None
 
     def move_to(self, vectors: Tensor) -> Tensor:
         """Returns these vectors less the `centre`, so that models can be attacked as updates and gradients are."""

@@ -1,6 +1,7 @@
 """The recipe `consensus` without its protocol. It has the node's own gradient weighting, codec, rule and outer step."""
 
 from collections.abc import Mapping, Sequence
+from itertools import cycle
 
 import numpy as np
 import torch
@@ -9,9 +10,12 @@ from torch import Tensor
 from p2pnode.aggregation.gradient_sizes import Statements
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
+from p2pnode.defence.stages.sketch import BUCKETS
+from p2pnode.defence.stages.work import Judge
 from p2pnode.node.rounds.first_model import first_model
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import PeerId
+from p2pnode.testbed.attacks.aiming.insider import Insider
 from p2pnode.testbed.attacks.false_sizes import false_sizes, median_sizes
 from p2pnode.testbed.attacks.line_search import rehearsal
 from p2pnode.testbed.harness.lockstep import Proposals
@@ -22,11 +26,17 @@ from p2pnode.updates.codecs.codec import Bytes
 from p2pnode.updates.payload import Claim
 
 
+def seeded_secret(seed: int, member: PeerId) -> bytes:
+    """Returns the secret of a simulated member's sketches. No attack reads it."""
+    return f"{seed} {member}".encode()
+
+
 class Consensus:
     """A `Network` whose members send their updates in the clear. It weighs those of sites that have gradient sizes.
 
     Args:
-        lie: of the attackers about their gradient sizes.
+        lie: of the attackers about their gradient sizes. They always lie in their opinions.
+        seed: chooses the secrets of the honest judges.
         attackers_are_nodes: whether an attacker that trains first weighs and rounds its update, and states its true
             sizes unless it lies, as a Byzantine node does. Otherwise it attacks with its exact update, and states none.
     """
@@ -39,6 +49,7 @@ class Consensus:
         committee: Committee,
         lie: str | None,
         *,
+        seed: int = 0,
         attackers_are_nodes: bool = False,
     ) -> None:
         self.vector = initial_vector(sites)
@@ -52,6 +63,15 @@ class Consensus:
         self._sizes = np.zeros((committee.n, self._size_format.nbytes), np.uint8)
         self._residuals = [np.zeros(len(self.vector), np.float32) for _ in self._nodes]
         self._payloads: dict[PeerId, Bytes] = {}
+        self._insider = Insider(self.common, committee.n, self._colluders) if self.common.needs_opinions else None
+        self._judges = self._new_judges(committee.n, seed) if self.common.needs_opinions else {}
+
+    def _new_judges(self, members: int, seed: int) -> dict[PeerId, Judge]:
+        """The sketch of a small model is exact, so one judge then serves all honest members."""
+        length, names, honest = len(self.vector), [*map(str, range(members))], self._sites.honest
+        distinct = honest if length > BUCKETS else honest[:1]
+        self.common.judges += (judges := [Judge(length, names, seeded_secret(seed, one)) for one in distinct])
+        return dict(zip(honest, cycle(judges)))
 
     def propose(self, step: int, attackers: Sequence[PeerId]) -> Proposals:
         updates = self._sites.updates(step, [*self._sites.honest, *attackers], self.vector)
@@ -59,6 +79,8 @@ class Consensus:
         honest = {member: torch.from_numpy(self.common.format.decode(one)) for member, one in payloads.items()}
         own = {member: honest.pop(member, updates[member].change) for member in attackers}
         self._payloads = {member: payloads[member] for member in honest}
+        if self._insider is not None:
+            self._insider.honest_opinions = {member: self._judges[member].opinions() for member in honest}
         return Proposals(
             honest,
             own,
@@ -66,7 +88,10 @@ class Consensus:
             model=self.vector,
             gradient_sizes=lambda: median_sizes(self._size_format, self._sizes[list(honest)]),
             shapes=self._shapes,
-            aggregator=rehearsal(self.common, step, self._payloads, self._colluders, self._false_claim, self._stated),
+            aggregator=rehearsal(
+                self.common, step, self._payloads, self._colluders, self._false_claim, self._stated, self._insider
+            ),
+            insider=self._insider,
         )
 
     def _stated(self) -> Statements | None:
@@ -94,7 +119,10 @@ class Consensus:
         for member, vector in vectors.items():
             if member not in payloads and form.is_valid(false := form.encode(vector.numpy(), self._false_claim)):
                 payloads[member] = false
-        self.common.advance(step, payloads, stated := self._stated())
+        opinions = self._insider and {
+            member: one for member, one in self._insider.opinions.items() if member in payloads
+        }
+        self.common.advance(step, payloads, stated := self._stated(), opinions)
         if stated is None:
             return
         prior = self.common.prior([form.claim(one) for one in payloads.values()])

@@ -10,6 +10,7 @@ from torch import Tensor
 from p2pnode.aggregation.basis import Basis
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import PeerId, Slot
+from p2pnode.testbed.attacks.aiming.insider import Insider
 from p2pnode.testbed.attacks.strategies import AttackStrategy, strategies_of
 from p2pnode.testbed.attacks.vector_attacks import AttackContext
 
@@ -32,6 +33,7 @@ class Proposals:
     gradient_sizes: Callable[[], Tensor | None] | None = None
     shapes: tuple[tuple[int, ...], ...] = ()
     aggregator: Callable[[Tensor], Tensor] | None = None
+    insider: Insider | None = None
 
 
 class Network(Protocol):
@@ -103,6 +105,7 @@ class Colluders:
             stepped=proposals.centre is not None,
             shapes=proposals.shapes,
             aggregator=proposals.aggregator,
+            insider=proposals.insider,
         )
 
 

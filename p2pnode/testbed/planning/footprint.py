@@ -6,7 +6,9 @@
 from dataclasses import dataclass
 
 from p2pnode.arrays.vectors import wire_bytes
+from p2pnode.config.consensus import JUDGED_RULE
 from p2pnode.config.recipe import Recipe
+from p2pnode.defence.stages.work import judge_bytes
 from p2pnode.node.rounds.learning import default_log_bytes
 from p2pnode.node.rounds.masked.member import scheme_of
 from p2pnode.protocols.committee import Committee
@@ -63,7 +65,7 @@ def footprint(
         in_place: whether the home's file system `overwrites_in_place`.
         closing: the members of the round that certifies the model of an asynchronous recipe; 0 without that round.
     """
-    model, cold = 4 * parameters, 0
+    model, cold, judged = 4 * parameters, 0, 0
     if recipe.consensus is None:
         vector = wire_bytes(recipe.vector_length(parameters), recipe.dtype)
         slots = recipe.slots(steps - 1)
@@ -76,6 +78,8 @@ def footprint(
         state = model * (2 if recipe.consensus.outer_momentum else 1) + model * keep_best
         # With the residual, or what is being masked. All updates may be on their way at once.
         memory = state + model * (1 + recipe.consensus.overlap) + updates
+        if recipe.exchanges[0].rule.endswith(JUDGED_RULE):
+            judged = judge_bytes(parameters, nodes)
         if in_place and model >= COLD_BYTES_MIN:
             cold = model * ((scheme is None) + keep_best)
         room = default_log_bytes(parameters, state, trainer_bytes or 0, trainer=trainer_bytes is not None)
@@ -87,12 +91,12 @@ def footprint(
             updates += fetched_bytes(scheme)
             room = max(room, MASKED_ROUNDS_MIN * updates)
         kept, saving, between = (min(steps, rounds) * updates for rounds in _logged_rounds(steps, updates, room, state))
-    checkpoint = state + (trainer_bytes or 0)
+    checkpoint = state + judged + (trainer_bytes or 0)
     running = SMALL_FILE_BYTES + 2 * start_bytes + checkpoint
     final_bytes = start_bytes if trainer_bytes is None or recipe.consensus is not None or closing else 0
     final = running + kept + final_bytes
     peak = max(final + final_bytes, running + saving + checkpoint, running + between)
-    return Footprint(LIBRARY_BYTES + memory - cold, final, peak, cold)
+    return Footprint(LIBRARY_BYTES + memory + judged - cold, final, peak, cold)
 
 
 def _logged_rounds(steps: int, round_bytes: int, room: int, state_bytes: int) -> tuple[int, int, int]:

@@ -47,7 +47,8 @@ def in_harness(scenario: Scenario, seed: int, machine: ComputeConfig) -> Outcome
     )
     trainers = [shared.trainer(member, scenario.attacks_of(member)) for member in committee.members]
     sites = TaskSites(trainers, scenario.honest, reads_sizes=scenario.states_sizes)
-    network = Consensus(sites, recipe, train, committee, lie_among(scenario.attacks), attackers_are_nodes=True)
+    lie = lie_among(scenario.attacks)
+    network = Consensus(sites, recipe, train, committee, lie, seed=seed, attackers_are_nodes=True)
     attackers_seed = seed * 1024 + len(scenario.honest)  # as the first Byzantine node's
     colluders = Colluders(
         scenario.attacks, scenario.byzantine, committee, recipe.exchanges[0].rule, steps, attackers_seed

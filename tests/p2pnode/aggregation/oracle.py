@@ -161,7 +161,7 @@ def remembering_huber_mean(rows, f, **_):
     return group_huber_mean(rows, f, inside=1, least=sorted(neighbours)[f] / 2)
 
 
-sized_huber_mean = remembering_huber_mean
+judged_huber_mean = sized_huber_mean = remembering_huber_mean
 
 
 def group_huber_mean(rows, f, inside=0, least=0, **_):

@@ -109,7 +109,7 @@ def test_new_genesis_names_its_rule_and_one_without_keeps_the_huber_mean(tmp_pat
         return name, collusion_risk(name, f) is not None
 
     values = json.loads(found_network(tmp_path, 7, recipe={"name": "consensus"})[0].text)
-    assert rule(values) == ("sized-huber-mean", False)
+    assert rule(values) == ("judged-huber-mean", False)
     values["recipe"]["rule"] = "group-huber-mean"
     assert rule(values) == ("group-huber-mean", f > 1)
     values["recipe"]["rule"] = None
@@ -127,7 +127,7 @@ def test_only_a_new_genesis_with_rounds_states_the_revision(tmp_path):
     assert "revision" not in plain.text
     assert plain.recipe.for_new_network(certify=True).revision == 5
     assert plain.recipe.for_new_network(certify=True, newton=True).revision == 6
-    values["recipe"]["revision"] = 8
+    values["recipe"]["revision"] = 9
     with raises("settings.invalid", match="upgrade p2pnode"):
         Genesis.checked(values, "genesis")
 

@@ -12,7 +12,7 @@ from torch import nn
 from p2pnode.aggregation import weight_cap
 from p2pnode.aggregation.gradient_sizes import Statements
 from p2pnode.config.genesis import RecipeSettings, Training
-from p2pnode.defence.stages import accounts, huber, last_round, norms, outer_step
+from p2pnode.defence.stages import accounts, growth, huber, last_round, norms, outer_step, sketch, work
 from p2pnode.node.rounds.first_model import first_model
 from p2pnode.protocols.committee import Committee
 from p2pnode.training.gradient_weighting import factors
@@ -111,10 +111,10 @@ def test_table_has_each_constant_of_the_stages_with_its_value():
     listed = {name: float(Fraction(value)) for names, value in rows for name in re.findall(r"\w+", names)}
     in_code = {
         name: float(value)
-        for module in (factors, weight_cap, huber, norms, accounts, last_round, outer_step)
+        for module in (factors, weight_cap, huber, norms, accounts, last_round, outer_step, growth, sketch, work)
         for name, value in vars(module).items()
         if isinstance(value, int | float | Fraction)
         and name[0] != "_"
-        and name not in ("UNSTATED", "ROUND_MEMBERS_MAX")
+        and name not in ("UNSTATED", "ROUND_MEMBERS_MAX", "CHUNK", "NEGLIGIBLE")
     }
     assert listed == in_code

@@ -86,7 +86,8 @@ class MaskedUpdates:
             return {}
         self.kept = self._kept_in(step, opened.total.median)
         mean = masked_mean_of(model.revision)(opened.total, float(self.bound[0]), self.norm, model.vector)
-        model.move(step, Chunks(mean), opened.total.median)
+        usual_length = model.capped(step, mean, opened.total.median)
+        model.move(step, Chunks(mean), usual_length)
         self.bound[0] = opened.total.next_bound
         return dict.fromkeys(opened.members, UNKNOWN)
 

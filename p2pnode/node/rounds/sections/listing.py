@@ -5,6 +5,7 @@ from p2pnode.node.rounds.local_training import LocalTraining
 from p2pnode.node.rounds.replica_config import ReplicaConfig
 from p2pnode.node.rounds.sections.extra_round import ExtraRoundSection
 from p2pnode.node.rounds.sections.gradient_sizes import GradientSizesSection
+from p2pnode.node.rounds.sections.opinions import OpinionsSection
 from p2pnode.node.rounds.sections.scores import ScoresSection
 from p2pnode.node.rounds.sections.section import Section
 from p2pnode.node.rounds.sections.update import PlainUpdateSection
@@ -30,6 +31,9 @@ def list_sections(config: ReplicaConfig, model: CommonModel, training: LocalTrai
         update = sections[0]
         assert isinstance(update, PlainUpdateSection), "under masks, no size of a row may leave a site"
         sections.append(GradientSizesSection(features.weighting, training, update))
+    if model.needs_opinions:
+        assert isinstance(sections[0], PlainUpdateSection), "under masks, no member can be judged"
+        sections.append(OpinionsSection(model, sections[0], terms.names, site.secret))
     if features.scores is not None:
         sections.append(ScoresSection(features.scores, training, model))
     return sections

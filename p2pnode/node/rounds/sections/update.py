@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import numpy as np
 
-from p2pnode.aggregation.gradient_sizes import Statements
+from p2pnode.aggregation.gradient_sizes import Codes, Statements
 from p2pnode.arrays import scratch
 from p2pnode.defence.common_model import CommonModel, Contribution
 from p2pnode.node.rounds.local_training import LocalTraining
@@ -15,8 +15,8 @@ from p2pnode.node.rounds.sections.section import AgreedRound, Arrays, Section
 from p2pnode.protocols.header import PeerId, Slot
 from p2pnode.protocols.rounds.plan import TRAINING, Plan
 
-MODEL, OUTER_MOMENTUM, ACCOUNTS = "model", "outer_momentum", "accounts"
-"""The names of the common model, its momentum and the rule's memory in a checkpoint."""
+MODEL, OUTER_MOMENTUM, ACCOUNTS, CAP = "model", "outer_momentum", "accounts", "cap"
+"""The names of the common model, its momentum, the rule's memory and that of the cap in a checkpoint."""
 
 
 class UpdateSection(Section):
@@ -37,6 +37,8 @@ class UpdateSection(Section):
         state: Arrays = {MODEL: self._model.vector, OUTER_MOMENTUM: self._model.momentum}
         if self._model.accounts is not None:
             state[ACCOUNTS] = self._model.accounts.table.reshape(-1).view(np.uint8)
+        if self._model.cap is not None:
+            state[CAP] = self._model.cap.table.view(np.uint8)
         return state
 
     def planned(self, plan: Plan) -> Plan:
@@ -67,6 +69,7 @@ class PlainUpdateSection(UpdateSection):
 
     Attributes:
         sizes_in: returns the gradient sizes that a round has. Their own section sets it, if the network sends any.
+        opinions_in: the same for the members' opinions of each other's work.
     """
 
     def __init__(self, model: CommonModel, training: LocalTraining, site: SiteOptions) -> None:
@@ -74,6 +77,7 @@ class PlainUpdateSection(UpdateSection):
         self._training, self._timed = training, site.timed
         self._residual = site.allocate(len(model.vector))
         self.sizes_in: Callable[[AgreedRound], Statements | None] = lambda _: None
+        self.opinions_in: Callable[[AgreedRound], dict[PeerId, Codes] | None] = lambda _: None
 
     def write(self, slot: Slot, hurry: Callable[[], bool], out: Payload) -> None:
         with self._timed():
@@ -88,7 +92,8 @@ class PlainUpdateSection(UpdateSection):
         return self._model.format.is_valid(part)
 
     def receive(self, agreed: AgreedRound) -> None:
-        self.contributions = self._model.advance(agreed.slot.step, agreed.parts(self), self.sizes_in(agreed))
+        stated, opinions = self.sizes_in(agreed), self.opinions_in(agreed)
+        self.contributions = self._model.advance(agreed.slot.step, agreed.parts(self), stated, opinions)
 
     def forget(self) -> None:
         scratch.clear(self._residual)

@@ -7,14 +7,15 @@ import torch
 from torch import Tensor
 
 from p2pnode.testbed.attacks.aiming.aims import CLIMB, GEOMETRIC, LASTING, MISLABEL, Aim
+from p2pnode.testbed.attacks.aiming.evasion import Disguise, Steering
 from p2pnode.testbed.attacks.line_search import BLIND_FACTOR
 from p2pnode.testbed.attacks.published import PoisonedFL
 from p2pnode.testbed.attacks.vector_attacks import AttackContext, model_of, random_like, spread, unit
 
 _DECAY = 0.9
 
-_BURST = 2
-"""The rounds of attack between two pauses."""
+_BAITED = 0.5
+"""A bait has worked while an honest member keeps less than this share of its weight."""
 
 _TARGET_SIZE_MIN = 0.1
 """The weights of the target have at least this root mean square, since a model may begin at zero."""
@@ -32,6 +33,7 @@ class Aimed:
         self._aim = aim
         self._past: dict[str, Tensor] = {}
         self._poisoned = PoisonedFL(factor=1)
+        self._steering, self._disguise = Steering(aim), Disguise(aim)
 
     def __call__(self, context: AttackContext) -> Tensor:
         if not self._aim.trained:
@@ -81,12 +83,26 @@ class Aimed:
             momentum = _at_right_angle(self._past.get("momentum", torch.zeros_like(move)), forward)
             pull -= aim.aside * (forward * (pull @ forward) + momentum * (pull @ momentum))
         self._remember(move)
-        first = round(aim.start * ((context.steps or 1) - 1))
-        if step < first or (step - first) % (_BURST + aim.pause) >= _BURST:
-            return mean
         sign = -1 if aim.period and step // aim.period % 2 else 1
-        false: Tensor = mean + aim.reach * radius * unit(aim.mean * forward + sign * pull)
+        way, reach = self._evading(context, unit(aim.mean * forward + sign * pull))
+        first = round(aim.start * ((context.steps or 1) - 1))
+        if step < first and aim.bait:
+            if context.insider is None or context.insider.lowest_honest_factor >= _BAITED:
+                site = self._direction("site", context, move)
+                return mean if site is None else mean + aim.bait * site
+        elif step < first or (step - first) % (aim.burst + aim.pause) >= aim.burst:
+            return mean
+        false: Tensor = mean + reach * radius * way
         return false
+
+    def _evading(self, context: AttackContext, way: Tensor) -> tuple[Tensor, float]:
+        """Returns the direction and the reach of the pull, after the attacker has reacted to the account of work."""
+        aim, insider = self._aim, context.insider
+        if insider is not None and aim.probe:
+            way = self._disguise.disguised(way, insider, context)
+        if insider is None or not aim.share:
+            return way, aim.reach
+        return self._steering.steered(way, insider, context.gradient_sizes() if context.gradient_sizes else None)
 
     def _recent_moves(self, context: AttackContext) -> Tensor:
         """Returns the sum of the model's moves, each of which counts half as much as the next one."""

@@ -17,22 +17,26 @@ DIRECTIONS = *GEOMETRIC, "trained", *LASTING
 
 GOALS = CLIMB, NEGATE, MISLABEL = "climb", "negate", "mislabel"
 OWN_ROWS, ALL_ROWS = "own", "all"
+STEERINGS = WEAKEN, TURN, BOTH = "weaken", "turn", "both"
 
 RATES = {"sgd": 0.01, "adam": 0.001}
 """The attacker's optimizers, with their learning rates for gradients of length 1."""
 
 _OF_TRAINING = "goal", "optimizer", "rows", "rate"
 
+_NEEDS = {"wavelength": ("wave", 1), "burst": ("pause", 4), "steer": ("share", 0.9), "bait": ("start", 0.9)}
+"""Each of these parameters has an effect only with another one, for which a message suggests a value."""
+
 _NUMBER_MAX = 100_000
 
-_WORDS = {"goal": GOALS, "optimizer": (*RATES,), "rows": (OWN_ROWS, ALL_ROWS)}
+_WORDS = {"goal": GOALS, "optimizer": (*RATES,), "rows": (OWN_ROWS, ALL_ROWS), "steer": STEERINGS}
 _NUMBERS: dict[str, tuple[type[float], float, float]] = {
     **dict.fromkeys(DIRECTIONS, (float, -_NUMBER_MAX, _NUMBER_MAX)),
-    **dict.fromkeys(("reach", "flat", "quiet"), (float, 0, _NUMBER_MAX)),
+    **dict.fromkeys(("reach", "flat", "quiet", "share", "probe"), (float, 0, _NUMBER_MAX)),
     **dict.fromkeys(("period", "pause"), (int, 0, _NUMBER_MAX)),
     **dict.fromkeys(("start", "aside", "steady"), (float, 0, 1)),
-    "even": (float, -1, 1),
-    "rows": (int, 1, _NUMBER_MAX),
+    **dict.fromkeys(("even", "bait"), (float, -1, 1)),
+    **dict.fromkeys(("rows", "burst"), (int, 1, _NUMBER_MAX)),
     "rate": (float, 0.001, 1000),
     "wavelength": (int, 2, _NUMBER_MAX),
 }
@@ -70,7 +74,7 @@ class Aim:
         rate: a factor on the learning rate in `RATES`.
         reach: the distance from the honest mean, where 1 is that of the farthest honest vector.
         period: the rounds after which all directions but `mean` turn round, or 0 for never.
-        pause: the rounds in which it sends the honest mean, after each two in which it attacks.
+        pause: the rounds in which it sends the honest mean, after each `burst` in which it attacks.
         start: the share of the planned rounds in which it sends the honest mean, before its first attack. At 1, it
             attacks only the last one.
         flat: the pull is divided by 1 + flat·size², weight by weight, so it avoids the weights with large gradients.
@@ -81,6 +85,13 @@ class Aim:
         steady: the direction `trained` is the sum of the attacker's moves so far, with this decay in each round. So
             the noise of its batches takes less of its length.
         quiet: as `flat`, with the recent moves of the model for the sizes. So it avoids the weights that move fastest.
+        burst: the rounds of attack between two pauses.
+        share: the attacker keeps its own exact account of work, and steers it to this share of the limit. With 0, or
+            under a rule without that account, it does not steer.
+        steer: how it does so. It can `weaken` its pull, `turn` it away from the model's way, or do `both`.
+        bait: before its `start`, it pulls with this reach towards the farthest honest vector, or away from it if the
+            number is negative. That may get an honest site lowered, and it attacks whenever one is.
+        probe: the weight, beside 1 for the pull, of a part that tries to learn where the judges' sketches are blind.
     """
 
     mean: float = 0.0
@@ -111,6 +122,11 @@ class Aim:
     even: float = 0.0
     steady: float = 0.0
     quiet: float = 0.0
+    burst: int = 2
+    share: float = 0.0
+    steer: str = TURN
+    bait: float = 0.0
+    probe: float = 0.0
 
     @property
     def training(self) -> tuple[object, ...]:
@@ -147,8 +163,9 @@ class Aim:
                 raise _invalid(text, f"{given!r} is no value of {name}", f"choose {_choices_of(name)}")
         if not values.get("trained") and (unused := [name for name in (*_OF_TRAINING, "steady") if name in values]):
             raise _invalid(text, f"{unused[0]} has no effect, since the attacker does not train", "add trained=1")
-        if "wavelength" in values and not values.get("wave"):
-            raise _invalid(text, "wavelength has no effect without a wave", "add wave=1")
+        for name, (needed, example) in _NEEDS.items():
+            if name in values and not values.get(needed):
+                raise _invalid(text, f"{name} has no effect without a {needed}", f"add {needed}={example}")
         if not any(values.get(name) for name in DIRECTIONS):
             raise _invalid(text, "it has no direction", f"give a weight to some of {', '.join(DIRECTIONS)}")
         return cls(**values)

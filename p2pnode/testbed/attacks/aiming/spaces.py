@@ -1,4 +1,4 @@
-"""The spaces of `aimed` that the search explores: attackers that follow the honest vectors, keep one way, or train.
+"""The spaces of `aimed` that the search explores: attackers follow the honest vectors, keep one way, train or evade.
 
 Each space has an optimiser of its own. In one common space, most parameters would have no effect on a given attack.
 All numbers are rounded, so that the attack that is printed is the one that ran.
@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 from p2pnode.testbed.attacks.aiming.aims import (
     ALL_ROWS,
+    BOTH,
+    CLIMB,
     GEOMETRIC,
     GOALS,
     LASTING,
@@ -18,6 +20,8 @@ from p2pnode.testbed.attacks.aiming.aims import (
     NEGATE,
     OWN_ROWS,
     RATES,
+    STEERINGS,
+    WEAKEN,
     Aim,
 )
 
@@ -85,6 +89,26 @@ TRAINED_STARTS = (
     replace(_CLIMBER, site=0.5, target=0.5, reach=1),
 )
 """These tell the optimiser what each way to train, to time an attack and to hide it does."""
+
+_EVADING_DIRECTIONS = "mean", "last", "spread", "site", "target", "constant", "wave"
+
+_NEGATER = replace(_CLIMBER, goal=NEGATE, rows=ALL_ROWS, steady=0.8, rate=10)
+
+EVADING_STARTS = (
+    replace(_NEGATER, share=0.9),
+    replace(_NEGATER, share=0.9, steer=BOTH),
+    replace(_NEGATER, share=0.7, steer=WEAKEN),
+    replace(_NEGATER, share=0.9, target=1),
+    replace(_NEGATER, burst=12, pause=24),
+    replace(_NEGATER, start=0.9, bait=-1),
+    replace(_CLIMBER, share=0.9),
+    Aim(constant=-1, reach=_REACH, share=0.9),
+    Aim(constant=1, reach=_REACH, share=0.9, steer=WEAKEN),
+    Aim(constant=1, reach=_REACH, start=0.9, bait=1),
+    Aim(wave=1, reach=_REACH, share=0.9, probe=1),
+    Aim(mean=-0.25, last=-0.75, spread=-0.6, reach=_REACH, share=0.9),
+)
+"""These tell the optimiser what each way to evade the account of work does."""
 
 
 class Space(Protocol):
@@ -179,6 +203,38 @@ class TrainedSpace:
             pause=trial.suggest_int("pause", 0, 4),
         )
         return (str(aim), lie) if lie else (str(aim),)
+
+
+class EvadingSpace:
+    """Chooses a pull that adds up, and how the attacker keeps it within its account of work. Each attack has the `lie`.
+
+    Args:
+        runs: as in `TrainedSpace`. If the attacker cannot train, it has only the other directions.
+    """
+
+    def __init__(self, lie: Attacks, runs: Callable[[str], bool]) -> None:
+        self._lie, self._trains = lie, runs(str(_CLIMBER))
+        self._rows = [one for one in (ALL_ROWS, OWN_ROWS) if one == OWN_ROWS or runs(str(_NEGATER))]
+
+    def starts(self) -> list[dict[str, Any]]:
+        aims = (replace(aim, rows=aim.rows if aim.rows in self._rows else OWN_ROWS) for aim in EVADING_STARTS)
+        return [asdict(aim) for aim in aims if self._trains or not aim.trained]
+
+    def attacks(self, trial: "BaseTrial") -> Attacks:
+        chosen: dict[str, Any] = {name: _number(trial, name, -1, 1) for name in _EVADING_DIRECTIONS}
+        if self._trains and (trained := _number(trial, "trained", 0, 1)):
+            chosen |= {"trained": trained, "steady": _number(trial, "steady", 0, 0.95)}
+            chosen["goal"] = trial.suggest_categorical("goal", (CLIMB, NEGATE))
+            chosen["rows"] = trial.suggest_categorical("rows", self._rows)
+            chosen["rate"] = _number(trial, "rate", 0.3, 30, log=True)
+        chosen = chosen if any(chosen.values()) else {"constant": 1.0}
+        if share := _number(trial, "share", 0, 1.2):
+            chosen |= {"share": share, "steer": trial.suggest_categorical("steer", STEERINGS)}
+        if pause := trial.suggest_int("pause", 0, 40):
+            chosen |= {"pause": pause, "burst": trial.suggest_int("burst", 2, 200, log=True)}
+        if start := _number(trial, "start", 0, 1):
+            chosen |= {"start": start, "bait": _number(trial, "bait", -1, 1)}
+        return str(Aim(**chosen, reach=_REACH, probe=_number(trial, "probe", 0, 2))), *self._lie
 
 
 def _weights(trial: "BaseTrial", directions: Sequence[str]) -> dict[str, Any]:

@@ -14,7 +14,15 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from p2pnode.errors import ConfigError
-from p2pnode.testbed.attacks.aiming.spaces import Attacks, GeometricSpace, LastingSpace, Space, TrainedSpace
+from p2pnode.testbed.attacks.aiming.spaces import (
+    EVADING_STARTS,
+    Attacks,
+    EvadingSpace,
+    GeometricSpace,
+    LastingSpace,
+    Space,
+    TrainedSpace,
+)
 from p2pnode.testbed.attacks.registry import (
     INVALID_VECTORS,
     ON_OWN_VECTORS,
@@ -90,6 +98,7 @@ class Victim:
         has_layers: whether its attackers know the model's layers, as in all recipes but `consensus`.
         rotates: whether its rule aggregates in a rotated basis.
         states_sizes: whether its members state gradient sizes, about which the attackers may lie.
+        judges_work: whether its rule has the account of work, which the attackers may evade.
         runs: whether the caller can train under an attack. The search leaves out the others.
     """
 
@@ -97,6 +106,7 @@ class Victim:
     rotates: bool = False
     states_sizes: bool = False
     runs: Callable[[str], bool] = runs_anywhere
+    judges_work: bool = False
 
     @property
     def scopes(self) -> list[str]:
@@ -120,14 +130,16 @@ def finalists(
     """Runs a `Search` with one training at a time, and returns its finalists as `--attack` takes them.
 
     Args:
-        preview: the harm in a shorter run. The search then ranks by this. Only its finalists and the `STEADY` attacks
-            get a whole run, and the worst of these are returned.
+        preview: the harm in a shorter run. The search then ranks by this. Only its finalists, the `STEADY` attacks and
+            those that evade the account of work get a whole run, and the worst of these are returned.
     """
     search = Search(victim, lambda candidates: [(preview or harm)(",".join(one)) for one in candidates])
     found = [",".join(one) for one in search.finalists(budget)]
     if preview is None:
         return found
-    return sorted(dict.fromkeys([*found, *filter(victim.runs, STEADY)]), key=harm, reverse=True)[:_AFTER_PREVIEW]
+    evading = map(str, EVADING_STARTS) if victim.judges_work else ()
+    found += filter(victim.runs, [*STEADY, *evading])
+    return sorted(dict.fromkeys(found), key=harm, reverse=True)[:_AFTER_PREVIEW]
 
 
 class Search:
@@ -168,6 +180,8 @@ class Search:
         spaces: list[Space] = [GeometricSpace(untrained_lie, scopes), LastingSpace(untrained_lie)]
         if any(parse(one).trains for one in known):
             spaces.append(TrainedSpace(lie, lies, runs))
+        if self._victim.judges_work:
+            spaces.append(EvadingSpace(lie, runs))
         return [(order[0], *lie), (order[1], *lie), *(self._optimised(space, budget) for space in spaces)]
 
     def _worst_lie(self, attack: str, lies: Sequence[str]) -> Attacks:

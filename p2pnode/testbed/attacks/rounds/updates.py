@@ -1,7 +1,7 @@
 """False updates. The peers' patience lets an attacker wait for their updates, and still be in time."""
 
 from collections.abc import Callable, Collection, Sequence
-from functools import partial
+from functools import cached_property, partial
 
 import numpy as np
 import torch
@@ -12,10 +12,12 @@ from p2pnode.config.recipe import Recipe
 from p2pnode.node.rounds.payloads import RoundWork
 from p2pnode.node.rounds.replica import Payload
 from p2pnode.node.rounds.sections.gradient_sizes import GradientSizesSection
+from p2pnode.node.rounds.sections.opinions import OpinionsSection
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.messages import PREFIX_BYTES
 from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.protocols.rounds.sequence import Rounds
+from p2pnode.testbed.attacks.aiming.insider import Insider
 from p2pnode.testbed.attacks.false_sizes import false_sizes, median_sizes
 from p2pnode.testbed.attacks.line_search import rehearsal
 from p2pnode.testbed.attacks.rounds.sections import learning_replica, newton_run, section_of
@@ -80,6 +82,10 @@ class FalseUpdates:
         decoded = self._decoded(slot, updates)
         rows = torch.from_numpy(np.stack(list(decoded.values())))
         replica, is_newton = learning_replica(self._work.replica), newton_run(self._work.replica) is not None
+        if self._insider is not None:
+            peers = {member: digest for member, digest in updates.items() if member not in self._colluders}
+            stated = {member: self._opinions_in(slot, self._whole(slot, digest)) for member, digest in peers.items()}
+            self._insider.honest_opinions = {member: one.copy() for member, one in stated.items()}
         context = AttackContext(
             honest=rows,
             members=tuple(decoded),
@@ -99,8 +105,16 @@ class FalseUpdates:
             stepped=not (is_newton or self._recipe.shares_noise),
             shapes=() if replica is None or is_newton else tuple(one.shape for one in replica.learner.exchanged),
             aggregator=self._rehearsal(slot, updates, lie_about_sizes),
+            insider=self._insider,
         )
         return self._encoded(slot, strategy.compute(context).numpy(), updates)
+
+    @cached_property
+    def _insider(self) -> Insider | None:
+        replica = learning_replica(self._work.replica)
+        if replica is None or not replica.model.needs_opinions:
+            return None
+        return Insider(replica.model, self._rounds.party.committee.n, self._colluders)
 
     def _rehearsal(
         self, slot: Slot, updates: dict[PeerId, Digest], lie: str | None
@@ -124,7 +138,8 @@ class FalseUpdates:
             return Statements(weighting.format.parts, sizes | dict.fromkeys(self._colluders, false))
 
         honest = {member: self.read(slot, digest) for member, digest in peers.items()}
-        return rehearsal(replica.model, slot.step, honest, self._colluders, self._claim(slot, updates), stated)
+        claim = self._claim(slot, updates)
+        return rehearsal(replica.model, slot.step, honest, self._colluders, claim, stated, self._insider)
 
     def _claim(self, slot: Slot, updates: dict[PeerId, Digest]) -> Claim:
         claim = max(self._format.claim(self.read(slot, digest)) for digest in updates.values())
@@ -161,13 +176,16 @@ class FalseUpdates:
         return self._work.log.read(slot, digest)[PREFIX_BYTES:]
 
     def completed(self, slot: Slot, update: Payload, own: Digest | None = None) -> Payload:
-        """With the trailer of the node's `own` update, or an empty one."""
+        """With the trailer of the node's `own` update, or an empty one. Its opinions are false."""
         if slot.exchange != TRAINING:
             return update
         trailer = np.zeros(self._work.replica.plan.update_bytes[TRAINING] - self._body_bytes, np.uint8)
         if own is not None and len(trailer):
             trailer = self._work.log.read(slot, own)[-len(trailer) :]
-        return np.concatenate([update, trailer])
+        payload = np.concatenate([update, trailer])
+        if self._insider is not None:
+            self._opinions_in(slot, payload)[:] = self._insider.false_opinions
+        return payload
 
     def falsify_sizes(self, slot: Slot, update: Payload, attack: str) -> None:
         """Write a lie about the gradient sizes into a `completed` update, if the `honest` ones are here."""
@@ -184,6 +202,9 @@ class FalseUpdates:
 
     def _sizes_in(self, slot: Slot, payload: Payload) -> Payload:
         return section_of(self._work.replica, GradientSizesSection.name, slot, payload)
+
+    def _opinions_in(self, slot: Slot, payload: Payload) -> Payload:
+        return section_of(self._work.replica, OpinionsSection.name, slot, payload)
 
     @property
     def _body_bytes(self) -> int:

@@ -59,6 +59,7 @@ from p2pnode.storage.checkpoint import Checkpoint
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.testbed.attacks.byzantine_node import round_attacker
 from p2pnode.testbed.attacks.rounds.delays import HangUp, LinkAction, Throttle
+from p2pnode.testbed.harness.consensus import seeded_secret
 from p2pnode.testbed.simulation.computers import COMPUTE_S, CommittedModel
 from p2pnode.testbed.simulation.invariants import Violation
 from p2pnode.testbed.simulation.learners import LENGTH, ComputeConfig, SimulatedTrainer
@@ -316,8 +317,11 @@ class RoundNetwork(PacedNetwork):
             weighting=Weighting(exchanged, member, scenario.f, scenario.steps) if states and masked is None else None,
             tensor_sizes=TensorSizes(exchanged) if states and masked is not None else None,
         )
-        terms = RoundTerms(scenario.recipe, scenario.train, scenario.f, self._network)
-        replica = LearningReplica(learner.trainer, ReplicaConfig(terms, SiteOptions(member, store=store), features))
+        terms = RoundTerms(
+            scenario.recipe, scenario.train, scenario.f, self._network, names=tuple(map(str, self._members))
+        )
+        site = SiteOptions(member, store=store, secret=seeded_secret(self.seed, member))
+        replica = LearningReplica(learner.trainer, ReplicaConfig(terms, site, features))
         if disk.checkpoint is None:
             replica.save()  # the trainer outlives a crash, so a restart must find the first model
         else:

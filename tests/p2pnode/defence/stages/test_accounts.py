@@ -6,7 +6,7 @@ import pytest
 from p2pnode.aggregation.gradient_sizes import Statements
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import build_recipe
-from p2pnode.defence.stages.accounts import HEAVIEST_MAX, RECOVERY, STANDING_MIN, Accounts, _excess
+from p2pnode.defence.stages.accounts import HEAVIEST_MAX, RECOVERY, STANDING_MIN, Accounts, excess_of
 from p2pnode.errors import ConfigError
 from p2pnode.node.rounds.first_model import first_model
 from p2pnode.protocols.committee import Committee
@@ -233,6 +233,6 @@ def test_no_accounts_of_its_colluders_excuse_an_attacker_or_accuse_a_member_amid
         honest = np.sort(random.uniform(0, 0.2, random.integers(f + 2, 3 * f + 2)))
         attacker = honest[-1] + np.ptp(honest) + own_room + shared_room + 1e-6
         colluders = random.choice([-1, 1, attacker, random.uniform(-1, 1), *honest[[0, -1]]], f - 1)
-        excess = _excess(np.array([*honest, *colluders, attacker]), f, own_room, shared_room)
+        excess = excess_of(np.array([*honest, *colluders, attacker]), f, own_room, shared_room)
         assert excess[-1] > 1
         assert (excess[: len(honest) - f + 1] == 1).all()

@@ -1,4 +1,4 @@
-"""`sized-huber-mean`, on honest updates that are spread over all weights, of which a few are far more sensitive."""
+"""The three norms, on honest updates that are spread over all weights, of which a few are far more sensitive."""
 
 import numpy as np
 import pytest
@@ -44,8 +44,8 @@ def test_pull_at_the_sensitive_weights_is_cut_in_the_first_round(n, f, lie):
 
 
 @pytest.mark.parametrize(("n", "f"), [(5, 1), (7, 2)])
-def test_attackers_that_keep_winning_lose_their_weight(n, f):
-    new, former = (sized(n, f, rule).run(20, climbing(f)) for rule in (None, FORMER))
+def test_attackers_that_keep_winning_lose_their_weight_under_the_sized_rule(n, f):
+    new, former = (sized(n, f, rule).run(20, climbing(f)) for rule in ("sized-huber-mean", FORMER))
     causes = {member: one.cause for member, one in new.model.accounts.lowered().items()}
     assert causes == dict.fromkeys(range(f), "winning")
     assert max(new.factors.values()) < 0.6
@@ -61,7 +61,7 @@ def test_honest_sites_get_the_model_of_the_former_rule(unusual):
     def change(rows, model):
         rows[0] = unusual(rows[0])
 
-    assert np.array_equal(*(sized(rule=rule).run(20, change).model.vector for rule in (None, FORMER)))
+    assert np.array_equal(*(sized(rule=rule).run(20, change).model.vector for rule in ("sized-huber", FORMER)))
 
 
 def test_former_rule_ignores_sizes():

@@ -46,5 +46,5 @@ def test_way_of_a_weight_towards_zero_is_no_spike(move, left):
 
 def test_only_networks_that_cut_spikes_need_the_new_revision():
     masked = RecipeSettings(name="consensus", secure_aggregation=True)
-    assert [masked.for_new_network(newton=newton).revision for newton in (False, True)] == [7, 6]
+    assert [masked.for_new_network(newton=newton).revision for newton in (False, True)] == [8, 6]
     assert RecipeSettings(name="consensus").for_new_network().revision == 5

@@ -49,7 +49,8 @@ def replica(task, node, rows=None, rule=None, training=None, codec=None, place=(
     training = Training(**{"steps": 2, "local_batch": 13, "momentum": 0.9, "lr": 0.03, **(training or {})})
     recipe = build_recipe("consensus", Committee(5, 1), rule=rule, codec=codec)
     rows = task.part(node, 5, 0, None) if rows is None else rows
-    config = ReplicaConfig(RoundTerms(recipe, training, 1, *place), SiteOptions(node, **site), features or Features())
+    terms = replace(RoundTerms(recipe, training, 1, *place), names=tuple("abcde"))
+    config = ReplicaConfig(terms, SiteOptions(node, **site), features or Features())
     return LearningReplica(Trainer(task, rows, 0, node, training, recipe, "cpu"), config)
 
 

@@ -73,7 +73,8 @@ def member(monkeypatch):
 
     def make(me, left_out=None, **site):
         trainer = Trainer(task, task.part(me, 4, 0, None), 0, me, training, recipe, "cpu")
-        config = ReplicaConfig(RoundTerms(recipe, training, 1, left_out=left_out), SiteOptions(me, 2, **site))
+        terms = RoundTerms(recipe, training, 1, left_out=left_out, names=tuple("abcde"))
+        config = ReplicaConfig(terms, SiteOptions(me, 2, **site))
         return learning.LearningReplica(trainer, config), spies[-1]
 
     monkeypatch.setattr(learning, "list_sections", with_spy)

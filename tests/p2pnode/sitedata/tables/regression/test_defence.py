@@ -195,7 +195,7 @@ def test_state_outlasts_a_change_of_the_members_or_of_f(kind, earlier, later):
     for _ in range(4):
         before.take()
     for rounds in before, after:
-        rounds.model.momentum, rounds.model.accounts = np.zeros(0), None
+        rounds.model.momentum, rounds.model.accounts, rounds.model.cap = np.zeros(0), None, None
     state = before.section.common_state()
     saved = {name: array.copy() for name, array in state.items()}
     after.section.restore(saved, Slot(4), same_network=False)

@@ -1,0 +1,87 @@
+"""Caps the length of the updates, so that an attacker cannot widen its own room.
+
+An attacker's room follows the lengths of the honest updates. Under SGD, these grow with the model's weights. So an
+attacker that makes the weights grow gets more room to make them grow, and the run explodes.
+
+Honest updates have good reasons to grow, too: a warm-up, a restart of the schedule, unfrozen layers or new data. But
+then the updates grow first, and the weights follow slowly. So the cap allows the lengths that the run has had before,
+and any greater length as long as the weights do not outgrow their own past. It needs no site's learning rate.
+"""
+
+import math
+
+import numpy as np
+
+from p2pnode.aggregation.reproducible import Array, clipping, squared_distances
+from p2pnode.arrays.vectors import Vector
+from p2pnode.defence.stages.outer_step import JUMP
+from p2pnode.defence.updates import MixedUpdates, Updates
+from p2pnode.updates import kernels
+
+GROWTH_ROOM = 1.5
+"""An update may be so many times as long as the cap's reference. That reference can then grow like √rounds."""
+
+SMALL_WEIGHTS = 2.0
+"""Among d weights, so many times √d is added to their squared length, which is a few times that of a new layer.
+
+So weights that begin near zero can grow quickly to a usual size.
+"""
+
+_ROWS = _ROUNDS, _LENGTH, _HIGHEST, _SIZE = range(4)
+"""The state has the number of rounds, the mean of their capped lengths, the highest value that this mean has had,
+and the mean size of the model."""
+
+
+class GrowthCap:
+    """Remembers how long the updates and how large the model have been.
+
+    Attributes:
+        table: the whole state, which is zero in a new network.
+    """
+
+    def __init__(self) -> None:
+        self.table: Array = np.zeros(len(_ROWS))
+
+    def shortened(self, updates: Updates, model: Vector) -> Updates:
+        """Enters a round, and returns its updates, of which none is longer than the cap."""
+        products = updates.euclidean.products
+        spread = math.sqrt(np.sort(squared_distances(products))[:, -1 - updates.f].min())
+        lengths, is_last = np.sqrt(products.diagonal()), updates.step + 1 == updates.steps
+        factors = clipping(lengths, self._enter(model, np.sort(lengths)[-1 - updates.f], spread, is_last=is_last))
+        return updates if factors.min() == 1 else MixedUpdates.of(updates, np.diag(factors))
+
+    def shorten_mean(self, mean: Vector, usual_length: float, model: Vector, *, is_last: bool) -> float:
+        """Enters a round under masks, in which no update is longer than the usual length.
+
+        It shortens their mean in place, as if each update had been capped, and returns the usual length after that.
+        """
+        spread = math.sqrt(max(0.0, usual_length * usual_length - kernels.squared_length(mean)))
+        if (cap := self._enter(model, usual_length, spread, is_last=is_last)) >= usual_length:
+            return usual_length
+        mean *= np.float32(cap / usual_length)
+        return cap
+
+    def _enter(self, model: Vector, length: float, spread: float, *, is_last: bool) -> float:
+        """Enters a round, and returns the greatest length that its updates may keep.
+
+        A change on which the sites agree arrives whole, as loaded or pruned weights must. So does the last round, after
+        which the model must keep the sites' bounds.
+
+        Args:
+            length: that of the (f+1)-th longest update, which is no longer than some honest one.
+            spread: the distance within which most updates lie of each other.
+        """
+        if not length:
+            return math.inf
+        table, size = self.table, _size_of(model)
+        table[_ROUNDS] += 1
+        table[_SIZE] += (size - table[_SIZE]) / table[_ROUNDS]
+        steady = np.square(np.square(min(1.0, table[_SIZE] / size)))
+        cap = GROWTH_ROOM * float(max(table[_HIGHEST], steady * length))
+        table[_LENGTH] += (min(length, cap) - table[_LENGTH]) / table[_ROUNDS]
+        table[_HIGHEST] = max(table[_HIGHEST], table[_LENGTH])
+        return math.inf if is_last or JUMP * spread < length else cap
+
+
+def _size_of(model: Vector) -> float:
+    return math.sqrt(kernels.squared_length(model) + SMALL_WEIGHTS * math.sqrt(len(model)))

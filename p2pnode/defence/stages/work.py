@@ -1,0 +1,170 @@
+"""The account of work, which limits how far one member moves the model over any stretch of a run.
+
+Clipping limits the pull of each round, but not the sum of these pulls. Where the loss is flat, nobody pulls back, so a
+steady attacker would move the model without end. An honest site pulls steadily too, but its loss has a floor. So the
+model does not keep moving its way, and it does only a limited amount of *work*: force times distance.
+
+For windows from a few rounds to the whole run, a `Judge` keeps the mean of each member's pulls, and the mean of the
+aggregates, which is the *way* that the model has come. Work is the product of these two means. A mean of each round's
+product would need no vectors, but would miss an attacker that always pulls at a right angle to the way.
+
+Each node judges by its own secret `Sketch`, so the judges' numbers differ a little. They state them as *opinions*, and
+only the `verdict` on these is common to all nodes. `Accounts` lowers the standings by it.
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pnode.aggregation.gradient_sizes import Codes, next_to_largest
+from p2pnode.aggregation.reproducible import Array
+from p2pnode.defence.stages.sketch import BUCKETS, Sketch
+from p2pnode.defence.updates import Pulls
+from p2pnode.protocols.header import PeerId
+from p2pnode.updates.kernels import NEGLIGIBLE, padded
+
+WINDOWS, WINDOW_MIN = 4, 5
+"""The windows grow with the run, in equal ratios from so many rounds to all rounds so far."""
+
+LEAD, SIZED_LEAD, LEAD_MAX = 0.3, 0.4, 0.6
+"""Beyond the usual work, f members together may cause this share of the way.
+
+Under SGD, an honest pull fades as the site's loss falls. Under Adam it keeps its length, so a round with gradient sizes
+allows the second share. A member that weighs more than its peers gets more in proportion, up to the third.
+"""
+
+SPREAD_ROOM = 0.5
+"""For each of the f members beyond the first, the limit grows by this share of the range of the usual accounts.
+
+Among many unlike sites, the f largest honest accounts would else add up to more than the lead.
+"""
+
+CHANCE, CHANCE_MIN = 2.0, 0.03
+"""Among d parameters, a mean pull has about 1/√d of its length along any way. The limit allows for so many times that,
+and at least for the second share, which also covers the error of a sketch."""
+
+OPINION_STEP = 1 / 32
+"""An opinion is one byte b. It says that a member's account is 1 + b times this of its limit, or less if b is 0."""
+
+_SMALLEST = np.finfo(np.float32).tiny
+
+
+def verdict(opinions: Mapping[PeerId, Codes], f: int) -> Array:
+    """Returns how many times each member has used up its limit, by the (f+1)-th harshest of these opinions.
+
+    Among 2f+1 opinions, that one lies between two honest ones. A new judge states zeros, and so accuses nobody.
+    """
+    return 1 + OPINION_STEP * next_to_largest(np.stack([*opinions.values()]), f).astype(np.float64)
+
+
+def judge_bytes(length: int, members: int) -> int:
+    """Returns the memory of a node's sketches, for a model of `length` parameters."""
+    return 4 * WINDOWS * (members + 1) * min(padded(length), BUCKETS)
+
+
+class Judge:
+    """One node's accounts of the work of all members. A member that misses a round has no pull in it.
+
+    Args:
+        length: the number of the model's parameters.
+        names: the members' names, in the order of their indices.
+        secret: the key of the `Sketch`. Without one, the judge keeps whole vectors, as an attacker can afford to.
+    """
+
+    def __init__(self, length: int, names: Sequence[str], secret: bytes | None) -> None:
+        self._names, self._sketch = names, Sketch(length, secret)
+        self._chance = max(CHANCE_MIN, CHANCE / math.sqrt(max(1, length)))
+        self._rounds = np.zeros(1)
+        self._radii = np.zeros(WINDOWS)
+        self._ways = np.zeros((WINDOWS, self._sketch.width), np.float32)
+        self._pulls = np.zeros((len(names), *self._ways.shape), np.float32)
+        self._accounts = np.zeros((len(names), WINDOWS))
+        self._excesses = np.zeros((len(names), WINDOWS))
+
+    @property
+    def excesses(self) -> Array:
+        """Each account as a multiple of its limit, of shape (members, windows)."""
+        return self._excesses
+
+    @property
+    def ways(self) -> NDArray[np.float32]:
+        """The sketch of each window's way."""
+        return self._ways
+
+    def opinions(self) -> Codes:
+        """Returns one byte for each member, by the window in which it is farthest beyond its limit.
+
+        A judge that has seen too few rounds to fill its shortest window states zeros.
+        """
+        steps = np.rint((self._excesses.max(axis=1) - 1) / OPINION_STEP) * (self._rounds >= WINDOW_MIN)
+        codes: Codes = np.clip(steps, 0, np.iinfo(np.uint8).max).astype(np.uint8)
+        return codes
+
+    def state(self) -> dict[str, NDArray[np.uint8]]:
+        """Returns views of the whole state as bytes. A member's accounts are listed under its name, so that they
+        follow it through a change of the members.
+        """
+        arrays: dict[str, Array | NDArray[np.float32]]
+        arrays = {"rounds": self._rounds, "radii": self._radii, "ways": self._ways}
+        for kind, rows in (("pulls", self._pulls), ("accounts", self._accounts), ("excesses", self._excesses)):
+            arrays |= {f"{kind}.{name}": row for name, row in zip(self._names, rows, strict=True)}
+        return {name: array.reshape(-1).view(np.uint8) for name, array in arrays.items()}
+
+    def enter(self, pulls: Pulls) -> None:
+        """Enters a round, and changes the opinions."""
+        members, f = list(pulls.sent.members), pulls.sent.f
+        rows = np.einsum("ij,jb->ib", pulls.matrix, self._sketch.of(pulls.sent))
+        # A pull counts by the member's weight against that of the others. If it alone moves the model, its pull is
+        # then as long as the aggregate.
+        odds = pulls.sent.prior / (1 - pulls.sent.prior) * (len(members) - 1)
+        rows[:-1] *= odds[:, None] / (len(members) - f)
+
+        self._rounds += 1
+        windows = self._windows()
+        self._radii += (np.sort(_lengths(rows[:-1]))[-1 - f] - self._radii) / windows
+        _add_to_means(self._ways, rows[-1], windows)
+        _add_to_means(self._pulls, rows[:-1], windows, members)
+
+        lead = LEAD if pulls.sent.sizes is None else SIZED_LEAD
+        self._judge(members, f, np.minimum(lead * np.maximum(odds, 1), LEAD_MAX), windows)
+
+    def _windows(self) -> Array:
+        longest = float(self._rounds[0])
+        shortest = min(WINDOW_MIN, longest)
+        return shortest * (longest / shortest) ** (np.arange(WINDOWS) / (WINDOWS - 1))
+
+    def _judge(self, members: list[PeerId], f: int, leads: Array, windows: Array) -> None:
+        """Changes the accounts, and compares those of the round's members with their limits. The unit is the radius."""
+        ways, radii = _lengths(self._ways), np.maximum(self._radii, _SMALLEST)
+        work = np.einsum("mwb,wb->mw", self._pulls, self._ways, dtype=np.float64) / np.maximum(ways, _SMALLEST)
+        # The model jitters between unlike sites, so their work changes its sign often. This second mean evens that out.
+        self._accounts += (work / radii - self._accounts) / (1 + windows / 2)
+
+        accounts, ordered = self._accounts[members], np.sort(self._accounts[members], axis=0)
+        usual = np.maximum(ordered[-1 - f], 0)
+        by_chance = self._chance * np.sort(_lengths(self._pulls)[members], axis=0)[-1 - f]
+        spread = SPREAD_ROOM * (f - 1) * (ordered[-1 - f] - ordered[f])
+        limits = usual + spread + (leads[:, None] * ways + by_chance) / radii
+
+        # Colluders share one lead. The largest of them is charged with the lead of all, and the others in proportion.
+        beyond = np.maximum(accounts - usual, 0)
+        shared = beyond * (beyond.sum(axis=0) / np.maximum(beyond.max(axis=0), _SMALLEST))
+        self._excesses[members] = (np.minimum(accounts, usual) + shared) / np.maximum(limits, _SMALLEST)
+
+
+def _add_to_means(
+    means: NDArray[np.float32], new: Array, windows: Array, rows: Sequence[int] | slice = slice(None)
+) -> None:
+    """Moves the running mean of each window towards the `new` sketches. Those of other `rows` move towards zero."""
+    shares = (1 / windows).astype(np.float32)[:, None]
+    means *= 1 - shares
+    means[rows] += shares * new.astype(np.float32)[..., None, :]
+    means += NEGLIGIBLE
+    means -= NEGLIGIBLE
+
+
+def _lengths(rows: Array | NDArray[np.float32]) -> Array:
+    lengths: Array = np.sqrt(np.einsum("...b,...b->...", rows, rows, dtype=np.float64))
+    return lengths

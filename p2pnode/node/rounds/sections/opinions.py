@@ -1,0 +1,49 @@
+"""The section in which each member states its opinion of every member's work."""
+
+from collections.abc import Callable, Sequence
+
+from p2pnode.defence.common_model import CommonModel
+from p2pnode.defence.stages.work import Judge
+from p2pnode.node.rounds.replica import Payload
+from p2pnode.node.rounds.sections.section import AgreedRound, Arrays, Section
+from p2pnode.node.rounds.sections.update import PlainUpdateSection
+from p2pnode.protocols.header import Slot
+from p2pnode.protocols.rounds.plan import TRAINING
+
+_PREFIX = "judge."
+
+
+class OpinionsSection(Section):
+    """Carries one byte for each member, from this node's `Judge`. Any bytes are valid, and zeros accuse nobody.
+
+    The judge is the node's own state. It outlasts a restart and a change of the members. A node that takes a peer's
+    state keeps its judge, which then lacks only the rounds that the node has skipped.
+    """
+
+    name = "opinions"
+
+    def __init__(self, model: CommonModel, updates: PlainUpdateSection, names: Sequence[str], secret: bytes) -> None:
+        assert names, "the judge keeps its accounts by the members' names"
+        self.lengths = {TRAINING: len(names)}
+        self._judge = Judge(len(model.vector), names, secret)
+        model.judges.append(self._judge)
+        updates.opinions_in = lambda agreed: agreed.parts(self)
+
+    def write(self, slot: Slot, hurry: Callable[[], bool], out: Payload) -> None:
+        out[:] = self._judge.opinions()
+
+    def receive(self, agreed: AgreedRound) -> None:
+        """Does nothing. The update's section reads the opinions, and enters the round into the judge."""
+
+    def own_state(self) -> Arrays:
+        return {_PREFIX + name: array for name, array in self._judge.state().items()}
+
+    def restore(self, saved: Arrays, position: Slot, *, same_network: bool) -> None:
+        for name, array in self.own_state().items():
+            if name in saved and saved[name].shape == array.shape:
+                array[:] = saved[name]
+
+
+def without_judge(saved: Arrays) -> Arrays:
+    """Returns a checkpoint's other arrays. A network with f = 0 has no judge, but may continue one that had."""
+    return {name: array for name, array in saved.items() if not name.startswith(_PREFIX)}
