@@ -1,4 +1,4 @@
-"""The default of `consensus` (`sized-huber-mean`, revision 5), in float64 and with the specification's letters."""
+"""The default of `consensus` (`judged-huber-mean`, revision 5), in float64 and with the specification's letters."""
 
 import math
 
@@ -10,10 +10,12 @@ LONGEST, HEAVIEST_MAX, RAISE = 1.5, 0.4, 1.05
 HEAVIEST_SHARE = 1 / 3
 HUBER_STEPS, LEFT_MIN, OUTWEIGHED = 12, 0.25, 0.75
 HEADING_ROOM, HEADING_LENGTH_MIN, SIZES_ROOM = 2, 1000, 1.5
-SWAY_DECAY, SETBACK_DECAY, WINNING_DECAY = 0.8, 0.95, 0.8
-OWN_SWAY, OWN_WINNING = 0.7, 0.15
-SHARED_SWAY, SHARED_SETBACK, SHARED_WINNING = 0.03, 0.07, 0.07
-CHANCE, STANDING_MIN, RECOVERY = 2, 0.02, 1.05
+SWAY_DECAY, SETBACK_DECAY = 0.8, 0.95
+OWN_SWAY, SHARED_SWAY, SHARED_SETBACK = 0.7, 0.03, 0.07
+CHANCE, STANDING_MIN, RECOVERY, WORK_FALL = 2, 0.002, 1.05, 0.8
+WINDOWS, WINDOW_MIN, LEAD, SIZED_LEAD, LEAD_MAX = 4, 5, 0.3, 0.4, 0.6
+SPREAD_ROOM, CHANCE_MIN, OPINION_STEP = 0.5, 0.03, 1 / 32
+GROWTH_ROOM, SMALL_WEIGHTS = 1.5, 2
 ROUNDS_MIN, ROOM = 10, 2
 JUMP, MOMENTUM_REACH, LAST_RATE, USUAL_RATE, ZEROED = 3, 0.8, 0.3, 0.7, 1 / 64
 
@@ -172,19 +174,19 @@ def group_pull(lengths, pulls, f):
     return lengths + np.sort(support, axis=1)[:, ::-1][:, : f - 1].sum(axis=1)
 
 
-def huber_weights(pi, x, f):
-    """H(π)."""
+def huber_weights(pi, factor, x, f):
+    """H(π, F)."""
     typical = lo(f + 1, lo(min(f + 2, len(x) - f), distances(x)))
     w = central(x, f)
     for _ in range(HUBER_STEPS):
         pulls = x - w @ x
         delta = norm(pulls, axis=1)
         if f == 1:
-            w = unit(pi * cut(delta, hi(2, delta)))
+            w = unit(pi * factor * cut(delta, hi(2, factor * delta)))
         else:
-            c = cut(delta, max(hi(2 * f + 1, delta), lo(f + 1, delta), typical / 2))
+            c = cut(delta, max(hi(2 * f + 1, factor * delta), lo(f + 1, factor * delta), typical / 2))
             gamma = group_pull(c * delta, pulls, f)
-            w = unit(pi * c * cut(gamma, hi(f + 1, gamma)))
+            w = unit(pi * factor * c * cut(gamma, hi(f + 1, factor * gamma)))
     return w
 
 
@@ -194,20 +196,20 @@ def lower(h, c):
     return unit(h * (c + (1 - c) * e))
 
 
-def robust_weights(pi, x, f, norms):
-    """W(π). Each further norm is a pair of its scales and its room."""
-    h = huber_weights(pi, x, f)
+def robust_weights(pi, factor, x, f, norms):
+    """W(π, F). Each further norm is a pair of its scales and its room."""
+    h = huber_weights(pi, factor, x, f)
     smallest = np.ones(len(x))
     for s, room in norms:
         rho = min(room, max(1, OUTWEIGHED * (len(x) - f) / f))
         w = central(x * s, f)
         for _ in range(HUBER_STEPS):
             pulls = (x - w @ x) * s
-            lengths = h / pi * norm(pulls, axis=1)
-            c = cut(lengths, rho * hi(f + 1, lengths))
+            lengths = h / (pi * factor) * norm(pulls, axis=1)
+            c = cut(lengths, rho * hi(f + 1, factor * lengths))
             if f > 1:
                 gamma = group_pull(c * lengths, pulls, f)
-                c = c * cut(gamma, rho * hi(f + 1, gamma))
+                c = c * cut(gamma, rho * hi(f + 1, factor * gamma))
             w = lower(h, c)
         smallest = np.minimum(smallest, c)
     return lower(h, smallest) if norms else h
@@ -221,9 +223,9 @@ def factors(pi, standing, f):
     return factor
 
 
-def entries(x, w, pi, mu, s, f):
-    """A row of sway, setback, winning and length for each member. Without the norm of the sizes, s is None."""
-    sway = setback = winning = length = np.zeros(len(x))
+def entries(x, w, mu, f):
+    """A row of sway, setback and length for each member."""
+    sway = setback = length = np.zeros(len(x))
     a = w @ x
     y = x - a
     r = hi(f + 1, norm(y, axis=1))
@@ -234,12 +236,7 @@ def entries(x, w, pi, mu, s, f):
         if nu.any():
             setback = np.minimum(-z @ mu / norm(mu), -z @ nu / norm(nu))
         length = np.full(len(x), min(norm(a) / r, 2))
-    if s is not None:
-        k = w / pi / max(w / pi)
-        lengths = k * norm(y * s, axis=1)
-        lead = k * ((y * s) @ (mu * s)) - max(0, (a * s) @ (mu * s))
-        winning = np.clip(ratio(lead, np.maximum(lengths, mid(lengths)) * norm(mu * s)), -1, 1)
-    return np.column_stack([sway, setback, winning, length])
+    return np.column_stack([sway, setback, length])
 
 
 def excess(account, own, shared, f, d):
@@ -250,68 +247,136 @@ def excess(account, own, shared, f, d):
     return 1 + b / b.max() * (b.sum() - shared) / (room + shared)
 
 
-class Network:
-    """The common state. The argument `momentum` is that of the sites; the attribute is the outer momentum m."""
+class Growth:
+    """The cap on growth."""
 
-    def __init__(self, model, shapes, f, rounds, local_steps=10, momentum=0.9):
+    def __init__(self):
+        self.k = self.L = self.M = self.S = 0
+
+    def capped(self, x, theta, f, last):
+        lengths = norm(x, axis=1)
+        length = hi(f + 1, lengths)
+        if length == 0:
+            return x
+        size = math.sqrt(theta @ theta + SMALL_WEIGHTS * math.sqrt(len(theta)))
+        spread = hi(f + 1, distances(x)).min()
+        self.k += 1
+        self.S += (size - self.S) / self.k
+        cap = GROWTH_ROOM * max(self.M, length * min(1, self.S / size) ** 4)
+        self.L += (min(length, cap) - self.L) / self.k
+        self.M = max(self.M, self.L)
+        return x if last or JUMP * spread < length else x * cut(lengths, cap)[:, None]
+
+
+class Judge:
+    """The account of work, with whole vectors in place of sketches."""
+
+    def __init__(self, n, d, f):
+        self.f, self.c = f, 0
+        self.R, self.G = np.zeros(WINDOWS), np.zeros((WINDOWS, d))
+        self.P, self.A = np.zeros((WINDOWS, n, d)), np.zeros((WINDOWS, n))
+        self.excesses = np.zeros((n, WINDOWS))
+
+    def observe(self, members, x, w, p, factor, size):
+        """Without the norm of the sizes, `size` is None."""
+        f, (q, d), g = self.f, x.shape, w @ x
+        s, lead = (1, LEAD) if size is None else (np.sqrt(1 + size), SIZED_LEAD)
+        k, o = w / (p * factor), (q - 1) * p / (1 - p)
+        z = np.zeros_like(self.P[0])
+        z[members] = s * (x - g) * (k / k.max() * o / (q - f))[:, None]
+        lead = np.minimum(LEAD_MAX, np.maximum(1, o) * lead)
+        chance = max(CHANCE_MIN, CHANCE / math.sqrt(d))
+        self.c += 1
+        b = min(WINDOW_MIN, self.c)
+        for j in range(WINDOWS):
+            span = b * (self.c / b) ** (j / (WINDOWS - 1))
+            self.R[j] += (hi(f + 1, norm(z, axis=1)) - self.R[j]) / span
+            self.G[j] += (s * g - self.G[j]) / span
+            self.P[j] += (z - self.P[j]) / span
+            radius, way, pulls = self.R[j], self.G[j], self.P[j]
+            self.A[j] += (ratio(pulls @ way, norm(way) * radius) - self.A[j]) / (1 + span / 2)
+            work = self.A[j, members]
+            usual = max(0, hi(f + 1, work))
+            e = np.maximum(0, work - usual)
+            limit = usual + SPREAD_ROOM * (f - 1) * (hi(f + 1, work) - lo(f + 1, work))
+            limit = limit + ratio(lead * norm(way) + chance * hi(f + 1, norm(pulls[members], axis=1)), radius)
+            self.excesses[members, j] = ratio(np.minimum(work, usual) + ratio(e * e.sum(), e.max()), limit)
+
+    def opinions(self):
+        steps = np.rint((self.excesses.max(axis=1) - 1) / OPINION_STEP)
+        return (np.clip(steps, 0, 255) * (self.c >= WINDOW_MIN)).astype(np.uint8)
+
+
+class Network:
+    """The common state. The argument `momentum` is that of the sites; the attribute is the outer momentum m.
+
+    One judge serves all honest members. `shortened` are the members whose latest update was capped.
+    """
+
+    def __init__(self, model, shapes, n, f, rounds, local_steps=10, momentum=0.9):
         self.model = np.array(model, float)
         self.momentum = np.zeros_like(self.model)
         self.tensors, self.f, self.rounds = list(layout(shapes)), f, rounds
         self.beta, self.eta = (0.95, 0.7) if local_steps >= 5 else (0, 1)
         self.reach = MOMENTUM_REACH * min(1, local_steps * (1 - momentum))
         self.standing, self.accounts, self.p = {}, {}, {}
+        self.growth, self.judge, self.shortened = Growth(), Judge(n, len(self.model), f), set()
 
-    def advance(self, t, updates, stated, samples):
+    def advance(self, t, updates, stated, samples, opinions):
         members = sorted(updates)
         for i in members:
             self.standing.setdefault(i, 1.0)
-            self.accounts.setdefault(i, np.zeros(4))
+            self.accounts.setdefault(i, np.zeros(3))
         if len(members) < 2 * self.f + 1:
             self.p = {}
             return
-        x = np.array([updates[i] for i in members], float)
+        x = sent = np.array([updates[i] for i in members], float)
         p = plain_weights(np.array([samples[i] for i in members]), self.f)
         self.p = dict(zip(members, p, strict=True))
-        g = self.aggregate(t, members, x, p, stated) if self.f else p @ x
+        if self.f:
+            x = self.growth.capped(sent, self.model, self.f, t + 1 == self.rounds)
+            self.shortened = {i for i, changed in zip(members, (x != sent).any(axis=1), strict=True) if changed}
+            g = self.aggregate(t, members, x, p, stated, opinions)
+            if t + 1 == self.rounds >= ROUNDS_MIN:
+                g = np.clip(g, ROOM * np.minimum(0, lo(self.f + 1, sent)), ROOM * np.maximum(0, hi(self.f + 1, sent)))
+        else:
+            g = p @ x
         self.step(t, g, mid(norm(x, axis=1)))
 
-    def aggregate(self, t, members, x, p, stated):
+    def aggregate(self, t, members, x, p, stated, opinions):
         f, (q, d) = self.f, x.shape
         mu = np.zeros(d) if t in (0, self.rounds - 1) else self.momentum
         b = np.array([stated[i] for i in members])
         medians = mid(np.where(b > 0, b, ONE))
-        norms, s = [], None
+        norms, s, factor = [], None, np.ones(q)
         if d >= HEADING_LENGTH_MIN:
-            norms.append((huber_weights(p, x, f) @ x + mu, HEADING_ROOM))
+            norms.append((huber_weights(p, 1, x, f) @ x + mu, HEADING_ROOM))
         if (medians != ONE).any():
             s = sizes(medians, self.tensors)
             norms.append((s, SIZES_ROOM))
         if q > 2 * f + 1:
             alike = np.full(q, 1 / q)
-            pi = alike * factors(alike, self.standings(members), f)
-            self.remember(members, entries(x, robust_weights(pi, x, f, norms), pi, mu, s, f))
-            p = p * factors(p, self.standings(members), f)
-        g = robust_weights(p, x, f, norms) @ x
-        if t + 1 == self.rounds >= ROUNDS_MIN:
-            g = np.clip(g, ROOM * np.minimum(0, lo(f + 1, x)), ROOM * np.maximum(0, hi(f + 1, x)))
-        return g
+            w = robust_weights(alike, factors(alike, self.standings(members), f), x, f, norms)
+            verdict = 1 + OPINION_STEP * hi(f + 1, np.array([*opinions.values()], float))
+            self.remember(members, entries(x, w, mu, f), verdict[members])
+            factor = factors(p, self.standings(members), f)
+        w = robust_weights(p, factor, x, f, norms)
+        self.judge.observe(members, x, w, p, factor, s)
+        return w @ x
 
     def standings(self, members):
         return np.array([self.standing[i] for i in members])
 
-    def remember(self, members, new):
-        decay = np.array([SWAY_DECAY, SETBACK_DECAY, WINNING_DECAY, SWAY_DECAY])
-        old = np.array([self.accounts[i] for i in members])
-        sway, setback, winning, length = (decay * old + (1 - decay) * new).T
-        winning = np.maximum(0, winning)
-        limits = [
-            (sway, OWN_SWAY * length.max(), SHARED_SWAY),
-            (setback, 0, SHARED_SETBACK),
-            (winning, OWN_WINNING, SHARED_WINNING),
-        ]
-        largest = np.max([excess(*limit, self.f, len(self.model)) for limit in limits], axis=0)
-        standing = np.maximum(STANDING_MIN, np.minimum(RECOVERY * self.standings(members), 1 / largest**4))
-        self.accounts.update(zip(members, np.column_stack([sway, setback, winning, length]), strict=True))
+    def remember(self, members, new, verdict):
+        decay = np.array([SWAY_DECAY, SETBACK_DECAY, SWAY_DECAY])
+        accounts = decay * np.array([self.accounts[i] for i in members]) + (1 - decay) * new
+        sway, setback, length = accounts.T
+        limits = [(sway, OWN_SWAY * length.max(), SHARED_SWAY), (setback, 0, SHARED_SETBACK)]
+        larger = np.max([excess(*limit, self.f, len(self.model)) for limit in limits], axis=0)
+        old = self.standings(members)
+        bounds = [RECOVERY * old, 1 / larger**4, np.maximum(WORK_FALL * old, 1 / verdict**4)]
+        standing = np.maximum(STANDING_MIN, np.min(bounds, axis=0))
+        self.accounts.update(zip(members, accounts, strict=True))
         self.standing.update(zip(members, standing, strict=True))
 
     def step(self, t, g, u):

@@ -13,6 +13,7 @@ from p2pnode.aggregation import weight_cap
 from p2pnode.aggregation.gradient_sizes import Statements
 from p2pnode.config.genesis import RecipeSettings, Training
 from p2pnode.defence.stages import accounts, growth, huber, last_round, norms, outer_step, sketch, work
+from p2pnode.defence.stages.work import Judge
 from p2pnode.node.rounds.first_model import first_model
 from p2pnode.protocols.committee import Committee
 from p2pnode.training.gradient_weighting import factors
@@ -23,7 +24,8 @@ from p2pnode.updates.payload import Claim
 from tests.p2pnode.defence import from_specification as outsider
 from tests.test_architecture import ROOT
 
-ROUNDS, LOCAL_STEPS, FEATURES, CLASSES = 50, 5, 60, 10
+ROUNDS, LOCAL_STEPS, FEATURES, CLASSES = 80, 5, 60, 10
+RESTART = 70  # From this round on, the sites take longer steps, so the cap depends on the growth of the weights.
 
 
 class Site:
@@ -43,6 +45,7 @@ class Site:
         """Returns its plain update, its weighed one, and its sizes."""
         self.vector.copy_(common)
         self.observer.accept()
+        self.optimizer.param_groups[0]["lr"] = 0.002 if step < RESTART else 0.01
         for batch in torch.randint(200, (LOCAL_STEPS, 16)):
             self.optimizer.zero_grad()
             nn.functional.cross_entropy(self.model(self.rows[batch]), self.labels[batch]).backward()
@@ -56,10 +59,12 @@ class Site:
         return (self.vector - common).numpy(), weighed.numpy(), reading.sizes.copy()
 
 
-def false_update(step, honest, momentum, random):
+def false_update(step, liar, honest, momentum, random):
     """The attacks take turns, so that each stage has to act."""
     mean, spike = honest.mean(axis=0), np.arange(honest.shape[1]) < 5
-    pulls = [momentum - mean * (momentum @ mean) / (mean @ mean), 1.0 * spike, 0 * mean, -momentum, -mean]
+    along = momentum - mean * (momentum @ mean) / (mean @ mean)
+    drift = np.random.default_rng(liar).normal(size=len(mean))  # Each liar keeps a direction of its own.
+    pulls = [along, 1.0 * spike, 0 * mean, drift, drift, drift, -momentum, -mean]
     pull = pulls[step // 10] + 1e-4 * random.normal(size=len(mean))
     radius = np.linalg.norm(honest - mean, axis=1).max()
     return honest[0] if step // 10 == 2 else np.float32(mean + 2 * radius * pull / np.linalg.norm(pull))
@@ -71,7 +76,7 @@ def distance(ours, theirs):
 
 @pytest.mark.long
 @pytest.mark.parametrize(("n", "f"), [(7, 2), (5, 1)])
-def test_rule_that_follows_the_page_agrees_over_fifty_attacked_rounds_of_adam(n, f):
+def test_rule_that_follows_the_page_agrees_over_eighty_attacked_rounds_of_adam(n, f):
     torch.manual_seed(n)
     model = nn.Sequential(nn.Linear(FEATURES, 48), nn.ReLU(), nn.Linear(48, CLASSES))
     centres, random = torch.randn(CLASSES, FEATURES), np.random.default_rng(n)
@@ -80,7 +85,9 @@ def test_rule_that_follows_the_page_agrees_over_fifty_attacked_rounds_of_adam(n,
     settings = RecipeSettings(name="consensus", codec="float32", local_steps=LOCAL_STEPS).for_new_network()
     training = Training(steps=ROUNDS, local_batch=1, momentum=0.9, lr=1.0, average_samples=100)
     ours = first_model(start.copy(), settings.recipe(Committee(n, f)), training, f)
-    theirs, stated, causes = outsider.Network(start, shapes, f, ROUNDS, LOCAL_STEPS), {}, set()
+    judge = Judge(len(start), [f"site-{member}" for member in range(n)], b"secret")
+    ours.judges.append(judge)
+    theirs, stated, causes, capped = outsider.Network(start, shapes, n, f, ROUNDS, LOCAL_STEPS), {}, set(), set()
     for step in range(ROUNDS):
         before, stated, sent = stated, {}, {}
         for me, site in enumerate(sites):
@@ -88,20 +95,29 @@ def test_rule_that_follows_the_page_agrees_over_fifty_attacked_rounds_of_adam(n,
                 plain, sent[me], stated[me] = site.train(step, torch.from_numpy(ours.vector))
                 assert distance(sent[me], outsider.weighed(plain, me, before, theirs.p, shapes, f)) < 1e-5
         honest = np.stack([*sent.values()])
+        opinion = judge.opinions().copy()
+        assert abs(opinion.astype(int) - theirs.judge.opinions()).max() <= 1  # An excess may lie between two bytes.
+        opinions = dict.fromkeys(sent, opinion)
         for liar in range(n - f, n):
-            sent[liar] = false_update(step, honest, ours.momentum[: len(start)], random)
+            opinions[liar] = random.integers(1, 256, n, np.uint8) * (np.arange(n) < n - f)  # It accuses the honest.
+            sent[liar] = false_update(step, liar, honest, ours.momentum[: len(start)], random)
             stated[liar] = random.integers(1, 256, len(stated[0]), np.uint8) * (step % 3 > 0)
         samples = {member: 10**6 if member == n - 1 else 90 + 5 * member for member in sent}
         claims = {member: Claim(LOCAL_STEPS, samples[member]) for member in sent}
         payloads = {member: ours.format.encode(sent[member], claims[member]) for member in sent}
-        ours.advance(step, payloads, Statements(sites[0].weighting.format.parts, stated))
+        ours.advance(step, payloads, Statements(sites[0].weighting.format.parts, stated), opinions)
         for site in sites:
             site.weighting.receive(stated, dict(zip(sent, ours.prior([*claims.values()]), strict=True)))
-        theirs.advance(step, sent, stated, samples)
+        theirs.advance(step, sent, stated, samples, opinions)
+        assert abs(judge.excesses - theirs.judge.excesses).max() < 1e-5
         assert distance(ours.vector - start, theirs.model - start) < 1e-5
         assert distance(ours.momentum[: len(start)], theirs.momentum) < 1e-5
         theirs.model[:] = ours.vector  # Otherwise, rounding would sometimes decide whether a weight counts as pruned.
         causes |= {one.cause for one in ours.accounts.lowered().values()}
+        if theirs.shortened:
+            capped.add(step)
+    assert min(capped) < RESTART <= max(capped)
+    assert "work" in causes
     assert len(causes) >= 2
 
 
