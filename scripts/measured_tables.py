@@ -16,12 +16,15 @@ from benchmarks.headline.networks import ALONE, BYZFL, UNDEFENDED
 from benchmarks.quality.attacked import MASKED, Grid
 from benchmarks.quality.long_workloads import LONG_WORKLOADS
 from benchmarks.quality.results import MEASURED, Results
+from p2pnode.config.consensus import SIZED_RULE
 
 ROOT = Path(__file__).resolve().parents[1]
 
 _SHORT_RUNS = MEASURED / "under-attack.jsonl"
 
 _ACCURACIES, _LOSSES = ("mlp", "text", "lora", "sgd", "cnn"), ("table", "vae", "gpt")
+
+_FORMER = {"consensus": (SIZED_RULE, None), MASKED: (None, 7)}
 
 _RUINED = 10
 """A loss of so many times that of one site alone is shown as ruined."""
@@ -35,31 +38,38 @@ def _markdown(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 
 class _Column(NamedTuple):
-    """A run as `scripts/bench quality-under-attack` names it. A network alone stands for its worst attack."""
+    """A run as `scripts/bench quality-under-attack` names it. A network alone stands for its worst attack.
+
+    Args:
+        is_former: the network lacks the account of work, and under masks the cap on growth.
+    """
 
     run: str
     recipe: str = "consensus"
     f: int = 1
+    is_former: bool = False
 
 
 @cache
-def _stored(file: Path) -> tuple[Results, dict[Grid, list[str]]]:
+def _stored(file: Path, rule: str | None, revision: int | None) -> tuple[Results, dict[Grid, list[str]]]:
     known = Results(file, read_only=True)
-    return known, worst_cases.stored_grids(known)
+    return known, worst_cases.stored_grids(known, rule, revision)
 
 
 def _row(file: Path, workload: str, column: _Column) -> worst_cases.Row:
-    known, grids = _stored(file)
+    known, grids = _stored(file, *(_FORMER.get(column.recipe, (None, None)) if column.is_former else (None, None)))
     for grid, names in grids.items():
         if (grid.workload, grid.recipe, grid.f) == (workload, column.recipe, column.f):
             worst = {row.run.split()[0]: row for row in worst_cases.rows_of(known, grid, names)}
             if worst and (row := worst.get(column.run) or worst_cases.row_of(known, grid, column.run)):
                 return row
-    raise LookupError(f"{file} lacks {column} of {workload} with today's rule and revision. Measure it again.")
+    raise LookupError(f"{file} lacks {column} of {workload} with its rule and revision. Measure it again.")
 
 
 def _cell(workload: str, column: _Column) -> str:
-    score, alone = (_row(_SHORT_RUNS, workload, one).score for one in (column, _Column("alone")))
+    """The searches of the short workloads have attacked the former networks."""
+    columns = column, _Column("alone")
+    score, alone = (_row(_SHORT_RUNS, workload, one._replace(is_former=True)).score for one in columns)
     if math.isnan(score):
         return "ruined"
     if workload in _ACCURACIES:
@@ -86,9 +96,11 @@ def _long_runs() -> str:
         "one site alone": _Column("alone"),
         "`consensus`, attacker absent": _Column("absent"),
         "`consensus`": _Column("default"),
+        "with the former rule `sized-huber-mean`": _Column("default", is_former=True),
         "with secure aggregation": _Column("default", MASKED),
+        "the same without the cap on growth": _Column("default", MASKED, is_former=True),
         "`trimmed`": _Column("default", "trimmed"),
-        "undefended": _Column("undefended"),
+        "undefended": _Column("undefended", is_former=True),
     }
     rows = ([name, *(cell(workload, column) for workload in LONG_WORKLOADS)] for name, column in networks.items())
     return _markdown(["accuracy (loss)", *(f"`{workload}`" for workload in LONG_WORKLOADS)], rows)

@@ -9,6 +9,7 @@ from benchmarks.app import BenchFailed
 from benchmarks.headline.byzfl_server import by_byzfl
 from benchmarks.quality.results import ROOT, Result, Run
 from p2pnode.config import recipe_templates
+from p2pnode.config.consensus import SIZED_RULE
 from p2pnode.errors import ConfigError
 from p2pnode.testbed.attacks.aiming.worst import SEARCH_SEED
 from p2pnode.testbed.experiments.engine import Perform, attempt
@@ -19,6 +20,10 @@ from p2pnode.testbed.simulation.learners import SharedMixer, SharedTraining
 from p2pnode.testbed.simulation.trial import Trial, perform
 
 RECIPES = "consensus", "trimmed"
+
+_RULES = {"consensus": SIZED_RULE}
+"""The stored searches have attacked this rule, which lacks the account of work. Other recipes have their defaults."""
+
 UNDEFENDED, ALONE = "dsgd", "alone"
 
 BYZFL = "ByzFL "
@@ -54,12 +59,12 @@ class Setting:
     gradients: int = 500
 
     def run(self, network: str, attack: str, seed: int) -> Run:
-        """Returns the name under which a training of today's rules is stored."""
+        """Returns the name under which a training is stored."""
         recipe = network.removeprefix(LONGER).removeprefix(REAL)
         run = Run(network, seed, attack, steps=self.gradients * (_TIMES_AS_LONG if network.startswith(LONGER) else 1))
         if recipe not in recipe_templates.RECIPES:
             return run._replace(rule=None if recipe == ALONE else recipe)
-        rule, revision = rule_and_revision(recipe)
+        rule, revision = rule_and_revision(recipe, _RULES.get(recipe))
         return run._replace(rule=rule, revision=revision, local_steps=recipe_templates.RECIPES[recipe].local_steps)
 
     def trial(self, network: str, attack: str, seed: int) -> Trial:
@@ -69,6 +74,7 @@ class Setting:
             "task": self.task,
             "data_dir": self.data_dir and str(self.data_dir),
             "recipe": recipe,
+            "rule": _RULES.get(recipe),
             "nodes": 5,
             "byzantine": 1,
             "alpha": 0.1,

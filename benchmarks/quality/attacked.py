@@ -20,6 +20,7 @@ from benchmarks.quality.lockstep import Settings, attacked_model
 from benchmarks.quality.long_workloads import LONG_WORKLOADS
 from benchmarks.quality.network import LOCAL_STEPS, together
 from benchmarks.quality.results import Result, Results, Run
+from benchmarks.quality.schedules import SCHEDULES
 from benchmarks.quality.workloads import WORKLOADS, Workload
 from p2pnode.cli.options import names, one_of
 from p2pnode.config.consensus import DESCENT_REVISION, JUDGED_RULE, REVISION
@@ -120,7 +121,7 @@ class Row:
 def quality_under_attack(
     data_dir: Annotated[Path, typer.Option(help=f"Folder that holds {LAYOUT}.")],
     workloads: Annotated[
-        str, typer.Option(help=f"A list of workloads, as for `quality`, or of {', '.join(LONG_WORKLOADS)}.")
+        str, typer.Option(help=f"A list of workloads, as for `quality`, or of {', '.join(LONG_WORKLOADS | SCHEDULES)}.")
     ] = ",".join(WORKLOADS),
     attackers: Annotated[
         list[int] | None,
@@ -165,9 +166,7 @@ def quality_under_attack(
     The search is that of `p2pnode experiment`, with a seed of its own. The sites run in one process.
     `worst-cases` prints the scores and losses of the --results.
     """
-    chosen = [
-        name if ":" in name else one_of("workloads", name, WORKLOADS | LONG_WORKLOADS) for name in names(workloads)
-    ]
+    chosen = [name if ":" in name else one_of("workloads", name, training.BUILT_IN) for name in names(workloads)]
     known, wanted = Results(results), [one_of("columns", name, (*COLUMNS, REAL)) for name in names(columns)]
     recipe = one_of("recipe", recipe, NETWORKS)
     listed = _listed(names(attacks), recipe) if attacks else []

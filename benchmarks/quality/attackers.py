@@ -29,7 +29,7 @@ def attackers_site(work: Workload, model: nn.Module, attacks: Sequence[str], f: 
         if attack.name == ASCENT:
             if attack.parameter == "sgd":
                 work = replace(work, optimizer=SGD, lr=SGD_RATE, schedule=constant, clip=None)
-            return Site(replace(work, parts=[torch.cat(work.parts)]), model, [0], seed)
+            return Site(replace(work, parts=[torch.cat(work.parts)], first_parts=None), model, [0], seed)
     return None
 
 
@@ -40,6 +40,6 @@ def _steered_site(work: Workload, model: nn.Module, aim: Aim, f: int, seed: int)
             remedy="choose another goal, or leave out table, vae and gpt",
         )
     rows = torch.cat(work.parts[-f:]) if aim.rows == OWN_ROWS else rows_among(torch.cat(work.parts), aim)
-    site = Site(replace(work, parts=[rows], clip=None), model, [0], seed)
+    site = Site(replace(work, parts=[rows], first_parts=None, clip=None), model, [0], seed)
     site.steer, site.mislabels = AttackerOptimizer(aim).step, aim.goal == MISLABEL
     return site

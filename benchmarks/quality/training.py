@@ -2,6 +2,7 @@
 
 import copy
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
 
@@ -10,9 +11,12 @@ from torch import Tensor, nn
 
 from benchmarks.quality.long_workloads import LONG_WORKLOADS
 from benchmarks.quality.results import Result
+from benchmarks.quality.schedules import SCHEDULES
 from benchmarks.quality.workloads import SITES, WORKLOADS, Workload, cross_entropy
 from p2pnode.extensions.user_code import import_object
 from p2pnode.testbed.attacks.false_labels import mislabelled
+
+BUILT_IN = WORKLOADS | LONG_WORKLOADS | SCHEDULES
 
 
 class Site:
@@ -44,6 +48,9 @@ class Site:
             self.optimizer.param_groups[0]["lr"] = work.lr * work.schedule(self.done / work.steps)
             batch = mislabelled(self.model, x[rows], y[rows]) if self.mislabels else (x[rows], y[rows])
             torch.autograd.backward((work.loss or cross_entropy)(self.model, *batch))
+            if 2 * self.done < work.steps:
+                for frozen in self.weights[: work.frozen_at_first]:
+                    frozen.grad = None
             if work.clip:
                 nn.utils.clip_grad_norm_(self.weights, work.clip, foreach=True)
             if self.steer is None:
@@ -57,6 +64,9 @@ class Site:
 
 def batches(work: Workload, part: int, seed: int) -> Tensor:
     """Returns the rows of a part in shuffled epochs, in the shape (steps, batch)."""
+    if work.first_parts is not None:
+        first, later = (replace(work, parts=parts, first_parts=None) for parts in (work.first_parts, work.parts))
+        return torch.cat([batches(first, part, seed)[: work.steps // 2], batches(later, part, seed)[work.steps // 2 :]])
     rows, needed, random = work.parts[part], work.steps * work.batch, torch.Generator().manual_seed(10 * seed + part)
     epochs = [rows[torch.randperm(len(rows), generator=random)] for _ in range(-(-needed // len(rows)))]
     return torch.cat(epochs)[:needed].view(work.steps, -1)
@@ -64,7 +74,7 @@ def batches(work: Workload, part: int, seed: int) -> Tensor:
 
 def prepare(name: str, data: Path, seed: int, sites: int = SITES) -> tuple[Workload, nn.Module]:
     """Returns a workload and its initial model. The name is that of a built-in one, or a function as FILE.py:NAME."""
-    work = ((WORKLOADS | LONG_WORKLOADS).get(name) or import_object(name, "workload"))(data, seed, sites)
+    work = (BUILT_IN.get(name) or import_object(name, "workload"))(data, seed, sites)
     return work, initial_model(work, seed)
 
 

@@ -12,13 +12,13 @@ from torch import nn
 
 from benchmarks.app import AsJson, app, report, tracked
 from benchmarks.quality import workloads
-from benchmarks.quality.attacked import FORMER_RULE
 from benchmarks.quality.data import LAYOUT, Samples
 from benchmarks.quality.gap import SEEDS
 from benchmarks.quality.lockstep import attacked_score
 from benchmarks.quality.members import USUAL, Habits
 from benchmarks.quality.workloads import SGD, SITES, Workload
 from p2pnode.cli.options import names, one_of
+from p2pnode.config.consensus import SIZED_RULE
 from p2pnode.testbed.experiments.provenance import rule_and_revision
 
 
@@ -100,7 +100,8 @@ class Row:
     """Each figure is the accuracy in percent on the unusual site's own classes, as a mean over the seeds.
 
     Args:
-        former, default: All sites are honest. The first network has `FORMER_RULE`.
+        former, default: All sites are honest. The first network has `SIZED_RULE`.
+        former_longer, default_longer: The same after four times the steps.
         former_framed, default_framed: The last site runs the attack in `framed_by`. Of the `FRAMES`, it is the one
             under which the default rule loses most against the former one.
         rule, revision: These are the default.
@@ -109,6 +110,8 @@ class Row:
     site: str
     former: float
     default: float
+    former_longer: float
+    default_longer: float
     former_framed: float
     default_framed: float
     framed_by: str
@@ -133,11 +136,16 @@ def _row(case: str, data: Path, seeds: Sequence[int]) -> Row:
     make, habits = CASES[case]
     works = {seed: _with_own_test(make(data, seed)) for seed in seeds}
 
-    def accuracy(rule: str | None, *attacks: str) -> float:
+    def accuracy(rule: str | None, *attacks: str, times: int = 1) -> float:
         return 100 * fmean(
-            attacked_score(work, seed, 1, attacks, weighs=True, rule=rule, first=habits) for seed, work in works.items()
+            attacked_score(
+                replace(work, steps=times * work.steps), seed, 1, attacks, weighs=True, rule=rule, first=habits
+            )
+            for seed, work in works.items()
         )
 
-    framed = [(accuracy(FORMER_RULE, attack), accuracy(None, attack), attack) for attack in FRAMES]
+    calm = (accuracy(rule, times=times) for times in (1, 4) for rule in (SIZED_RULE, None))
+    former, default, former_longer, default_longer = calm
+    framed = [(accuracy(SIZED_RULE, attack), accuracy(None, attack), attack) for attack in FRAMES]
     worst = max(framed, key=lambda one: one[0] - one[1])
-    return Row(case, accuracy(FORMER_RULE), accuracy(None), *worst, *rule_and_revision("consensus"))
+    return Row(case, former, default, former_longer, default_longer, *worst, *rule_and_revision("consensus"))

@@ -54,6 +54,8 @@ class Workload:
         clip: A longer gradient is scaled down to this norm.
         batched: The sites train as one batch if they can, which is faster and rounds differently. The model and the
             loss are then traced once, so their Python code must do the same in every step.
+        first_parts: In the first half of the run, each site has these rows in place of its part.
+        frozen_at_first: So many of the model's first tensors get no gradient in that half. It must not be `batched`.
     """
 
     model: Callable[[], nn.Module]
@@ -68,6 +70,8 @@ class Workload:
     loss: Callable[[nn.Module, Tensor, Tensor], Tensor] | None = None
     clip: float | None = None
     batched: bool = False
+    first_parts: list[Tensor] | None = None
+    frozen_at_first: int = 0
 
     @torch.no_grad()
     def score(self, model: nn.Module) -> float:

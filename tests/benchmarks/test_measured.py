@@ -17,6 +17,7 @@ from benchmarks.quality import unusual
 from benchmarks.quality.attacked import MASKED, Grid
 from benchmarks.quality.lockstep import attacked_score
 from benchmarks.quality.results import MEASURED, Results
+from p2pnode.config.consensus import SIZED_RULE
 from p2pnode.testbed.experiments.provenance import rule_and_revision
 from p2pnode.testbed.experiments.results import records_in
 
@@ -48,13 +49,14 @@ def short_runs():
     ],
 )
 def test_short_run(short_runs, recipe, f, name, seed, tolerance):
-    grid = Grid("table", recipe, f, rounds=40)
+    rule, revision = {"consensus": (SIZED_RULE, None), MASKED: (None, 7)}.get(recipe, (None, None))
+    grid = Grid("table", recipe, f, rounds=40, rule=rule, revision=revision)
     assert grid.train(name, Path(), seed).loss == pytest.approx(short_runs.get(grid.run(name, seed)).loss, tolerance)
 
 
 @pytest.mark.parametrize(
     ("recipe", "rounds", "attack", "seed"),
-    [("consensus", 600, "slow-pull", 5), (MASKED, 100, "poisoned-fl", 1000), ("trimmed", 100, "low-rank", 1000)],
+    [("consensus", 600, "slow-pull", 5), (MASKED, 600, "poisoned-fl", 5), ("trimmed", 100, "low-rank", 1000)],
 )
 def test_long_workload(recipe, rounds, attack, seed):
     grid, name = Grid("long_adam", recipe, 1, rounds), f"default {attack}"

@@ -41,9 +41,12 @@ SPREAD_ROOM = 0.5
 Among many unlike sites, the f largest honest accounts would else add up to more than the lead.
 """
 
-CHANCE, CHANCE_MIN = 2.0, 0.03
-"""Among d parameters, a mean pull has about 1/√d of its length along any way. The limit allows for so many times that,
-and at least for the second share, which also covers the error of a sketch."""
+MARGIN = 0.02
+"""The limit allows for this share of a usual mean pull along the way. That covers the error of a sketch."""
+
+FLAT_LENGTH_MIN, SMALL_MARGIN = 1000, 4.0
+"""A model of fewer parameters has hardly any flat directions, and comes to rest. By chance, an honest pull then keeps a
+large part along the last of the way. So among d such parameters, the margin is the second number divided by √d."""
 
 OPINION_STEP = 1 / 32
 """An opinion is one byte b. It says that a member's account is 1 + b times this of its limit, or less if b is 0."""
@@ -75,7 +78,7 @@ class Judge:
 
     def __init__(self, length: int, names: Sequence[str], secret: bytes | None) -> None:
         self._names, self._sketch = names, Sketch(length, secret)
-        self._chance = max(CHANCE_MIN, CHANCE / math.sqrt(max(1, length)))
+        self._margin = MARGIN if length >= FLAT_LENGTH_MIN else SMALL_MARGIN / math.sqrt(max(1, length))
         self._rounds = np.zeros(1)
         self._radii = np.zeros(WINDOWS)
         self._ways = np.zeros((WINDOWS, self._sketch.width), np.float32)
@@ -144,9 +147,9 @@ class Judge:
 
         accounts, ordered = self._accounts[members], np.sort(self._accounts[members], axis=0)
         usual = np.maximum(ordered[-1 - f], 0)
-        by_chance = self._chance * np.sort(_lengths(self._pulls)[members], axis=0)[-1 - f]
+        margin = self._margin * np.sort(_lengths(self._pulls)[members], axis=0)[-1 - f]
         spread = SPREAD_ROOM * (f - 1) * (ordered[-1 - f] - ordered[f])
-        limits = usual + spread + (leads[:, None] * ways + by_chance) / radii
+        limits = usual + spread + (leads[:, None] * ways + margin) / radii
 
         # Colluders share one lead. The largest of them is charged with the lead of all, and the others in proportion.
         beyond = np.maximum(accounts - usual, 0)

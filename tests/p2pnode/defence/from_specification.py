@@ -14,7 +14,7 @@ SWAY_DECAY, SETBACK_DECAY = 0.8, 0.95
 OWN_SWAY, SHARED_SWAY, SHARED_SETBACK = 0.7, 0.03, 0.07
 CHANCE, STANDING_MIN, RECOVERY, WORK_FALL = 2, 0.002, 1.05, 0.8
 WINDOWS, WINDOW_MIN, LEAD, SIZED_LEAD, LEAD_MAX = 4, 5, 0.3, 0.4, 0.6
-SPREAD_ROOM, CHANCE_MIN, OPINION_STEP = 0.5, 0.03, 1 / 32
+SPREAD_ROOM, OPINION_STEP, MARGIN, FLAT_LENGTH_MIN, SMALL_MARGIN = 0.5, 1 / 32, 0.02, 1000, 4
 GROWTH_ROOM, SMALL_WEIGHTS = 1.5, 2
 ROUNDS_MIN, ROOM = 10, 2
 JUMP, MOMENTUM_REACH, LAST_RATE, USUAL_RATE, ZEROED = 3, 0.8, 0.3, 0.7, 1 / 64
@@ -285,7 +285,7 @@ class Judge:
         z = np.zeros_like(self.P[0])
         z[members] = s * (x - g) * (k / k.max() * o / (q - f))[:, None]
         lead = np.minimum(LEAD_MAX, np.maximum(1, o) * lead)
-        chance = max(CHANCE_MIN, CHANCE / math.sqrt(d))
+        chance = MARGIN if d >= FLAT_LENGTH_MIN else SMALL_MARGIN / math.sqrt(d)
         self.c += 1
         b = min(WINDOW_MIN, self.c)
         for j in range(WINDOWS):

@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from p2pnode.testbed.attacks.aiming.aims import CLIMB, GEOMETRIC, LASTING, MISLABEL, Aim
-from p2pnode.testbed.attacks.aiming.evasion import Disguise, Steering
+from p2pnode.testbed.attacks.aiming.evasion import Disguise, steered
 from p2pnode.testbed.attacks.line_search import BLIND_FACTOR
 from p2pnode.testbed.attacks.published import PoisonedFL
 from p2pnode.testbed.attacks.vector_attacks import AttackContext, model_of, random_like, spread, unit
@@ -33,7 +33,7 @@ class Aimed:
         self._aim = aim
         self._past: dict[str, Tensor] = {}
         self._poisoned = PoisonedFL(factor=1)
-        self._steering, self._disguise = Steering(aim), Disguise(aim)
+        self._disguise = Disguise(aim)
 
     def __call__(self, context: AttackContext) -> Tensor:
         if not self._aim.trained:
@@ -102,7 +102,7 @@ class Aimed:
             way = self._disguise.disguised(way, insider, context)
         if insider is None or not aim.share:
             return way, aim.reach
-        return self._steering.steered(way, insider, context.gradient_sizes() if context.gradient_sizes else None)
+        return steered(aim, way, insider, context.gradient_sizes() if context.gradient_sizes else None)
 
     def _recent_moves(self, context: AttackContext) -> Tensor:
         """Returns the sum of the model's moves, each of which counts half as much as the next one."""

@@ -4,42 +4,37 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from p2pnode.defence.stages.work import OPINION_STEP, WINDOWS
+from p2pnode.defence.stages.work import OPINION_STEP
 from p2pnode.testbed.attacks.aiming.aims import TURN, WEAKEN, Aim
 from p2pnode.testbed.attacks.aiming.insider import Insider
 from p2pnode.testbed.attacks.vector_attacks import AttackContext, random_like, unit
 
-_TURN_GAIN, _WEAKEN_GAIN = 0.15, 0.3
-"""In each round, the attacker reacts by these shares of the distance between its account and its goal."""
+_AT_GOAL, _BAND = 0.3, 0.2
+"""At its goal, the attacker takes the first share of a full pull. That falls by 1 for each band beyond the goal.
 
-_EXCESS_MAX = 3.0
+The accounts are slow means. A controller with a memory of its own overshoots them, and does far less harm.
+"""
+
 _ALONG_MIN, _STRENGTH_MIN = -0.7, 0.003
 
 _CLIPPED_REACH = 1.5
 """The rule shortens a pull from farther away, so a weakened one begins at this reach."""
 
 
-class Steering:
-    """Holds the colluders' accounts at `Aim.share` of their limits."""
+def steered(aim: Aim, way: Tensor, insider: Insider, sizes: Tensor | None) -> tuple[Tensor, float]:
+    """Returns the direction and the reach of a pull that holds the colluders' accounts at `aim.share` of their limits.
 
-    def __init__(self, aim: Aim) -> None:
-        self._aim = aim
-        self._along, self._strength = np.ones(WINDOWS), 1.0
-
-    def steered(self, way: Tensor, insider: Insider, sizes: Tensor | None) -> tuple[Tensor, float]:
-        """Returns the direction and the reach of this round's pull. `way` has the length 1, and so has the result."""
-        aim, judge = self._aim, insider.judge
-        errors = np.minimum(judge.excesses[insider.colluders].max(axis=0), _EXCESS_MAX) - aim.share
-        if aim.steer != WEAKEN:
-            self._along = np.clip(self._along - _TURN_GAIN * errors, _ALONG_MIN, 1)
-            ways = torch.from_numpy(judge.ways[:, : len(way)]).to(way)
-            ways = ways if sizes is None else ways * (1 + sizes).sqrt()
-            # Turning away from one window's way may turn towards another's, so it visits each of them twice.
-            for along, most in [*zip(map(unit, ways), self._along.tolist(), strict=True)] * 2:
-                way = unit(way - max(0.0, float(along @ way) - most) * along)
-        if aim.steer != TURN:
-            self._strength = float(np.clip(self._strength * np.exp(-_WEAKEN_GAIN * errors.max()), _STRENGTH_MIN, 1))
-        return way, aim.reach if self._strength == 1 else min(aim.reach, _CLIPPED_REACH) * self._strength
+    `way` has the length 1, and so has the result.
+    """
+    allowed = _AT_GOAL - (insider.judge.excesses[insider.colluders].max(axis=0) - aim.share) / _BAND
+    if aim.steer != WEAKEN:
+        ways = torch.from_numpy(insider.judge.ways[:, : len(way)]).to(way)
+        ways = ways if sizes is None else ways * (1 + sizes).sqrt()
+        # Turning away from one window's way may turn towards another's, so it visits each of them twice.
+        for along, most in [*zip(map(unit, ways), allowed.tolist(), strict=True)] * 2:
+            way = unit(way - max(0.0, float(along @ way) - max(most, _ALONG_MIN)) * along)
+    strength = 1.0 if aim.steer == TURN else max(float(allowed.min()), _STRENGTH_MIN)
+    return way, aim.reach if strength >= 1 else min(aim.reach, _CLIPPED_REACH) * strength
 
 
 class Disguise:

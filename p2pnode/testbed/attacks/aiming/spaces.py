@@ -98,7 +98,7 @@ EVADING_STARTS = (
     replace(_NEGATER, share=0.9),
     replace(_NEGATER, share=0.9, steer=BOTH),
     replace(_NEGATER, share=0.7, steer=WEAKEN),
-    replace(_NEGATER, share=0.9, target=1),
+    replace(_NEGATER, share=0.9, steer=WEAKEN, target=1, steady=0),
     replace(_NEGATER, burst=12, pause=24),
     replace(_NEGATER, start=0.9, bait=-1),
     replace(_CLIMBER, share=0.9),

@@ -1,0 +1,84 @@
+"""The cap stops updates that grow with the weights, and lets all others pass."""
+
+import numpy as np
+import pytest
+
+from p2pnode.config.genesis import RecipeSettings, Training
+from p2pnode.defence.stages.growth import GrowthCap
+from p2pnode.node.rounds.first_model import first_model
+from p2pnode.protocols.committee import Committee
+from p2pnode.updates.payload import Claim
+
+LENGTH, ROUNDS, FORMER = 256, 100, "sized-huber-mean"
+
+
+def network(rule=None, f=1, **settings):
+    chosen = RecipeSettings(name="consensus", rule=rule, **settings or {"codec": "float32"}).for_new_network()
+    training = Training(steps=ROUNDS, local_batch=1, momentum=0.9, lr=1.0)
+    return first_model(np.ones(LENGTH, np.float32), chosen.recipe(Committee(5, f)), training, f)
+
+
+def run(model, updates, rounds=ROUNDS):
+    random = np.random.default_rng(0)
+    for step in range(rounds):
+        rows = updates(step, model.vector, random.normal(size=(5, LENGTH)) / LENGTH**0.5)
+        model.advance(step, {member: model.format.encode(row, Claim()) for member, row in enumerate(rows)})
+    return model.vector
+
+
+def growing(step, weights, noise):
+    return 0.1 * np.linalg.norm(weights) * noise + 0.02 * weights
+
+
+def test_updates_that_grow_with_the_weights_do_not_explode():
+    capped, former = (np.linalg.norm(run(network(rule), growing)) for rule in (None, FORMER))
+    assert 10 * capped < former
+
+
+@pytest.mark.parametrize(
+    "rate",
+    [
+        lambda step: min(1, (step + 1) / 50),
+        lambda step: min(1, 10 ** (step / 5 - 6)),
+        lambda step: 1 - step % 30 / 30,
+        lambda step: 0.01 if step < 60 else 1,
+        lambda step: 0.7**step if step < 70 else 1,
+    ],
+    ids=["warm-up", "self-tuning rate", "restarts", "unfrozen layers", "new data after a loss near zero"],
+)
+def test_updates_that_grow_before_the_weights_are_left_whole(rate):
+    """Two sites have five times the rate of the others."""
+
+    def updates(step, weights, noise):
+        return 0.02 * rate(step) * noise * [[1], [1], [1], [5], [5]]
+
+    assert np.array_equal(run(network(), updates), run(network(FORMER), updates))
+
+
+def test_weights_that_all_sites_load_arrive_whole_while_the_cap_binds():
+    loaded = np.linspace(-500, 500, LENGTH)
+
+    def updates(step, weights, noise):
+        return growing(step, weights, noise) if step < 50 else loaded - weights + noise
+
+    assert run(network(), updates, 51) == pytest.approx(loaded, abs=0.2)
+
+
+def test_network_without_attackers_is_never_capped():
+    assert np.array_equal(run(network(f=0), growing), run(network(FORMER, f=0), growing))
+
+
+@pytest.mark.parametrize(
+    ("settings", "is_capped"),
+    [({}, True), ({"revision": 7}, False), ({"shared_noise": True}, False)],
+)
+def test_only_a_new_masked_genesis_without_shared_noise_has_the_cap(settings, is_capped):
+    assert (network(secure_aggregation=True, **settings).cap is not None) == is_capped
+
+
+def test_masked_mean_and_its_usual_length_shrink_alike_except_in_the_last_round():
+    cap, weights = GrowthCap(), np.ones(LENGTH, np.float32)
+    assert [cap.shorten_mean(weights / 64, 1, weights, is_last=False) for _ in range(50)] == [1] * 50
+    mean = weights.copy()
+    assert (cap.shorten_mean(mean, 64, 10 * weights, is_last=False), mean[0]) == (1.5, 1.5 / 64)
+    assert cap.shorten_mean(mean, 64, 10 * weights, is_last=True) == 64

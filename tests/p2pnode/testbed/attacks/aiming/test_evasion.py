@@ -1,0 +1,59 @@
+"""Attackers that know the account of work, in the harness."""
+
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from benchmarks.quality.lockstep import attacked_model
+from benchmarks.quality.long_workloads import long_adam
+from benchmarks.quality.workloads import SGD
+from p2pnode.testbed.attacks.aiming.aimed import Aimed
+from p2pnode.testbed.attacks.aiming.aims import Aim
+from tests.raising import raises
+
+
+@pytest.fixture
+def watched(monkeypatch):
+    """Returns, for each round of an attack: its exact account, its distance, and the lowest honest factor."""
+    attack, seen = Aimed.__call__, []
+
+    def watching(self, context):
+        insider, false, mean = context.insider, attack(self, context), context.honest.mean(0)
+        assert insider.opinions[4].tolist() == [255] * 4 + [0]
+        seen.append((insider.judge.excesses[4].max(), float((false - mean).norm()), insider.lowest_honest_factor))
+        return false
+
+    def run(name, rounds):
+        work = replace(long_adam(Path(), 0), optimizer=SGD, lr=0.01, steps=10 * rounds)
+        attacked_model(work, 0, 1, [name], weighs=True, own={})
+        return np.array(seen).T
+
+    monkeypatch.setattr(Aimed, "__call__", watching)
+    return run
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("steer", "share"), [("weaken", 0.5), ("turn", 0.9), ("both", 0.7)])
+def test_attacker_holds_its_account_at_the_chosen_share(watched, steer, share):
+    accounts, distances, _ = watched(f"aimed=constant=1+reach=4+share={share}+steer={steer}", 100)
+    assert accounts[50:].mean() == pytest.approx(share, abs=0.3)
+    assert distances.min() > 0
+
+
+@pytest.mark.long
+def test_attacker_that_does_not_steer_exceeds_its_limit(watched):
+    assert watched("aimed=constant=1+reach=4", 60)[0].max() > 1.3
+
+
+def test_bursts_and_baits_have_their_lengths(watched):
+    _, distances, _ = watched("aimed=constant=1+reach=4+start=0.5+bait=-0.1+burst=3+pause=2", 13)
+    assert (distances > 0).tolist() == [True] * 9 + [False] * 2 + [True] * 2
+    assert distances[:6].max() < 0.1 * distances[6]
+
+
+@pytest.mark.parametrize("part", ["burst=5", "steer=both", "bait=1"])
+def test_parameter_without_an_effect_is_refused(part):
+    with raises("attack.invalid-parameter", match="has no effect without"):
+        Aim.parse(f"constant=1+{part}")
