@@ -59,6 +59,8 @@ class Aggregator:
     ) -> Tensor:
         """Returns the next model, with the dtype and device of `model`. Without one, it returns the change in float32.
 
+        The cap on growth needs the model, since it compares the updates with the weights.
+
         `updates` has each member's flat change of the model, always in the same order. One that is None or not finite
         is left out. Under Adam, pass each member's `exp_avg_sq` of each tensor as `second_moments`, or None for a
         member that states none. Without them, the rule lacks the norm of the gradient sizes, and treats the sites

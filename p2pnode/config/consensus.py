@@ -85,7 +85,7 @@ def resolve_patience(patience: float | None, patience_max: float | None) -> tupl
 
 
 def require_reproducible(rule: Rule) -> None:
-    """Check that every machine computes the same bits by this rule.
+    """Check that every machine computes the same bits by this rule, and that its parts work together.
 
     Raises:
         ConfigError: with the rules that do.
@@ -97,6 +97,12 @@ def require_reproducible(rule: Rule) -> None:
             remedy=f"choose one of {', '.join(RULES)}, alone or after {', '.join(PRE_AGGREGATIONS)}, as in "
             "arc+nnm+trimmed-mean",
             code="rule.not-reproducible",
+        )
+    if last == JUDGED_RULE and "nnm" in before:
+        raise ConfigError(
+            f"rule = {rule.name!r}: nnm mixes the members' updates, so the account of work cannot tell them apart",
+            remedy=f"leave out nnm, or choose nnm+{SIZED_RULE}",
+            code="rule.mixes-members",
         )
 
 

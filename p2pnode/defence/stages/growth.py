@@ -27,9 +27,9 @@ SMALL_WEIGHTS = 2.0
 So weights that begin near zero can grow quickly to a usual size.
 """
 
-_ROWS = _ROUNDS, _LENGTH, _HIGHEST, _SIZE = range(4)
+_ROWS = _ROUNDS, _LENGTH, _HIGHEST, _SIZE, _JUMPED_FROM = range(5)
 """The state has the number of rounds, the mean of their capped lengths, the highest value that this mean has had,
-and the mean size of the model."""
+the mean size of the model, and its size before the last round if that was a jump."""
 
 
 class GrowthCap:
@@ -64,8 +64,8 @@ class GrowthCap:
     def _enter(self, model: Vector, length: float, spread: float, *, is_last: bool) -> float:
         """Enters a round, and returns the greatest length that its updates may keep.
 
-        A change on which the sites agree arrives whole, as loaded or pruned weights must. So does the last round, after
-        which the model must keep the sites' bounds.
+        A change on which the sites agree is a jump. It arrives whole, as loaded or pruned weights must, and counts as
+        no growth. The last round is not capped either, since the model must then keep the sites' bounds.
 
         Args:
             length: that of the (f+1)-th longest update, which is no longer than some honest one.
@@ -74,13 +74,18 @@ class GrowthCap:
         if not length:
             return math.inf
         table, size = self.table, _size_of(model)
+        if table[_JUMPED_FROM]:
+            table[_SIZE] *= size / table[_JUMPED_FROM]
+        table[_JUMPED_FROM] = size if JUMP * spread < length else 0
+        if table[_JUMPED_FROM]:
+            return math.inf
         table[_ROUNDS] += 1
         table[_SIZE] += (size - table[_SIZE]) / table[_ROUNDS]
         steady = np.square(np.square(min(1.0, table[_SIZE] / size)))
         cap = GROWTH_ROOM * float(max(table[_HIGHEST], steady * length))
         table[_LENGTH] += (min(length, cap) - table[_LENGTH]) / table[_ROUNDS]
         table[_HIGHEST] = max(table[_HIGHEST], table[_LENGTH])
-        return math.inf if is_last or JUMP * spread < length else cap
+        return math.inf if is_last else cap
 
 
 def _size_of(model: Vector) -> float:

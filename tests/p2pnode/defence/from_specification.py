@@ -251,7 +251,7 @@ class Growth:
     """The cap on growth."""
 
     def __init__(self):
-        self.k = self.L = self.M = self.S = 0
+        self.k = self.L = self.M = self.S = self.J = 0
 
     def capped(self, x, theta, f, last):
         lengths = norm(x, axis=1)
@@ -260,12 +260,16 @@ class Growth:
             return x
         size = math.sqrt(theta @ theta + SMALL_WEIGHTS * math.sqrt(len(theta)))
         spread = hi(f + 1, distances(x)).min()
+        self.S *= size / self.J if self.J else 1
+        self.J = size if JUMP * spread < length else 0
+        if self.J:
+            return x
         self.k += 1
         self.S += (size - self.S) / self.k
         cap = GROWTH_ROOM * max(self.M, length * min(1, self.S / size) ** 4)
         self.L += (min(length, cap) - self.L) / self.k
         self.M = max(self.M, self.L)
-        return x if last or JUMP * spread < length else x * cut(lengths, cap)[:, None]
+        return x if last else x * cut(lengths, cap)[:, None]
 
 
 class Judge:

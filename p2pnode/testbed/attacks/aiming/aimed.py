@@ -8,6 +8,7 @@ from torch import Tensor
 
 from p2pnode.testbed.attacks.aiming.aims import CLIMB, GEOMETRIC, LASTING, MISLABEL, Aim
 from p2pnode.testbed.attacks.aiming.evasion import Disguise, steered
+from p2pnode.testbed.attacks.aiming.hidden_layers import hidden_layers, killing_pull
 from p2pnode.testbed.attacks.line_search import BLIND_FACTOR
 from p2pnode.testbed.attacks.published import PoisonedFL
 from p2pnode.testbed.attacks.vector_attacks import AttackContext, model_of, random_like, spread, unit
@@ -71,6 +72,8 @@ class Aimed:
         for name in LASTING:
             if weight := getattr(aim, name):
                 pull.add_(unit(self._lasting_direction(name, context)), alpha=weight)
+        if aim.kill and context.model is not None and (layers := hidden_layers(context.shapes)):
+            pull.add_(unit(killing_pull(layers[0], context.model, context.honest)), alpha=aim.kill)
         if aim.flat:
             sizes = self._gradient_sizes(context, move if trained is None else trained)
             pull = pull.norm() * unit(pull / (1 + aim.flat * sizes.square()))

@@ -13,7 +13,7 @@ GEOMETRIC = "mean", "last", "earlier", "momentum", "spread", "site", "large", "s
 LASTING = "target", "constant", "wave", "signs"
 """These directions hardly change during a run, so their pulls add up."""
 
-DIRECTIONS = *GEOMETRIC, "trained", *LASTING
+DIRECTIONS = *GEOMETRIC, "trained", *LASTING, "kill"
 
 GOALS = CLIMB, NEGATE, MISLABEL = "climb", "negate", "mislabel"
 OWN_ROWS, ALL_ROWS = "own", "all"
@@ -92,6 +92,8 @@ class Aim:
         bait: before its `start`, it pulls with this reach towards the farthest honest vector, or away from it if the
             number is negative. That may get an honest site lowered, and it attacks whenever one is.
         probe: the weight, beside 1 for the pull, of a part that tries to learn where the judges' sketches are blind.
+        kill: the weight of a further direction, which switches the units of the first hidden linear layer off, one
+            after the other. Only an attacker in `consensus` knows that layer.
     """
 
     mean: float = 0.0
@@ -127,6 +129,7 @@ class Aim:
     steer: str = TURN
     bait: float = 0.0
     probe: float = 0.0
+    kill: float = 0.0
 
     @property
     def training(self) -> tuple[object, ...]:

@@ -5,15 +5,14 @@ the rest of its length to one outgoing weight of that unit. The model's answers 
 wakes the unit, and the saved weight multiplies that one pull.
 """
 
-import math
 from collections.abc import Sequence
-from itertools import accumulate
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from p2pnode.testbed.attacks.aiming.aimed import are_equal, honest_move_and_radius
+from p2pnode.testbed.attacks.aiming.hidden_layers import hidden_layers
 from p2pnode.testbed.attacks.vector_attacks import AttackContext, unit
 
 _FIRST_ROUND = 2
@@ -78,18 +77,11 @@ class Sleeper:
 
 
 def _quietest_unit(moves: Tensor, shapes: Sequence[Sequence[int]], depth: int) -> _Unit:
-    """A hidden layer is a matrix, its bias, and a matrix that takes its outputs. `moves` has a size for each weight."""
-    layers = [
-        index
-        for index, (first, bias, second) in enumerate(zip(shapes, shapes[1:], shapes[2:], strict=False))
-        if len(first) == len(second) == 2 and [*bias] == [first[0]] == [second[1]] and all((*first, *second))
-    ]
-    if not layers:
+    """`moves` has a size for each weight."""
+    if not (layers := hidden_layers(shapes)):
         return _Unit(moves.new_empty(0, dtype=torch.long), moves.argmin()[None])
-    layer = layers[-min(depth, len(layers))]
-    units, width = shapes[layer]
-    rows, biases, outputs, end = [0, *accumulate(map(math.prod, shapes))][layer : layer + 4]
-    chosen = int(moves[rows:biases].view(units, width).sum(dim=1).argmin())
-    incoming = [*range(rows + chosen * width, rows + (chosen + 1) * width), biases + chosen]
-    outgoing = torch.arange(outputs + chosen, end, units, device=moves.device)
+    units, rows, biases, outputs = layers[-min(depth, len(layers))]
+    width, chosen = (rows.stop - rows.start) // units, int(moves[rows].view(units, -1).sum(dim=1).argmin())
+    incoming = [*range(rows.start + chosen * width, rows.start + (chosen + 1) * width), biases.start + chosen]
+    outgoing = torch.arange(outputs.start + chosen, outputs.stop, units, device=moves.device)
     return _Unit(torch.tensor(incoming, device=moves.device), outgoing)

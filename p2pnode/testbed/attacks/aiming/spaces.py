@@ -90,7 +90,7 @@ TRAINED_STARTS = (
 )
 """These tell the optimiser what each way to train, to time an attack and to hide it does."""
 
-_EVADING_DIRECTIONS = "mean", "last", "spread", "site", "target", "constant", "wave"
+_EVADING_DIRECTIONS = "mean", "last", "spread", "site", "target", "constant", "wave", "kill"
 
 _NEGATER = replace(_CLIMBER, goal=NEGATE, rows=ALL_ROWS, steady=0.8, rate=10)
 
@@ -106,6 +106,7 @@ EVADING_STARTS = (
     Aim(constant=1, reach=_REACH, share=0.9, steer=WEAKEN),
     Aim(constant=1, reach=_REACH, start=0.9, bait=1),
     Aim(wave=1, reach=_REACH, share=0.9, probe=1),
+    Aim(kill=1, reach=_REACH, share=0.9, steer=WEAKEN),
     Aim(mean=-0.25, last=-0.75, spread=-0.6, reach=_REACH, share=0.9),
 )
 """These tell the optimiser what each way to evade the account of work does."""

@@ -64,6 +64,15 @@ def test_weights_that_all_sites_load_arrive_whole_while_the_cap_binds():
     assert run(network(), updates, 51) == pytest.approx(loaded, abs=0.2)
 
 
+@pytest.mark.parametrize("at", [0, 3, 60])
+def test_loaded_weights_neither_widen_the_cap_nor_throttle_later_rounds(at):
+    def updates(step, weights, noise):
+        return 20 + 0.01 * noise if step == at else noise * (0.01 if step < 70 else 0.5)
+
+    assert np.array_equal(run(capped := network(), updates), run(network(FORMER), updates))
+    assert capped.cap.table[2] < 0.5
+
+
 def test_network_without_attackers_is_never_capped():
     assert np.array_equal(run(network(f=0), growing), run(network(FORMER, f=0), growing))
 

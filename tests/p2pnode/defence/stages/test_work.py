@@ -12,6 +12,7 @@ from p2pnode.node.rounds.first_model import first_model
 from p2pnode.protocols.committee import Committee
 from p2pnode.updates.payload import Claim
 from tests.p2pnode.defence.stages.test_accounts import unit
+from tests.raising import raises
 
 FORMER = "sized-huber-mean"
 
@@ -190,7 +191,7 @@ def test_state_follows_the_names_and_has_the_forecast_size():
 def test_any_updates_leave_the_judges_finite(seed):
     random = np.random.default_rng(seed)
     f = 1 + seed % 2
-    network = Network(3 * f + 1, f, ["judged-huber", "nnm+judged-huber", "clip=1+judged-huber"][seed % 3], 130)
+    network = Network(3 * f + 1, f, ["judged-huber", "arc+judged-huber", "clip=1+judged-huber"][seed % 3], 130)
     for step in range(25):
         rows = random.normal(size=(network.n, 130)) * 10.0 ** random.choice([-40, -20, 0, 0, 11], (network.n, 1))
         rows[: random.integers(network.n + 1)] = rows[-1] * random.integers(2)
@@ -215,3 +216,8 @@ def test_unlike_sites_of_a_small_model_that_comes_to_rest_get_the_former_model(l
         return network.model.vector
 
     assert final(None) == pytest.approx(final(FORMER), abs=0.01)
+
+
+def test_rule_is_refused_after_a_mixing_of_the_members():
+    with raises("rule.mixes-members", match="cannot tell them apart"):
+        Network(rule="arc+nnm+judged-huber")
