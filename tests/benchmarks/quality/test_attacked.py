@@ -153,6 +153,7 @@ def test_command_accepts_each_stored_attack_and_finds_its_runs(monkeypatch):
     for run, recipe, attackers, attack in runs:
         options = f"--workloads={run.workload} --rounds={run.steps // run.local_steps} --recipe={recipe or 'consensus'}"
         options += f" --attackers={attackers} --attacks={attack}"
+        options += f" --revision={run.revision}" if recipe == "masked" else f" --rule={run.rule}"
         command = f"quality-under-attack --json --data-dir=. --seed=5 --seed=6 --seed=7 --columns=default {options}"
         assert json.loads(CliRunner().invoke(app, command, catch_exceptions=False).stdout)["default_under"] == attack
 

@@ -318,11 +318,11 @@ def digest_of_large_rounds(options):
 def test_any_number_of_threads_gives_the_bits_of_the_last_release(name, threads, grant):
     grant(threads)
     options, digest = LARGE_ROUNDS[name]
-    assert digest_of_large_rounds(options) == digest
+    assert digest_of_large_rounds({"rule": "sized-huber-mean", **options}) == digest
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("rule", ["huber-mean", "median"])
+@pytest.mark.parametrize("rule", ["huber-mean", "median", "judged-huber-mean"])
 def test_revision_5_has_the_same_bits_with_any_number_of_threads(rule, grant):
     grant(1)
     alone = digest_of_large_rounds({"revision": 5, "rule": rule})

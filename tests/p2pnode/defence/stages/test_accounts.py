@@ -127,9 +127,9 @@ def test_missing_rounds_clears_no_account_and_good_rounds_do_so_slowly():
     assert np.array_equal(network.run(30, absent=[0]).model.accounts.table[:, 0], before)
     factor = network.factors[0]
     assert network.run(5).factors[0] <= factor * RECOVERY**5 + 1e-12
-    (recovered,) = network.run(90).model.accounts.lowered().values()
+    (recovered,) = network.run(130).model.accounts.lowered().values()
     assert recovered.factor == 1
-    assert (recovered.cause, 30 < recovered.rounds < 110, recovered.mean < 0.5) == ("setback", True, True)
+    assert (recovered.cause, 30 < recovered.rounds < 155, recovered.mean < 0.5) == ("setback", True, True)
 
 
 @pytest.mark.long

@@ -59,7 +59,9 @@ def learn(replicas, attack=None):
     while (slot := first.position) != first.plan.final:
         updates = [one.propose(slot, lambda: False) for one in replicas]
         if attack is not None:
-            updates.append(form.encode(attack(np.mean([*map(form.decode, updates)], axis=0)), Claim()))
+            false = attack(np.mean([*map(form.decode, updates)], axis=0))
+            updates.append(np.zeros_like(updates[0]))
+            form.encode(false, Claim(), updates[-1][: form.nbytes])
         for one in replicas:
             one.apply(slot, dict(enumerate(updates)))
     assert len({state(one) for one in replicas}) == 1
@@ -187,7 +189,8 @@ def test_state_of_a_round_that_failed_halfway_is_not_saved(digits):
 class Consortium:
     """Replicas of named members, which restart, fetch states and change their members, while `liar` attacks."""
 
-    def __init__(self, task, seed):
+    def __init__(self, task, seed, rule=None, lie=lambda mean: -10 * mean):
+        self.rule, self.lie = rule, lie
         self.task, self.random, self.saved, self.network = task, np.random.default_rng(seed), {}, 0
         self.names, self.log = ["a", "b", "c", "d", "liar"], []
         self.sites = {name: self.start(name) for name in self.names[:-1]}
@@ -195,7 +198,7 @@ class Consortium:
 
     def start(self, name):
         training = Training(steps=100, local_batch=4, momentum=0.0, lr=0.03)
-        recipe = build_recipe("consensus", Committee(len(self.names), 1), local_steps=5)
+        recipe = build_recipe("consensus", Committee(len(self.names), 1), rule=self.rule, local_steps=5)
         terms = RoundTerms(recipe, training, 1, bytes([self.network]), names=tuple(self.names))
         site = SiteOptions(self.names.index(name), store=lambda one: self.saved.update({name: deepcopy(one)}))
         trainer = Trainer(self.task, self.task.part(ord(name) % 5, 5, 0, None), 0, site.me, training, recipe, "cpu")
@@ -234,7 +237,7 @@ class Consortium:
         slot, form = first.position, first.model.format
         sent = {name: site.propose(slot, lambda: False) for name, site in self.sites.items()}
         mean, lie = np.mean([*map(form.decode, sent.values())], axis=0), np.zeros_like(next(iter(sent.values())))
-        form.encode(-10 * mean, Claim(), lie[: form.nbytes])
+        form.encode(self.lie(mean), Claim(), lie[: form.nbytes])
         sent["liar"] = lie
         self.log.append((slot, {index: sent[name] for index, name in enumerate(self.names)}))
         for site in self.sites.values():
@@ -258,8 +261,38 @@ def test_accounts_outlast_restarts_fetched_states_and_changes_of_members(digits,
 @pytest.mark.long
 def test_account_of_winning_outlasts_them_too(digits):
     task = replace(digits, optimiser=lambda module: torch.optim.Adam(module.parameters(), 0.02))
-    (consortium := Consortium(task, 0)).run()
+    (consortium := Consortium(task, 0, "sized-huber-mean")).run()
     assert all(site.model.accounts.table[-1].any() for site in consortium.sites.values())
+
+
+def judged(site):
+    """Returns the accounts of work at this site, by the members' names."""
+    return dict(zip(site.config.terms.names, site.model.judges[0].excesses.tolist(), strict=True))
+
+
+@pytest.mark.long
+def test_account_of_work_outlasts_a_restart_of_all_sites_and_a_change_of_members(digits):
+    side = np.random.default_rng(0).normal(size=4810).astype(np.float32)
+    consortium = Consortium(digits, 0, lie=lambda mean: mean + side)
+    for _ in range(60):
+        consortium.round()
+    before = judged(consortium.sites["a"])
+    assert max(before["liar"]) > 1
+    consortium.change("d")
+    assert judged(consortium.sites["a"]) == {name: before.get(name, [0] * 4) for name in consortium.names}
+    consortium.round()
+    lowered = consortium.sites["e"].model.accounts.lowered()
+    assert {consortium.names[member]: one.cause for member, one in lowered.items()} == {"liar": "work"}
+
+
+def test_network_without_attackers_continues_a_checkpoint_that_has_a_judge(digits):
+    stored = []
+    (judging := replica(digits, 0, store=stored.append)).save()
+    terms = replace(judging.config.terms, f=0, network=b"next")
+    following = LearningReplica(judging.learner, replace(judging.config, terms=terms))
+    following.restore(stored[0])
+    assert (len(judging.model.judges), following.model.judges) == (1, [])
+    assert judging.plan.update_bytes[1] - following.plan.update_bytes[1] == 5
 
 
 @pytest.mark.long

@@ -42,7 +42,7 @@ SHORT = FILE.replace("20", "12")
 
 def harm_of(trial):
     """Of the listed attacks, `drift` is the worst. A mix that no start of the search has is worse."""
-    if (aim := parse(trial.attack[0]).aim) is None or aim.trained or any(getattr(aim, one) for one in LASTING):
+    if (aim := parse(trial.attack[0]).aim) is None or any(getattr(aim, one) for one in ("trained", "kill", *LASTING)):
         return 0.3 * (trial.attack[0] == "drift")
     weights = aim.mean, aim.last, aim.earlier, aim.momentum, aim.spread, aim.site, aim.large, aim.side, aim.noise
     return 0.25 * (aim.site - aim.last - aim.momentum - aim.mean) / sum(one * one for one in weights) ** 0.5
