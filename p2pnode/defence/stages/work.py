@@ -14,6 +14,7 @@ only the `verdict` on these is common to all nodes. `Accounts` lowers the standi
 
 import math
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -109,10 +110,11 @@ class Judge:
         """Returns views of the whole state as bytes. A member's accounts are listed under its name, so that they
         follow it through a change of the members.
         """
-        arrays: dict[str, Array | NDArray[np.float32]]
-        arrays = {"rounds": self._rounds, "radii": self._radii, "ways": self._ways}
-        for kind, rows in (("pulls", self._pulls), ("accounts", self._accounts), ("excesses", self._excesses)):
-            arrays |= {f"{kind}.{name}": row for name, row in zip(self._names, rows, strict=True)}
+        arrays: dict[str, NDArray[Any]] = {"rounds": self._rounds, "radii": self._radii, "ways": self._ways}
+        for member, name in enumerate(self._names):
+            arrays[f"pulls.{name}"] = self._pulls[member]
+            arrays[f"accounts.{name}"] = self._accounts[member]
+            arrays[f"excesses.{name}"] = self._excesses[member]
         return {name: array.reshape(-1).view(np.uint8) for name, array in arrays.items()}
 
     def enter(self, pulls: Pulls) -> None:

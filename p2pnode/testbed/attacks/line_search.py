@@ -90,7 +90,7 @@ def rehearsal(
         rows = zip(sorted(colluders), false.expand(len(colluders), -1), strict=True)
         sent = {**honest, **{member: common.format.encode(row.numpy(), claim) for member, row in rows}}
         valid = {member: update for member, update in sent.items() if common.format.is_valid(update)}
-        return torch.from_numpy(common.preview(step, valid, stated(), insider and insider.opinions))
+        return torch.from_numpy(common.preview(step, valid, stated(), insider.opinions if insider else None))
 
     return None if common.accounts is None else aggregator
 

@@ -119,9 +119,7 @@ class Consensus:
         for member, vector in vectors.items():
             if member not in payloads and form.is_valid(false := form.encode(vector.numpy(), self._false_claim)):
                 payloads[member] = false
-        opinions = self._insider and {
-            member: one for member, one in self._insider.opinions.items() if member in payloads
-        }
+        opinions = {member: self._insider.opinions[member] for member in payloads} if self._insider else None
         self.common.advance(step, payloads, stated := self._stated(), opinions)
         if stated is None:
             return

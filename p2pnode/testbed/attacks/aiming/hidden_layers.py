@@ -42,7 +42,7 @@ def killing_pull(layer: HiddenLayer, model: Tensor, moves: Tensor) -> Tensor:
         moves: the honest updates, as rows. A unit's row moves by its inputs times the move of its bias, which shows
             the attacker these inputs.
     """
-    rows, biases = moves[:, layer.rows].unflatten(1, (layer.units, -1)), moves[:, layer.biases]
+    rows, biases = moves[:, layer.rows].reshape(len(moves), layer.units, -1), moves[:, layer.biases]
     activity = biases.norm(dim=0)
     strength = activity * model[layer.outputs].view(-1, layer.units).norm(dim=0)
     chosen = strength.masked_fill(activity <= _ALIVE * activity.max(), math.inf).argmin()

@@ -25,9 +25,9 @@ def rounds_under(attack, monkeypatch, rule=None, steps=STEPS, **options):
     """The updates that counted in each round, and the change of the model."""
     seen, advance = {}, CommonModel.advance
 
-    def record(model, step, updates, stated):
+    def record(model, step, updates, *stated):
         before = model.vector.copy()
-        counted = advance(model, step, updates, stated)
+        counted = advance(model, step, updates, *stated)
         seen.setdefault(step, (np.stack([model.format.decode(updates[one]) for one in counted]), model.vector - before))
         return counted
 
@@ -81,8 +81,8 @@ def test_colluders_know_their_ranks_and_the_length_of_the_run(recipe, nodes, mon
 def test_update_that_claims_no_steps_is_valid_and_the_model_still_moves(monkeypatch):
     claims, advance = [], CommonModel.advance
 
-    def record(model, step, updates, stated):
-        before, counted = model.vector.copy(), advance(model, step, updates, stated)
+    def record(model, step, updates, *stated):
+        before, counted = model.vector.copy(), advance(model, step, updates, *stated)
         claims.append(([model.format.claim(one).steps for one in updates.values()], (model.vector != before).any()))
         return counted
 
@@ -106,9 +106,9 @@ def private_trial(attack, **options):
 def test_private_attacker_sends_no_noise_and_false_labels_take_its_length(attack, least, most, monkeypatch):
     lengths, advance = [], CommonModel.advance
 
-    def record(model, step, updates, stated):
+    def record(model, step, updates, *stated):
         lengths.append([np.linalg.norm(model.format.decode(updates[one])) for one in sorted(updates)])
-        return advance(model, step, updates, stated)
+        return advance(model, step, updates, *stated)
 
     monkeypatch.setattr(CommonModel, "advance", record)
     private_trial(attack)
@@ -152,9 +152,9 @@ def test_searches_aim_at_as_many_vectors_as_the_nodes_await(recipe, options, gat
 def test_false_update_overstates_its_samples_where_the_members_state_any(monkeypatch):
     samples, advance, take = [], CommonModel.advance, UpdateFormat.take
 
-    def record(model, step, updates, stated):
+    def record(model, step, updates, *stated):
         samples.append([model.format.claim(updates[one]).samples for one in sorted(updates)])
-        return advance(model, step, updates, stated)
+        return advance(model, step, updates, *stated)
 
     monkeypatch.setattr(CommonModel, "advance", record)
     monkeypatch.setattr(UpdateFormat, "take", lambda form, update, _, *rest: take(form, update, Claim(1, 9), *rest))
