@@ -17,10 +17,9 @@ from benchmarks.quality import training
 from benchmarks.quality.data import LAYOUT
 from benchmarks.quality.gap import CENTRAL, SEEDS
 from benchmarks.quality.lockstep import Settings, attacked_model
-from benchmarks.quality.long_workloads import LONG_WORKLOADS
+from benchmarks.quality.long_workloads import LONG_WORKLOADS, SCHEDULES
 from benchmarks.quality.network import LOCAL_STEPS, together
 from benchmarks.quality.results import Result, Results, Run
-from benchmarks.quality.schedules import SCHEDULES
 from benchmarks.quality.workloads import WORKLOADS, Workload
 from p2pnode.cli.options import names, one_of
 from p2pnode.config.consensus import DESCENT_REVISION, JUDGED_RULE, REVISION

@@ -2,9 +2,13 @@
 
 Each model has a few thousand weights. That is enough for every stage of the defence to act, and a run takes seconds.
 The learning rates are constant, so `replace(work, steps=…)` only ends the same training sooner or later.
+
+The `SCHEDULES` vary them, so that honest updates grow or shrink a lot. The cap on growth must let these learn.
 """
 
+import math
 from collections.abc import Callable
+from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
 from typing import cast
@@ -18,6 +22,8 @@ from benchmarks.quality.workloads import SGD, SITES, Adam, Workload, constant, p
 from p2pnode.training.tasks import builtin_data
 
 _long = partial(Workload, schedule=constant, steps=6000, batch=16, batched=True)
+
+_SCHEDULED_STEPS = 2000
 
 
 def long_sgd(data: Path, seed: int, sites: int = SITES) -> Workload:
@@ -75,4 +81,44 @@ def _short_questions(folder: Path, intents: int, length: int) -> tuple[Samples, 
 
 LONG_WORKLOADS: dict[str, Callable[[Path, int, int], Workload]] = {
     one.__name__: one for one in (long_sgd, long_adam, long_text, long_alike)
+}
+
+
+def warm_up(data: Path, seed: int, sites: int = SITES) -> Workload:
+    """The rate of `long_sgd` rises from zero for half of the run."""
+    return replace(long_sgd(data, seed, sites), steps=_SCHEDULED_STEPS, schedule=lambda done: min(1.0, 2 * done))
+
+
+def restarts(data: Path, seed: int, sites: int = SITES) -> Workload:
+    """The rate of `long_sgd` falls to zero as a cosine, three times."""
+    work = long_sgd(data, seed, sites)
+    return replace(work, steps=_SCHEDULED_STEPS, schedule=lambda done: (1 + math.cos(math.pi * (3 * done % 1))) / 2)
+
+
+def unfrozen(data: Path, seed: int, sites: int = SITES) -> Workload:
+    """`long_adam` trains only its last layer in the first half of the run."""
+    return replace(long_adam(data, seed, sites), steps=_SCHEDULED_STEPS, frozen_at_first=2, batched=False)
+
+
+def new_data(data: Path, seed: int, sites: int = SITES) -> Workload:
+    """The sites of `long_alike` have only two digits in the first half of the run, so their loss nears zero."""
+    work = long_alike(data, seed, sites)
+    return replace(work, steps=_SCHEDULED_STEPS, first_parts=[rows[work.train[1][rows] < 2] for rows in work.parts])
+
+
+def small_start(data: Path, seed: int, sites: int = SITES) -> Workload:
+    """The weights of `long_sgd` begin near zero, so the updates grow together with them."""
+    work = long_sgd(data, seed, sites)
+
+    def model() -> nn.Module:
+        small = work.model()
+        for weights in small.parameters():
+            weights.detach().mul_(0.01)
+        return small
+
+    return replace(work, steps=_SCHEDULED_STEPS, model=model)
+
+
+SCHEDULES: dict[str, Callable[[Path, int, int], Workload]] = {
+    one.__name__: one for one in (warm_up, restarts, unfrozen, new_data, small_start)
 }

@@ -9,9 +9,8 @@ from statistics import fmean
 import torch
 from torch import Tensor, nn
 
-from benchmarks.quality.long_workloads import LONG_WORKLOADS
+from benchmarks.quality.long_workloads import LONG_WORKLOADS, SCHEDULES
 from benchmarks.quality.results import Result
-from benchmarks.quality.schedules import SCHEDULES
 from benchmarks.quality.workloads import SITES, WORKLOADS, Workload, cross_entropy
 from p2pnode.extensions.user_code import import_object
 from p2pnode.testbed.attacks.false_labels import mislabelled
