@@ -16,13 +16,13 @@ from benchmarks.app import AsJson, app, report, tracked
 from benchmarks.quality import training
 from benchmarks.quality.data import LAYOUT
 from benchmarks.quality.gap import CENTRAL, SEEDS
-from benchmarks.quality.lockstep import Settings, attacked_model
+from benchmarks.quality.lockstep import Settings, attacked_model, resolved_recipe
 from benchmarks.quality.long_workloads import LONG_WORKLOADS, SCHEDULES
 from benchmarks.quality.network import LOCAL_STEPS, together
 from benchmarks.quality.results import Result, Results, Run
 from benchmarks.quality.workloads import WORKLOADS, Workload
 from p2pnode.cli.options import names, one_of
-from p2pnode.config.consensus import DESCENT_REVISION, JUDGED_RULE, REVISION
+from p2pnode.config.consensus import DESCENT_REVISION, REVISION
 from p2pnode.config.settings.differences import shortest_codec
 from p2pnode.errors import ConfigError, NonFinite
 from p2pnode.testbed.attacks.aiming.aims import MISLABEL
@@ -266,7 +266,7 @@ class Grid:
             rotates=is_trimmed,
             states_sizes=self._weighs(network) and not is_sgd,
             runs=runs,
-            judges_work=self.run(network, SEARCH_SEED).rule == JUDGED_RULE,
+            judges_work=resolved_recipe(work, self.f, weighs=True, **self._settings(network)).judges_work,
         )
 
     def train(self, name: str, data: Path, seed: int) -> Result:
@@ -284,14 +284,24 @@ class Grid:
             return together(self.workload, data, seed, work.steps, options, self.n, self.local_steps)
         if network == ABSENT:
             work, f = replace(work, parts=work.parts[:-f]), 0 if masks else (self.n - f - 1) // 3
-        codec = shortest_codec(f) if network == CHAINED else None
-        settings = Settings(recipe=recipe, rule=rule, masks=masks, codec=codec, local_steps=self.local_steps)
-        settings["revision"] = self._revision(network)
         try:
-            model = attacked_model(work, seed, f, attacks, weighs=self._weighs(network), own={}, **settings)
+            model = attacked_model(
+                work, seed, f, attacks, weighs=self._weighs(network), own={}, **self._settings(network)
+            )
         except NonFinite:
             return Result(math.nan, loss=math.nan)
         return Result(work.score(model), loss=work.test_loss(model))
+
+    def _settings(self, network: str) -> Settings:
+        recipe, rule = self._recipe_and_rule(network)
+        return Settings(
+            recipe=recipe,
+            rule=rule,
+            masks=self._masks(network),
+            codec=shortest_codec(self.f) if network == CHAINED else None,
+            local_steps=self.local_steps,
+            revision=self._revision(network),
+        )
 
     def _recipe_and_rule(self, network: str) -> tuple[str, str | None]:
         recipe, rule = NETWORKS[self.recipe]["default" if network == REAL else network]

@@ -10,6 +10,7 @@ import p2pnode.aggregation.registry as rules
 from p2pnode.aggregation.rule import Rule
 from p2pnode.config.circles import check_circle, resolve_circle
 from p2pnode.config.consensus import (
+    JUDGED_RULE,
     REMEMBERING_RULES,
     Consensus,
     require_quorums,
@@ -126,6 +127,11 @@ class Recipe:
     def shares_noise(self) -> bool:
         """Whether the members add the noise of privacy together, under their masks."""
         return self.consensus is not None and self.consensus.shared_noise
+
+    @property
+    def judges_work(self) -> bool:
+        """Whether the rule has the account of work. It acts only with f > 0, and not under Newton's method."""
+        return self.exchanges[0].rule.endswith(JUDGED_RULE)
 
     @property
     def total(self) -> bool:

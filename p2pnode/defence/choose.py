@@ -30,9 +30,9 @@ def new_accounts(rule: PlainRule, length: int, names: Sequence[str]) -> Accounts
     if rule.name == _DEFAULT:
         return Accounts(length, names)
     if rule.name in (_SIZED, _REMEMBERING):
-        from p2pnode.defence.former.accounts import TwoAccounts, WinningAccounts
+        from p2pnode.defence.former.accounts import ThreeAccounts, TwoAccounts
 
-        return (WinningAccounts if rule.name == _SIZED else TwoAccounts)(length, names)
+        return (ThreeAccounts if rule.name == _SIZED else TwoAccounts)(length, names)
     return None
 
 

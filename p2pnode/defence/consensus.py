@@ -37,8 +37,7 @@ def robust_weights(updates: Updates) -> Weigh:
 def _clipped_pulls(updates: Updates, weights: Array, factors: Array) -> Pulls:
     """A pull is clipped as the rule has clipped it, but not lowered. So a lowered member is judged by what it tries."""
     kept = weights / (updates.prior * factors)
-    pulls = (kept / kept.max())[:, None] * (np.eye(len(weights)) - weights)
-    return updates.pulls(np.vstack([pulls, weights]))
+    return Pulls(updates, weights, kept / kept.max())
 
 
 def _cached(weigh: Weigh) -> Weigh:

@@ -12,7 +12,7 @@ from typing import NamedTuple, Self
 import numpy as np
 
 from p2pnode.aggregation.gradient_sizes import Statements, WeightSizes
-from p2pnode.aggregation.reproducible import Array, distances_from, product, total
+from p2pnode.aggregation.reproducible import Array, distances_from, total
 from p2pnode.arrays.vectors import Vector
 from p2pnode.defence.stages.outer_step import Products
 from p2pnode.protocols.header import PeerId
@@ -88,42 +88,54 @@ class Updates:
     def mean(self, weights: Array) -> "Aggregate":
         return Aggregate(self, weights)
 
-    def pulls(self, matrix: Array) -> "Pulls":
-        return Pulls(self, matrix)
+    @property
+    def shortening(self) -> Array:
+        """The factor by which each update differs from its payload."""
+        return np.ones(len(self.members))
 
 
 @dataclass(frozen=True, eq=False)
-class MixedUpdates(Updates):
-    """Shows a rule the product of a (q, q) `matrix` and the updates that were `sent`, without a pass over them."""
+class ChangedUpdates(Updates):
+    """Shows a rule a linear function of the updates that were `sent`, without a further pass over them."""
 
     sent: Updates
-    matrix: Array
 
     @classmethod
-    def of(cls, sent: Updates, matrix: Array) -> Self:
-        return cls(**{one.name: getattr(sent, one.name) for one in fields(Updates)}, sent=sent, matrix=matrix)
+    def of(cls, sent: Updates, **change: Array) -> Self:
+        return cls(**{one.name: getattr(sent, one.name) for one in fields(Updates)}, sent=sent, **change)
 
     @cached_property
     def sizes(self) -> WeightSizes | None:
-        return None if self.stated is None else self.sent.sizes
+        return self.sent.sizes
+
+    def sent_geometry(self, scales: Scales | None, momentum: Vector | None) -> Geometry:
+        return self.sent.euclidean if scales is None else self.sent.geometry(scales, momentum)
+
+
+@dataclass(frozen=True, eq=False)
+class ShortenedUpdates(ChangedUpdates):
+    """Each update is multiplied by one of the q `factors`."""
+
+    factors: Array
 
     def geometry(self, scales: Scales | None, momentum: Vector | None = None) -> Geometry:
-        products, along = self.sent.euclidean if scales is None else self.sent.geometry(scales, momentum)
-        with_momentum = np.append(total(self.matrix.T * along[:-1, None]), along[-1])
-        return Geometry(product(product(self.matrix, products), self.matrix.T), with_momentum)
+        products, along = self.sent_geometry(scales, momentum)
+        return Geometry(self.factors[:, None] * products * self.factors, np.append(self.factors, 1) * along)
 
     def mean(self, weights: Array) -> "Aggregate":
-        return self.sent.mean(total(self.matrix * weights[:, None]))
+        return self.sent.mean(self.factors * weights)
 
-    def pulls(self, matrix: Array) -> "Pulls":
-        return self.sent.pulls(product(matrix, self.matrix))
+    @property
+    def shortening(self) -> Array:
+        return self.factors * self.sent.shortening
 
 
 class Pulls(NamedTuple):
-    """Each member's clipped pull, and then the aggregate, as a (q+1, q) `matrix` times the `sent` updates."""
+    """A member's clipped pull is its update minus the mean with these `weights`, times its share in `kept`."""
 
-    sent: Updates
-    matrix: Array
+    updates: Updates
+    weights: Array
+    kept: Array
 
 
 class Aggregate:

@@ -47,7 +47,7 @@ class LoweredJson(TypedDict):
     mean: float
     """The mean factor of these rounds."""
     cause: str
-    """The account that last lowered the factor: `sway`, `setback`, `work`, or `winning` under a former rule."""
+    """The account that last lowered the factor: `sway`, `setback`, `winning` or `work`."""
 
 
 class VerdictJson(TypedDict):

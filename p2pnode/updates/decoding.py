@@ -7,9 +7,11 @@ One call handles a whole span (`kernels.SPAN` numbers), so threads rarely wait f
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import chain, product
+from typing import Any
 
 import numpy as np
 from llvmlite import ir
+from numpy.typing import NDArray
 
 from p2pnode.aggregation.kernels import llvm
 from p2pnode.aggregation.kernels.llvm import Value, at, load_at, loop, type_index, type_pointer
@@ -20,6 +22,9 @@ from p2pnode.updates.kernels import BLOCK, CHUNK, LANES, compiled, for_each, pad
 
 _TILE = 8 * BLOCK
 """How many numbers of each update a kernel decodes at once, before it uses them. Such a part is called a tile."""
+
+FOLD = 8 * _TILE
+"""`Decoder.fold` cuts an update into pieces of so many numbers."""
 
 _GROUP = 3
 """The number of rows whose inner products with as many other rows are accumulated in one loop.
@@ -86,8 +91,21 @@ class Decoder:
         optional = (self._tile if one is None else one for one in (plain, scales))
         self._run(_products(self._codec), blocks, length, self._tile, *self._sums, *optional, out, rows=n)
 
+    def fold(
+        self, blocks: Sequence[Bytes], length: int, signs: Bytes, sizes: Vector, places: NDArray[np.int64], sums: Vector
+    ) -> None:
+        """Adds the k-th piece of `FOLD` numbers of each update to its row of `sums`, from the column `places[k]` on.
+
+        Each number is first multiplied by √(1 + its size), and negated if its bit in `signs` is set.
+        """
+        assert (8 * len(signs), len(sizes), len(places)) == (padded(length), padded(length), -(-length // FOLD))
+        assert (len(sums), sums.dtype, sizes.dtype, places.dtype) == (self._q, np.float32, np.float32, np.int64)
+        assert 0 <= places.min() <= places.max() <= sums.shape[1] - min(FOLD, padded(length))
+        layout = np.append(sums.shape[1], places)
+        self._run(_fold(self._codec), blocks, length, self._tile, signs, sizes, layout, sums)
+
     def _run(
-        self, kernel: llvm.Kernel, blocks: Sequence[Bytes], length: int, *arrays: Array | Vector, rows: int = 0
+        self, kernel: llvm.Kernel, blocks: Sequence[Bytes], length: int, *arrays: NDArray[Any], rows: int = 0
     ) -> None:
         """Calls a compiled kernel on the updates' encoded `blocks` and on the further `arrays`.
 
@@ -194,6 +212,45 @@ def _weighted_sum(codec: Codec) -> llvm.Kernel:
         _for_parts(builder, length, _TILE, part)
 
     return compiled(write, 4)
+
+
+@llvm.cached
+def _fold(codec: Codec) -> llvm.Kernel:
+    """Returns the compiled kernel of `Decoder.fold`. Its `layout` has the length of a row of sums, and the places."""
+    floats, bits = ir.VectorType(_FLOAT, LANES), ir.IntType(LANES)
+
+    def write(builder: Value, q: Value, length: Value, *arrays: Value) -> None:
+        table, tile, signs, sizes, layout, sums = arrays
+        source, columns = _Source(builder, codec, table), load_at(builder, layout, 0, type_index)
+        root = ir.Function(builder.module, ir.FunctionType(floats, [floats]), f"llvm.sqrt.v{LANES}f32")
+
+        def part(start: Value, count: Value) -> None:
+            _decode_rows(builder, source, start, count, tile)
+            piece = builder.add(builder.udiv(start, type_index(FOLD)), type_index(1))
+            place = builder.add(load_at(builder, layout, piece, type_index), builder.urem(start, type_index(FOLD)))
+
+            def lanes(position: Value) -> None:
+                first = builder.add(start, position)
+                size = builder.load(at(builder, sizes, first, _FLOAT), typ=floats, align=1)
+                factor = builder.call(root, [builder.fadd(size, floats(1.0))])
+                word = builder.load(at(builder, signs, builder.udiv(first, type_index(LANES)), bits), typ=bits, align=1)
+                is_negative = builder.bitcast(word, ir.VectorType(ir.IntType(1), LANES))
+                factor = builder.select(is_negative, builder.fneg(factor), factor)
+
+                def add(row: Value) -> None:
+                    decoded = at(builder, tile, builder.add(builder.mul(row, count), position), _FLOAT)
+                    column = builder.add(place, position)
+                    target = at(builder, sums, builder.add(builder.mul(row, columns), column), _FLOAT)
+                    number, before = (builder.load(one, typ=floats, align=1) for one in (decoded, target))
+                    builder.store(builder.fadd(before, builder.fmul(number, factor)), target, align=1)
+
+                for_each(builder, q, 1, add)
+
+            for_each(builder, count, LANES, lanes)
+
+        _for_parts(builder, length, _TILE, part)
+
+    return compiled(write, 6)
 
 
 class _Products:

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from p2pnode.config.class_shares import AGREED
-from p2pnode.config.consensus import JUDGED_RULE
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.newton import CELL_PATIENTS_MIN, ROWS_PER_TERM
 from p2pnode.config.round_settings import features_of
@@ -147,7 +146,7 @@ def _of_updates(genesis: Genesis) -> Iterator[tuple[str, str]]:
             "them. If a class, a word or a task has a tensor of its own, they show whether this site has it. A network "
             "that is created with `--no-tensor-sizes` sends none.",
         )
-    if genesis.f and recipe.exchanges[0].rule.endswith(JUDGED_RULE) and not training.newton:
+    if genesis.f and recipe.judges_work and not training.newton:
         yield (
             "opinions",
             "In each round, whether this site finds that a member moves the model too far. That follows from the "

@@ -5,15 +5,38 @@ inner products follow without another pass over the updates.
 """
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import TypeAlias
 
 import numpy as np
 
 from p2pnode.aggregation.reproducible import Array, clipping, product, squared_distances, total
-from p2pnode.defence.updates import MixedUpdates, Updates
+from p2pnode.arrays.vectors import Vector
+from p2pnode.defence.updates import Aggregate, ChangedUpdates, Geometry, Updates
+from p2pnode.updates.payload import Scales
 
 Mixing: TypeAlias = Callable[[Array, int, Array], Array]
 """Returns the matrix of a step, from the vectors' inner products, f, and their weights in a plain mean."""
+
+
+@dataclass(frozen=True, eq=False)
+class MixedUpdates(ChangedUpdates):
+    """The updates are multiplied by a (q, q) `matrix`."""
+
+    matrix: Array
+
+    def geometry(self, scales: Scales | None, momentum: Vector | None = None) -> Geometry:
+        products, along = self.sent_geometry(scales, momentum)
+        with_momentum = np.append(total(self.matrix.T * along[:-1, None]), along[-1])
+        return Geometry(product(product(self.matrix, products), self.matrix.T), with_momentum)
+
+    def mean(self, weights: Array) -> Aggregate:
+        return self.sent.mean(total(self.matrix * weights[:, None]))
+
+    @property
+    def shortening(self) -> Array:
+        """Only the default rule asks for it, which may follow no step that mixes members."""
+        return self.matrix.diagonal() * self.sent.shortening
 
 
 def mixed(sent: Updates, steps: Sequence[Mixing]) -> Updates:
@@ -21,7 +44,7 @@ def mixed(sent: Updates, steps: Sequence[Mixing]) -> Updates:
     updates, matrix = sent, np.eye(len(sent.members))
     for step in steps:
         matrix = product(step(updates.euclidean.products, sent.f, sent.prior), matrix)
-        updates = MixedUpdates.of(sent, matrix)
+        updates = MixedUpdates.of(sent, matrix=matrix)
     return updates
 
 

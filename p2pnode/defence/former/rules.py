@@ -9,10 +9,11 @@ from p2pnode.aggregation import influence
 from p2pnode.aggregation.reproducible import Array, total
 from p2pnode.arrays.vectors import Vector
 from p2pnode.defence.consensus import robust_weights
+from p2pnode.defence.former.mixing import MixedUpdates
 from p2pnode.defence.stages.accounts import Accounts
 from p2pnode.defence.stages.huber import floored_huber_weights, huber_weights
 from p2pnode.defence.stages.last_round import limited_in_last_round
-from p2pnode.defence.updates import Aggregate, MixedUpdates, Updates
+from p2pnode.defence.updates import Aggregate, Updates
 from p2pnode.updates import kernels
 from p2pnode.updates.payload import Reader
 

@@ -2,11 +2,13 @@
 
 A member's *pull* is its update minus the round's aggregate, clipped to the radius of the Huber mean, in units of that
 radius. The Huber mean must leave room for honest noise, which points somewhere new in each round. An attacker aims all
-of that room. So each member has three accounts:
+of that room. So each member has four accounts:
 
 - Its *sway* is the running mean of the size of its pull along the aggregate. An attacker that cancels or steers the
   aggregate has much.
 - Its *setback* is that of its pull against the outer momentum. An attacker that undoes earlier progress has much.
+- Its *winning* is that of its pull along that momentum, in the norm of the gradient sizes. An honest pull fades when
+  the model follows it, but that of an attacker which raises a loss does not.
 - Its *work* is its share of the way that the model has come. Each node keeps that account by itself; see `work`.
 
 All compare a pull with the way that the model really takes. They do not ask how long a member's pulls add up to be,
@@ -19,22 +21,23 @@ order of operations. They have the same bits at every node, and need no memory t
 
 import math
 from collections.abc import Callable, Sequence
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple, TypeAlias, get_args
 
 import numpy as np
 from blake3 import blake3
 
 from p2pnode.aggregation.reproducible import Array, clipping, distances_from, total
+from p2pnode.defence.stages.winning import winning
 from p2pnode.defence.updates import Updates
 from p2pnode.protocols.committee import honest_majority_quorum
 from p2pnode.protocols.rounds.plan import ROUND_MEMBERS_MAX
 
-Cause: TypeAlias = Literal["sway", "setback", "work", "winning"]
+Cause: TypeAlias = Literal["sway", "setback", "winning", "work"]
 
 Weigh: TypeAlias = Callable[[Array, Array], Array]
 """Returns the weights of a robust mean, from the weights in a plain mean and the factors that lower them."""
 
-SWAY_DECAY, SETBACK_DECAY = 0.8, 0.95
+SWAY_DECAY, SETBACK_DECAY, WINNING_DECAY = 0.8, 0.95, 0.8
 """The share of each account that a round keeps.
 
 A site with classes of its own opposes the momentum for some rounds, while its peers unlearn these classes. The setback
@@ -47,11 +50,14 @@ OWN_SWAY = 0.7
 A slow site sends a short update, whose pull is nearly the whole aggregate, turned round.
 """
 
+OWN_WINNING = 0.15
+"""A member's winning may exceed the usual ones by so much. A site with most samples of a class wins for a while."""
+
 CHANCE = 2.0
 """Among d parameters, a pull has about 1/√d of its length along any direction. Each account has room for so many times
 that, so the members of a model with a few parameters are never suspect."""
 
-SHARED_SWAY, SHARED_SETBACK = 0.03, 0.07
+SHARED_SWAY, SHARED_SETBACK, SHARED_WINNING = 0.03, 0.07, 0.07
 """All members that are beyond their own limits share this further room, so colluders cannot each use it."""
 
 RECOVERY = 1.05
@@ -73,10 +79,10 @@ HEAVIEST_MAX = 0.4
 The lowered members may be honest, and the Huber mean follows the others as they near a half of the weight.
 """
 
-_ROWS = _SWAY, _SETBACK, _LENGTH, _DEBT, _CAUSE, _LOST, _ROUNDS, _LOST_IN_ALL, _OWNER = range(9)
+_ROWS = _SWAY, _SETBACK, _LENGTH, _DEBT, _CAUSE, _LOST, _ROUNDS, _LOST_IN_ALL, _OWNER, _WINNING = range(10)
 """The rows of the table. They hold two accounts, and the running mean of the aggregate's length; 1 minus the
 standing, and the index of its cause; the share of the weight that the last round took, the number of rounds
-that took any, and the sum of these shares; and a number that stands for the member's name."""
+that took any, and the sum of these shares; a number that stands for the member's name; and the winning."""
 
 _DECAYS = np.array([[SWAY_DECAY], [SETBACK_DECAY], [SWAY_DECAY]])
 
@@ -114,7 +120,6 @@ class Accounts:
             members. A network that never changes needs no names.
     """
 
-    causes: tuple[Cause, ...] = "sway", "setback", "work"
     rows, standing_min = len(_ROWS), STANDING_MIN
 
     def __init__(self, length: int, names: Sequence[str] = ()) -> None:
@@ -135,7 +140,7 @@ class Accounts:
         """Returns the members whose weights were lowered in any round, by their indices."""
         rows = self._in_order()[[_LOST, _ROUNDS, _LOST_IN_ALL, _CAUSE]]
         return {
-            member: Lowered(1 - lost, int(rounds), 1 - lost_in_all / rounds, self.causes[int(cause)])
+            member: Lowered(1 - lost, int(rounds), 1 - lost_in_all / rounds, get_args(Cause)[int(cause)])
             for member, (lost, rounds, lost_in_all, cause) in enumerate(rows.T.tolist())
             if rounds
         }
@@ -157,7 +162,7 @@ class Accounts:
             lowered = _factors(1 - own[_DEBT], f, alike)
             weights = weigh(alike, lowered)
             own[:_DEBT] = _DECAYS * own[:_DEBT] + (1 - _DECAYS) * _entries(*updates.euclidean, weights, f)
-            self._judge(own, f, self._third_excess(own, updates, weights, alike * lowered))
+            self._judge(own, updates, self._enter_winning(own, updates, weights, alike * lowered))
             factors = _factors(1 - own[_DEBT], f, updates.prior)
         own[_LOST] = 1 - factors
         own[_ROUNDS] += factors < 1
@@ -165,20 +170,19 @@ class Accounts:
         self._table[:, members] = own
         return factors
 
-    def _third_excess(self, own: Array, updates: Updates, weights: Array, prior: Array) -> Array:
-        """Returns how many times each member has used up its limit of work, as far as that may count in one round.
+    def _enter_winning(self, own: Array, updates: Updates, weights: Array, prior: Array) -> Array:
+        """Changes this account, and returns its excess. It is never negative, so nobody can save up by losing first."""
+        entry = 0 if updates.sized is None else winning(*updates.sized, weights, prior)
+        own[_WINNING] = np.maximum(WINNING_DECAY * own[_WINNING] + (1 - WINNING_DECAY) * entry, 0)
+        return excess_of(own[_WINNING], updates.f, self._chance + OWN_WINNING, SHARED_WINNING)
 
-        A former rule has another third account, for which it needs the `weights` of the robust mean and their `prior`.
-        """
-        excess: Array = np.minimum(updates.accused, 1 / np.sqrt(np.sqrt(WORK_FALL * (1 - own[_DEBT]))))
-        return excess
-
-    def _judge(self, own: Array, f: int, third_excess: Array) -> None:
+    def _judge(self, own: Array, updates: Updates, winning_excess: Array) -> None:
         """Changes the standings in these columns of the table, by their accounts."""
         excesses = [
-            excess_of(own[_SWAY], f, self._chance + OWN_SWAY * own[_LENGTH].max(), SHARED_SWAY),
-            excess_of(own[_SETBACK], f, self._chance, SHARED_SETBACK),
-            third_excess,
+            excess_of(own[_SWAY], updates.f, self._chance + OWN_SWAY * own[_LENGTH].max(), SHARED_SWAY),
+            excess_of(own[_SETBACK], updates.f, self._chance, SHARED_SETBACK),
+            winning_excess,
+            np.minimum(updates.accused, 1 / np.sqrt(np.sqrt(WORK_FALL * (1 - own[_DEBT])))),
         ]
         # The fourth power makes it useless to exceed a limit. Squares have the same bits everywhere, but `pow` has not.
         allowed, recovered = 1 / np.square(np.square(np.max(excesses, axis=0))), RECOVERY * (1 - own[_DEBT])

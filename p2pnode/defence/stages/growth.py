@@ -12,10 +12,11 @@ import math
 
 import numpy as np
 
-from p2pnode.aggregation.reproducible import Array, clipping, squared_distances
+from p2pnode.aggregation.reproducible import Array, clipping
 from p2pnode.arrays.vectors import Vector
+from p2pnode.defence.stages.huber import squared_radii
 from p2pnode.defence.stages.outer_step import JUMP
-from p2pnode.defence.updates import MixedUpdates, Updates
+from p2pnode.defence.updates import ShortenedUpdates, Updates
 from p2pnode.updates import kernels
 
 GROWTH_ROOM = 1.5
@@ -45,10 +46,10 @@ class GrowthCap:
     def shortened(self, updates: Updates, model: Vector) -> Updates:
         """Enters a round, and returns its updates, of which none is longer than the cap."""
         products = updates.euclidean.products
-        spread = math.sqrt(np.sort(squared_distances(products))[:, -1 - updates.f].min())
+        spread = math.sqrt(squared_radii(products, updates.f).min())
         lengths, is_last = np.sqrt(products.diagonal()), updates.step + 1 == updates.steps
         factors = clipping(lengths, self._enter(model, np.sort(lengths)[-1 - updates.f], spread, is_last=is_last))
-        return updates if factors.min() == 1 else MixedUpdates.of(updates, np.diag(factors))
+        return updates if factors.min() == 1 else ShortenedUpdates.of(updates, factors=factors)
 
     def shorten_mean(self, mean: Vector, usual_length: float, model: Vector, *, is_last: bool) -> float:
         """Enters a round under masks, in which no update is longer than the usual length.

@@ -115,8 +115,13 @@ def most_central(products: Array, f: int) -> Array:
     radius.
     """
     weights = np.zeros(len(products))
-    weights[np.sort(squared_distances(products))[:, -1 - f].argmin()] = 1
+    weights[squared_radii(products, f).argmin()] = 1
     return weights
+
+
+def squared_radii(products: Array, f: int) -> Array:
+    """Returns for each point the square of the radius within which it has all but f points."""
+    return np.sort(squared_distances(products))[:, -1 - f]
 
 
 def reweighted(prior: Array, distances: Array, radius: float) -> Array:

@@ -8,17 +8,15 @@ attacker that knew the signs and the offsets could pull where the sketch is blin
 import numpy as np
 from blake3 import blake3
 
-from p2pnode.aggregation.reproducible import Array
 from p2pnode.arrays.vectors import Vector
 from p2pnode.defence.updates import Updates
-from p2pnode.updates.kernels import CHUNK, chunks, padded
+from p2pnode.updates.codecs.codec import Bytes
+from p2pnode.updates.decoding import FOLD
+from p2pnode.updates.kernels import SPAN, padded, spans
 from p2pnode.updates.payload import Reader
 
-BUCKETS = 8192
+BUCKETS = FOLD
 """The numbers of a sketch. A model with no more parameters is one row, so its products are exact."""
-
-_SIGNS = 1 - 2 * np.unpackbits(np.arange(256, dtype=np.uint8)[:, None], axis=1).astype(np.float32)
-"""The eight signs for which each random byte stands."""
 
 
 class Sketch:
@@ -26,39 +24,38 @@ class Sketch:
 
     def __init__(self, length: int, secret: bytes | None) -> None:
         self._length = length
-        self.width = padded(length) if secret is None else min(padded(length), BUCKETS)
+        self.width = padded(length) if secret is None else width_of(length)
         self._signs = None if secret is None else blake3(secret, derive_key_context="p2pnode sketch signs")
-        self._offsets = [0]
-        if secret is not None and (further := -(-length // BUCKETS) - 1) > 0:
-            random = blake3(secret, derive_key_context="p2pnode sketch offsets").digest(2 * further)
-            self._offsets += (np.frombuffer(random, "<u2") % BUCKETS).tolist()
+        self._places = np.arange(0, max(1, length), BUCKETS)
+        if secret is not None:
+            random = blake3(secret, derive_key_context="p2pnode sketch offsets").digest(2 * len(self._places) - 2)
+            self._places[1:] = np.frombuffer(random, "<u2") % BUCKETS
 
-    def of(self, updates: Updates) -> Array:
+    def of(self, updates: Updates) -> Vector:
         """Takes one pass over the updates, and returns their sketches as rows.
 
         Adam's update is a force divided by the gradient size. So if the round has such sizes, a product of two sketches
         counts each weight by 1 plus its size. The 1 covers the weights that have hardly any gradient.
         """
-        q, reader, width = len(updates.payloads), Reader(updates.form, updates.payloads), self.width
-        sums = np.zeros((q, 2 * width), np.float32)
-        memory, scales = np.empty(q * CHUNK, np.float32), np.empty(CHUNK, np.float32)
-        for chunk in chunks(self._length):
-            factors = self._signs_in(chunk)
+        reader, width = Reader(updates.form, updates.payloads), self.width
+        sums = np.zeros((len(updates.payloads), 2 * width), np.float32)
+        sizes = np.zeros(min(SPAN, padded(self._length)), np.float32)
+        for span in spans(self._length):
+            part = sizes[: padded(span.stop) - span.start]
             if updates.sizes is not None:
-                updates.sizes.read(chunk, sizes := scales[: len(factors)])
-                factors *= np.sqrt(np.add(sizes, 1, out=sizes), out=sizes)
-            reader.decode(chunk, rows := memory[: q * len(factors)].reshape(q, -1))
-            rows *= factors
-            for part in chunks(len(factors), BUCKETS):
-                row, column = divmod(chunk.start + part.start, width)
-                start = column + self._offsets[row]
-                sums[:, start : start + part.stop - part.start] += rows[:, part]
-        sketches: Array = np.add(sums[:, :width], sums[:, width:], dtype=np.float64)
+                updates.sizes.read(span, part)
+            places = self._places[span.start // BUCKETS : -(-span.stop // BUCKETS)]
+            reader.fold(span, self._signs_in(span), part, places, sums)
+        sketches: Vector = (sums[:, :width] + sums[:, width:]) * updates.shortening.astype(np.float32)[:, None]
         return sketches
 
-    def _signs_in(self, chunk: slice) -> Vector:
-        count = padded(chunk.stop) - chunk.start
-        if self._signs is None:
-            return np.ones(count, np.float32)
-        random = np.frombuffer(self._signs.digest(count // 8, seek=chunk.start // 8), np.uint8)
-        return _SIGNS.take(random, axis=0).reshape(-1)
+    def _signs_in(self, span: slice) -> Bytes:
+        """Returns one bit for each weight of whole blocks, which is 1 for a negative sign."""
+        count = (padded(span.stop) - span.start) // 8
+        random = bytes(count) if self._signs is None else self._signs.digest(count, seek=span.start // 8)
+        return np.frombuffer(random, np.uint8)
+
+
+def width_of(length: int) -> int:
+    """Returns the numbers in a secret sketch of so many parameters."""
+    return min(padded(length), BUCKETS)

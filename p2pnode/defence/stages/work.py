@@ -21,10 +21,10 @@ from numpy.typing import NDArray
 
 from p2pnode.aggregation.gradient_sizes import Codes, next_to_largest
 from p2pnode.aggregation.reproducible import Array
-from p2pnode.defence.stages.sketch import BUCKETS, Sketch
+from p2pnode.defence.stages.sketch import Sketch, width_of
 from p2pnode.defence.updates import Pulls
 from p2pnode.protocols.header import PeerId
-from p2pnode.updates.kernels import NEGLIGIBLE, padded
+from p2pnode.updates.kernels import NEGLIGIBLE
 
 WINDOWS, WINDOW_MIN = 4, 5
 """The windows grow with the run, in equal ratios from so many rounds to all rounds so far."""
@@ -42,12 +42,17 @@ SPREAD_ROOM = 0.5
 Among many unlike sites, the f largest honest accounts would else add up to more than the lead.
 """
 
-MARGIN = 0.02
-"""The limit allows for this share of a usual mean pull along the way. That covers the error of a sketch."""
+MARGIN = 0.4
+"""In each window, a member may also pull along the way for so many rounds, as hard as is usual.
+
+That covers the jitter of short windows. It must not grow with the window: a fixed share of each round's pull lets an
+attacker creep without end.
+"""
 
 FLAT_LENGTH_MIN, SMALL_MARGIN = 1000, 4.0
 """A model of fewer parameters has hardly any flat directions, and comes to rest. By chance, an honest pull then keeps a
-large part along the last of the way. So among d such parameters, the margin is the second number divided by √d."""
+large part along the last of the way. So among d such parameters, a member may always pull that way by the
+second number divided by √d, as a share of a usual pull."""
 
 OPINION_STEP = 1 / 32
 """An opinion is one byte b. It says that a member's account is 1 + b times this of its limit, or less if b is 0."""
@@ -65,7 +70,7 @@ def verdict(opinions: Mapping[PeerId, Codes], f: int) -> Array:
 
 def judge_bytes(length: int, members: int) -> int:
     """Returns the memory of a node's sketches, for a model of `length` parameters."""
-    return 4 * WINDOWS * (members + 1) * min(padded(length), BUCKETS)
+    return 4 * WINDOWS * (members + 1) * width_of(length)
 
 
 class Judge:
@@ -79,7 +84,7 @@ class Judge:
 
     def __init__(self, length: int, names: Sequence[str], secret: bytes | None) -> None:
         self._names, self._sketch = names, Sketch(length, secret)
-        self._margin = MARGIN if length >= FLAT_LENGTH_MIN else SMALL_MARGIN / math.sqrt(max(1, length))
+        self._chance = 0.0 if length >= FLAT_LENGTH_MIN else SMALL_MARGIN / math.sqrt(max(1, length))
         self._rounds = np.zeros(1)
         self._radii = np.zeros(WINDOWS)
         self._ways = np.zeros((WINDOWS, self._sketch.width), np.float32)
@@ -119,20 +124,22 @@ class Judge:
 
     def enter(self, pulls: Pulls) -> None:
         """Enters a round, and changes the opinions."""
-        members, f = list(pulls.sent.members), pulls.sent.f
-        rows = np.einsum("ij,jb->ib", pulls.matrix, self._sketch.of(pulls.sent))
+        updates = pulls.updates
+        members, f, rows = list(updates.members), updates.f, self._sketch.of(updates)
+        aggregate = np.einsum("m,mb->b", pulls.weights.astype(np.float32), rows)
         # A pull counts by the member's weight against that of the others. If it alone moves the model, its pull is
         # then as long as the aggregate.
-        odds = pulls.sent.prior / (1 - pulls.sent.prior) * (len(members) - 1)
-        rows[:-1] *= odds[:, None] / (len(members) - f)
+        odds = updates.prior / (1 - updates.prior) * (len(members) - 1)
+        rows -= aggregate
+        rows *= (pulls.kept * odds / (len(members) - f)).astype(np.float32)[:, None]
 
         self._rounds += 1
         windows = self._windows()
-        self._radii += (np.sort(_lengths(rows[:-1]))[-1 - f] - self._radii) / windows
-        _add_to_means(self._ways, rows[-1], windows)
-        _add_to_means(self._pulls, rows[:-1], windows, members)
+        self._radii += (np.sort(_lengths(rows))[-1 - f] - self._radii) / windows
+        _add_to_means(self._ways, aggregate, windows)
+        _add_to_means(self._pulls, rows, windows, members)
 
-        lead = LEAD if pulls.sent.sizes is None else SIZED_LEAD
+        lead = LEAD if updates.sizes is None else SIZED_LEAD
         self._judge(members, f, np.minimum(lead * np.maximum(odds, 1), LEAD_MAX), windows)
 
     def _windows(self) -> Array:
@@ -149,7 +156,7 @@ class Judge:
 
         accounts, ordered = self._accounts[members], np.sort(self._accounts[members], axis=0)
         usual = np.maximum(ordered[-1 - f], 0)
-        margin = self._margin * np.sort(_lengths(self._pulls)[members], axis=0)[-1 - f]
+        margin = np.maximum(MARGIN / windows, self._chance) * np.sort(_lengths(self._pulls)[members], axis=0)[-1 - f]
         spread = SPREAD_ROOM * (f - 1) * (ordered[-1 - f] - ordered[f])
         limits = usual + spread + (leads[:, None] * ways + margin) / radii
 
@@ -165,7 +172,7 @@ def _add_to_means(
     """Moves the running mean of each window towards the `new` sketches. Those of other `rows` move towards zero."""
     shares = (1 / windows).astype(np.float32)[:, None]
     means *= 1 - shares
-    means[rows] += shares * new.astype(np.float32)[..., None, :]
+    means[rows] += shares * new[..., None, :]
     means += NEGLIGIBLE
     means -= NEGLIGIBLE
 

@@ -11,7 +11,6 @@ from typing import Literal
 
 import torch
 
-from p2pnode.config.consensus import JUDGED_RULE
 from p2pnode.config.recipe_templates import BROADCASTS
 from p2pnode.errors import ConfigError
 from p2pnode.testbed.attacks.aiming.aims import MISLABEL
@@ -166,7 +165,7 @@ def victim_of(trial: Trial) -> Victim:
         rotates=sweep.plan().rotates,
         states_sizes=may_lie and load_task(trial.task, trial.data_dir).optimiser is not None,
         runs=_runs(trial),
-        judges_work=sweep.plan().exchanges[0].rule.endswith(JUDGED_RULE),
+        judges_work=sweep.plan().judges_work,
     )
 
 

@@ -6,7 +6,6 @@
 from dataclasses import dataclass
 
 from p2pnode.arrays.vectors import wire_bytes
-from p2pnode.config.consensus import JUDGED_RULE
 from p2pnode.config.recipe import Recipe
 from p2pnode.defence.stages.work import judge_bytes
 from p2pnode.node.rounds.learning import default_log_bytes
@@ -78,7 +77,7 @@ def footprint(
         state = model * (2 if recipe.consensus.outer_momentum else 1) + model * keep_best
         # With the residual, or what is being masked. All updates may be on their way at once.
         memory = state + model * (1 + recipe.consensus.overlap) + updates
-        if recipe.exchanges[0].rule.endswith(JUDGED_RULE):
+        if recipe.judges_work:
             judged = judge_bytes(parameters, nodes)
         if in_place and model >= COLD_BYTES_MIN:
             cold = model * ((scheme is None) + keep_best)

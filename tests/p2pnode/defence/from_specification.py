@@ -10,11 +10,11 @@ LONGEST, HEAVIEST_MAX, RAISE = 1.5, 0.4, 1.05
 HEAVIEST_SHARE = 1 / 3
 HUBER_STEPS, LEFT_MIN, OUTWEIGHED = 12, 0.25, 0.75
 HEADING_ROOM, HEADING_LENGTH_MIN, SIZES_ROOM = 2, 1000, 1.5
-SWAY_DECAY, SETBACK_DECAY = 0.8, 0.95
-OWN_SWAY, SHARED_SWAY, SHARED_SETBACK = 0.7, 0.03, 0.07
+SWAY_DECAY, SETBACK_DECAY, WINNING_DECAY = 0.8, 0.95, 0.8
+OWN_SWAY, OWN_WINNING, SHARED_SWAY, SHARED_SETBACK, SHARED_WINNING = 0.7, 0.15, 0.03, 0.07, 0.07
 CHANCE, STANDING_MIN, RECOVERY, WORK_FALL = 2, 0.002, 1.05, 0.8
 WINDOWS, WINDOW_MIN, LEAD, SIZED_LEAD, LEAD_MAX = 4, 5, 0.3, 0.4, 0.6
-SPREAD_ROOM, OPINION_STEP, MARGIN, FLAT_LENGTH_MIN, SMALL_MARGIN = 0.5, 1 / 32, 0.02, 1000, 4
+SPREAD_ROOM, OPINION_STEP, MARGIN, FLAT_LENGTH_MIN, SMALL_MARGIN = 0.5, 1 / 32, 0.4, 1000, 4
 GROWTH_ROOM, SMALL_WEIGHTS = 1.5, 2
 ROUNDS_MIN, ROOM = 10, 2
 JUMP, MOMENTUM_REACH, LAST_RATE, USUAL_RATE, ZEROED = 3, 0.8, 0.3, 0.7, 1 / 64
@@ -223,9 +223,9 @@ def factors(pi, standing, f):
     return factor
 
 
-def entries(x, w, mu, f):
-    """A row of sway, setback and length for each member."""
-    sway = setback = length = np.zeros(len(x))
+def entries(x, w, factor, mu, s, f):
+    """A row of sway, setback, winning and length for each member. Without the norm of the sizes, s is None."""
+    sway = setback = winning = length = np.zeros(len(x))
     a = w @ x
     y = x - a
     r = hi(f + 1, norm(y, axis=1))
@@ -236,7 +236,12 @@ def entries(x, w, mu, f):
         if nu.any():
             setback = np.minimum(-z @ mu / norm(mu), -z @ nu / norm(nu))
         length = np.full(len(x), min(norm(a) / r, 2))
-    return np.column_stack([sway, setback, length])
+    if s is not None:
+        k = w / factor / max(w / factor)
+        lengths = k * norm(y * s, axis=1)
+        lead = k * ((y * s) @ (mu * s)) - max(0, (a * s) @ (mu * s))
+        winning = np.clip(ratio(lead, np.maximum(lengths, mid(lengths)) * norm(mu * s)), -1, 1)
+    return np.column_stack([sway, setback, winning, length])
 
 
 def excess(account, own, shared, f, d):
@@ -289,7 +294,7 @@ class Judge:
         z = np.zeros_like(self.P[0])
         z[members] = s * (x - g) * (k / k.max() * o / (q - f))[:, None]
         lead = np.minimum(LEAD_MAX, np.maximum(1, o) * lead)
-        chance = MARGIN if d >= FLAT_LENGTH_MIN else SMALL_MARGIN / math.sqrt(d)
+        chance = SMALL_MARGIN / math.sqrt(d) if d < FLAT_LENGTH_MIN else 0
         self.c += 1
         b = min(WINDOW_MIN, self.c)
         for j in range(WINDOWS):
@@ -303,7 +308,8 @@ class Judge:
             usual = max(0, hi(f + 1, work))
             e = np.maximum(0, work - usual)
             limit = usual + SPREAD_ROOM * (f - 1) * (hi(f + 1, work) - lo(f + 1, work))
-            limit = limit + ratio(lead * norm(way) + chance * hi(f + 1, norm(pulls[members], axis=1)), radius)
+            margin = max(MARGIN / span, chance) * hi(f + 1, norm(pulls[members], axis=1))
+            limit = limit + ratio(lead * norm(way) + margin, radius)
             self.excesses[members, j] = ratio(np.minimum(work, usual) + ratio(e * e.sum(), e.max()), limit)
 
     def opinions(self):
@@ -330,7 +336,7 @@ class Network:
         members = sorted(updates)
         for i in members:
             self.standing.setdefault(i, 1.0)
-            self.accounts.setdefault(i, np.zeros(3))
+            self.accounts.setdefault(i, np.zeros(4))
         if len(members) < 2 * self.f + 1:
             self.p = {}
             return
@@ -360,9 +366,10 @@ class Network:
             norms.append((s, SIZES_ROOM))
         if q > 2 * f + 1:
             alike = np.full(q, 1 / q)
-            w = robust_weights(alike, factors(alike, self.standings(members), f), x, f, norms)
+            factor = factors(alike, self.standings(members), f)
+            w = robust_weights(alike, factor, x, f, norms)
             verdict = 1 + OPINION_STEP * hi(f + 1, np.array([*opinions.values()], float))
-            self.remember(members, entries(x, w, mu, f), verdict[members])
+            self.remember(members, entries(x, w, factor, mu, s, f), verdict[members])
             factor = factors(p, self.standings(members), f)
         w = robust_weights(p, factor, x, f, norms)
         self.judge.observe(members, x, w, p, factor, s)
@@ -372,13 +379,18 @@ class Network:
         return np.array([self.standing[i] for i in members])
 
     def remember(self, members, new, verdict):
-        decay = np.array([SWAY_DECAY, SETBACK_DECAY, SWAY_DECAY])
+        decay = np.array([SWAY_DECAY, SETBACK_DECAY, WINNING_DECAY, SWAY_DECAY])
         accounts = decay * np.array([self.accounts[i] for i in members]) + (1 - decay) * new
-        sway, setback, length = accounts.T
-        limits = [(sway, OWN_SWAY * length.max(), SHARED_SWAY), (setback, 0, SHARED_SETBACK)]
-        larger = np.max([excess(*limit, self.f, len(self.model)) for limit in limits], axis=0)
+        sway, setback, winning, length = accounts.T
+        winning[:] = np.maximum(0, winning)
+        limits = [
+            (sway, OWN_SWAY * length.max(), SHARED_SWAY),
+            (setback, 0, SHARED_SETBACK),
+            (winning, OWN_WINNING, SHARED_WINNING),
+        ]
+        largest = np.max([excess(*limit, self.f, len(self.model)) for limit in limits], axis=0)
         old = self.standings(members)
-        bounds = [RECOVERY * old, 1 / larger**4, np.maximum(WORK_FALL * old, 1 / verdict**4)]
+        bounds = [RECOVERY * old, 1 / largest**4, np.maximum(WORK_FALL * old, 1 / verdict**4)]
         standing = np.maximum(STANDING_MIN, np.min(bounds, axis=0))
         self.accounts.update(zip(members, accounts, strict=True))
         self.standing.update(zip(members, standing, strict=True))

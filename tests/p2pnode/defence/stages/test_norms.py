@@ -44,8 +44,8 @@ def test_pull_at_the_sensitive_weights_is_cut_in_the_first_round(n, f, lie):
 
 
 @pytest.mark.parametrize(("n", "f"), [(5, 1), (7, 2)])
-def test_attackers_that_keep_winning_lose_their_weight_under_the_sized_rule(n, f):
-    new, former = (sized(n, f, rule).run(20, climbing(f)) for rule in ("sized-huber-mean", FORMER))
+def test_attackers_that_keep_winning_lose_their_weight(n, f):
+    new, former = (sized(n, f, rule).run(20, climbing(f)) for rule in (None, FORMER))
     causes = {member: one.cause for member, one in new.model.accounts.lowered().items()}
     assert causes == dict.fromkeys(range(f), "winning")
     assert max(new.factors.values()) < 0.6
@@ -53,15 +53,24 @@ def test_attackers_that_keep_winning_lose_their_weight_under_the_sized_rule(n, f
 
 
 @pytest.mark.parametrize(
-    "unusual",
-    [lambda row: row, lambda row: 0.1 * row, lambda row: 3 * row, lambda row: 0.9 * SIGNAL + 0.3 * row],
+    ("unusual", "capped"),
+    [
+        (lambda row: row, 0),
+        (lambda row: 0.1 * row, 0),
+        (lambda row: 3 * row, 0.15),
+        (lambda row: 0.9 * SIGNAL + 0.3 * row, 0),
+    ],
     ids=["alike", "slow", "higher rate", "large batches"],
 )
-def test_honest_sites_get_the_model_of_the_former_rule(unusual):
+def test_honest_sites_get_the_model_of_the_former_rule(unusual, capped):
+    """Only an update that is far longer than the others is capped, which changes the model by this share."""
+
     def change(rows, model):
         rows[0] = unusual(rows[0])
 
-    assert np.array_equal(*(sized(rule=rule).run(20, change).model.vector for rule in ("sized-huber", FORMER)))
+    new, uncapped, former = (sized(rule=one).run(20, change).model.vector for one in (None, "sized-huber", FORMER))
+    assert np.array_equal(uncapped, former)
+    assert np.linalg.norm(new - former) <= capped * np.linalg.norm(former)
 
 
 def test_former_rule_ignores_sizes():

@@ -12,6 +12,7 @@ from p2pnode.node.rounds.first_model import first_model
 from p2pnode.protocols.committee import Committee
 from p2pnode.updates.payload import Claim
 from tests.p2pnode.defence.stages.test_accounts import unit
+from tests.p2pnode.defence.stages.test_sketch import signs_of
 from tests.raising import raises
 
 FORMER = "sized-huber-mean"
@@ -92,7 +93,7 @@ def test_pull_at_a_right_angle_to_the_way_is_charged_for_the_drift_that_follows(
         way = unit(network.model.judges[0].ways[0, : len(network.harm)] * signs)
         return unit(network.harm - way * (way @ network.harm))
 
-    signs = network.judges[1]._sketch._signs_in(slice(0, len(network.harm)))
+    signs = signs_of(network.judges[1]._sketch)
     assert network.run(150, way=aside).factors[0] < 0.5
 
 
@@ -153,9 +154,9 @@ def test_attacker_that_knows_one_of_three_secrets_is_still_seen():
     """It pulls at pairs of weights that cancel in the sketch of the judge whose secret it knows."""
     network = Network(length=3 * BUCKETS, n=4)
     sketch = network.judges[1]._sketch
-    signs = sketch._signs_in(slice(0, 3 * BUCKETS)).reshape(3, -1)
-    half = np.roll(network.harm.reshape(3, -1)[1] * signs[1], sketch._offsets[1])
-    network.harm[2 * BUCKETS :] = -np.roll(half, -sketch._offsets[2]) * signs[2]
+    signs = signs_of(sketch).reshape(3, -1)
+    half = np.roll(network.harm.reshape(3, -1)[1] * signs[1], sketch._places[1])
+    network.harm[2 * BUCKETS :] = -np.roll(half, -sketch._places[2]) * signs[2]
     network.harm = unit(network.harm)
     accused = np.zeros(4, bool)
     for _ in range(60):

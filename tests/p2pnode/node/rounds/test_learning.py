@@ -261,7 +261,7 @@ def test_accounts_outlast_restarts_fetched_states_and_changes_of_members(digits,
 @pytest.mark.long
 def test_account_of_winning_outlasts_them_too(digits):
     task = replace(digits, optimiser=lambda module: torch.optim.Adam(module.parameters(), 0.02))
-    (consortium := Consortium(task, 0, "sized-huber-mean")).run()
+    (consortium := Consortium(task, 0)).run()
     assert all(site.model.accounts.table[-1].any() for site in consortium.sites.values())
 
 
