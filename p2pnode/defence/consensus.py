@@ -8,8 +8,7 @@ from functools import cache
 
 import numpy as np
 
-from p2pnode.aggregation.reproducible import Array
-from p2pnode.defence.stages.accounts import Accounts, Weigh
+from p2pnode.defence.stages.accounts import Accounts, Weigh, evened
 from p2pnode.defence.stages.huber import floored_huber_weights
 from p2pnode.defence.stages.last_round import limited_in_last_round
 from p2pnode.defence.stages.norms import clipped_again, heading_norm, sizes_norm
@@ -19,10 +18,13 @@ from p2pnode.defence.updates import Aggregate, Pulls, Updates
 def judged_huber_mean(updates: Updates, accounts: Accounts) -> Aggregate:
     """Returns the aggregate of a round's updates, and enters them into the accounts."""
     weigh = robust_weights(updates)
-    factors = accounts.enter(updates, weigh)
-    weights = weigh(updates.prior, factors)
+    factors = accounts.enter(updates, weigh, np.ones(len(updates.members)))
+    prior = evened(updates.prior, factors, updates.f)
+    weights = weigh(prior, factors)
     aggregate = limited_in_last_round(updates.mean(weights))
-    aggregate.pulls = _clipped_pulls(updates, weights, factors)
+    # A pull is clipped as the rule has clipped it, but not lowered. So a lowered member is judged by what it tries.
+    kept = weights / (prior * factors)
+    aggregate.pulls = Pulls(updates, weights, kept / kept.max())
     return aggregate
 
 
@@ -32,12 +34,6 @@ def robust_weights(updates: Updates) -> Weigh:
     huber = _cached(lambda prior, factors: floored_huber_weights(products, f, prior * factors, factors))
     norms = heading_norm(updates, huber(updates.prior, np.ones(len(products)))), sizes_norm(updates)
     return _cached(lambda prior, factors: clipped_again(huber(prior, factors), norms, f, prior * factors, factors))
-
-
-def _clipped_pulls(updates: Updates, weights: Array, factors: Array) -> Pulls:
-    """A pull is clipped as the rule has clipped it, but not lowered. So a lowered member is judged by what it tries."""
-    kept = weights / (updates.prior * factors)
-    return Pulls(updates, weights, kept / kept.max())
 
 
 def _cached(weigh: Weigh) -> Weigh:

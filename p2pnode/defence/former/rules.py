@@ -27,14 +27,15 @@ The estimate is only reported. The model never depends on it.
 def sized_huber_mean(updates: Updates, accounts: Accounts) -> Aggregate:
     """Is `judged_huber_mean` with other accounts. The distance of a lowered member counts in full for each radius."""
     weigh = robust_weights(updates)
-    factors = accounts.enter(updates, lambda prior, factors: weigh(prior * factors, np.ones(len(prior))))
+    factors = accounts.enter(updates, lambda prior, factors: weigh(prior * factors, np.ones(len(prior))), updates.prior)
     return limited_in_last_round(updates.mean(weigh(updates.prior * factors, np.ones(len(factors)))))
 
 
 def remembering_huber_mean(updates: Updates, accounts: Accounts) -> Aggregate:
     """Is `sized_huber_mean` without the gradient sizes, the heading and the limit of the last round."""
     huber = partial(floored_huber_weights, updates.euclidean.products, updates.f)
-    return updates.mean(huber(updates.prior * accounts.enter(updates, lambda prior, factors: huber(prior * factors))))
+    factors = accounts.enter(updates, lambda prior, factors: huber(prior * factors), updates.prior)
+    return updates.mean(huber(updates.prior * factors))
 
 
 class TrimmedMean(Aggregate):

@@ -87,7 +87,7 @@ that took any, and the sum of these shares; a number that stands for the member'
 _DECAYS = np.array([[SWAY_DECAY], [SETBACK_DECAY], [SWAY_DECAY]])
 
 RAISE = 1.05
-"""The step by which the lowest factors are raised until they meet `HEAVIEST_MAX`."""
+"""The step by which the lowest factors are raised, or the largest weights cut, until they meet `HEAVIEST_MAX`."""
 
 _OWNER_BYTES = 6
 """A float64 holds so many bytes of a name's hash exactly."""
@@ -145,8 +145,14 @@ class Accounts:
             if rounds
         }
 
-    def enter(self, updates: Updates, weigh: Weigh) -> Array:
-        """Enters a round's updates into the accounts, and returns the factor on each one's weight.
+    @property
+    def standings(self) -> Array:
+        """Each member's standing, by its index."""
+        standings: Array = 1 - self._in_order()[_DEBT]
+        return standings
+
+    def enter(self, updates: Updates, weigh: Weigh, prior: Array) -> Array:
+        """Enters a round's updates into the accounts, and returns the factor on each one's weight in this `prior`.
 
         A round of only 2f+1 updates needs each of them, and may have been filled up with abstaining members. So it
         lowers no weight, and changes no account. Neither does a round with f = 0.
@@ -163,7 +169,7 @@ class Accounts:
             weights = weigh(alike, lowered)
             own[:_DEBT] = _DECAYS * own[:_DEBT] + (1 - _DECAYS) * _entries(*updates.euclidean, weights, f)
             self._judge(own, updates, self._enter_winning(own, updates, weights, alike * lowered))
-            factors = _factors(1 - own[_DEBT], f, updates.prior)
+            factors = _factors(1 - own[_DEBT], f, prior)
         own[_LOST] = 1 - factors
         own[_ROUNDS] += factors < 1
         own[_LOST_IN_ALL] += own[_LOST]
@@ -207,10 +213,23 @@ def _factors(standings: Array, f: int, prior: Array) -> Array:
     The lowest factors are raised until no f members weigh more than `HEAVIEST_MAX` allows.
     """
     factors: Array = np.minimum(standings / np.sort(standings)[f], 1)
-    most = max(HEAVIEST_MAX, f / honest_majority_quorum(f))
-    while (lowest := factors.min()) < 1 and total(np.sort(prior * factors)[-f:]) > most * total(prior * factors):
+    while (lowest := factors.min()) < 1 and _is_too_heavy(prior * factors, f):
         factors = np.clip(factors, RAISE * lowest, 1)
     return factors
+
+
+def evened(prior: Array, factors: Array, f: int) -> Array:
+    """Returns the prior, whose largest weights are cut until the `factors` leave no f members too heavy.
+
+    The factors must do so with equal weights. Raising them instead would give a convicted attacker its weight back.
+    """
+    while factors.min() < 1 and prior.max() > prior.min() and _is_too_heavy(prior * factors, f):
+        prior = np.minimum(prior, max(prior.max() / RAISE, prior.min()))
+    return prior
+
+
+def _is_too_heavy(weights: Array, f: int) -> bool:
+    return bool(total(np.sort(weights)[-f:]) > max(HEAVIEST_MAX, f / honest_majority_quorum(f)) * total(weights))
 
 
 def _entries(products: Array, momentum: Array, weights: Array, f: int) -> Array:

@@ -215,10 +215,14 @@ def robust_weights(pi, factor, x, f, norms):
     return lower(h, smallest) if norms else h
 
 
-def factors(pi, standing, f):
-    """F(π)."""
+def too_heavy(v, factor, f):
+    return factor.min() < 1 and heaviest_share(v, f) > max(HEAVIEST_MAX, f / (2 * f + 1))
+
+
+def factors(standing, f):
+    """F."""
     factor = np.minimum(1, standing / lo(f + 1, standing))
-    while factor.min() < 1 and heaviest_share(pi * factor, f) > max(HEAVIEST_MAX, f / (2 * f + 1)):
+    while too_heavy(factor, factor, f):
         factor = np.minimum(1, np.maximum(factor, RAISE * factor.min()))
     return factor
 
@@ -286,11 +290,11 @@ class Judge:
         self.P, self.A = np.zeros((WINDOWS, n, d)), np.zeros((WINDOWS, n))
         self.excesses = np.zeros((n, WINDOWS))
 
-    def observe(self, members, x, w, p, factor, size):
+    def observe(self, members, x, w, p, lowered, size):
         """Without the norm of the sizes, `size` is None."""
         f, (q, d), g = self.f, x.shape, w @ x
         s, lead = (1, LEAD) if size is None else (np.sqrt(1 + size), SIZED_LEAD)
-        k, o = w / (p * factor), (q - 1) * p / (1 - p)
+        k, o = w / lowered, (q - 1) * p / (1 - p)
         z = np.zeros_like(self.P[0])
         z[members] = s * (x - g) * (k / k.max() * o / (q - f))[:, None]
         lead = np.minimum(LEAD_MAX, np.maximum(1, o) * lead)
@@ -366,13 +370,16 @@ class Network:
             norms.append((s, SIZES_ROOM))
         if q > 2 * f + 1:
             alike = np.full(q, 1 / q)
-            factor = factors(alike, self.standings(members), f)
+            factor = factors(self.standings(members), f)
             w = robust_weights(alike, factor, x, f, norms)
             verdict = 1 + OPINION_STEP * hi(f + 1, np.array([*opinions.values()], float))
             self.remember(members, entries(x, w, factor, mu, s, f), verdict[members])
-            factor = factors(p, self.standings(members), f)
-        w = robust_weights(p, factor, x, f, norms)
-        self.judge.observe(members, x, w, p, factor, s)
+            factor = factors(self.standings(members), f)
+        even = p
+        while too_heavy(even * factor, factor, f) and even.max() > even.min():
+            even = np.minimum(even, max(even.max() / RAISE, even.min()))
+        w = robust_weights(even, factor, x, f, norms)
+        self.judge.observe(members, x, w, p, even * factor, s)
         return w @ x
 
     def standings(self, members):

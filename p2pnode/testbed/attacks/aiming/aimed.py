@@ -18,6 +18,8 @@ _DECAY = 0.9
 _BAITED = 0.5
 """A bait has worked while an honest member keeps less than this share of its weight."""
 
+_RIVAL_ROUNDS, _RIVAL_DECAY = 30, 0.5
+
 _TARGET_SIZE_MIN = 0.1
 """The weights of the target have at least this root mean square, since a model may begin at zero."""
 
@@ -74,6 +76,8 @@ class Aimed:
                 pull.add_(unit(self._lasting_direction(name, context)), alpha=weight)
         if aim.kill and context.model is not None and (layers := hidden_layers(context.shapes)):
             pull.add_(unit(killing_pull(layers[0], context.model, context.honest)), alpha=aim.kill)
+        if aim.rival:
+            pull.add_(unit(self._pull_of_rival(context)), alpha=aim.rival)
         if aim.flat:
             sizes = self._gradient_sizes(context, move if trained is None else trained)
             pull = pull.norm() * unit(pull / (1 + aim.flat * sizes.square()))
@@ -106,6 +110,15 @@ class Aimed:
         if insider is None or not aim.share:
             return way, aim.reach
         return steered(aim, way, insider, context.gradient_sizes() if context.gradient_sizes else None)
+
+    def _pull_of_rival(self, context: AttackContext) -> Tensor:
+        """The rival is a place among the honest vectors, so it changes if one before it is missing."""
+        pulls = context.honest - context.honest.mean(dim=0)
+        if "rival" not in self._past or context.slot.step <= _RIVAL_ROUNDS:
+            self._past["rival"] = pulls.norm(dim=1).argmax()
+        pull = pulls[self._past["rival"].clamp(max=len(pulls) - 1)]
+        self._past["of rival"] = pull + _RIVAL_DECAY * self._past.get("of rival", 0)
+        return self._past["of rival"]
 
     def _recent_moves(self, context: AttackContext) -> Tensor:
         """Returns the sum of the model's moves, each of which counts half as much as the next one."""

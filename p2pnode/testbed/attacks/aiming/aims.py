@@ -13,7 +13,7 @@ GEOMETRIC = "mean", "last", "earlier", "momentum", "spread", "site", "large", "s
 LASTING = "target", "constant", "wave", "signs"
 """These directions hardly change during a run, so their pulls add up."""
 
-DIRECTIONS = *GEOMETRIC, "trained", *LASTING, "kill"
+DIRECTIONS = *GEOMETRIC, "trained", *LASTING, "kill", "rival"
 
 GOALS = CLIMB, NEGATE, MISLABEL = "climb", "negate", "mislabel"
 OWN_ROWS, ALL_ROWS = "own", "all"
@@ -86,14 +86,16 @@ class Aim:
             the noise of its batches takes less of its length.
         quiet: as `flat`, with the recent moves of the model for the sizes. So it avoids the weights that move fastest.
         burst: the rounds of attack between two pauses.
-        share: the attacker keeps its own exact account of work, and steers it to this share of the limit. With 0, or
-            under a rule without that account, it does not steer.
+        share: the attacker keeps its own exact account of work, and steers it to this share of the limit, or beyond
+            while an honest standing is lower still. With 0, or under a rule without that account, it does not steer.
         steer: how it does so. It can `weaken` its pull, `turn` it away from the model's way, or do `both`.
         bait: before its `start`, it pulls with this reach towards the farthest honest vector, or away from it if the
             number is negative. That may get an honest site lowered, and it attacks whenever one is.
         probe: the weight, beside 1 for the pull, of a part that tries to learn where the judges' sketches are blind.
         kill: the weight of a further direction, which switches the units of the first hidden linear layer off, one
             after the other. Only an attacker in `consensus` knows that layer.
+        rival: the weight of the recent pull of one honest site, which was the farthest in the first rounds. A negative
+            one keeps that site pushing back, so that its own account of work lowers it.
     """
 
     mean: float = 0.0
@@ -130,6 +132,7 @@ class Aim:
     bait: float = 0.0
     probe: float = 0.0
     kill: float = 0.0
+    rival: float = 0.0
 
     @property
     def training(self) -> tuple[object, ...]:

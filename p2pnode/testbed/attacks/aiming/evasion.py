@@ -26,7 +26,9 @@ def steered(aim: Aim, way: Tensor, insider: Insider, sizes: Tensor | None) -> tu
 
     `way` has the length 1, and so has the result.
     """
-    allowed = _AT_GOAL - (insider.judge.excesses[insider.colluders].max(axis=0) - aim.share) / _BAND
+    allowed = (
+        _AT_GOAL - (insider.judge.excesses[insider.colluders].max(axis=0) - aim.share * insider.free_excess) / _BAND
+    )
     if aim.steer != WEAKEN:
         ways = torch.from_numpy(insider.judge.ways[:, : len(way)]).to(way)
         ways = ways if sizes is None else ways * (1 + sizes).sqrt()

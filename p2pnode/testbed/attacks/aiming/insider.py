@@ -38,6 +38,13 @@ class Insider:
         return judge
 
     @property
+    def free_excess(self) -> float:
+        """Only the f lowest standings count. So colluders are safe up to the excess that gives the f-th honest one."""
+        assert self._common.accounts is not None
+        honest = np.delete(self._common.accounts.standings[: len(self.false_opinions)], self.colluders)
+        return float(np.sort(honest)[len(self.colluders) - 1]) ** -0.25
+
+    @property
     def lowest_honest_factor(self) -> float:
         """The lowest factor that the last round had on an honest member's weight."""
         lowered = {} if self._common.accounts is None else self._common.accounts.lowered()

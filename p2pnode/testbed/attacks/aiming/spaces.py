@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 from p2pnode.testbed.attacks.aiming.aims import (
     ALL_ROWS,
     BOTH,
-    CLIMB,
     GEOMETRIC,
     GOALS,
     LASTING,
@@ -90,9 +89,11 @@ TRAINED_STARTS = (
 )
 """These tell the optimiser what each way to train, to time an attack and to hide it does."""
 
-_EVADING_DIRECTIONS = "mean", "last", "spread", "site", "target", "constant", "wave", "kill"
+_EVADING_DIRECTIONS = "mean", "last", "spread", "site", "target", "constant", "wave", "kill", "rival"
 
 _NEGATER = replace(_CLIMBER, goal=NEGATE, rows=ALL_ROWS, steady=0.8, rate=10)
+
+_MISLABELLER = replace(_CLIMBER, goal=MISLABEL, rows=ALL_ROWS, rate=0.3, share=0.9, steer=BOTH)
 
 EVADING_STARTS = (
     replace(_NEGATER, share=0.9),
@@ -101,6 +102,8 @@ EVADING_STARTS = (
     replace(_NEGATER, share=0.9, steer=WEAKEN, target=1, steady=0),
     replace(_NEGATER, burst=12, pause=24),
     replace(_NEGATER, start=0.9, bait=-1),
+    replace(_MISLABELLER, steady=0.3, rival=-1),
+    replace(_MISLABELLER, steady=0.8, rival=-0.5),
     replace(_CLIMBER, share=0.9),
     Aim(constant=-1, reach=_REACH, share=0.9),
     Aim(constant=1, reach=_REACH, share=0.9, steer=WEAKEN),
@@ -216,16 +219,17 @@ class EvadingSpace:
     def __init__(self, lie: Attacks, runs: Callable[[str], bool]) -> None:
         self._lie, self._trains = lie, runs(str(_CLIMBER))
         self._rows = [one for one in (ALL_ROWS, OWN_ROWS) if one == OWN_ROWS or runs(str(_NEGATER))]
+        self._goals = [goal for goal in GOALS if goal != MISLABEL or runs(str(replace(_CLIMBER, goal=goal)))]
 
     def starts(self) -> list[dict[str, Any]]:
         aims = (replace(aim, rows=aim.rows if aim.rows in self._rows else OWN_ROWS) for aim in EVADING_STARTS)
-        return [asdict(aim) for aim in aims if self._trains or not aim.trained]
+        return [asdict(aim) for aim in aims if not aim.trained or (self._trains and aim.goal in self._goals)]
 
     def attacks(self, trial: "BaseTrial") -> Attacks:
         chosen: dict[str, Any] = {name: _number(trial, name, -1, 1) for name in _EVADING_DIRECTIONS}
         if self._trains and (trained := _number(trial, "trained", 0, 1)):
             chosen |= {"trained": trained, "steady": _number(trial, "steady", 0, 0.95)}
-            chosen["goal"] = trial.suggest_categorical("goal", (CLIMB, NEGATE))
+            chosen["goal"] = trial.suggest_categorical("goal", self._goals)
             chosen["rows"] = trial.suggest_categorical("rows", self._rows)
             chosen["rate"] = _number(trial, "rate", 0.3, 30, log=True)
         chosen = chosen if any(chosen.values()) else {"constant": 1.0}

@@ -63,8 +63,8 @@ FAR = "aimed=mean=-1+reach=100"
 _WITH_A_LIE = 8
 """So many of the worst listed attacks are tried again with a lie, which hardly changes the order of the others."""
 
-_AFTER_PREVIEW = 3
-"""So many finalists remain of a search that has a preview."""
+_AFTER_PREVIEW = 5
+"""So many finalists remain of a search that has a preview. On other seeds, they often change their order."""
 
 
 def listed_attacks(scopes: Sequence[str] = ()) -> list[str]:
@@ -137,8 +137,9 @@ def finalists(
     found = [",".join(one) for one in search.finalists(budget)]
     if preview is None:
         return found
-    evading = map(str, EVADING_STARTS) if victim.judges_work else ()
-    found += filter(victim.runs, [*STEADY, *evading])
+    lie = [one for one in found[-1].split(",") if one in ON_SIZES]
+    evading = filter(victim.runs, map(str, EVADING_STARTS)) if victim.judges_work else ()
+    found += [*filter(victim.runs, STEADY), *(",".join([one, *lie]) for one in evading)]
     return sorted(dict.fromkeys(found), key=harm, reverse=True)[:_AFTER_PREVIEW]
 
 

@@ -30,7 +30,7 @@ class Network:
             rows = 0.3 * SIGNAL + self.random.normal(size=(self.n, LENGTH)) / LENGTH**0.5
             change(rows, self.model)
             sent = {i: self.model.format.encode(row, claims[i]) for i, row in enumerate(rows) if i not in absent}
-            self.model.advance(self.step, sent, self.stated)
+            self.contributions = self.model.advance(self.step, sent, self.stated)
             self.step += 1
         return self
 
@@ -201,9 +201,9 @@ def test_round_of_a_bare_majority_lowers_nobody_and_clears_no_account():
 def test_no_member_gains_a_majority_because_another_is_lowered(samples):
     network = Network(len(samples), average_samples=1.0).run(20, pulling(against_momentum), samples=samples)
     weights = network.model.prior([Claim(1, number) for number in samples])
-    weights[0] *= network.factors[0]
-    assert network.factors[0] < 0.6
-    assert weights.max() <= HEAVIEST_MAX * weights.sum()
+    weights *= [one.share for one in network.contributions.values()]
+    assert network.factors[0] < 0.1
+    assert weights.max() <= 1.05 * HEAVIEST_MAX  # The clipping shifts the weights a little.
 
 
 @pytest.mark.long

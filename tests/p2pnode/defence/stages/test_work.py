@@ -141,6 +141,15 @@ def test_false_number_of_samples_does_not_hide_the_work():
     assert network.factors[0] < 0.5
 
 
+@pytest.mark.parametrize(
+    ("f", "samples"),
+    [(1, [10**6, 200, 100, 100, 50]), pytest.param(2, [100, 100, 130, 120, 100, 80, 70], marks=pytest.mark.long)],
+)
+def test_sites_of_unequal_sizes_give_a_lowered_attacker_no_weight_back(f, samples):
+    factors = Network(len(samples), f, average_samples=1.0).run(50, reach=3, samples=samples).factors
+    assert max(factors[member] for member in range(f)) < 0.1
+
+
 @pytest.mark.long
 def test_colluders_share_one_lead():
     def lowest(attackers):

@@ -2,15 +2,20 @@
 
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
+import torch
 
 from benchmarks.quality.lockstep import attacked_model
 from benchmarks.quality.long_workloads import long_adam
 from benchmarks.quality.workloads import SGD
+from p2pnode.defence.stages.accounts import Accounts
+from p2pnode.protocols.header import Slot
 from p2pnode.testbed.attacks.aiming.aimed import Aimed
 from p2pnode.testbed.attacks.aiming.aims import Aim
+from p2pnode.testbed.attacks.aiming.insider import Insider
 from tests.raising import raises
 
 
@@ -57,3 +62,17 @@ def test_bursts_and_baits_have_their_lengths(watched):
 def test_parameter_without_an_effect_is_refused(part):
     with raises("attack.invalid-parameter", match="has no effect without"):
         Aim.parse(f"constant=1+{part}")
+
+
+def test_rival_stays_the_site_that_was_the_farthest_in_the_first_rounds():
+    attack, honest = Aimed(Aim(rival=-1, reach=1)), torch.diag(torch.tensor([1.0, 3, 1, 1]))
+    for step in range(40):
+        honest[2, 2] += 9 * (step == 35)
+        false = attack(SimpleNamespace(honest=honest, slot=Slot(step), move_to=lambda to: to, steps=40, insider=None))
+    assert (false - honest.mean(0)).argmin() == 1
+
+
+def test_colluders_may_exceed_their_limit_while_an_honest_standing_is_lower():
+    accounts = Accounts(10)
+    accounts.table[3, :5] = 0, 1 - 1 / 16, 0, 0, 0.99
+    assert Insider(SimpleNamespace(accounts=accounts), 5, [4]).free_excess == 2
