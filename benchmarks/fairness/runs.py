@@ -24,7 +24,7 @@ from p2pnode.protocols.rounds.effects import Keep, MakeUpdate
 from p2pnode.protocols.rounds.messages import ModelCertificate, RoundMessage
 from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.testbed.attacks.rounds.delays import LinkAction, Throttle
-from p2pnode.testbed.simulation.links import SteadyDelays
+from p2pnode.testbed.simulation.links import SteadyDelays, VectorLink
 from p2pnode.testbed.simulation.network import SimulatedNetwork
 from p2pnode.testbed.simulation.process import Process
 from p2pnode.testbed.simulation.rounds.network import RoundNetwork
@@ -57,7 +57,8 @@ class _Scheduled(SimulatedNetwork):
         )
         attackers = tuple(map(PeerId, range(len(schedule.sites), schedule.nodes)))
         # Without this option, the nodes of every second seed would wait for nobody.
-        scenario = replace(sweep, broadcast=schedule.broadcast, options=(("patience", None),)).scenario(0)
+        options = ("patience", None), ("codec", schedule.codec)
+        scenario = replace(sweep, broadcast=schedule.broadcast, options=options).scenario(0)
         super().__init__(replace(scenario, placed=attackers, parameters=0), 0)
         training = {PeerId(index): one.training * schedule.unit_s for index, one in enumerate(schedule.sites)}
         self.speeds = Speeds(_FASTEST_LINK * schedule.unit_s, _FASTEST_LINK * schedule.unit_s, training)
@@ -94,8 +95,21 @@ class _Scheduled(SimulatedNetwork):
     def _trains(self, process: Process, step: int) -> None:
         if (me := process.member) in self._honest:
             self._trained.add((me, step))
-            if (site := self._schedule.sites[me]).pauses_in == step:
-                self._pauses[me] = step, self._occupy(process, site.pause * self._schedule.unit_s)
+            if (site := self._schedule.sites[me]).pauses_in == step and me not in self._pauses:
+                seconds = site.pause * self._schedule.unit_s
+                self._pauses[me] = step, self.now + seconds if site.restarts else self._occupy(process, seconds)
+                if site.restarts:
+                    self.at(self.now, self._stop, process)
+                    self.at(self.now + seconds, self.restart, me)
+
+    def _heal(self) -> None:
+        """Does nothing, since it would end a site's pause."""
+
+    def _next_vector(self, process: Process, source: PeerId, link: VectorLink) -> None:
+        if link.queue:
+            share = link.queue[0][1].nbytes / (4 * self.length) if self._schedule.codec else 1
+            seconds = self.speeds.vector_s + share * self._schedule.transfer_s(source, process.member)
+            self.at(self.now + seconds, self._vector_arrives, process, source, link, link.epoch)
 
     def _uses(self, me: PeerId, step: int, origins: Collection[PeerId]) -> None:
         if me in self._honest:

@@ -34,7 +34,8 @@ _NEVER_GIVEN_UP = (True,) * (TRIAL_STEPS - 1) + (False,)
 class Site:
     """An honest site. Its `link` delays all that it sends and receives. It pauses in the step `pauses_in`, if any.
 
-    The vectors that it sends take `upload` longer, and those that it receives `download`.
+    The vectors that it sends take `upload` longer, and those that it receives `download`. If it `restarts`, its
+    process is down during the pause.
     """
 
     training: float
@@ -43,6 +44,7 @@ class Site:
     pause: float = 0.0
     upload: float = 0.0
     download: float = 0.0
+    restarts: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +68,10 @@ class Withholding:
 
 @dataclass(frozen=True, slots=True)
 class Schedule:
-    """One run. `unit_s` is the length of the unit of time. The attackers claim to be `ahead` by so many steps."""
+    """One run. `unit_s` is the length of the unit of time. The attackers claim to be `ahead` by so many steps.
+
+    A whole vector takes `transfer` on every link, and the codes of a `codec` their share of that.
+    """
 
     recipe: str
     sites: tuple[Site, ...]
@@ -76,6 +81,8 @@ class Schedule:
     broadcast: str = "signed-echo"
     unit_s: float = 1.0
     ahead: int = 0
+    transfer: float = 0.0
+    codec: str | None = None
 
     @property
     def nodes(self) -> int:
@@ -93,11 +100,16 @@ class Schedule:
         return round(site.training + transfer + BROADCAST_DELAYS * site.link, 6) <= PACE
 
     def delay_s(self, sender: PeerId, peer: PeerId, kind: str, step: int) -> float:
-        """Returns the seconds that a message takes, beyond those of the fastest link."""
-        source, target = (self.sites[one] if one < len(self.sites) else Site(0.0) for one in (sender, peer))
-        links = source.link + target.link + max(source.upload, target.download) * (kind == VECTOR)
+        """Returns the seconds by which a message is delayed, beyond those of the fastest link."""
         withheld = max((rule.delay for rule in self.rules if rule.applies(sender, peer, kind, step)), default=0.0)
-        return self.unit_s * (links + withheld)
+        return self.unit_s * (self._site(sender).link + self._site(peer).link + withheld * (1 + self.transfer))
+
+    def transfer_s(self, sender: PeerId, peer: PeerId) -> float:
+        """Returns the seconds for which a whole vector occupies a link. Later ones wait in its queue."""
+        return self.unit_s * (self.transfer + max(self._site(sender).upload, self._site(peer).download))
+
+    def _site(self, member: PeerId) -> Site:
+        return self.sites[member] if member < len(self.sites) else Site(0.0)
 
 
 def drawn(random: Random, recipe: str, nodes: int, steps: int) -> Schedule:
@@ -112,7 +124,19 @@ def drawn(random: Random, recipe: str, nodes: int, steps: int) -> Schedule:
         site, transfer = Site(training, link, *pause), random.choice((0, 0, 0.5, 1)) * (longest - training)
         sites.append(replace(site, upload=transfer) if random.random() < 0.6 else replace(site, download=transfer))
     broadcast = "reliable" if recipe == "trimmed" and random.random() < 0.2 else "signed-echo"
-    return Schedule(recipe, tuple(sites), f, steps, (), broadcast, random.choice((0.05, 1.0, 1.0, 60.0)))
+    schedule = Schedule(recipe, tuple(sites), f, steps, (), broadcast, random.choice((0.05, 1.0, 1.0, 60.0)))
+    return _on_busy_links(random, schedule) if recipe == "trimmed" else schedule
+
+
+def _on_busy_links(random: Random, schedule: Schedule) -> Schedule:
+    """Draws the speed of all links and a codec. One site may restart early, and no other one pauses then."""
+    sites = [*schedule.sites]
+    if random.random() < 0.5:
+        sites = [replace(one, pauses_in=None, pause=0.0) for one in sites]
+        step, pause, index = random.randint(2, 5), random.choice((0.6, 3.0, 12.5)), random.randrange(len(sites))
+        sites[index] = replace(sites[index], pauses_in=step, pause=pause, restarts=True)
+    transfer, codec = random.choice((0.0, 0.5, 2.0, 4.0)), random.choice((None, None, "int4", "int8"))
+    return replace(schedule, sites=tuple(sites), transfer=transfer, codec=codec)
 
 
 def varied(random: Random, schedule: Schedule) -> Schedule:

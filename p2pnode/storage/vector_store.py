@@ -189,6 +189,10 @@ class VectorStore:
         headers = (wanted.header for wanted in self._wanted.values())
         return next((header for header in headers if (header.origin, header.slot) == (origin, slot)), None)
 
+    def awaited_origins(self, first: Slot) -> set[PeerId]:
+        """Returns the origins of the missing vectors that the store would admit now, from the slot `first` on."""
+        return {one.header.origin for one in self._wanted.values() if first <= one.header.slot <= self._horizon}
+
     def announced(self, origin: PeerId, slot: Slot) -> bool:
         """Returns whether `origin` has announced a vector for this slot. Slots that have left the window give False."""
         return any(peer == origin and at == slot for (peer, _), at in self._announced.items())

@@ -33,6 +33,7 @@ from p2pnode.node.steps.supply import Supply
 from p2pnode.node.steps.transfers import VectorTransfers
 from p2pnode.protocols.broadcasts.direct_echo import DirectEchoBroadcast
 from p2pnode.protocols.broadcasts.kinds import BROADCASTS
+from p2pnode.protocols.committee import one_honest_quorum
 from p2pnode.protocols.effects import Hello, ReportFault, Send
 from p2pnode.protocols.faults import Fault
 from p2pnode.protocols.header import Digest, Header, PeerId, Slot
@@ -79,6 +80,7 @@ class Delivery:
         echoes_to_all = issubclass(BROADCASTS[progress.plan.exchanges[0].broadcast], DirectEchoBroadcast)
         self._asks_holders = not self._chained or echoes_to_all
         """Whole vectors would crowd out the codes. Under signed echo, those of the honest origins always suffice."""
+        self._linked: set[PeerId] = set()
         self._postponed: dict[Header, tuple[PeerId, ...]] = {}
         """The holders of each missing vector whose slot the node has not reached."""
 
@@ -100,10 +102,12 @@ class Delivery:
             case TimerExpired(GrantCredit() as timer):
                 return self._with_hellos(self._supply.expire(timer))
             case Connected(peer):
+                self._linked.add(peer)
                 self._pulls.forget_link(peer)
                 self._supply.connected(peer)
                 return [SendTransfer(peer, self.transfers.connected(peer))]
             case Disconnected(peer):
+                self._linked.discard(peer)
                 self._pulls.forget_link(peer)
         return []
 
@@ -194,15 +198,27 @@ class Delivery:
         return [SetTimer(RequestVector(header, holders, attempt), pause)]
 
     def _ask_holder(self, timer: RequestVector) -> list[Action]:
-        """Asks for a vector that is still missing. With a codec, its slot must be open, and the node's link idle."""
+        """Asks for a vector that is still missing, once the node's link is idle. A codec needs an open slot."""
         header, holders = timer.header, timer.holders
         if self._chained and header.slot < self._progress.position:
             return []
-        if self._chained and self._pulls.is_downloading:
+        if self._is_downloading:
             return self.request_later(header, holders, timer.attempt)
         if (want := self.transfers.request(header.digest, holders[0])) is None:
             return []
         return [SendTransfer(holders[0], want), *self.request_later(header, holders[1:], timer.attempt + 1)]
+
+    @property
+    def _is_downloading(self) -> bool:
+        """Returns whether vectors are arriving from so many peers that an honest one is among them.
+
+        A holder's answer would then delay that holder's own next vector, and the node would ask others for that one.
+        """
+        if self._chained:
+            senders = self._pulls.asked
+        else:
+            senders = len(self._vectors.awaited_origins(self._progress.position) & self._linked)
+        return senders >= one_honest_quorum(self._progress.party.committee.f)
 
     def prune(self, oldest: Slot) -> list[Action]:
         """Drops the state of vectors that the store has forgotten, and returns what has waited for the next slot."""

@@ -95,10 +95,9 @@ class Pulls:
         return found, due
 
     @property
-    def is_downloading(self) -> bool:
-        """Returns whether the node awaits bytes from so many peers that an honest one is among them."""
-        asked = sum(state.request is not None or state.is_decoding for state in self._peers.values())
-        return asked >= one_honest_quorum(self._progress.party.committee.f)
+    def asked(self) -> int:
+        """Returns the number of peers whose bytes the node awaits or decodes."""
+        return sum(state.request is not None or state.is_decoding for state in self._peers.values())
 
     def _is_of_use(self, state: _Peer, offer: Available) -> bool:
         return state.extends_base(offer) or self._vectors.wants(offer.digest)

@@ -5,6 +5,7 @@ import pytest
 from benchmarks.fairness.runs import outcome_of
 from benchmarks.fairness.schedules import Schedule, Site, Withholding
 from benchmarks.fairness.search import FAIR_SHARE, climb
+from p2pnode.node.steps.delivery import Delivery
 from p2pnode.protocols.steps import attendance
 from p2pnode.protocols.steps.progress import Progress
 
@@ -33,6 +34,16 @@ def test_site_that_still_uploads_does_not_end_the_wait_for_itself():
 def test_site_with_a_slow_download_waits_for_the_last_vector_although_its_peers_have_it():
     sites = Site(1.0, download=0.25), Site(1.4), Site(1.0), Site(1.0)
     assert outcome_of(Schedule("trimmed", sites, 1, 5)).counted == (1, 1, 1, 1)
+
+
+@pytest.mark.long
+def test_site_that_restarts_on_a_busy_link_counts_again_only_because_it_asks_no_holders(monkeypatch):
+    schedule = Schedule(
+        "trimmed", (Site(1.0, pauses_in=3, pause=3, restarts=True), *[Site(1.0)] * 3), 1, 20, transfer=4
+    )
+    assert outcome_of(schedule).counted[0] > 0.75
+    monkeypatch.setattr(Delivery, "_is_downloading", False)
+    assert outcome_of(schedule).counted[0] < 0.5
 
 
 @pytest.mark.long
