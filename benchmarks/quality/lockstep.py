@@ -120,7 +120,7 @@ def attacked_model(
     )
     network: Averaging | Consensus | MaskedConsensus
     if recipe.consensus is None:
-        network = Averaging(members, recipe, committee.f, rounds)
+        network = Averaging(members, recipe, committee, rounds, seed)
     else:
         agreed = Training(steps=rounds, local_batch=1, momentum=0.9, lr=1.0, average_samples=1)
         kind = MaskedConsensus if recipe.collusion else Consensus

@@ -197,7 +197,7 @@ def together(
         return None
     run: Averaging | Consensus
     if recipe.consensus is None:
-        run = Averaging(sites, recipe, F, rounds)
+        run = Averaging(sites, recipe, committee, rounds)
     else:
         run = Consensus(sites, recipe, _training(rounds), committee, lie=None)
     try:

@@ -34,7 +34,7 @@ _BITS = np.frombuffer(shake_128(b"p2pnode rotated-trimmed-mean").digest(BLOCK * 
 SIGNS = 1 - 2 * np.unpackbits(_BITS).reshape(BLOCK, PERIOD).astype(np.float32)
 """Value j of piece k is multiplied by SIGNS[k, j % PERIOD], which is 1 or −1."""
 
-_HADAMARD = np.array([[(-1) ** (i & k).bit_count() for k in range(BLOCK)] for i in range(BLOCK)]) / sqrt(BLOCK)
+HADAMARD = np.array([[(-1) ** (i & k).bit_count() for k in range(BLOCK)] for i in range(BLOCK)]) / sqrt(BLOCK)
 
 
 class Tile(NamedTuple):
@@ -116,14 +116,14 @@ class Basis:
         """Returns the coordinates of vectors of shape (…, d) in this basis. They are computed in float64."""
         coordinates = vectors.copy()
         for tile in self.tiles():
-            tile.of(coordinates)[:] = _HADAMARD @ (tile.signs * tile.of(vectors))
+            tile.of(coordinates)[:] = HADAMARD @ (tile.signs * tile.of(vectors))
         return coordinates
 
     def restore(self, coordinates: NDArray[Any]) -> NDArray[Any]:
         """Returns the vectors that have these coordinates. It is the inverse of `rotate`."""
         vectors = coordinates.copy()
         for tile in self.tiles():
-            tile.of(vectors)[:] = tile.signs * (_HADAMARD @ tile.of(coordinates))
+            tile.of(vectors)[:] = tile.signs * (HADAMARD @ tile.of(coordinates))
         return vectors
 
     def terms(self, places: NDArray[np.int64]) -> tuple[NDArray[np.int64], NDArray[np.float64]]:
@@ -137,7 +137,7 @@ class Basis:
             start, width = table[np.searchsorted(table[:, 0], places[rotated], side="right") - 1].T
             piece, position = np.divmod(places[rotated] - start, width)
             indices[rotated] = (start + position)[:, None] + np.outer(width, np.arange(BLOCK))
-            factors[rotated] = _HADAMARD[piece] * SIGNS.T[position % PERIOD]
+            factors[rotated] = HADAMARD[piece] * SIGNS.T[position % PERIOD]
         return indices, factors
 
     @property

@@ -34,9 +34,9 @@ SCORED = Inputs(2, 3)
 SCORED_TWICE = Inputs(4, 3)
 """For Bulyan: of the n−2f selected vectors, f of them Byzantine, it averages the middle n−4f."""
 
-ROTATED = "rotated-trimmed-mean"
+ROTATED, JUDGED_ROTATED = "rotated-trimmed-mean", "judged-trimmed-mean"
 
-TRIMMED_MEANS = ("trimmed-mean", ROTATED)
+TRIMMED_MEANS = ("trimmed-mean", ROTATED, JUDGED_ROTATED)
 """The theorems on the trimmed mean hold for these rules, each in its own basis."""
 
 _TRIMMED_MEAN_BOUNDS = {
@@ -98,6 +98,18 @@ _RULES = (
         bounds=_TRIMMED_MEAN_BOUNDS,
         source="averaging agreement, arXiv 2008.00742, in our own basis",
         summary="trimmed-mean after a fixed rotation of each tensor; keeps more of what only one node learns",
+        resilience=resilience.TRIMMED_MEAN_LAMBDA,
+        kappa=resilience.TRIMMED_MEAN_KAPPA,
+    ),
+    Rule(
+        name=JUDGED_ROTATED,
+        kernel="rotated:trimmed_mean",
+        arguments=("f",),
+        inputs_min=MAJORITY,
+        # Two nodes that leave out different members no longer share the n−f vectors of their witnesses.
+        bounds=_TRIMMED_MEAN_BOUNDS | {"reliable": committee.TRIMMED_MEAN_OVER_SIGNED_ECHO},
+        source="averaging agreement, arXiv 2008.00742, in our own basis and with our own account of work",
+        summary="rotated-trimmed-mean that, in trimmed, leaves out a member which keeps moving the model",
         resilience=resilience.TRIMMED_MEAN_LAMBDA,
         kappa=resilience.TRIMMED_MEAN_KAPPA,
     ),

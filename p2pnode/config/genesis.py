@@ -22,7 +22,7 @@ from pydantic import (
     model_validator,
 )
 
-from p2pnode.aggregation.registry import ROTATED
+from p2pnode.aggregation.registry import JUDGED_ROTATED, ROTATED
 from p2pnode.config import class_shares as shares
 from p2pnode.config import genesis_versions as versions
 from p2pnode.config.consensus import DESCENT_REVISION, NEWTON_REVISION, REVISION, ROTATED_REVISION
@@ -169,7 +169,7 @@ class RecipeSettings(RecipeFields):
             stated["patience_max"] = most if self.name == "consensus" else most or None
         if self._leaves_rule_open:
             stated["rule"] = RECIPES[self.name].rule
-        if self.revision is None and str(stated.get("rule", self.rule)).endswith(ROTATED):
+        if self.revision is None and str(stated.get("rule", self.rule)).endswith((ROTATED, JUDGED_ROTATED)):
             stated["revision"] = ROTATED_REVISION
         elif self.revision is None and (certify or self.name == "consensus"):
             of_descent = REVISION if self.secure_aggregation and not self.shared_noise else DESCENT_REVISION

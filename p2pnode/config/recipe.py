@@ -131,7 +131,7 @@ class Recipe:
     @property
     def judges_work(self) -> bool:
         """Whether the rule has the account of work. It acts only with f > 0, and not under Newton's method."""
-        return self.exchanges[0].rule.endswith(JUDGED_RULE)
+        return self.exchanges[0].rule.endswith((JUDGED_RULE, rules.JUDGED_ROTATED))
 
     @property
     def total(self) -> bool:
@@ -334,6 +334,7 @@ def build_recipe(
         patience_max_s=patience_max_s,
         codec=differences.resolved_codec(chosen.codec, committee.f),
     )
+    _check_judges(recipe)
     return recipe.with_gradients_only() if committee.f else recipe
 
 
@@ -349,6 +350,16 @@ def _check_memory(recipe: str, rule: Rule) -> None:
             f"rule = {rule.name!r}: its memory needs a common model, and the nodes of {recipe} have none",
             remedy="choose --recipe consensus, or --rule narrow-huber-mean",
             code="rule.needs-consensus",
+        )
+
+
+def _check_judges(recipe: Recipe) -> None:
+    gathers_all_models = recipe.exchanges_one_model and recipe.slices == 1 and recipe.circle is None
+    if recipe.judges_work and not (gathers_all_models and recipe.exchanges[0].stragglers_allowed is None):
+        raise ConfigError(
+            f"rule = {recipe.exchanges[0].rule!r}: it judges the whole models of all members in each step",
+            remedy=f"choose --recipe trimmed without slices, circles, gather and redundancy, or --rule {rules.ROTATED}",
+            code="rule.needs-whole-models",
         )
 
 
@@ -442,8 +453,9 @@ def contraction(
     kind = BROADCASTS[broadcast]
     left = None
     if rule in rules.TRIMMED_MEANS:
+        has_witnesses = kind.total and rule != rules.JUDGED_ROTATED
         left = committee.trimmed_mean_contraction(
-            consistent=kind.consistent, total=kind.total, absent=stragglers_allowed
+            consistent=kind.consistent, total=has_witnesses, absent=stragglers_allowed
         )
     elif stragglers_allowed is None and rule == "minimum-diameter":
         left = committee.minimum_diameter_contraction

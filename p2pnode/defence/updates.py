@@ -102,7 +102,7 @@ class ChangedUpdates(Updates):
 
     @classmethod
     def of(cls, sent: Updates, **change: Array) -> Self:
-        return cls(**{one.name: getattr(sent, one.name) for one in fields(Updates)}, sent=sent, **change)
+        return cls(**({one.name: getattr(sent, one.name) for one in fields(Updates)} | change), sent=sent)
 
     @cached_property
     def sizes(self) -> WeightSizes | None:

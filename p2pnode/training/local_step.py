@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache, cached_property, partial
 from itertools import pairwise
-from typing import TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
 import numpy as np
 import torch
@@ -29,10 +29,14 @@ from p2pnode.defence.stages.constraints import ConstraintFinder, projected
 from p2pnode.defence.stages.unanimous import Unanimous
 from p2pnode.errors import NonFinite
 from p2pnode.protocols.committee import honest_majority_quorum
+from p2pnode.protocols.header import PeerId
 from p2pnode.training.parameters.rotation import exchange_basis, model_basis
 from p2pnode.training.short_wires import aggregate_in_pieces, has_pieces
 from p2pnode.training.stepped_learner import SteppedLearner
 from p2pnode.training.trainer import Trainer
+
+if TYPE_CHECKING:
+    from p2pnode.defence.stages.leaving_out import ModelJudge
 
 Warn: TypeAlias = Callable[[str, int, str], None]
 """The type of a function that reports discarded values. It takes their name, the step and the reason."""
@@ -52,6 +56,9 @@ class LocalStep:
     Args:
         f: The number of gathered vectors that may be Byzantine.
         steps: The number of steps of the whole run.
+
+    Attributes:
+        judges: The first one decides whose models count, and each hears of all models. See `add_judge`.
     """
 
     def __init__(
@@ -70,6 +77,7 @@ class LocalStep:
         self._resynchronised_step = -1
         self._checks_rounding = recipe.wire_dtype != "float32"
         self._exchange_basis = cache(partial(exchange_basis, self.basis, recipe)) if recipe.rotates else None
+        self.judges: list[ModelJudge] = []
         adds_noise = f > 0 and find(recipe.exchanges[-1].rule).rotates and recipe.exchanges[-1].what == "model"
         self._defence: trimmed.State | None = None
         if adds_noise:
@@ -80,6 +88,15 @@ class LocalStep:
     def basis(self) -> Basis:
         """Returns the basis of the whole model, in which a rule that rotates aggregates."""
         return model_basis(self.trainer.module, self.trainer.exchanged, self._recipe)
+
+    def add_judge(self, names: Sequence[str], secret: bytes, *, whole: bool = False) -> "ModelJudge | None":
+        """Begins to keep the account of work, if the rule has one. `ModelJudge` describes the arguments."""
+        if not (self._f and self._recipe.judges_work):
+            return None
+        from p2pnode.defence.stages.leaving_out import ModelJudge  # Other networks never load it.
+
+        self.judges.append(ModelJudge(self.basis, names, self._f, self._recipe.local_steps, secret, whole=whole))
+        return self.judges[-1]
 
     def basis_at(self, step: int, exchange: int) -> Basis | None:
         """Returns the basis in which an exchange of this step aggregates, or None if its rule does not rotate."""
@@ -144,12 +161,24 @@ class LocalStep:
         return projected(median, state.finder.among(step, rows, exchanged, state.candidates))
 
     def mix(
-        self, step: int, exchange: int, rows: Sequence[WireVector], own: int | None
+        self, step: int, exchange: int, rows: Sequence[WireVector], own: int | None, members: Sequence[PeerId] = ()
     ) -> tuple[Vector, tuple[int, ...]]:
         """Returns the aggregate of the gathered vectors `rows`, and the indices of those that contribute to it.
 
-        `own` is the index of the node's own vector.
+        `own` is the index of the node's own vector. Without the `members` that have sent the rows, nobody is judged.
         """
+        if not (self.judges and members) or own is None:
+            return self._mix(step, exchange, rows, own)
+        used = self.judges[0].used(members)
+        # A node that exceeds its own limit leaves itself out, as its peers do. The rule needs no own vector.
+        vector, kept = self._mix(step, exchange, [rows[row] for row in used], used.index(own) if own in used else 0)
+        for judge in self.judges:
+            judge.enter(step, members, rows, vector)
+        return vector, tuple(used[row] for row in kept)
+
+    def _mix(
+        self, step: int, exchange: int, rows: Sequence[WireVector], own: int | None
+    ) -> tuple[Vector, tuple[int, ...]]:
         by_rule = partial(self._by_rule, step, exchange, own)
         if self._defence is None or self._recipe.exchanges[exchange].what != "model":
             return by_rule(rows)

@@ -99,7 +99,7 @@ class Decoder:
         Each number is first multiplied by √(1 + its size), and negated if its bit in `signs` is set.
         """
         assert (8 * len(signs), len(sizes), len(places)) == (padded(length), padded(length), -(-length // FOLD))
-        assert (len(sums), sums.dtype, sizes.dtype, places.dtype) == (self._q, np.float32, np.float32, np.int64)
+        assert (len(sums), sums.itemsize, sizes.itemsize, places.itemsize) == (self._q, 4, 4, 8)
         assert 0 <= places.min() <= places.max() <= sums.shape[1] - min(FOLD, padded(length))
         layout = np.append(sums.shape[1], places)
         self._run(_fold(self._codec), blocks, length, self._tile, signs, sizes, layout, sums)

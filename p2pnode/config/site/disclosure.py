@@ -146,7 +146,7 @@ def _of_updates(genesis: Genesis) -> Iterator[tuple[str, str]]:
             "them. If a class, a word or a task has a tensor of its own, they show whether this site has it. A network "
             "that is created with `--no-tensor-sizes` sends none.",
         )
-    if genesis.f and recipe.judges_work and not training.newton:
+    if genesis.f and recipe.consensus and recipe.judges_work and not training.newton:
         yield (
             "opinions",
             "In each round, whether this site finds that a member moves the model too far. That follows from the "

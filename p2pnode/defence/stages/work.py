@@ -4,12 +4,13 @@ Clipping limits the pull of each round, but not the sum of these pulls. Where th
 steady attacker would move the model without end. An honest site pulls steadily too, but its loss has a floor. So the
 model does not keep moving its way, and it does only a limited amount of *work*: force times distance.
 
-For windows from a few rounds to the whole run, a `Judge` keeps the mean of each member's pulls, and the mean of the
+For windows from a few rounds to the whole run, a node keeps the mean of each member's pulls, and the mean of the
 aggregates, which is the *way* that the model has come. Work is the product of these two means. A mean of each round's
 product would need no vectors, but would miss an attacker that always pulls at a right angle to the way.
 
-Each node judges by its own secret `Sketch`, so the judges' numbers differ a little. They state them as *opinions*, and
-only the `verdict` on these is common to all nodes. `Accounts` lowers the standings by it.
+In `consensus`, each node's `Judge` has its own secret `Sketch`, so their numbers differ a little. They state them as
+*opinions*, and only the `verdict` on these is common to all nodes. `Accounts` lowers the standings by it. `leaving_out`
+has the judge of `trimmed`.
 """
 
 import math
@@ -21,10 +22,12 @@ from numpy.typing import NDArray
 
 from p2pnode.aggregation.gradient_sizes import Codes, next_to_largest
 from p2pnode.aggregation.reproducible import Array
+from p2pnode.arrays.vectors import Vector
+from p2pnode.defence.stages.running_means import add_to_means
 from p2pnode.defence.stages.sketch import Sketch, width_of
 from p2pnode.defence.updates import Pulls
 from p2pnode.protocols.header import PeerId
-from p2pnode.updates.kernels import NEGLIGIBLE
+from p2pnode.updates.kernels import padded
 
 WINDOWS, WINDOW_MIN = 4, 5
 """The windows grow with the run, in equal ratios from so many rounds to all rounds so far."""
@@ -57,6 +60,8 @@ second number divided by √d, as a share of a usual pull."""
 OPINION_STEP = 1 / 32
 """An opinion is one byte b. It says that a member's account is 1 + b times this of its limit, or less if b is 0."""
 
+_SAVED = "judge."
+
 _SMALLEST = np.finfo(np.float32).tiny
 
 
@@ -73,22 +78,23 @@ def judge_bytes(length: int, members: int) -> int:
     return 4 * WINDOWS * (members + 1) * width_of(length)
 
 
-class Judge:
+class WorkAccounts:
     """One node's accounts of the work of all members. A member that misses a round has no pull in it.
 
     Args:
         length: the number of the model's parameters.
+        width: the numbers that stand for one vector.
         names: the members' names, in the order of their indices.
-        secret: the key of the `Sketch`. Without one, the judge keeps whole vectors, as an attacker can afford to.
     """
 
-    def __init__(self, length: int, names: Sequence[str], secret: bytes | None) -> None:
-        self._names, self._sketch = names, Sketch(length, secret)
+    def __init__(self, length: int, width: int, names: Sequence[str]) -> None:
+        self._names = names
         self._chance = 0.0 if length >= FLAT_LENGTH_MIN else SMALL_MARGIN / math.sqrt(max(1, length))
         self._rounds = np.zeros(1)
         self._radii = np.zeros(WINDOWS)
-        self._ways = np.zeros((WINDOWS, self._sketch.width), np.float32)
-        self._pulls = np.zeros((len(names), *self._ways.shape), np.float32)
+        self._means = np.zeros((1 + len(names), WINDOWS, padded(width)), np.float32)
+        self._ways: Vector = self._means[0]
+        self._pulls = self._means[1:]
         self._accounts = np.zeros((len(names), WINDOWS))
         self._excesses = np.zeros((len(names), WINDOWS))
 
@@ -99,64 +105,66 @@ class Judge:
 
     @property
     def ways(self) -> NDArray[np.float32]:
-        """The sketch of each window's way."""
+        """The numbers that stand for each window's way."""
         return self._ways
 
-    def opinions(self) -> Codes:
-        """Returns one byte for each member, by the window in which it is farthest beyond its limit.
-
-        A judge that has seen too few rounds to fill its shortest window states zeros.
-        """
-        steps = np.rint((self._excesses.max(axis=1) - 1) / OPINION_STEP) * (self._rounds >= WINDOW_MIN)
-        codes: Codes = np.clip(steps, 0, np.iinfo(np.uint8).max).astype(np.uint8)
-        return codes
-
     def state(self) -> dict[str, NDArray[np.uint8]]:
-        """Returns views of the whole state as bytes. A member's accounts are listed under its name, so that they
-        follow it through a change of the members.
+        """Returns views of the whole state as bytes, by their names in a checkpoint.
+
+        A member's accounts are listed under its name, so that they follow it through a change of the members.
         """
+        return {_SAVED + name: array.reshape(-1).view(np.uint8) for name, array in self._arrays().items()}
+
+    def restore(self, saved: Mapping[str, NDArray[Any]]) -> None:
+        """Continues from a checkpoint's arrays. A new member has none, and a rule of another kind has other sizes."""
+        own = self.state()
+        known = own.keys() & saved.keys()
+        if all(saved[name].shape == own[name].shape for name in known):
+            for name in known:
+                own[name][:] = saved[name]
+
+    def _arrays(self) -> dict[str, NDArray[Any]]:
         arrays: dict[str, NDArray[Any]] = {"rounds": self._rounds, "radii": self._radii, "ways": self._ways}
         for member, name in enumerate(self._names):
             arrays[f"pulls.{name}"] = self._pulls[member]
             arrays[f"accounts.{name}"] = self._accounts[member]
             arrays[f"excesses.{name}"] = self._excesses[member]
-        return {name: array.reshape(-1).view(np.uint8) for name, array in arrays.items()}
+        return arrays
 
-    def enter(self, pulls: Pulls) -> None:
-        """Enters a round, and changes the opinions."""
-        updates = pulls.updates
-        members, f, rows = list(updates.members), updates.f, self._sketch.of(updates)
-        aggregate = np.einsum("m,mb->b", pulls.weights.astype(np.float32), rows)
-        # A pull counts by the member's weight against that of the others. If it alone moves the model, its pull is
-        # then as long as the aggregate.
-        odds = updates.prior / (1 - updates.prior) * (len(members) - 1)
-        rows -= aggregate
-        rows *= (pulls.kept * odds / (len(members) - f)).astype(np.float32)[:, None]
+    def _accused(self) -> Array:
+        """Returns each member's largest excess, or zeros until the shortest window is full."""
+        accused: Array = self._excesses.max(axis=1) * (self._rounds >= WINDOW_MIN)
+        return accused
 
+    def _enter(self, members: Sequence[PeerId], f: int, pulls: Vector, way: Vector, leads: Array) -> None:
+        """Enters the pulls of these members, and the model's move. A pull that alone moves the model is that long."""
         self._rounds += 1
         windows = self._windows()
-        self._radii += (np.sort(_lengths(rows))[-1 - f] - self._radii) / windows
-        _add_to_means(self._ways, aggregate, windows)
-        _add_to_means(self._pulls, rows, windows, members)
-
-        lead = LEAD if updates.sizes is None else SIZED_LEAD
-        self._judge(members, f, np.minimum(lead * np.maximum(odds, 1), LEAD_MAX), windows)
+        self._radii += (np.sort(_lengths(pulls))[-1 - f] - self._radii) / windows
+        new = np.zeros_like(self._means[:, 0])
+        new[0, : len(way)], new[np.add(members, 1), : len(way)] = way, pulls
+        self._judge([*members], f, leads, windows, *add_to_means(self._means, new, windows))
 
     def _windows(self) -> Array:
         longest = float(self._rounds[0])
         shortest = min(WINDOW_MIN, longest)
         return shortest * (longest / shortest) ** (np.arange(WINDOWS) / (WINDOWS - 1))
 
-    def _judge(self, members: list[PeerId], f: int, leads: Array, windows: Array) -> None:
-        """Changes the accounts, and compares those of the round's members with their limits. The unit is the radius."""
-        ways, radii = _lengths(self._ways), np.maximum(self._radii, _SMALLEST)
-        work = np.einsum("mwb,wb->mw", self._pulls, self._ways, dtype=np.float64) / np.maximum(ways, _SMALLEST)
+    def _judge(
+        self, members: list[PeerId], f: int, leads: Array, windows: Array, products: Array, lengths: Array
+    ) -> None:
+        """Changes the accounts, and compares those of the round's members with their limits. The unit is the radius.
+
+        `products` and `lengths` are those of the way, and then of each member's mean pull; see `add_to_means`.
+        """
+        ways, radii = lengths[0], np.maximum(self._radii, _SMALLEST)
+        work = products[1:] / np.maximum(ways, _SMALLEST)
         # The model jitters between unlike sites, so their work changes its sign often. This second mean evens that out.
         self._accounts += (work / radii - self._accounts) / (1 + windows / 2)
 
         accounts, ordered = self._accounts[members], np.sort(self._accounts[members], axis=0)
         usual = np.maximum(ordered[-1 - f], 0)
-        margin = np.maximum(MARGIN / windows, self._chance) * np.sort(_lengths(self._pulls)[members], axis=0)[-1 - f]
+        margin = np.maximum(MARGIN / windows, self._chance) * np.sort(lengths[1:][members], axis=0)[-1 - f]
         spread = SPREAD_ROOM * (f - 1) * (ordered[-1 - f] - ordered[f])
         limits = usual + spread + (leads[:, None] * ways + margin) / radii
 
@@ -166,17 +174,41 @@ class Judge:
         self._excesses[members] = (np.minimum(accounts, usual) + shared) / np.maximum(limits, _SMALLEST)
 
 
-def _add_to_means(
-    means: NDArray[np.float32], new: Array, windows: Array, rows: Sequence[int] | slice = slice(None)
-) -> None:
-    """Moves the running mean of each window towards the `new` sketches. Those of other `rows` move towards zero."""
-    shares = (1 / windows).astype(np.float32)[:, None]
-    means *= 1 - shares
-    means[rows] += shares * new[..., None, :]
-    means += NEGLIGIBLE
-    means -= NEGLIGIBLE
+class Judge(WorkAccounts):
+    """Keeps the accounts in `consensus`.
+
+    Args:
+        secret: the key of the `Sketch`. Without one, the judge keeps whole vectors, as an attacker can afford to.
+    """
+
+    def __init__(self, length: int, names: Sequence[str], secret: bytes | None) -> None:
+        self._sketch = Sketch(length, secret)
+        super().__init__(length, self._sketch.width, names)
+
+    def opinions(self) -> Codes:
+        """Returns one byte for each member, by the window in which it is farthest beyond its limit."""
+        steps = np.rint((self._accused() - 1) / OPINION_STEP)
+        codes: Codes = np.clip(steps, 0, np.iinfo(np.uint8).max).astype(np.uint8)
+        return codes
+
+    def enter(self, pulls: Pulls) -> None:
+        """Enters a round, and changes the opinions."""
+        updates = pulls.updates
+        q, f, rows = len(updates.members), updates.f, self._sketch.of(updates)
+        aggregate = np.einsum("m,mb->b", pulls.weights.astype(np.float32), rows)
+        # A pull counts by the member's weight against that of the others.
+        odds = updates.prior / (1 - updates.prior) * (q - 1)
+        rows -= aggregate
+        rows *= (pulls.kept * odds / (q - f)).astype(np.float32)[:, None]
+        lead = LEAD if updates.sizes is None else SIZED_LEAD
+        self._enter(updates.members, f, rows, aggregate, np.minimum(lead * np.maximum(odds, 1), LEAD_MAX))
 
 
-def _lengths(rows: Array | NDArray[np.float32]) -> Array:
+def without_judge(saved: Mapping[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
+    """Returns a checkpoint's other arrays. A network with f = 0 has no judge, but may continue one that had."""
+    return {name: array for name, array in saved.items() if not name.startswith(_SAVED)}
+
+
+def _lengths(rows: Vector) -> Array:
     lengths: Array = np.sqrt(np.einsum("...b,...b->...", rows, rows, dtype=np.float64))
     return lengths

@@ -9,6 +9,7 @@ from numpy.typing import NDArray
 
 from p2pnode.arrays import scratch
 from p2pnode.arrays.vectors import digest_of, digest_of_parts
+from p2pnode.defence.stages.work import without_judge
 from p2pnode.errors import ShapeMismatch
 from p2pnode.node.rounds.first_model import first_model
 from p2pnode.node.rounds.local_training import LocalTraining
@@ -16,7 +17,6 @@ from p2pnode.node.rounds.replica import Payload
 from p2pnode.node.rounds.replica_config import ReplicaConfig
 from p2pnode.node.rounds.scores.best import BEST_MODEL
 from p2pnode.node.rounds.sections.listing import list_sections
-from p2pnode.node.rounds.sections.opinions import without_judge
 from p2pnode.node.rounds.sections.section import AgreedRound, Arrays, Layout
 from p2pnode.node.rounds.sections.update import MODEL, OUTER_MOMENTUM, UpdateSection
 from p2pnode.protocols.header import Digest, PeerId, Slot

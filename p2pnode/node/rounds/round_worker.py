@@ -12,6 +12,7 @@ from p2pnode.arrays.vectors import Vector
 from p2pnode.config.consensus import collusion_risk
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.secure_aggregation import collusion_note
+from p2pnode.defence.stages.accounts import Lowered
 from p2pnode.errors import Interrupted
 from p2pnode.node.rounds.certified.final_model import FinalModel, Signed
 from p2pnode.node.rounds.learning import LearningReplica
@@ -27,7 +28,6 @@ from p2pnode.node.runtime.spans import in_words
 from p2pnode.node.runtime.startup.member import AdmittedMember
 from p2pnode.node.runtime.startup.preparation import Prepared
 from p2pnode.node.runtime.worker import Worker, WorkerContext
-from p2pnode.outputs.result import LoweredJson
 from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.plan import OPENING, TRAINING, Plan
 from p2pnode.sitedata.cohort import ClaimRecorder
@@ -45,7 +45,6 @@ if TYPE_CHECKING:
     from p2pnode.training.gradient_weighting.tensor_sizes import TensorSizes
     from p2pnode.training.gradient_weighting.weighting import Weighting
 
-_SKETCH_PURPOSE = "p2pnode account of work"
 
 _HURRIED_ROUNDS = 5
 """Rounds in a row with fewer local steps after which the node warns. Single ones happen on any busy machine."""
@@ -159,7 +158,7 @@ class RoundWorker(Worker):
             discarded=lambda step, why: self._report_discarded("update", step, why),
             allocate=allocate,
             timed=lambda: self._phases.during("aggregation"),  # the learner tells when it trains; the rest is encoding
-            secret=member.key.secret(_SKETCH_PURPOSE, member.genesis.first_network),
+            secret=self._secret,
         )
 
     # The worker adds nothing to these parts of `Replica`.
@@ -208,13 +207,9 @@ class RoundWorker(Worker):
         stop_at = self.scores.stop_at
         return None if stop_at is None else (stop_at, f"{self._stop_after} scores in a row were no better")
 
-    @property
-    def lowered(self) -> list[LoweredJson]:
-        accounts, names = self.replica.model.accounts, self.replica.config.terms.names
-        return [
-            LoweredJson(member=names[member], factor=one.factor, rounds=one.rounds, mean=one.mean, cause=one.cause)
-            for member, one in ({} if accounts is None else accounts.lowered()).items()
-        ]
+    def _lowered(self) -> dict[int, Lowered]:
+        accounts = self.replica.model.accounts
+        return {} if accounts is None else accounts.lowered()
 
     def save_checkpoint(self) -> None:
         self.save()

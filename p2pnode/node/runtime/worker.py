@@ -9,6 +9,7 @@ from weakref import WeakKeyDictionary
 import numpy as np
 
 from p2pnode.arrays.vectors import Vector, digest_of_parts
+from p2pnode.defence.stages.accounts import Lowered
 from p2pnode.monitoring.history import History
 from p2pnode.monitoring.log import code_of
 from p2pnode.monitoring.members.account import AccountTerms, account_of
@@ -42,6 +43,8 @@ from p2pnode.training.evaluation.scoring import Evaluation
 from p2pnode.training.learner import Learner
 from p2pnode.training.rehearsal import require_no_memory
 from p2pnode.training.trainer import Trainer
+
+_JUDGE_PURPOSE = "p2pnode account of work"
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,6 +148,9 @@ class Worker(ABC):
         self._timer = CheckpointTimer(config, replayed=self._recipe.consensus is not None and not own_state)
         self._phases = context.phases
         self._history = history
+        self._names = [one.name for one in genesis.members]
+        self._secret = context.member.key.secret(_JUDGE_PURPOSE, genesis.first_network)
+        """The node's judge chooses by this what it examines, so no peer may know it."""
         self._account_terms = AccountTerms.of(genesis, config)
         self._log = log
         self._on_step = context.on_step
@@ -176,7 +182,13 @@ class Worker(ABC):
     @property
     def lowered(self) -> list[LoweredJson]:
         """The members whose weights the rule's memory has lowered. Thread-safe."""
-        return []
+        return [
+            LoweredJson(member=self._names[i], factor=one.factor, rounds=one.rounds, mean=one.mean, cause=one.cause)
+            for i, one in self._lowered().items()
+        ]
+
+    def _lowered(self) -> dict[int, Lowered]:
+        return {}
 
     @property
     def account(self) -> AccountJson:

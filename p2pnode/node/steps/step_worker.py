@@ -15,6 +15,8 @@ import torch
 from numpy.typing import NDArray
 
 from p2pnode.arrays.vectors import Codes, Vector, WireVector, from_wire
+from p2pnode.defence.stages.accounts import Lowered
+from p2pnode.defence.stages.work import without_judge
 from p2pnode.errors import Interrupted
 from p2pnode.node.events import (
     Aggregated,
@@ -109,6 +111,7 @@ class ComputeWorker(Worker):
         average = genesis.training.average_samples
         self.stepper = trainer if isinstance(trainer, Trainer) else SteppedLearner(trainer, average)
         self._local = LocalStep(self.stepper, recipe, f, self._steps, self._report_discarded, aggregate_received)
+        self._judge = self._local.add_judge(self._names, self._secret)
         self._circle = partial(recipe.circle_of, me, genesis.committee, genesis.network)
         self.proposals = proposals
         self._examiner, self._terms = examiner, Terms.of(genesis, member.config)
@@ -120,7 +123,10 @@ class ComputeWorker(Worker):
         if harm := weighting_harm(trainer.samples, genesis.training.average_samples, f):
             log.warning("weights slow learning", reason=harm)
         if checkpoint is not None:
-            self.stepper.restore({name: torch.from_numpy(array) for name, array in checkpoint.tensors.items()})
+            saved = without_judge(checkpoint.tensors)
+            self.stepper.restore({name: torch.from_numpy(array) for name, array in saved.items()})
+            if self._judge is not None:
+                self._judge.restore(checkpoint.tensors)
             self.model_step = self.saved_step = checkpoint.step
         self._watch_from(member, checkpoint)
         model = self.exchanged_model  # From a GPU, this is a copy.
@@ -171,6 +177,9 @@ class ComputeWorker(Worker):
                 self.finish()
         return None
 
+    def _lowered(self) -> dict[int, Lowered]:
+        return {} if self._judge is None else self._judge.lowered()
+
     @property
     def exchanged_model(self) -> Vector:
         return self.stepper.state(copied=False)["model"].numpy()
@@ -200,7 +209,8 @@ class ComputeWorker(Worker):
         """Writes a checkpoint that holds these arrays beside the trainer's state."""
         tensors = {name: tensor.numpy() for name, tensor in self.stepper.state(copied=False).items()}
         scores = {} if self._own_scores is None else self._own_scores.state()
-        self._write_checkpoint(Checkpoint(self.model_step, tensors | scores | more))
+        judged = {} if self._judge is None else self._judge.state()
+        self._write_checkpoint(Checkpoint(self.model_step, tensors | scores | judged | more))
 
     def end_with(self, model: Vector) -> None:
         """Replaces the trainer's model by the common one that the members have computed after the last step."""
@@ -238,9 +248,10 @@ class ComputeWorker(Worker):
 
     def _aggregate(self, gathered: Gathered, rows: list[WireVector]) -> Vector:
         """Returns the aggregate of the gathered vectors by the network's rule, and records which members counted."""
-        own = [index for index, (peer, _) in enumerate(gathered.values) if peer == self._me]
+        slot, members = gathered.slot, [peer for peer, _ in gathered.values]
+        own = [index for index, peer in enumerate(members) if peer == self._me]
         with self._phases.during("aggregation"):
-            vector, kept = self._local.mix(gathered.slot.step, gathered.slot.exchange, rows, own[0] if own else None)
+            vector, kept = self._local.mix(slot.step, slot.exchange, rows, own[0] if own else None, members)
         with self._phases.during("monitoring"):
             eligible = self._circle(gathered.slot.step).members
             basis = self._local.basis_at(gathered.slot.step, gathered.slot.exchange)

@@ -19,7 +19,7 @@ from torch import Generator, Tensor
 
 from p2pnode import compat
 from p2pnode.aggregation.basis import Basis
-from p2pnode.aggregation.registry import ROTATED
+from p2pnode.aggregation.registry import JUDGED_ROTATED, ROTATED
 from p2pnode.protocols.header import Slot
 from p2pnode.testbed.attacks.aiming.insider import Insider
 
@@ -105,7 +105,7 @@ class AttackContext:
     def rotated(self) -> "AttackContext":
         """Returns this context with all vectors in the `basis`, where the rotated trimmed mean is the plain one."""
         context = self._with_vectors(partial(through_numpy, self.layers.rotate))
-        return replace(context, rule=self.rule.replace(ROTATED, "trimmed-mean"))
+        return replace(context, rule=self.rule.replace(JUDGED_ROTATED, ROTATED).replace(ROTATED, "trimmed-mean"))
 
     def part(self, place: slice) -> "AttackContext":
         """Returns this context with only a slice of all vectors."""

@@ -15,20 +15,15 @@ from p2pnode.defence.stages.work import Judge
 from p2pnode.node.rounds.first_model import first_model
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import PeerId
-from p2pnode.testbed.attacks.aiming.insider import Insider
+from p2pnode.testbed.attacks.aiming.insider import insider_of_rounds
 from p2pnode.testbed.attacks.false_sizes import false_sizes, median_sizes
 from p2pnode.testbed.attacks.line_search import rehearsal
-from p2pnode.testbed.harness.lockstep import Proposals
+from p2pnode.testbed.harness.lockstep import Proposals, seeded_secret
 from p2pnode.testbed.harness.sites import Sites, Update, initial_vector
 from p2pnode.training.gradient_weighting.sizes import SizeFormat
 from p2pnode.training.gradient_weighting.weighting import Weighting
 from p2pnode.updates.codecs.codec import Bytes
 from p2pnode.updates.payload import Claim
-
-
-def seeded_secret(seed: int, member: PeerId) -> bytes:
-    """Returns the secret of a simulated member's sketches. No attack reads it."""
-    return f"{seed} {member}".encode()
 
 
 class Consensus:
@@ -63,7 +58,7 @@ class Consensus:
         self._sizes = np.zeros((committee.n, self._size_format.nbytes), np.uint8)
         self._residuals = [np.zeros(len(self.vector), np.float32) for _ in self._nodes]
         self._payloads: dict[PeerId, Bytes] = {}
-        self._insider = Insider(self.common, committee.n, self._colluders) if self.common.needs_opinions else None
+        self._insider = insider_of_rounds(self.common, committee.n, self._colluders)
         self._judges = self._new_judges(committee.n, seed) if self.common.needs_opinions else {}
 
     def _new_judges(self, members: int, seed: int) -> dict[PeerId, Judge]:

@@ -46,6 +46,11 @@ class Network(Protocol):
         """Moves the common model by the vectors of all members. The honest ones come first."""
 
 
+def seeded_secret(seed: int, member: int) -> bytes:
+    """Returns the secret of a simulated member's judge. No attack reads it."""
+    return f"{seed} {member}".encode()
+
+
 class Colluders:
     """The last `count` members of a committee. They take turns with the attacks on vectors, as Byzantine nodes do.
 

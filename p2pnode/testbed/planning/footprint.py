@@ -64,7 +64,7 @@ def footprint(
         in_place: whether the home's file system `overwrites_in_place`.
         closing: the members of the round that certifies the model of an asynchronous recipe; 0 without that round.
     """
-    model, cold, judged = 4 * parameters, 0, 0
+    model, cold, judged = 4 * parameters, 0, judge_bytes(parameters, nodes) * recipe.judges_work
     if recipe.consensus is None:
         vector = wire_bytes(recipe.vector_length(parameters), recipe.dtype)
         slots = recipe.slots(steps - 1)
@@ -77,8 +77,6 @@ def footprint(
         state = model * (2 if recipe.consensus.outer_momentum else 1) + model * keep_best
         # With the residual, or what is being masked. All updates may be on their way at once.
         memory = state + model * (1 + recipe.consensus.overlap) + updates
-        if recipe.judges_work:
-            judged = judge_bytes(parameters, nodes)
         if in_place and model >= COLD_BYTES_MIN:
             cold = model * ((scheme is None) + keep_best)
         room = default_log_bytes(parameters, state, trainer_bytes or 0, trainer=trainer_bytes is not None)

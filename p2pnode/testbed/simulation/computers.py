@@ -173,7 +173,8 @@ class NodeComputers:
     def _aggregate(self, process: Process, gathered: Gathered, rows: Sequence[WireVector]) -> Vector:
         me, slot = process.member, gathered.slot
         own = [index for index, (peer, _) in enumerate(gathered.values) if peer == me]
-        vector, _ = process.learner.mix(slot.step, slot.exchange, rows, own[0] if own else None)
+        members = [peer for peer, _ in gathered.values]
+        vector, _ = process.learner.mix(slot.step, slot.exchange, rows, own[0] if own else None, members)
         if me in self._honest:
             self._checks.mixed(me, gathered, [from_wire(row) for row in rows], vector)
         return vector

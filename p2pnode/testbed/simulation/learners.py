@@ -14,8 +14,10 @@ from p2pnode.aggregation.basis import ROTATED_MIN, Basis
 from p2pnode.arrays.vectors import Vector, WireVector
 from p2pnode.config.genesis import Training
 from p2pnode.config.recipe import Recipe
+from p2pnode.protocols.header import PeerId
 from p2pnode.testbed.attacks.label_flipping import attackers_task
 from p2pnode.testbed.batches import smaller_batches
+from p2pnode.testbed.harness.lockstep import seeded_secret
 from p2pnode.training.batched_gradients import BatchedGradients
 from p2pnode.training.differential_privacy.private_gradients import seeded_sums
 from p2pnode.training.local_step import LocalStep, Mixer, aggregate_received, median_of_peers
@@ -125,7 +127,7 @@ class RandomLearner:
         return self.train(step) - direction
 
     def mix(
-        self, step: int, exchange: int, rows: Sequence[WireVector], own: int | None
+        self, step: int, exchange: int, rows: Sequence[WireVector], own: int | None, members: Sequence[PeerId] = ()
     ) -> tuple[Vector, tuple[int, ...]]:
         rule, basis = self._recipe.exchanges[exchange].rule, exchange_basis(self.basis, self._recipe, step, exchange)
         return self._aggregate(rule, rows, self._f, own, self._centre, lambda _: None, step, basis)
@@ -196,7 +198,10 @@ class SharedTraining:
 
     def learner(self, node: int, attacks: Collection[str] = (), twin: Trainer | None = None) -> "SimulatedTrainer":
         steps = self._settings.steps
-        return SimulatedTrainer(self, self.trainer(node, attacks, twin), self._recipe, self._f, steps, self._aggregate)
+        trainer = self.trainer(node, attacks, twin)
+        learner = SimulatedTrainer(self, trainer, self._recipe, self._f, steps, self._aggregate)
+        learner.add_judge([*map(str, range(len(self._parts)))], seeded_secret(self._seed, node))
+        return learner
 
     def ask(self, trainer: Trainer, step: int, at: torch.Tensor | None = None) -> None:
         """Request the gradient of a step, at a model `at` or at the trainer's model when the batch is computed."""

@@ -17,6 +17,7 @@ from p2pnode.config.recipe import Recipe
 from p2pnode.errors import ConfigError, NonFinite
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import PeerId
+from p2pnode.testbed.attacks.aiming.insider import insider_of_steps
 from p2pnode.testbed.attacks.registry import INVALID_VECTORS, ON_THE_PROTOCOL, TO_EACH, parse
 from p2pnode.testbed.harness.lockstep import Colluders, Proposals, run_in_lockstep
 from p2pnode.testbed.simulation.learners import ComputeConfig, SharedTraining
@@ -134,6 +135,7 @@ class Server:
         for member in others:
             self._workers[member] = self.training.learner(member, scenario.attacks_of(member), self.first.trainer)
         self.model: Vector = self.first.trainer.vector.numpy()
+        self._insider = insider_of_steps(self.first, scenario.nodes, scenario.byzantine_members)
         self.arrivals = Arrivals()
 
     def run(self) -> Iterator[int]:
@@ -152,7 +154,7 @@ class Server:
         own = {member: torch.from_numpy(self._workers[member].train(step)) for member in attackers}
         are_models = self._exchange.what == "model"
         centre = torch.from_numpy(self.model) if are_models else None
-        return Proposals(honest, own, centre, are_models, self.first.basis)
+        return Proposals(honest, own, centre, are_models, self.first.basis, insider=self._insider)
 
     def aggregate(self, step: int, vectors: Mapping[PeerId, Tensor]) -> None:
         """See `Network.aggregate`."""
@@ -160,7 +162,8 @@ class Server:
         self.arrivals.count(list(valid))
         # A rule counts a row of NaN as one of the f, so it has enough rows although some were refused.
         refused = [torch.full((len(self.model),), torch.nan, device="cpu")] * min(len(vectors) - len(valid), self._f)
-        outcome, _ = self.first.mix(step, 0, [one.contiguous().numpy() for one in (*valid.values(), *refused)], 0)
+        rows = [one.contiguous().numpy() for one in (*valid.values(), *refused)]
+        outcome, _ = self.first.mix(step, 0, rows, 0, () if refused else [*valid])
         if self._exchange.what == "gradient":
             outcome = self.first.descend(step, outcome)
         self.model = self.first.adopt(step, outcome)

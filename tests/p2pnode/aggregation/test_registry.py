@@ -150,6 +150,7 @@ def test_every_part_names_its_source_and_only_theorems_claim_agreement():
             "median",
             "trimmed-mean",
             "rotated-trimmed-mean",
+            "judged-trimmed-mean",
             "nearest-neighbour",
             "minimum-diameter",
         )

@@ -10,8 +10,6 @@ from p2pnode.node.rounds.sections.update import PlainUpdateSection
 from p2pnode.protocols.header import Slot
 from p2pnode.protocols.rounds.plan import TRAINING
 
-_PREFIX = "judge."
-
 
 class OpinionsSection(Section):
     """Carries one byte for each member, from this node's `Judge`. Any bytes are valid, and zeros accuse nobody.
@@ -36,14 +34,7 @@ class OpinionsSection(Section):
         """Does nothing. The update's section reads the opinions, and enters the round into the judge."""
 
     def own_state(self) -> Arrays:
-        return {_PREFIX + name: array for name, array in self._judge.state().items()}
+        return dict(self._judge.state())
 
     def restore(self, saved: Arrays, position: Slot, *, same_network: bool) -> None:
-        for name, array in self.own_state().items():
-            if name in saved and saved[name].shape == array.shape:
-                array[:] = saved[name]
-
-
-def without_judge(saved: Arrays) -> Arrays:
-    """Returns a checkpoint's other arrays. A network with f = 0 has no judge, but may continue one that had."""
-    return {name: array for name, array in saved.items() if not name.startswith(_PREFIX)}
+        self._judge.restore(saved)

@@ -17,7 +17,7 @@ from p2pnode.protocols.header import Digest, PeerId, Slot
 from p2pnode.protocols.rounds.messages import PREFIX_BYTES
 from p2pnode.protocols.rounds.plan import TRAINING
 from p2pnode.protocols.rounds.sequence import Rounds
-from p2pnode.testbed.attacks.aiming.insider import Insider
+from p2pnode.testbed.attacks.aiming.insider import Insider, insider_of_rounds
 from p2pnode.testbed.attacks.false_sizes import false_sizes, median_sizes
 from p2pnode.testbed.attacks.line_search import rehearsal
 from p2pnode.testbed.attacks.rounds.sections import learning_replica, newton_run, section_of
@@ -112,9 +112,8 @@ class FalseUpdates:
     @cached_property
     def _insider(self) -> Insider | None:
         replica = learning_replica(self._work.replica)
-        if replica is None or not replica.model.needs_opinions:
-            return None
-        return Insider(replica.model, self._rounds.party.committee.n, self._colluders)
+        members = self._rounds.party.committee.n
+        return None if replica is None else insider_of_rounds(replica.model, members, self._colluders)
 
     def _rehearsal(
         self, slot: Slot, updates: dict[PeerId, Digest], lie: str | None

@@ -59,7 +59,7 @@ from p2pnode.storage.checkpoint import Checkpoint
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.testbed.attacks.byzantine_node import round_attacker
 from p2pnode.testbed.attacks.rounds.delays import HangUp, LinkAction, Throttle
-from p2pnode.testbed.harness.consensus import seeded_secret
+from p2pnode.testbed.harness.lockstep import seeded_secret
 from p2pnode.testbed.simulation.computers import COMPUTE_S, CommittedModel
 from p2pnode.testbed.simulation.invariants import Violation
 from p2pnode.testbed.simulation.learners import LENGTH, ComputeConfig, SimulatedTrainer

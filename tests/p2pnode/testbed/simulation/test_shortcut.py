@@ -100,7 +100,7 @@ def test_other_networks_of_the_harness_agree_with_the_simulator(change, toleranc
     if recipe.consensus:
         network = MaskedConsensus(sites, recipe, scenario.train, committee, None)
     else:
-        network = Averaging(sites, recipe, 1, steps)
+        network = Averaging(sites, recipe, committee, steps)
     colluders = Colluders(trial.attack, scenario.byzantine, committee, recipe.exchanges[0].rule, steps, 0)
     list(run_in_lockstep(network, colluders, steps))
     assert shared.cohort.evaluate([network.vector])[0].loss == pytest.approx(perform(trial).loss, tolerance)

@@ -75,4 +75,4 @@ def test_rival_stays_the_site_that_was_the_farthest_in_the_first_rounds():
 def test_colluders_may_exceed_their_limit_while_an_honest_standing_is_lower():
     accounts = Accounts(10)
     accounts.table[3, :5] = 0, 1 - 1 / 16, 0, 0, 0.99
-    assert Insider(SimpleNamespace(accounts=accounts), 5, [4]).free_excess == 2
+    assert Insider(accounts, None, 5, [4]).free_excess == 2

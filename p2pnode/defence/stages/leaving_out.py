@@ -1,0 +1,140 @@
+"""Lets a node of `trimmed` leave out the members that keep moving the model, by its own account of their work.
+
+A node states no opinion, so nodes may disagree about a member. That does no harm to the agreement: each node still
+aggregates n − f models or more, as if the others had been late. A member that is left out is still judged by what it
+sends, and so counts again once it behaves.
+"""
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+from blake3 import blake3
+from numpy.typing import NDArray
+
+from p2pnode.aggregation.basis import Basis
+from p2pnode.aggregation.reproducible import Array
+from p2pnode.aggregation.sampled_basis import drawn_sample
+from p2pnode.arrays.vectors import Vector, WireVector, from_wire
+from p2pnode.defence.stages.accounts import RECOVERY, STANDING_MIN, WORK_FALL, Lowered
+from p2pnode.defence.stages.work import WorkAccounts
+from p2pnode.protocols.committee import all_but_faulty
+from p2pnode.protocols.header import PeerId
+
+TRIMMED_LEAD = 0.3
+"""Beyond the usual work, f members together may cause this share of the way."""
+
+LEFT_OUT_BELOW = 0.9
+"""A member is left out while its standing is below this share of the (f+1)-th lowest."""
+
+SAMPLED = 8192
+"""A node examines so many coordinates of a larger model.
+
+The trimming limits a pull in each coordinate, so a long pull cannot hide in a few of them.
+"""
+
+EXAMINED_GRADIENTS = 10
+"""On average, a node examines one step in so many gradients. No peer knows which steps, or which coordinates."""
+
+_MAGNITUDE_MAX = 1e30
+"""Larger numbers could overflow in the rotation."""
+
+
+class ModelJudge(WorkAccounts):
+    """One node's accounts of the work of all members, and the standings that follow from them.
+
+    Args:
+        names: the members' names, in the order of their indices.
+        local_steps: the gradients of a step.
+        secret: chooses the steps and the coordinates that the node examines.
+        whole: it examines all coordinates, as an attacker can afford to.
+    """
+
+    def __init__(
+        self, basis: Basis, names: Sequence[str], f: int, local_steps: int, secret: bytes, *, whole: bool = False
+    ) -> None:
+        self._secret = blake3(secret, derive_key_context="p2pnode examined steps")
+        seed = blake3(secret, derive_key_context="p2pnode examined coordinates").digest()
+        self._sample = drawn_sample(
+            basis, basis.length if whole else SAMPLED, np.random.default_rng(int.from_bytes(seed))
+        )
+        super().__init__(basis.length, len(self._sample.places), names)
+        self._f, self._local_steps, self._quorum = f, local_steps, all_but_faulty(len(names), f)
+        self._debts = np.zeros(len(names))
+        """1 minus each standing."""
+        self._steps_left_out = np.zeros(len(names), np.int64)
+        self._is_left_out = np.zeros(len(names), bool)
+        self._steps = np.full(2, -1, np.int64)
+        """The latest step that the node has entered, and the latest one that it has examined."""
+        self._examined_model = np.zeros(len(self._sample.places), np.float32)
+
+    @property
+    def standings(self) -> Array:
+        return 1 - self._debts
+
+    @property
+    def ways(self) -> NDArray[np.float32]:
+        """Each window's way in the model's own coordinates. It is zero outside the sample."""
+        return self._sample.restore(self._ways[:, : len(self._sample.places)])
+
+    def lowered(self) -> dict[int, Lowered]:
+        """Returns the members that were left out in any step, by their indices."""
+        return {
+            member: Lowered(float(not self._is_left_out[member]), steps, 0.0, "work")
+            for member, steps in enumerate(self._steps_left_out.tolist())
+            if steps
+        }
+
+    def used(self, members: Sequence[PeerId]) -> list[int]:
+        """Returns the places of those among these gathered members whose models count. At least n − f do."""
+        spare = len(members) - self._quorum
+        if spare <= 0 or not self._debts.any():
+            return [*range(len(members))]
+        standings = self.standings[members]
+        order = np.argsort(standings, kind="stable")
+        lowest = order[:spare][standings[order[:spare]] < LEFT_OUT_BELOW * standings[order[self._f]]]
+        return [place for place in range(len(members)) if place not in lowest]
+
+    def enter(self, step: int, members: Sequence[PeerId], models: Sequence[WireVector], aggregate: Vector) -> None:
+        """Enters all gathered models of a step's first sub-round, and the aggregate of those that were `used`."""
+        if step <= self._steps[0]:
+            return
+        self._steps[0] = step
+        used = self.used(members)
+        for place, member in enumerate(members):
+            self._is_left_out[member] = place not in used
+            self._steps_left_out[member] += place not in used
+        if int.from_bytes(self._secret.digest(4, seek=4 * step)) % EXAMINED_GRADIENTS < self._local_steps:
+            with np.errstate(under="ignore"):
+                self._examine(step, members, models, aggregate[self._sample.places])
+
+    def _examine(self, step: int, members: Sequence[PeerId], models: Sequence[WireVector], aggregate: Vector) -> None:
+        """A pull is a model's distance from the aggregate, clipped to the range that the trimming keeps."""
+        if self._steps[1] >= 0:
+            rows = np.stack([*(from_wire(model, self._sample.places) for model in models), self._examined_model])
+            rows = self._sample.rotate(rows.clip(-_MAGNITUDE_MAX, _MAGNITUDE_MAX) - aggregate)
+            f, pulls, way = self._f, rows[:-1], -rows[-1] / int(step - self._steps[1])
+            pulls = np.minimum(np.maximum(pulls, -_next_to_largest(-pulls, f)), _next_to_largest(pulls, f))
+            pulls /= len(members) - 2 * f
+            self._enter(members, f, pulls, way, np.full(len(members), TRIMMED_LEAD))
+            before = self.standings[members]
+            allowed = np.maximum(WORK_FALL * before, np.maximum(self._accused()[members], 1) ** -4)
+            self._debts[members] = 1 - np.minimum(allowed, RECOVERY * before).clip(STANDING_MIN)
+        self._steps[1], self._examined_model[:] = step, aggregate
+
+    def _arrays(self) -> dict[str, NDArray[Any]]:
+        arrays = super()._arrays() | {"steps": self._steps, "model": self._examined_model}
+        for member, name in enumerate(self._names):
+            arrays[f"debt.{name}"] = self._debts[member : member + 1]
+            arrays[f"is_left_out.{name}"] = self._is_left_out[member : member + 1]
+            arrays[f"steps_left_out.{name}"] = self._steps_left_out[member : member + 1]
+        return arrays
+
+
+def _next_to_largest(rows: Vector, f: int) -> Vector:
+    """Returns the (f+1)-th largest number of each column. Sorting the columns takes ten times as long."""
+    largest = [np.full(rows.shape[1], -np.inf, np.float32)] * (f + 1)
+    for row in rows:
+        for rank, kept in enumerate(largest):
+            largest[rank], row = np.maximum(kept, row), np.minimum(kept, row)
+    return largest[-1]
