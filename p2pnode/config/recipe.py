@@ -355,10 +355,13 @@ def _check_memory(recipe: str, rule: Rule) -> None:
 
 def _check_judges(recipe: Recipe) -> None:
     gathers_all_models = recipe.exchanges_one_model and recipe.slices == 1 and recipe.circle is None
-    if recipe.judges_work and not (gathers_all_models and recipe.exchanges[0].stragglers_allowed is None):
+    first = recipe.exchanges[0]
+    is_plain = first.rule == rules.JUDGED_ROTATED and first.stragglers_allowed is None
+    if recipe.judges_work and not (gathers_all_models and is_plain):
         raise ConfigError(
-            f"rule = {recipe.exchanges[0].rule!r}: it judges the whole models of all members in each step",
-            remedy=f"choose --recipe trimmed without slices, circles, gather and redundancy, or --rule {rules.ROTATED}",
+            f"rule = {first.rule!r}: it judges the whole, unchanged models of all members in each step",
+            remedy="choose it alone, under --recipe trimmed without slices, circles, gather and redundancy; or choose "
+            f"{rules.ROTATED}",
             code="rule.needs-whole-models",
         )
 

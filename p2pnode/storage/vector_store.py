@@ -190,8 +190,12 @@ class VectorStore:
         return next((header for header in headers if (header.origin, header.slot) == (origin, slot)), None)
 
     def awaited_origins(self, first: Slot) -> set[PeerId]:
-        """Returns the origins of the missing vectors that the store would admit now, from the slot `first` on."""
-        return {one.header.origin for one in self._wanted.values() if first <= one.header.slot <= self._horizon}
+        """Returns the origins of the vectors that are missing in the slot `first`, or that it admits for a later one.
+
+        Those of a later sub-round may only be offered, and then do not travel before the node gets there.
+        """
+        headers = (one.header for one in self._wanted.values() if first <= one.header.slot <= self._horizon)
+        return {header.origin for header in headers if header.slot == first or header.slot.sub_round == 0}
 
     def announced(self, origin: PeerId, slot: Slot) -> bool:
         """Returns whether `origin` has announced a vector for this slot. Slots that have left the window give False."""

@@ -52,10 +52,17 @@ That covers the jitter of short windows. It must not grow with the window: a fix
 attacker creep without end.
 """
 
-FLAT_LENGTH_MIN, SMALL_MARGIN = 1000, 4.0
-"""A model of fewer parameters has hardly any flat directions, and comes to rest. By chance, an honest pull then keeps a
-large part along the last of the way. So among d such parameters, a member may always pull that way by the
-second number divided by √d, as a share of a usual pull."""
+REST, FLAT_LENGTH_MIN = 0.06, 1000
+"""A model is *at rest* while its shortest way is below this share of a usual pull.
+
+One of fewer parameters has hardly any flat directions, and always counts as that.
+"""
+
+REST_MARGIN = 4.0
+"""Unlike sites keep pulling at a model that is at rest. By chance, such a pull has a part along the last of the way.
+
+So among d numbers, a member may then pull that way by this number divided by √d, as a share of a usual pull.
+"""
 
 OPINION_STEP = 1 / 32
 """An opinion is one byte b. It says that a member's account is 1 + b times this of its limit, or less if b is 0."""
@@ -89,7 +96,8 @@ class WorkAccounts:
 
     def __init__(self, length: int, width: int, names: Sequence[str]) -> None:
         self._names = names
-        self._chance = 0.0 if length >= FLAT_LENGTH_MIN else SMALL_MARGIN / math.sqrt(max(1, length))
+        self._is_small = length < FLAT_LENGTH_MIN
+        self._chance = REST_MARGIN / math.sqrt(max(1, min(length, width)))
         self._rounds = np.zeros(1)
         self._radii = np.zeros(WINDOWS)
         self._means = np.zeros((1 + len(names), WINDOWS, padded(width)), np.float32)
@@ -164,7 +172,8 @@ class WorkAccounts:
 
         accounts, ordered = self._accounts[members], np.sort(self._accounts[members], axis=0)
         usual = np.maximum(ordered[-1 - f], 0)
-        margin = np.maximum(MARGIN / windows, self._chance) * np.sort(lengths[1:][members], axis=0)[-1 - f]
+        is_at_rest = self._is_small or ways[0] < REST * radii[0]
+        margin = np.maximum(MARGIN / windows, self._chance * is_at_rest) * np.sort(lengths[1:][members], axis=0)[-1 - f]
         spread = SPREAD_ROOM * (f - 1) * (ordered[-1 - f] - ordered[f])
         limits = usual + spread + (leads[:, None] * ways + margin) / radii
 

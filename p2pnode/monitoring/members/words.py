@@ -98,10 +98,11 @@ def describe_lowered(lowered: Sequence[LoweredJson] | None) -> list[str]:
     for one in lowered or ():
         rounds = f"{one['rounds']} round{'s' * (one['rounds'] != 1)}"
         last = "all of it" if one["factor"] == 1 else _percent_below_all(one["factor"])
-        lines.append(
-            f"{one['member']} kept {_percent_below_all(one['mean'])} of its weight in {rounds}, and {last} in its last "
-            f"one, before any clipping. Its updates {_CAUSES.get(one['cause'], 'differed from the others’')}."
-        )
+        mean = _percent_below_all(one["mean"])
+        lost = f"kept {mean} of its weight in {rounds}, and {last} in its last one, before any clipping"
+        if not one["mean"]:
+            lost = f"was left out in {one['rounds']} of the steps, {'but not' if one['factor'] else 'also'} in its last"
+        lines.append(f"{one['member']} {lost}. Its updates {_CAUSES.get(one['cause'], 'differed from the others’')}.")
     return lines and [*lines, f"{NO_PROOF}."]
 
 

@@ -6,6 +6,7 @@ has probably computed itself (`p2pnode.protocols.steps.accord`). The peer then p
 node answers within a bound (`supply`). The protocols see no difference.
 """
 
+from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -48,6 +49,9 @@ PUSHED_BYTES_MAX = 2**18
 _BACKOFF_MAX = 8
 """A node waits at most this many usual delays before it asks the next holder. A third of them may be Byzantine."""
 
+_DEFERRALS_MAX = 256
+"""Without a codec, a node puts a request off at most so often. A peer may have lost its vector in a crash."""
+
 
 def may_offer(nbytes: int, *, chained: bool) -> bool:
     """Returns whether a network with vectors of this size offers any of them."""
@@ -81,6 +85,7 @@ class Delivery:
         self._asks_holders = not self._chained or echoes_to_all
         """Whole vectors would crowd out the codes. Under signed echo, those of the honest origins always suffice."""
         self._linked: set[PeerId] = set()
+        self._deferrals = Counter[Header]()
         self._postponed: dict[Header, tuple[PeerId, ...]] = {}
         """The holders of each missing vector whose slot the node has not reached."""
 
@@ -200,30 +205,31 @@ class Delivery:
     def _ask_holder(self, timer: RequestVector) -> list[Action]:
         """Asks for a vector that is still missing, once the node's link is idle. A codec needs an open slot."""
         header, holders = timer.header, timer.holders
-        if self._chained and header.slot < self._progress.position:
+        if not self._vectors.wants(header.digest) or (self._chained and header.slot < self._progress.position):
             return []
-        if self._is_downloading:
+        if self._is_downloading(header.origin) and self._deferrals[header] < _DEFERRALS_MAX:
+            self._deferrals[header] += not self._chained
             return self.request_later(header, holders, timer.attempt)
         if (want := self.transfers.request(header.digest, holders[0])) is None:
             return []
         return [SendTransfer(holders[0], want), *self.request_later(header, holders[1:], timer.attempt + 1)]
 
-    @property
-    def _is_downloading(self) -> bool:
-        """Returns whether vectors are arriving from so many peers that an honest one is among them.
+    def _is_downloading(self, missing: PeerId) -> bool:
+        """Returns whether the node awaits bytes from so many peers that an honest one is among them.
 
         A holder's answer would then delay that holder's own next vector, and the node would ask others for that one.
         """
         if self._chained:
             senders = self._pulls.asked
         else:
-            senders = len(self._vectors.awaited_origins(self._progress.position) & self._linked)
+            senders = len((self._vectors.awaited_origins(self._progress.position) & self._linked) - {missing})
         return senders >= one_honest_quorum(self._progress.party.committee.f)
 
     def prune(self, oldest: Slot) -> list[Action]:
         """Drops the state of vectors that the store has forgotten, and returns what has waited for the next slot."""
         self.transfers.prune(keeps_parts=self._chained)
         self.accord.forget(oldest)
+        self._deferrals = Counter({header: count for header, count in self._deferrals.items() if header.slot >= oldest})
         postponed, self._postponed = self._postponed, {}
         timers = [timer for header, holders in postponed.items() for timer in self.request_later(header, holders)]
         return timers + self._with_hellos(self._supply.note_position(self._progress.position.step, oldest))

@@ -42,7 +42,7 @@ def test_site_that_restarts_on_a_busy_link_counts_again_only_because_it_asks_no_
         "trimmed", (Site(1.0, pauses_in=3, pause=3, restarts=True), *[Site(1.0)] * 3), 1, 20, transfer=4
     )
     assert outcome_of(schedule).counted[0] > 0.75
-    monkeypatch.setattr(Delivery, "_is_downloading", False)
+    monkeypatch.setattr(Delivery, "_is_downloading", lambda *_: False)
     assert outcome_of(schedule).counted[0] < 0.5
 
 

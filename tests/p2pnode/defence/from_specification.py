@@ -14,7 +14,7 @@ SWAY_DECAY, SETBACK_DECAY, WINNING_DECAY = 0.8, 0.95, 0.8
 OWN_SWAY, OWN_WINNING, SHARED_SWAY, SHARED_SETBACK, SHARED_WINNING = 0.7, 0.15, 0.03, 0.07, 0.07
 CHANCE, STANDING_MIN, RECOVERY, WORK_FALL = 2, 0.002, 1.05, 0.8
 WINDOWS, WINDOW_MIN, LEAD, SIZED_LEAD, LEAD_MAX = 4, 5, 0.3, 0.4, 0.6
-SPREAD_ROOM, OPINION_STEP, MARGIN, FLAT_LENGTH_MIN, SMALL_MARGIN = 0.5, 1 / 32, 0.4, 1000, 4
+SPREAD_ROOM, OPINION_STEP, MARGIN, REST, FLAT_LENGTH_MIN, REST_MARGIN = 0.5, 1 / 32, 0.4, 0.06, 1000, 4
 GROWTH_ROOM, SMALL_WEIGHTS = 1.5, 2
 ROUNDS_MIN, ROOM = 10, 2
 JUMP, MOMENTUM_REACH, LAST_RATE, USUAL_RATE, ZEROED = 3, 0.8, 0.3, 0.7, 1 / 64
@@ -298,7 +298,6 @@ class Judge:
         z = np.zeros_like(self.P[0])
         z[members] = s * (x - g) * (k / k.max() * o / (q - f))[:, None]
         lead = np.minimum(LEAD_MAX, np.maximum(1, o) * lead)
-        chance = SMALL_MARGIN / math.sqrt(d) if d < FLAT_LENGTH_MIN else 0
         self.c += 1
         b = min(WINDOW_MIN, self.c)
         for j in range(WINDOWS):
@@ -307,6 +306,8 @@ class Judge:
             self.G[j] += (s * g - self.G[j]) / span
             self.P[j] += (z - self.P[j]) / span
             radius, way, pulls = self.R[j], self.G[j], self.P[j]
+            if j == 0:
+                chance = REST_MARGIN / math.sqrt(d) if norm(way) < REST * radius or d < FLAT_LENGTH_MIN else 0
             self.A[j] += (ratio(pulls @ way, norm(way) * radius) - self.A[j]) / (1 + span / 2)
             work = self.A[j, members]
             usual = max(0, hi(f + 1, work))

@@ -137,7 +137,9 @@ def test_witnesses_give_the_rule_no_better_bound():
         build_recipe("trimmed", Committee(4, 1), "reliable", JUDGED_ROTATED)
 
 
-@pytest.mark.parametrize(("recipe", "options"), [("trimmed", {"slices": 2}), ("resam", {})])
-def test_rule_is_refused_where_it_cannot_judge(recipe, options):
+@pytest.mark.parametrize(
+    ("recipe", "before", "options"), [("trimmed", "", {"slices": 2}), ("trimmed", "clip+", {}), ("resam", "", {})]
+)
+def test_rule_is_refused_where_it_cannot_judge(recipe, before, options):
     with raises("rule.needs-whole-models"):
-        build_recipe(recipe, Committee(9, 1), rule=JUDGED_ROTATED, **options)
+        build_recipe(recipe, Committee(9, 1), rule=before + JUDGED_ROTATED, **options)

@@ -214,12 +214,12 @@ def test_any_updates_leave_the_judges_finite(seed):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("length", [1, 3, 10, 30, 100])
-def test_unlike_sites_of_a_small_model_that_comes_to_rest_get_the_former_model(length):
+@pytest.mark.parametrize(("length", "rounds"), [(1, 100), (3, 100), (10, 100), (30, 100), (100, 100), (2000, 350)])
+def test_unlike_sites_of_a_model_that_comes_to_rest_get_the_former_model(length, rounds):
     def final(rule):
         network = Network(rule=rule, length=length, attackers=0)
         optima, curvatures = network.random.normal(3, 1, (5, length)), network.random.uniform(0.02, 0.3, (5, length))
-        for step in range(100):
+        for step in range(rounds):
             rows = curvatures * (optima - network.model.vector)
             sent = {member: network.model.format.encode(row, Claim()) for member, row in enumerate(rows)}
             network.model.advance(step, sent, None, {one: judge.opinions() for one, judge in network.judges.items()})
