@@ -22,6 +22,6 @@ def test_contraction_is_checked_after_a_restart(monkeypatch, broadcast):
         one.at(1.0, one.restart, 0)
 
     use_schedule(monkeypatch, restart)
-    monkeypatch.setattr(RandomLearner, "mix", lambda self, step, exchange, rows, own: (rows[own], (own,)))
+    monkeypatch.setattr(RandomLearner, "mix", lambda self, step, exchange, rows, own, _: (rows[own], (own,)))
     with pytest.raises(Violation, match="agreement"):
         network("trimmed", nodes=5, broadcast=broadcast).run()

@@ -132,7 +132,7 @@ class ModelJudge(WorkAccounts):
 
 
 def _next_to_largest(rows: Vector, f: int) -> Vector:
-    """Returns the (f+1)-th largest number of each column. Sorting the columns takes ten times as long."""
+    """Returns the (f+1)-th largest number of each column. Sorting the columns takes far longer."""
     largest = [np.full(rows.shape[1], -np.inf, np.float32)] * (f + 1)
     for row in rows:
         for rank, kept in enumerate(largest):

@@ -238,6 +238,9 @@ def rotated_trimmed_mean(rows, f, sizes=None, **_):
     return matrix.T @ stats.trim_mean(matrix @ np.array(rows, float).T, (f + 0.1) / len(rows), axis=1), range(len(rows))
 
 
+judged_trimmed_mean = rotated_trimmed_mean
+
+
 def nnm(rows, f):
     mixed = []
     for i in range(len(rows)):

@@ -71,11 +71,11 @@ def test_short_numbers_are_aggregated_to_a_full_precision_model(tmp_path, wire, 
     def overhear(driver):
         mix, stream = driver.worker._local.mix, driver.mesh.stream
 
-        def mixing(step, exchange, rows, own):
+        def mixing(step, exchange, rows, own, members):
             assert own is not None
             mixed.setdefault((driver.mesh.me, step), []).append([row.tobytes() for row in rows])
             assert {row.dtype for row in rows} == {ARRAYS[dtype]}
-            return mix(step, exchange, rows, own)
+            return mix(step, exchange, rows, own, members)
 
         def streaming(peer, slot, digest, vector, offset):
             assert digest == digest_of(vector)
@@ -390,8 +390,8 @@ def test_history_is_served_during_the_run_and_saved_in_the_home(tmp_path):
     def overhear(driver):
         mix = driver.worker._local.mix
 
-        def mixing(step, exchange, rows, own):
-            mixed, kept = mix(step, exchange, rows, own)
+        def mixing(step, exchange, rows, own, members):
+            mixed, kept = mix(step, exchange, rows, own, members)
             norms[driver.mesh.me, step] = [float(np.linalg.norm(row - mixed)) for row in rows]
             return mixed, kept
 

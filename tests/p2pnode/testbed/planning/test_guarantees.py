@@ -24,6 +24,7 @@ def test_three_rules_have_a_proof_of_contraction_and_the_others_still_start():
     assert {rule for rule in found if found[rule] != "measured"} == {
         "trimmed-mean",
         "rotated-trimmed-mean",
+        "judged-trimmed-mean",
         "minimum-diameter",
         "nearest-neighbour",
     }
