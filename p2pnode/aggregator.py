@@ -34,7 +34,7 @@ class Aggregator:
         f: the number of members that may be Byzantine.
         rounds: the length of the run. The outer learning rate falls in its second half, and its last round has a limit.
         local_steps: the optimizer steps in an update. With fewer than five, there is no outer momentum, so the rule
-            also takes gradients. It then lacks the account of the setback.
+            also takes gradients. It then lacks the accounts of the setback and the winning.
 
     Attributes:
         shares: each member's weight in the last aggregate, where 1 is its weight in a plain mean.
@@ -63,8 +63,8 @@ class Aggregator:
 
         `updates` has each member's flat change of the model, always in the same order. One that is None or not finite
         is left out. Under Adam, pass each member's `exp_avg_sq` of each tensor as `second_moments`, or None for a
-        member that states none. Without them, the rule lacks the norm of the gradient sizes, and treats the sites
-        as if they trained by SGD.
+        member that states none. Without them, the rule lacks the norm of the gradient sizes and the account of the
+        winning, and treats the sites as if they trained by SGD.
         """
         present = {PeerId(at): _flat(f"update {at}", one) for at, one in enumerate(updates) if one is not None}
         self._require_round(len(updates), len(present))

@@ -7,9 +7,8 @@ from statistics import fmean
 
 from benchmarks.app import BenchFailed
 from benchmarks.headline.byzfl_server import by_byzfl
-from benchmarks.quality.results import ROOT, Result, Run
+from benchmarks.quality.results import FORMER_RULES, ROOT, Result, Run
 from p2pnode.config import recipe_templates
-from p2pnode.config.consensus import SIZED_RULE
 from p2pnode.errors import ConfigError
 from p2pnode.testbed.attacks.aiming.worst import SEARCH_SEED
 from p2pnode.testbed.experiments.engine import Perform, attempt
@@ -20,9 +19,6 @@ from p2pnode.testbed.simulation.learners import SharedMixer, SharedTraining
 from p2pnode.testbed.simulation.trial import Trial, perform
 
 RECIPES = "consensus", "trimmed"
-
-_RULES = {"consensus": SIZED_RULE}
-"""The stored searches have attacked this rule, which lacks the account of work. Other recipes have their defaults."""
 
 UNDEFENDED, ALONE = "dsgd", "alone"
 
@@ -64,7 +60,7 @@ class Setting:
         run = Run(network, seed, attack, steps=self.gradients * (_TIMES_AS_LONG if network.startswith(LONGER) else 1))
         if recipe not in recipe_templates.RECIPES:
             return run._replace(rule=None if recipe == ALONE else recipe)
-        rule, revision = rule_and_revision(recipe, _RULES.get(recipe))
+        rule, revision = rule_and_revision(recipe, FORMER_RULES.get(recipe))
         return run._replace(rule=rule, revision=revision, local_steps=recipe_templates.RECIPES[recipe].local_steps)
 
     def trial(self, network: str, attack: str, seed: int) -> Trial:
@@ -74,7 +70,7 @@ class Setting:
             "task": self.task,
             "data_dir": self.data_dir and str(self.data_dir),
             "recipe": recipe,
-            "rule": _RULES.get(recipe),
+            "rule": FORMER_RULES.get(recipe),
             "nodes": 5,
             "byzantine": 1,
             "alpha": 0.1,

@@ -9,12 +9,17 @@ from typing import Any, NamedTuple
 
 from pydantic import ConfigDict, TypeAdapter
 
+from p2pnode.aggregation.registry import ROTATED
+from p2pnode.config.consensus import SIZED_RULE
 from p2pnode.errors import ConfigError
 
 ROOT = Path(__file__).resolve().parents[2]
 
 MEASURED = ROOT / "benchmarks" / "measured"
 """The tables of the README and the manual are made from the runs in this folder."""
+
+FORMER_RULES = {"consensus": SIZED_RULE, "trimmed": ROTATED}
+"""These rules lack the account of work. The stored searches of the headline and the short workloads attacked them."""
 
 
 class Run(NamedTuple):

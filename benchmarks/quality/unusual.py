@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from statistics import fmean
 from typing import Annotated
@@ -16,9 +17,9 @@ from benchmarks.quality.data import LAYOUT, Samples
 from benchmarks.quality.gap import SEEDS
 from benchmarks.quality.lockstep import attacked_score
 from benchmarks.quality.members import USUAL, Habits
+from benchmarks.quality.results import FORMER_RULES
 from benchmarks.quality.workloads import SGD, SITES, Workload
 from p2pnode.cli.options import names, one_of
-from p2pnode.config.consensus import SIZED_RULE
 from p2pnode.testbed.experiments.provenance import rule_and_revision
 
 
@@ -100,7 +101,7 @@ class Row:
     """Each figure is the accuracy in percent on the unusual site's own classes, as a mean over the seeds.
 
     Args:
-        former, default: All sites are honest. The first network has `SIZED_RULE`.
+        former, default: All sites are honest. The first network has the recipe's rule in `FORMER_RULES`.
         former_longer, default_longer: The same after four times the steps.
         former_framed, default_framed: The last site runs the attack in `framed_by`. Of the `FRAMES`, it is the one
             under which the default rule loses most against the former one.
@@ -125,27 +126,28 @@ def unusual_sites(
     cases: Annotated[str, typer.Option(help="A list of the unusual sites.")] = ",".join(CASES),
     seed: Annotated[list[int] | None, typer.Option(min=0, help="Default: 2, 3 and 4.")] = None,
     as_json: AsJson = False,
+    recipe: Annotated[str, typer.Option(help="consensus or trimmed, each with ten local steps.")] = "consensus",
 ) -> None:
     """What the default rule costs one unusual honest site among five. The sites run in one process."""
     chosen = [one_of("cases", name, CASES) for name in names(cases)]
+    recipe = one_of("recipe", recipe, FORMER_RULES)
     torch.set_num_threads(1)
-    report((_row(name, data_dir, seed or SEEDS) for name in tracked(chosen)), as_json, "The site's own accuracy")
+    rows = (_row(name, data_dir, seed or SEEDS, recipe) for name in tracked(chosen))
+    report(rows, as_json, "The site's own accuracy")
 
 
-def _row(case: str, data: Path, seeds: Sequence[int]) -> Row:
-    make, habits = CASES[case]
+def _row(case: str, data: Path, seeds: Sequence[int], recipe: str) -> Row:
+    (make, habits), former_rule = CASES[case], FORMER_RULES[recipe]
     works = {seed: _with_own_test(make(data, seed)) for seed in seeds}
+    score = partial(attacked_score, recipe=recipe, weighs=recipe == "consensus", first=habits)
 
     def accuracy(rule: str | None, *attacks: str, times: int = 1) -> float:
         return 100 * fmean(
-            attacked_score(
-                replace(work, steps=times * work.steps), seed, 1, attacks, weighs=True, rule=rule, first=habits
-            )
-            for seed, work in works.items()
+            score(replace(work, steps=times * work.steps), seed, 1, attacks, rule=rule) for seed, work in works.items()
         )
 
-    calm = (accuracy(rule, times=times) for times in (1, 4) for rule in (SIZED_RULE, None))
+    calm = (accuracy(rule, times=times) for times in (1, 4) for rule in (former_rule, None))
     former, default, former_longer, default_longer = calm
-    framed = [(accuracy(SIZED_RULE, attack), accuracy(None, attack), attack) for attack in FRAMES]
+    framed = [(accuracy(former_rule, attack), accuracy(None, attack), attack) for attack in FRAMES]
     worst = max(framed, key=lambda one: one[0] - one[1])
-    return Row(case, former, default, former_longer, default_longer, *worst, *rule_and_revision("consensus"))
+    return Row(case, former, default, former_longer, default_longer, *worst, *rule_and_revision(recipe))

@@ -106,8 +106,7 @@ _RULES = (
         kernel="rotated:trimmed_mean",
         arguments=("f",),
         inputs_min=MAJORITY,
-        # Two nodes that leave out different members no longer share the n−f vectors of their witnesses.
-        bounds=_TRIMMED_MEAN_BOUNDS | {"reliable": committee.TRIMMED_MEAN_OVER_SIGNED_ECHO},
+        bounds=_TRIMMED_MEAN_BOUNDS,
         source="averaging agreement, arXiv 2008.00742, in our own basis and with our own account of work",
         summary="rotated-trimmed-mean that, in trimmed, leaves out a member which keeps moving the model",
         resilience=resilience.TRIMMED_MEAN_LAMBDA,

@@ -30,7 +30,7 @@ from p2pnode.config.data_schema import DataSchema, Scaling, is_of_tables
 from p2pnode.config.identity.keys import certificate_der, certified_key
 from p2pnode.config.newton import too_wide_for_estimates
 from p2pnode.config.recipe import Recipe, build_recipe, default_patience_max
-from p2pnode.config.recipe_templates import RECIPES
+from p2pnode.config.recipe_templates import RECIPES, default_rule
 from p2pnode.config.relay_url import RELAYS_MAX, RelayText, RelayUrl
 from p2pnode.config.round_settings import features_of
 from p2pnode.config.settings import Address, Harmless, Settings, check, is_loopback
@@ -168,7 +168,7 @@ class RecipeSettings(RecipeFields):
             most = default_patience_max(self.name, self.patience, self.redundancy, self.circle)
             stated["patience_max"] = most if self.name == "consensus" else most or None
         if self._leaves_rule_open:
-            stated["rule"] = RECIPES[self.name].rule
+            stated["rule"] = default_rule(self.name, self.slices, self.circle, self.gather, self.redundancy)
         if self.revision is None and str(stated.get("rule", self.rule)).endswith((ROTATED, JUDGED_ROTATED)):
             stated["revision"] = ROTATED_REVISION
         elif self.revision is None and (certify or self.name == "consensus"):

@@ -29,6 +29,7 @@ from p2pnode.config.recipe_templates import (
     Staleness,
     Wait,
     Wire,
+    default_rule,
 )
 from p2pnode.config.secure_aggregation import MASKED_RULE, resolve_collusion
 from p2pnode.config.settings import differences, require_known
@@ -39,6 +40,7 @@ from p2pnode.protocols.committee import (
     PLAIN_BROADCAST,
     RELIABLE_BROADCAST,
     SIGNED_ECHO_BROADCAST,
+    TRIMMED_MEAN_OVER_SIGNED_ECHO,
     Bound,
     Committee,
     masking,
@@ -131,7 +133,7 @@ class Recipe:
     @property
     def judges_work(self) -> bool:
         """Whether the rule has the account of work. It acts only with f > 0, and not under Newton's method."""
-        return self.exchanges[0].rule.endswith((JUDGED_RULE, rules.JUDGED_ROTATED))
+        return any(one.rule.endswith((JUDGED_RULE, rules.JUDGED_ROTATED)) for one in self.exchanges)
 
     @property
     def total(self) -> bool:
@@ -280,7 +282,9 @@ def build_recipe(
     require_limits(chosen)
     template, local_steps = chosen.template, chosen.gradients
     broadcast = require_known("broadcast", template.broadcast if broadcast is None else broadcast, BROADCASTS)
-    own_rule = rules.find(template.rule if rule is None else rule)
+    if rule is None:
+        rule = default_rule(name, chosen.slices, chosen.circle, chosen.gather, chosen.redundancy)
+    own_rule = rules.find(rule)
     if template.consensus:
         if chosen.secure_aggregation:
             own_rule = rules.find(MASKED_RULE)
@@ -359,7 +363,7 @@ def _check_judges(recipe: Recipe) -> None:
     is_plain = first.rule == rules.JUDGED_ROTATED and first.stragglers_allowed is None
     if recipe.judges_work and not (gathers_all_models and is_plain):
         raise ConfigError(
-            f"rule = {first.rule!r}: it judges the whole, unchanged models of all members in each step",
+            f"rule = {rules.JUDGED_ROTATED!r}: it judges the whole, unchanged models of all members in each step",
             remedy="choose it alone, under --recipe trimmed without slices, circles, gather and redundancy; or choose "
             f"{rules.ROTATED}",
             code="rule.needs-whole-models",
@@ -446,6 +450,15 @@ def proven(recipe: Recipe, committee: Committee) -> tuple[Bound, ...]:
     )
 
 
+def leaves_out(committee: Committee, rule: str) -> bool:
+    """Whether the nodes leave out a member that keeps moving the model.
+
+    Two nodes that leave out different members no longer share the n−f vectors of their witnesses. So this needs as
+    many members as an agreement without witnesses.
+    """
+    return rule == rules.JUDGED_ROTATED and committee.f > 0 and TRIMMED_MEAN_OVER_SIGNED_ECHO.covers(committee)
+
+
 def contraction(
     committee: Committee, broadcast: str, rule: str, stragglers_allowed: int | None = None
 ) -> Fraction | None:
@@ -456,7 +469,7 @@ def contraction(
     kind = BROADCASTS[broadcast]
     left = None
     if rule in rules.TRIMMED_MEANS:
-        has_witnesses = kind.total and rule != rules.JUDGED_ROTATED
+        has_witnesses = kind.total and not leaves_out(committee, rule)
         left = committee.trimmed_mean_contraction(
             consistent=kind.consistent, total=has_witnesses, absent=stragglers_allowed
         )

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from typing import Literal
 
+from p2pnode.aggregation.registry import JUDGED_ROTATED, ROTATED
 from p2pnode.config.consensus import UNSTATED_RULE
 from p2pnode.protocols.broadcasts.kinds import BROADCASTS as BROADCASTS
 from p2pnode.protocols.header import BFLOAT16, FLOAT16, FLOAT32, INT8
@@ -47,7 +48,7 @@ class RecipeTemplate:
     """Defaults of a recipe.
 
     Args:
-        rule: of exchanges that name none.
+        rule: of exchanges that name none; see `default_rule`.
         momentum, lr: β and the learning rate, where the recipe prescribes them.
         batch_grows, local_steps, momentum_placement, preconditioned: as in `Recipe`.
         circle: as in `RecipeSettings`.
@@ -85,7 +86,7 @@ RECIPES: dict[str, RecipeTemplate] = {
     "dsgd": RecipeTemplate("plain", "mean", "decentralized SGD: plain broadcast and mean; tolerates no Byzantine node"),
     "trimmed": RecipeTemplate(
         "signed-echo",
-        "rotated-trimmed-mean",
+        JUDGED_ROTATED,
         "averaging agreement by trimmed mean over signed echo, n ≥ 4f+1",
         unstated_rule="trimmed-mean",
         patient=True,
@@ -199,3 +200,12 @@ RECIPES: dict[str, RecipeTemplate] = {
 
 MODEL_RECIPES = [name for name, template in RECIPES.items() if all(part.what == "model" for part in template.parts)]
 """Recipes that exchange models alone, so that each node may take its local steps in its own way."""
+
+
+def default_rule(
+    recipe: str, slices: int | None, circle: int | None, gather: Wait | None, redundancy: int | None
+) -> str:
+    """The rule of a new network. A node of `trimmed` can judge the members only if it waits for all whole models."""
+    rule = RECIPES[recipe].rule
+    gathers_otherwise = (slices or 1) > 1 or circle is not None or gather == "all" or redundancy is not None
+    return ROTATED if rule == JUDGED_ROTATED and gathers_otherwise else rule

@@ -23,12 +23,12 @@ from p2pnode.aggregation.fitting import measures_lengths, usable_rows
 from p2pnode.aggregation.registry import ROTATED
 from p2pnode.arrays.rounding import rounding_harm
 from p2pnode.arrays.vectors import Vector, WireVector, from_wire
-from p2pnode.config.recipe import Recipe
+from p2pnode.config.recipe import Recipe, leaves_out
 from p2pnode.defence import trimmed
 from p2pnode.defence.stages.constraints import ConstraintFinder, projected
 from p2pnode.defence.stages.unanimous import Unanimous
 from p2pnode.errors import NonFinite
-from p2pnode.protocols.committee import honest_majority_quorum
+from p2pnode.protocols.committee import Committee, honest_majority_quorum
 from p2pnode.protocols.header import PeerId
 from p2pnode.training.parameters.rotation import exchange_basis, model_basis
 from p2pnode.training.short_wires import aggregate_in_pieces, has_pieces
@@ -91,7 +91,7 @@ class LocalStep:
 
     def add_judge(self, names: Sequence[str], secret: bytes, *, whole: bool = False) -> "ModelJudge | None":
         """Begins to keep the account of work, if the rule has one. `ModelJudge` describes the arguments."""
-        if not (self._f and self._recipe.judges_work):
+        if not leaves_out(Committee(len(names), self._f), self._recipe.exchanges[0].rule):
             return None
         from p2pnode.defence.stages.leaving_out import ModelJudge  # Other networks never load it.
 
@@ -117,6 +117,8 @@ class LocalStep:
 
         With several slices, the outcome replaces only the step's slice. The rest keeps the node's own update.
         """
+        for judge in self.judges:
+            judge.end_step(step)
         if self._defence is not None:
             outcome = trimmed.next_model(self._defence, step, outcome)
         model, self._next_step = outcome, step + 1

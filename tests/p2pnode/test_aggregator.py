@@ -1,5 +1,6 @@
 """`Aggregator` computes what a node computes, and refuses what it cannot aggregate."""
 
+import copy
 import runpy
 
 import numpy as np
@@ -113,3 +114,15 @@ def test_example_learns_in_the_loop_of_byzfl_where_its_mean_does_not(capsys):
     assert_quoted("docs/attack/own-attack.md", "plain mean", output := capsys.readouterr().out)
     mean, ours = (float(line.split()[-1]) for line in output.splitlines())
     assert mean < 0.2 < 0.8 < ours
+
+
+def test_copy_goes_on_like_the_original():
+    def run(rule, rounds):
+        for step in rounds:
+            rows = torch.randn(5, LENGTH, generator=torch.Generator().manual_seed(step))
+            change = rule(torch.cat([rows[:4], rows[:4].mean(0, keepdim=True) + 1]))
+        return change
+
+    run(rule := p2pnode.Aggregator(1, 100), range(3))
+    assert torch.equal(run(copy.deepcopy(rule), range(3, 25)), run(rule, range(3, 25)))
+    assert rule.shares[4] < 0.5

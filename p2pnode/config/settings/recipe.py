@@ -19,6 +19,7 @@ from p2pnode.config.recipe_templates import (
     Staleness,
     Wait,
     Wire,
+    default_rule,
 )
 from p2pnode.config.secure_aggregation import MASKED_RULE
 from p2pnode.config.settings import defaults, differences
@@ -55,6 +56,12 @@ _STATED_SIZES = (
 
 def _with_masks(old: Choices, new: Choices) -> bool:
     return with_recipe(old, new) and old.secure_aggregation == new.secure_aggregation
+
+
+def _keeps_rule(old: Choices, new: Choices) -> bool:
+    """The default of `trimmed` gives way to the options that it cannot serve."""
+    usual = default_rule(new.recipe, new.slices, new.circle, new.gather, new.redundancy)
+    return _with_masks(old, new) and (old.rule != rules.JUDGED_ROTATED or old.rule == usual)
 
 
 def _keeps_codec(old: Choices, new: Choices) -> bool:
@@ -153,7 +160,7 @@ class RecipeFields(Growing):
                     "the mean of updates that are proven to be within a bound",
                 ),
             ),
-            inherit=_with_masks,
+            inherit=_keeps_rule,
             simulated=True,
             planned=True,
         ),

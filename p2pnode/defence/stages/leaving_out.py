@@ -65,8 +65,10 @@ class ModelJudge(WorkAccounts):
         self._steps_left_out = np.zeros(len(names), np.int64)
         self._is_left_out = np.zeros(len(names), bool)
         self._steps = np.full(2, -1, np.int64)
-        """The latest step that the node has entered, and the latest one that it has examined."""
+        """The latest step that the node has ended, and the latest one that it has examined."""
         self._examined_model = np.zeros(len(self._sample.places), np.float32)
+        self._open_step, self._open_model = -1, np.zeros_like(self._examined_model)
+        self._open_pulls: dict[PeerId, Vector] = {}
 
     @property
     def standings(self) -> Array:
@@ -75,7 +77,7 @@ class ModelJudge(WorkAccounts):
     @property
     def ways(self) -> NDArray[np.float32]:
         """Each window's way in the model's own coordinates. It is zero outside the sample."""
-        return self._sample.restore(self._ways[:, : len(self._sample.places)])
+        return self._sample.restore(super().ways[:, : len(self._sample.places)])
 
     def lowered(self) -> dict[int, Lowered]:
         """Returns the members that were left out in any step, by their indices."""
@@ -96,31 +98,49 @@ class ModelJudge(WorkAccounts):
         return [place for place in range(len(members)) if place not in lowest]
 
     def enter(self, step: int, members: Sequence[PeerId], models: Sequence[WireVector], aggregate: Vector) -> None:
-        """Enters all gathered models of a step's first sub-round, and the aggregate of those that were `used`."""
+        """Enters all gathered models of a sub-round, and the aggregate of those that were `used`.
+
+        A member's pulls add up over a step's sub-rounds. Else it could split the nodes in one, and pull in the next.
+        """
         if step <= self._steps[0]:
             return
-        self._steps[0] = step
-        used = self.used(members)
-        for place, member in enumerate(members):
-            self._is_left_out[member] = place not in used
-            self._steps_left_out[member] += place not in used
+        if step != self._open_step:
+            self._open_step, self._open_pulls = step, {}
+            used = self.used(members)
+            for place, member in enumerate(members):
+                self._is_left_out[member] = place not in used
+                self._steps_left_out[member] += place not in used
         if int.from_bytes(self._secret.digest(4, seek=4 * step)) % EXAMINED_GRADIENTS < self._local_steps:
-            with np.errstate(under="ignore"):
-                self._examine(step, members, models, aggregate[self._sample.places])
+            self._open_model = aggregate[self._sample.places]
+            for member, pull in zip(members, self._clipped_pulls(models), strict=True):
+                self._open_pulls[member] = self._open_pulls.get(member, 0) + pull
 
-    def _examine(self, step: int, members: Sequence[PeerId], models: Sequence[WireVector], aggregate: Vector) -> None:
-        """A pull is a model's distance from the aggregate, clipped to the range that the trimming keeps."""
+    @np.errstate(under="ignore")
+    def end_step(self, step: int) -> None:
+        """Changes the accounts and the standings, if the node has examined this step."""
+        if step != self._open_step or step <= self._steps[0]:
+            return
+        self._steps[0], pulls, self._open_pulls = step, self._open_pulls, {}
+        if not pulls:
+            return
         if self._steps[1] >= 0:
-            rows = np.stack([*(from_wire(model, self._sample.places) for model in models), self._examined_model])
-            rows = self._sample.rotate(rows.clip(-_MAGNITUDE_MAX, _MAGNITUDE_MAX) - aggregate)
-            f, pulls, way = self._f, rows[:-1], -rows[-1] / int(step - self._steps[1])
-            pulls = np.minimum(np.maximum(pulls, -_next_to_largest(-pulls, f)), _next_to_largest(pulls, f))
-            pulls /= len(members) - 2 * f
-            self._enter(members, f, pulls, way, np.full(len(members), TRIMMED_LEAD))
+            members, way = [*pulls], -self._rotated(self._examined_model[None])[0] / int(step - self._steps[1])
+            self._enter(members, self._f, np.stack([*pulls.values()]), way, np.full(len(members), TRIMMED_LEAD))
             before = self.standings[members]
             allowed = np.maximum(WORK_FALL * before, np.maximum(self._accused()[members], 1) ** -4)
             self._debts[members] = 1 - np.minimum(allowed, RECOVERY * before).clip(STANDING_MIN)
-        self._steps[1], self._examined_model[:] = step, aggregate
+        self._steps[1], self._examined_model[:] = step, self._open_model
+
+    @np.errstate(under="ignore")
+    def _clipped_pulls(self, models: Sequence[WireVector]) -> Vector:
+        """A pull is a model's distance from the aggregate, clipped to the range that the trimming keeps."""
+        pulls, f = self._rotated(np.stack([from_wire(model, self._sample.places) for model in models])), self._f
+        pulls = np.minimum(np.maximum(pulls, -_next_to_largest(-pulls, f)), _next_to_largest(pulls, f))
+        return pulls / np.float32(len(models) - 2 * f)
+
+    def _rotated(self, rows: Vector) -> Vector:
+        """Returns the rotated distances of sampled models from the latest aggregate."""
+        return self._sample.rotate(rows.clip(-_MAGNITUDE_MAX, _MAGNITUDE_MAX) - self._open_model)
 
     def _arrays(self) -> dict[str, NDArray[Any]]:
         arrays = super()._arrays() | {"steps": self._steps, "model": self._examined_model}

@@ -23,9 +23,8 @@ class Sketch:
     """A linear map from a model's `length` parameters to `width` numbers. Without a secret, it keeps whole vectors."""
 
     def __init__(self, length: int, secret: bytes | None) -> None:
-        self._length = length
+        self._length, self._secret = length, secret
         self.width = padded(length) if secret is None else width_of(length)
-        self._signs = None if secret is None else blake3(secret, derive_key_context="p2pnode sketch signs")
         self._places = np.arange(0, max(1, length), BUCKETS)
         if secret is not None:
             random = blake3(secret, derive_key_context="p2pnode sketch offsets").digest(2 * len(self._places) - 2)
@@ -52,8 +51,10 @@ class Sketch:
     def _signs_in(self, span: slice) -> Bytes:
         """Returns one bit for each weight of whole blocks, which is 1 for a negative sign."""
         count = (padded(span.stop) - span.start) // 8
-        random = bytes(count) if self._signs is None else self._signs.digest(count, seek=span.start // 8)
-        return np.frombuffer(random, np.uint8)
+        if self._secret is None:
+            return np.zeros(count, np.uint8)
+        signs = blake3(self._secret, derive_key_context="p2pnode sketch signs")
+        return np.frombuffer(signs.digest(count, seek=span.start // 8), np.uint8)
 
 
 def width_of(length: int) -> int:

@@ -64,6 +64,9 @@ REST_MARGIN = 4.0
 So among d numbers, a member may then pull that way by this number divided by √d, as a share of a usual pull.
 """
 
+WORK_MAX = 128.0
+"""No clipped pull is so many radii long. Among equal updates the radius is 0, so a rounding error could be."""
+
 OPINION_STEP = 1 / 32
 """An opinion is one byte b. It says that a member's account is 1 + b times this of its limit, or less if b is 0."""
 
@@ -101,8 +104,7 @@ class WorkAccounts:
         self._rounds = np.zeros(1)
         self._radii = np.zeros(WINDOWS)
         self._means = np.zeros((1 + len(names), WINDOWS, padded(width)), np.float32)
-        self._ways: Vector = self._means[0]
-        self._pulls = self._means[1:]
+        """The way of each window, and then each member's mean pulls."""
         self._accounts = np.zeros((len(names), WINDOWS))
         self._excesses = np.zeros((len(names), WINDOWS))
 
@@ -114,7 +116,8 @@ class WorkAccounts:
     @property
     def ways(self) -> NDArray[np.float32]:
         """The numbers that stand for each window's way."""
-        return self._ways
+        ways: Vector = self._means[0]
+        return ways
 
     def state(self) -> dict[str, NDArray[np.uint8]]:
         """Returns views of the whole state as bytes, by their names in a checkpoint.
@@ -124,7 +127,10 @@ class WorkAccounts:
         return {_SAVED + name: array.reshape(-1).view(np.uint8) for name, array in self._arrays().items()}
 
     def restore(self, saved: Mapping[str, NDArray[Any]]) -> None:
-        """Continues from a checkpoint's arrays. A new member has none, and a rule of another kind has other sizes."""
+        """Continues from a checkpoint's arrays. A new member has none.
+
+        With a new key, a node of `trimmed` may sample another number of coordinates. Its judge then begins anew.
+        """
         own = self.state()
         known = own.keys() & saved.keys()
         if all(saved[name].shape == own[name].shape for name in known):
@@ -132,9 +138,9 @@ class WorkAccounts:
                 own[name][:] = saved[name]
 
     def _arrays(self) -> dict[str, NDArray[Any]]:
-        arrays: dict[str, NDArray[Any]] = {"rounds": self._rounds, "radii": self._radii, "ways": self._ways}
+        arrays: dict[str, NDArray[Any]] = {"rounds": self._rounds, "radii": self._radii, "ways": self._means[0]}
         for member, name in enumerate(self._names):
-            arrays[f"pulls.{name}"] = self._pulls[member]
+            arrays[f"pulls.{name}"] = self._means[1 + member]
             arrays[f"accounts.{name}"] = self._accounts[member]
             arrays[f"excesses.{name}"] = self._excesses[member]
         return arrays
@@ -168,7 +174,7 @@ class WorkAccounts:
         ways, radii = lengths[0], np.maximum(self._radii, _SMALLEST)
         work = products[1:] / np.maximum(ways, _SMALLEST)
         # The model jitters between unlike sites, so their work changes its sign often. This second mean evens that out.
-        self._accounts += (work / radii - self._accounts) / (1 + windows / 2)
+        self._accounts += ((work / radii).clip(-WORK_MAX, WORK_MAX) - self._accounts) / (1 + windows / 2)
 
         accounts, ordered = self._accounts[members], np.sort(self._accounts[members], axis=0)
         usual = np.maximum(ordered[-1 - f], 0)

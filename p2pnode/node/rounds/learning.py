@@ -70,7 +70,8 @@ class LearningReplica:
         terms, site, learner = self.config.terms, self.config.site, self.learner
         state_bytes, log_bytes = sum(array.nbytes for array in self.state()), site.log_bytes
         if log_bytes is None:
-            log_bytes = default_log_bytes(learner.length, state_bytes, own_bytes, trainer=not learner.scripted)
+            saved = state_bytes + sum(one.nbytes for section in self.sections for one in section.own_state().values())
+            log_bytes = default_log_bytes(learner.length, saved, own_bytes, trainer=not learner.scripted)
         plan = Plan(
             first_step=terms.first_step,
             steps=terms.training.steps,

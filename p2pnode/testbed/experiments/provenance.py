@@ -14,7 +14,7 @@ from blake3 import blake3
 from p2pnode import __version__
 from p2pnode.aggregation import plugins as rules
 from p2pnode.config.genesis import RecipeSettings
-from p2pnode.config.recipe_templates import RECIPES
+from p2pnode.config.recipe_templates import RECIPES, default_rule
 from p2pnode.config.secure_aggregation import MASKED_RULE
 from p2pnode.errors import ConfigError
 from p2pnode.extensions.plugins import discover
@@ -36,7 +36,10 @@ def rule_and_revision(
 
 def rule_and_revision_of(trial: Trial) -> tuple[str, int]:
     masks, noise = (bool(trial.options.get(name)) for name in ("secure_aggregation", "shared_noise"))
-    return rule_and_revision(trial.recipe, trial.rule, masks=masks or noise, noise=noise)
+    rule = trial.rule
+    if rule is None and not (masks or noise):
+        rule = default_rule(trial.recipe, *map(trial.options.get, ("slices", "circle", "gather", "redundancy")))
+    return rule_and_revision(trial.recipe, rule, masks=masks or noise, noise=noise)
 
 
 def provenance(trial: Trial) -> dict[str, str]:

@@ -79,7 +79,7 @@ def footprint(
         memory = state + model * (1 + recipe.consensus.overlap) + updates
         if in_place and model >= COLD_BYTES_MIN:
             cold = model * ((scheme is None) + keep_best)
-        room = default_log_bytes(parameters, state, trainer_bytes or 0, trainer=trainer_bytes is not None)
+        room = default_log_bytes(parameters, state + judged, trainer_bytes or 0, trainer=trainer_bytes is not None)
         if scheme is not None:
             if scheme.piece_bytes < LARGE_BYTES:
                 memory += opening_bytes(scheme)

@@ -308,7 +308,7 @@ class Judge:
             radius, way, pulls = self.R[j], self.G[j], self.P[j]
             if j == 0:
                 chance = REST_MARGIN / math.sqrt(d) if norm(way) < REST * radius or d < FLAT_LENGTH_MIN else 0
-            self.A[j] += (ratio(pulls @ way, norm(way) * radius) - self.A[j]) / (1 + span / 2)
+            self.A[j] += (np.clip(ratio(pulls @ way, norm(way) * radius), -128, 128) - self.A[j]) / (1 + span / 2)
             work = self.A[j, members]
             usual = max(0, hi(f + 1, work))
             e = np.maximum(0, work - usual)

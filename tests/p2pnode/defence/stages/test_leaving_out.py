@@ -10,6 +10,7 @@ from torch import nn
 from p2pnode.aggregation.basis import Basis
 from p2pnode.aggregation.registry import JUDGED_ROTATED, ROTATED
 from p2pnode.aggregation.sampled_basis import drawn_sample
+from p2pnode.config.genesis import RecipeSettings
 from p2pnode.config.recipe import build_recipe, contraction
 from p2pnode.defence.stages.leaving_out import SAMPLED, ModelJudge
 from p2pnode.protocols.committee import Committee
@@ -130,15 +131,44 @@ def test_sample_has_distinct_coordinates_of_the_basis(sizes, count):
     assert np.allclose(sample.restore(coordinates)[:, sample.places], vectors[:, sample.places], atol=1e-5)
 
 
-def test_witnesses_give_the_rule_no_better_bound():
+def test_member_that_splits_the_nodes_and_pulls_in_the_next_sub_round_is_left_out():
+    network, random = Network(), np.random.default_rng(1)
+    for step in range(60):
+        sent = [node.train(step) for node in network.nodes]
+        for lie, hidden_from in ((random.normal(size=2048), (0, 1)), (network.flat, ())):
+            rows = [*sent, np.float32(np.mean(sent, axis=0) + 100 * lie)]
+            gathered = [range(4 if me in hidden_from else 5) for me in range(4)]
+            sent = [
+                node.mix(step, 0, rows[: len(gathered[me])], me, gathered[me])[0]
+                for me, node in enumerate(network.nodes)
+            ]
+        for node, model in zip(network.nodes, sent, strict=True):
+            node.adopt(step, model)
+    assert all(judge.lowered().keys() == {4} for judge in network.judges)
+
+
+def test_witnesses_give_no_better_bound_where_a_member_can_be_left_out():
     assert contraction(Committee(5, 1), "reliable", JUDGED_ROTATED) == Fraction(1, 2)
-    build_recipe("trimmed", Committee(4, 1), "reliable", ROTATED)
-    with raises("recipe.f-too-large"):
-        build_recipe("trimmed", Committee(4, 1), "reliable", JUDGED_ROTATED)
+    assert contraction(Committee(5, 1), "reliable", ROTATED) == Fraction(1, 3)
+
+
+def test_network_that_needs_its_witnesses_leaves_nobody_out():
+    recipe = build_recipe("trimmed", Committee(4, 1), "reliable")
+    node = LocalStep(Site(8, np.random.default_rng(0)), recipe, 1, 9, pytest.fail, aggregate_received)
+    assert node.add_judge([*"abcd"], b"") is None
+    assert contraction(Committee(4, 1), "reliable", JUDGED_ROTATED) == Fraction(1, 2)
+
+
+@pytest.mark.parametrize("options", [{}, {"slices": 2}, {"redundancy": 2}, {"gather": "all"}])
+def test_new_network_judges_unless_an_option_prevents_it(options):
+    committee, rule = Committee(9, 1), ROTATED if options else JUDGED_ROTATED
+    assert RecipeSettings(**options).for_new_network().rule == rule
+    assert build_recipe("trimmed", committee, guarded=False, **options).exchanges[0].rule == rule
 
 
 @pytest.mark.parametrize(
-    ("recipe", "before", "options"), [("trimmed", "", {"slices": 2}), ("trimmed", "clip+", {}), ("resam", "", {})]
+    ("recipe", "before", "options"),
+    [("trimmed", "", {"slices": 2}), ("trimmed", "clip+", {}), ("resam", "", {}), ("guanyu", "", {})],
 )
 def test_rule_is_refused_where_it_cannot_judge(recipe, before, options):
     with raises("rule.needs-whole-models"):

@@ -231,3 +231,12 @@ def test_unlike_sites_of_a_model_that_comes_to_rest_get_the_former_model(length,
 def test_rule_is_refused_after_a_mixing_of_the_members():
     with raises("rule.mixes-members", match="cannot tell them apart"):
         Network(rule="arc+nnm+judged-huber")
+
+
+def test_round_of_equal_updates_gives_nobody_a_lasting_credit():
+    network = Network(length=200)
+    for judge in network.judges.values():
+        way, pulls = network.harm.astype(np.float32), np.zeros((5, 200), np.float32)
+        pulls[0] = -1e-7 * way  # The radius is 0, and this is a rounding error.
+        judge._enter(range(5), 1, pulls, way, np.full(5, 0.3))
+    assert network.run(60, reach=3).factors[0] < 0.5
