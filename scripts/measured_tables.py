@@ -13,18 +13,15 @@ from typing import NamedTuple
 from benchmarks.attacks import worst_cases
 from benchmarks.headline import table as headline
 from benchmarks.headline.networks import ALONE, BYZFL, UNDEFENDED
-from benchmarks.quality.attacked import MASKED, Grid
+from benchmarks.quality.attacked import FORMER, MASKED, Grid
 from benchmarks.quality.long_workloads import LONG_WORKLOADS
 from benchmarks.quality.results import MEASURED, Results
-from p2pnode.config.consensus import SIZED_RULE
 
 ROOT = Path(__file__).resolve().parents[1]
 
 _SHORT_RUNS = MEASURED / "under-attack.jsonl"
 
 _ACCURACIES, _LOSSES = ("mlp", "text", "lora", "sgd", "cnn"), ("table", "vae", "gpt")
-
-_FORMER = {"consensus": (SIZED_RULE, None), MASKED: (None, 7)}
 
 _RUINED = 10
 """A loss of so many times that of one site alone is shown as ruined."""
@@ -42,12 +39,14 @@ class _Column(NamedTuple):
 
     Args:
         is_former: the network lacks the account of work, and under masks the cap on growth.
+        rounds: by default, the workload takes its own steps.
     """
 
     run: str
     recipe: str = "consensus"
     f: int = 1
     is_former: bool = False
+    rounds: int | None = None
 
 
 @cache
@@ -57,7 +56,7 @@ def _stored(file: Path, rule: str | None, revision: int | None) -> tuple[Results
 
 
 def _row(file: Path, workload: str, column: _Column) -> worst_cases.Row:
-    known, grids = _stored(file, *(_FORMER.get(column.recipe, (None, None)) if column.is_former else (None, None)))
+    known, grids = _stored(file, *(FORMER[column.recipe] if column.is_former else (None, None)))
     for grid, names in grids.items():
         if (grid.workload, grid.recipe, grid.f) == (workload, column.recipe, column.f):
             worst = {row.run.split()[0]: row for row in worst_cases.rows_of(known, grid, names)}
@@ -100,6 +99,7 @@ def _long_runs() -> str:
         "with secure aggregation": _Column("default", MASKED),
         "the same without the cap on growth": _Column("default", MASKED, is_former=True),
         "`trimmed`": _Column("default", "trimmed"),
+        "with the former rule `rotated-trimmed-mean`": _Column("default", "trimmed", is_former=True),
         "undefended": _Column("undefended", is_former=True),
     }
     rows = ([name, *(cell(workload, column) for workload in LONG_WORKLOADS)] for name, column in networks.items())

@@ -19,7 +19,7 @@ from benchmarks.quality.gap import CENTRAL, SEEDS
 from benchmarks.quality.lockstep import Settings, attacked_model, resolved_recipe
 from benchmarks.quality.long_workloads import LONG_WORKLOADS, SCHEDULES
 from benchmarks.quality.network import LOCAL_STEPS, together
-from benchmarks.quality.results import Result, Results, Run
+from benchmarks.quality.results import FORMER_RULES, Result, Results, Run
 from benchmarks.quality.workloads import WORKLOADS, Workload
 from p2pnode.cli.options import names, one_of
 from p2pnode.config.consensus import DESCENT_REVISION, REVISION
@@ -40,6 +40,9 @@ NODES = {"consensus": {1: 5, 2: 7}, MASKED: {1: 5, 2: 7}, "trimmed": {1: 5, 2: 9
 
 FORMER_RULE = "remembering-huber-mean"
 """The rule that ignores the gradient sizes."""
+
+FORMER = {recipe: (rule, None) for recipe, rule in FORMER_RULES.items()} | {MASKED: (None, 7)}
+"""The rule and the revision of each table's network without the account of work, or without the cap on growth."""
 
 REAL = "real"
 """Real nodes repeat the default network under its worst attack."""

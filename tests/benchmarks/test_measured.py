@@ -14,10 +14,9 @@ from benchmarks.attacks.worst_cases import LONG_RUNS
 from benchmarks.headline.networks import ROOT, Setting
 from benchmarks.headline.table import STORED
 from benchmarks.quality import unusual
-from benchmarks.quality.attacked import MASKED, Grid
+from benchmarks.quality.attacked import FORMER, MASKED, Grid
 from benchmarks.quality.lockstep import attacked_score
 from benchmarks.quality.results import MEASURED, Results
-from p2pnode.config.consensus import SIZED_RULE
 from p2pnode.testbed.experiments.provenance import rule_and_revision
 from p2pnode.testbed.experiments.results import records_in
 
@@ -49,7 +48,7 @@ def short_runs():
     ],
 )
 def test_short_run(short_runs, recipe, f, name, seed, tolerance):
-    rule, revision = {"consensus": (SIZED_RULE, None), MASKED: (None, 7)}.get(recipe, (None, None))
+    rule, revision = FORMER[recipe]
     grid = Grid("table", recipe, f, rounds=40, rule=rule, revision=revision)
     assert grid.train(name, Path(), seed).loss == pytest.approx(short_runs.get(grid.run(name, seed)).loss, tolerance)
 

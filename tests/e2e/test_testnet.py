@@ -129,7 +129,7 @@ def test_testnet_survives_and_proves_the_default_attack(tmp_path, call, warm):
         "what": "model",
         "broadcast": "signed-echo",
         "gathered": 6,
-        "rule": "rotated-trimmed-mean",
+        "rule": "judged-trimmed-mean",
         "sub_rounds": 1,
     }
     chosen = [7, 1, 1, "trimmed", None, 0, [exchange], "digits", "alie,equivocate=25", "processes", None, 0, 50]

@@ -25,8 +25,8 @@ from tests.scenarios import sweep
 @pytest.mark.parametrize(
     ("chosen", "existing", "new"),
     [
-        ({}, ("trimmed-mean", 0, 0), ("rotated-trimmed-mean", 0, 600)),
-        ({"patience": 9.0}, ("trimmed-mean", 9, 0), ("rotated-trimmed-mean", 9, 600)),
+        ({}, ("trimmed-mean", 0, 0), ("judged-trimmed-mean", 0, 600)),
+        ({"patience": 9.0}, ("trimmed-mean", 9, 0), ("judged-trimmed-mean", 9, 600)),
         ({"rule": "trimmed-mean", "patience": 0.0}, ("trimmed-mean", 0, 0), ("trimmed-mean", 0, 0)),
         ({"redundancy": 2}, ("trimmed-mean", 0, 0), ("rotated-trimmed-mean", 0, 0)),
         ({"name": "jungle-rb"}, ("trimmed-mean", 0, 0), ("trimmed-mean", 0, 0)),

@@ -36,7 +36,7 @@ def whats(recipe):
 
 def test_error_names_the_bound_and_the_remedies():
     assert error_of("trimmed", Committee(8, 2)) == (
-        "f = 2: rotated-trimmed-mean over signed-echo needs n ≥ 4f+1: n=8 tolerates f=1; f=2 needs n ≥ 9. "
+        "f = 2: judged-trimmed-mean over signed-echo needs n ≥ 4f+1: n=8 tolerates f=1; f=2 needs n ≥ 9. "
         "Remedy: use n ≥ 9 nodes, or choose f=1"
     )
     assert error_of("dsgd", Committee(1000, 1)) == (

@@ -28,7 +28,7 @@ from tests.raising import raises
 
 FREE = Calibration(
     gradient=0.0,
-    aggregating={("rotated-trimmed-mean", 5): 0.0, ("mean", 5): 0.0},
+    aggregating={("judged-trimmed-mean", 5): 0.0, ("mean", 5): 0.0},
     signing=0.0,
     checking=0.0,
     hashing=0.0,
@@ -95,7 +95,7 @@ def test_memory_matches_the_documented_number_of_vectors():
     ("piece", "each"),
     [
         ({"gradient": 1.0}, 1.0),
-        ({"aggregating": {("rotated-trimmed-mean", 5): 1.0}}, 1.0),
+        ({"aggregating": {("judged-trimmed-mean", 5): 1.0}}, 1.0),
         ({"signing": 1.0}, 3.0),
         ({"checking": 1.0}, 8.0),
         ({"hashing": 1.0}, 5 * 4000.0),

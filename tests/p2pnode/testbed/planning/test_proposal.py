@@ -13,7 +13,7 @@ from p2pnode.testbed.planning.proposal import EXCHANGES_MIN, LOCAL_STEPS_MAX, pr
 COMMITTEE = Committee(5, 1)
 MACHINE = Calibration(
     gradient=0.02,
-    aggregating={("rotated-trimmed-mean", 5): 0.002, ("mean", 4): 0.001},
+    aggregating={("judged-trimmed-mean", 5): 0.002, ("mean", 4): 0.001},
     signing=1e-4,
     checking=1e-4,
     hashing=1e-9,
