@@ -213,7 +213,7 @@ EXEMPT = {
         "p2pnode/training/local_step.py _median_rule",
         *(f"p2pnode/defence/stages/accounts.py {function}" for function in ("_entries", "excess_of", "_factors")),
         "p2pnode/defence/stages/accounts.py _is_too_heavy",
-        *(f"p2pnode/defence/stages/leaving_out.py {one}" for one in ("ModelJudge.used", "ModelJudge._examine")),
+        *(f"p2pnode/defence/stages/leaving_out.py {one}" for one in ("ModelJudge.used", "ModelJudge._clipped_pulls")),
         "p2pnode/defence/stages/leaving_out.py _next_to_largest",
         "p2pnode/defence/stages/growth.py GrowthCap.shortened",
         "p2pnode/defence/stages/work.py Judge.enter",

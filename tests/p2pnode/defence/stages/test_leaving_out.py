@@ -131,9 +131,10 @@ def test_sample_has_distinct_coordinates_of_the_basis(sizes, count):
     assert np.allclose(sample.restore(coordinates)[:, sample.places], vectors[:, sample.places], atol=1e-5)
 
 
+@pytest.mark.long
 def test_member_that_splits_the_nodes_and_pulls_in_the_next_sub_round_is_left_out():
     network, random = Network(), np.random.default_rng(1)
-    for step in range(60):
+    for step in range(160):
         sent = [node.train(step) for node in network.nodes]
         for lie, hidden_from in ((random.normal(size=2048), (0, 1)), (network.flat, ())):
             rows = [*sent, np.float32(np.mean(sent, axis=0) + 100 * lie)]

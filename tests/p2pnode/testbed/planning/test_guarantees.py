@@ -23,7 +23,7 @@ def test_three_rules_have_a_proof_of_contraction_and_the_others_still_start():
     found = {rule: status("contraction", "trimmed", rule=rule) for rule in rules}
     assert {rule for rule in found if found[rule] != "measured"} == {
         "trimmed-mean",
-        "judged-trimmed-mean",
+        "rotated-trimmed-mean",
         "judged-trimmed-mean",
         "minimum-diameter",
         "nearest-neighbour",
