@@ -8,6 +8,7 @@ from torch import nn
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.recipe import build_recipe
+from p2pnode.defence.stages.work import judge_bytes
 from p2pnode.node.runtime import worker
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.rounds import sequence
@@ -73,7 +74,7 @@ def test_large_model_stays_within_twelve_times_its_bytes_as_planned(tmp_path, mo
     results([started(Loop(model, seed).run, home) for seed, home in enumerate(homes)])
     recipe = Genesis.load(homes[0].genesis).resolved_recipe
     planned = footprint(recipe, 5, rounds, 2**18, homes[0].start.stat().st_size)
-    assert max(found) <= 12 * 2**20
+    assert max(found) <= 12 * 2**20 + 2 * judge_bytes(2**18, 5)  # Each checkpoint has the sketches.
     assert planned.disk_peak_bytes == pytest.approx(max(found), rel=0.1)
 
 

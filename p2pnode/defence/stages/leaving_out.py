@@ -69,6 +69,7 @@ class ModelJudge(WorkAccounts):
         self._examined_model = np.zeros(len(self._sample.places), np.float32)
         self._open_step, self._open_model = -1, np.zeros_like(self._examined_model)
         self._open_pulls: dict[PeerId, Vector] = {}
+        self._open_left_out: dict[PeerId, bool] = {}
 
     @property
     def standings(self) -> Array:
@@ -105,11 +106,10 @@ class ModelJudge(WorkAccounts):
         if step <= self._steps[0]:
             return
         if step != self._open_step:
-            self._open_step, self._open_pulls = step, {}
-            used = self.used(members)
-            for place, member in enumerate(members):
-                self._is_left_out[member] = place not in used
-                self._steps_left_out[member] += place not in used
+            self._open_step, self._open_pulls, self._open_left_out = step, {}, {}
+        used = self.used(members)
+        for place, member in enumerate(members):
+            self._open_left_out[member] = self._open_left_out.get(member, False) or place not in used
         if int.from_bytes(self._secret.digest(4, seek=4 * step)) % EXAMINED_GRADIENTS < self._local_steps:
             self._open_model = aggregate[self._sample.places]
             for member, pull in zip(members, self._clipped_pulls(models), strict=True):
@@ -117,9 +117,12 @@ class ModelJudge(WorkAccounts):
 
     @np.errstate(under="ignore")
     def end_step(self, step: int) -> None:
-        """Changes the accounts and the standings, if the node has examined this step."""
+        """Counts who was left out. If the node has examined this step, it also changes the accounts and standings."""
         if step != self._open_step or step <= self._steps[0]:
             return
+        for member, is_left_out in self._open_left_out.items():
+            self._is_left_out[member] = is_left_out
+            self._steps_left_out[member] += is_left_out
         self._steps[0], pulls, self._open_pulls = step, self._open_pulls, {}
         if not pulls:
             return
