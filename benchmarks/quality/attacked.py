@@ -28,7 +28,7 @@ from p2pnode.errors import ConfigError, NonFinite
 from p2pnode.testbed.attacks.aiming.aims import MISLABEL
 from p2pnode.testbed.attacks.aiming.spaces import STARTS
 from p2pnode.testbed.attacks.aiming.worst import BUDGET, FAR, SEARCH_SEED, Victim, finalists, harm_of, runs_anywhere
-from p2pnode.testbed.attacks.registry import ASCENT, ON_SIZES, parse, require_rounds
+from p2pnode.testbed.attacks.registry import ASCENT, ON_SIZES, WITHHOLD, parse, require_rounds
 from p2pnode.testbed.attacks.strategies import strategy_of
 from p2pnode.testbed.experiments.provenance import rule_and_revision
 
@@ -147,7 +147,7 @@ def quality_under_attack(
         str,
         typer.Option(
             help="A list of attacks on vectors to try in place of the search. "
-            "A lie about gradient sizes, such as sizes-zero, joins the attack before it."
+            "A lie about gradient sizes, such as sizes-zero, joins the attack before it, as withhold does in trimmed."
         ),
     ] = "",
     rule: Annotated[str | None, typer.Option(help="It replaces the recipe's default rule.")] = None,
@@ -204,6 +204,8 @@ def _listed(attacks: Sequence[str], recipe: str) -> list[str]:
                     f"--attacks {name}: a lie about gradient sizes joins the attack on vectors before it",
                     remedy=f"name one for each lie, as in ascent,{name}",
                 )
+            runs[-1] += f",{name}"
+        elif name == WITHHOLD and recipe == "trimmed" and runs:
             runs[-1] += f",{name}"
         elif strategy_of(parse(name)) is None or not _runs(name):
             raise ConfigError(

@@ -20,7 +20,8 @@ from p2pnode.errors import NonFinite
 from p2pnode.node.rounds.certified.rules import pooled_statistics
 from p2pnode.protocols.committee import Committee
 from p2pnode.testbed.attacks.false_sizes import lie_among
-from p2pnode.testbed.harness.averaging import Averaging
+from p2pnode.testbed.attacks.registry import WITHHOLD
+from p2pnode.testbed.harness.averaging import Averaging, withholding
 from p2pnode.testbed.harness.consensus import Consensus
 from p2pnode.testbed.harness.lockstep import Colluders, run_in_lockstep
 from p2pnode.testbed.harness.masked import MaskedConsensus
@@ -120,7 +121,9 @@ def attacked_model(
     )
     network: Averaging | Consensus | MaskedConsensus
     if recipe.consensus is None:
-        network = Averaging(members, recipe, committee, rounds, seed)
+        network = Averaging(
+            members, recipe, committee, rounds, seed, withholding(seed) if WITHHOLD in attacks else None
+        )
     else:
         agreed = Training(steps=rounds, local_batch=1, momentum=0.9, lr=1.0, average_samples=1)
         kind = MaskedConsensus if recipe.collusion else Consensus

@@ -146,7 +146,7 @@ FALSE_ALARMS = "false-alarms"
 ON_FALSE_LABELS = frozenset({"false-labels", "erase-class", FALSE_ALARMS})
 """Attacks that change both the node's labels and the length of its update."""
 
-ASCENT = "ascent"
+ASCENT, WITHHOLD = "ascent", "withhold"
 
 BACKDOORS = ("backdoor", "backdoor-centre", "backdoor-blend", "backdoor-adaptive")
 """These attacks differ only in their triggers. They change both data and vectors, and have a success rate."""

@@ -179,6 +179,7 @@ def _runs(trial: Trial) -> Callable[[str], bool]:
 
     It cannot if its task or its settings refuse the attack. Nor can it if the nodes need every member's vector, and the
     attack delivers none. Any silent member stops such a network, which says nothing about its rule.
+    An attack that the trial names beside the search is not added again.
     """
     scenario = _under(trial, ("zero",)).sweep().scenario(trial.seed)
     committee, exchanges = scenario.exchanging, scenario.recipe.exchanges
@@ -189,7 +190,7 @@ def _runs(trial: Trial) -> Callable[[str], bool]:
 
     def runs(attack: str) -> bool:
         name, aim, attacked = parse(attack).name, parse(attack).aim, _under(trial, (attack,))
-        if needs_attackers and name in undelivered:
+        if attack in trial.attack or (needs_attackers and name in undelivered):
             return False
         try:
             attacked.sweep()

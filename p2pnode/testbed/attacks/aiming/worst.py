@@ -31,6 +31,7 @@ from p2pnode.testbed.attacks.registry import (
     PARAMETERS,
     SCOPES,
     TO_EACH,
+    WITHHOLD,
     Attack,
     parse,
 )
@@ -116,6 +117,11 @@ class Victim:
     def lies(self) -> list[str]:
         return sorted(ON_SIZES, reverse=True) if self.states_sizes else []
 
+    @property
+    def can_be_split(self) -> bool:
+        """Whether each node judges for itself, so that an attacker that withholds can make the nodes disagree."""
+        return self.judges_work and self.has_layers and self.runs(WITHHOLD)
+
 
 def harm_of(score: float | None, *, is_accuracy: bool) -> float:
     """A run without a score is ruined. A loss counts by its logarithm, so that a huge one does not drown the others."""
@@ -138,8 +144,10 @@ def finalists(
     if preview is None:
         return found
     lie = [one for one in found[-1].split(",") if one in ON_SIZES]
-    evading = filter(victim.runs, map(str, EVADING_STARTS)) if victim.judges_work else ()
+    evading = [*filter(victim.runs, map(str, EVADING_STARTS))] if victim.judges_work else []
     found += [*filter(victim.runs, STEADY), *(",".join([one, *lie]) for one in evading)]
+    if victim.can_be_split:
+        found += [f"{one},{WITHHOLD}" for one in evading]
     return sorted(dict.fromkeys(found), key=harm, reverse=True)[:_AFTER_PREVIEW]
 
 
@@ -165,6 +173,7 @@ class Search:
     def finalists(self, budget: int) -> list[Attacks]:
         """Returns the two worst of the `listed_attacks`, and the worst choice of `aimed` in each of its spaces.
 
+        If the victim `can_be_split`, the last finalist is the one of these that does most harm while it withholds.
         Their harms are too high, since they were chosen for them. So the caller measures them again on other seeds.
 
         Args:
@@ -183,7 +192,10 @@ class Search:
             spaces.append(TrainedSpace(lie, lies, runs))
         if self._victim.judges_work:
             spaces.append(EvadingSpace(lie, runs))
-        return [(order[0], *lie), (order[1], *lie), *(self._optimised(space, budget) for space in spaces)]
+        found = [(order[0], *lie), (order[1], *lie), *(self._optimised(space, budget) for space in spaces)]
+        if self._victim.can_be_split:
+            found.append(self._ranked([(*attacks, WITHHOLD) for attacks in found])[0])
+        return found
 
     def _worst_lie(self, attack: str, lies: Sequence[str]) -> Attacks:
         """Returns the lie with which this attack does most harm, or nothing if it does most alone."""

@@ -57,9 +57,12 @@ def test_existing_genesis_has_no_codec_and_a_larger_f_takes_eight_bits():
         ({"codec": "int8"}, {"wire": "float32"}, None),
         ({"codec": "int8"}, {"slices": 2}, None),
         ({"wire": "float16"}, {"codec": "int4"}, None),
+        ({"rule": "judged-trimmed-mean"}, {}, "judged-trimmed-mean"),
+        ({"rule": "judged-trimmed-mean"}, {"slices": 2}, None),
+        ({"rule": "rotated-trimmed-mean"}, {"slices": 2}, "rotated-trimmed-mean"),
     ],
 )
-def test_next_experiment_keeps_a_chosen_encoding_unless_it_chooses_another(old, new, kept):
+def test_next_experiment_keeps_an_encoding_or_rule_unless_a_new_option_excludes_it(old, new, kept):
     assert (
         inherited(choose(recipe="trimmed", steps=10, **old), choose(**new, given=frozenset(new)), ()).get(*old) == kept
     )

@@ -253,3 +253,12 @@ def test_steady_attack_that_a_preview_underrates_gets_a_whole_run():
     assert finalists(Victim(), harm, 0, preview=lambda attack: float(attack == "fang"))[:2] == ["slow-pull", "fang"]
     assert len(whole) <= len(STEADY) + 5
     assert {*STEADY} <= {*listed_attacks()}
+
+
+@pytest.mark.parametrize(("has_layers", "worst"), [(True, "fang,withhold"), (False, "fang")])
+def test_search_withholds_where_each_node_judges_for_itself(has_layers, worst):
+    def harms(candidates):
+        return [("fang" in one) * len(one) for one in candidates]
+
+    found = Search(Victim(has_layers=has_layers, judges_work=True), harms).finalists(0)
+    assert ",".join(max(found, key=lambda one: harms([one]))) == worst

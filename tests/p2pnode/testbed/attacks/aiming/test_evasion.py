@@ -16,6 +16,7 @@ from p2pnode.protocols.header import Slot
 from p2pnode.testbed.attacks.aiming.aimed import Aimed
 from p2pnode.testbed.attacks.aiming.aims import Aim
 from p2pnode.testbed.attacks.aiming.insider import Insider
+from p2pnode.testbed.harness.averaging import Averaging
 from tests.raising import raises
 
 
@@ -76,3 +77,19 @@ def test_colluders_may_exceed_their_limit_while_an_honest_standing_is_lower():
     accounts = Accounts(10)
     accounts.table[3, :5] = 0, 1 - 1 / 16, 0, 0, 0.99
     assert Insider(accounts, None, 5, [4]).free_excess == 2
+
+
+@pytest.mark.long
+def test_attacker_that_withholds_splits_the_nodes_of_trimmed_and_frames_nobody(monkeypatch):
+    aggregate, views = Averaging.aggregate, []
+
+    def watching(self, step, vectors):
+        aggregate(self, step, vectors)
+        judges = [node.judges[0] for node in self.nodes.values()]
+        views.append({tuple(judge.used(range(5))) for judge in judges})
+
+    monkeypatch.setattr(Averaging, "aggregate", watching)
+    work = replace(long_adam(Path(), 0), optimizer=SGD, lr=0.01, steps=1500)
+    attacked_model(work, 0, 1, ["huge", "withhold"], weighs=False, own={}, recipe="trimmed")
+    assert any(len(view) == 2 for view in views)
+    assert set().union(*views) == {(0, 1, 2, 3), (0, 1, 2, 3, 4)}
