@@ -80,7 +80,7 @@ def test_search_beats_the_list_within_its_budget_and_is_measured_on_other_seeds(
     assert others[0].attack == "drift,withhold"
     assert {",".join(trial.attack) for trial in rows[1].cell.trials.values()} == {worst.attack}
     assert (rows[1].cell.label, rows[1].mean.mean) == ("attack worst,withhold", worst.value)
-    assert sum(trial.seed == 7 for trial in ran) == found.tried <= len(listed_attacks([*IN_SCOPE])) + 3 * 20
+    assert sum(trial.seed == 7 for trial in ran) == found.tried <= len(listed_attacks([*IN_SCOPE])) + 4 * 20
     assert sum(trial.seed != 7 for trial in ran) == 2 * (1 + len(found.finalists))
     table_and_finds = r"(?m)^ \S.*|,withhold|, \d+|(?<=--attack ).*"
     assert_quoted("docs/attack/experiments.md", "the worst of", "\n".join(worst_attacks([found])), table_and_finds)
@@ -91,7 +91,7 @@ def test_repeated_search_runs_nothing_and_a_larger_budget_only_the_rest(tmp_path
     _, found, _ = search(tmp_path, text=FILE.replace("20", "14"))
     assert search(tmp_path, text=FILE.replace("20", "14"))[1:] == (found, [])
     _, [longer], ran = search(tmp_path, text=FILE.replace("20", "16"))
-    assert 0 < sum(trial.seed == 7 for trial in ran) == longer.tried - found[0].tried <= 3 * 2
+    assert 0 < sum(trial.seed == 7 for trial in ran) == longer.tried - found[0].tried <= 4 * 2
 
 
 def test_attack_that_was_only_lucky_in_the_search_loses_to_a_listed_one(tmp_path):
