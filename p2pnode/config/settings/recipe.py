@@ -58,10 +58,14 @@ def _with_masks(old: Choices, new: Choices) -> bool:
     return with_recipe(old, new) and old.secure_aggregation == new.secure_aggregation
 
 
+def _usual_rule(c: Choices) -> str:
+    return default_rule(c.recipe, c.slices, c.circle, c.gather, c.redundancy)
+
+
 def _keeps_rule(old: Choices, new: Choices) -> bool:
     """The default of `trimmed` gives way to the options that it cannot serve."""
-    usual = default_rule(new.recipe, new.slices, new.circle, new.gather, new.redundancy)
-    return _with_masks(old, new) and (old.rule != rules.JUDGED_ROTATED or old.rule == usual)
+    gives_way = old.rule == _usual_rule(old) == rules.JUDGED_ROTATED != _usual_rule(new)
+    return _with_masks(old, new) and not gives_way
 
 
 def _keeps_codec(old: Choices, new: Choices) -> bool:
@@ -399,6 +403,13 @@ class RecipeFields(Growing):
             example=20.0,
             needs=(
                 effect("quorum", lambda c: c.facts.f or c.redundancy or c.circle or c.template.circle, ALL_AWAITED),
+                Need(
+                    "judge",
+                    lambda c: c.patience or not c.facts.f or (c.rule or _usual_rule(c)) != rules.JUDGED_ROTATED,
+                    "a node that does not wait has no model to spare, so it leaves out no member that keeps moving "
+                    "the model",
+                    verdict="note",
+                ),
             ),
             inherit=with_recipe,
             simulated=True,

@@ -21,8 +21,12 @@ from p2pnode.defence.stages.work import WorkAccounts
 from p2pnode.protocols.committee import all_but_faulty
 from p2pnode.protocols.header import PeerId
 
-TRIMMED_LEAD = 0.3
-"""Beyond the usual work, f members together may cause this share of the way."""
+TRIMMED_LEADS = 0.6, 0.6, 0.6, 0.3
+"""Beyond the usual work, f members together may cause this share of each window's way.
+
+While a site teaches the model what it alone knows, it causes up to half of the recent way. That ends, and a drift does
+not, so the window of the whole run has the narrow limit.
+"""
 
 LEFT_OUT_BELOW = 0.9
 """A member is left out while its standing is below this share of the (f+1)-th lowest."""
@@ -128,7 +132,7 @@ class ModelJudge(WorkAccounts):
             return
         if self._steps[1] >= 0:
             members, way = [*pulls], -self._rotated(self._examined_model[None])[0] / int(step - self._steps[1])
-            self._enter(members, self._f, np.stack([*pulls.values()]), way, np.full(len(members), TRIMMED_LEAD))
+            self._enter(members, self._f, np.stack([*pulls.values()]), way, np.array(TRIMMED_LEADS))
             before = self.standings[members]
             allowed = np.maximum(WORK_FALL * before, np.maximum(self._accused()[members], 1) ** -4)
             self._debts[members] = 1 - np.minimum(allowed, RECOVERY * before).clip(STANDING_MIN)

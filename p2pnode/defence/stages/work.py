@@ -127,10 +127,7 @@ class WorkAccounts:
         return {_SAVED + name: array.reshape(-1).view(np.uint8) for name, array in self._arrays().items()}
 
     def restore(self, saved: Mapping[str, NDArray[Any]]) -> None:
-        """Continues from a checkpoint's arrays. A new member has none.
-
-        With a new key, a node of `trimmed` may sample another number of coordinates. Its judge then begins anew.
-        """
+        """Continues from a checkpoint's arrays. A new member has none, and a rule of another kind has other sizes."""
         own = self.state()
         known = own.keys() & saved.keys()
         if all(saved[name].shape == own[name].shape for name in known):
@@ -151,7 +148,10 @@ class WorkAccounts:
         return accused
 
     def _enter(self, members: Sequence[PeerId], f: int, pulls: Vector, way: Vector, leads: Array) -> None:
-        """Enters the pulls of these members, and the model's move. A pull that alone moves the model is that long."""
+        """Enters the pulls of these members, and the model's move. A pull that alone moves the model is that long.
+
+        `leads` has one for each window, or a row for each of the members.
+        """
         self._rounds += 1
         windows = self._windows()
         self._radii += (np.sort(_lengths(pulls))[-1 - f] - self._radii) / windows
@@ -181,7 +181,7 @@ class WorkAccounts:
         is_at_rest = self._is_small or ways[0] < REST * radii[0]
         margin = np.maximum(MARGIN / windows, self._chance * is_at_rest) * np.sort(lengths[1:][members], axis=0)[-1 - f]
         spread = SPREAD_ROOM * (f - 1) * (ordered[-1 - f] - ordered[f])
-        limits = usual + spread + (leads[:, None] * ways + margin) / radii
+        limits = usual + spread + (leads * ways + margin) / radii
 
         # Colluders share one lead. The largest of them is charged with the lead of all, and the others in proportion.
         beyond = np.maximum(accounts - usual, 0)
@@ -216,7 +216,7 @@ class Judge(WorkAccounts):
         rows -= aggregate
         rows *= (pulls.kept * odds / (q - f)).astype(np.float32)[:, None]
         lead = LEAD if updates.sizes is None else SIZED_LEAD
-        self._enter(updates.members, f, rows, aggregate, np.minimum(lead * np.maximum(odds, 1), LEAD_MAX))
+        self._enter(updates.members, f, rows, aggregate, np.minimum(lead * np.maximum(odds, 1), LEAD_MAX)[:, None])
 
 
 def without_judge(saved: Mapping[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:

@@ -44,7 +44,8 @@ class Averaging:
 
     Args:
         receives: whether an honest member gathers the attackers' vectors in a step. With this, each honest member has
-            its own model and its own judge, and the attackers aim at those of the first.
+            its own model and its own judge, and the attackers aim at those of the first. A step has one sub-round, also
+            where nodes would take more to come closer.
 
     Attributes:
         nodes: the honest members that aggregate.

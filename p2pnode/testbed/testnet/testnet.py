@@ -739,8 +739,8 @@ def _node_row(node: NodeView) -> HonestNodeJson:
 
 def _attacker_row(name: str, honest: list[NodeView], recipe: Recipe) -> AttackerJson:
     results = [node.result for node in honest if node.result is not None]
-    # A round may lack the update of a late node. The other recipes have a node's own vector in each of its aggregates.
-    exchanges = [one["steps"] if recipe.consensus else one["aggregated"].get(one["name"], 0) for one in results]
+    # A round may lack the update of a late node. In the other recipes, only a node that catches up lacks its own.
+    exchanges = [one["steps"] if recipe.consensus else max(one["aggregated"].values(), default=0) for one in results]
     shares = []
     for node in honest:
         if not node.home.history.exists():

@@ -66,3 +66,15 @@ def test_next_experiment_keeps_an_encoding_or_rule_unless_a_new_option_excludes_
     assert (
         inherited(choose(recipe="trimmed", steps=10, **old), choose(**new, given=frozenset(new)), ()).get(*old) == kept
     )
+
+
+@pytest.mark.parametrize("old", [{"recipe": "monna"}, {"recipe": "trimmed", "redundancy": 1}])
+def test_next_experiment_keeps_a_judged_rule_that_was_no_default(old):
+    kept = inherited(choose(rule="judged-trimmed-mean", steps=10, **old), choose(recipe=old["recipe"]), ())
+    assert kept["rule"] == "judged-trimmed-mean"
+
+
+@pytest.mark.parametrize(("values", "is_told"), [({}, True), ({"rule": "trimmed-mean"}, False), ({"f": 0}, False)])
+def test_network_that_does_not_wait_hears_that_it_leaves_out_nobody(values, is_told):
+    codes = [one.code for one in conflicts(drafted(patience=0.0, **values))]
+    assert ("conflict.patience.judge" in codes) == is_told

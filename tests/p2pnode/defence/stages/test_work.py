@@ -238,5 +238,5 @@ def test_round_of_equal_updates_gives_nobody_a_lasting_credit():
     for judge in network.judges.values():
         way, pulls = network.harm.astype(np.float32), np.zeros((5, 200), np.float32)
         pulls[0] = -1e-7 * way  # The radius is 0, and this is a rounding error.
-        judge._enter(range(5), 1, pulls, way, np.full(5, 0.3))
+        judge._enter(range(5), 1, pulls, way, np.full(4, 0.3))
     assert network.run(60, reach=3).factors[0] < 0.5
