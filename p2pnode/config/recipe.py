@@ -352,7 +352,7 @@ def _check_memory(recipe: str, rule: Rule) -> None:
     if rule.name.endswith(REMEMBERING_RULES) and not rule.is_foreign:
         raise ConfigError(
             f"rule = {rule.name!r}: its memory needs a common model, and the nodes of {recipe} have none",
-            remedy="choose --recipe consensus, or --rule narrow-huber-mean",
+            remedy="choose --recipe consensus, or leave --rule out; narrow-huber-mean is this rule without its memory",
             code="rule.needs-consensus",
         )
 

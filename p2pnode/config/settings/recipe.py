@@ -34,7 +34,7 @@ from p2pnode.config.settings.needs import (
     no_rounds,
     rounds,
 )
-from p2pnode.protocols.committee import MEMBERS_MAX
+from p2pnode.protocols.committee import MEMBERS_MAX, TRIMMED_MEAN_OVER_SIGNED_ECHO
 
 _ONE_MODEL = "choose a --recipe of one gradient and one exchange of models a step, as trimmed or monna"
 _CONSISTENT = [name for name, broadcast in BROADCASTS.items() if broadcast.consistent]
@@ -60,6 +60,10 @@ def _with_masks(old: Choices, new: Choices) -> bool:
 
 def _usual_rule(c: Choices) -> str:
     return default_rule(c.recipe, c.slices, c.circle, c.gather, c.redundancy)
+
+
+def _judges_models(c: Choices) -> bool:
+    return c.facts.f > 0 and (c.rule or _usual_rule(c)) == rules.JUDGED_ROTATED
 
 
 def _keeps_rule(old: Choices, new: Choices) -> bool:
@@ -142,6 +146,16 @@ class RecipeFields(Growing):
                     "asynchronous",
                     lambda c: not c.rounds or c.broadcast == c.template.broadcast,
                     "consensus has no such option, as it needs the certificates of signed-echo",
+                ),
+                Need(
+                    "judge",
+                    lambda c: (
+                        not (c.broadcast == "reliable" and _judges_models(c) and c.facts.members)
+                        or TRIMMED_MEAN_OVER_SIGNED_ECHO.tolerated(c.facts.members) >= c.facts.f
+                    ),
+                    "with fewer than 4f+1 members, a node leaves out no member that keeps moving the model",
+                    ("add members, or choose --recipe consensus",),
+                    "note",
                 ),
             ),
             inherit=with_recipe,
@@ -405,7 +419,7 @@ class RecipeFields(Growing):
                 effect("quorum", lambda c: c.facts.f or c.redundancy or c.circle or c.template.circle, ALL_AWAITED),
                 Need(
                     "judge",
-                    lambda c: c.patience or not c.facts.f or (c.rule or _usual_rule(c)) != rules.JUDGED_ROTATED,
+                    lambda c: c.patience or not _judges_models(c),
                     "a node that does not wait has no model to spare, so it leaves out no member that keeps moving "
                     "the model",
                     verdict="note",

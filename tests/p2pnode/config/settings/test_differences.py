@@ -78,3 +78,9 @@ def test_next_experiment_keeps_a_judged_rule_that_was_no_default(old):
 def test_network_that_does_not_wait_hears_that_it_leaves_out_nobody(values, is_told):
     codes = [one.code for one in conflicts(drafted(patience=0.0, **values))]
     assert ("conflict.patience.judge" in codes) == is_told
+
+
+@pytest.mark.parametrize("members", [4, 5])
+def test_network_that_needs_its_witnesses_hears_that_it_leaves_out_nobody(members):
+    chosen = choose(recipe="trimmed", broadcast="reliable", facts=Facts(new=True, f=1, members=members))
+    assert ("conflict.broadcast.judge" in [one.code for one in conflicts(chosen)]) == (members == 4)
