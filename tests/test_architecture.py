@@ -18,7 +18,12 @@ ALLOWED = {
     "msgpack": ("p2pnode/network/codec.py",),
     "nacl": ("p2pnode/config/identity/keys.py", "p2pnode/masking/seeds.py"),
     "cryptography": ("p2pnode/config/identity/keys.py", "p2pnode/masking/seeds.py", "benchmarks/overhead/flower.py"),
-    "llvmlite": ("p2pnode/aggregation/", "p2pnode/masking/kernels.py", "p2pnode/updates/"),
+    "llvmlite": (
+        "p2pnode/aggregation/",
+        "p2pnode/defence/stages/running_means.py",
+        "p2pnode/masking/kernels.py",
+        "p2pnode/updates/",
+    ),
     "pickle": (),
     "marshal": (),
     "shelve": (),

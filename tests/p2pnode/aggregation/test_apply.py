@@ -16,7 +16,7 @@ AMBIGUOUS = {"covariance-filter", "smallest-maximum-eigenvalue", "phocas"}
 
 TIES = {(name, kind) for name in AMBIGUOUS for kind in ("grid", "duplicates")}
 
-SEEDS = sorted(ORACLES, key=lambda name: ("rotated" in name, "huber" in name))
+SEEDS = sorted(ORACLES, key=lambda name: (name == "judged-trimmed-mean", "rotated" in name, "huber" in name))
 """A rule's place is its seed. With some others, Multi-Bulyan meets an exact tie on the grid, which rounding breaks."""
 
 of_each_rule = pytest.mark.parametrize("name", RULES)

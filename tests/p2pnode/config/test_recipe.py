@@ -4,7 +4,7 @@ from fractions import Fraction
 
 import pytest
 
-from p2pnode.aggregation.registry import RULES
+from p2pnode.aggregation.registry import JUDGED_ROTATED, RULES
 from p2pnode.config.consensus import REMEMBERING_RULES
 from p2pnode.config.recipe import PRECISION_MAX, Exchange, Recipe, build_recipe, contraction
 from p2pnode.config.recipe_templates import BROADCASTS, RECIPES, SLICES_MAX
@@ -12,7 +12,10 @@ from p2pnode.errors import ConfigError
 from p2pnode.protocols.committee import MEMBERS_MAX, Committee
 from tests.raising import raises
 
-MODEL_RULES = [name for name, rule in RULES.items() if not rule.wants_centre and name not in REMEMBERING_RULES]
+MODEL_RULES = [
+    name for name, rule in RULES.items() if not rule.wants_centre and name not in (*REMEMBERING_RULES, JUDGED_ROTATED)
+]
+"""These serve every recipe that exchanges models."""
 
 ASYNCHRONOUS = [name for name, template in RECIPES.items() if not template.consensus]
 
@@ -94,7 +97,7 @@ def test_accepted_recipes_are_live(name):
     for n in range(1, 21):
         for f in range(n):
             for broadcast in BROADCASTS:
-                for rule in MODEL_RULES:
+                for rule in {*MODEL_RULES, RECIPES[name].rule}:
                     committee = Committee(n, f)
                     try:
                         recipe = build_recipe(name, committee, broadcast, rule)

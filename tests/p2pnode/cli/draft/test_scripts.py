@@ -102,8 +102,8 @@ def test_plan_takes_an_own_task(call, tmp_path):
     )
     code, out, err = call("plan", "--task", tmp_path / "planned.py:task", "--nodes", 5, "--link", "1Gbit", "--json")
     assert code == 0, err
-    # The start and its copy, one sent vector, and a checkpoint with Adam's two moments.
-    assert json.loads(out)["footprint"]["disk_bytes"] == pytest.approx(6e6, rel=0.1)
+    # The start and its copy, one sent vector, and a checkpoint with Adam's two moments and the account of work.
+    assert json.loads(out)["footprint"]["disk_bytes"] == pytest.approx(7e6, rel=0.1)
 
 
 @pytest.mark.parametrize(
