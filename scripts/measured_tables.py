@@ -15,6 +15,7 @@ from benchmarks.headline import table as headline
 from benchmarks.headline.networks import ALONE, BYZFL, UNDEFENDED
 from benchmarks.quality.attacked import FORMER, MASKED, Grid
 from benchmarks.quality.long_workloads import LONG_WORKLOADS
+from benchmarks.quality.network import LOCAL_STEPS
 from benchmarks.quality.results import MEASURED, Results
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -22,6 +23,8 @@ ROOT = Path(__file__).resolve().parents[1]
 _SHORT_RUNS = MEASURED / "under-attack.jsonl"
 
 _ACCURACIES, _LOSSES = ("mlp", "text", "lora", "sgd", "cnn"), ("table", "vae", "gpt")
+
+_LONG_ROUNDS = 600
 
 _RUINED = 10
 """A loss of so many times that of one site alone is shown as ruined."""
@@ -39,7 +42,7 @@ class _Column(NamedTuple):
 
     Args:
         is_former: the network lacks the account of work, and under masks the cap on growth.
-        rounds: by default, the workload takes its own steps.
+        rounds: by default, the shortest runs that are stored with all seeds, which have the workload's own steps.
     """
 
     run: str
@@ -57,9 +60,10 @@ def _stored(file: Path, rule: str | None, revision: int | None) -> tuple[Results
 
 def _row(file: Path, workload: str, column: _Column) -> worst_cases.Row:
     known, grids = _stored(file, *(FORMER[column.recipe] if column.is_former else (None, None)))
-    for grid, names in grids.items():
-        if (grid.workload, grid.recipe, grid.f) == (workload, column.recipe, column.f):
-            worst = {row.run.split()[0]: row for row in worst_cases.rows_of(known, grid, names)}
+    for grid in sorted(grids, key=lambda one: one.rounds):
+        wanted = workload, column.recipe, column.f, column.rounds or grid.rounds, LOCAL_STEPS
+        if (grid.workload, grid.recipe, grid.f, grid.rounds, grid.local_steps) == wanted:
+            worst = {row.run.split()[0]: row for row in worst_cases.rows_of(known, grid, grids[grid])}
             if worst and (row := worst.get(column.run) or worst_cases.row_of(known, grid, column.run)):
                 return row
     raise LookupError(f"{file} lacks {column} of {workload} with its rule and revision. Measure it again.")
@@ -84,24 +88,13 @@ def _workloads(columns: Mapping[str, _Column]) -> str:
     return _markdown(["workload", *columns], rows)
 
 
-def _long_runs() -> str:
+def _long_runs(networks: Mapping[str, _Column]) -> str:
     def cell(workload: str, column: _Column) -> str:
-        row = _row(worst_cases.LONG_RUNS, workload, column)
+        row = _row(worst_cases.LONG_RUNS, workload, column._replace(rounds=column.rounds or _LONG_ROUNDS))
         if row.loss is None or not math.isfinite(row.loss):
             return "ruined"
         return f"{100 * row.score:.0f} % ({row.loss:{'.2f' if row.loss < 10 else '.0f' if row.loss < 1e4 else '.0e'}})"
 
-    networks = {
-        "one site alone": _Column("alone"),
-        "`consensus`, attacker absent": _Column("absent"),
-        "`consensus`": _Column("default"),
-        "with the former rule `sized-huber-mean`": _Column("default", is_former=True),
-        "with secure aggregation": _Column("default", MASKED),
-        "the same without the cap on growth": _Column("default", MASKED, is_former=True),
-        "`trimmed`": _Column("default", "trimmed"),
-        "with the former rule `rotated-trimmed-mean`": _Column("default", "trimmed", is_former=True),
-        "undefended": _Column("undefended", is_former=True),
-    }
     rows = ([name, *(cell(workload, column) for workload in LONG_WORKLOADS)] for name, column in networks.items())
     return _markdown(["accuracy (loss)", *(f"`{workload}`" for workload in LONG_WORKLOADS)], rows)
 
@@ -124,7 +117,31 @@ def _headline() -> str:
 
 TABLES: dict[str, Callable[[], str]] = {
     "headline": _headline,
-    "long runs": _long_runs,
+    "long runs": partial(
+        _long_runs,
+        {
+            "one site alone": _Column("alone"),
+            "`consensus`, attacker absent": _Column("absent"),
+            "`consensus`": _Column("default"),
+            "the same after 5,000 rounds": _Column("default", rounds=5000),
+            "with the former rule `sized-huber-mean`": _Column("default", is_former=True),
+            "with secure aggregation": _Column("default", MASKED),
+            "the same without the cap on growth": _Column("default", MASKED, is_former=True),
+            "`trimmed`": _Column("default", "trimmed"),
+            "with the former rule `rotated-trimmed-mean`": _Column("default", "trimmed", is_former=True),
+            "undefended": _Column("undefended", is_former=True),
+        },
+    ),
+    "long runs with two attackers": partial(
+        _long_runs,
+        {
+            "one site alone": _Column("alone", f=2),
+            "`consensus`, attackers absent": _Column("absent", f=2),
+            "`consensus`": _Column("default", f=2),
+            "with the former rule `sized-huber-mean`": _Column("default", f=2, is_former=True),
+            "undefended": _Column("undefended", f=2),
+        },
+    ),
     "no attacker": partial(
         _workloads,
         {
