@@ -114,6 +114,12 @@ EVADING_STARTS = (
 )
 """These tell the optimiser what each way to evade the account of work does."""
 
+UNDERRATED = (
+    Aim(mean=-0.3, momentum=0.3, site=-0.07, trained=1, goal=MISLABEL, rate=0.1, reach=2.37, even=-0.2),
+    replace(_NEGATER, site=-0.09, rate=1.76, reach=6.55, flat=0.01, even=-0.12, steady=0.74),
+)
+"""A search with two attackers has found these. They also harm long runs with one, whose search misses them."""
+
 
 class Space(Protocol):
     """A family of attacks with parameters."""

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from p2pnode.errors import ConfigError
 from p2pnode.testbed.attacks.aiming.spaces import (
     EVADING_STARTS,
+    UNDERRATED,
     Attacks,
     EvadingSpace,
     GeometricSpace,
@@ -144,7 +145,7 @@ def finalists(
     if preview is None:
         return found
     lie = [one for one in found[-1].split(",") if one in ON_SIZES]
-    evading = [*filter(victim.runs, map(str, EVADING_STARTS))] if victim.judges_work else []
+    evading = [*filter(victim.runs, map(str, (*EVADING_STARTS, *UNDERRATED)))] if victim.judges_work else []
     found += [*filter(victim.runs, STEADY), *(",".join([one, *lie]) for one in evading)]
     if victim.can_be_split:
         found += [f"{one},{WITHHOLD}" for one in evading]
