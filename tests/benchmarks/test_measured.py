@@ -74,9 +74,9 @@ def test_headline(recipe):
 
 def test_unusual_site():
     rows = {row["site"]: row for row in map(json.loads, (MEASURED / "unusual-sites.jsonl").read_text().splitlines())}
-    rule = rows["own-feature"]["rule"]
+    assert {(row["rule"], row["revision"]) for row in rows.values()} == {rule_and_revision("consensus")}
     works = {seed: unusual._with_own_test(unusual._own_feature(Path(), seed)) for seed in (5, 6, 7)}
-    score = fmean(attacked_score(work, seed, 1, (), weighs=True, rule=rule) for seed, work in works.items())
+    score = fmean(attacked_score(work, seed, 1, (), weighs=True) for seed, work in works.items())
     assert 100 * score == pytest.approx(rows["own-feature"]["default"], abs=0.5)
 
 
