@@ -66,6 +66,11 @@ def _judges_models(c: Choices) -> bool:
     return c.facts.f > 0 and (c.rule or _usual_rule(c)) == rules.JUDGED_ROTATED
 
 
+def _has_none_to_spare(c: Choices) -> bool:
+    least = TRIMMED_MEAN_OVER_SIGNED_ECHO.least(c.facts.f)
+    return bool(c.facts.members and least and c.facts.members < least)
+
+
 def _keeps_rule(old: Choices, new: Choices) -> bool:
     """The default of `trimmed` gives way to the options that it cannot serve."""
     gives_way = old.rule == _usual_rule(old) == rules.JUDGED_ROTATED != _usual_rule(new)
@@ -149,10 +154,7 @@ class RecipeFields(Growing):
                 ),
                 Need(
                     "judge",
-                    lambda c: (
-                        not (c.broadcast == "reliable" and _judges_models(c) and c.facts.members)
-                        or TRIMMED_MEAN_OVER_SIGNED_ECHO.tolerated(c.facts.members) >= c.facts.f
-                    ),
+                    lambda c: not (c.broadcast == "reliable" and _judges_models(c) and _has_none_to_spare(c)),
                     "with fewer than 4f+1 members, a node leaves out no member that keeps moving the model",
                     ("add members, or choose --recipe consensus",),
                     "note",
