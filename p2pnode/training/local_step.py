@@ -117,10 +117,10 @@ class LocalStep:
 
         With several slices, the outcome replaces only the step's slice. The rest keeps the node's own update.
         """
-        for judge in self.judges:
-            judge.end_step(step)
         if self._defence is not None:
-            outcome = trimmed.next_model(self._defence, step, outcome)
+            agreed, outcome = outcome, trimmed.next_model(self._defence, step, outcome)
+            for judge in self.judges:
+                judge.end_step(step, agreed, outcome)
         model, self._next_step = outcome, step + 1
         if self._recipe.slices > 1:
             # A Byzantine node may not have trained.

@@ -17,6 +17,13 @@ from p2pnode.arrays.vectors import Vector, WireVector, from_wire
 from p2pnode.protocols.committee import one_honest_quorum
 from p2pnode.updates.kernels import InnerProduct, SquaredLength, ieee_arithmetic, spans, whole_blocks
 
+MOVE_BACK_MAX = 10
+"""A node moves its model back by at most so many lengths of its own update.
+
+Nodes may find different limits. With this bound, they drift apart no more than in a longer local step, whatever their
+distance was, so the agreement still brings them together. It must be wide, since a peer's updates can be much longer.
+"""
+
 
 class OutwardLimit:
     """How far outward a step may move: as far as the (f+1)-th of its first `models`, and so as some honest one.
@@ -31,11 +38,7 @@ class OutwardLimit:
         self._limit = float(np.sort(self._outward(models))[-one_honest_quorum(f)])  # NaN counts as the farthest.
 
     def applied(self, agreed: Vector) -> Vector:
-        """Returns the agreed model, moved back to the limit in those weights that the step has changed.
-
-        The move is no longer than the node's own update. So nodes with different limits drift apart no more than they
-        can in a local step, and the agreement's proofs need no change.
-        """
+        """Returns the agreed model, moved back to the limit in those weights that the step has changed."""
         excess = self._outward([agreed])[0] - self._limit
         if not excess > 0:
             return agreed
@@ -47,7 +50,7 @@ class OutwardLimit:
                 own_update.add(whole_blocks(from_wire(self._own, span) - last))
             if not (squared := changed.total()):
                 return agreed
-            result *= np.float32(-min(excess / squared, math.sqrt(own_update.total() / squared)))
+            result *= np.float32(-min(excess / squared, MOVE_BACK_MAX * math.sqrt(own_update.total() / squared)))
             result += agreed
         return result
 

@@ -1,14 +1,21 @@
 """A step of `trimmed` moves the model no farther outward than some honest site has moved it."""
 
+from dataclasses import replace
+from pathlib import Path
+
 import numpy as np
 import pytest
 import torch
 from torch import nn
 
+from benchmarks.quality.lockstep import attacked_model
+from benchmarks.quality.long_workloads import long_adam
+from benchmarks.quality.workloads import SGD
 from p2pnode.aggregation.registry import JUDGED_ROTATED, ROTATED
 from p2pnode.arrays.vectors import from_wire, to_wire
 from p2pnode.config.recipe import WIRES, build_recipe
-from p2pnode.defence.stages.outward import OutwardLimit
+from p2pnode.defence.stages.leaving_out import ModelJudge
+from p2pnode.defence.stages.outward import MOVE_BACK_MAX, OutwardLimit
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.header import Slot
 from p2pnode.training.local_step import LocalStep, aggregate_received
@@ -56,8 +63,9 @@ def test_liars_move_the_model_no_farther_outward_than_an_honest_site(seed, f):
     assert outward(adopted(last, models, f=f), last) == pytest.approx(farthest, abs=1e-4)
 
 
-def test_nodes_that_gather_the_same_models_adopt_the_same_bits():
+def test_nodes_that_gather_the_same_models_adopt_the_same_bits_also_if_one_has_short_updates():
     last, honest = step_of(0)
+    honest[0] = last + (honest[0] - last) / 10
     assert len({adopted(last, [*honest, 100 * last], own=own).tobytes() for own in range(4)}) == 1
 
 
@@ -89,11 +97,11 @@ def test_weights_that_the_sites_set_or_prune_arrive_exactly():
 
 
 @pytest.mark.parametrize("share", [0, 0.01])
-def test_move_back_is_no_longer_than_the_own_update(share):
+def test_move_back_is_bounded_by_the_own_update(share):
     last, honest = step_of(0)
     own, agreed = last + np.float32(share) * (honest[0] - last), 2 * last
     moved = OutwardLimit(honest, own, last, 1).applied(agreed) - agreed
-    assert np.linalg.norm(moved) == pytest.approx(np.linalg.norm(own - last), rel=0.01)
+    assert np.linalg.norm(moved) == pytest.approx(MOVE_BACK_MAX * np.linalg.norm(own - last), rel=0.01)
 
 
 @pytest.mark.parametrize("lie", [np.nan, np.inf, -np.inf, 3e38, -3e38])
@@ -115,3 +123,25 @@ def test_long_vectors_of_any_wire_set_the_limit_of_their_values(wire):
     sent = [to_wire(one, WIRES[wire], Slot(0)) for one in honest]
     model = OutwardLimit(sent, sent[0], last, 1).applied(np.float32(1.001) * last)
     assert outward(model, last) == pytest.approx(sorted(outward(from_wire(one), last) for one in sent)[1], abs=0.2)
+
+
+def trained_on_unlike_digits(lr, attacks=()):
+    work = replace(long_adam(Path(), seed=1), optimizer=SGD, lr=lr, steps=1000)
+    model = attacked_model(work, 1, 1, attacks, weighs=False, own={}, recipe="trimmed", local_steps=1)
+    return work.test_loss(model)
+
+
+@pytest.mark.long
+def test_limit_keeps_the_loss_from_exploding_while_nobody_is_left_out(monkeypatch):
+    monkeypatch.setattr(ModelJudge, "used", lambda _, members: [*range(len(members))])
+    limited = trained_on_unlike_digits(0.1, ["huge"])
+    monkeypatch.setattr(OutwardLimit, "applied", lambda _, agreed: agreed)
+    assert trained_on_unlike_digits(0.1, ["huge"]) > 30 * limited
+
+
+@pytest.mark.long
+def test_move_back_gets_no_honest_site_left_out(monkeypatch):
+    used, counts = ModelJudge.used, set()
+    monkeypatch.setattr(ModelJudge, "used", lambda *given: counts.add(len(used(*given))) or used(*given))
+    assert trained_on_unlike_digits(0.03) < 0.2
+    assert counts == {5}
