@@ -68,14 +68,9 @@ def sub_round(
 
 def next_model(state: State, step: int, agreed: Vector) -> Vector:
     """Returns the last sub-round's mean, with frozen and pruned weights restored, and clamped ones in their bounds."""
-    unanimous = state.unanimous.pop(step, None)
-
-    def restored(model: Vector) -> Vector:
-        return model if unanimous is None else unanimous.restored(model)
-
-    agreed = restored(agreed)
+    if (unanimous := state.unanimous.pop(step, None)) is not None:
+        agreed = unanimous.restored(agreed)
     if step in state.outward:
-        # The sites may all have set a weight to the same new value, which must arrive exactly.
-        agreed = restored(state.outward.pop(step).applied(agreed))
+        agreed = state.outward.pop(step).applied(agreed, state.finder.segments, unanimous)
     constraints, state.constraints = state.constraints, []
     return projected(agreed, constraints)

@@ -14,8 +14,9 @@ from collections.abc import Sequence
 import numpy as np
 
 from p2pnode.arrays.vectors import Vector, WireVector, from_wire
+from p2pnode.defence.stages.unanimous import Unanimous
 from p2pnode.protocols.committee import one_honest_quorum
-from p2pnode.updates.kernels import InnerProduct, SquaredLength, ieee_arithmetic, spans, whole_blocks
+from p2pnode.updates.kernels import InnerProduct, SquaredLength, ieee_arithmetic, spans, squared_length, whole_blocks
 
 MOVE_BACK_MAX = 10
 """A node moves its model back by at most so many lengths of its own update.
@@ -37,22 +38,36 @@ class OutwardLimit:
         self._own, self._last = own, last
         self._limit = float(np.sort(self._outward(models))[-one_honest_quorum(f)])  # NaN counts as the farthest.
 
-    def applied(self, agreed: Vector) -> Vector:
-        """Returns the agreed model, moved back to the limit in those weights that the step has changed."""
+    def applied(self, agreed: Vector, segments: Sequence[slice], unanimous: Unanimous | None) -> Vector:
+        """Returns the agreed model, moved back to the limit in the weights that have the rotation's noise.
+
+        These are the weights of the rotated `segments` that the step has changed. Values that the sites have set, such
+        as `unanimous` ones or a tensor of zeros, must arrive exactly.
+        """
         excess = self._outward([agreed])[0] - self._limit
         if not excess > 0:
             return agreed
-        result, changed, own_update = np.empty_like(agreed), SquaredLength(), SquaredLength()
+        back = np.zeros_like(agreed)
+        for segment in segments:
+            if ((values := agreed[segment]) != values[0]).any():
+                np.multiply(self._last[segment], values != self._last[segment], out=back[segment])
+        if unanimous is not None:
+            unanimous.clear(back)
         with ieee_arithmetic(), np.errstate(over="ignore"):
-            for span in spans(len(agreed)):
-                last = self._last[span]
-                changed.add(whole_blocks(np.multiply(last, agreed[span] != last, out=result[span])))
-                own_update.add(whole_blocks(from_wire(self._own, span) - last))
-            if not (squared := changed.total()):
+            if not (length := math.sqrt(squared_length(back))):
                 return agreed
-            result *= np.float32(-min(excess / squared, MOVE_BACK_MAX * math.sqrt(own_update.total() / squared)))
-            result += agreed
-        return result
+            # The trimming can drop most of what set the limit. The few other weights must not pay for that.
+            step, own_update = self._distance(agreed), self._distance(self._own)
+            back *= np.float32(-min(excess / length, step, MOVE_BACK_MAX * own_update, length) / length)
+            back += agreed
+        return back
+
+    def _distance(self, model: WireVector) -> float:
+        """Returns a model's distance from the last one."""
+        squared = SquaredLength()
+        for span in spans(len(self._last)):
+            squared.add(whole_blocks(from_wire(model, span) - self._last[span]))
+        return math.sqrt(squared.total())
 
     def _outward(self, models: Sequence[WireVector]) -> list[float]:
         """Returns each model's inner product with the last one. A short wire is converted a span at a time."""

@@ -22,6 +22,10 @@ from p2pnode.training.local_step import LocalStep, aggregate_received
 from p2pnode.updates.kernels import SPAN
 
 
+def limited(agreed, models, own, last):
+    return OutwardLimit(models, own, last, 1).applied(agreed, [slice(None)], None)
+
+
 def outward(vector, last):
     return vector.astype(np.float64) @ last.astype(np.float64)
 
@@ -37,7 +41,7 @@ class Site:
     cuts = ()
 
     def __init__(self, last, updated):
-        self.module = nn.ModuleList(nn.Linear(len(last) // 2, 1, bias=False) for _ in range(2))
+        self.module = nn.ModuleList(nn.Linear(size, 1, bias=False) for size in (500, 468, 32))
         self.exchanged, self.vector, self._updated = [*self.module.parameters()], torch.tensor(last), updated
 
     def step(self, t):
@@ -96,32 +100,57 @@ def test_weights_that_the_sites_set_or_prune_arrive_exactly():
     assert not model[600:610].any()
 
 
+@pytest.mark.parametrize(("place", "value"), [(slice(500), 0), (slice(500), 1), (slice(990, 994), 0), (999, 1)])
+def test_uniform_and_small_tensors_keep_what_the_honest_sites_set(place, value):
+    last, honest = step_of(0)
+    for model in honest:
+        model[place] = value
+    assert np.all(adopted(last, [*honest, 100 * last])[place] == value)
+
+
+def test_weights_that_decay_alike_at_all_sites_take_no_share_of_the_move():
+    last, honest = step_of(0)
+    models = [*honest, 100 * last]
+    for model in models:
+        model[:500] = np.float32(0.999) * last[:500]
+    assert outward(adopted(last, models), last) == pytest.approx(max(outward(one, last) for one in honest), abs=1e-4)
+
+
+@pytest.mark.parametrize("size", [1, 1e-42])
+def test_few_weights_do_not_pay_for_changes_that_the_trimming_has_dropped(size):
+    last, _ = step_of(0)
+    last[:8] = size
+    agreed, models = last.copy(), [np.float32(0.99) * last] * 5
+    agreed[:8] += np.linspace(1e-3, 2e-3, 8, dtype=np.float32)
+    assert np.linalg.norm(limited(agreed, models, models[0], last) - agreed) < 1.01 * np.linalg.norm(agreed - last)
+
+
 @pytest.mark.parametrize("share", [0, 0.01])
 def test_move_back_is_bounded_by_the_own_update(share):
     last, honest = step_of(0)
     own, agreed = last + np.float32(share) * (honest[0] - last), 2 * last
-    moved = OutwardLimit(honest, own, last, 1).applied(agreed) - agreed
+    moved = limited(agreed, honest, own, last) - agreed
     assert np.linalg.norm(moved) == pytest.approx(MOVE_BACK_MAX * np.linalg.norm(own - last), rel=0.01)
 
 
 @pytest.mark.parametrize("lie", [np.nan, np.inf, -np.inf, 3e38, -3e38])
 def test_no_number_of_a_liar_takes_the_limit_out_of_the_honest_range(lie):
     last, honest = step_of(0)
-    limit = OutwardLimit([*honest, np.full_like(last, lie)], honest[0], last, 1)
-    reached = outward(limit.applied(np.float32(1.005) * last), last)
+    agreed = np.mean(honest, axis=0) + np.float32(0.005) * last
+    reached = outward(limited(agreed, [*honest, np.full_like(last, lie)], honest[0], last), last)
     assert min(abs(reached - one) for one in sorted(outward(one, last) for one in honest)[-2:]) < 1e-3
 
 
 def test_model_of_zeros_has_no_outward_direction():
     _, honest = step_of(0)
-    assert OutwardLimit(honest, honest[0], np.zeros(1000, np.float32), 1).applied(honest[1]) is honest[1]
+    assert limited(honest[1], honest, honest[0], np.zeros(1000, np.float32)) is honest[1]
 
 
 @pytest.mark.parametrize("wire", WIRES)
 def test_long_vectors_of_any_wire_set_the_limit_of_their_values(wire):
     last, honest = step_of(0, SPAN + 77, honest=3)
     sent = [to_wire(one, WIRES[wire], Slot(0)) for one in honest]
-    model = OutwardLimit(sent, sent[0], last, 1).applied(np.float32(1.001) * last)
+    model = limited(honest[0] + np.float32(0.001) * last, sent, sent[0], last)
     assert outward(model, last) == pytest.approx(sorted(outward(from_wire(one), last) for one in sent)[1], abs=0.2)
 
 
@@ -135,7 +164,7 @@ def trained_on_unlike_digits(lr, attacks=()):
 def test_limit_keeps_the_loss_from_exploding_while_nobody_is_left_out(monkeypatch):
     monkeypatch.setattr(ModelJudge, "used", lambda _, members: [*range(len(members))])
     limited = trained_on_unlike_digits(0.1, ["huge"])
-    monkeypatch.setattr(OutwardLimit, "applied", lambda _, agreed: agreed)
+    monkeypatch.setattr(OutwardLimit, "applied", lambda _, agreed, *rest: agreed)
     assert trained_on_unlike_digits(0.1, ["huge"]) > 30 * limited
 
 
