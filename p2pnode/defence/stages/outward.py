@@ -42,15 +42,16 @@ class OutwardLimit:
         """Returns the agreed model, moved back to the limit in the weights that have the rotation's noise.
 
         These are the weights of the rotated `segments` that the step has changed. Values that the sites have set, such
-        as `unanimous` ones or a tensor of zeros, must arrive exactly.
+        as `unanimous` ones or a whole tensor, must arrive exactly.
         """
         excess = self._outward([agreed])[0] - self._limit
         if not excess > 0:
             return agreed
         back = np.zeros_like(agreed)
         for segment in segments:
-            if ((values := agreed[segment]) != values[0]).any():
-                np.multiply(self._last[segment], values != self._last[segment], out=back[segment])
+            # A short wire rounds a tensor that nobody has changed, so only the own model shows that it is untouched.
+            if not np.array_equal(agreed[segment], from_wire(self._own, segment)):
+                np.multiply(self._last[segment], agreed[segment] != self._last[segment], out=back[segment])
         if unanimous is not None:
             unanimous.clear(back)
         with ieee_arithmetic(), np.errstate(over="ignore"):

@@ -53,7 +53,7 @@ class Site:
 
 def adopted(last, models, rule=JUDGED_ROTATED, own=0, f=1):
     recipe = build_recipe("trimmed", Committee(len(models), f), rule=rule)
-    node = LocalStep(Site(last, models[own]), recipe, f, 9, pytest.fail, aggregate_received)
+    node = LocalStep(Site(last, from_wire(models[own])), recipe, f, 9, pytest.fail, aggregate_received)
     node.train(0)
     return node.adopt(0, node.mix(0, 0, models, own, range(len(models)))[0])
 
@@ -86,6 +86,15 @@ def test_liar_cannot_shrink_a_tensor_that_no_honest_site_changes():
     model = adopted(last, [*honest, 100 * last])
     assert np.array_equal(model[:500], last[:500])
     assert outward(model, last) == pytest.approx(max(outward(one, last) for one in honest), abs=1e-4)
+
+
+@pytest.mark.parametrize("wire", ["float16", "bfloat16"])
+def test_rounding_of_a_short_wire_is_no_change_of_a_tensor(wire):
+    last, honest = step_of(0)
+    for model in honest:
+        model[:500] = last[:500]
+    sent = [to_wire(one, WIRES[wire], Slot(0)) for one in (*honest, 100 * last)]
+    assert np.array_equal(adopted(last, sent)[:500], from_wire(sent[0])[:500])
 
 
 def test_weights_that_the_sites_set_or_prune_arrive_exactly():
