@@ -6,11 +6,14 @@ of them, and `next_model` at its end. `docs/specification/rotation.md` has the f
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from p2pnode.arrays.vectors import Vector, WireVector
 from p2pnode.defence.stages.constraints import Constraint, ConstraintFinder, projected
 from p2pnode.defence.stages.unanimous import Unanimous
+
+if TYPE_CHECKING:
+    from p2pnode.defence.stages.outward import OutwardLimit
 
 Mean = TypeVar("Mean")
 
@@ -24,6 +27,7 @@ class State:
         candidates: the node looks for constraints in these segments of the next models that it gathers.
         constraints: those that it has found in this step.
         unanimous: the present step, with the weights on which its first gathered models agree.
+        outward: the present step, with the limit that these models set. It is empty unless the node calls `limit`.
     """
 
     finder: ConstraintFinder
@@ -31,10 +35,17 @@ class State:
     candidates: list[slice] = field(default_factory=list)
     constraints: list[Constraint] = field(default_factory=list)
     unanimous: dict[int, Unanimous] = field(default_factory=dict)
+    outward: "dict[int, OutwardLimit]" = field(default_factory=dict)
 
     def begin_step(self, exchanged: slice, updated: Vector | None) -> None:
         """Chooses the candidates by the node's `updated` model, which is None if it may be stale."""
         self.candidates, self.constraints = self.finder.candidates(exchanged, updated), []
+
+    def limit(self, step: int, models: Sequence[WireVector], own: WireVector, last: Vector, f: int) -> None:
+        """Makes `next_model` keep to the `OutwardLimit` of a step's first models."""
+        from p2pnode.defence.stages.outward import OutwardLimit  # Other networks never load it.
+
+        self.outward = {step: OutwardLimit(models, own, last, f)}
 
 
 def sub_round(
@@ -57,7 +68,9 @@ def sub_round(
 
 def next_model(state: State, step: int, agreed: Vector) -> Vector:
     """Returns the last sub-round's mean, with frozen and pruned weights restored, and clamped ones in their bounds."""
-    if step in state.unanimous:
-        agreed = state.unanimous.pop(step).restored(agreed)
+    if (unanimous := state.unanimous.pop(step, None)) is not None:
+        agreed = unanimous.restored(agreed)
+    if step in state.outward:
+        agreed = state.outward.pop(step).applied(agreed, state.finder.segments, unanimous)
     constraints, state.constraints = state.constraints, []
     return projected(agreed, constraints)

@@ -117,10 +117,10 @@ class LocalStep:
 
         With several slices, the outcome replaces only the step's slice. The rest keeps the node's own update.
         """
-        for judge in self.judges:
-            judge.end_step(step)
         if self._defence is not None:
-            outcome = trimmed.next_model(self._defence, step, outcome)
+            agreed, outcome = outcome, trimmed.next_model(self._defence, step, outcome)
+            for judge in self.judges:
+                judge.end_step(step, agreed, outcome)
         model, self._next_step = outcome, step + 1
         if self._recipe.slices > 1:
             # A Byzantine node may not have trained.
@@ -169,12 +169,16 @@ class LocalStep:
 
         `own` is the index of the node's own vector. Without the `members` that have sent the rows, nobody is judged.
         """
-        if not (self.judges and members) or own is None:
+        if own is None:
             return self._mix(step, exchange, rows, own)
-        used = self.judges[0].used(members)
+        judges = self.judges if members else []
+        used = judges[0].used(members) if judges else [*range(len(rows))]
+        models = [rows[row] for row in used]
+        if self._defence is not None and self._recipe.judges_work and step not in self._defence.outward:
+            self._defence.limit(step, models, rows[own], _array(self.trainer.vector), self._f)
         # A node that exceeds its own limit leaves itself out, as its peers do. The rule needs no own vector.
-        vector, kept = self._mix(step, exchange, [rows[row] for row in used], used.index(own) if own in used else 0)
-        for judge in self.judges:
+        vector, kept = self._mix(step, exchange, models, used.index(own) if own in used else 0)
+        for judge in judges:
             judge.enter(step, members, rows, vector)
         return vector, tuple(used[row] for row in kept)
 

@@ -89,8 +89,8 @@ def ieee_arithmetic() -> Iterator[None]:
         yield
 
 
-class SquaredLength:
-    """An accumulator for the squared Euclidean norm of a float32 vector that is passed in consecutive parts.
+class InnerProduct:
+    """An accumulator for the inner product of two float32 vectors that are passed in consecutive parts.
 
     The sums are in float64, in which products of float32 numbers are exact and cannot overflow.
     """
@@ -98,16 +98,23 @@ class SquaredLength:
     def __init__(self) -> None:
         self._lanes = np.zeros(LANES)
 
-    def add(self, part: Vector) -> Self:
-        """Adds the squares of the vector's next part, which must consist of whole blocks, and returns this
-        accumulator.
-        """
-        run(_add_squares(), len(part), part, self._lanes)
-        return self
+    def add_products(self, left: Vector, right: Vector) -> None:
+        """Adds the products of the vectors' next parts, which must consist of whole blocks."""
+        assert len(left) == len(right)
+        run(_add_products(), len(left), left, right, self._lanes)
 
     def total(self) -> float:
-        """Returns the sum of the squares of all numbers that were added so far."""
+        """Returns the sum of all products that were added so far."""
         return float(total(self._lanes[:, None])[0])
+
+
+class SquaredLength(InnerProduct):
+    """An accumulator for the squared Euclidean norm, which is a vector's inner product with itself."""
+
+    def add(self, part: Vector) -> Self:
+        """Adds the squares of the vector's next part, and returns this accumulator."""
+        self.add_products(part, part)
+        return self
 
 
 def squared_length(vector: Vector) -> float:
@@ -222,18 +229,18 @@ def _widened(builder: Value, rows: Value, length: Value, row: Value, position: V
 
 
 @llvm.cached
-def _add_squares() -> llvm.Kernel:
-    """Returns the compiled kernel that adds the squares of a float32 array to `LANES` partial sums in float64."""
+def _add_products() -> llvm.Kernel:
+    """Returns the compiled kernel that adds the products of two float32 arrays to `LANES` partial sums in float64."""
 
-    def write(builder: Value, _: Value, length: Value, row: Value, lanes: Value) -> None:
+    def write(builder: Value, _: Value, length: Value, left: Value, right: Value, lanes: Value) -> None:
         def add(position: Value, sums: list[Value]) -> list[Value]:
-            numbers = _widened(builder, row, length, type_index(0), position)
-            return [builder.fadd(sums[0], builder.fmul(numbers, numbers))]
+            factors = [_widened(builder, row, length, type_index(0), position) for row in (left, right)]
+            return [builder.fadd(sums[0], builder.fmul(*factors))]
 
         (sums,) = loop(builder, type_index(0), length, LANES, add, [builder.load(lanes, typ=_DOUBLES, align=1)])
         builder.store(sums, lanes, align=1)
 
-    return compiled(write, 2)
+    return compiled(write, 3)
 
 
 @llvm.cached

@@ -120,16 +120,23 @@ class ModelJudge(WorkAccounts):
                 self._open_pulls[member] = self._open_pulls.get(member, 0) + pull
 
     @np.errstate(under="ignore")
-    def end_step(self, step: int) -> None:
-        """Counts who was left out. If the node has examined this step, it also changes the accounts and standings."""
+    def end_step(self, step: int, agreed: Vector, adopted: Vector) -> None:
+        """Counts who was left out. If the node has examined this step, it also changes the accounts and standings.
+
+        What the node has changed between the `agreed` model and the `adopted` one is no part of the way. That change
+        can cancel most of the move, and an honest site would then seem to cause the rest alone.
+        """
         if step != self._open_step or step <= self._steps[0]:
             return
         for member, is_left_out in self._open_left_out.items():
             self._is_left_out[member] = is_left_out
             self._steps_left_out[member] += is_left_out
         self._steps[0], pulls, self._open_pulls = step, self._open_pulls, {}
-        if not pulls:
-            return
+        if pulls:
+            self._examine(step, pulls)
+        self._examined_model += adopted[self._sample.places] - agreed[self._sample.places]
+
+    def _examine(self, step: int, pulls: dict[PeerId, Vector]) -> None:
         if self._steps[1] >= 0:
             members, way = [*pulls], -self._rotated(self._examined_model[None])[0] / int(step - self._steps[1])
             self._enter(members, self._f, np.stack([*pulls.values()]), way, np.array(TRIMMED_LEADS))

@@ -34,3 +34,8 @@ class Unanimous:
         for place, equal, values in self._parts:
             result[place][equal] = values
         return result
+
+    def clear(self, vector: Vector) -> None:
+        """Sets these weights to zero, in place."""
+        for place, equal, _ in self._parts:
+            vector[place][equal] = 0

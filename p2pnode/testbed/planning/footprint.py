@@ -70,6 +70,7 @@ def footprint(
         slots = recipe.slots(steps - 1)
         state, memory = model, 3 * model + (2 * (nodes - 1) + slots) * vector
         memory += CHAIN_VECTORS * model * (recipe.codec is not None)
+        memory += 2 * model * recipe.judges_work  # The outward limit holds the last model, and its own result.
         kept = saving = between = min(steps, 1 + recipe.retained_steps) * slots * vector + closing * model
     else:
         scheme = scheme_of(recipe, Committee(nodes, 0), parameters)  # no size depends on f

@@ -84,9 +84,8 @@ def test_steady_pull_is_left_out_and_loses_most_of_its_effect(steps, options):
     assert new.drift < 0.4 * former.drift
 
 
-def test_calm_network_gets_the_model_of_the_former_rule():
-    new, former = (Network(rule).run(30, push=0).nodes[0].trainer.vector for rule in (JUDGED_ROTATED, ROTATED))
-    assert torch.equal(new, former)
+def test_calm_network_leaves_nobody_out():
+    assert not any(judge.lowered() for judge in Network().run(30, push=0).judges)
 
 
 def test_node_never_aggregates_fewer_than_its_quorum():
