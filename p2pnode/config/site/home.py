@@ -122,6 +122,7 @@ class Home(_Folder):
     history = _RunFile(
         "history.json", "Statistics of the node's steps, JSON, for `p2pnode report`; written when the node stops."
     )
+    last_status = _RunFile("status.json", "The node's last status, JSON, for the views of a stopped run.")
     tally = _RunFile("tally.json", "Who contributed how often, and the node's bytes and seconds, JSON.")
     recent_tally = _RunFile("tally.recent", "The same as of the last step, for a node that was killed.")
     work = _RunFile("work.json", "How many steps the node skipped or discarded, JSON; only if it lost any.")
