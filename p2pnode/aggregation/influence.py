@@ -25,9 +25,15 @@ def weights(sample: NDArray[np.float64], aggregate: NDArray[np.float64]) -> NDAr
     q = len(sample)
     if q == 1:
         return np.ones(1)
-    ordered = np.sort(sample, axis=0)
-    low, high = (np.where(sample > ordered[i], ordered[i], ordered[i + 1]) for i in ((q - 2) // 2, (q - 1) // 2))
-    centre = (low + high) / 2
+    centre = median_of_others(sample)
     own = sample - centre
     with np.errstate(all="ignore"):
         return np.asarray(q * ((aggregate - centre) * own).sum(axis=1) / (own * own).sum(axis=1))
+
+
+def median_of_others(sample: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Returns for each of q ≥ 2 vectors the coordinate-wise median of the other ones, of shape (q, k)."""
+    q = len(sample)
+    ordered = np.sort(sample, axis=0)
+    low, high = (np.where(sample > ordered[i], ordered[i], ordered[i + 1]) for i in ((q - 2) // 2, (q - 1) // 2))
+    return np.asarray((low + high) / 2)

@@ -47,6 +47,7 @@ class Figures:
     """All measures of one member; see `MemberAccountJson`. The length is held as its logarithm."""
 
     weight: Mean = field(default_factory=Mean)
+    pull: Mean = field(default_factory=Mean)
     trained: Mean = field(default_factory=Mean)
     length: Mean = field(default_factory=Mean)
     agreement: Mean = field(default_factory=Mean)
