@@ -140,11 +140,15 @@ class Basis:
             factors[rotated] = HADAMARD[piece] * SIGNS.T[position % PERIOD]
         return indices, factors
 
+    @cached_property
+    def tensors(self) -> list[slice]:
+        """Returns the places between two cuts or layers. In a model's basis, each is a tensor or a part of one."""
+        return [slice(*ends) for ends in pairwise(sorted({0, *accumulate(self.sizes), *self.cuts}))]
+
     @property
     def segments(self) -> list[slice]:
-        """Returns the places between two cuts or layers that are long enough to be rotated."""
-        ends = sorted({0, *accumulate(self.sizes), *self.cuts})
-        return [slice(begin, end) for begin, end in pairwise(ends) if end - begin >= ROTATED_MIN]
+        """Returns those `tensors` that are long enough to be rotated."""
+        return [one for one in self.tensors if one.stop - one.start >= ROTATED_MIN]
 
     @cached_property
     def _pieces(self) -> list[tuple[int, int]]:

@@ -41,11 +41,13 @@ class State:
         """Chooses the candidates by the node's `updated` model, which is None if it may be stale."""
         self.candidates, self.constraints = self.finder.candidates(exchanged, updated), []
 
-    def limit(self, step: int, models: Sequence[WireVector], own: WireVector, last: Vector, f: int) -> None:
+    def limit(
+        self, step: int, models: Sequence[WireVector], own: WireVector, last: Vector, tensors: Sequence[slice], f: int
+    ) -> None:
         """Makes `next_model` keep to the `OutwardLimit` of a step's first models."""
         from p2pnode.defence.stages.outward import OutwardLimit  # Other networks never load it.
 
-        self.outward = {step: OutwardLimit(models, own, last, f)}
+        self.outward = {step: OutwardLimit(models, own, last, tensors, f)}
 
 
 def sub_round(
@@ -71,6 +73,6 @@ def next_model(state: State, step: int, agreed: Vector) -> Vector:
     if (unanimous := state.unanimous.pop(step, None)) is not None:
         agreed = unanimous.restored(agreed)
     if step in state.outward:
-        agreed = state.outward.pop(step).applied(agreed, state.finder.segments, unanimous)
+        agreed = state.outward.pop(step).applied(agreed, unanimous)
     constraints, state.constraints = state.constraints, []
     return projected(agreed, constraints)

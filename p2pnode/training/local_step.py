@@ -175,7 +175,7 @@ class LocalStep:
         used = judges[0].used(members) if judges else [*range(len(rows))]
         models = [rows[row] for row in used]
         if self._defence is not None and self._recipe.judges_work and step not in self._defence.outward:
-            self._defence.limit(step, models, rows[own], _array(self.trainer.vector), self._f)
+            self._defence.limit(step, models, rows[own], _array(self.trainer.vector), self.basis.tensors, self._f)
         # A node that exceeds its own limit leaves itself out, as its peers do. The rule needs no own vector.
         vector, kept = self._mix(step, exchange, models, used.index(own) if own in used else 0)
         for judge in judges:

@@ -48,8 +48,8 @@ class ConstraintFinder:
 
     def __init__(self, basis: Basis, initial: Vector, f: int) -> None:
         self._f = f
-        self.segments = basis.segments
-        self._uniform = [one for one in self.segments if np.ptp(initial[one]) == 0]
+        self._segments = basis.segments
+        self._uniform = [one for one in self._segments if np.ptp(initial[one]) == 0]
         self._untrained = {one.start: initial[one] == 0 for one in self._uniform if initial[one.start] == 0}
         """This marks the weights that have never left zero, by the start of each segment that began as all zeros.
 
@@ -70,7 +70,7 @@ class ConstraintFinder:
         """
         return [
             one
-            for one in self.segments
+            for one in self._segments
             if exchanged.start <= one.start < exchanged.stop and (updated is None or _seems_constrained(updated[one]))
         ]
 

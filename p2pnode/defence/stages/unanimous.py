@@ -35,7 +35,9 @@ class Unanimous:
             result[place][equal] = values
         return result
 
-    def clear(self, vector: Vector) -> None:
-        """Sets these weights to zero, in place."""
+    def clear(self, part: Vector, start: int) -> None:
+        """Sets these weights to zero in the `part` of a model that begins at the index `start`."""
         for place, equal, _ in self._parts:
-            vector[place][equal] = 0
+            first, stop = max(place.start, start), min(place.stop, start + len(part))
+            if first < stop:
+                part[first - start : stop - start][equal[first - place.start : stop - place.start]] = 0

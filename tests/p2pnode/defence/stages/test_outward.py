@@ -22,12 +22,20 @@ from p2pnode.training.local_step import LocalStep, aggregate_received
 from p2pnode.updates.kernels import SPAN
 
 
+TENSORS = FIRST, SECOND, SMALL = slice(0, 500), slice(500, 968), slice(968, 1000)
+
+
 def limited(agreed, models, own, last):
-    return OutwardLimit(models, own, last, 1).applied(agreed, [slice(None)], None)
+    return OutwardLimit(models, own, last, [slice(0, len(last))], 1).applied(agreed, None)
 
 
-def outward(vector, last):
-    return vector.astype(np.float64) @ last.astype(np.float64)
+def outward(vector, last, place=slice(None)):
+    return vector[place].astype(np.float64) @ last[place].astype(np.float64)
+
+
+def limit(honest, last, place=slice(None), f=1):
+    """Returns the trimmed mean if f liars lie farthest out."""
+    return np.mean(sorted(outward(one, last, place) for one in honest)[f:])
 
 
 def step_of(seed, length=1000, honest=4):
@@ -41,7 +49,7 @@ class Site:
     cuts = ()
 
     def __init__(self, last, updated):
-        self.module = nn.ModuleList(nn.Linear(size, 1, bias=False) for size in (500, 468, 32))
+        self.module = nn.ModuleList(nn.Linear(size, 1, bias=False) for size in (500, 468, 32))  # the TENSORS
         self.exchanged, self.vector, self._updated = [*self.module.parameters()], torch.tensor(last), updated
 
     def step(self, t):
@@ -62,9 +70,20 @@ def adopted(last, models, rule=JUDGED_ROTATED, own=0, f=1):
 @pytest.mark.parametrize("seed", range(3))
 def test_liars_move_the_model_no_farther_outward_than_an_honest_site(seed, f):
     last, honest = step_of(seed, honest=3 * f + 1)
-    models, farthest = [*honest, *[100 * last] * f], max(outward(one, last) for one in honest)
-    assert outward(adopted(last, models, ROTATED, f=f), last) > farthest + 1
-    assert outward(adopted(last, models, f=f), last) == pytest.approx(farthest, abs=1e-4)
+    former, new = (adopted(last, [*honest, *[100 * last] * f], rule, f=f) for rule in (ROTATED, JUDGED_ROTATED))
+    for place in FIRST, SECOND:
+        assert outward(former, last, place) > limit(honest, last, place, f) + 0.5
+        assert outward(new, last, place) == pytest.approx(limit(honest, last, place, f), abs=1e-4)
+    assert outward(new, last, SMALL) < limit(honest, last, SMALL, f) + 0.01
+
+
+@pytest.mark.parametrize("pushed", range(3))
+def test_no_tensor_pays_for_the_growth_of_another(pushed):
+    last, honest = step_of(0)
+    liar = -100 * last
+    liar[TENSORS[pushed]] *= -1
+    former, new = (adopted(last, [*honest, liar], rule) for rule in (ROTATED, JUDGED_ROTATED))
+    assert [np.array_equal(former[place], new[place]) for place in TENSORS] == [one != pushed for one in range(3)]
 
 
 def test_nodes_that_gather_the_same_models_adopt_the_same_bits_also_if_one_has_short_updates():
@@ -85,7 +104,6 @@ def test_liar_cannot_shrink_a_tensor_that_no_honest_site_changes():
         model[:500] = last[:500]
     model = adopted(last, [*honest, 100 * last])
     assert np.array_equal(model[:500], last[:500])
-    assert outward(model, last) == pytest.approx(max(outward(one, last) for one in honest), abs=1e-4)
 
 
 @pytest.mark.parametrize("wire", ["float16", "bfloat16"])
@@ -109,7 +127,7 @@ def test_weights_that_the_sites_set_or_prune_arrive_exactly():
     assert not model[600:610].any()
 
 
-@pytest.mark.parametrize(("place", "value"), [(slice(500), 0), (slice(500), 1), (slice(990, 994), 0), (999, 1)])
+@pytest.mark.parametrize(("place", "value"), [(slice(500), 0), (slice(500), 1), (slice(990, 994), 0), (SMALL, 1)])
 def test_uniform_and_small_tensors_keep_what_the_honest_sites_set(place, value):
     last, honest = step_of(0)
     for model in honest:
@@ -117,12 +135,28 @@ def test_uniform_and_small_tensors_keep_what_the_honest_sites_set(place, value):
     assert np.all(adopted(last, [*honest, 100 * last])[place] == value)
 
 
+@pytest.mark.parametrize("seed", range(5))
+def test_small_tensor_keeps_its_frozen_weights_and_its_bounds(seed):
+    last, honest = step_of(seed)
+    for model in last, *honest:
+        model[SMALL] = 1.1 + np.abs(model[SMALL])
+    last[968] = 1.0001
+    for model in honest:
+        model[968], model[996:] = 1, last[996:]
+    former, new = (adopted(last, [*honest, 100 * last], rule) for rule in (ROTATED, JUDGED_ROTATED))
+    assert not np.array_equal(former[SMALL], new[SMALL])
+    assert new[SMALL].min() == 1
+    assert np.array_equal(new[996:], last[996:])
+
+
 def test_weights_that_decay_alike_at_all_sites_take_no_share_of_the_move():
     last, honest = step_of(0)
     models = [*honest, 100 * last]
     for model in models:
-        model[:500] = np.float32(0.999) * last[:500]
-    assert outward(adopted(last, models), last) == pytest.approx(max(outward(one, last) for one in honest), abs=1e-4)
+        model[600:700] = np.float32(0.999) * last[600:700]
+    model = adopted(last, models)
+    assert np.array_equal(model[600:700], honest[0][600:700])
+    assert outward(model, last, SECOND) == pytest.approx(limit(honest, last, SECOND), abs=1e-4)
 
 
 @pytest.mark.parametrize("size", [1, 1e-42])
@@ -147,7 +181,8 @@ def test_no_number_of_a_liar_takes_the_limit_out_of_the_honest_range(lie):
     last, honest = step_of(0)
     agreed = np.mean(honest, axis=0) + np.float32(0.005) * last
     reached = outward(limited(agreed, [*honest, np.full_like(last, lie)], honest[0], last), last)
-    assert min(abs(reached - one) for one in sorted(outward(one, last) for one in honest)[-2:]) < 1e-3
+    products = sorted(outward(one, last) for one in honest)
+    assert min(abs(reached - np.mean(kept)) for kept in (products[1:], products[:-1])) < 1e-3
 
 
 def test_model_of_zeros_has_no_outward_direction():
