@@ -9,6 +9,7 @@ import pytest
 
 from p2pnode.monitoring.log import code_of
 from p2pnode.node.rounds.scores.verdicts import ModelVerdict
+from p2pnode.remedies import REMEDIES
 from scripts import reference_findings
 
 pytestmark = pytest.mark.long
@@ -57,3 +58,9 @@ def test_reference_lists_every_code_and_no_other():
     groups = {code: f"{code.partition('.')[0]}.*" for code in codes}
     expected = {group if group in listed else code for code, group in groups.items()}
     assert sorted(listed) == sorted(expected), "Remedy: give each code one row in scripts/reference_findings.py"
+
+
+def test_every_warning_of_a_run_has_a_usual_remedy():
+    errors = {"run.failed", "run.refused", "run.halted", "run.died", "run.key-in-use"}
+    warnings = {code for code in reference_findings.codes() if code.startswith("run.")} - errors
+    assert {code for code in REMEDIES if code.startswith("run.")} == warnings, "Remedy: edit p2pnode/remedies.py"
