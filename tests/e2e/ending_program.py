@@ -29,6 +29,10 @@ def meet(moment):
             raise KeyError("no such image")
         case "exit 0" | "exit 3":
             sys.exit(int(ending[-1]))
+        case "exit 0 when stopped":  # as Lightning does
+            signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+            os.kill(int((HOME / "script.pid").read_text()), signal.SIGTERM)
+            time.sleep(60)
         case "power cut":
             if PLAN["supervised"]:
                 os.kill(int((HOME / "script.pid").read_text()), signal.SIGKILL)

@@ -28,7 +28,7 @@ pytestmark = pytest.mark.long
 ENDINGS = "exception", "exit 0", "exit 3", "SIGTERM", "SIGINT", "SIGKILL", "power cut"
 CAUSES = {"exception": "no such image", "exit 0": "SystemExit", "exit 3": "3", "SIGKILL": "SIGKILL"}
 
-BY_LIGHTNING = {"SIGTERM": ("stopped", "finished", ""), "SIGINT": ("failed", "failed", "exit code 1")}
+BY_LIGHTNING = {"SIGTERM": ("stopped", "stopped", ""), "SIGINT": ("failed", "failed", "exit code 1")}
 """Lightning turns these signals into the exit codes 0 and 1. `p2pnode run` does not get them, unlike a Ctrl-C."""
 
 
@@ -82,7 +82,8 @@ class Site:
             return BY_LIGHTNING[ending]
         in_node = self.way in ("task", "fit") and moment == "in"  # The node's thread takes any exit for a fault.
         script = {"SIGTERM": "stopped", "SIGINT": "stopped", "power cut": "died"}.get(ending, "failed")
-        script = "finished" if ending == "exit 0" and not in_node else script
+        if ending == "exit 0" and not in_node:
+            script = "stopped" if moment == "in" else "finished"
         cause = "exit code 1" if ending == "exception" and moment != "in" and self.supervised else CAUSES.get(ending)
         seen = script if self.supervised else None
         if moment == "after":
@@ -154,7 +155,7 @@ def test_script_that_fails_before_its_first_run_has_begun_is_reported(site):
     assert all("exit code 3" in one.said(name) for name in ("runs", "status", "doctor", "report"))
 
 
-@pytest.mark.parametrize("ending", ["exception", "power cut"])
+@pytest.mark.parametrize("ending", ["exception", "power cut", "exit 0 when stopped"])
 def test_restart_runs_a_script_until_it_has_saved_its_results_and_never_again(site, tmp_path, ending):
     (one := site("attach", "trimmed", True)).run("after", ending)
     saved = tmp_path / "saved.txt"

@@ -6,7 +6,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.errors import EXIT_GOOD, ConfigError
 from p2pnode.node.endings.record import Changes, read_record, write_record
-from p2pnode.node.endings.states import ScriptRecord, is_stop
+from p2pnode.node.endings.states import RunRecord, ScriptRecord, is_stop
 from p2pnode.outputs.status import ScriptStateJson
 
 
@@ -20,7 +20,8 @@ def record_script(
 
     Args:
         run: runs the script, and returns its exit code as a shell would.
-        was_stopped: returns whether the script was told to end. Some launchers then exit as if they had failed.
+        was_stopped: returns whether the script was told to end. Its exit code then says nothing: Lightning exits with
+            0 after SIGTERM, and with 1 after Ctrl-C.
 
     Raises:
         ConfigError: if another command runs a script in this home, or this script cannot start.
@@ -38,14 +39,15 @@ def record_script(
         except ConfigError as error:
             write_record(home, genesis, **as_before | {"refusal": str(error), "script": before.script})
             raise
-        record, state = read_record(home, genesis), _state(code, was_stopped=was_stopped())
+        record = read_record(home, genesis)
         has_joined = record.script is not None and record.script.has_joined
+        state = "stopped" if was_stopped() else _state(code, record, has_joined=has_joined)
         script = ScriptRecord(command=command, state=state, exit_code=code, has_joined=has_joined)
         changes: Changes = {"script": script, "process": None}
-        if code == EXIT_GOOD and not has_joined and record.refusal is None:  # It has done nothing, as with --help.
+        if state == "finished" and not has_joined and record.refusal is None:  # It has done nothing, as with --help.
             changes |= {**as_before, "script": before.script}
         elif record.has_result:
-            changes["script_due"] = record.script_due and not (code == EXIT_GOOD and has_joined)
+            changes["script_due"] = record.script_due and not (state == "finished" and has_joined)
         elif record.refusal is not None:
             changes |= as_before
         elif record.state != "failed":
@@ -56,7 +58,8 @@ def record_script(
     return script
 
 
-def _state(code: int, *, was_stopped: bool) -> ScriptStateJson:
+def _state(code: int, record: RunRecord, *, has_joined: bool) -> ScriptStateJson:
+    """Returns the state of a script that `p2pnode run` has not stopped. A signal may still have reached it directly."""
     if code == EXIT_GOOD:
-        return "finished"
-    return "stopped" if was_stopped or is_stop(code) else "failed"
+        return "stopped" if has_joined and record.state == "stopped" else "finished"
+    return "stopped" if is_stop(code) else "failed"
