@@ -13,22 +13,24 @@ are, k = 2048 is accurate to some 2 %.
 import math
 import threading
 import time
-from collections import deque
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from itertools import islice
+from operator import itemgetter
 from statistics import fmean, median
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
 
 from p2pnode.aggregation import contribution
 from p2pnode.aggregation.limits import measured_limit
+from p2pnode.arrays.series import Series
 from p2pnode.arrays.vectors import WireVector, from_wire
 from p2pnode.config.recipe import Recipe
 from p2pnode.monitoring.goodhart import Goodhart, goodhart
 from p2pnode.monitoring.members.book import MemberBook
+from p2pnode.monitoring.members.pulls import pulls_in_round, pulls_in_step
 from p2pnode.monitoring.usage import UsageBook
 from p2pnode.outputs.history import AggregationJson, EvaluationJson, RecordsJson, StepJson
 from p2pnode.outputs.insight import GoodhartJson, InsightJson, LimitJson
@@ -39,6 +41,7 @@ from p2pnode.system.json_text import finite
 
 if TYPE_CHECKING:
     from p2pnode.aggregation.basis import Basis
+    from p2pnode.defence.common_model import Contribution
 
 
 SAMPLED_MAX = 2048
@@ -51,7 +54,7 @@ LOOK_MAX_S = 0.1
 """Longest look that delays the next one. Without it, a process suspended during a look would pause for hours."""
 
 RECENT_MAX = 512
-"""Most recent steps kept in full, as many older ones, and as many evaluations."""
+"""Most recent steps kept in full, and older ones kept evenly over the run. The same holds for evaluations."""
 
 RECENT_MIN = 16
 """Steps kept in full in networks of any size."""
@@ -65,46 +68,7 @@ LOOKS = 16
 REVISED = 4
 """Latest steps that may still change, as late vectors arrive."""
 
-Item = TypeVar("Item")
 Numbers = NDArray[np.float64]
-
-
-class DownsampledSeries(Generic[Item]):
-    """Keeps the latest items, and every 2nd, 4th, 8th, … of the older ones.
-
-    Args:
-        most: limit of each of the two groups.
-    """
-
-    def __init__(self, most: int) -> None:
-        self.stride = 1
-        self._most = most
-        self._count = 0
-        self._recent: deque[tuple[int, Item]] = deque()
-        self._older: list[tuple[int, Item]] = []
-
-    def __iter__(self) -> Iterator[Item]:
-        yield from (item for _, item in self._older)
-        yield from (item for _, item in self._recent)
-
-    def __len__(self) -> int:
-        return len(self._older) + len(self._recent)
-
-    def latest(self, count: int) -> list[Item]:
-        """The last `count` items, if kept in full."""
-        return [item for _, item in list(self._recent)[-count:]]
-
-    def add(self, item: Item) -> None:
-        self._recent.append((self._count, item))
-        self._count += 1
-        if len(self._recent) <= self._most:
-            return
-        older = self._recent.popleft()
-        if older[0] % self.stride == 0:
-            self._older.append(older)
-        if len(self._older) > self._most:
-            self.stride *= 2
-            self._older = [kept for kept in self._older if kept[0] % self.stride == 0]
 
 
 @dataclass(slots=True)
@@ -221,8 +185,10 @@ class History:
         self._looks_again_at = -math.inf
         self._lock = threading.Lock()
         cells = 2 * len(self._exchanges) * len(self._names)
-        self._steps: DownsampledSeries[Step] = DownsampledSeries(max(RECENT_MIN, min(RECENT_MAX, CELLS_MAX // cells)))
-        self._evaluated: DownsampledSeries[EvaluationJson] = DownsampledSeries(RECENT_MAX)
+        room = max(RECENT_MIN, min(RECENT_MAX, CELLS_MAX // cells))
+        # The extremes are those of the numbers as the file has them, so that a restart does not change them.
+        self._steps = Series[Step](room, room, [lambda one: _short(one.loss)])
+        self._evaluated = Series[EvaluationJson](RECENT_MAX, RECENT_MAX, [itemgetter("loss"), itemgetter("accuracy")])
         self._compared: tuple[list[EvaluationJson], GoodhartJson] = [], finite(asdict(_compare([])))
         """The verdict, and the last evaluation in it."""
         self._under_way = 0
@@ -234,9 +200,9 @@ class History:
     def resume(self, steps: Sequence[Step], evaluations: Sequence[EvaluationJson]) -> None:
         """Begin with the records of an earlier process."""
         for step in steps:
-            self._steps.add(step)
+            self._steps.add(step.step, step)
         for evaluation in evaluations:
-            self._evaluated.add(evaluation)
+            self._evaluated.add(evaluation["step"], evaluation)
 
     def record_aggregate(
         self,
@@ -267,7 +233,10 @@ class History:
         if looks:
             # The same choice as in `aggregate_received`.
             rule = self._exchanges[slot.exchange].rule if self._me in peers else "median"
-            distance[peers], excluded[peers], weights = self._look(rule, rows, aggregate, included, basis)
+            distance[peers], excluded[peers], weights, sample = self._look(rule, rows, aggregate, included, basis)
+            if slot.exchange == self.learning:
+                members = self._training if eligible is None else eligible
+                self.members.record_pulls(pulls_in_step(peers, sample, weights, included, members))
         if slot.exchange == self.learning:
             by_member = dict(zip(peers, map(finite, weights.tolist()), strict=True))
             self.usage.record(by_member, eligible)
@@ -275,13 +244,14 @@ class History:
         self._keep(slot, ExchangeSnapshot(frozenset(peers), looks, distance, excluded, set()), loss)
         self._schedule_next_look(began)
 
-    def record_round(self, step: int, used: Mapping[PeerId, tuple[float | None, float]], loss: float | None) -> None:
+    def record_round(self, step: int, used: Mapping[PeerId, "Contribution"], loss: float | None) -> None:
         """Record a round of consensus: the share and the distance of each update that counted, as the rule found."""
-        shares = {peer: share for peer, (share, _) in used.items()}
+        shares = {peer: share for peer, (share, *_) in used.items()}
         self.usage.record(shares, self._training)
         self.members.record_weights(shares)
+        self.members.record_pulls(pulls_in_round(used, self._training))
         distances, excluded = np.full((2, len(self._names)), np.nan)
-        for peer, (share, distance) in used.items():
+        for peer, (share, distance, *_) in used.items():
             distances[peer], excluded[peer] = distance, np.nan if share is None else max(0.0, 1 - share)
         self._keep(Slot(step), ExchangeSnapshot(frozenset(used), not self._masked, distances, excluded, set()), loss)
 
@@ -320,8 +290,8 @@ class History:
         aggregate: NDArray[np.float32],
         included: Collection[int],
         basis: "Basis | None",
-    ) -> tuple[Numbers, Numbers, Numbers]:
-        """Distance from the aggregate, excluded share and weight of each vector."""
+    ) -> tuple[Numbers, Numbers, Numbers, Numbers]:
+        """Distance from the aggregate, excluded share, weight and sampled coordinates of each vector."""
         sample = np.stack([from_wire(row, self._sampled) for row in rows]).astype(np.float64)
         outcome = aggregate[self._sampled].astype(np.float64)
         squared = ((sample - outcome) ** 2).sum(axis=1)
@@ -332,7 +302,7 @@ class History:
             coordinates = np.stack([(from_wire(row, indices) * factors).sum(axis=1) for row in rows])
         excluded = contribution.excluded_fraction(rule, coordinates, self._exchanging.f, included)
         plain = contribution.is_plain_mean(rule, self._exchanging.f)
-        return distance, excluded, np.ones(len(rows)) if plain else contribution.weights(sample, outcome)
+        return distance, excluded, np.ones(len(rows)) if plain else contribution.weights(sample, outcome), sample
 
     def record_step(
         self, step: int, spent: Mapping[str, float], received: Callable[[Slot], Collection[PeerId]]
@@ -347,9 +317,9 @@ class History:
             views = self._views if self._under_way == step else {}
             seconds = {phase: total - self._spent.get(phase, 0.0) for phase, total in spent.items()}
             self._spent = dict(spent)
-            self._steps.add(Step(step, self._clock(), self._loss, seconds, views))
+            self._steps.add(step, Step(step, self._clock(), self._loss, seconds, views))
             self._under_way, self._views = step + 1, {}
-            for one in self._steps.latest(REVISED):
+            for one in filter(None, map(self._steps.get, range(step, step - REVISED, -1))):
                 for exchange, view in one.views.items():
                     view.late.update(peer for peer in received(Slot(one.step, exchange)) if peer not in view.aggregated)
 
@@ -359,13 +329,14 @@ class History:
             total, count = self._losses
             self._losses = 0.0, 0
             self._evaluated.add(
+                step,
                 {
                     "step": step,
                     "time": round(self._clock(), 3),
                     "loss": _short(loss),
                     "accuracy": _short(accuracy),
                     "training_loss": _short(total / count) if count else None,
-                }
+                },
             )
 
     def insight(self) -> InsightJson:

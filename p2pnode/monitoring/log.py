@@ -1,7 +1,8 @@
 """The node's log: one JSON object per line in its home, and optionally on the terminal.
 
-Each line has time, level, node and event, and the node's step and phase. A full file gets a number, and the oldest one
-is deleted. Only the process that holds the home's lock may open its log, so no two rename its files.
+Each line has time, level, node and event, and the node's step and phase. A full file gets a number. Of the oldest one
+only warnings and errors stay, in a file with the next number. Only the process that holds the home's lock may open its
+log, so no two rename its files.
 
 A warning or an error is also a `Finding`, and its line has `code` and `remedy`. Unless the caller gives a `code`, it
 follows from the event. `docs/reference/findings.md` lists all codes, so an event with new words must give its old code.
@@ -16,7 +17,7 @@ import json
 import os
 import re
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from io import FileIO, TextIOWrapper
@@ -27,9 +28,11 @@ from typing import Any
 
 import structlog
 
-from p2pnode.errors import disk_errors
+from p2pnode.arrays.series import by_rank
+from p2pnode.errors import DiskError, disk_errors
 from p2pnode.findings import Finding
 from p2pnode.monitoring.levels import LEVELS, Console, Level
+from p2pnode.system.files import replace_file, write_all
 from p2pnode.system.json_text import dump_json
 from p2pnode.system.lan_text import for_machine
 from p2pnode.system.network_name import network_name
@@ -41,6 +44,12 @@ Log = structlog.typing.FilteringBoundLogger
 NOT_AS_SET_UP = "run.not-as-set-up"
 """The code of the event "not as set up". Warnings of `attach` have codes of their own, and this as `former_code`."""
 
+OPENED = "run opened"
+"""The event with which a process names the network of all its further lines."""
+
+STARTED = "node starts"
+"""The event with which a node begins to take part. Homes of earlier releases name the network only in this one."""
+
 _INFO = 20
 
 _EVENT_WIDTH = 20
@@ -49,7 +58,10 @@ _TEXTS = ("peer", "reason", "note", "advice", "fault", "attacks")
 """The fields of a line that explain it, in the order of a sentence."""
 
 _OLD_FILES = 3
-"""Full files that are kept beside the present one, so that at least three quarters of the allowed bytes are there."""
+"""Full files that are kept beside the present one, so that most of the allowed bytes are there."""
+
+_CONDENSED_ONE_IN = 16
+"""The warnings of deleted files take at most one in so many of the allowed bytes."""
 
 
 def open_log(
@@ -74,7 +86,7 @@ def open_log(
         DiskError: if the file cannot be opened.
     """
     with disk_errors(path):
-        file = _File(path, bytes_max // (1 + _OLD_FILES), console == "none")
+        file = _File(path, bytes_max, console == "none")
 
     def add_position(_: object, __: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:
         watch(event)
@@ -96,9 +108,16 @@ def open_log(
 
 def read_log(path: Path) -> list[str]:
     """The lines of a log, oldest first, from all its files."""
-    files = [path.with_name(f"{path.name}.{number}") for number in range(_OLD_FILES, 0, -1)]
-    texts = (file.read_text(encoding="utf-8", errors="replace") for file in (*files, path) if file.is_file())
-    return [line for text in texts for line in text.splitlines()]
+    return list(_lines_of(*(_numbered(path, number) for number in range(_OLD_FILES + 1, 0, -1)), path))
+
+
+def _numbered(path: Path, number: int) -> Path:
+    return path.with_name(f"{path.name}.{number}")
+
+
+def _lines_of(*files: Path) -> Iterator[str]:
+    for file in filter(Path.is_file, files):
+        yield from file.read_text(encoding="utf-8", errors="replace").splitlines()
 
 
 def events_in(lines: Iterable[str]) -> Iterator[dict[str, Any]]:
@@ -124,19 +143,61 @@ def finding_of(event: Mapping[str, object]) -> Finding | None:
     return replace(found, remedy=remedy, former_code=former_code)
 
 
+def times_of(event: Mapping[str, object]) -> int:
+    """Returns the number of equal warnings for which a line stands."""
+    return times if isinstance(times := event.get("logged_times"), int) else 1
+
+
+def by_importance(warnings: Sequence[tuple[Hashable, object]]) -> list[int]:
+    """Returns the positions of these warnings, each a kind and a step, in the order in which they get room.
+
+    The last one of each kind comes first, and then the first one of each kind. The others cover the run evenly.
+    """
+    kinds = [(kind, position) for position, (kind, _) in enumerate(warnings)]
+    steps = (step if isinstance(step, int) else 0 for _, step in warnings)
+    evenly = by_rank(step << 32 | position for position, step in enumerate(steps))
+    last, first = sorted(dict(kinds).values(), reverse=True), dict(reversed(kinds)).values()
+    return list(dict.fromkeys([*last, *first, *(key % 2**32 for key in evenly)]))
+
+
+def _condensed(lines: Iterable[str], bytes_max: int) -> str:
+    """Returns lines with the different warnings and errors, as far as they fit, each after one that names its run.
+
+    The last line names the run with which the next file begins.
+    """
+    found: dict[tuple[str, Finding], tuple[str, dict[str, Any]]] = {}
+    opening = network = ""
+    words = OPENED, STARTED, '"warning"', '"error"'
+    for event in events_in(line for line in lines if any(word in line for word in words)):
+        if event.get("event") in (OPENED, STARTED):
+            network, head = str(event.get("network")), {key: event.get(key) for key in ("node", "level", "timestamp")}
+            opening = dump_json({**head, "event": OPENED, "network": network}) + "\n"
+        elif (finding := finding_of(event)) is not None:
+            _, first = found.setdefault((network, finding), (opening, {**event, "logged_times": 0}))
+            first["logged_times"] += times_of(event)
+    texts = [f"{its_opening}{dump_json(event)}\n" for its_opening, event in found.values()]
+    kinds = [((network, one.code), event.get("step")) for (network, one), (_, event) in found.items()]
+    room, kept = bytes_max - len(opening.encode()), []
+    for position in by_importance(kinds):
+        if (size := len(texts[position].encode())) <= room:
+            room -= size
+            kept.append(position)
+    return "".join(texts[position] for position in sorted(kept)) + opening
+
+
 class _File(RotatingFileHandler):
     """Appends lines to a file. Thread-safe.
 
     If the disk is full, lines go to the terminal instead: a node must be able to report why it stops.
 
     Args:
-        bytes_max: size above which the file gets a number; 0 for any size.
+        bytes_max: of all files together; 0 for one file of any size.
         fall_back: whether to do so; False if the terminal has the lines anyway.
     """
 
     def __init__(self, path: Path, bytes_max: int, fall_back: bool) -> None:
-        self._fall_back = fall_back
-        super().__init__(path, maxBytes=bytes_max, backupCount=_OLD_FILES)
+        self._fall_back, self._condensed_max = fall_back, bytes_max // _CONDENSED_ONE_IN
+        super().__init__(path, maxBytes=(bytes_max - self._condensed_max) // (1 + _OLD_FILES), backupCount=_OLD_FILES)
         assert self.stream is not None
         self._outlet = Outlet(self._report_dropped) if has_reader(self.stream.fileno()) else None
 
@@ -145,6 +206,14 @@ class _File(RotatingFileHandler):
             self.handle(makeLogRecord({"msg": line}))
         elif self.stream is not None:
             self._outlet.send(self.stream.fileno(), f"{line}\n".encode())
+
+    def doRollover(self) -> None:  # noqa: N802  as the library calls it
+        """Saves the warnings of the oldest file, which the library then deletes. On a full disk, they are lost."""
+        oldest, condensed = (_numbered(Path(self.baseFilename), number) for number in (_OLD_FILES, _OLD_FILES + 1))
+        with suppress(OSError, DiskError):
+            if oldest.exists() and (text := _condensed(_lines_of(condensed, oldest), self._condensed_max)):
+                replace_file(condensed, lambda fd: write_all(fd, text.encode()))
+        super().doRollover()
 
     def flush(self) -> None:
         """Gives the reader of a pipe a moment for the last lines. The library calls this when the process ends."""

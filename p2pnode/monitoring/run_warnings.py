@@ -8,15 +8,9 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
 from p2pnode.errors import disk_errors
 from p2pnode.findings import Finding
-from p2pnode.monitoring.log import code_of, events_in, finding_of, read_log
+from p2pnode.monitoring.log import OPENED, STARTED, by_importance, code_of, events_in, finding_of, read_log, times_of
 from p2pnode.monitoring.members.words import account_in, findings_of
 from p2pnode.outputs.result import ResultJson
-
-OPENED = "run opened"
-"""The event with which a process names the network of all its further lines."""
-
-STARTED = "node starts"
-"""The event with which a node begins to take part. Homes of earlier releases name the network only in this one."""
 
 _PLACE = re.compile(r", raised in .*?([^/\\]+?, line \d+)")
 """Finds the file's name and the line in the description of an exception; see `describe_error`."""
@@ -25,7 +19,7 @@ CONCLUSIONS = ("verdict.", "usage.", "account.")
 """Codes that hold only if the result has them. A later step, or more steps, may overturn what the log says."""
 
 WARNINGS_MAX = 100
-"""Different warnings that are kept of a run."""
+"""Different warnings that are kept of a run: some of each code, and the others evenly over the run."""
 
 
 @dataclass(slots=True)
@@ -57,7 +51,7 @@ class RunWarnings:
 def warnings_of(lines: Iterable[str], networks: Collection[str]) -> RunWarnings:
     """The warnings that the log's lines hold for a run, which is named by the hashes of its networks."""
     found: dict[Finding, RunWarning] = {}
-    ours, from_start, crowded = None, False, False
+    ours, from_start = None, False
     for line in events_in(lines):
         event = str(line.get("event"))
         if event in (OPENED, STARTED):
@@ -68,14 +62,11 @@ def warnings_of(lines: Iterable[str], networks: Collection[str]) -> RunWarnings:
             if line.get("level") == "error" and (place := _PLACE.search(finding.message)):
                 text = f"an exception in {place[1]}, ended the node"
                 finding = replace(finding, text=text, remedy="read its text in the home's log")
-            if (known := found.get(finding)) is not None:
-                known.times += 1
-            elif len(found) < WARNINGS_MAX:
-                step = line.get("step")
-                found[finding] = RunWarning(event, finding, step if isinstance(step, int) else None)
-            else:
-                crowded = True
-    return RunWarnings(list(found.values()), from_start and not crowded)
+            step = line["step"] if isinstance(line.get("step"), int) else None
+            found.setdefault(finding, RunWarning(event, finding, step, times=0)).times += times_of(line)
+    every = list(found.values())
+    kept = by_importance([(one.finding.code, one.step) for one in every])[:WARNINGS_MAX]
+    return RunWarnings([every[position] for position in sorted(kept)], from_start and len(kept) == len(every))
 
 
 def logged_warnings(home: Home, genesis: Genesis) -> RunWarnings:

@@ -48,7 +48,7 @@ TRAFFIC = tuple(f"{channel}_{direction}" for channel in CHANNELS for direction i
 """Keys of `Mesh.traffic`."""
 
 _WARNINGS_MAX = 1024
-"""Different warnings about connections that are logged in all: non-members must not fill the log."""
+"""Different warnings of one event that are logged. Non-members must neither fill the log nor hide other events."""
 
 _STARTING_S = 30.0
 """Members start in any order. For so long, a peer that does not listen is no cause for a warning."""
@@ -124,7 +124,7 @@ class Mesh:
         self.knowledge: Knowledge = lambda peer: (self.peer_state(peer), RunState.TRAINING)
         """Returns all that the node knows of a peer and of its run. The runtime adds what the links do not show."""
         self._tasks: set[asyncio.Task[None]] = set()
-        self._warnings: set[str] = set()
+        self._warnings: dict[str, set[str]] = {}
         self._replaced: Counter[tuple[PeerId, str]] = Counter()
         """Bytes of links that were replaced, by member and key of `TRAFFIC`."""
 
@@ -400,9 +400,9 @@ class Mesh:
             self._log.info("no link yet", peer=state.name, reason=reason)
 
     def _log_once(self, event: str, **details: str) -> None:
-        warning = f"{event} {sorted(details.items())}"
-        if warning not in self._warnings and len(self._warnings) < _WARNINGS_MAX:
-            self._warnings.add(warning)
+        warning, logged = str(sorted(details.items())), self._warnings.setdefault(event, set())
+        if warning not in logged and len(logged) < _WARNINGS_MAX:
+            logged.add(warning)
             self._log.warning(event, **details)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":

@@ -90,7 +90,7 @@ class RecordsJson(TypedDict):
     revised: int
     """The number of latest steps that may still change, as late vectors arrive."""
     stride: int
-    """The node keeps one of this many older steps."""
+    """The node keeps about one of this many older steps, and those with the lowest and the highest loss."""
     exchanges: list[ExchangeJson]
     """The exchanges of each step."""
     steps: list[StepJson]

@@ -141,7 +141,7 @@ class ResultJson(TypedDict):
     verdicts: list[VerdictJson]
     """The problems that these scores show."""
     findings: list[FindingJson]
-    """The run's first 100 different warnings up to its result, its verdicts, and its failure."""
+    """Up to 100 different warnings from all of the run, some of each code, its verdicts, and its failure."""
 
 
 def as_result(content: Mapping[str, object]) -> ResultJson:

@@ -116,7 +116,7 @@ class Home(_Folder):
         "Folder of proofs of equivocation, one for each Byzantine node, and the genesis that verifies it.",
     )
     peer_scores = _RunFile("conduct", "Fault scores and bans of peers. Without it the node starts with none.")
-    log = _File("log.jsonl", "The log, a JSON object a line. Older lines are in `log.jsonl.1` to `log.jsonl.3`.")
+    log = _File("log.jsonl", "The log, a JSON object a line. Older lines are in `log.jsonl.1` to `log.jsonl.4`.")
     output = _File("output.txt", "Output of a testnet's node, with any failure before its log was open.")
     admin = _File("admin", "Address of the running node's admin endpoint.")
     history = _RunFile(

@@ -102,7 +102,7 @@ class NodeConfig(Settings):
         control_backlog_bytes_max: unsent bytes of messages above which the node closes a link. It repeats them on the
             next link.
         vector_backlog_bytes_max: the same for vectors.
-        log_bytes_max: bytes of the log, in four files. Then the oldest one is deleted.
+        log_bytes_max: bytes of the log, in five files. Of the oldest lines, only warnings and errors stay.
         record: whether to write all that the node decides on to its home, for `p2pnode replay`. It takes some disk.
     """
 

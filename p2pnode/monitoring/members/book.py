@@ -55,6 +55,12 @@ class MemberBook:
                 if weight is not None and math.isfinite(weight):
                     self._figures[member].weight.add(min(max(weight, 0.0), len(weights), VALUE_MAX))
 
+    def record_pulls(self, pulls: Mapping[PeerId, float]) -> None:
+        """Records how far each member has moved one aggregate; see `p2pnode.monitoring.members.pulls`."""
+        with self._lock:
+            for member, pull in pulls.items():
+                self._figures[member].pull.add(min(pull, VALUE_MAX))
+
     def record_updates(
         self, members: Sequence[PeerId], updates: Numbers, local_steps: Sequence[int] | None = None
     ) -> None:

@@ -37,8 +37,7 @@ def inferred_record(files: Home, genesis: Genesis | None, *, has_result: bool, i
 @lru_cache(256)
 def _of_log(log: Path, _version: tuple[int, int], networks: frozenset[str], is_present: bool) -> RunRecord:
     """Searches the log once for each of its versions, because it may have millions of lines and `top` asks often."""
-    from p2pnode.monitoring.log import events_in, finding_of, read_log
-    from p2pnode.monitoring.run_warnings import OPENED, STARTED
+    from p2pnode.monitoring.log import OPENED, STARTED, events_in, finding_of, read_log
 
     cause = refusal = ours = None
     for line in events_in(line for line in read_log(log) if '"error"' in line or OPENED in line or STARTED in line):

@@ -9,13 +9,13 @@ from p2pnode.aggregation.basis import Basis
 from p2pnode.arrays.vectors import to_wire
 from p2pnode.config.recipe import build_recipe
 from p2pnode.monitoring import history as history_module
+from p2pnode.monitoring.earlier_history import read_history
 from p2pnode.monitoring.history import (
     CELLS_MAX,
     RECENT_MAX,
     RECENT_MIN,
     REVISED,
     SAMPLED_MAX,
-    DownsampledSeries,
     History,
 )
 from p2pnode.protocols.committee import Committee
@@ -170,16 +170,24 @@ def test_snapshot_starts_at_the_requested_step():
     assert [one["step"] for one in history.snapshot(4)["measured"]] == [4, 5]
 
 
-def test_old_items_are_thinned_out_and_recent_ones_kept():
-    thinned = DownsampledSeries(8)
-    for item in range(1000):
-        thinned.add(item)
-        assert len(thinned) <= 16
-        assert list(thinned)[-min(8, item + 1) :] == list(range(max(0, item - 7), item + 1))
-    older = list(thinned)[:-8]
-    assert older[0] == 0
-    assert {later - earlier for earlier, later in pairwise(older)} == {thinned.stride}
-    assert thinned.latest(3) == [997, 998, 999]
+def test_history_is_even_has_its_extremes_and_is_the_same_after_restarts(tmp_path):
+    def history_after(*stops):
+        history, file = a_history(), tmp_path / "history.json"
+        for step in range(3000):
+            history.record_round(step, {0: (1.0, 1.0)}, {333: 0.1, 555: 9.0}.get(step, 1.0))
+            history.record_step(step, {}, lambda slot: ())
+            history.record_evaluation(3 * step, {777: 0.1}.get(step, 1.0), 0.5)
+            if step in stops:
+                file.write_text(json.dumps(history.snapshot()))
+                (history := a_history()).resume(*read_history(file, NAMES))
+        return history.snapshot()
+
+    whole = history_after()
+    steps = [one["step"] for one in whole["steps"]]
+    assert history_after(1200, 1501, 2200, 2990) == whole
+    assert {0, 333, 555, *range(3000 - RECENT_MAX, 3000)} <= set(steps)
+    assert max(later - step for step, later in pairwise(steps)) == 8
+    assert min(whole["measured"], key=lambda one: one["loss"])["step"] == 3 * 777
 
 
 @pytest.mark.parametrize(("members", "recipe"), [(5, "trimmed"), (128, "trimmed"), (1024, "jungle-rb")])

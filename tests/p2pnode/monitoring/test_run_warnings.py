@@ -6,7 +6,8 @@ from hypothesis import strategies as st
 
 from p2pnode.extensions.user_code import describe_error
 from p2pnode.findings import Finding
-from p2pnode.monitoring.run_warnings import OPENED, WARNINGS_MAX, RunWarning, warnings_of, with_result
+from p2pnode.monitoring.log import OPENED, _condensed, open_log, read_log
+from p2pnode.monitoring.run_warnings import WARNINGS_MAX, RunWarning, warnings_of, with_result
 
 
 def start(network, model_step=0):
@@ -44,6 +45,38 @@ def test_rotated_or_crowded_log_is_not_called_whole():
     assert (len(crowded.found), crowded.whole) == (WARNINGS_MAX, False)
 
 
+def flood(count):
+    """Yields many different warnings of one code, a rare one among them, and a late one."""
+    for step in range(count):
+        yield warning(f"flood {step}", step=step)
+        if step in (count // 3, count - 2):
+            yield warning("rare", step=step, code="run.late" if step == count - 2 else "run.rare")
+
+
+def assert_even_and_of_each_code(found, count):
+    assert [one.finding.code for one in found if one.finding.text == "rare"] == ["run.rare", "run.late"]
+    assert {one.step * 10 // count for one in found} == set(range(10))
+    assert (found[0].step, found[-1].step) == (0, count - 1)
+
+
+def test_crowded_log_keeps_each_code_and_covers_the_run():
+    assert_even_and_of_each_code(read([*start("a"), *flood(1001)], "a").found, 1001)
+
+
+def test_deleted_files_leave_each_code_of_each_run_within_the_allowed_bytes(tmp_path):
+    path, allowed = tmp_path / "log.jsonl", 160_000
+    events = [*start("old"), warning("of another run"), *start("a"), *[warning("often", step=0, code="run.often")] * 3]
+    events += [*flood(601), *[{"event": "progress", "text": "." * 9000}] * 40, warning("last", step=600)]
+    log = open_log(path, "node0", bytes_max=allowed)
+    for event in events:
+        getattr(log, event.get("level", "info"))(**event)
+    run = warnings_of(read_log(path), ["a"])
+    assert_even_and_of_each_code(run.found, 601)
+    assert (run.found[0].times, run.found[-1].finding.text, run.whole) == (3, "last", False)
+    assert warnings_of(read_log(path), ["old"]).found == [odd("of another run")]
+    assert sum(file.stat().st_size for file in tmp_path.iterdir()) <= allowed
+
+
 @pytest.mark.parametrize("text", ["a secret", "two\nsecret lines", "odd. Remedy: secret"])
 @pytest.mark.parametrize(("event", "before"), [("failed", ""), ("refused", "metric: it fails: ")])
 def test_text_of_an_exception_stays_in_the_log(event, before, text):
@@ -78,7 +111,7 @@ def test_result_overturns_conclusions_of_the_log_and_outlasts_it():
 
 
 VALUES = st.none() | st.integers() | st.sampled_from(["a", "warning", OPENED]) | st.lists(st.integers(), max_size=1)
-EVENTS = st.dictionaries(st.sampled_from(["event", "level", "network", "step", "reason"]), VALUES)
+EVENTS = st.dictionaries(st.sampled_from(["event", "level", "network", "step", "reason", "logged_times"]), VALUES)
 
 
 @pytest.mark.long
@@ -87,3 +120,4 @@ EVENTS = st.dictionaries(st.sampled_from(["event", "level", "network", "step", "
 def test_damaged_lines_hide_no_other_warning(lines):
     whole = [json.dumps(event) for event in (*start("a"), warning("kept"))]
     assert odd("kept") in warnings_of([*lines, *whole], ["a"]).found
+    assert odd("kept") in warnings_of(_condensed([*lines, *whole], 10_000).splitlines(), ["a"]).found

@@ -1,15 +1,19 @@
 """The scores that a node has seen in its run. They are part of its checkpoint, but not of the common state."""
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
+from p2pnode.arrays.series import lowest, thinned
 from p2pnode.node.rounds.scores.claims import Score, over_all
 from p2pnode.outputs.scores import RoundScoresJson
 
 ROUNDS_MAX = 256
-"""Scored rounds that a node remembers. Beyond them it forgets every second one."""
+"""Scored rounds that a node remembers. It may remember one more for each site that claims scores."""
+
+_SPREAD, _LATEST = 192, 32
+"""Beyond `ROUNDS_MAX`, so many rounds stay evenly over the run, and so many of the latest. The extremes stay too."""
 
 
 @dataclass(frozen=True)
@@ -50,10 +54,17 @@ class Record:
     since: int = 0
 
     def add(self, step: int, entry: Entry, best: int | None) -> None:
+        """Notes the scores of a round. The `best` round stays, and so does each one that a verdict compares with."""
         self.rounds[step] = entry
         if len(self.rounds) > ROUNDS_MAX:
-            forgotten = set(sorted(self.rounds)[1:-1:2]) - {best}
-            self.rounds = {step: entry for step, entry in self.rounds.items() if step not in forgotten}
+            keep = step, best, *_best_rounds(self.rounds), *self.comparable()._best_of_each()
+            self.rounds = thinned(self.rounds, _SPREAD, latest=_LATEST, keep=keep)
+
+    def _best_of_each(self) -> Iterator[int | None]:
+        """Yields the `_best_rounds`, and the round in which each site claims its lowest loss."""
+        yield from _best_rounds(self.rounds)
+        for name in {name for entry in self.rounds.values() for name in entry.sites}:
+            yield lowest({step: one.sites[name].loss for step, one in self.rounds.items() if name in one.sites})
 
     def begin_anew(self, step: int) -> None:
         """From this round on, the site has other data. Earlier scores are still shown, but compared with none."""
@@ -90,3 +101,11 @@ class Record:
         at_best = saved["at_best"] and tuple(saved["at_best"])
         local, unpooled = score(saved["local"]), score(saved["unpooled"])
         return cls(rounds, local, unpooled, at_best, saved["kept"], saved.get("since", 0))
+
+
+def _best_rounds(rounds: Mapping[int, Entry]) -> Iterator[int | None]:
+    """Yields the trained rounds with the lowest own loss, the highest own accuracy and the lowest common loss."""
+    own = {step: one.own for step, one in rounds.items() if step and one.own}
+    yield lowest({step: score.loss for step, score in own.items()})
+    yield lowest({step: -score.metrics["accuracy"] for step, score in own.items() if "accuracy" in score.metrics})
+    yield lowest({step: score.loss for step, one in rounds.items() if step and (score := over_all(one.sites.values()))})

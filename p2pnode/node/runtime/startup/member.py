@@ -6,8 +6,7 @@ from p2pnode.config.genesis import Genesis
 from p2pnode.config.identity.keys import NodeKey, PassphrasePrompt
 from p2pnode.config.site.home import Home, load_genesis, load_member
 from p2pnode.config.site.node_config import NodeConfig
-from p2pnode.monitoring.log import Log
-from p2pnode.monitoring.run_warnings import OPENED
+from p2pnode.monitoring.log import OPENED, Log
 from p2pnode.node.admission import admit
 from p2pnode.node.membership.decisions import latest_genesis
 from p2pnode.protocols.header import PeerId
