@@ -72,7 +72,6 @@ def next_model(state: State, step: int, agreed: Vector) -> Vector:
     """Returns the last sub-round's mean, with frozen and pruned weights restored, and clamped ones in their bounds."""
     if (unanimous := state.unanimous.pop(step, None)) is not None:
         agreed = unanimous.restored(agreed)
-    if step in state.outward:
-        agreed = state.outward.pop(step).applied(agreed, unanimous)
-    constraints, state.constraints = state.constraints, []
-    return projected(agreed, constraints)
+    model, state.constraints = projected(agreed, state.constraints), []
+    # The limit comes last. Otherwise a liar could hide its push behind values that the projection removes.
+    return state.outward.pop(step).applied(model, unanimous) if step in state.outward else model

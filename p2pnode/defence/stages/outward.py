@@ -41,8 +41,8 @@ class OutwardLimit:
         self, models: Sequence[WireVector], own: WireVector, last: Vector, tensors: Sequence[slice], f: int
     ) -> None:
         self._own, self._last, self._tensors = own, last, tensors
-        kept = np.sort(self._outward(models), axis=0)[f : len(models) - f]  # NaN counts as the farthest.
         with np.errstate(invalid="ignore"):
+            kept = np.sort(self._outward(models), axis=0)[f : len(models) - f]  # NaN counts as the farthest.
             self._limits = total(kept) / len(kept)
 
     def applied(self, agreed: Vector, unanimous: Unanimous | None) -> Vector:
@@ -59,11 +59,14 @@ class OutwardLimit:
         with ieee_arithmetic(), np.errstate(over="ignore"):
             for place, excess in exceeding:
                 tensor, last = model[place], self._last[place]
-                back = last * ((tensor != last) & (tensor != 0))
+                # A short wire rounds a frozen weight, and only the own model shows to which value.
+                unchanged = last if self._own.dtype == np.float32 else from_wire(self._own, place)
+                back = last * ((tensor != unchanged) & (tensor != 0))
                 if unanimous is not None:
                     unanimous.clear(back, place.start)
                 if length := math.sqrt(squared_length(back)):
-                    # The trimming can drop most of what set the limit. The few other weights must not pay for that.
+                    # The trimming can drop most of what set the limit. The few other weights must not pay for that,
+                    # so they move no farther than the step has moved them, and not beyond zero.
                     step, own_update = self._distance(agreed, place), self._distance(self._own, place)
                     back *= np.float32(-min(excess / length, step, MOVE_BACK_MAX * own_update, length) / length)
                     back += tensor

@@ -21,7 +21,6 @@ from p2pnode.protocols.header import Slot
 from p2pnode.training.local_step import LocalStep, aggregate_received
 from p2pnode.updates.kernels import SPAN
 
-
 TENSORS = FIRST, SECOND, SMALL = slice(0, 500), slice(500, 968), slice(968, 1000)
 
 
@@ -147,6 +146,28 @@ def test_small_tensor_keeps_its_frozen_weights_and_its_bounds(seed):
     assert not np.array_equal(former[SMALL], new[SMALL])
     assert new[SMALL].min() == 1
     assert np.array_equal(new[996:], last[996:])
+
+
+@pytest.mark.parametrize("wire", ["float16", "bfloat16"])
+def test_short_wire_does_not_wear_down_the_frozen_weights_of_a_small_tensor(wire):
+    last, honest = step_of(0)
+    for model in honest:
+        model[984:] = last[984:]
+    sent = [to_wire(one, WIRES[wire], Slot(0)) for one in (*honest, 100 * last)]
+    former, new = (adopted(last, sent, rule) for rule in (ROTATED, JUDGED_ROTATED))
+    assert not np.array_equal(former[SMALL], new[SMALL])
+    assert np.array_equal(new[984:], from_wire(sent[0])[984:])
+
+
+def test_liar_cannot_hide_its_push_behind_weights_that_the_sites_prune():
+    last, honest = step_of(0)
+    liar = 100 * last
+    liar[:250] *= -1
+    for model in honest:
+        model[:250] = 0
+    model = adopted(last, [*honest, liar])
+    assert not model[:250].any()
+    assert outward(model, last, FIRST) < max(outward(one, last, FIRST) for one in honest)
 
 
 def test_weights_that_decay_alike_at_all_sites_take_no_share_of_the_move():
