@@ -31,10 +31,12 @@ class Contribution(NamedTuple):
         share: the update's weight in the aggregate, where 1 is its weight in a plain mean. It is None if it cannot be
             estimated, as among equal updates.
         distance: the Euclidean distance between the update and the aggregate.
+        prior: its weight in a plain mean, where 1 is an equal one.
     """
 
     share: float | None
     distance: float
+    prior: float = 1.0
 
 
 class CommonModel:
@@ -109,7 +111,9 @@ class CommonModel:
                 assert aggregate.pulls is not None
                 judge.enter(aggregate.pulls)
             shares = [share if math.isfinite(share) else None for share in aggregate.shares.tolist()]
-            used = zip(aggregate.updates.members, map(Contribution, shares, aggregate.distances.tolist()), strict=True)
+            priors = (aggregate.updates.prior * len(shares)).tolist()
+            contributions = map(Contribution, shares, aggregate.distances.tolist(), priors)
+            used = zip(aggregate.updates.members, contributions, strict=True)
         return {member: contribution for member, contribution in used if self.format.claim(updates[member]).steps}
 
     def preview(

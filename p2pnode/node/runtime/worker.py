@@ -122,6 +122,8 @@ class Worker(ABC):
         home, genesis, config, log = member.home, member.genesis, member.config, member.log
         self.trainer = trainer
         self.evaluation: Evaluation | None = None
+        self.evaluated_step: int | None = None
+        """Completed steps of the model of that evaluation."""
         self.enough = False
         """Whether the user's callback asked to stop. It is not called again."""
         self.tally = RunCounts(home, genesis, history, log)
@@ -323,7 +325,7 @@ class Worker(ABC):
         return self._note_evaluation(steps, seen)
 
     def _note_evaluation(self, steps: int, seen: Evaluation | None) -> Evaluation | None:
-        self.evaluation = seen
+        self.evaluation, self.evaluated_step = seen, steps
         if self.evaluation is None:
             return None
         if not self._stopped():  # a stopped evaluation covers only part of the data
