@@ -1,6 +1,6 @@
 """Checks the data of a user's own training loop. The loop reads them itself, so a misfit is refused, not matched."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import cache, partial
 
 import numpy as np
@@ -15,24 +15,15 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata import checks, statistics
 from p2pnode.sitedata.description import Description, Names
+from p2pnode.sitedata.feature_size import magnitude_of
 from p2pnode.sitedata.label_skew import skew_notes
 from p2pnode.sitedata.names import class_names, column_names
-from p2pnode.sitedata.own_data import (
-    digest_of,
-    feature_matrix,
-    magnitude_of,
-    require_no_infinity,
-    rows_to_measure,
-)
+from p2pnode.sitedata.own_data import digest_of, feature_matrix, require_no_infinity
 from p2pnode.sitedata.site import Counts, SiteData, scale
 from p2pnode.sitedata.spot_check import spot_check
 from p2pnode.sitedata.statistics import Numbers, Scaler
-from p2pnode.training.datasets.batches import Batch
-from p2pnode.training.datasets.partition import Stream, seed_sequence
-from p2pnode.training.datasets.randomness import held_generators, rewound, seeded
+from p2pnode.training.datasets.randomness import held_generators, rewound
 from p2pnode.training.datasets.samples import Samples
-
-_FEATURE_KEYS = "x", "features", "input", "inputs", "image", "pixel_values", "input_values", "input_features"
 
 _FEATURES = "the raw features as floats, (rows, columns)"
 
@@ -60,7 +51,7 @@ class LoopData:
             rows = torch.as_tensor(getattr(sampler, "indices", sampler), device="cpu")
             self._features, self._length = None if self._features is None else self._features[rows], len(rows)
         # Once: the loop may let its data set change with the epoch.
-        self._inspected = cache(partial(_inspected, data, self._samples, rows))
+        self._inspected = cache(partial(_inspected, data, self._samples, rows, is_labelled=self._labelled))
 
     def __len__(self) -> int:
         return self._length
@@ -130,7 +121,7 @@ def require_data(genesis: Genesis, data: LoopData | None, entry: str = "attach")
         )
 
 
-def _inspected(data: object, samples: Samples, rows: Tensor | None) -> tuple[str, int | None]:
+def _inspected(data: object, samples: Samples, rows: Tensor | None, *, is_labelled: bool) -> tuple[str, int | None]:
     """Reads a few samples, and returns their `spot_check` and the magnitude of their features, if that is known.
 
     It never iterates over a loader, and it leaves the random generators as they were.
@@ -139,38 +130,14 @@ def _inspected(data: object, samples: Samples, rows: Tensor | None) -> tuple[str
         data: The script gave this as `data=`. If it is a loader with workers, only they may open its data set.
         samples: These are all samples of its data set.
         rows: The loader draws only these samples. None stands for all.
+        is_labelled: This is False if the script gave its features alone.
     """
     reads, collated = not getattr(data, "num_workers", 0), samples
     if isinstance(data, DataLoader) and data.batch_sampler is not None:  # Its collate function may scale the features.
         collated = Samples(DataLoader(data.dataset, collate_fn=data.collate_fn))
     with rewound(held_generators(data) if reads and collated.draws else ()):
         spots = spot_check(samples, rows, reads=reads)
-        return spots, _magnitude(collated, rows) if reads or not collated.draws else None
-
-
-def _magnitude(samples: Samples, rows: Tensor | None) -> int | None:
-    """Returns the magnitude of the samples' features, if it is clear which tensor holds them.
-
-    The samples are read one by one, since they may be large or differ in shape.
-    """
-    chosen = rows_to_measure(len(samples)) if rows is None else rows[rows_to_measure(len(rows))]
-    with seeded(seed_sequence(0, Stream.SAMPLES), torch.device("cpu")):
-        try:
-            return magnitude_of(_sure_features(samples.take(row)[0]) for row in torch.split(chosen, 1))
-        except Exception:  # The loop may read its samples in a way of its own, and will report a damaged one itself.
-            return None
-
-
-def _sure_features(inputs: Batch) -> Tensor | None:
-    """Returns a sample's features, or None if the tensor might be a label, whose size no site has agreed to send.
-
-    They are its first part, if that is a tensor of several values. In a mapping, they must have a usual name.
-    """
-    if isinstance(inputs, Mapping):
-        inputs = [part for name, part in inputs.items() if name in _FEATURE_KEYS]
-    if isinstance(inputs, list | tuple):
-        return _sure_features(inputs[0]) if inputs else None
-    return inputs if isinstance(inputs, Tensor) and inputs.numel() > 1 else None
+        return spots, magnitude_of(collated, rows, is_ordered=not is_labelled) if reads or not collated.draws else None
 
 
 def _require_same(what: str, own: Names | None, expected: Sequence[str]) -> None:

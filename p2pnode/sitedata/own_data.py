@@ -1,7 +1,6 @@
 """Fits a user's own data to the genesis: matches columns and classes by name, scales the features, and checks them."""
 
-import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -17,6 +16,7 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import ConfigError
 from p2pnode.sitedata import checks
 from p2pnode.sitedata.description import Description, Names
+from p2pnode.sitedata.feature_size import magnitude_of
 from p2pnode.sitedata.names import class_names, class_numbers, column_names, column_order
 from p2pnode.sitedata.site import CommonStatistics, Counts, SiteData, read_metadata, scale
 from p2pnode.sitedata.site_task import SiteTask
@@ -31,8 +31,6 @@ from p2pnode.training.host_copies import uploaded
 from p2pnode.training.parameters.personal import frees_outputs
 from p2pnode.training.tasks.registry import TASKS
 from p2pnode.training.tasks.task import Task
-
-_LABEL_KEYS = ("label", "labels", "target", "targets", "y")
 
 
 def schema_of(data: object) -> DataSchema | None:
@@ -82,10 +80,11 @@ def at_site(task: Task, home: Home, genesis: Genesis, config: NodeConfig, me: in
             checks.require_finite(what, samples, columns, task, private=private)
         description = Description(columns=None if schema.columns else Names.of([*map(name_key, columns)]))
         if not private:  # the rest depends on single samples
+            is_measured = not (schema.statistics or task.train.workers)
             description = Description(
                 columns=description.columns,
                 classes=None if schema.classes else Names.of([*map(value_key, classes)]),
-                magnitude=None if schema.statistics or task.train.workers else _magnitude(sets["data"]),
+                magnitude=magnitude_of(sets["data"], is_ordered=True) if is_measured else None,
                 shared=digest if task.shared else None,
             )
     free = task.personal is not None and frees_outputs(task.model(seed=0), task.personal)
@@ -191,35 +190,3 @@ def digest_of(samples: Samples) -> str:
             flat = torch.empty(part.numel(), dtype=part.dtype, device="cpu").copy_(part.flatten())
             digest.update(flat.view(torch.uint8).numpy().data)
     return digest.hexdigest(16)
-
-
-def rows_to_measure(count: int) -> Tensor:
-    """Returns up to 32 evenly spaced indices below `count`, whose samples give the magnitude of the features."""
-    return torch.arange(0, count, 1 + count // 32, device="cpu")
-
-
-def features_in(inputs: Batch) -> Iterator[Tensor]:
-    """Yields the tensors of a batch's inputs. It skips the labels in a mapping, whose size no site agreed to send."""
-    if isinstance(inputs, Mapping):
-        inputs = [part for name, part in inputs.items() if name not in _LABEL_KEYS]
-    if isinstance(inputs, list | tuple):
-        return (tensor for part in inputs for tensor in features_in(part))
-    return tensors_in(inputs)
-
-
-def magnitude_of(parts: Iterable[Tensor | None]) -> int | None:
-    """Returns the rounded log₂ of the root mean square of equally weighted parts, or None if they have no such size.
-
-    Integers have none: they are tokens, or pixels that are scaled later.
-    """
-    squares = []
-    for part in parts:
-        if part is None or not part.is_floating_point():
-            return None
-        squares.append(float(part.detach().float().square().nanmean()))
-    return round(math.log2(sum(squares) / len(squares)) / 2) if 0 < sum(squares) < math.inf else None
-
-
-def _magnitude(samples: Samples) -> int | None:
-    inputs = samples.take(rows_to_measure(len(samples)))[0]
-    return magnitude_of([next((one for one in features_in(inputs) if one.is_floating_point()), None)])

@@ -75,7 +75,7 @@ def test_each_form_of_data_has_the_size_that_a_task_states(init):
         "unequal shapes": [(row.repeat(1 + i % 3), 0) for i, row in enumerate(x)],
         "tensors with workers": DataLoader(TensorDataset(x, Y), 4, num_workers=1),
         "sampler": DataLoader(TensorDataset(torch.cat([1e6 * X, x]), Y.repeat(2)), 4, sampler=range(120, 240)),
-        "collated": DataLoader(list(X), 4, collate_fn=lambda rows: 256 * default_collate(rows)),
+        "collated": DataLoader(list(X), 4, collate_fn=lambda rows: (256 * default_collate(rows), Y[: len(rows)])),
     }
     assert checked(home, (x, Y)).site.peers.own.magnitude == 8
     assert {name: peers_of(home, data).own.magnitude for name, data in forms.items()} == dict.fromkeys(forms, 8)
@@ -93,6 +93,7 @@ def test_integers_labels_and_unreadable_samples_have_no_size(init):
         "unknown key": [{"salaries": row} for row in X],
         "targets after an unknown key": [({"tokens": row}, row, 0) for row in X],
         "targets after a text": [("a question", row, 0) for row in X],
+        "coordinates as labels": [{"x": row, "y": row, "image": row} for row in X],
         "zeros": 0 * X,
         "objects": [object()] * 5,
         "workers": DataLoader(list(X), 4, num_workers=1),
