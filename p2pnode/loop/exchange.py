@@ -201,6 +201,8 @@ class AttachSession:
             if self.position.state == State.FINISHED:
                 self.changes.undo(last=True)
             elif not failed:
+                # A loop that SIGTERM has ended will resume, so the node must not finish the run with empty rounds.
+                self._termination.exit_if_received()
                 self.require_running()
                 with self._memories.moving():
                     self._advance(partial(self.backend.exchange, trains=False))

@@ -130,6 +130,11 @@ class Termination:
                 self._timer = None
                 timer.cancel()
 
+    def exit_if_received(self) -> None:
+        """Raises `SystemExit` if the script's own handler has received SIGTERM."""
+        if self._received:
+            sys.exit(128 + signal.SIGTERM)
+
     def close(self) -> None:
         """Reinstalls the script's own SIGTERM handler in place of the wrapper that `waiting` has put around it."""
         for wrapper, handler in reversed(self._wrapped):
