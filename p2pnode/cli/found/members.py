@@ -40,6 +40,8 @@ commands = typer.Typer(
 
 _LOOK_EVERY_S = 0.2
 
+_START_PROPOSER = "let its proposer start `p2pnode run`, and repeat this command"
+
 _MORE_STEPS = "propose it with more steps, as `p2pnode members propose HOME … --steps +100`"
 
 
@@ -115,7 +117,7 @@ def approve(
     """Approve another member's proposal. Read with `members show` what it would change.
 
     With fewer than 32 digits, the command shows the change and asks, if it has a terminal.
-    If this node has finished and is stopped, the command fetches the proposal from a member whose node runs.
+    If this node is stopped, the command fetches the proposal from a member whose node runs.
     """
     network, prefix = NetworkView.of(home), proposal.lower()
     if re.fullmatch(f"[0-9a-f]{{{ID_DIGITS},64}}", prefix):
@@ -216,12 +218,13 @@ def find_proposal(proposals: dict[str, files.Proposal], prefix: str) -> files.Pr
     if not proposals:
         raise ConfigError(
             f"{prefix}: no proposal is open",
-            remedy="see in `p2pnode members show` whether it has taken effect",
+            remedy=f"see in `p2pnode members show` whether it has taken effect. If not, {_START_PROPOSER}",
             code="proposal.none-open",
         )
     what = f"{len(found)} open proposals begin" if found else "no open proposal begins"
     known = ", ".join(digest[:SHORT_DIGITS] for digest in found or proposals)
-    raise ConfigError(f"{prefix}: {what} with it", remedy=f"choose one of {known}", code="proposal.no-single-match")
+    remedy = f"choose one of {known}" + f". For another one, {_START_PROPOSER}" * (not found)
+    raise ConfigError(f"{prefix}: {what} with it", remedy=remedy, code="proposal.no-single-match")
 
 
 def _confirm(network: NetworkView, change: ChangeDocument, prefix: str) -> None:
@@ -252,7 +255,7 @@ def _lr(training: Training, lr: float | None, momentum: float | None) -> float |
 
 
 def _knowing(network: NetworkView, prefix: str, patience_s: float, passphrase_file: Path | None) -> NetworkView:
-    """The network once it has this proposal, if that arrives in time. A finished node does not stay to hear of it."""
+    """Returns the network once it has this proposal, if that arrives in time. A stopped node cannot hear of it."""
     home, genesis, deadline = network.home, network.genesis, time.monotonic() + patience_s
 
     @cache
@@ -263,9 +266,7 @@ def _knowing(network: NetworkView, prefix: str, patience_s: float, passphrase_fi
         if network.genesis.network != genesis.network:
             break
         if home.lock_owner_pid() is None:
-            if network.has_finished:
-                return _fetching(network, prefix, max(0, deadline - time.monotonic()), passphrase_file, waiting)
-            break
+            return _fetching(network, prefix, max(0, deadline - time.monotonic()), passphrase_file, waiting)
         if time.monotonic() >= deadline:
             break
         waiting()
@@ -287,8 +288,7 @@ def _fetching(
     if not found:
         raise ConfigError(
             f"{prefix}: no running member has this proposal",
-            remedy="let its proposer start `p2pnode run`, and repeat this command. If the others have approved it "
-            "without you, just run this node",
+            remedy=f"{_START_PROPOSER}. If the others have approved it without you, just run this node",
             code="proposal.not-at-any-peer",
         )
     return with_fields(network, wanted=network.wanted | {change.digest: change for change in found})

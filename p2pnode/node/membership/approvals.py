@@ -1,4 +1,4 @@
-"""Asks the running members for a proposed change, on behalf of an owner whose own node has finished."""
+"""Asks the running members for a proposed change, on behalf of an owner whose own node is stopped."""
 
 import asyncio
 import time

@@ -1,6 +1,7 @@
 """Owners propose and approve changes by files in the home. A wrong one is refused before anything is written."""
 
 import json
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -103,7 +104,20 @@ def test_owner_sees_and_approves_what_others_propose(call, rejected, network):
     assert "xyz: no open proposal begins with it" in rejected("members", "approve", home.path, "xyz")
     files.forget(home, [genesis.network])
     knows(home)
-    assert "no proposal is open. Remedy: see in" in rejected("members", "approve", home.path, name)
+    with home.lock():  # Its node runs, and has heard of nothing.
+        said = rejected("members", "approve", home.path, name, "--patience", 0)
+    assert "no proposal is open. Remedy: see in" in said
+    assert "let its proposer start" in said
+
+
+def test_stopped_site_approves_once_the_node_of_the_proposer_runs(call, rejected, network, monkeypatch):
+    genesis, home, _ = network
+    one, fetch = change(genesis, remove=["b"], f=0), AsyncMock(return_value=None)
+    monkeypatch.setattr("p2pnode.node.membership.approvals.fetch_approved", fetch)
+    words = "members", "approve", home.path, one.digest.hex(), "--patience", 0
+    assert "let its proposer start `p2pnode run`" in rejected(*words)
+    fetch.return_value = one.encoded
+    assert (call(*words)[0], wanted(home)) == (0, [one])
 
 
 def test_few_digits_approve_only_what_the_owner_has_seen(call, network, monkeypatch):
