@@ -195,7 +195,7 @@ def test_finished_script_gets_its_set_by_one_approval_and_keeps_its_own_results(
 
     proposing = start("next", "propose", "net/a", "--leave-one-out")
     assert "about 2 times the time" in " ".join(start("next", "approve", "net/b", "--yes").ends().err.split())
-    assert "p2pnode run net/a -- python" in proposing.ends().out
+    assert "p2pnode run net/a" in proposing.ends().out
     unset = ("--", "env", "-u", "P2PNODE_LEFT_OUT", *script[1:])
     assert "start the script by `p2pnode run" in start("run", "net/a", *unset).wait_for("(?s)ConfigError.*SCRIPT")[0]
 

@@ -198,7 +198,7 @@ def init(
 ) -> None:
     """Create a network: a genesis, and a home for each member. Copy each home to its machine.
 
-    For a script that calls p2pnode.attach, end the command with `-- python train.py`.
+    For a script that calls p2pnode.attach, end the command with `-- python train.py`. The homes remember it.
 
     Example:
 
@@ -214,6 +214,8 @@ def init(
     spec, plan, values = drafted.spec, drafted.plan, drafted.values
     source, weights = (None, None) if spec is None else (spec.source, spec.start)
     settings = {"data_dir": data_folder(chosen.task, chosen.data_dir), "task": source, "compare": compare}
+    if script:  # It gets no `script_dir`, since a home may go to another machine.
+        settings |= {"task": None, "script": list(script)}
     if len(plan.sites) > len(address):
         raise ConfigError(
             f"--table: {len(plan.sites)} files for {len(address)} members",
@@ -235,9 +237,10 @@ def init(
     homes = [str(out / member.name) for member in genesis.members]
     has_code = source is not None or not is_code_reference(chosen.task)
     start = "p2pnode run HOME" if has_code else "your program with p2pnode.fit(…, home=HOME)"
-    start = f"P2PNODE_HOME=HOME {shlex.join(script)}" if script else start
-    if genesis.leave_one_out and (script or not has_code):
-        start = f"p2pnode run HOME -- {shlex.join(script) or 'python YOUR_SCRIPT'}"
+    if script:
+        start = f"p2pnode run HOME, which starts {shlex.join(script)} in the present folder"
+    elif genesis.leave_one_out and not has_code:
+        start = "p2pnode run HOME -- python YOUR_SCRIPT"
     result = {"network": genesis.network.hex(), "genesis": str(genesis_file), "homes": homes}
     text = f"network {network_name(genesis.network)}\nhomes   {', '.join(homes)}\nnext    {start}, on each machine"
     print_result(result, lambda _: text, as_json=as_json)

@@ -6,6 +6,7 @@ import sys
 import pytest
 
 from p2pnode.config.genesis import Genesis
+from p2pnode.config.site.node_config import NodeConfig
 from tests.loopback import found_network
 
 pytestmark = pytest.mark.long
@@ -31,7 +32,9 @@ def script(tmp_path):
 def test_init_and_genesis_new_take_model_and_length_from_the_script(call, tmp_path, script):
     code, out, err = call("init", tmp_path / "net", "--address", "a=127.0.0.1:1", "--local-steps", 16, *script)
     assert code == 0, err
-    assert "P2PNODE_HOME=HOME" in out
+    assert "p2pnode run HOME, which starts" in out
+    config = NodeConfig.load(tmp_path / "net/a/node.toml")
+    assert (list(config.script), config.script_dir) == ([*map(str, script[1:])], None)
     genesis = Genesis.load(tmp_path / "net/genesis.json")
     assert (genesis.recipe.name, genesis.training.steps, genesis.training.task) == ("consensus", 5, "mnist.py")
     call("genesis", "new", tmp_path / "net/a/card.json", "--out", tmp_path / "g.json", "--local-steps", 16, *script)
