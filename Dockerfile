@@ -1,6 +1,8 @@
-# One node. Its home, as `p2pnode keygen` or `init` made it, holds all that it keeps:
+# One node. Its home, as `p2pnode keygen` or `init` made it, holds all that it keeps. Copy it once, and retire the folder:
 #   docker build -t p2pnode .
-#   docker run --read-only --tmpfs /tmp --shm-size 1g --stop-timeout 60 --user "$(id -u):$(id -g)" -v "$PWD/a:/home/node" -p 7000:7000 p2pnode
+#   tar -C a -cf - . | docker run --rm -i -v a:/home/node --entrypoint tar p2pnode -C /home/node -xf -
+#   docker run --read-only --tmpfs /tmp --shm-size 1g --stop-timeout 60 --log-driver json-file --log-opt max-size=10m -v a:/home/node -p 7000:7000 p2pnode
+# Use a named volume, as here. In a folder that Docker Desktop shares, the home's lock may admit two nodes with one key.
 # pip's index decides which build of torch is installed. The ordinary one also runs on NVIDIA's GPUs. With torch's own
 # index of CPU builds, the image is much smaller:
 #   docker build --build-arg PIP_EXTRA_INDEX_URL=https://download.pytorch.org/whl/cpu -t p2pnode .

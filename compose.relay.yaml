@@ -12,6 +12,7 @@ services:
     ports: ["7443:7443"]
     volumes: ["relay:/home/node"]
     restart: unless-stopped
+    logging: {driver: json-file, options: {max-size: 10m}}
     init: true
     read_only: true
     cap_drop: [ALL]

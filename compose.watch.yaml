@@ -7,6 +7,7 @@ services:
     environment: {ADMIN: "0.0.0.0:7001"}
   prometheus:
     image: prom/prometheus:v3.5.0
+    logging: {driver: json-file, options: {max-size: 10m}}
     networks: [members, outside]
     ports: ["127.0.0.1:9090:9090"]
     volumes:

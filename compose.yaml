@@ -9,6 +9,7 @@ name: p2pnode
 
 x-confined: &confined
   image: p2pnode
+  logging: {driver: json-file, options: {max-size: 10m}}
   init: true
   read_only: true
   cap_drop: [ALL]

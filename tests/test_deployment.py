@@ -71,7 +71,16 @@ def test_each_node_has_shared_memory_for_the_workers_of_its_loader():
         (name,) = (mount["name"] for mount in container["volumeMounts"] if mount["mountPath"] == "/dev/shm")
         assert volumes[name]["emptyDir"] == {"medium": "Memory", "sizeLimit": "1Gi"}
     for text in (DOCKERFILE, (ROOT / "docs/reference/platforms.md").read_text()):
-        assert {"--shm-size 1g" in line for line in re.findall("docker run .*", text)} == {True}
+        assert {"--shm-size 1g" in line for line in re.findall("docker run --read-only .*", text)} == {True}
+
+
+def test_each_container_has_a_bounded_log_and_keeps_its_home_in_a_named_volume():
+    for file in ROOT.glob("compose*.yaml"):
+        for name, service in yaml.safe_load(file.read_text())["services"].items():
+            assert "image" not in service or service["logging"]["options"]["max-size"], (file.name, name)
+    for text in (DOCKERFILE, (ROOT / "docs/reference/platforms.md").read_text()):
+        (line,) = re.findall("docker run --read-only .*", text)
+        assert re.search("--log-opt max-size=.* -v a:/home/node", line)
 
 
 def with_programs(folder, **scripts):

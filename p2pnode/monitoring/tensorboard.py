@@ -16,6 +16,9 @@ from p2pnode.system.outlet import Outlet
 _WRITE_EVERY_S = 1.0
 """This many seconds pass between two points. A point also needs a new step."""
 
+_POINTS_MAX = 10_000
+"""The points of a longer run are spread evenly over its steps, so that its files stay below about 10 MB."""
+
 _STATUS_BYTES = 2**16
 """A status counts as this many bytes while it waits for a folder that stalls."""
 
@@ -54,14 +57,15 @@ class Scalars:
             self._writer = SummaryWriter(str(self._folder))
         self._written: tuple[int, float | None, float | None] = -1, None, None
 
-    def note(self, status: StatusJson) -> None:
-        """Write a status, if the node has taken a step or evaluated its model since the last one.
+    def note(self, status: StatusJson, *, last: bool = False) -> None:
+        """Write a status, if the node has taken enough steps or evaluated its model since the one before.
 
         Raises:
             DiskError: if the disk is full.
         """
         point = status["step"], status["accuracy"], status["loss"]
-        if point[0] < self._written[0] or point == self._written:
+        is_spaced = status["steps"] > _POINTS_MAX and self._written[0] >= 0 and not last
+        if point[0] < self._written[0] + is_spaced * status["steps"] / _POINTS_MAX or point == self._written:
             return
         self._written = point
         scalars = {"test/accuracy": status["accuracy"], "test/loss": status["loss"]}
@@ -97,7 +101,7 @@ async def writing_metrics(
         try:
             if not failed:
                 scalars = scalars or Scalars(folder, name)
-                scalars.note(point)
+                scalars.note(point, last=last)
                 if last:
                     scalars.close()
         except P2PNodeError as error:

@@ -11,7 +11,7 @@ from tests.raising import raises
 pytestmark = pytest.mark.long
 
 
-STATUS = {"step": 3, "accuracy": None, "loss": None, "phases": {"gradient": 0.5, "idle": 300.25}}
+STATUS = {"step": 3, "steps": 300, "accuracy": None, "loss": None, "phases": {"gradient": 0.5, "idle": 300.25}}
 
 
 def series(folder):
@@ -35,6 +35,15 @@ def test_each_new_step_and_each_new_evaluation_is_written_once(tmp_path):
         "test/accuracy": [(3, 0.75), (300, 0.75)],
         "test/loss": [(3, 1.5), (300, 1.5)],
     }
+
+
+def test_long_run_gets_a_bounded_number_of_even_points_and_its_last_one(tmp_path, monkeypatch):
+    monkeypatch.setattr("p2pnode.monitoring.tensorboard._POINTS_MAX", 4)
+    scalars = Scalars(tmp_path, "node0")
+    for step in range(1, 301):
+        scalars.note(STATUS | {"step": step, "loss": 1 / step}, last=step == 300)
+    scalars.close()
+    assert [step for step, _ in series(tmp_path / "node0")["test/loss"]] == [1, 76, 151, 226, 300]
 
 
 def test_unwritable_folder_and_missing_library_are_reported_with_a_remedy(tmp_path, monkeypatch):
