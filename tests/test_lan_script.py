@@ -35,7 +35,7 @@ case "$*" in
   *" down") : > node ;;
   "stop "*) : > node ;;
   *--force-recreate) echo new > node; [ ! -e corrected ] || cp corrected status ;;
-  *" up "*) [ -s node ] || echo new > node ;;
+  *" up "*) [ -e crashes ] || [ -s node ] || echo new > node ;;
   *Config.User*) echo 0:0 ;;
   *RestartCount*) cat restarts ;;
   *StartedAt*) echo 2020-01-01T00:00:00.123456789Z ;;
@@ -192,6 +192,14 @@ def test_command_stops_only_a_finished_node_and_never_leaves_it_off(clone, typed
     run_node(clone, FINISHED)
     (clone / "fails").touch()
     assert (lan(clone, *typed.split())[0], actions(clone)) == (1, ["stop", inside, "start"])
+
+
+def test_node_that_does_not_start_leaves_no_container_for_the_next_reboot(clone):
+    (clone / "crashes").touch()
+    (clone / "status").unlink()
+    code, said = lan(clone, "start")
+    assert (code, "does not start" in said, actions(clone)) == (1, True, ["up", "down"])
+    assert re.search(r"(?s) logs .* down", (clone / "calls").read_text())
 
 
 def test_container_of_another_command_is_not_the_node(clone):
