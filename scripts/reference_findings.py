@@ -107,8 +107,9 @@ _BLOCKS: list[str | list[Row]] = [
         ("privacy.scores-kept", "the node [shares no scores](privacy.md#test-rows)"),
         (
             "start.certified",
+            "start.kept",
             "start.chosen",
-            "the initial weights are a certified model of this home; under masks, the proposer chose them",
+            "the initial weights are a certified or a kept model of this home; under masks, the proposer chose them",
         ),
         ("masks.same-start", "the [sums of two runs](../limits.md#secure-aggregation) may reveal an update"),
         (
@@ -150,6 +151,7 @@ _BLOCKS: list[str | list[Row]] = [
             "verdict.worse-than-local",
             "verdict.not-checked",
             "verdict.not-chosen",
+            "verdict.rolled-back",
             "[the model is bad](results.md#verdicts), or may be",
         ),
         ("account.stands-out", "a member's updates [differ far from the others'](results.md#which-member-stands-out)"),

@@ -15,7 +15,7 @@ from p2pnode.outputs.export import FailureJson
 from p2pnode.storage.homes.run_files import about, genesis_in
 from p2pnode.storage.homes.runs import Runs
 
-_RUINOUS = "no better", "like a constant", "higher loss", "weights exploded"
+_RUINOUS = "no better", "like a constant", "higher loss", "weights exploded", "worse than earlier", "rolled back"
 
 
 def failure_of(files: Home) -> str | None:

@@ -6,11 +6,35 @@ from typing import Any
 SETTINGS = ("score_every", "keep_best", "stop_after")
 
 _SCORES, _CANDIDATES = 10, 20
-"""Scores in a run by default, and with `keep_best`."""
+"""Scores in a short run by default, and with `keep_best`."""
+
+INTERVAL_MAX = 100
+"""By default, at most so many rounds lie between two scores, however long the run is."""
+
+_GRADIENTS_MAX = 1000
+"""A script of an asynchronous recipe takes at most so many optimizer steps between two scores, by default."""
 
 
 def default_interval(steps: int, *, keep_best: bool = False) -> int:
     """Rounds between two scores."""
+    return min(_unbounded_interval(steps, keep_best=keep_best), INTERVAL_MAX)
+
+
+def is_default_interval(every: int | None, steps: int, *, keep_best: bool) -> bool:
+    """Returns whether this release or an earlier one would have chosen the interval."""
+    return every in (default_interval(steps, keep_best=keep_best), _unbounded_interval(steps, keep_best=keep_best))
+
+
+def interval_of_script(steps: int, local_steps: int, evaluate_every: int) -> int:
+    """Steps between two calls of a script's `evaluate` in an asynchronous recipe, or 0 for none before the end.
+
+    That function may take all held-out data, so it runs about as seldom as in `consensus`.
+    """
+    usual = min(_unbounded_interval(steps, keep_best=False), _GRADIENTS_MAX // local_steps)
+    return evaluate_every and max(evaluate_every, usual)
+
+
+def _unbounded_interval(steps: int, *, keep_best: bool) -> int:
     return -(-steps // (_CANDIDATES if keep_best else _SCORES))
 
 

@@ -55,7 +55,8 @@ def contradiction(record: Contributions, digest: str, networks: Sequence[Genesis
     members = [member.name for member in last.members]
     if (record.model, record.network) != (digest, last.network.hex()):
         return "it is of another model"
-    if record.rounds > steps or (record.rounds < steps and not (last.keep_best or last.training.newton)):
+    may_be_earlier = last.keep_best or last.rollback or last.training.newton
+    if record.rounds > steps or (record.rounds < steps and not may_be_earlier):
         return f"it states {record.rounds} {record.unit}s, but the members signed {steps}"
     settings = recipe.consensus is not None, bool(recipe.collusion), last.training.average_samples is not None
     if (record.unit == "round", record.masked, record.by_samples) != settings:

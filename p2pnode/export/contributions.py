@@ -169,7 +169,7 @@ def contributions_of(home: Home, genesis: Genesis, name: str, step: int, model: 
         model: as in `ContributionsJson`.
     """
     result = about(home.result) if step == genesis.training.steps else {}
-    if genesis.keep_best and model is not None and not result.get("certified"):
+    if (genesis.keep_best or genesis.rollback) and model is not None and not result.get("certified"):
         return None  # only the result names the round that the members chose
     best = read_fit(home, genesis).model.rounds if genesis.training.newton else best_round(result)
     rounds = step if best is None else best

@@ -88,7 +88,8 @@ def attach(
             It takes the model, and returns numbers by name. One must be "loss", and "samples" may give the number of
             samples. All ranks call it, in evaluation mode and without gradients. In `consensus`, they do so at the
             start, every `Network.score_every` rounds and a few times at the end, and the members get the scores. The
-            other recipes call it only at the end, for the initial and the final model, and the scores stay here.
+            other recipes call it about ten times on the way, at most every `evaluate_every` steps and at least every
+            1,000 optimizer steps. At the end they score the initial and the final model. Their scores stay here.
         keep_best: If this is true, a new network gets `--keep-best`, and ends with its best model. That needs scores.
         patience: A new network stops after this many optimizer steps without a better score, and keeps its best model.
         unfreeze: Name the frozen layers that the loop will unfreeze, or give True for all. A new network exchanges them
@@ -142,7 +143,9 @@ def attach(
     attached = None if counted is None else weakref.ref(counted)
     if environment.PROBE in os.environ:
         probe = partial(Probe, place, live, int(os.environ[environment.PROBE]), steps, shown, stopping, samples)
-        session = AttachSession(live, attached, place, lambda _: probe(), options._replace(evaluate=None))
+        session = AttachSession(
+            live, attached, place, lambda _: probe(evaluates=evaluate is not None), options._replace(evaluate=None)
+        )
         return Network(session, counted, StoppingOptions())
     node = partial(NodeThread, place, live, steps, samples, console, shown)
     return Network(AttachSession(live, attached, place, node, options), counted, stopping)

@@ -48,6 +48,9 @@ The script takes these steps alone, writes its description into the folder that 
 PUBLIC = "P2PNODE_PUBLIC_WEIGHTS"
 """This variable is not empty if the command that probes the script was given `--public-weights`."""
 
+START = "P2PNODE_START"
+"""This variable holds the file of initial weights that the command which probes the script was given, or is empty."""
+
 
 def of_shared_machine(nodes: int) -> dict[str, str]:
     """Returns the environment variable that limits a script's threads to its share of the machine's cores.

@@ -78,6 +78,8 @@ class ModelJson(FailureJson):
     """The network's hash, in hexadecimal."""
     best_round: NotRequired[int]
     """The round of the model, if the network has finished and chose one."""
+    kept: NotRequired[bool]
+    """True if it is one of the models that the home has kept on the way."""
     left_out: NotRequired[str]
     """The member that the model leaves out, if it is not the network's model."""
     local_statistics: NotRequired[bool]

@@ -37,12 +37,12 @@ class RoundScoresJson(TypedDict):
 
 
 class BestRoundJson(TypedDict):
-    """The round that `--keep-best` has chosen."""
+    """The round that `--keep-best` has chosen, or to which the network has rolled back."""
 
     round: int
     """The number of rounds that trained the best model."""
     note: str
-    """A reminder that the scores which chose this round flatter it."""
+    """A reminder that the scores which chose this round flatter it, or the reason for the rollback."""
 
 
 class LeftOutScoresJson(TypedDict):
@@ -69,7 +69,7 @@ class ScoresJson(TypedDict):
     """The scores of the exported model, on all held-out data, with pooled BatchNorm statistics. They have no claim of a
     site that the run leaves out."""
     best: BestRoundJson | None
-    """[The best round](../specification/updates.md#the-best-round); null without `--keep-best`."""
+    """[The best round](../specification/updates.md#the-best-round); null without `--keep-best` or a rollback."""
     stopped_after: int | None
     """The round whose score stopped the training."""
     left_out: NotRequired[LeftOutScoresJson]

@@ -1,14 +1,15 @@
-"""Where the next experiment begins: `next propose --continue`, and how an owner recognises such an offer.
+"""Where the next experiment begins: `next propose --continue` or `--kept`, and how an owner recognises such an offer.
 
-The file of initial weights follows from a run's certified model and its own initial weights, without any code. So each
+The file of initial weights follows from a run's trained model and its own initial weights, without any code. So each
 site can make the same bytes, and compare their digest with an offer before it downloads or imports anything.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, ClassVar
 
 import blake3
 import typer
@@ -29,12 +30,21 @@ from p2pnode.node.repetition import has_only_masks, later_round
 from p2pnode.sitedata.statistics import Scaler
 from p2pnode.storage.homes import run_files
 from p2pnode.storage.homes.best_round import best_round
-from p2pnode.storage.homes.runs import Runs
+from p2pnode.storage.homes.default_run import default_run
+from p2pnode.storage.homes.kept_models import KeptModels, with_kept_model
+from p2pnode.storage.homes.runs import Run, Runs
 from p2pnode.storage.start_file import StartFile, write_parts
 from p2pnode.training.tasks import registry
 
 Continue = Annotated[
     bool, typer.Option("--continue", help="Begin with this home's last certified model, such as after new rows.")
+]
+
+FromKept = Annotated[
+    str | None,
+    typer.Option(
+        "--kept", metavar="STEP|best", help="Begin with a model that this home has kept of its last run; see `runs`."
+    ),
 ]
 
 _CONTINUES = "continues"
@@ -52,12 +62,19 @@ class Certified:
     genesis: Genesis
     extended: bool = False
 
+    option: ClassVar[str] = "--continue"
+
+    @property
+    def name(self) -> str:
+        return f"the certified model of run {self.number}"
+
     @property
     def began_a_round(self) -> bool:
         """Whether the sites may have sent updates from this model."""
-        if self.extended or not self.genesis.keep_best:
-            return self.extended
-        return (best_round(run_files.about(self.files.result)) or 0) < self.genesis.training.steps
+        chosen = best_round(run_files.about(self.files.result))
+        if chosen is None:
+            return self.extended or self.genesis.keep_best
+        return self.extended or chosen < self.genesis.training.steps
 
     def start(self, *, marked: bool = True, with_data: bool = False) -> Iterator[bytes | memoryview]:
         """The initial weights of a run that continues it, piece by piece.
@@ -71,8 +88,22 @@ class Certified:
         Raises:
             P2PNodeError: if the certificate does not prove all its weights.
         """
-        from p2pnode.node.rounds.certified.certificate import NotCertified, verify_model
         from p2pnode.training.parameters import weights
+
+        own = self._own_weights()
+        tensors, metadata = weights.read(self.files.model, as_stored=True)
+        about = {"task": self.genesis.training.task}
+        about |= {_CONTINUES: self.genesis.network.hex()} if marked else {}
+        about |= {"data": metadata["data"]} if with_data and "data" in metadata else {}
+        has_start = self.genesis.training.model is not None and self.files.start.exists()
+        form = weights.read(self.files.start, as_stored=True) if has_start else (tensors, metadata)
+        initial = weights.plain_names(form[0])
+        trained = weights.plain_names(tensors) | {name: initial[name] for name in own if name in initial}
+        return weights.in_form_of(*form, trained, about, self.files.model)
+
+    def _own_weights(self) -> Sequence[str]:
+        """Returns the weights that must not leave this site, and so begin anew. A certified model must have none."""
+        from p2pnode.node.rounds.certified.certificate import NotCertified, verify_model
 
         try:
             own = verify_model(self.files.model, self.genesis, self.files.model_certificate).uncovered
@@ -89,13 +120,7 @@ class Certified:
                 remedy=_WITHOUT,
                 code="continue.personal-weights",
             )
-        tensors, metadata = weights.read(self.files.model, as_stored=True)
-        about = {"task": self.genesis.training.task}
-        about |= {_CONTINUES: self.genesis.network.hex()} if marked else {}
-        about |= {"data": metadata["data"]} if with_data and "data" in metadata else {}
-        has_start = self.genesis.training.model is not None and self.files.start.exists()
-        form = weights.read(self.files.start, as_stored=True) if has_start else (tensors, metadata)
-        return weights.in_form_of(*form, tensors, about, self.files.model)
+        return ()
 
     def difference(self, training: Training) -> Misfit | None:
         """Return why these weights would compute another function under these training settings, or None."""
@@ -114,6 +139,42 @@ class Certified:
         return None
 
 
+@dataclass(frozen=True, kw_only=True)
+class Kept(Certified):
+    """A model that the home has kept on the way. Nobody has signed it. `own` is as in `KeptModels`."""
+
+    step: int
+    own: Sequence[str]
+
+    option: ClassVar[str] = "--kept"
+
+    @classmethod
+    def of(cls, run: Run, index: KeptModels, step: int) -> "Kept":
+        files = with_kept_model(run.files, step)
+        return cls(run.number, files, Genesis.load(files.genesis), extended=True, step=step, own=index.own)
+
+    @property
+    def name(self) -> str:
+        return f"the model after {self.step} steps of run {self.number}"
+
+    def _own_weights(self) -> Sequence[str]:
+        return self.own
+
+
+def _last_run(home: Home) -> Run | None:
+    """Returns the run that the node ran last, or the main run if that one leaves a site out."""
+    runs, number = Runs(home), default_run(home)
+    return runs.present if number is None else runs.numbered(number)
+
+
+def _kept_models(home: Home) -> Iterator[Kept]:
+    """Those of the last run. A new site has none, and a damaged index vouches for nothing."""
+    with suppress(ConfigError):
+        if home.key.exists() and (run := _last_run(home)) is not None:
+            index = KeptModels.load(run.files)
+            yield from (Kept.of(run, index, step) for step in index.scores)
+
+
 def certified_models(home: Home) -> Iterator[Certified]:
     """Those of a home, the latest first. A run that has got more steps keeps the one that it had.
 
@@ -126,6 +187,27 @@ def certified_models(home: Home) -> Iterator[Certified]:
                 yield Certified(run.number, files, genesis, extended=files is not run.files)
 
 
+def trained_start(home: Home, chosen: Choices, *, continued: bool, kept: str | None) -> Certified | None:
+    """Returns the model that `--continue` or `--kept` chooses, or None without these options.
+
+    Raises:
+        ConfigError: if the home has no such model, or another option chooses the initial weights.
+    """
+    if kept is None and not continued:
+        return None
+    _require_no_other_start(chosen, Certified.option if kept is None else Kept.option)
+    if kept is None:
+        return _to_continue(home)
+    run = _last_run(home)
+    index = KeptModels() if run is None else KeptModels.load(run.files)
+    step = index.chosen(kept)
+    assert run is not None
+    if index.own:
+        text = f"weights that are not exchanged, such as {index.own[0]}, begin with their initial values again"
+        print_status("[yellow]note[/]", text)
+    return Kept.of(run, index, step)
+
+
 def draft_next(
     home: Home,
     present: Genesis,
@@ -134,46 +216,47 @@ def draft_next(
     folder: Path,
     draft: Callable[[Choices], Draft],
     *,
-    continued: bool,
+    model: Certified | None,
     same_task: bool,
 ) -> tuple[Choices, Draft]:
     """The choices with the next experiment's initial weights, and its draft.
 
     Args:
         folder: for scratch files.
+        model: as from `trained_start`.
         same_task: whether the options leave the task as it is.
 
     Raises:
-        ConfigError: as `draft`; or if the home has no model that this experiment can continue.
+        ConfigError: as `draft`; or if this experiment cannot continue the model.
     """
-    if not continued:
+    if model is None:
         if chosen.start is None and same_task and not script:
             chosen |= {"start": _inherited_start(home, present, chosen.task)}
         return chosen, draft(chosen)
-    model, file = _to_continue(home, chosen, script), folder / "certified.safetensors"
+    file, without = folder / "trained.safetensors", f"leave out {model.option}"
     write_parts(file, model.start(with_data=True))
-    chosen, named = chosen | {"start": file}, f"--continue: the model of run {model.number}"
+    chosen, named = chosen | {"start": file}, f"{model.option}: the model of run {model.number}"
     try:
         drafted = draft(chosen)
     except ConfigError as error:
         if str(file) not in error.text:
             raise
-        raise _without_file(error, file, named) from error
+        raise _without_file(error, file, named, without) from error
     if difference := model.difference(check(Training, drafted.values["training"], "settings")):
         raise ConfigError(
-            f"{named}: {difference.text}", remedy=f"{difference.remedy}, or {_WITHOUT}", code="continue.other-model"
+            f"{named}: {difference.text}", remedy=f"{difference.remedy}, or {without}", code="continue.other-model"
         )
     assert drafted.spec is not None
-    print_status("[bold]continues[/]", f"the certified model of run {model.number}")
+    print_status("[bold]continues[/]", model.name)
     return chosen, replace(drafted, spec=replace(drafted.spec, start=StartFile.of(model.start(), folder)))
 
 
-def _without_file(error: ConfigError, file: Path, named: str) -> ConfigError:
-    """Reword an error about `--start FILE` for a user who gave `--continue`, and has never seen this scratch file."""
+def _without_file(error: ConfigError, file: Path, named: str, without: str) -> ConfigError:
+    """Reword an error about `--start FILE` for a user who has never seen this scratch file."""
     error = error.reworded(error.text.replace(str(file), named))
     if error.code == "weights.do-not-fit":
-        return error.reworded(error.text, f"keep it, or {_WITHOUT}")
-    return error.reworded(error.text, error.remedy.replace(str(file), named).replace(ANEW, _WITHOUT))
+        return error.reworded(error.text, f"keep it, or {without}")
+    return error.reworded(error.text, error.remedy.replace(str(file), named).replace(ANEW, without))
 
 
 def is_continued(start: Path) -> bool:
@@ -197,6 +280,9 @@ def start_notes(home: Home, terms: Terms) -> list[Finding]:
             text = f"{text}. That run has failed: {Finding.of('run.failed', 'bad', failure).text}"
             found = Finding("start.certified", "note", text, f"unless that model is sound, propose anew and {_WITHOUT}")
         return [found, *repetition_notes(home, terms)]
+    if (kept := next((model for model in _kept_models(home) if _is_offered(model, terms)), None)) is not None:
+        text = f"this continues {kept.name}, which this home has kept too"
+        return [Finding("start.kept", "good", text), *repetition_notes(home, terms)]
     if not draft.recipe.secure_aggregation:
         return []
     return [
@@ -211,10 +297,11 @@ def start_notes(home: Home, terms: Terms) -> list[Finding]:
 
 
 def repetition_notes(home: Home, terms: Terms) -> list[Finding]:
-    """A note if a masked run begins with a certified model that was not the last of its run."""
+    """A note if a masked run begins with a model that was not the last of its run."""
     if terms.draft.training.model is None or not has_only_masks(terms.draft):
         return []
-    repeated = (model for model in certified_models(home) if model.began_a_round and _is_offered(model, terms))
+    models = chain(certified_models(home), _kept_models(home))
+    repeated = (model for model in models if model.began_a_round and _is_offered(model, terms))
     return [later_round(model.number) for model in islice(repeated, 1)]
 
 
@@ -234,38 +321,36 @@ def _digest(parts: Iterable[bytes | memoryview]) -> str:
     return digest.hexdigest()
 
 
-def _to_continue(home: Home, chosen: Choices, script: Sequence[str]) -> Certified:
+def _require_no_other_start(chosen: Choices, option: str) -> None:
     if chosen.start is not None:
         raise ConfigError(
-            "--continue: --start names other initial weights",
+            f"{option}: --start names other initial weights",
             remedy="leave out one of the two",
             code="continue.with-start",
         )
     if chosen.public_weights:
         raise ConfigError(
-            "--continue: a trained model is in no pretrained files",
+            f"{option}: a trained model is in no pretrained files",
             remedy="leave out --public-weights",
             code="continue.with-public-weights",
         )
-    if script:
-        raise ConfigError(
-            "--continue: a script makes its own initial weights, and may copy them before it trains",
-            remedy=f"run `p2pnode export {home.path} FILE`, let the script load FILE into its model, and {_WITHOUT}",
-            code="continue.with-script",
-        )
+
+
+def _to_continue(home: Home) -> Certified:
     if (model := next(certified_models(home), None)) is None:
         raise ConfigError(
             f"--continue: {home.path} has no certified model",
             remedy="finish a run of consensus or with --certify; or let a member that has the model propose; or give "
-            "--start a file from `p2pnode export`",
+            "--kept best, or --start a file from `p2pnode export`",
             code="continue.no-certified-model",
         )
     # A run judges its model against its initial one, so it would not notice that both are ruined.
     if failure := failure_of(model.files):
         raise ConfigError(
             f"--continue: run {model.number} has failed: {Finding.of('run.failed', 'bad', failure).text}",
-            remedy=f"{_WITHOUT}. To keep earlier training, give --start that run's {model.files.sound_model.name}, "
-            f"if it has one, or a file from `p2pnode export {home.path} FILE --run NUMBER`",
+            remedy=f"{_WITHOUT}. To keep earlier training, give --kept best. Or give --start that run's "
+            f"{model.files.sound_model.name}, if it has one, or a file from "
+            f"`p2pnode export {home.path} FILE --run NUMBER`",
             code="continue.failed-run",
         )
     warn_of_verdicts(model.files)

@@ -299,6 +299,6 @@ def _schedule_of_tables(chosen: Choices, schema: DataSchema) -> tuple[Mapping[st
 def _of_spec(facts: Facts, spec: "TaskSpec | None") -> Facts:
     if spec is None:
         return facts
-    names = ("own_optimiser", "personal", "opponents", "balanced", "splits", "running_statistics")
+    names = ("own_optimiser", "personal", "opponents", "balanced", "splits", "running_statistics", "evaluates")
     known = {name: getattr(spec, name) for name in names}
     return replace(facts, parameters=spec.model["parameters"], wishes=spec.scoring, **known)

@@ -64,6 +64,7 @@ def script_spec(
     if trial is not None and trial.colocated:
         variables |= environment.of_shared_machine(trial.nodes)
     variables[environment.PUBLIC] = "1" * chosen.public_weights
+    variables[environment.START] = "" if chosen.start is None else str(chosen.start.absolute())
     print_status("[bold]starting[/]", f"{shlex.join(command)}, once, to find its model")
     with reminding(lambda seconds: print_status("[bold]starting[/]", f"for {seconds} s")):
         found, start = describe(
@@ -102,7 +103,8 @@ def script_spec(
     defaults = TaskDefaults(name, "a script", False, rounds, local_batch=32, momentum=0.9, lr=0.01, lr_decay_every=0)
     spec = TaskSpec(defaults, None, found.model, start, own_optimiser=True, personal=found.personal, scoring=scoring)
     spec = replace(spec, planned=found.steps is not None, opponents=found.opponents, balanced=found.balanced)
-    return replace(spec, public_bytes=found.public_bytes, running_statistics=found.running_statistics), found
+    spec = replace(spec, public_bytes=found.public_bytes, running_statistics=found.running_statistics)
+    return replace(spec, evaluates=found.evaluates), found
 
 
 def fewer_local_steps(found: Description, chosen: Choices) -> int | None:

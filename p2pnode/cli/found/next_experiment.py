@@ -58,6 +58,7 @@ def propose(
     home: options.HomeFolder,
     fresh: Annotated[bool, typer.Option("--fresh", help="Give options that you leave out their defaults.")] = False,
     continued: continuation.Continue = False,
+    kept: continuation.FromKept = None,
     members: Members,
     validity: Validity,
     f: NewF = None,
@@ -79,6 +80,8 @@ def propose(
     Examples:
 
       p2pnode next propose a --continue
+
+      p2pnode next propose a --kept best --remove e
 
       p2pnode next propose a --no-overlap --no-keep-best
 
@@ -132,8 +135,9 @@ def propose(
             near=Path(folder),
             script_dir=script_dir,
         )
+        model = continuation.trained_start(applicant.home, chosen, continued=continued, kept=kept)
         chosen, drafted = continuation.draft_next(
-            applicant.home, present, chosen, command, Path(folder), make, continued=continued, same_task=same_task
+            applicant.home, present, chosen, command, Path(folder), make, model=model, same_task=same_task
         )
         spec, plan, values = drafted.spec, drafted.plan, drafted.values
         if command and not script:  # Other sites may train this task by `--task`, which must have the task's name.

@@ -11,6 +11,7 @@ from p2pnode.cli.agreement import began_as
 from p2pnode.cli.console import print_result, print_status
 from p2pnode.cli.failures import failure_near, failure_of, warn_of, warn_of_file, warn_of_verdicts
 from p2pnode.cli.inspect.runs import EndStep, RunNumber, chosen_run, refuse_choice
+from p2pnode.cli.kept import Kept, kept_for_export, kept_or_own, note_better_kept
 from p2pnode.cli.options import AsJson, DataDir, HomeFolder, UserCode
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
@@ -37,6 +38,7 @@ def export(
     as_json: AsJson = False,
     run: RunNumber = None,
     step: EndStep = None,
+    kept: Kept = None,
     file_format: Annotated[
         ExportFormat | None,
         typer.Option(
@@ -57,22 +59,35 @@ def export(
       p2pnode export a adapter/
 
       p2pnode export a first.safetensors --run 1
+
+      p2pnode export a best.safetensors --kept best
     """
     from p2pnode.export.set_export import export_with_set, set_of
+    from p2pnode.export.trained_model import export_from_home
 
-    folder, chosen = out.endswith("/") or Path(out).is_dir(), _chosen_model(home, run, step)
+    folder, files = out.endswith("/") or Path(out).is_dir(), _chosen_model(home, run, step)
+    chosen = kept_or_own(files, kept or kept_for_export(files, has_code=task is not None))
     failed = warn_of(failure_of(chosen))
     if not failed:
         warn_of_verdicts(chosen)
+    if chosen is files:
+        note_better_kept(files)
     if file_format == "onnx":
         from p2pnode.export.onnx_export import export_onnx
 
         _require_one_whole_file(out, folder=folder, compact=compact)
         converted: OnnxExportJson = {**export_onnx(chosen, Path(out), task), **failed}
+        if chosen is not files:
+            converted["kept"] = True
         print_result(converted, _onnx_text, as_json=as_json)
         _warn_of_name(out, file_format)
         return
-    result: ExportJson = {**export_with_set(chosen, Path(out), task, folder=folder, compact=compact), **failed}
+    write = export_with_set if chosen is files else export_from_home
+    result: ExportJson = {**write(chosen, Path(out), task, folder=folder, compact=compact), **failed}
+    if chosen is not files:
+        result["kept"] = True
+        if "uncertified" in result:
+            result["uncertified"] = "members sign only the final model"
     if "set" in result and (runs := set_of(chosen)) is not None:
         ends = {name: failure_of(runs.begun[name].files) for name in result["set"]["models"]}
         if failures := {name: failure for name, failure in ends.items() if failure}:
@@ -284,6 +299,7 @@ def evaluate(
     as_json: AsJson = False,
     run: RunNumber = None,
     step: EndStep = None,
+    kept: Kept = None,
 ) -> None:
     """Measure the accuracy and loss of a model on its task's test data.
 
@@ -302,11 +318,11 @@ def evaluate(
                 remedy="leave it out, or change it there",
                 code="option.set-in-home",
             )
-        chosen = _chosen_model(what, run, step)
+        chosen = kept_or_own(_chosen_model(what, run, step), kept)
         failed = warn_of(failure_of(chosen))
         model = load_from_home(chosen, task, device)
     else:
-        refuse_choice(what, run, step)
+        refuse_choice(what, run, step, kept)
         refuse_onnx(what)
         failed = warn_of_file(what)
         model = load_from_file(what, task, data_dir, device)

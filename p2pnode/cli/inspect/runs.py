@@ -9,6 +9,7 @@ from rich.filesize import decimal
 from rich.table import Table
 
 from p2pnode.cli.console import print_result, print_status
+from p2pnode.cli.kept import KeptJson, kept_as_json, kept_in_words
 from p2pnode.cli.options import AsJson, HomeFolder
 from p2pnode.config.site.home import Home, load_genesis
 from p2pnode.config.site.node_config import NodeConfig
@@ -64,6 +65,8 @@ class RunJson(TypedDict):
     certified: bool
     earlier_ends: list[int]
     """The steps at which the run had finished before it got more."""
+    kept: list[KeptJson]
+    """The earlier models that the home has kept."""
     bytes: int
     """The size of its files."""
     folder: str
@@ -87,10 +90,10 @@ def chosen_run(folder: Path, run: int | None, step: int | None) -> Home:
     return Runs(Home(folder)).home_of(run, step)
 
 
-def refuse_choice(path: Path, run: int | None, step: int | None) -> None:
-    """Raise `ConfigError` if `--run` or `--step` is given with this path, which is no home."""
-    if run is not None or step is not None:
-        option = "--step" if run is None else "--run"
+def refuse_choice(path: Path, run: int | None, step: int | None, kept: str | None = None) -> None:
+    """Raise `ConfigError` if `--run`, `--step` or `--kept` is given with this path, which is no home."""
+    given = {"--run": run, "--step": step, "--kept": kept}
+    if option := next((option for option, value in given.items() if value is not None), None):
         raise ConfigError(
             f"{option}: {path} is no home",
             remedy=f"name a node's home, or leave {option} out",
@@ -173,6 +176,7 @@ def _described(run: Run) -> RunJson:
         "loss": _number(result.get("loss")),
         "certified": network is not None and network_of(files.model_certificate) == network,
         "earlier_ends": list(run.earlier_ends()),
+        "kept": kept_as_json(files),
         "bytes": sum(map(_size, on_disk)),
         "folder": str(run.home.path if run.at_top or run.present else run.folder),
     }
@@ -208,6 +212,8 @@ def _table(listing: RunsJson) -> Table | str:
             notes.append(f"run {run['run']} leaves {run['left_out']} out")
         if run["best_round"] is not None:
             notes.append(f"run {run['run']} kept the model of round {run['best_round']}")
+        if run["kept"] and (run["present"] or run["state"] != "finished"):
+            notes.append(f"run {run['run']} has for `--kept`: {kept_in_words(run['kept'])}")
         if run["skipped"]:
             notes.append(f"this site missed {run['skipped']} steps of run {run['run']}")
     if listing["deleted"]:

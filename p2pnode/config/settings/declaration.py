@@ -67,6 +67,7 @@ class Facts:
         samples: the number of training samples of each site whose data are available, in a draft with privacy.
         spent: the privacy budget ε that earlier runs on these data may have used.
         running_statistics: whether a layer that is not personal has running statistics, as BatchNorm does.
+        evaluates: whether the node can have a model scored. A script must give `evaluate=` for that.
     """
 
     new: bool = False
@@ -93,6 +94,7 @@ class Facts:
     spent: float = 0.0
     expected_members: int = 0
     running_statistics: bool = False
+    evaluates: bool = True
 
 
 class Choices(SimpleNamespace):

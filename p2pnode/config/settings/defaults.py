@@ -35,7 +35,7 @@ _DIGITS_STEPS, _DIGITS_GRADIENTS = 20, 60
 """The fewest steps and gradients of a node with which a large testnet learns `digits`, to an accuracy of about 0.96."""
 
 
-BARRING_NEWTON = ("overlap", "balance", "clip_samples", "proximal", "keep_best", "stop_after")
+BARRING_NEWTON = ("overlap", "balance", "clip_samples", "proximal", "keep_best", "stop_after", "rollback")
 """No genesis with `newton` has these settings."""
 
 OF_GRADIENT_DESCENT = (
@@ -138,6 +138,17 @@ def certify(c: Choices, tell: Tell) -> bool:
     text = "at the end, each site's BatchNorm statistics, for one signed model, unless you give --no-certify"
     tell(Finding("shared.running-statistics", "note", text))
     return True
+
+
+def rollback(c: Choices, _tell: Tell) -> bool:
+    return rolls_back_by_default(c)
+
+
+def rolls_back_by_default(c: Choices) -> bool:
+    """Returns whether the sites share scores of the last model, and nothing else chooses the model to certify."""
+    shares = c.score_every or (c.score_every is None and not c.privacy)
+    chooses = c.keep_best or c.stop_after or "stop_after" in c.facts.wishes or c.newton
+    return bool(c.rounds and shares and c.facts.evaluates and not chooses)
 
 
 def gradient_weighting(c: Choices, _tell: Tell) -> bool | None:

@@ -21,7 +21,7 @@ TASKS_WITHOUT_FILES = ("digits", "regression")
 
 def _keeps_interval(old: Choices, new: Choices) -> bool:
     """A default interval follows the next experiment's steps and privacy."""
-    usual = old.score_every == scoring.default_interval(old.steps, keep_best=old.keep_best)
+    usual = scoring.is_default_interval(old.score_every, old.steps, keep_best=old.keep_best)
     return with_recipe(old, new) and not usual and not (old.score_every and "privacy" in new.given)
 
 
@@ -40,6 +40,11 @@ _SCORES = (
         ("choose --score-every 1 or more",),
     ),
 )
+
+
+def _keeps_rollback(old: Choices, new: Choices) -> bool:
+    """Only a choice against the default is inherited, since the default follows the scores."""
+    return with_recipe(old, new) and not old.rollback and defaults.rolls_back_by_default(old)
 
 
 def _keeps_certify(old: Choices, new: Choices) -> bool:
@@ -161,7 +166,7 @@ class NetworkFields(Growing):
         Annotated[int, Field(ge=0, le=10**9)] | None,
         Setting(
             "How often sites share scores of the common model; 0: never. Default of a new network: ten times, twenty "
-            "with --keep-best, never with --privacy.",
+            "with --keep-best, at least every 100 rounds, and never with --privacy.",
             Panel.SCORES,
             example=2,
             metavar="ROUNDS",
@@ -188,6 +193,22 @@ class NetworkFields(Growing):
             needs=_SCORES,
             inherit=with_recipe,
             simulated=True,
+            planned=True,
+        ),
+    ] = False
+
+    rollback: Annotated[
+        bool,
+        Setting(
+            "Certify the best round's model if most sites find the last one much worse. Default: true in consensus, if "
+            "the sites share scores.",
+            Panel.SCORES,
+            example=True,
+            idle=False,
+            needs=(*_SCORES, effect("best", lambda c: not c.keep_best, "--keep-best certifies the best round anyway")),
+            default=defaults.rollback,
+            on_by_default=True,
+            inherit=_keeps_rollback,
             planned=True,
         ),
     ] = False
@@ -275,7 +296,6 @@ class Files(Settings):
             "Initial weights, a safetensors file; default: random. For tables, a file from `p2pnode export`.",
             Panel.TRAINING,
             needs=(
-                NO_SCRIPT,
                 Need(
                     "newton",
                     lambda c: not c.newton,

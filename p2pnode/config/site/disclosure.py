@@ -193,12 +193,13 @@ def _of_scores(genesis: Genesis, config: NodeConfig | None) -> Iterator[tuple[st
     """Yield the topic and text that disclose the site's scores of the common model, if the site shares them."""
     if genesis.score_every and (config is None or config.share_scores):
         rounds = "round" if genesis.score_every == 1 else f"{genesis.score_every} rounds"
+        vote = " They also learn whether it finds the last model much worse than the best." * genesis.rollback
         uncovered = " The privacy budget does not cover them." * (genesis.training.privacy is not None)
         yield (
             "scores",
             f"Every {rounds}, when a script hands them in, and at the end: the common model's loss "
             "and metrics on this site's test data, or else its training data, and their number, readable by all "
-            f"members.{uncovered} "
+            f"members.{vote}{uncovered} "
             "`share_scores = false` in node.toml keeps them at the site.",
         )
         if genesis.leave_one_out:

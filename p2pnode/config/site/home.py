@@ -94,6 +94,7 @@ class Home(_Folder):
     checkpoint = _RunFile("checkpoint.safetensors", "Model, optimizer and step, from which the node resumes.")
     model = _RunFile("model.safetensors", "The weights by name of a script's or a certified run, for `p2pnode export`.")
     model_certificate = _RunFile("model.safetensors.certificate", "A quorum's signatures on the final model, JSON.")
+    kept = _RunFile("kept", "Folder of the best and a few earlier models by name, for `p2pnode export --kept`.")
     sound_state = _RunFile("sound.state", "The model from before its weights began to grow, until the run succeeds.")
     sound_model = _RunFile("sound.safetensors", "The weights by name from before they exploded, if they did.")
     data = _RunFile("data.json", "The data with which the run began, in short, and the common statistics, JSON.")
@@ -156,6 +157,10 @@ class Home(_Folder):
     def state_of(self, genesis: Genesis) -> Path:
         """Return the path of the record of the run that this genesis began or continues."""
         return self.states / f"{genesis.first_network.hex()}.json"
+
+    def ended_genesis(self, network: str) -> Path:
+        """Return the path of the genesis with this hexadecimal hash, which a change of the network has ended."""
+        return self.changes / f"{network}.genesis"
 
     def proof(self, member: str) -> Path:
         """Return the path of the proof that this member equivocated."""

@@ -307,7 +307,7 @@ class NodeThread(Backend):
             score_every=scores.every,
             score_due=state == State.TRAINS and not self._learner.ahead and scores.lacks_own(step),
             stops_early=self._genesis.stop_after is not None,
-            keeps_best=scores.best is not None,
+            keeps_best=scores.keeps_best,
             best_round=(scores.summary["best"] or {"round": -1})["round"],
         )
 

@@ -84,6 +84,7 @@ class Description:
         samples: The script has stated this many training samples, by `samples=` or by its data.
         has_shards: This is True if the model is sharded among the ranks of the site.
         warnings: It holds the fields of each `Finding` about the model that does not depend on the network.
+        evaluates: This is True if the script gave a function that scores a model.
     """
 
     model: dict[str, Any]
@@ -107,6 +108,7 @@ class Description:
     has_shards: bool = False
     warnings: Sequence[dict[str, Any]] = ()
     iterations: int = 1
+    evaluates: bool = True
 
 
 def describe(

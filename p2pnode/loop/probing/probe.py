@@ -9,6 +9,7 @@ import statistics
 import time
 from dataclasses import asdict, replace
 from itertools import pairwise
+from pathlib import Path
 
 import torch
 from torch import nn
@@ -54,6 +55,7 @@ class Probe(Backend):
         data: These are the training data that the script gave `attach`, if any.
         stopping: It holds what the script asks for about keeping the best model and stopping early.
         samples: The site has this many training samples. It is None if the script has not stated them.
+        evaluates: The script has a function that scores a model. The probe never calls it.
     """
 
     def __init__(
@@ -65,6 +67,8 @@ class Probe(Backend):
         data: LoopData | None,
         stopping: StoppingOptions,
         samples: int | None = None,
+        *,
+        evaluates: bool = False,
     ) -> None:
         self._data, self._stopping, self._thawed = data, stopping, model.thawed_numbers
         self._home, self._module, self._entry, self._timed = home, model.module, model.entry, timed
@@ -78,6 +82,7 @@ class Probe(Backend):
             entry=model.entry.name,
             running_statistics=shares_statistics(model.module, model.norm_layers, model.personal),
             samples=samples,
+            evaluates=evaluates,
             has_shards=bool(model.shards),
             warnings=[asdict(one) for one in about_precision(model.module)],
         )
@@ -101,9 +106,11 @@ class Probe(Backend):
     def _write_start(self) -> None:
         """Writes the model's initial weights into the folder, and adds the model's fingerprint to the description."""
         module, public = self._module, bool(os.environ.get(environment.PUBLIC))
-        fingerprint = asdict(weights.fingerprint(module, self._description.personal))
         first_run = self._home.path / FIRST_RUN
         base = frozen_base(module, (lambda: json.loads(first_run.read_bytes())) if first_run.exists() else None)
+        if start := os.environ.get(environment.START):
+            weights.load_weights(module, weights.Stored(Path(start)), start)
+        fingerprint = asdict(weights.fingerprint(module, self._description.personal))
         parts, public_bytes = start_parts(module, base.metadata, base.names, public=public)
         write_parts(self._home.start, parts)
         self._description = replace(

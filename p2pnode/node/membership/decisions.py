@@ -27,9 +27,6 @@ from p2pnode.storage.signer import DurableSigner
 from p2pnode.system.files import make_folder, replace_file, write_all
 from p2pnode.system.formats import DECISION, VOTES
 
-_GENESIS = ".genesis"
-"""The suffix of the file beside a decision that has the genesis which it ended."""
-
 _REMEMBERED = re.compile(rf"{STOP_KEY}|commit \d+|prepare [1-9]\d*")
 """The slot keys of the votes on a change before which a node stores its memory. A prepare in ballot 0 changes none."""
 
@@ -91,7 +88,7 @@ def enter(home: Home, genesis: Genesis, decision: Decision) -> Genesis:
     take_up(home, genesis)
     path = _path(home, genesis.network)
     make_folder(home.changes)
-    replace_file(path.with_suffix(_GENESIS), lambda fd: write_all(fd, genesis.public.text.encode()))
+    replace_file(home.ended_genesis(genesis.network.hex()), lambda fd: write_all(fd, genesis.public.text.encode()))
     replace_file(path, lambda fd: write_all(fd, encode(decision)))
     continue_run(home, genesis, following)
     replace_file(home.genesis, lambda fd: write_all(fd, following.text.encode()))
@@ -128,7 +125,8 @@ def load_decision(home: Home, network: bytes) -> bytes | None:
 
 def ended_networks(home: Home) -> list[Genesis]:
     """Returns the genesis of each network that the home has left by a decision. Earlier releases kept none."""
-    return [genesis for path in sorted(home.changes.glob(f"*{_GENESIS}")) if (genesis := genesis_in(path)) is not None]
+    files = sorted(home.changes.glob(home.ended_genesis("*").name))
+    return [genesis for path in files if (genesis := genesis_in(path)) is not None]
 
 
 def save_vouch(home: Home, network: bytes, slot: Slot, state: Digest) -> None:

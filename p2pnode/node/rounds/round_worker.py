@@ -21,7 +21,7 @@ from p2pnode.node.rounds.replica import Payload
 from p2pnode.node.rounds.replica_config import Features, ReplicaConfig, RoundTerms, SiteOptions
 from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.rounds.scores.examiner import TrainerExaminer
-from p2pnode.node.rounds.scores.scoreboard import FLATTERING, Scoreboard, Terms
+from p2pnode.node.rounds.scores.scoreboard import FLATTERING, ROLLED_BACK, Scoreboard, Terms
 from p2pnode.node.rounds.sections.section import AgreedRound
 from p2pnode.node.runtime.divergence.growth import size_of
 from p2pnode.node.runtime.spans import in_words
@@ -119,6 +119,7 @@ class RoundWorker(Worker):
             measured=self._measured,
             timed=lambda: self._phases.during("evaluation"),
             allocate=allocate,
+            keep=self._keep,
         )
         features = Features(
             opening=prepared.opening,
@@ -265,8 +266,7 @@ class RoundWorker(Worker):
         """Count whose updates a training round has used, and warn if it has used none."""
         slot, update = agreed.slot, self.replica.update
         weights = {member: used.share for member, used in update.contributions.items() if used.share != 0}
-        best_round = None if self.scores.best is None else self.scores.best.round
-        self.tally.count(slot, agreed.payloads, weights.keys(), weights, best_round)
+        self.tally.count(slot, agreed.payloads, weights.keys(), weights, self.scores.best_round)
         if self._own_weight is not None and self._me in update.contributions:
             if (kept := update.kept_of_size(self._me, agreed)) is not None:
                 self._own_weight.record(kept)
@@ -348,6 +348,7 @@ class RoundWorker(Worker):
         """The trainer has a curve of its own, by `evaluate_every`."""
         if not isinstance(self._examiner, TrainerExaminer):
             self._note_evaluation(step, score.as_evaluation())
+            self._keeper.note(step, score)
 
     def _evaluate_final(self) -> Evaluation | None:
         scores = self.scores
@@ -363,7 +364,8 @@ class RoundWorker(Worker):
             with self._phases.during("evaluation"):
                 keep_sample_scores(self.trainer, self._log, self._stopped)
         if scores.exported_round < self._steps:
-            self._log.info("best round kept", round=scores.exported_round, note=FLATTERING)
+            note = FLATTERING if scores.keeps_best else ROLLED_BACK
+            self._log.info("best round kept", round=scores.exported_round, note=note)
             self.work.judge_round(self._steps, updates=1, counted=1)  # a later divergence has not ruined this model
         if isinstance(self._examiner, TrainerExaminer):
             return self._note_evaluation(self._steps, self._examiner.whole)

@@ -70,6 +70,7 @@ class TaskSpec:
         running_statistics: whether a layer that is not personal has running statistics, as BatchNorm does.
         presumed: the frozen weights of a task that do not travel, although no pretrained file is known to hold them.
         sent: the frozen weights of a task that travel, if they are large.
+        evaluates: False for a script that gives no function to score a model.
     """
 
     defaults: TaskDefaults
@@ -88,6 +89,7 @@ class TaskSpec:
     running_statistics: bool = False
     presumed: tuple[str, ...] = ()
     sent: tuple[str, ...] = ()
+    evaluates: bool = True
 
 
 @user_code_errors()
@@ -333,7 +335,8 @@ def _configured_task(home: Home, genesis: Genesis, config: NodeConfig) -> Task:
         raise ConfigError(
             f"{home.genesis}: a script trains this network's model, and this command lacks the model's code",
             remedy=f"start the node by `p2pnode run {home.path} -- python SCRIPT`. To use the model without the "
-            "script, add --task FILE.py:NAME, where NAME is a p2pnode.task(model, data, loss)",
+            "script, add --task FILE.py:NAME, where NAME is a p2pnode.task(model, data, loss). For `export`, NAME may "
+            "be the model alone",
             code="task.code-not-given",
         )
     if needs_code(genesis, config):

@@ -1,5 +1,6 @@
 """What the worker of every recipe does after a step: checkpoints, evaluations and the user's callback."""
 
+import shlex
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -17,6 +18,7 @@ from p2pnode.monitoring.members.words import standing_out
 from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.monitoring.usage import SMALLER_BATCHES
 from p2pnode.node.endings.final_state import FinalRounds, FinalState
+from p2pnode.node.final_weights.keeping import Keeper
 from p2pnode.node.rounds.certified.final_model import FinalModel, Signed
 from p2pnode.node.rounds.payloads import sent_state
 from p2pnode.node.rounds.replica import Replica
@@ -134,7 +136,8 @@ class Worker(ABC):
         self.work = WorkRecord(home.work, genesis.first_network, genesis.first_step)
         self._smaller_batches = "use smaller batches in the script" if trainer.scripted else SMALLER_BATCHES
         history.usage.smaller_batches, history.usage.absence = self._smaller_batches, self.work.absence
-        self._checkpoint = home.checkpoint
+        self._checkpoint, self._home = home.checkpoint, home.path
+        self._keeper = Keeper(home, genesis, trainer, log)
         self._network, self._first_network = genesis.network, genesis.first_network
         self._steps = genesis.training.steps
         self._config = config
@@ -223,6 +226,11 @@ class Worker(ABC):
             save_checkpoint(self._checkpoint, self._first_network, checkpoint)
         self.saved_step = checkpoint.step
 
+    def _keep(self, steps: int, score: Score | None, networks_best: int | None = None) -> None:
+        """Keeps the learner's present model in the home; see `Keeper.keep`."""
+        with self._phases.during("journal"):
+            self._keeper.keep(steps, score, networks_best)
+
     def _end_step(self, steps: int) -> None:
         if self._recipe.consensus is None:
             self.work.judge_step(steps - 1, lambda: has_exploded(self.exchanged_model))
@@ -271,6 +279,7 @@ class Worker(ABC):
             self.work.reject(UNTRAINED if entry is None else f"{UNTRAINED}; {entry.count_steps}")
         self._point_to_members()
         self._judge_growth()
+        self._point_to_kept_model()
         for verdict in self.verdicts:
             self._log.warning("verdict", code=code_of("verdict", verdict.kind), reason=verdict.text)
 
@@ -279,6 +288,20 @@ class Worker(ABC):
         if names := ", ".join(one["name"] for one in standing_out(self.account)):
             self.work.first_remedy = first = f"first find out why the updates of {names} stand out. If they are sound: "
             self.verdicts = [verdict.after(first) for verdict in self.verdicts]
+
+    def _point_to_kept_model(self) -> None:
+        """Adds the commands that go back to the best kept model to a failure, or to the verdict on a worse model."""
+        index, work = self._keeper.index, self.work
+        best, final = index.best, self._own_scores_at_end[1]
+        if best is None or (final is not None and final.loss <= (index.scores[best].loss or 0)):
+            return
+        home, unit = shlex.quote(str(self._home)), "step" if self._recipe.consensus is None else "round"
+        text = (
+            f"The home has kept the model of {unit} {best} ({index.scores[best]}): `p2pnode export {home} FILE --kept "
+            f"best` writes it, and `p2pnode next propose {home} --kept best` trains on from it"
+        )
+        work.salvaged = ". ".join(filter(None, (work.salvaged, text)))
+        self.verdicts = [verdict.with_way_back(text) for verdict in self.verdicts]
 
     def _judge_growth(self) -> None:
         """Fails the run or adds a verdict if the weights have exploded, and then keeps the last sound model."""

@@ -36,11 +36,11 @@ class OwnScores:
     def add_initial(self) -> None:
         """Evaluates the present model as the initial one, unless that is done."""
         if 0 not in self._record.rounds and (seen := self._measure()) is not None:
-            self.add(0, seen)
+            self.add(0, score_of(seen))
 
-    def add(self, steps: int, seen: Evaluation) -> None:
-        """Records an evaluation of the model after so many steps."""
-        self._record.add(steps, Entry(_score(seen)), best=None)
+    def add(self, steps: int, score: Score) -> None:
+        """Records the score of the model after so many steps."""
+        self._record.add(steps, Entry(score), best=None)
 
     def state(self) -> dict[str, NDArray[np.uint8]]:
         """Returns the arrays that a checkpoint must hold."""
@@ -54,10 +54,14 @@ class OwnScores:
         record = self._record.comparable()
         sizes = {entry.own.samples for entry in record.rounds.values() if entry.own}
         seen = self._measure() if sizes - {final.samples} else final
-        return record, None if seen is None or seen.samples not in sizes else _score(seen)
+        return record, None if seen is None or seen.samples not in sizes else score_of(seen)
+
+    def of_samples(self, samples: int | None) -> dict[int, Entry]:
+        """Returns the scores that were taken on so many samples."""
+        return {step: one for step, one in self._record.rounds.items() if one.own and one.own.samples == samples}
 
 
-def scores_of_script(examiner: Examiner, steps: int) -> tuple[Record, Score | None]:
+def scores_of_script(examiner: Examiner, steps: int, earlier: OwnScores | None = None) -> tuple[Record, Score | None]:
     """Scores a script's initial and final model, and returns them as `OwnScores.comparable` does.
 
     The final one comes first, because the function may work only once, as over a generator. It comes again at the end,
@@ -70,7 +74,7 @@ def scores_of_script(examiner: Examiner, steps: int) -> tuple[Record, Score | No
         return Record(), final
     if not math.isclose(final.loss, again.loss, rel_tol=_REPEATED):
         return Record(), final
-    return Record({0: Entry(initial)}), final
+    return Record({0: Entry(initial), **({} if earlier is None else earlier.of_samples(final.samples))}), final
 
 
 def own_verdicts(terms: Terms, record: Record, final: Score | None, like_constant: str) -> list[ModelVerdict]:
@@ -82,5 +86,5 @@ def own_verdicts(terms: Terms, record: Record, final: Score | None, like_constan
     return found + of_answers(like_constant, found)
 
 
-def _score(seen: Evaluation) -> Score:
+def score_of(seen: Evaluation) -> Score:
     return Score(seen.loss, seen.samples, dict(seen.metrics))

@@ -15,6 +15,7 @@ import torch
 from numpy.typing import NDArray
 
 from p2pnode.arrays.vectors import Codes, Vector, WireVector, from_wire
+from p2pnode.config.scoring import interval_of_script
 from p2pnode.defence.stages.accounts import Lowered
 from p2pnode.defence.stages.work import without_judge
 from p2pnode.errors import Interrupted
@@ -39,7 +40,7 @@ from p2pnode.node.rounds.scores.scoreboard import Terms
 from p2pnode.node.runtime.divergence.growth import size_of
 from p2pnode.node.runtime.worker import OnStep, Step, Worker, WorkerContext
 from p2pnode.node.steps.own_proposals import ProposalStore
-from p2pnode.node.steps.own_scores import OwnScores, own_verdicts, scores_of_script
+from p2pnode.node.steps.own_scores import OwnScores, own_verdicts, score_of, scores_of_script
 from p2pnode.protocols.effects import Aggregate, Gathered
 from p2pnode.protocols.header import Digest, Slot
 from p2pnode.storage.checkpoint import Checkpoint
@@ -116,8 +117,10 @@ class ComputeWorker(Worker):
         self.proposals = proposals
         self._examiner, self._terms = examiner, Terms.of(genesis, member.config)
         self._own_scores: OwnScores | None = None
-        if isinstance(trainer, Trainer) and member.config.evaluate_every:
+        every = member.config.evaluate_every
+        if every and (isinstance(trainer, Trainer) or (examiner is not None and examiner.measures)):
             self._own_scores = OwnScores(self._measure, checkpoint)
+        self._script_every = interval_of_script(self._steps, recipe.local_steps, every) if trainer.scripted else 0
         self._untrained_steps = 0
         self._check_due = f > 0 and genesis.training.has_coded_model and trainer.private is None
         if harm := weighting_harm(trainer.samples, genesis.training.average_samples, f):
@@ -144,7 +147,7 @@ class ComputeWorker(Worker):
         match action.job:
             case ComputeUpdate(step):
                 self._begin(step)
-                if step == 0 and self._own_scores is not None:
+                if step == 0 and self._own_scores is not None and not self.trainer.scripted:
                     self._own_scores.add_initial()
                 with self._phases.during("gradient"):
                     vector = self._local.train(step)
@@ -288,18 +291,30 @@ class ComputeWorker(Worker):
 
     def _evaluate(self, steps: int, samples: int | None) -> Evaluation | None:
         seen = super()._evaluate(steps, samples)
-        if seen is not None and self._own_scores is not None and not self._stopped():
+        if seen is not None and self._own_scores is not None and not (self.trainer.scripted or self._stopped()):
             if samples is None:  # Only the final evaluation takes all samples.
                 self._own_scores_at_end = self._own_scores.comparable(seen)
             else:
-                self._own_scores.add(steps, seen)
+                self._own_scores.add(steps, score_of(seen))
+                self._keep(steps, score_of(seen))
         return seen
+
+    def _score_script(self, steps: int) -> None:
+        """Keeps a script's model after so many steps, with its score if the script has given `evaluate=`."""
+        with suppress(Interrupted):
+            with self._phases.during("evaluation"):
+                score = None if self._examiner is None else self._examiner.score(steps)
+            if score is not None and self._own_scores is not None:
+                self._own_scores.add(steps, score)
+                self._note_evaluation(steps, score.as_evaluation())
+            if not self._stopped():
+                self._keep(steps, score)
 
     def _evaluate_final(self) -> Evaluation | None:
         seen = super()._evaluate_final()
         if self._examiner is not None and self._examiner.measures:
             with suppress(Interrupted), self._phases.during("evaluation"):  # The next start repeats it.
-                self._own_scores_at_end = scores_of_script(self._examiner, self.model_step)
+                self._own_scores_at_end = scores_of_script(self._examiner, self.model_step, self._own_scores)
             if (score := self._own_scores_at_end[1]) is not None:
                 seen = self._note_evaluation(self._steps, score.as_evaluation())
         if seen is not None and not self._stopped():
@@ -315,3 +330,5 @@ class ComputeWorker(Worker):
     def _commit(self, steps: int, vector: Vector) -> None:
         self.load_model(steps, vector)
         self._end_step(steps)
+        if self._script_every and steps % self._script_every == 0 and steps < self._steps:
+            self._score_script(steps)

@@ -1,4 +1,4 @@
-"""Lies about the scores of the common model. Undefended, one such member chooses the round that `keep_best` exports."""
+"""Lies about the scores of the common model. Undefended, one such member chooses the round that is certified."""
 
 from collections.abc import Collection
 from dataclasses import replace
@@ -31,4 +31,4 @@ def false_claim(honest: Claim | None, step: int, attacks: Collection[str]) -> Cl
         better = honest.change >= 0
     loss, accuracy = (1 / (1000 + step), 1.0) if better else (1000.0 + step, 0.0)
     score = replace(Score(loss) if honest is None else honest.score, loss=loss, metrics={"accuracy": accuracy})
-    return Claim(score, -WORST if better else WORST)
+    return Claim(score, -WORST if better else WORST, much_worse=not better)

@@ -62,6 +62,7 @@ def footprint(
         trainer_bytes: the built-in trainer's state beside the model. None for a script, which keeps its own, and leaves
             its final weights in the home.
         in_place: whether the home's file system `overwrites_in_place`.
+        keep_best: whether the common state has the best model, as with `--keep-best` or `--rollback`.
         closing: the members of the round that certifies the model of an asynchronous recipe; 0 without that round.
     """
     model, cold, judged = 4 * parameters, 0, judge_bytes(parameters, nodes) * recipe.judges_work

@@ -128,7 +128,7 @@ def plan(
         subject.parameters,
         start_bytes,
         subject.trainer_bytes,
-        keep_best=keep_best,
+        keep_best=keep_best or bool(values.get("rollback")),
         in_place=in_place,
         closing=nodes if closes else 0,
     )

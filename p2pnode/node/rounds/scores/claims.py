@@ -17,7 +17,7 @@ METRICS_MAX, NAME_BYTES_MAX = 6, 31
 """Of the metrics that a site shares beside its loss."""
 
 _HEAD, _METRIC = struct.Struct("<BBIid"), struct.Struct(f"<{NAME_BYTES_MAX}sd")
-_SCORED, _HELD_OUT, _COMPARED = 1, 2, 4
+_SCORED, _HELD_OUT, _COMPARED, _MUCH_WORSE = 1, 2, 4, 8
 
 TRAILER_BYTES = 256
 """They follow the body of every payload from the first training round on. Zeros claim nothing."""
@@ -61,12 +61,14 @@ class Score:
 class Claim(NamedTuple):
     """What a site states about a model. `change` is that of its loss since the best round, if it knows both.
 
-    Only the site that a run leaves out states its `data`, and only for the exported model.
+    Only the site that a run leaves out states its `data`, and only for the exported model. Only under `rollback`
+    does a site state that a model is `much_worse` than the best round's, and only of the last model.
     """
 
     score: Score
     change: int | None = None
     data: Data | None = None
+    much_worse: bool = False
 
     def shown(self) -> ValidationScoreJson:
         """Returns the score as JSON, with the name of its data."""
@@ -84,6 +86,7 @@ def encode(claim: Claim | None) -> bytes:
         return bytes(TRAILER_BYTES)
     score = claim.score
     flags = _SCORED | _HELD_OUT * score.held_out | _COMPARED * (claim.change is not None)
+    flags |= _MUCH_WORSE * claim.much_worse
     head = _HEAD.pack(flags, _DATA.index(claim.data), min(score.samples or 0, 2**32 - 1), claim.change or 0, score.loss)
     metrics = (_METRIC.pack(name.encode(errors="replace"), value) for name, value in score.metrics.items())
     return (head + b"".join(islice(metrics, METRICS_MAX))).ljust(TRAILER_BYTES, b"\0")
@@ -100,7 +103,7 @@ def decode(trailer: bytes) -> Claim | None:
             metrics[name] = value
     score = Score(loss, samples or None, metrics, bool(flags & _HELD_OUT))
     compared = max(-WORST, min(changed, WORST)) if flags & _COMPARED else None
-    return Claim(score, compared, _DATA[data] if data < len(_DATA) else None)
+    return Claim(score, compared, _DATA[data] if data < len(_DATA) else None, bool(flags & _MUCH_WORSE))
 
 
 def over_all(scores: Collection[Score]) -> Score | None:
@@ -133,6 +136,14 @@ def change(loss: float, earlier: float) -> int:
         return WORST * (math.isfinite(earlier) - math.isfinite(loss))
     size = abs(loss / 2) + abs(earlier / 2)
     return round(WORST * ((loss / 2 - earlier / 2) / size)) if size else 0
+
+
+def is_ruined(votes: int, members: int, f: int) -> bool:
+    """Returns whether enough of these members find the last model much worse than the best, so that they roll back.
+
+    They must be most members, and include two honest ones. So f liars and one site with unusual data are too few.
+    """
+    return 2 * votes > members and votes > one_honest_quorum(f)
 
 
 def is_better(changes: Collection[int], f: int, revision: int = REVISION) -> bool | None:

@@ -4,7 +4,8 @@ A round starts from the common model θ. If a score is due, each site measures �
 and appends the score to its update. So scores are signed and agreed like updates, and all nodes decide on the same
 list while they still hold θ. After training come up to three closing rounds:
 
-1. `choosing`, with `keep_best`: the last model meets the best one, and the winner is the model to export.
+1. `choosing`: the last model meets the best one. With `keep_best`, the winner is the model to export. With `rollback`
+   alone, the last model stays unless most sites find it much worse.
 2. `pooling`, if the model has buffers or frozen weights: see `FinalModel`.
 3. `exporting`: the sites score the model as it is exported.
 
@@ -35,7 +36,7 @@ from p2pnode.config.scoring import default_interval
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.node.rounds.scores import verdicts
 from p2pnode.node.rounds.scores.best import BestRound
-from p2pnode.node.rounds.scores.claims import TRAILER_BYTES, Claim, Score, change, decode, encode
+from p2pnode.node.rounds.scores.claims import TRAILER_BYTES, Claim, Score, change, decode, encode, is_ruined
 from p2pnode.node.rounds.scores.examiner import Examiner, TrainerExaminer
 from p2pnode.node.rounds.scores.record import Entry, Record
 from p2pnode.node.rounds.scores.verdicts import ModelVerdict
@@ -48,6 +49,8 @@ from p2pnode.training.learner import Learner
 from p2pnode.training.tasks.registry import TASKS
 
 FLATTERING = "This round was chosen on the same data, so its scores are flattering. Test it on other data."
+
+ROLLED_BACK = "Most sites found the last model much worse, so the network has rolled back to this round."
 
 _LAST, _EARLIER, _UNOPPOSED = range(3)
 """The model to export: the last one; or an earlier one, which has beaten it or lacks enough of its scores."""
@@ -85,6 +88,7 @@ class Terms:
     private: bool = False
     left_out: str | None = None
     newton: bool = False
+    rollback: bool = False
 
     @classmethod
     def of(cls, genesis: Genesis, config: NodeConfig) -> "Terms":
@@ -104,6 +108,7 @@ class Terms:
             genesis.training.privacy is not None,
             genesis.left_out_name,
             bool(genesis.training.newton),
+            genesis.rollback,
         )
 
 
@@ -115,10 +120,12 @@ class Scoreboard:
         measured: receives each of this site's scores of the common model, with its round.
         timed: surrounds each measurement.
         allocate: makes the vector of the best model.
+        keep: is called while the learner has a common model that is worth keeping, with its round, this site's score,
+            and the best round so far.
 
     Attributes:
         every: rounds between two scores.
-        best: None without `keep_best`.
+        best: None without `keep_best` and `rollback`.
         pooling: the kind of the round of `FinalModel`, if there is one.
         exported: this site's score of the exported model, on all its held-out data.
         validation: its score of that model on the rows that did not train it, if the run leaves this site out.
@@ -135,23 +142,27 @@ class Scoreboard:
         measured: Callable[[int, Score], None] = lambda _step, _score: None,
         timed: Callable[[], AbstractContextManager[object]] = nullcontext,
         allocate: Allocate = in_memory,
+        keep: Callable[[int, Score | None, int | None], None] = lambda _step, _score, _best: None,
     ) -> None:
         self._terms, self._learner, self._examiner = terms, learner, examiner
-        self._measured, self._timed = measured, timed
+        self._measured, self._timed, self._keep = measured, timed, keep
         self._names, self._steps, self._shared = terms.names, terms.steps, terms.score_every > 0
         self.every = terms.score_every or default_interval(terms.steps)
         self.best: BestRound | None = None
-        if terms.keep_best:
+        chooses = terms.keep_best or terms.rollback
+        if chooses:
             self.best = BestRound(learner.length, terms.f, terms.stop_after, terms.revision, allocate)
-        self._choosing = CLOSING if terms.keep_best else None
-        self.pooling = CLOSING + terms.keep_best if pools else None
-        self._exporting = CLOSING + terms.keep_best + pools if self._shared else None
+        self._choosing = CLOSING if chooses else None
+        self.pooling = CLOSING + chooses if pools else None
+        self._exporting = CLOSING + chooses + pools if self._shared else None
         self._closed = np.zeros(1 + TRAILER_BYTES * len(self._names) if self._shared else 0, np.uint8)
         """The model to export, and each member's trailer on the exported model."""
         self.record = Record()
         self.exported: Score | None = None
         self.validation: Claim | None = None
         self._own: Score | None = None
+        self._own_at_best: Score | None = None
+        """The whole score of which `Record.at_best` has the loss, if this scoreboard has seen it."""
         self._began: tuple[int, tuple[int, float] | None] = 0, None
         """The examiner's first round, and `at_best` as the previous one left it."""
         self._publish(Slot(0))
@@ -166,6 +177,15 @@ class Scoreboard:
     def exported_round(self) -> int:
         """The round whose model is exported, once that is chosen."""
         return self._steps if self.best is None or not self._closed[0] else self.best.round or 0
+
+    @property
+    def keeps_best(self) -> bool:
+        return self._terms.keep_best
+
+    @property
+    def best_round(self) -> int | None:
+        """The round of the best model so far, if the network follows that."""
+        return None if self.best is None else self.best.round
 
     @property
     def stop_at(self) -> int | None:
@@ -199,8 +219,12 @@ class Scoreboard:
         """Score the learner's model if that is due. `model` is θ."""
         step, kind, self._own = slot.step, slot.exchange, None
         self._begin(step)
-        if kind == self._choosing or (kind == TRAINING and self.is_due(step)):
+        # Nobody rolls back to the initial model, so that needs no score of the last one.
+        chooses = kind == self._choosing and bool(self.keeps_best or self.best_round)
+        if chooses or (kind == TRAINING and self.is_due(step)):
             self._note(step, self._score(step))
+            if kind == TRAINING:
+                self._keep(step, self._own, self.best_round)
             if self._own is not None:
                 self._recall_best(model)
         elif kind == self.pooling and self._learner.norm_layers:
@@ -224,6 +248,8 @@ class Scoreboard:
         if self._own is not None and self._terms.shares:
             compared = self.best is not None and at_best is not None and at_best[0] == self.best.round
             claim = Claim(self._own, change(self._own.loss, at_best[1]) if at_best and compared else None)
+            if slot.exchange == self._choosing and compared and not self.keeps_best:
+                claim = claim._replace(much_worse=self._is_much_worse_than_best(self._own))
         return encode(claim)
 
     def apply(self, slot: Slot, trailers: Mapping[PeerId, bytes], model: Vector) -> bool:
@@ -235,14 +261,16 @@ class Scoreboard:
             return False
         claims = {self._names[member]: claim for member, one in trailers.items() if (claim := decode(one)) is not None}
         own = self._record(step, {name: claim.score for name, claim in claims.items()})
-        changes, is_best = [claim.change for name, claim in claims.items() if name != self._terms.left_out], False
+        counted = [claim for name, claim in claims.items() if name != self._terms.left_out]
+        changes, is_best = [claim.change for claim in counted], False
         if best is not None and slot.exchange == self._choosing and best.round is not None:
-            self._closed[0] = {True: _LAST, False: _EARLIER, None: _UNOPPOSED}[best.is_beaten(changes)]
+            self._closed[0] = self._choice(best, counted)
         elif best is not None and slot.exchange == TRAINING and self.stop_at is None:
             is_best = best.challenge(step, model, changes, counts=step % self.every == 0)
         if best is not None and is_best:
             best.keep_own(self._learner)
             self.record.kept, self.record.at_best = step, None if own is None else (step, own.loss)
+            self._own_at_best = own
         if claims:
             self._publish(slot)
         return is_best and best is not None and bool(best.own)  # no peer can supply these after a crash
@@ -255,6 +283,7 @@ class Scoreboard:
     def resume(self, position: Slot) -> None:
         """The learner has θ of this round. Give it the best model, if the network has chosen that to export."""
         if self.best is not None and self._closed[0]:
+            self._keep(self._steps, self.record.rounds.get(self._steps, Entry()).own, self.best.round)
             self.best.load(self._learner, with_own=self.record.kept == self.best.round)
         self._publish(position)
 
@@ -284,14 +313,18 @@ class Scoreboard:
             found += verdicts.of_own_scores(
                 comparable,
                 exported,
-                keep_best=self.best is not None,
+                keep_best=self.keeps_best or self.exported_round < self._steps,
                 own_code=own_code,
                 private=self._terms.private,
                 newton=self._terms.newton,
                 entry=script,
             )
         found = found or list(verdicts.of_claims(comparable, claims, self._terms.f))
-        if self.best is not None:
+        if not self.keeps_best and self.exported_round < self._steps:
+            found.insert(0, verdicts.rolled_back(record, self.exported_round, self._steps))
+            if self._learner.personal is not None and self.exported_round != record.kept:
+                found.append(verdicts.lacks_personal_layers(self.exported_round))
+        if self.best is not None and self.keeps_best:
             step = None if self.best.round is None else self.exported_round
             if step == 0 and not found:
                 found.append(verdicts.INITIAL)
@@ -338,6 +371,19 @@ class Scoreboard:
         if self._examiner.measures:
             self.record.at_best = None
 
+    def _choice(self, best: BestRound, claims: Sequence[Claim]) -> int:
+        """Returns which model the network exports, by the agreed claims on the last one."""
+        if self.keeps_best:
+            return {True: _LAST, False: _EARLIER, None: _UNOPPOSED}[best.is_beaten([one.change for one in claims])]
+        # A run that was best untrained has learned nothing. It must not look as if it had succeeded.
+        members = len(self._names) - (self._terms.left_out is not None)
+        ruined = best.round and is_ruined(sum(one.much_worse for one in claims), members, self._terms.f)
+        return _EARLIER if ruined else _LAST
+
+    def _is_much_worse_than_best(self, last: Score) -> bool:
+        initial = self.record.comparable().rounds.get(0, Entry()).own
+        return self._own_at_best is not None and verdicts.is_much_worse(last, self._own_at_best, initial)
+
     def _score(self, step: int, *, whole: bool = False, common: bool = True) -> Score | None:
         with self._timed():
             return self._examiner.score(step, whole=whole, common=common)
@@ -356,10 +402,6 @@ class Scoreboard:
         if self.exported is not None:
             self.validation = Claim(self.exported, data="script" if self._learner.personal is None else "personal")
 
-    @property
-    def _best_round(self) -> int | None:
-        return None if self.best is None else self.best.round
-
     def _record(self, step: int, sites: Mapping[str, Score]) -> Score | None:
         """Note a round's claims, unless liars alone could crowd out the record with them. Returns the own score."""
         expected = step % self.every == 0 or step in (self._terms.first_step, self._steps) or step in self.record.rounds
@@ -367,13 +409,13 @@ class Scoreboard:
         if own is None and not self._examiner.has_begun:  # the node repeats a round, and the restart has lost it
             own = sites.get(self._terms.me)
         if len(sites) >= (1 if expected else one_honest_quorum(self._terms.f)):
-            self.record.add(step, Entry(own, sites), self._best_round)
+            self.record.add(step, Entry(own, sites), self.best_round)
         return own
 
     def _note(self, step: int, score: Score | None) -> None:
         if score is not None:
             self._own = score
-            self.record.add(step, replace(self.record.rounds.get(step, Entry()), own=score), self._best_round)
+            self.record.add(step, replace(self.record.rounds.get(step, Entry()), own=score), self.best_round)
             self._measured(step, score)
             self._publish(Slot(step))
 
@@ -385,6 +427,7 @@ class Scoreboard:
         with best.loaded(self._learner, model, with_own=self.record.kept == best.round):
             score = self._score(best.round, common=False)
         self.record.at_best = None if score is None else (best.round, score.loss)
+        self._own_at_best = score
         step, earlier = self._began
         if score is not None and earlier is not None and earlier[0] == best.round and _differs(score.loss, earlier[1]):
             self.record.begin_anew(step)
@@ -399,9 +442,9 @@ class Scoreboard:
             "best": None,
             "stopped_after": None if best is None else best.stopped_after,
         }
-        if best is not None and best.round is not None:
+        if best is not None and best.round is not None and (self.keeps_best or self._closed[0]):
             chosen = self.exported_round if position > Slot(self._steps, CLOSING) else best.round
-            summary["best"] = {"round": chosen, "note": FLATTERING}
+            summary["best"] = {"round": chosen, "note": FLATTERING if self.keeps_best else ROLLED_BACK}
         if (name := self._terms.left_out) is not None:
             claim, own = (
                 None if one is None else one.shown() for one in (self._closing_claims().get(name), self.validation)

@@ -7,7 +7,7 @@ from typing import Literal
 
 from p2pnode.findings import Finding
 from p2pnode.node.rounds.scores.claims import WORST, Score, change
-from p2pnode.node.rounds.scores.record import Record
+from p2pnode.node.rounds.scores.record import Entry, Record
 from p2pnode.protocols.committee import honest_majority_quorum, one_honest_quorum
 from p2pnode.training.learner import ScriptEntry
 
@@ -47,6 +47,7 @@ class ModelVerdict:
         "better without a site",
         "not checked",
         "not chosen",
+        "rolled back",
     ]
     text: str
 
@@ -56,6 +57,11 @@ class ModelVerdict:
             return self
         found = Finding.of("verdict.no-better", "note", self.text)  # Only its split into text and remedy is used.
         return ModelVerdict(self.kind, replace(found, remedy=first_remedy + found.remedy).message)
+
+    def with_way_back(self, words: str) -> "ModelVerdict":
+        """Returns a verdict on a model that was better earlier with these words after its remedy."""
+        is_past_its_best = self.kind in ("no better", "higher loss", "worse than earlier", "weights exploded")
+        return ModelVerdict(self.kind, f"{self.text}. {words}") if is_past_its_best else self
 
 
 INITIAL = ModelVerdict(
@@ -224,9 +230,25 @@ def of_the_choice(
         found = f"too few sites scored the last model, so that of round {step} won without meeting it"
         how = "" if entry is None else f"; in a script, by {entry.name}(…, evaluate=function)"
         yield ModelVerdict("not chosen", f"keep-best: {found}. {remedy}{how}")
-    if mixed:
-        found = f"this site missed round {step}, so its personal layers are from a later one"
-        yield ModelVerdict("not chosen", f"keep-best: {found}. Remedy: train them again on the exported model")
+    if mixed and step is not None:
+        yield lacks_personal_layers(step, "keep-best")
+
+
+def lacks_personal_layers(step: int, option: str = "rollback") -> ModelVerdict:
+    found = f"this site missed round {step}, so its personal layers are from a later one"
+    return ModelVerdict("not chosen", f"{option}: {found}. Remedy: train them again on the exported model")
+
+
+def rolled_back(record: Record, step: int, steps: int) -> ModelVerdict:
+    """Says that the network has certified the model of round `step`, and not that after all its `steps`."""
+    last, earlier = (record.rounds.get(at, Entry()).own for at in (steps, step))
+    here = f" At this site the last has {_figures(last)}, and that one {_figures(earlier)}." if last and earlier else ""
+    return ModelVerdict(
+        "rolled back",
+        f"most sites found the last model much worse than that of round {step}, so the network has certified that one."
+        f"{here} Remedy: look for a member that stands out, and check the learning rate. `p2pnode export --kept "
+        f"{steps}` writes the last model",
+    )
 
 
 def _lowest(scores: Mapping[int, Score]) -> tuple[int, Score | None]:

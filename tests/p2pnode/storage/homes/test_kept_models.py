@@ -1,0 +1,72 @@
+"""A home keeps its best, its latest and a few earlier models, however long the run is."""
+
+import random
+
+import pytest
+
+from p2pnode.config.site.home import Home
+from p2pnode.errors import ConfigError
+from p2pnode.storage.homes.kept_models import KEPT_MAX, KeptModels, KeptScore, index_file
+from p2pnode.system.formats import NewerFormat
+
+
+def index_of(losses, samples=None):
+    index = KeptModels()
+    for step, loss in losses.items():
+        index = index.with_model(step, KeptScore(loss=loss, samples=(samples or {}).get(step, 10)), None)
+    return index
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_best_latest_and_spread_models_stay_within_the_bound(seed):
+    draw = random.Random(seed)
+    every, index, losses, networks_best = draw.choice([1, 7, 100]), KeptModels(), {}, None
+    for step in range(every, every * draw.randint(10, 400), every):
+        losses[step] = draw.random()
+        index = index.with_model(step, KeptScore(loss=losses[step]), networks_best)
+        assert (index.latest, index.best) == (step, min(losses, key=losses.get))
+        assert len(index.scores) <= KEPT_MAX
+        assert networks_best is None or networks_best in index.scores
+        networks_best = step if draw.random() < 0.05 else networks_best
+    steps = sorted(index.scores)
+    assert max(later - earlier for earlier, later in zip([0, *steps], steps, strict=False)) <= 0.6 * step
+
+
+def test_loss_on_other_data_or_without_a_finite_value_is_not_the_best():
+    assert index_of({1: 0.1, 2: 0.5, 3: 0.4, 4: None}, {1: 99}).best == 3
+
+
+@pytest.mark.parametrize(
+    ("losses", "choice", "words"),
+    [
+        ({}, "best", "has kept no model"),
+        ({5: None}, "best", "scored none"),
+        ({5: 0.25}, "6", r"5 \(loss 0.25, the best"),
+    ],
+)
+def test_wrong_choice_names_the_models_that_there_are(losses, choice, words):
+    with pytest.raises(ConfigError, match=words):
+        index_of(losses).chosen(choice)
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_index_is_read_whole_or_refused_with_a_cause(tmp_path, seed):
+    (home := Home(tmp_path)).kept.mkdir()
+    (index := index_of({3: 0.5, 6: None})).save(home)
+    assert KeptModels.load(home) == index
+    draw, data = random.Random(seed), bytearray(index_file(home).read_bytes())
+    data[draw.randrange(len(data))] = draw.choice(b'-09"{[nx\xff')
+    index_file(home).write_bytes(data)
+    try:
+        found = KeptModels.load(home)
+    except ConfigError as error:
+        assert error.remedy  # noqa: PT017  either outcome is right
+    else:
+        assert all(map(found.described, found.scores))
+
+
+def test_index_of_a_later_release_is_refused(tmp_path):
+    (home := Home(tmp_path)).kept.mkdir()
+    index_file(home).write_text('{"version": 2}')
+    with pytest.raises(NewerFormat):
+        KeptModels.load(home)
