@@ -120,10 +120,11 @@ def test_member_of_two_ranks_learns_with_three_others_is_killed_and_comes_back(t
 
 def test_testnet_reports_loops_that_end_early(call, tmp_path, warm):
     script = COUNTS.replace("range(31)", "range(10)")
-    options = ("--nodes", 2, "--f", 0, "--attack", "random", "--json")
-    code, out, err = call("testnet", "--out", tmp_path, *options, "--", sys.executable, "-c", script)
+    options = ("--nodes", 2, "--f", 0, "--attack", "random")
+    code, _, err = call("testnet", "--out", tmp_path, *options, "--", sys.executable, "-c", script)
     assert code == 0, err
-    summary = json.loads(out)
+    assert ("output.txt" in err, "fills the table" in err) == (True, False), "the script has filled the table"
+    summary = json.loads((tmp_path / "summary.json").read_text())
     assert summary["attackers"][0]["exchanges"] == 3
     assert "the loop has ended with 1 rounds to go" in summary["script_notes"][0]
 

@@ -228,7 +228,9 @@ def run_testnet(
         _print_results(summary, plan.out)
     notes.print_after(summary)
     if script and not as_json:
-        print_status("[bold]output[/]", f"of each script in {out}/NODE/output.txt; network.report(…) fills the table")
+        has_gap = any(node["accuracy"] is None and node["loss"] is None for node in summary["honest"])
+        hint = "; network.report(…) fills the table" * has_gap
+        print_status("[bold]output[/]", f"of each script in {out}/NODE/output.txt{hint}")
     scores.print_verdicts(summary.get("honest", ()))
     for failure in summary.get("failures", ()):
         print_status("[bold red]broken[/]", failure)
