@@ -213,9 +213,9 @@ def init(
     drafted = draft_network(chosen, f, data, script, sites=len(address), founds=True, near=out)
     spec, plan, values = drafted.spec, drafted.plan, drafted.values
     source, weights = (None, None) if spec is None else (spec.source, spec.start)
-    settings = {"data_dir": data_folder(chosen.task, chosen.data_dir), "task": source, "compare": compare}
-    if script:  # It gets no `script_dir`, since a home may go to another machine.
-        settings |= {"task": None, "script": list(script)}
+    # A script gets no `script_dir`, since its home may go to another machine.
+    code: dict[str, object] = {"script": list(script)} if script else {"task": source}
+    settings = {"data_dir": data_folder(chosen.task, chosen.data_dir), **code, "compare": compare}
     if len(plan.sites) > len(address):
         raise ConfigError(
             f"--table: {len(plan.sites)} files for {len(address)} members",

@@ -100,8 +100,6 @@ def test_network_without_steps_has_room_for_exactly_the_steps_of_its_script(scri
 @pytest.mark.parametrize(("options", "steps", "rounds"), [([], 6000, 300), (["--local-steps=5"], 3000, 600)])
 def test_next_network_of_a_remembered_script_still_takes_all_its_steps(script, call, offer, options, steps, rounds):
     assert call("init", "net", *PLACES, *SCRIPT)[0] == 0
-    with Path("net/a/node.toml").open("a") as file:
-        file.write('script = ["python", "train.py"]\n')
     script["steps"] = steps
     draft, told = offer("next", "propose", "net/a", "--seed=1", *options)
     assert (draft.training.steps, draft.training.loop_rounds, "[attach." in told) == (rounds, rounds, False)
