@@ -11,6 +11,9 @@ _SCORES, _CANDIDATES = 10, 20
 INTERVAL_MAX = 100
 """By default, at most so many rounds lie between two scores, however long the run is."""
 
+EARLY_ROUNDS = 8, 16, 32, 64
+"""Under `rollback`, these rounds are scored too if the interval is longer. An attacked run is often best early."""
+
 _GRADIENTS_MAX = 1000
 """A script of an asynchronous recipe takes at most so many optimizer steps between two scores, by default."""
 

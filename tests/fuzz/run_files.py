@@ -8,6 +8,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.monitoring.history import History
 from p2pnode.node.runtime.tally import RunCounts
 from p2pnode.protocols.header import Slot
+from p2pnode.storage.homes.kept_models import KeptModels, KeptScore, index_file
 from p2pnode.storage.homes.runs import Runs
 from tests.loopback import LogBook
 from tests.p2pnode.config.test_genesis import GENESIS
@@ -15,6 +16,7 @@ from tests.p2pnode.config.test_genesis import GENESIS
 NAMES = [member.name for member in GENESIS.members]
 
 INDEX = {"runs": [{"number": 1, "network": "0" * 64, "began": 1}], "present": 1, "strays": {"votes": 1}}
+KEPT = {"version": 1, "scores": {"4": {"loss": 0.5, "accuracy": 0.9, "samples": 7}, "8": {}}, "own": ["a"]}
 TALLY = {
     "network": GENESIS.network.hex(),
     "last": [1, 0, 0],
@@ -41,6 +43,13 @@ def _home_with(path, name):
 def read_index(path):
     for run in Runs(_home_with(path, Home(path).run_index.name)).all:
         run.earlier_ends()
+
+
+def read_kept(path):
+    (home := Home(path.parent)).kept.mkdir(exist_ok=True)
+    index_file(home).write_bytes(path.read_bytes())
+    index = KeptModels.load(home)
+    index.with_model(5, KeptScore(loss=1.0), None).chosen("best")
 
 
 def _resume(name, path):

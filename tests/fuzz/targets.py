@@ -801,6 +801,7 @@ TARGETS = {
     "contributions": Target(_reads_contributions, lambda: [json.dumps(test_contributions.RECORD).encode()], _JSON),
     "cohort": Target(_accepted(cohorts.read_cohort), run_files.samples(cohorts.RECORD), _JSON),
     "runs": Target(_accepted(run_files.read_index), run_files.samples(run_files.INDEX), _JSON),
+    "kept": Target(_accepted(run_files.read_kept), run_files.samples(run_files.KEPT), _JSON),
     "tally": Target(_accepted(run_files.read_tally), run_files.samples(run_files.TALLY), _JSON),
     "history": Target(_accepted(run_files.read_history), run_files.samples(run_files.HISTORY), _JSON),
     "base-files": Target(_accepted(BaseFiles.load), lambda: [_BASE_FILES], _JSON),

@@ -10,6 +10,7 @@ from p2pnode.config.class_shares import AGREED
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.newton import CELL_PATIENTS_MIN, ROWS_PER_TERM
 from p2pnode.config.round_settings import features_of
+from p2pnode.config.scoring import EARLY_ROUNDS
 from p2pnode.config.settings import is_loopback
 from p2pnode.config.settings.declaration import Choices
 from p2pnode.config.site.node_config import NodeConfig
@@ -193,6 +194,8 @@ def _of_scores(genesis: Genesis, config: NodeConfig | None) -> Iterator[tuple[st
     """Yield the topic and text that disclose the site's scores of the common model, if the site shares them."""
     if genesis.score_every and (config is None or config.share_scores):
         rounds = "round" if genesis.score_every == 1 else f"{genesis.score_every} rounds"
+        early = [str(one) for one in EARLY_ROUNDS if genesis.rollback and one < genesis.score_every]
+        rounds += f" and in round {', '.join(early)}" * bool(early)
         vote = " They also learn whether it finds the last model much worse than the best." * genesis.rollback
         uncovered = " The privacy budget does not cover them." * (genesis.training.privacy is not None)
         yield (

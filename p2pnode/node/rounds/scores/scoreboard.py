@@ -32,7 +32,7 @@ from p2pnode.arrays.vectors import Vector
 from p2pnode.config.consensus import REVISION
 from p2pnode.config.data_schema import TABLE_TASK
 from p2pnode.config.genesis import Genesis
-from p2pnode.config.scoring import default_interval
+from p2pnode.config.scoring import EARLY_ROUNDS, default_interval
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.node.rounds.scores import verdicts
 from p2pnode.node.rounds.scores.best import BestRound
@@ -204,11 +204,11 @@ class Scoreboard:
 
     def is_due(self, step: int) -> bool:
         """Whether this site scores the model after so many rounds."""
-        return (
-            self._terms.on_the_way
-            and self.stop_at is None
-            and (step % self.every == 0 or step == self._terms.first_step)
-        )
+        return self._terms.on_the_way and self.stop_at is None and self._is_scored(step)
+
+    def _is_scored(self, step: int) -> bool:
+        is_early = self._terms.rollback and step < self.every and step in EARLY_ROUNDS
+        return step % self.every == 0 or step == self._terms.first_step or is_early
 
     def lacks_own(self, step: int) -> bool:
         return self.is_due(step) and self.record.rounds.get(step, Entry()).own is None
@@ -219,8 +219,7 @@ class Scoreboard:
         """Score the learner's model if that is due. `model` is θ."""
         step, kind, self._own = slot.step, slot.exchange, None
         self._begin(step)
-        # Nobody rolls back to the initial model, so that needs no score of the last one.
-        chooses = kind == self._choosing and bool(self.keeps_best or self.best_round)
+        chooses = kind == self._choosing and (self.keeps_best or self.best_round is not None)
         if chooses or (kind == TRAINING and self.is_due(step)):
             self._note(step, self._score(step))
             if kind == TRAINING:
@@ -265,7 +264,7 @@ class Scoreboard:
         changes, is_best = [claim.change for claim in counted], False
         if best is not None and slot.exchange == self._choosing and best.round is not None:
             self._closed[0] = self._choice(best, counted)
-        elif best is not None and slot.exchange == TRAINING and self.stop_at is None:
+        elif best is not None and slot.exchange == TRAINING and self.stop_at is None and (step or self.keeps_best):
             is_best = best.challenge(step, model, changes, counts=step % self.every == 0)
         if best is not None and is_best:
             best.keep_own(self._learner)
@@ -375,14 +374,12 @@ class Scoreboard:
         """Returns which model the network exports, by the agreed claims on the last one."""
         if self.keeps_best:
             return {True: _LAST, False: _EARLIER, None: _UNOPPOSED}[best.is_beaten([one.change for one in claims])]
-        # A run that was best untrained has learned nothing. It must not look as if it had succeeded.
         members = len(self._names) - (self._terms.left_out is not None)
-        ruined = best.round and is_ruined(sum(one.much_worse for one in claims), members, self._terms.f)
-        return _EARLIER if ruined else _LAST
+        return _EARLIER if is_ruined(sum(one.much_worse for one in claims), members, self._terms.f) else _LAST
 
     def _is_much_worse_than_best(self, last: Score) -> bool:
         initial = self.record.comparable().rounds.get(0, Entry()).own
-        return self._own_at_best is not None and verdicts.is_much_worse(last, self._own_at_best, initial)
+        return self._own_at_best is not None and verdicts.wants_back(last, self._own_at_best, initial)
 
     def _score(self, step: int, *, whole: bool = False, common: bool = True) -> Score | None:
         with self._timed():
@@ -404,7 +401,7 @@ class Scoreboard:
 
     def _record(self, step: int, sites: Mapping[str, Score]) -> Score | None:
         """Note a round's claims, unless liars alone could crowd out the record with them. Returns the own score."""
-        expected = step % self.every == 0 or step in (self._terms.first_step, self._steps) or step in self.record.rounds
+        expected = self._is_scored(step) or step == self._steps or step in self.record.rounds
         own = self.record.rounds.get(step, Entry()).own
         if own is None and not self._examiner.has_begun:  # the node repeats a round, and the restart has lost it
             own = sites.get(self._terms.me)

@@ -1,4 +1,4 @@
-"""Says if the exported model is bad, by the figures that show it. Verdicts are warnings, and decide nothing."""
+"""Says if the exported model is bad, by the figures that show it. Verdicts are warnings. Only `wants_back` decides."""
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
@@ -286,6 +286,14 @@ def is_much_worse(score: Score, other: Score, initial: Score | None) -> bool:
         return True
     small = math.isfinite(gain) and score.loss - other.loss < _OF_THE_GAIN * gain
     return change(score.loss, other.loss) > _MUCH and not small and not lost <= _SAME_ACCURACY
+
+
+def wants_back(last: Score, best: Score, initial: Score | None) -> bool:
+    """Returns whether a site with these scores votes for a rollback.
+
+    The best model must have learned something. Otherwise a run that has failed would look as if it had succeeded.
+    """
+    return is_much_worse(last, best, initial) and (initial is None or not _is_no_better(best, initial))
 
 
 def _lacks_most(score: Score, local: Score, initial: Score | None) -> bool:

@@ -1,5 +1,8 @@
 import json
+import os
 import shutil
+import subprocess
+import sys
 from dataclasses import replace
 
 import pytest
@@ -9,12 +12,15 @@ from p2pnode.cli.draft.continuation import start_notes
 from p2pnode.cli.found import founding
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
+from p2pnode.loop.environment import HOME
 from p2pnode.node.endings.record import write_record
 from p2pnode.sitedata.site import read_metadata
+from p2pnode.storage.homes.kept_models import model_file
 from p2pnode.storage.homes.run_changes import replace_genesis
 from p2pnode.training.parameters import weights
 from tests.consortium import short_names
 from tests.continued import add_rows, homes_in, places, table_of, task_of, train
+from tests.loopback import PATIENCE_S
 
 pytestmark = pytest.mark.long
 
@@ -131,13 +137,40 @@ def test_owner_learns_whether_the_start_is_its_own_model(tables, propose, call, 
         (["--start=m"], "--start names other initial weights"),
         (["--model=mlp"], "--continue: the model of run 1: it is a linear model"),
         (["--task=digits"], "--continue: the model of run 1: it is a model of tables, not of digits"),
-        (["--", "python", "train.py"], "a script makes its own initial weights"),
     ):
         assert cause in rejected("next", "propose", a.path, "--continue", *options)
     shutil.copy(tmp_path / "m", a.model)
     assert "let another member propose" in rejected("next", "propose", a.path, "--continue")
     a.model_certificate.unlink()
     assert "has no certified model" in rejected("next", "propose", a.path, "--continue")
+
+
+SCRIPT = """
+import torch, p2pnode
+from torch import nn
+model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, 1))
+x, sgd = torch.randn(64, 4), torch.optim.SGD(model.parameters(), 0.05)
+loss = lambda model: (model(x) - x[:, :1]).square().mean()
+with p2pnode.attach(model, sgd, personal="2", evaluate=lambda model: {"loss": loss(model)}) as network:
+    while not network.finished:
+        loss(model).backward(), sgd.step(), sgd.zero_grad()
+"""
+
+
+def test_script_goes_on_from_a_kept_model_whose_own_layers_stay_at_the_site(call, propose, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "train.py").write_text(SCRIPT)
+    assert call("init", "net", *places(), "--recipe=consensus", "--steps=3", "--", sys.executable, "train.py")[0] == 0
+    a, b = homes = homes_in(tmp_path / "net")
+    assert Genesis.load(a.genesis).rollback
+    nodes = [subprocess.Popen([sys.executable, "train.py"], env=os.environ | {HOME: str(one.path)}) for one in homes]
+    assert [node.wait(PATIENCE_S) for node in nodes] == [0, 0]
+    terms = propose(a, "--kept=2")
+    assert (codes(b, terms), terms.draft.rollback) == (["start.kept"], True)
+    [offered] = (file for file in a.founding.rglob("*.safetensors"))
+    start, kept, initial = (weights.read(file)[0] for file in (offered, model_file(a, 2), a.start))
+    for name, is_exchanged in ("0.weight", True), ("1.weight", True), ("1.running_mean", False), ("2.weight", False):
+        assert (start[name].equal(kept[name]), start[name].equal(initial[name])) == (is_exchanged, not is_exchanged)
 
 
 def test_built_in_task_keeps_a_given_start_but_no_continued_one(trained, propose, rejected, call):

@@ -1,0 +1,110 @@
+"""A site can go back to a model from before its run went bad, in both recipes, and without the model's code."""
+
+import json
+import shutil
+from contextlib import suppress
+from types import SimpleNamespace
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from p2pnode.config.scoring import default_interval, interval_of_script
+from p2pnode.errors import ConfigError
+from p2pnode.monitoring.log import read_log
+from p2pnode.storage.homes.kept_models import KEPT_MAX, KeptModels, index_file
+from tests.loops import Loop, a_model, homes_for
+
+X = torch.randn(64, 4, generator=torch.Generator().manual_seed(1))
+
+long = pytest.mark.long
+
+
+def loss_of(model):
+    return (model(X) - X.sum(1, keepdim=True)).square().mean().item()
+
+
+def evaluate(model):
+    return {"loss": loss_of(model), "samples": len(X)}
+
+
+def exported_loss(call, home, *options):
+    code, out, err = call("export", home.path, home.path / "out.safetensors", *options)
+    assert code == 0, err
+    (model := a_model()).load_state_dict(load_file(home.path / "out.safetensors"))
+    return loss_of(model), " ".join((out + err).split())
+
+
+def going_bad(folder, recipe, *, stops=False, scored=True, rounds=40, **scoring):
+    """Trains one site whose labels are all zero from round 30 on, and returns its home and its network."""
+    scoring = {"score_every": 4, **scoring} if recipe == "consensus" else None
+    [home] = homes_for(model := a_model(), folder, rounds=rounds, name=recipe, scoring=scoring)
+    home.config.write_text(home.config.read_text().replace("evaluate_every", "# ") + "\nevaluate_every = 2\n")
+    loop = Loop(model)
+    with suppress(KeyboardInterrupt), loop.attach(home, evaluate=evaluate if scored else None) as network:
+        while not network.finished:
+            if stops and network.round == rounds - 2:
+                raise KeyboardInterrupt
+            if network.round == 30:
+                loop.loss = lambda: loop.model(X).square().mean()
+            loop.train()
+    return home, network
+
+
+@pytest.mark.parametrize("steps", [10**3, 10**5, 10**9])
+def test_interval_of_the_scores_does_not_grow_with_the_run(steps):
+    assert default_interval(steps) == 100
+    assert interval_of_script(steps, 10, 100) == 100
+    assert 100 <= interval_of_script(steps, 1, 100) <= 1000
+    assert interval_of_script(steps, 1, 0) == 0
+
+
+@long
+@pytest.mark.parametrize("recipe", ["consensus", "trimmed"])
+def test_verdict_names_the_command_that_exports_the_best_model(tmp_path, call, recipe):
+    home, network = going_bad(tmp_path, recipe, rounds=36)
+    [verdict], index = network.result.verdicts, KeptModels.load(home)
+    assert f"p2pnode export {home.path} FILE --kept best" in verdict.text
+    assert 20 <= index.best <= 30
+    assert {file.stem for file in home.kept.glob("*.safetensors")} == set(map(str, index.scores))
+    assert 3 <= len(index.scores) <= KEPT_MAX
+    for step, score in index.scores.items():
+        assert exported_loss(call, home, "--kept", str(step))[0] == pytest.approx(score.loss, rel=1e-4)
+    (best, _), (last, told) = exported_loss(call, home, "--kept", "best"), exported_loss(call, home)
+    assert (last > 2 * best, "--kept best" in told) == (True, True)
+    [run] = json.loads(call("runs", home.path, "--json")[1])["runs"]
+    assert [one["step"] for one in run["kept"] if one["best"]] == [index.best]
+
+
+@long
+@pytest.mark.parametrize(("recipe", "keep_best"), [("consensus", True), ("consensus", False), ("trimmed", False)])
+def test_stopped_script_exports_without_its_code(tmp_path, call, recipe, keep_best):
+    home, _ = going_bad(tmp_path, recipe, stops=True, keep_best=keep_best)
+    index, (loss, told) = KeptModels.load(home), exported_loss(call, home)
+    assert loss == pytest.approx(index.scores[index.best if keep_best else index.latest].loss, rel=1e-4)
+    assert ("is the best" if keep_best else "add --kept best") in told
+
+
+@long
+def test_site_without_scores_seldom_writes_a_model(tmp_path):
+    [home] = homes_for(model := a_model(), tmp_path, rounds=210, local_steps=1, scoring={"score_every": 5})
+    Loop(model).run(home)
+    assert [*KeptModels.load(home).scores] == [100, 200]
+
+
+@long
+def test_full_disk_costs_the_kept_models_and_not_the_run(tmp_path, monkeypatch):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=100))
+    home, network = going_bad(tmp_path, "consensus", rounds=12)
+    assert (network.result.certified, KeptModels.load(home).scores) == (True, {})
+    assert [line["event"] for line in map(json.loads, read_log(home.log))].count("model not kept") == 1
+
+
+@long
+def test_damaged_index_loses_no_model(tmp_path, call):
+    home, _ = going_bad(tmp_path, "consensus", stops=True, rounds=11)
+    index_file(home).write_text("{")
+    with pytest.raises(ConfigError, match="whole models"):
+        call("export", home.path, tmp_path / "out", "--kept", "4")
+    Loop(a_model()).run(home, evaluate=evaluate)
+    assert 4 in KeptModels.load(home).scores
