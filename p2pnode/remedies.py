@@ -55,8 +55,8 @@ _ROWS: tuple[tuple[str, ...], ...] = (
     (
         "run.handshake-failed",
         "run.connection-refused",
-        f"{_NONE} if the caller is a stranger, a banned member, or a node that has just stopped. Otherwise let that "
-        "site run `p2pnode doctor`",
+        f"{_NONE} if the caller is a stranger, a banned or removed member, or a node that has just stopped. Otherwise "
+        "let that site run `p2pnode doctor`",
     ),
     ("run.too-many-connections", "if that host is no member, block it in the firewall"),
     ("run.cannot-accept", "if this recurs, raise the limit of open files"),

@@ -1,8 +1,8 @@
 """Decides what a view of a network says first. The dashboard, `top`, `status` and a testnet's summary all begin so.
 
-The order is: a failed run, a stall, the proven members, those that stand out, the finished nodes. So a proof, which
-stays for ever, never hides that the network is stuck now. Only a proof accuses a member: a stall names what is missing,
-and the account what was seen.
+The order is: a failed run, a stopped one, a diverged model, a stall, the proven members, those that stand out, the
+removed ones, the finished nodes. So a proof, which stays for ever, never hides that the network is stuck now. Only a
+proof accuses a member: a stall names what is missing, and the account what was seen.
 """
 
 from collections.abc import Collection, Iterable, Sequence
@@ -11,7 +11,7 @@ from typing import Literal, NotRequired, Self, TypedDict
 
 from p2pnode.config.site.home import Home
 from p2pnode.monitoring.activity import describe_start_wait, describe_work
-from p2pnode.monitoring.members.words import NO_PROOF, remedy_for, standing_out, usual_account
+from p2pnode.monitoring.members.words import NO_PROOF, describe_removal, remedy_for, standing_out, usual_account
 from p2pnode.monitoring.situation.advice import exclusion
 from p2pnode.monitoring.situation.state import Situation
 from p2pnode.outputs.account import AccountJson
@@ -25,11 +25,13 @@ UNMEASURED_STALL_S = 300.0
 
 _NAMES_MAX = 12
 
+_UNITS = (86400, "days"), (3600, "h"), (60, "min")
+
 
 class HeadlineJson(TypedDict):
     """One statement about the network, in whole sentences."""
 
-    kind: Literal["failed", "stalled", "proven", "stands out", "finished"]
+    kind: Literal["failed", "stopped", "diverged", "stalled", "proven", "stands out", "removed", "finished"]
     text: str
     proofs: list[ProofJson]
     """One proof for each member that the text accuses."""
@@ -62,6 +64,11 @@ class Observation:
     removed: bool = False
     account: AccountJson | None = None
 
+    @property
+    def is_stopped(self) -> bool:
+        """Whether its status is the last known one of a run without a result."""
+        return self.status is not None and "last_known" in self.status and not self.finished
+
     @classmethod
     def of(cls, status: StatusJson, silent_s: float = 0.0, home: Home | None = None, *, ended: bool = False) -> Self:
         """Returns what a status says. With `home`, the proofs get its paths: a node in a container has other ones.
@@ -89,10 +96,13 @@ def headlines(nodes: Sequence[Observation]) -> list[HeadlineJson]:
     proofs = one_proof_each(proof for node in (*others, *nodes) for proof in node.proofs)
     found: list[HeadlineJson] = [
         {"kind": "failed", "text": _failure(others), "proofs": []},
+        {"kind": "stopped", "text": _stop(nodes), "proofs": []},
+        {"kind": "diverged", "text": _divergence(others), "proofs": []},
         {"kind": "stalled", "text": _silence(others) or _stall(others), "proofs": []},
         {"kind": "proven", "text": _accusation(proofs), "proofs": proofs},
         *_standing_out(others, proven),
-        {"kind": "finished", "text": f"{_end(nodes)} {_removal(nodes)}".strip(), "proofs": []},
+        {"kind": "removed", "text": _removal(nodes, proven), "proofs": []},
+        {"kind": "finished", "text": _end(nodes), "proofs": []},
     ]
     return [one for one in found if one["text"]]
 
@@ -111,6 +121,29 @@ def _failure(nodes: Sequence[Observation]) -> str:
     return f"{failed[0].name}: {str(failed[0].failure).rstrip('.')}.{_likewise(failed[1:])}" if failed else ""
 
 
+def _stop(nodes: Sequence[Observation]) -> str:
+    for node in nodes:
+        if node.is_stopped and (status := node.status):
+            last = status["last_known"]
+            error = "" if last["error"] in (None, node.failure) else f" It has ended with an error: {last['error']}."
+            state = f"step {status['step']} of {status['steps']}, {_duration(last['seconds'])} ago"
+            return f"{node.name} does not run. This is its last known state, at {state}.{error}"
+    return ""
+
+
+def _duration(seconds: float) -> str:
+    length, unit = next((one for one in _UNITS if seconds >= 2 * one[0]), (1, "s"))
+    return f"{seconds / length:.0f} {unit}"
+
+
+def _divergence(nodes: Sequence[Observation]) -> str:
+    """A result says for itself whether the run has failed."""
+    found = [
+        (node, text) for node in nodes if not node.finished and node.status and (text := node.status.get("diverged"))
+    ]
+    return f"{found[0][0].name}: {found[0][1]}.{_likewise([node for node, _ in found[1:]])}" if found else ""
+
+
 def _silence(nodes: Sequence[Observation]) -> str:
     """Describes the unfinished nodes if none of them answers. Once a node has finished, the others may leave."""
     is_ending = any(node.finished for node in nodes)
@@ -125,7 +158,9 @@ def _silence(nodes: Sequence[Observation]) -> str:
 def _stall(nodes: Sequence[Observation]) -> str:
     """Describes a node whose own code hangs, or else the one that is furthest behind: the others may wait for it."""
     current = {
-        node.name: node.status for node in nodes if node.status and node.silent_s < STALL_S and not node.finished
+        node.name: node.status
+        for node in nodes
+        if node.status and node.silent_s < STALL_S and not (node.finished or node.is_stopped)
     }
     hung = [name for name, status in current.items() if _hangs(status)]
     waiting = [name for name, status in current.items() if _waits_too_long(status) and name not in hung]
@@ -195,7 +230,8 @@ def _standing_out(nodes: Sequence[Observation], proven: Collection[str]) -> list
     text += f" See also {_listed([one['name'] for one in others])}." if others else ""
     me = nodes[0].name if len(nodes) == 1 else None
     # An account without a status is that of a stored result.
-    has_ended = any(node.finished or node.status is None for node in nodes if node.account and not node.removed)
+    members_left = (node for node in nodes if node.account and not node.removed)
+    has_ended = any(node.finished or node.is_stopped or node.status is None for node in members_left)
     remedy = remedy_for(account, first["name"], me, finished=has_ended)
     if not has_ended and any(node.status and node.status.get("proposals") for node in nodes):
         remedy += ". A change of the network is open already; `p2pnode members show HOME` shows it"
@@ -209,9 +245,13 @@ def _end(nodes: Sequence[Observation]) -> str:
     return f"{'All' if len(finished) == len(nodes) else f'{len(finished)} of'} {len(nodes)} nodes have finished."
 
 
-def _removal(nodes: Sequence[Observation]) -> str:
-    removed = [node.name for node in nodes if node.removed]
-    return f"The members have removed {_listed(removed)} before the end of the run." if removed else ""
+def _removal(nodes: Sequence[Observation], proven: Collection[str]) -> str:
+    """The headline of a proof tells of an expulsion."""
+    known = {one["name"]: one for node in nodes if node.account for one in node.account.get("removed", ())}
+    sentences = [describe_removal(one) for name, one in known.items() if name not in proven]
+    if others := [node.name for node in nodes if node.removed and node.name not in known]:
+        sentences.append(f"The members have removed {_listed(others)} before the end of the run.")
+    return " ".join(sentences)
 
 
 def _likewise(nodes: Sequence[Observation]) -> str:

@@ -125,7 +125,7 @@ class UsageBook:
         elif sure_weight and weight is not None and weight < LITTLE:
             problem = "trimmed away"
             warning = (
-                f"the peers' rule leaves this site {weight:.0%} of an equal weight, so the model may miss what only "
+                "the peers' rule cuts most of each update of this site, so the model may miss what only "
                 "its data show. Remedy: see in `p2pnode status` how its updates differ from the others', and test the "
                 "model at this site before you use it here"
             ) + ("" if self.has_rounds else ". Of all recipes, consensus keeps most of a sound but unusual site")

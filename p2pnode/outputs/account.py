@@ -2,7 +2,9 @@
 
 from typing import Literal, TypeAlias, TypedDict
 
-Trait: TypeAlias = Literal["idle", "long", "short", "disagrees", "responds differently", "little weight", "lowered"]
+Trait: TypeAlias = Literal[
+    "idle", "long", "short", "disagrees", "responds differently", "little weight", "lowered", "proven"
+]
 
 
 class MemberAccountJson(TypedDict):
@@ -10,8 +12,11 @@ class MemberAccountJson(TypedDict):
 
     name: str
     """The member's name."""
+    pull: float | None
+    """[How far it has moved the model](../operate/monitor.md#see-how-far-a-member-moves-the-model), where 1 is an equal
+    part."""
     weight: float | None
-    """Its weight in this node's aggregates. It is 1 if it is at least that in a plain mean."""
+    """Its weight in this node's aggregates, at most 1. A long update with a weight near 0 can have a full `pull`."""
     trained: float | None
     """The share of its updates that were not empty."""
     length: float | None
@@ -21,9 +26,20 @@ class MemberAccountJson(TypedDict):
     response: float | None
     """How far its updates change as the others' do when the model moves, from −1 to 1."""
     stands_out: list[Trait]
-    """The ways in which it differs far from the others. They prove no attack."""
+    """The ways in which it differs far from the others. Only `proven` proves an attack."""
     observation: str | None
     """The same in words."""
+
+
+class RemovalJson(TypedDict):
+    """A member that the others have removed during the run."""
+
+    name: str
+    """The member's name."""
+    step: int
+    """The number of steps that the network had taken by then."""
+    observation: str | None
+    """How it stood out at that time; null if it did not."""
 
 
 class AccountJson(TypedDict):
@@ -31,6 +47,8 @@ class AccountJson(TypedDict):
 
     members: list[MemberAccountJson]
     """The present members, including this node."""
+    removed: list[RemovalJson]
+    """The former members, the earliest first."""
     notes: list[str]
     """Sentences on what the node cannot compare, and on weights that the rule's memory has lowered."""
     can_spare_one: bool

@@ -13,6 +13,7 @@ from p2pnode.outputs.left_out import LeftOutJson
 from p2pnode.outputs.preferred import PreferredJson
 from p2pnode.outputs.result import LoweredJson, PrivacyJson, SamplesJson
 from p2pnode.outputs.scores import ScoresJson
+from p2pnode.outputs.status import RunStateJson
 from p2pnode.outputs.study import StudyTableJson
 from p2pnode.outputs.summary import SummaryJson
 
@@ -24,6 +25,8 @@ class ReportJson(TypedDict):
     """The path of the HTML file."""
     failure: NotRequired[str]
     """The cause and the remedy, if the run has failed. Of a testnet's failures, it is the first."""
+    stopped: NotRequired[str]
+    """The step and the time of the last known state, if the run has not reached its end."""
     preferred: NotRequired[dict[str, PreferredJson]]
     """For each site of the report whose test data clearly prefer a model without a site, that model."""
     csv: NotRequired[str]
@@ -165,9 +168,22 @@ class SiteOutcomeJson(TypedDict):
     """The sites' [scores](results.md#scores) of the common model."""
 
 
+class EarlyEndJson(TypedDict):
+    """How a site has left a run before its last step."""
+
+    state: RunStateJson
+    """[The state of its run](runs.md#how-a-run-has-ended)."""
+    step: int
+    """The number of completed steps in the state that the report shows."""
+    at: str | None
+    """The time of that state, in UTC."""
+
+
 class SiteJson(SiteSettingJson, SiteOutcomeJson):
     """One site's run. No text names a folder of the site's machine."""
 
+    early_end: EarlyEndJson | None
+    """How the site has stopped or was removed; null if it has reached the end of the run."""
     members: list[MemberJson]
     """The present members, and then those that left during the run."""
     contributions: ContributionsJson | None
@@ -185,7 +201,7 @@ class SiteJson(SiteSettingJson, SiteOutcomeJson):
 
 
 class SiteContentJson(TypedDict):
-    """What a report says about one finished run of a home."""
+    """What a report says about one run of a home."""
 
     title: str
     """The site's name."""

@@ -205,6 +205,10 @@ class NodeStateJson(PositionJson):
     """The accuracy or first metric of the latest evaluation; null if there is none, or it is not finite."""
     loss: float | None
     """The test loss of that evaluation."""
+    evaluated_step: int | None
+    """The number of steps that had trained the model of that evaluation."""
+    diverged: str | None
+    """The cause and the remedy while the model gives numbers that are not finite; otherwise null."""
     scores: ScoresJson | None
     """The sites' [scores](results.md#scores) of the common model; null if the recipe has no such model."""
     privacy: PrivacyJson | None
@@ -277,8 +281,22 @@ class ProgressJson(NodeStateJson, WorkJson):
     """A status without the conclusions, which take time to compute."""
 
 
+class LastKnownJson(TypedDict):
+    """Marks the status that a node has left in its home. Only the keys on the end of the run are newer."""
+
+    at: float
+    """The time of that status, in seconds since 1970."""
+    seconds: float
+    """Its age."""
+    error: str | None
+    """The error that has ended the node or refused its last start, with the remedy."""
+
+
 class StatusJson(ProgressJson, InsightJson):
-    """What a running node does right now."""
+    """What a node does right now, or what it knew last."""
+
+    last_known: NotRequired[LastKnownJson]
+    """The node does not run."""
 
 
 def as_status(answer: Mapping[str, object]) -> StatusJson:

@@ -33,5 +33,5 @@ def test_attackers_weight_stays_lowered_after_a_change_and_the_report_says_why(t
     after = uvloop.run(work())
     assert (after["member"], after["cause"], after["rounds"]) == ("node4", "sway", before["rounds"] + 1)
     page = report.write(homes[0].path).read_text()
-    assert f"node4 kept {after['mean']:.0%} of its weight in {after['rounds']} rounds" in page
+    assert f"node4 had a lowered standing in {after['rounds']} rounds" in page
     assert "This proves no attack" in page

@@ -38,6 +38,7 @@ from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.findings import Finding
 from p2pnode.monitoring.dashboard import ASSETS, plotly_file
 from p2pnode.monitoring.members.words import account_in
+from p2pnode.node.endings.last_status import LastStatus
 from p2pnode.node.endings.record import read_record
 from p2pnode.outputs.comparison import RocJson
 from p2pnode.outputs.estimates import EstimatesJson
@@ -48,6 +49,7 @@ from p2pnode.outputs.report import (
     CellJson,
     ExperimentReportJson,
     ReportJson,
+    SiteContentJson,
     SiteReportJson,
     StudyJson,
     TestnetReportJson,
@@ -84,6 +86,7 @@ class _Study:
         curves: the ROC curves by the site whose test rows they are of.
         version: the version of p2pnode that ran the study, if that is known.
         failure: the cause and the remedy if the run has failed.
+        stopped: the step and the time of the last known state, if the run has no result.
     """
 
     genesis: Genesis | None = None
@@ -97,6 +100,7 @@ class _Study:
     version: str | None = None
     newton: NewtonJson | None = None
     failure: str | None = None
+    stopped: str | None = None
 
     def read_estimates(self, read: Callable[[], EstimatesJson], home: Home) -> None:
         """Keeps the estimates of a run on tables, or else the reason without the folders of `home`."""
@@ -190,6 +194,8 @@ def make(
     made: ReportJson = {"report": str(out)}
     if found.failure is not None:
         made["failure"] = found.failure
+    if found.stopped is not None:
+        made["stopped"] = found.stopped
     if found.preferred:
         made["preferred"] = found.preferred
     if csv is not None:
@@ -225,6 +231,9 @@ def _load(folder: Path, home: Home) -> tuple[_Data, _Study]:
         return _experiment(folder), _Study()
     if (record := read_record(home)).has_result:
         return _site(folder, home)
+    genesis = genesis_in(home.genesis) if home.config.exists() and record.state != "running" else None
+    if genesis is not None and (last := LastStatus.load(home, genesis)) is not None:
+        return _stopped_site(folder, home, genesis, last)
     if home.config.exists():
         text, remedy = "has not finished", f"run the node to its end{Runs(Home(folder)).or_finished()}"
         if (error := record.last_error) is not None:
@@ -262,17 +271,32 @@ def _site(folder: Path, home: Home) -> tuple[SiteReportJson, _Study]:
             found.newton = {"converged": fit.converged, "steps": fit.steps}
     if site := content["site"]:
         found.version, found.curves = site["version"], {content["title"]: site["roc"] or []}
+    return _site_data(content, found), found
+
+
+def _stopped_site(folder: Path, home: Home, genesis: Genesis, last: LastStatus) -> tuple[SiteReportJson, _Study]:
+    """A run without a result has no study. Its error is for the terminal only, as it may quote the site's data."""
+    content, record = site_report(home, last=last), read_record(home)
+    assert content["site"] is not None
+    found = _Study(names=names_of_home(folder, genesis), failure=record.cause)
+    found.stopped = site_page.outcome(content["site"])[0]
+    if (error := record.last_error) is not None and error.message != record.cause:
+        found.stopped += f" The cause: {error.message}"
+    return _site_data(content, found), found
+
+
+def _site_data(content: SiteContentJson, found: _Study) -> SiteReportJson:
     data: SiteReportJson = {
         "kind": "site",
         "title": content["title"],
         "study": found.for_scripts(),
         "joining": content["joining"],
-        "site": site,
+        "site": content["site"],
         "study_table": found.table,
     }
     if found.left_out is not None:
         data["left_out"] = found.left_out
-    return data, found
+    return data
 
 
 def _testnet(testnet: TestnetFolder) -> tuple[TestnetReportJson, _Study]:
@@ -411,8 +435,11 @@ def _page(data: _Data, found: _Study) -> str:
             "CLOSING": site_page.closing(data["title"], site),
         }
         words, state = site_page.outcome(site)
-        if sections and state != "good":  # the section with these words comes after those of the study
-            parts["HEADLINES"] += tag("p", tag("a", words, href="#summary-heading"), class_=f"state {state}")
+        line = tag("p", tag("a", words, href="#summary-heading"), class_=f"state {state}")
+        if site["early_end"]:
+            parts["HEADLINES"] = line + parts["HEADLINES"]
+        elif sections and state != "good":  # the section with these words comes after those of the study
+            parts["HEADLINES"] += line
     elif found.failure is not None:
         words = f"The run failed: {without_folders(Home(Path()))(found.failure).rstrip('.')}."
         parts["HEADLINES"] = tag("p", words, class_="state banned") + parts["HEADLINES"]

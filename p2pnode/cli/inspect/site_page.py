@@ -8,13 +8,13 @@ from p2pnode.cli.inspect.markup import Html, gap, html_table, joined, section, t
 from p2pnode.cli.inspect.study import SOURCES
 from p2pnode.cli.rendering.names import Names
 from p2pnode.export import contribution_words
-from p2pnode.monitoring.members.words import findings_of, table_of
+from p2pnode.monitoring.members.words import describe_removal, findings_of, table_of
 from p2pnode.node.runtime.spans import in_words
 from p2pnode.outputs.account import AccountJson
 from p2pnode.outputs.comparison import CalibrationJson
 from p2pnode.outputs.export import ContributionsJson
 from p2pnode.outputs.joining import JoiningJson
-from p2pnode.outputs.report import CertificateJson, MemberJson, SiteJson, WarningJson
+from p2pnode.outputs.report import CertificateJson, SiteJson, WarningJson
 from p2pnode.outputs.result import PrivacyJson
 from p2pnode.outputs.scores import ScoreJson
 from p2pnode.outputs.study import GroupJson, QuantityJson, StudyTableJson
@@ -40,15 +40,18 @@ def opening(name: str, site: SiteJson, joining: JoiningJson | None, names: Names
 
 def closing(name: str, site: SiteJson) -> Html:
     """The members, the certificate, and what left the site."""
-    return joined(
-        _members(name, site), account_section(site["account"]), _certificate(site["certificate"]), _leaves(site)
-    )
+    certificate = Html() if site["early_end"] else _certificate(site["certificate"])
+    return joined(_members(name, site), account_section(site["account"]), certificate, _leaves(site))
 
 
 def account_notice(account: AccountJson) -> Html:
-    """Returns the line below the title that names the members which stand out, if any do."""
+    """Returns the lines below the title that name the members which are proven, stand out or were removed."""
+    proven = (f"{one['name']}: {one['observation']}." for one in account["members"] if "proven" in one["stands_out"])
     lines = (f"{one.text}." for one in findings_of(account, None, finished=True).values())
-    return joined(*(tag("p", tag("a", line, href="#account"), class_="state late") for line in lines))
+    return joined(
+        *(tag("p", tag("a", line, href="#account"), class_="state late") for line in (*proven, *lines)),
+        *(tag("p", describe_removal(one), class_="headline") for one in account["removed"]),
+    )
 
 
 def account_section(account: AccountJson) -> Html:
@@ -160,7 +163,7 @@ def _result(site: SiteJson, joining: JoiningJson | None) -> Html:
         "training": counted(site["steps"], unit) + local_steps,
         "recipe and rule": f"{site['recipe']}, {site['rule']}",
         "began": site["began"],
-        "ended": site["ended"],
+        "last step" if site["early_end"] else "ended": site["ended"],
         "privacy spent": privacy and _spent(privacy),
     }
     pairs = (tag("div", tag("dt", term), tag("dd", text)) for term, text in facts.items() if text)
@@ -189,6 +192,12 @@ def outcome(site: SiteJson) -> tuple[str, str]:
     """The words that say how the run has ended, and the state whose colour they have."""
     if site["failure"]:
         return f"The run failed: {_sentence(site['failure'])}", "banned"
+    if (end := site["early_end"]) is not None:
+        place = f"{site['unit']} {end['step']} of {site['steps']}"
+        if end["state"] == "removed":
+            return f"The members have removed this site after {place}. It has the model of that time.", "late"
+        how = {"died": "has died", "failed": "has ended with an error"}.get(end["state"], "has stopped")
+        return f"The node {how} before the end of the run. This is its last known state: {place}, {end['at']}.", "late"
     certificate, kept, steps = site["certificate"], site["round"], site["steps"]
     if certificate is None:
         words = f"The run finished with the model of step {site['seen'][-1][1] if site['seen'] else steps}."
@@ -286,29 +295,29 @@ def _members(me: str, site: SiteJson) -> Html:
     )
     total = sum(last - first + 1 for first, last in seen or ())
     of = f" of {total}" if seen and unit == "round" else ""  # a step may have several exchanges
-    record = site["contributions"]
+    record, account = site["contributions"], site["account"]
+    pulls = {one["name"]: one["pull"] for one in account["members"]}
+    gone = {one["name"]: f"removed after {unit} {one['step']}" for one in account["removed"]}
     rows = [
         [
             one["name"] + " (this site)" * (one["name"] == me) + " (left out)" * (one["name"] == site["left_out"]),
-            tag("code", one["key"]) if one["key"] else "it has left",
+            tag("code", one["key"]) if one["key"] else gone.get(one["name"], "it has left"),
             f"{one['counted']}{of}",
-            *_part_in_model(one, record),
+            *([_share_of_model(one["name"], record)] if record else []),
+            _percent(pulls.get(one["name"]), 0),
             *(["yes" if one["name"] in signers else "no"] if signers else []),
         ]
         for one in site["members"]
     ]
     head = ["member", "key begins with", f"{unit}s counted", *([f"share of the model’s {unit}s"] if record else [])]
-    head += ["weight", *(["in the certificate"] if signers else [])]
+    head += ["pull", *(["in the certificate"] if signers else [])]
     note = f"The counts cover only the {unit}s that this site saw" + (f": {in_words(seen, unit)}." if seen else ".")
     if site["skipped"] or (seen and seen[0][0] > 1):
         note += f" It does not know who counted in the other {unit}s; the reports of its peers say that."
     if record and record["masked"]:
-        note += " The masks hide the weights: a member counted if its update was in the sum."
+        note += " The masks hide the pulls: a member counted if its update was in the sum."
     else:
-        note += (
-            " The weight is the share of a member’s updates that the rule kept; it keeps less of updates that differ "
-            "much from the others."
-        )
+        note += " The pull is how far a member has moved the model; 100 % is an equal part."
     if record:
         note += f" {contribution_words.for_the_report(record)}"
     if signers:
@@ -317,14 +326,8 @@ def _members(me: str, site: SiteJson) -> Html:
     return section("members", "Members, and how much each counted", tag("p", note, id="members-note"), table)
 
 
-def _part_in_model(member: MemberJson, record: ContributionsJson | None) -> list[str]:
-    """Returns the cells of share and weight. The history's weight stands in where the record has none."""
-    if record is None:
-        return [_percent(member["weight"], 0)]
-    if (part := record["members"].get(member["name"])) is None:
-        return ["–", "–"]
-    weight = member["weight"] if part["weight"] is None and part["counted"] else part["weight"]
-    return [_percent(part["share"], 0), _percent(weight, 0)]
+def _share_of_model(name: str, record: ContributionsJson) -> str:
+    return _percent(record["members"][name]["share"], 0) if name in record["members"] else _DASH
 
 
 def _certificate(found: CertificateJson | None) -> Html:

@@ -20,6 +20,8 @@ from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.errors import P2PNodeError
 from p2pnode.monitoring.members.words import account_in
 from p2pnode.monitoring.run_warnings import RunWarning, logged_warnings, with_result
+from p2pnode.node.endings.last_status import LastStatus
+from p2pnode.node.endings.record import read_record
 from p2pnode.outputs.estimates import EstimatesJson
 from p2pnode.outputs.export import ContributionsJson
 from p2pnode.outputs.history import HistoryJson, as_history
@@ -28,6 +30,7 @@ from p2pnode.outputs.preferred import VERDICT_CODE
 from p2pnode.outputs.report import (
     CertificateJson,
     CurvesJson,
+    EarlyEndJson,
     MemberJson,
     SiteContentJson,
     SiteJson,
@@ -59,13 +62,13 @@ def read_results(file: Path, remedy: str = "run the node again") -> dict[str, An
     return RESULTS.content(read_json(file, RESULTS_BYTES_MAX, "make it readable", remedy), file)
 
 
-def site_report(home: Home, estimates: EstimatesJson | None = None) -> SiteContentJson:
-    """The data of the report on a finished run. A part is None if the home has no files for it.
+def site_report(home: Home, estimates: EstimatesJson | None = None, last: LastStatus | None = None) -> SiteContentJson:
+    """The data of the report on a finished run, or on the `last` status of another. A part without files is None.
 
     Raises:
         ConfigError: if a file is damaged.
     """
-    stored = read_results(home.result)
+    stored = read_results(home.result) if last is None else last.result
     result = as_result({compat.FIELDS["Result"].get(key, key): value for key, value in stored.items()})
     config = NodeConfig.load(home.config) if home.config.exists() else None
     plain = without_folders(home, config)
@@ -77,20 +80,22 @@ def site_report(home: Home, estimates: EstimatesJson | None = None) -> SiteConte
     if home.genesis.exists():
         genesis = load_genesis(home, config)
         logged = logged_warnings(home, genesis)
+        early_end = _early_end(home, result, last)
         site = {
             **_setting(genesis, plain),
             **_outcome(result, plain),
+            "early_end": early_end,
             "members": _members(genesis, result, history),
-            "contributions": _contributions(home, genesis),
+            "contributions": None if last else _contributions(home, genesis),
             "curves": None if history is None else _curves(history),
             "warnings": _warnings(logged.found, result, plain),
             "all_warnings": logged.whole,
-            "certificate": _certificate(home, genesis, plain),
+            "certificate": None if early_end else _certificate(home, genesis, plain),
             "leaves": [
                 {"topic": one.topic, "text": one.text} for one in disclosures(stating_its_set(home, genesis), config)
             ],
         }
-        study_table = study.of_site(home, genesis, result["name"], estimates)
+        study_table = None if last else study.of_site(home, genesis, result["name"], estimates)
         result["data_notes"] = []  # they are among the warnings
     return {"title": result["name"], "joining": _joining(result, plain), "site": site, "study_table": study_table}
 
@@ -161,6 +166,15 @@ def _outcome(result: ResultJson, plain: Callable[[str], str]) -> SiteOutcomeJson
         "bytes_sent": result.get("bytes_sent"),
         "scores": result.get("scores"),
     }
+
+
+def _early_end(home: Home, result: ResultJson, last: LastStatus | None) -> EarlyEndJson | None:
+    state = read_record(home).state
+    if last is not None:
+        return {"state": state, "step": last.status["step"], "at": _date(last.at)}
+    if state == "removed":
+        return {"state": state, "step": step_of(home.checkpoint) or 0, "at": _date(result.get("last_step_at"))}
+    return None
 
 
 def _date(seconds: float | None) -> str | None:

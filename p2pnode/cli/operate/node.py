@@ -10,7 +10,7 @@ import typer
 from p2pnode import compat
 from p2pnode.cli import options, rendering
 from p2pnode.cli.console import answer, print_result, print_status
-from p2pnode.cli.operate.finished import FinishedNode, finished_node
+from p2pnode.cli.operate.finished import FinishedNode, finished_node, last_known
 from p2pnode.cli.operate.top import EVERY_S, homes_of
 from p2pnode.cli.operate.top import show as show_nodes
 from p2pnode.cli.options import one_of
@@ -26,6 +26,7 @@ from p2pnode.monitoring.headlines import Observation, headlines
 from p2pnode.monitoring.members.words import account_in
 from p2pnode.node.endings.record import read_record
 from p2pnode.node.endings.states import DIED
+from p2pnode.outputs.status import StatusJson
 from p2pnode.system.json_text import dump_json
 
 __getattr__ = compat.former_exports(__name__)
@@ -167,9 +168,14 @@ def status(
     probe: Annotated[
         str | None, typer.Option(help="Check only whether the node is live or ready; exit code 1 if not.")
     ] = None,
+    page: Annotated[
+        bool, typer.Option("--page", help="Print the dashboard's address. For a stopped node, serve it until Ctrl-C.")
+    ] = False,
     as_json: options.AsJson = False,
 ) -> None:
     """Show what a node does, and which peers it waits for. Exit code 1 if it does not run, or has finished.
+
+    Of a node that has stopped, failed or died, it shows the last known state.
 
     Examples:
 
@@ -177,25 +183,63 @@ def status(
 
       p2pnode status a --probe ready
     """
+    place = Home(home)
+    if page and (as_json or probe is not None):
+        raise ConfigError(
+            f"--page: not possible with {'--json' if as_json else '--probe'}",
+            remedy="leave one of them out",
+            code="command.usage",
+        )
     try:
         if probe is not None:
-            result = query_node(Home(home), PROBES[one_of("probe", probe, PROBES)])
+            result = query_node(place, PROBES[one_of("probe", probe, PROBES)])
             print(dump_json(result))
             raise typer.Exit(0 if result.get("ready", True) else EXIT_FAILED)
-        found = node_status(Home(home))
+        found = node_status(place)
     except NodeNotRunning as error:
-        node = finished_node(Home(home))
-        if node is None or as_json or probe is not None:
-            raise _why_not_running(Home(home), node, error) from None
-        answer.print(Headlines(headlines([node.observation])), soft_wrap=True)
-        answer.print(final_status(node.name, node.result, Home(home).result, node.record.script))
-        answer.print(account_table(account_in(node.result)))
+        node = finished_node(place)
+        why = _why_not_running(place, node, error)
+        if probe is not None:
+            raise why from None
+        if page and last_known(place) is not None:
+            from p2pnode.cli.operate.last_page import serve_last_known
+
+            serve_last_known(place)
+            return
+        if page or not _print_ended(place, node, why, as_json=as_json):
+            raise why from None
         raise typer.Exit(EXIT_FAILED) from None
-    if not as_json:
-        answer.print(Headlines(headlines([Observation.of(found, home=Home(home))])), soft_wrap=True)
-    print_result(found, rendering.status, as_json=as_json)
-    if not as_json:
-        answer.print(account_table(account_in(found)))
+    if page:
+        print(f"http://{place.admin.read_text(encoding='utf-8').strip()}/")
+    elif as_json:
+        print_result(found, rendering.status, as_json=True)
+    else:
+        _print_status(place, found)
+
+
+def _print_status(home: Home, found: StatusJson) -> None:
+    answer.print(Headlines(headlines([Observation.of(found, home=home)])), soft_wrap=True)
+    print_result(found, rendering.status, as_json=False)
+    answer.print(account_table(account_in(found)))
+
+
+def _print_ended(home: Home, node: FinishedNode | None, why: P2PNodeError, *, as_json: bool) -> bool:
+    """Prints the result of a node that does not run, or else its last status. Returns False if it has left neither."""
+    if node is not None and not as_json:
+        answer.print(Headlines(headlines([node.observation])), soft_wrap=True)
+        answer.print(final_status(node.name, node.result, home.result, node.record.script))
+        answer.print(account_table(account_in(node.result)))
+        return True
+    if (known := last_known(home)) is None:
+        return False
+    if as_json:
+        # Scripts for earlier releases read these keys of a command that has failed.
+        findings = [Finding.of("command.failed", "bad", why).as_json()]
+        former = {"event": "failed", "level": "error", "findings": findings, "error": why.code}
+        print_result({**compat.with_former_keys(known[0]), **former}, str, as_json=True)
+    else:
+        _print_status(home, known[0])
+    return True
 
 
 def _why_not_running(home: Home, node: FinishedNode | None, error: NodeNotRunning) -> P2PNodeError:

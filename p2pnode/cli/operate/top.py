@@ -45,6 +45,9 @@ _FIRST_ANSWER_S = 2 * TIMEOUT_S
 _TRAIL = 20
 """Samples for the speed in steps/s."""
 
+_STEPS_MIN, _WATCHED_MIN_S = 3, 5.0
+"""A speed needs so many steps, or so much time. Half a second of slow rounds would show none, or one too many."""
+
 _NUMBERS = ("step", "steps/s", "loss", "accuracy", "MiB")
 
 _P = ParamSpec("_P")
@@ -79,7 +82,7 @@ class AnsweredRowJson(TypedDict):
     """As in the status. A node that has its result is `finished` or `failed`."""
     phase_seconds: float
     steps_per_second: float | None
-    """The recent speed, by the node's own clock."""
+    """The recent speed, by the node's own clock; null until `top` has seen enough steps."""
     waiting_for: list[MissingPeerJson]
     """The status has these as `waiting.missing`."""
     late: list[LatePeerJson]
@@ -251,10 +254,12 @@ class Watched:
         }
 
     def _rate(self) -> float | None:
-        """Steps per second, by the node's own clock."""
-        if not self._trail or self._trail[-1][0] == self._trail[0][0]:
+        """Steps per second, by the node's own clock. It is None if the samples are too close together to tell."""
+        if not self._trail:
             return None
         (began, first), (ended, last) = self._trail[0], self._trail[-1]
+        if ended == began or (last - first < _STEPS_MIN and ended - began < _WATCHED_MIN_S):
+            return None
         return round((last - first) / (ended - began), 3)
 
 

@@ -55,11 +55,10 @@ def privacy_spent(found: PrivacyJson | None) -> str:
 
 
 def used_by_peers(used: UsedByPeersJson | None, form: str) -> Text:
-    """How often and how much the peers used a site."""
+    """How often the peers used a site."""
     if not used or used["counted"] is None:
         return Text("–")
-    shares = ("–" if share is None else f"{share:.0%}" for share in (used["counted"], used["weight"]))
-    return Text(form.format(*shares), "yellow" if used["problem"] else "")
+    return Text(form.format(f"{used['counted']:.0%}"), "yellow" if used["problem"] else "")
 
 
 def least_value(limit: LimitJson) -> str:

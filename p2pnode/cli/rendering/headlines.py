@@ -12,6 +12,9 @@ from p2pnode.monitoring.headlines import HeadlineJson
 
 _STYLES = {
     "failed": "bold red",
+    "stopped": "bold yellow",
+    "diverged": "bold red",
+    "removed": "bold",
     "stalled": "bold yellow",
     "proven": "bold magenta",
     "stands out": "bold yellow",

@@ -28,7 +28,7 @@ def status(found: StatusJson) -> Table:
         "step": f"{found['step']} of {found['steps']}",
         "phase": f"{found['phase']} for {found['phase_seconds']:.1f} s, in slot {_slot(found)}",
         "work": Text(describe_work(found) or "none"),
-        "used by peers": used_by_peers(used, "in {} of their steps, with weight {}"),
+        "used by peers": used_by_peers(used, "in {} of their steps"),
         **problem,
         **_miscalculations(found.get("miscalculations")),
         "waiting for": _waiting(found["waiting"]),
@@ -36,8 +36,8 @@ def status(found: StatusJson) -> Table:
         "late": "\n".join(map(_late, found["late"])) or "none",
         "connected": ", ".join(found["connected"]) or "none",
         "no link": Text(why_no_links(Situation.of(found)) or "none"),
-        "accuracy": number(found["accuracy"], ".4f"),
-        "loss": number(found["loss"], ".4f"),
+        "accuracy": _score(found, found["accuracy"]),
+        "loss": _score(found, found["loss"]),
         **{label: Text(text) for label, text in scores.lines(found.get("scores")).items()},
         "privacy": privacy_spent(found["privacy"]),
         "Goodhart's law": f"{found['goodhart']['verdict']}, from {counted(found['goodhart']['pairs'], 'evaluation')}",
@@ -57,7 +57,14 @@ def status(found: StatusJson) -> Table:
             else {}
         ),
     }
-    return pairs(f"{found['name']}, recipe {found['recipe']}", rows)
+    return pairs(f"{found['name']}, recipe {found['recipe']}" + ", as last known" * ("last_known" in found), rows)
+
+
+def _score(found: StatusJson, value: float | None) -> str:
+    """Returns a figure of the latest evaluation, which may be far older than the node's step."""
+    if value is None or (step := found.get("evaluated_step")) is None:
+        return number(value, ".4f")
+    return f"{number(value, '.4f')} after {'step' if found.get('scores') is None else 'round'} {step}"
 
 
 def final_status(name: str, result: ResultJson, file: Path, script: ScriptRecord | None = None) -> Table:

@@ -145,6 +145,7 @@ def make_report(
 ) -> None:
     """Make a single HTML file with the results and plots of a testnet, an experiment or a site.
 
+    Of a site that has stopped before the end, it shows the last known state.
     After a run on tables, it has the study's estimates, its first table, ROC curves and the methods.
     After `--leave-one-out`, it shows how the model does at each site that did not train it, and what each site adds.
 
@@ -157,6 +158,8 @@ def make_report(
 
     made = report.make(folder, out, run, step, csv)
     warn_of(made.get("failure"))
+    if "stopped" in made:
+        print_status("[yellow]stopped[/]", made["stopped"])
     print_result(made, lambda _: made["report"], as_json=as_json)
     if csv is not None and not as_json:
         print_status("[bold]table[/]", f"{csv} has the study's first table")

@@ -16,6 +16,7 @@ const Draw = (() => {
     late: ["…", "late"],
     silent: ["–", "silent"],
     away: ["○", "not connected"],
+    unusual: ["?", "stands out"],
     accused: ["!", "faulty"],
     banned: ["✕", "banned"],
   };
@@ -104,7 +105,7 @@ const Draw = (() => {
 
   const number = (value, digits = 3) => (value === null || value === undefined ? "–" : Number(value.toPrecision(digits)).toString());
   const percent = (value, digits = 0) => (value === null || value === undefined ? "–" : `${(100 * value).toFixed(digits)} %`);
-  const times = (value) => (value === null || value === undefined ? "–" : `${value.toFixed(2)} ×`);
+  const times = (value) => (value === null || value === undefined ? "–" : `${value < 1e4 ? value.toFixed(2) : value.toExponential(0)} ×`);
   const counted = (count, noun) => `${count} ${noun}${count === 1 ? "" : "s"}`;
   const few = (names, most = 4) => (names.length > most ? `${names.slice(0, most - 1).join(", ")} and ${names.length - most + 1} more` : names.join(", "));
   const lines = () => [...LINES, dark() ? "#f0e442" : "#882255"];
@@ -161,19 +162,21 @@ const Draw = (() => {
       const faults = (status.faults ?? []).filter((row) => row.peer === name);
       const waited = (status.late ?? []).find((row) => row.peer === name);
       const me = name === from.about.name;
+      const account = status.account?.members.find((one) => one.name === name);
       let state = "good";
       if (me) state = "me";
       else if ((status.banned ?? []).includes(name)) state = "banned";
       else if (proven.has(name) || faults.length) state = "accused";
       else if (status.connected && !status.connected.includes(name)) state = "away";
       else if (cells.length > 2 && absent === cells.length) state = "silent";
+      else if (account?.stands_out.length) state = "unusual";
       else if (waited || late + absent > cells.length / 2) state = "late";
       return {
         name, me, state, waited, faults, proven: proven.has(name),
         onTime: cells.length ? onTime / cells.length : null,
         counted: aggregations ? (status.aggregated[name] ?? 0) / aggregations : null,
         ratio: mean(aggregated.map((one) => one.ratio)),
-        excluded: mean(aggregated.map((one) => one.excluded).filter((share) => share !== null)),
+        pull: account?.pull,
       };
     });
   }
@@ -187,9 +190,9 @@ const Draw = (() => {
       const remarks = peer.faults.map((row) => `${row.fault} (${row.count})`);
       if (peer.waited) remarks.push(`late by ${number(peer.waited.seconds - peer.waited.deadline, 2)} s`);
       const onTime = percent(peer.onTime) + (peer.counted === null ? "" : ` (${percent(peer.counted)})`);
-      return [name, state, onTime, times(peer.ratio), percent(peer.excluded), remarks.join(", ") || "–"];
+      return [name, state, onTime, times(peer.ratio), percent(peer.pull), remarks.join(", ") || "–"];
     });
-    table(into, ["peer", "state", "on time (in all)", "distance", "excluded", "remarks"], rows, [1, 5]);
+    table(into, ["peer", "state", "on time (in all)", "distance", "pull", "remarks"], rows, [1, 5]);
   }
 
   // The headlines, in the order that the server gives them.
@@ -439,7 +442,9 @@ const Draw = (() => {
     const hover = cells.map((row, i) => row.map((one, j) => `${plain(names[i])}, step ${steps[j].step}: ${one.why ?? words(one)}`));
     const gap = { "late": 0, "missing": 1 };
     const grey = [[0, colour("--gap-late")], [0.5, colour("--gap-late")], [0.5, colour("--gap-absent")], [1, colour("--gap-absent")]];
-    const shared = { type: "heatmap", x: steps.map((step) => step.step), y: names.map(broken), text: hover, hoverinfo: "text", xgap: steps.length < 150 ? 1 : 0, ygap: 1, hoverongaps: false };
+    // Each cell reaches to the next examined step. Plotly would centre it, and so begin before the first step.
+    const edges = [...steps.map((step) => step.step - 0.5), (steps.at(-1)?.step ?? 0) + 0.5];
+    const shared = { type: "heatmap", x: edges, y: names.map(broken), text: hover, hoverinfo: "text", xgap: steps.length < 150 ? 1 : 0, ygap: 1, hoverongaps: false };
     into.style.height = `${92 + (16 * mostLines(names) + (names.length > CROWD ? 0 : 6)) * names.length}px`;
     plot(into, [
       { ...shared, z: cells.map((row) => row.map((one) => gap[one.why] ?? null)), zmin: 0, zmax: 1, colorscale: grey, showscale: false },
@@ -448,7 +453,7 @@ const Draw = (() => {
         colorscale: dark() ? "Viridis" : "YlOrRd", reversescale: !dark(),
         colorbar: { title: { text: bar, side: "right" }, thickness: 12, outlinewidth: 0, tickvals: ticks[0], ticktext: ticks[1] },
       },
-    ], { xaxis: { title: { text: "step" }, showgrid: false, zeroline: false }, yaxis: { autorange: "reversed", showgrid: false, type: "category", dtick: 1 } });
+    ], { xaxis: { title: { text: "step" }, showgrid: false, zeroline: false, range: [edges[0], edges.at(-1)] }, yaxis: { autorange: "reversed", showgrid: false, type: "category", dtick: 1 } });
   }
 
   // cells: down, column and mean of an experiment, in any order.
@@ -495,6 +500,7 @@ const Draw = (() => {
     const of = exchanges[exchange];
     const estimate = sampled < length ? `estimated from ${sampled.toLocaleString("en")} of ${length.toLocaleString("en")} coordinates`: "exact";
     const grey = "Grey: not aggregated, because late (light) or missing (dark).";
+    const stillPulls = "A vector that is almost all excluded may still move the model: see its pull.";
     const all = stepsOf(from, span);
     const examined = examinedOf(all, exchange).length;
     const { masked } = from.about;
@@ -504,8 +510,8 @@ const Draw = (() => {
       excluded: of.excluded === "unknown"
         ? `The rule, ${of.rule}, does not tell which vectors it excludes.`
         : of.excluded === "coordinates"
-        ? `Share of a peer's coordinates that the rule, ${of.rule}, excludes from its average. The rule excludes some of every peer's; compare the peers.`
-        : `Whether the rule, ${of.rule}, excludes the vector from the aggregate.`,
+        ? `Share of a peer's coordinates that the rule, ${of.rule}, excludes from its average. The rule excludes some of every peer's; compare the peers. ${stillPulls}`
+        : `Whether the rule, ${of.rule}, excludes the vector from the aggregate. ${stillPulls}`,
     };
   }
 

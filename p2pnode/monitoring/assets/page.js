@@ -62,6 +62,7 @@
 
   const observed = () => histories.get(at("observer").value);
   const observer = () => nodes.find((node) => node.name === at("observer").value);
+  const accountOf = (name) => observer()?.status.account?.members.find((one) => one.name === name);
   const byzantine = () => Object.fromEntries(nodes.map((node) => [node.name, node.honest === false]));
 
   const proven = () => new Set(headlines.flatMap((one) => one.proofs).map((proof) => proof.accused));
@@ -74,7 +75,7 @@
 
   // Late peers as reported by responsive honest nodes; the status of a stopped node is outdated. A proven member has its headline.
   function drawLate() {
-    const responsive = nodes.filter((node) => node.honest !== false && node.exit === null && node.status.late && !Draw.unanswered(node));
+    const responsive = nodes.filter((node) => node.honest !== false && node.exit === null && node.status.late && !node.status.last_known && !Draw.unanswered(node));
     const rows = Draw.lateness(responsive).filter((row) => !proven().has(row.peer)).map((row) => ({ ...row, since: since.get(row.key) ?? row.since }));
     since = new Map(rows.map((row) => [row.key, row.since]));
     Draw.late(at("late"), rows, net, proven().size > 0);
@@ -104,6 +105,7 @@
 
   // The phase, and how far a long one has come.
   function phaseOf(status) {
+    if (status.last_known) return status.run_state;
     if (!(status.phase_seconds >= 1)) return status.phase;
     if (status.phase === "training" && status.gradients) return `training, gradient ${status.gradients}`;
     const [done, whole] = [0, 1].map((i) => (status.links ?? []).reduce((sum, link) => sum + (link.receiving?.[i] ?? 0), 0));
@@ -113,7 +115,7 @@
   // By the median of the latest steps, so that a restart or one long wait does not count.
   function timeLeft(status) {
     if (status.step >= status.steps) return "none";
-    if (headlines.some((one) => one.kind === "stalled")) return "unknown";
+    if (status.last_known || headlines.some((one) => one.kind === "stalled")) return "unknown";
     const steps = observed() ? Draw.stepsOf(observed(), PACE_STEPS) : [];
     const paces = steps.slice(1).map((step, i) => (step.time - steps[i].time) / (step.step - steps[i].step)).sort((one, other) => one - other);
     if (!paces.length) return "unknown";
@@ -131,6 +133,9 @@
     at("progress").max = status.steps;
     at("progress").value = status.step;
     at("progress").textContent = `step ${status.step} of ${status.steps}`;
+    at("now-heading").textContent = status.last_known ? "Last known state" : "Now";
+    const unit = status.scores ? "round" : "step";
+    const after = (value) => (value === null || (status.evaluated_step ?? null) === null ? "" : ` after ${unit} ${status.evaluated_step}`);
     Draw.list(at("now"), [
       ["step", `${status.step} of ${status.steps}`],
       ["time left", timeLeft(status)],
@@ -138,10 +143,10 @@
       ["time spent computing", Draw.percent(status.computing_share)],
       ["waiting for", Draw.few(status.waiting_for) || "none"],
       ["connected", Draw.counted(status.connected.length, "peer")],
-      ["accuracy", Draw.percent(status.accuracy, 1)],
-      ["loss", Draw.number(status.loss)],
+      [`accuracy${after(status.accuracy)}`, Draw.percent(status.accuracy, 1)],
+      [`loss${after(status.loss)}`, Draw.number(status.loss)],
       ["used by peers", Draw.percent(status.used_by_peers?.counted)],
-      ["weight at peers", Draw.percent(status.used_by_peers?.weight)],
+      ["pull", Draw.percent(accountOf(status.name)?.pull)],
       ["open changes", status.proposals.map((one) => `${one.proposal.slice(0, 8)} by ${one.approved.join(", ")}`).join("; ") || "none"],
     ]);
   }
@@ -153,10 +158,10 @@
       const name = Draw.element("span", node.honest ? node.name : `${node.name} (Byzantine${proven().has(node.name) ? ", proven" : ""})`, "state", node.honest ? "good" : "byzantine");
       const silent = Draw.unanswered(node) ? `no answer for ${Math.floor(node.silent)} s` : null;
       const phase = node.exit !== null ? `ended, exit code ${node.exit}` : silent ?? phaseOf(node.status) ?? "starting";
-      const used = ["counted", "weight"].map((key) => Draw.percent(node.status.used_by_peers?.[key]));
+      const used = [node.status.used_by_peers?.counted, accountOf(node.name)?.pull].map((share) => Draw.percent(share));
       return [name, phase, String(node.status.step ?? "–"), Draw.percent(node.status.accuracy, 1), Draw.number(node.status.loss), ...used, Draw.few(node.status.waiting_for ?? []) || "none"];
     });
-    Draw.table(at("nodes"), ["node", "phase", "step", "accuracy", "loss", "used by peers", "weight", "waiting for"], rows, [1, 7]);
+    Draw.table(at("nodes"), ["node", "phase", "step", "accuracy", "loss", "used by peers", "pull", "waiting for"], rows, [1, 7]);
   }
 
   function drawAccount({ head, rows, legend, notes }) {
@@ -216,10 +221,14 @@
     Draw.evidence(at("evidence"), from.about.evidence ?? [], status.faults);
   }
 
+  function drawCommonScores(from) {
+    drawScores(at("scores"), from.about.scores, from.about.name, from.about.members, observer().status.missed);
+  }
+
   // Each plot blocks the page for some 100 ms, so they are drawn one at a time.
   const PIECES = [
     () => drawMembers(observer().status),
-    (from) => drawScores(at("scores"), from.about.scores, from.about.name, from.about.members, observer().status.missed),
+    drawCommonScores,
     (from) => drawLoss(from),
     (from) => drawAccuracy(from),
     (...shown) => Draw.heatSection("distance", ...shown),
@@ -229,7 +238,8 @@
 
   function drawPiece(piece) {
     const from = observed();
-    if (from?.steps.size && observer()?.status.name) piece(from, exchangeShown(), Number(at("span").value));
+    const hasData = piece === drawCommonScores ? from?.about : from?.steps.size; // a node that dies early saves no steps
+    if (hasData && observer()?.status.name) piece(from, exchangeShown(), Number(at("span").value));
     Draw.fitTables();
   }
 
@@ -253,7 +263,10 @@
       try {
         await updateStatus();
         answeredAt = new Date();
-        announce(nodes.every((node) => node.status.finished) ? "Finished." : "Live.");
+        const { finished, last_known: last, run_state: state } = nodes[0].status;
+        if (!net && state === "removed") announce("Removed.", "asking");
+        else if (last && !finished) announce(`Stopped. Last known state of ${new Date(1000 * last.at).toLocaleString("en-GB")}.`, "lost");
+        else announce(nodes.every((node) => node.status.finished) ? "Finished." : "Live.");
         drawState();
       } catch (error) {
         if (!isUnreachable(error)) console.error(error);

@@ -1,7 +1,7 @@
 """Turns a node's figures into the account of its members, with the words that every view shows."""
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Self
 
@@ -12,19 +12,22 @@ from p2pnode.monitoring.members.figures import Figures, Mean
 from p2pnode.monitoring.members.measures import MEMBERS_MIN, SIGNS_MIN
 from p2pnode.monitoring.members.outliers import Outlier, clearest_minority, outliers
 from p2pnode.monitoring.members.words import describe_lowered
-from p2pnode.outputs.account import AccountJson, MemberAccountJson, Trait
+from p2pnode.outputs.account import AccountJson, MemberAccountJson, RemovalJson, Trait
 from p2pnode.outputs.result import LoweredJson
 from p2pnode.protocols.committee import Committee
 
 _LOWERED_MAX = 0.3
-"""A member stands out if the rule's memory leaves it at most this share of its weight."""
+"""A member stands out if the rule's memory now leaves it at most this share of its weight."""
+
+_LOST_SHARE_MAX, _LOST_STEPS_MAX = 0.25, 8
+"""It also does if that memory has taken more than this share of its weight in the run, and that of so many steps."""
 
 _SIZES_APART_MAX = 100
 """Where sites scale their updates by their sizes, only a larger factor makes a length stand out."""
 
 _DECIMALS = 3
 
-_MASKED = "The masks hide each member's update, so nobody can be named for a faulty one."
+_MASKED = "The masks hide each member's update and its pull, so nobody can be named for a faulty one."
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,13 +106,32 @@ def account_of(figures: Mapping[str, Figures], lowered: Sequence[LoweredJson], t
         for one in found if terms.is_defended else clearest_minority(found, len(figures)):
             seen[one.member][one.trait] = "lately " * one.is_recent + _describe(one)
     for entry in lowered:
-        if entry["factor"] <= _LOWERED_MAX:
-            seen[entry["member"]]["lowered"] = f"the rule's memory now leaves it {entry['factor']:.0%} of its weight"
+        if _has_low_standing(entry, figures[entry["member"]].trained.covered):
+            words = "the rule has lowered its standing" if entry["mean"] else "the rule has left it out"
+            seen[entry["member"]]["lowered"] = words
     return {
         "members": [_member(name, one, seen[name]) for name, one in figures.items()],
+        "removed": [],
         "notes": [*_blind_spots(figures, terms), *describe_lowered(lowered)],
         "can_spare_one": terms.can_spare_one,
     }
+
+
+def completed(account: AccountJson, proven: Collection[str], removed: Sequence[RemovalJson]) -> AccountJson:
+    """Returns the account with what the updates do not show: the members that are proven to equivocate, or removed."""
+
+    def accused(one: MemberAccountJson) -> MemberAccountJson:
+        observation = "; ".join(filter(None, ["it has equivocated, and this node has the proof", one["observation"]]))
+        return {**one, "stands_out": ["proven", *one["stands_out"]], "observation": observation}
+
+    members = [accused(one) if one["name"] in proven else one for one in account["members"]]
+    return {**account, "members": members, "removed": [*removed]}
+
+
+def _has_low_standing(entry: LoweredJson, steps: int) -> bool:
+    """The last step alone does not suffice: a standing recovers by turns, and a step may need every member."""
+    lost = entry["rounds"] * (1 - entry["mean"])
+    return entry["factor"] <= _LOWERED_MAX or (steps > 0 and lost > max(_LOST_STEPS_MAX, _LOST_SHARE_MAX * steps))
 
 
 def _blind_spots(figures: Mapping[str, Figures], terms: AccountTerms) -> Iterator[str]:
@@ -129,15 +151,18 @@ def _member(name: str, figures: Figures, seen: Mapping[Trait, str]) -> MemberAcc
     def shown(mean: Mean, signs_min: int = 0) -> float | None:
         return round(mean.whole, _DECIMALS) if mean.steps and mean.signs >= signs_min else None
 
+    pull = shown(figures.pull)
+    effect = [f"its pull is {pull:.0%} of an equal one"] if seen and pull is not None else []
     return {
         "name": name,
+        "pull": pull,
         "weight": None if (weight := shown(figures.weight)) is None else min(weight, 1.0),
         "trained": shown(figures.trained),
         "length": _ratio(figures.length.whole) if figures.length.steps else None,
         "agreement": shown(figures.agreement, SIGNS_MIN),
         "response": shown(figures.response, SIGNS_MIN),
         "stands_out": [*seen],
-        "observation": "; ".join(seen.values()) or None,
+        "observation": "; ".join([*seen.values(), *effect]) or None,
     }
 
 
@@ -152,7 +177,7 @@ def _describe(one: Outlier) -> str:
             return f"it {'opposes' if one.value < 0 else 'hardly agrees with'} the others (agreement {figures})"
         case "responds differently":
             return f"it does not respond to the model's moves as the others do (response {figures})"
-    return f"it has had {one.value:.0%} of an equal weight"
+    return "the rule cuts most of each of its updates"
 
 
 def _ratio(logarithm: float) -> float:

@@ -19,15 +19,19 @@ _ALONE = 0.99
 
 def pulls_in_round(used: Mapping[PeerId, Contribution], members: Collection[PeerId]) -> dict[PeerId, float]:
     """Returns the pulls of these `members` in a round of `consensus`, as `_of_equal` does."""
-    shares, distances, *priors = np.array([*used.values()], np.float64).T  # NaN for None
-    weights = shares * (priors[0] if priors else 1) / len(used)
+    shares, distances, priors = np.array([Contribution(*one) for one in used.values()], np.float64).T
+    weights = shares * priors / len(used)
     # An update with the weight w has drawn the aggregate that share of the way from the others towards itself.
     lengths = weights if weights.max() >= _ALONE else weights * distances / (1 - weights)
     return _of_equal([*used], lengths, members)
 
 
 def pulls_in_step(
-    gathered: Sequence[PeerId], sample: Numbers, weights: Numbers, included: Collection[int], members: Collection[PeerId]
+    gathered: Sequence[PeerId],
+    sample: Numbers,
+    weights: Numbers,
+    included: Collection[int],
+    members: Collection[PeerId],
 ) -> dict[PeerId, float]:
     """Returns the pulls of these `members` in a step of another recipe, as `_of_equal` does.
 
@@ -44,7 +48,7 @@ def pulls_in_step(
 
 
 def _of_equal(present: Sequence[PeerId], lengths: Numbers, members: Collection[PeerId]) -> dict[PeerId, float]:
-    """Scales the pulls to a mean of 1. An absent member has 0. The result is empty if a pull is unknown, or all are 0."""
+    """Scales the pulls to a mean of 1. An absent member has 0. Returns none if one is unknown, or all are 0."""
     if not (np.isfinite(lengths).all() and lengths.any()):
         return {}
     pulls = dict.fromkeys(members, 0.0) | dict(zip(present, (lengths / lengths.sum()).tolist(), strict=True))

@@ -5,15 +5,15 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, TypedDict
 
 from p2pnode.findings import Finding
-from p2pnode.outputs.account import AccountJson, MemberAccountJson
+from p2pnode.outputs.account import AccountJson, MemberAccountJson, RemovalJson
 from p2pnode.outputs.result import LoweredJson
 
 NO_PROOF = "This proves no attack: unusual data or settings, or other members, can cause it too"
 
 _LEGEND = (
-    "The weight is what the rule kept of an equal one. The length is that of the updates over the median. Agreement "
-    "and response, from -1 to +1, say whether they point and change as the others' do. Both are near 0 "
-    "among unlike sites, so compare the rows."
+    "The pull is how far a member has moved the model in this run, after the rule's clipping; 100% is an equal part. "
+    "The length is that of the updates over the median. Agreement and response, from -1 to +1, say whether they point "
+    "and change as the others' do. Both are near 0 among unlike sites, so compare the rows."
 )
 
 _CAUSES = {
@@ -34,13 +34,24 @@ class AccountTableJson(TypedDict):
 
 
 def account_in(document: Mapping[str, Any]) -> AccountJson:
-    """Returns the account of a status, a result or a summary. One of an earlier release knows only lowered weights."""
-    account: AccountJson | None = document.get("account")
-    return account or {"members": [], "notes": describe_lowered(document.get("lowered")), "can_spare_one": True}
+    """Returns the account of a status, a result or a summary. One of an earlier release has no pulls, or no members."""
+    stored = document.get("account") or {"members": [], "notes": describe_lowered(document.get("lowered"))}
+    return {
+        "members": [one | {"pull": one.get("pull")} for one in stored["members"]],
+        "removed": stored.get("removed", []),
+        "notes": stored["notes"],
+        "can_spare_one": stored.get("can_spare_one", True),
+    }
 
 
 def standing_out(account: AccountJson) -> list[MemberAccountJson]:
-    return [member for member in account["members"] if member["stands_out"]]
+    """Returns the members that stand out without a proof against them. The words for a proof are stronger."""
+    return [one for one in account["members"] if one["stands_out"] and "proven" not in one["stands_out"]]
+
+
+def describe_removal(one: RemovalJson) -> str:
+    seen = f" Until then, it stood out: {one['observation']}." if one["observation"] else ""
+    return f"The members have removed {one['name']} after step {one['step']}.{seen}"
 
 
 def usual_account(accounts: Iterable[AccountJson]) -> AccountJson:
@@ -52,14 +63,16 @@ def usual_account(accounts: Iterable[AccountJson]) -> AccountJson:
 
 def table_of(account: AccountJson) -> AccountTableJson:
     def row(one: MemberAccountJson) -> list[str]:
-        values = one["weight"], one["length"], one["agreement"], one["response"]
+        values = one["pull"], one["length"], one["agreement"], one["response"]
         figures = zip(values, (".0%", "g", "+.2f", "+.2f"), strict=True)
         cells = ("–" if value is None else format(value, form) for value, form in figures)
         return [one["name"], *cells, ", ".join(one["stands_out"]) or ("–" if one["trained"] is None else "no")]
 
-    has_figures = any(one["trained"] is not None or one["weight"] is not None for one in account["members"])
+    has_figures = any(
+        one["trained"] is not None or one["pull"] is not None or one["stands_out"] for one in account["members"]
+    )
     return {
-        "head": ["member", "weight", "length", "agreement", "response", "stands out"],
+        "head": ["member", "pull", "length", "agreement", "response", "stands out"],
         "rows": [row(one) for one in account["members"] if has_figures],
         "legend": _LEGEND,
         "notes": account["notes"],
@@ -96,15 +109,9 @@ def describe_lowered(lowered: Sequence[LoweredJson] | None) -> list[str]:
     """Returns a line for each member whose weight the rule's memory has lowered, and one on what that means."""
     lines = []
     for one in lowered or ():
-        rounds = f"{one['rounds']} round{'s' * (one['rounds'] != 1)}"
-        last = "all of it" if one["factor"] == 1 else _percent_below_all(one["factor"])
-        mean = _percent_below_all(one["mean"])
-        lost = f"kept {mean} of its weight in {rounds}, and {last} in its last one, before any clipping"
+        count, also = one["rounds"], "but not" if one["factor"] == 1 else "also"
+        lost = f"had a lowered standing in {count} round{'s' * (count != 1)}, {also} in its last"
         if not one["mean"]:
-            lost = f"was left out in {one['rounds']} of the steps, {'but not' if one['factor'] else 'also'} in its last"
+            lost = f"was left out in {count} of the steps, {also} in its last"
         lines.append(f"{one['member']} {lost}. Its updates {_CAUSES.get(one['cause'], 'differed from the others’')}.")
     return lines and [*lines, f"{NO_PROOF}."]
-
-
-def _percent_below_all(share: float) -> str:
-    return f"{min(share, 0.99):.0%}"

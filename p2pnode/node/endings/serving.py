@@ -6,6 +6,7 @@ network, such as more steps.
 
 import asyncio
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
@@ -68,6 +69,7 @@ class ServingNode(NodeRuntime):
             "waiting_for": [],
             "accuracy": result.get("accuracy"),
             "loss": result.get("loss"),
+            "evaluated_step": None,
             "scores": None if scores is None else {**scores, "rounds": scores["rounds"][-1:]},
             "privacy": result.get("privacy"),
             "account": account_in(result),
@@ -115,6 +117,10 @@ class ServingNode(NodeRuntime):
     async def _conclude(self) -> None:
         await self._changes.wait_for_more_steps()
         self._post(ResultReady())
+
+    def _save_status_job(self) -> Callable[[], None]:
+        """The stored status has the scores, which this node lacks."""
+        return lambda: None
 
     def _save_history(self) -> None:
         """The stored history is complete."""

@@ -2,8 +2,10 @@
 
 import asyncio
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from functools import partial
 
+from p2pnode.config.changes import ChangeDocument
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.leave_one_out import is_void
 from p2pnode.config.site.home import Home
@@ -142,7 +144,11 @@ class ChangeDriver(Driver):
         change = decision.change
         if is_void(self._genesis, change.step):
             return
-        self._context.log.info("network changes", at_step=change.step, change=document_digest(change.document).hex())
+        told = {"change": document_digest(change.document).hex()}
+        with suppress(ConfigError):  # the node refuses such a change when it follows the decision
+            if removed := ChangeDocument.decode(change.document, "a change of the network").remove:
+                told["removed"] = ", ".join(removed)
+        self._context.log.info("network changes", at_step=change.step, **told)
         if self._engine.finished:  # perhaps long ago: it has stayed for its peers
             self._follow(decision)
         elif not self._engine.may_leave and self._removes(decision):

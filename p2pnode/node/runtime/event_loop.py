@@ -5,6 +5,7 @@ drivers perform those of steps, rounds and changes.
 """
 
 import asyncio
+import math
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
@@ -191,6 +192,7 @@ class NodeRuntime:
             self._stream,
         )
         self._changes = ChangeDriver(home, genesis, parts.stopped, context)
+        self._status.is_removed = lambda: self.is_removed
         self._disputes = DisputeDriver(home, context, self.stop)
         self._drivers = Drivers([self._disputes, *(make(context) for make in parts.drivers), self._changes], context)
         self._inbox: list[Event] = []
@@ -205,6 +207,7 @@ class NodeRuntime:
         self._stop = parts.stopped
         self._batch = asyncio.Lock()
         self._result: Result | None = None
+        self._status_due = 0.0
         self._set: SetDriver | None = None
         if genesis.leave_one_out:
             from p2pnode.node.membership import set_driver  # Only a set loads it.
@@ -283,7 +286,7 @@ class NodeRuntime:
 
     def status(self) -> StatusJson:
         """What the node does right now, as `/status` answers."""
-        return {**self._progress(), **self._history.insight()}
+        return {**self._progress(), **self._history.insight()}  # type: ignore[typeddict-item]  # no `last_known`
 
     def not_ready_reason(self) -> str | None:
         """Why `/readyz` answers that the node is not ready; None if it is."""
@@ -427,7 +430,7 @@ class NodeRuntime:
         if self._stop.is_set():  # the evaluation may be incomplete; the next run repeats it
             return
         self._warn_of_uncounted()
-        self._announcer.conclude(self.worker.account)
+        self._announcer.conclude(self._status.account)
         self._usage.update(time.monotonic(), final=True)
         result = replace(self._status.result(), used_by_peers=self._history.usage.summary(), **of_the_data)
         with suppress(DiskError):  # the log only adds to the result
@@ -436,6 +439,9 @@ class NodeRuntime:
         result = self._complete_result(result)
         await self._threads.write(partial(self._save_result, result))
         self._result = result
+        self._status_due = 0.0
+        if self.is_removed:
+            self._log.info("removed", reason="the members have removed this site, so its run ends here")
         self._log.info("finished", accuracy=result.accuracy, loss=result.loss, result=str(self.home.result))
         await self._changes.wait_for_more_steps()
         self._post(ResultReady())
@@ -449,7 +455,7 @@ class NodeRuntime:
         self._status.record = result.record(self.home, self._genesis, removed=self.is_removed)
 
     async def _log_progress(self) -> None:
-        """Log the node's position at intervals, and the missing peers if it makes no progress."""
+        """Log the node's position at intervals, and the missing peers if it makes no progress. Save its status."""
         progress = ProgressLog(self._log)
         while True:
             await asyncio.sleep(_LOG_PROGRESS_EVERY_S)
@@ -461,6 +467,20 @@ class NodeRuntime:
                 self.mesh.expect_late_starts()
             if not self.faults.scores_saved:
                 await self._threads.write(self.faults.save_scores_job())
+            if time.monotonic() >= self._status_due:
+                self._status_due = math.inf
+                await self._threads.in_journal(self._save_status_job())
+
+    def _save_status_job(self) -> Callable[[], None]:
+        """Returns the job that saves the present status. The status of a finished run needs no renewal."""
+        last = self._status.as_last(self.status())
+
+        def save() -> None:
+            pause = last.save(self.home, self._genesis)
+            if not last.status["finished"]:
+                self._status_due = min(self._status_due, time.monotonic() + pause)
+
+        return save
 
     # What the links bring: `p2pnode.network.mesh.Delegate`.
 
@@ -562,11 +582,13 @@ class NodeRuntime:
         self._stop.set()  # a cancelled run has not set it
         async with self._batch:  # the actions of a batch that the core has handled are performed, not lost
             await self._threads.cancel()
+        save_status = self._save_status_job()  # while the links are up
         await self.mesh.stop()
         await self._admin.stop()
         self._save_history()
         with reminding(self._log_slow_stop):
             self._threads.close()
+        save_status()  # after any earlier one in the journal's thread
         self._watch_gradients(lambda: None)
         with self._activity.computing():  # steps that run ahead of their round may still be under way
             for driver in self._drivers.all:

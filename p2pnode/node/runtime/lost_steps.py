@@ -90,6 +90,11 @@ class WorkRecord:
         """The steps that the node completed, discarded ones included."""
         return self._next_step - self._first_step - self.skipped
 
+    @property
+    def is_ruined(self) -> bool:
+        """Whether training from the present model gives updates that are not finite."""
+        return self._ruined
+
     def absence(self, window: int) -> int:
         """The most steps in a row that the node missed of the latest `window`. A late start is no absence."""
         later = [(first - 1, last) for first, last in self.missed or () if first - 1 > self._first_step]

@@ -4,25 +4,29 @@ import math
 import shutil
 import time
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import asdict, dataclass, field, replace
 
 from p2pnode import __version__, compat
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
-from p2pnode.errors import RunFailed
+from p2pnode.errors import RunFailed, with_remedy
 from p2pnode.findings import Finding
+from p2pnode.monitoring.members.account import completed
 from p2pnode.monitoring.phase_timer import PhaseTimer
 from p2pnode.monitoring.run_warnings import RunWarning, with_result
 from p2pnode.monitoring.situation.state import PeerState, RunState, Situation
 from p2pnode.network.codec import BODY_KINDS, KINDS, WireMessage
 from p2pnode.network.mesh import Mesh
 from p2pnode.node.core import NodeCore
+from p2pnode.node.endings.last_status import LastStatus
 from p2pnode.node.endings.record import write_record
 from p2pnode.node.endings.states import RunRecord
 from p2pnode.node.engine import Waiting
+from p2pnode.node.membership.removals import removals
 from p2pnode.node.rounds.scores.verdicts import ModelVerdict
 from p2pnode.node.runtime.fault_log import FaultLog
+from p2pnode.node.runtime.model_checks import AGAINST_DIVERGENCE
 from p2pnode.node.runtime.spans import Spans
 from p2pnode.node.runtime.tally import Totals
 from p2pnode.node.runtime.worker import Worker
@@ -39,6 +43,7 @@ from p2pnode.outputs.status import (
     ProposalJson,
     RunStateJson,
     SlotJson,
+    StatusJson,
     WaitingJson,
 )
 from p2pnode.protocols.change import document_digest
@@ -169,7 +174,7 @@ class Result:
     def record(self, home: Home, genesis: Genesis, *, removed: bool) -> RunRecord:
         """Save this result as the end of the run of this genesis, and return the run's record."""
         self.save(home)
-        state: RunStateJson = "failed" if self.failure else "removed" if removed else "finished"
+        state: RunStateJson = "removed" if removed else "failed" if self.failure else "finished"
         return write_record(
             home, genesis, state=state, cause=self.failure, result_steps=genesis.training.steps, process=None
         )
@@ -230,6 +235,9 @@ class NodeStatus:
         self.record = RunRecord(state="running")
         """The run's record, which the runtime replaces once the run has its result."""
         self._miscalculations = 0
+        self._removals = removals(home, genesis)
+        self.is_removed: Callable[[], bool] = lambda: False
+        """Whether the members have decided to remove this node. It is then no fault that they refuse its links."""
 
     # What the runtime notes.
 
@@ -309,14 +317,16 @@ class NodeStatus:
     def _run_state(self) -> RunState:
         if self._core.done and self._has_later_runs:
             return RunState.WAITING
+        if self.is_removed():
+            return RunState.of(finished=True, failed=self._has_failed)
         has_stepped = self._core.engine.position.step > self._genesis.first_step
         return RunState.of(finished=self._core.done, failed=self._has_failed, has_stepped=has_stepped)
 
     def snapshot(self) -> NodeStateJson:
         """Returns the part of `/status` that the event loop knows."""
+        self.note_phase()
         now = time.monotonic()
         banned = self._core.scores.all_banned(now)
-        self.note_phase()
         evaluation, scores = self._worker.evaluation, self.scores()
         return {
             "name": self._name,
@@ -332,6 +342,8 @@ class NodeStatus:
             "connected": self._named(self._mesh.connected),
             "accuracy": evaluation.accuracy if evaluation else None,
             "loss": evaluation.loss if evaluation else None,
+            "evaluated_step": self._worker.evaluated_step if evaluation else None,
+            "diverged": self._divergence(),
             "scores": None if scores is None else {**scores, "rounds": scores["rounds"][-1:]},
             "privacy": self._worker.privacy,
             "faults": self._faults.snapshot(),
@@ -340,7 +352,7 @@ class NodeStatus:
             "links": [self._link(peer) for peer in self._genesis.committee.members if peer != self._mesh.me],
             "aggregated": self._worker.tally.aggregated,
             "included": self._worker.tally.included,
-            "account": self._worker.account,
+            "account": self.account,
             "lowered": self._worker.lowered,
             "missed": _ranges(self._worker.work.missed),
             "miscalculations": self._worker.tally.totals.miscalculations,
@@ -358,6 +370,30 @@ class NodeStatus:
             "run_state": self.record.state,
             "script_state": None if self.record.script is None else self.record.script.state,
         }
+
+    def as_last(self, status: StatusJson) -> LastStatus:
+        """Returns the present status with what a report needs beyond it."""
+        tally = self._worker.tally
+        beyond = {
+            "scores": self.scores(),
+            "seen": _ranges(tally.seen),
+            "skipped": self._worker.work.skipped,
+            **tally.totals.model_dump(),
+        }
+        return LastStatus(time.time(), status, beyond)
+
+    @property
+    def account(self) -> AccountJson:
+        """The worker's account of the members, with the proofs and the removals."""
+        return completed(self._worker.account, self._named(self._faults.proofs), self._removals)
+
+    def _divergence(self) -> str | None:
+        evaluation = self._worker.evaluation
+        if self._worker.work.is_ruined:
+            return with_remedy("training from the model gives updates that are not finite", AGAINST_DIVERGENCE)
+        if evaluation is not None and not evaluation.metric_only and not math.isfinite(evaluation.loss):
+            return with_remedy("the model's latest test loss is not finite", AGAINST_DIVERGENCE)
+        return None
 
     def _failure(self) -> str | None:
         return self._worker.work.failure or (None if (final := self._worker.final) is None else final.failure)
@@ -381,7 +417,7 @@ class NodeStatus:
             self._steps_taken,
             aggregated=tally.aggregated,
             included=tally.included,
-            account=self._worker.account,
+            account=self.account,
             lowered=tuple(self._worker.lowered),
             **tally.totals.model_dump(),
             metrics={name: finite(value) for name, value in evaluation.metrics.items()},

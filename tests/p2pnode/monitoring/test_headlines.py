@@ -90,7 +90,7 @@ def test_finished_node_hides_no_silent_one_unless_that_has_left(tmp_path):
 
 def test_removed_node_is_not_said_to_have_finished():
     removed = Observation.of({**waiting("e", 0.1), "finished": True, "run_state": "removed"})
-    assert texts(removed) == {"finished": "The members have removed e before the end of the run."}
+    assert texts(removed) == {"removed": "The members have removed e before the end of the run."}
 
 
 def test_old_status_keeps_its_proof_but_not_its_stall():

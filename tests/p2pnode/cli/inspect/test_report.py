@@ -179,7 +179,8 @@ def test_report_renders_without_network_requests(tmp_path):
             assert all(words in last for words in ("MiB out", "exit code"))
             assert "Stored by node0, node1." in await page.text("#evidence")
             await page.choose("#observer", "node1")
-            assert await page.js("document.querySelector('#distance').data[1].x.length") == 20
+            assert await page.js("document.querySelector('#distance').data[1].z[0].length") == 20
+            assert await page.js("document.querySelector('#distance').layout.xaxis.range[0]") == -0.5
 
     with chromium(tmp_path / "chromium") as browser:
         asyncio.run(work(browser))

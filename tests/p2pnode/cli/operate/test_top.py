@@ -167,9 +167,15 @@ def test_status_and_top_say_that_a_node_has_finished_and_keep_their_exit_codes(c
 
 def test_speed_uses_the_nodes_clock_and_resets_after_a_restart(tmp_path):
     later, again = STATUS | {"seconds": 14.0, "steps_taken": 13}, STATUS | {"seconds": 1.0, "steps_taken": 13}
-    more = again | {"seconds": 2.0, "steps_taken": 14}
+    more = again | {"seconds": 4.0, "steps_taken": 16}
     rows = rows_of(tmp_path, STATUS, later, again, more, more)
     assert [row["steps_per_second"] for row in rows] == [None, 2.5, None, 1.0]
+
+
+@pytest.mark.parametrize(("seconds", "steps", "speed"), [(0.5, 0, None), (0.5, 1, None), (0.5, 3, 6.0), (9.0, 0, 0.0)])
+def test_speed_is_unknown_until_enough_steps_or_seconds_have_passed(tmp_path, seconds, steps, speed):
+    later = STATUS | {"seconds": STATUS["seconds"] + seconds, "steps_taken": STATUS["steps_taken"] + steps}
+    assert rows_of(tmp_path, STATUS, later, later)[-1]["steps_per_second"] == speed
 
 
 def test_unresponsive_node_keeps_its_row(tmp_path):

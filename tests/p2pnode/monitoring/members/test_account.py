@@ -3,7 +3,8 @@
 import pytest
 
 from p2pnode.config.site.node_config import NodeConfig
-from p2pnode.monitoring.members.account import AccountTerms
+from p2pnode.monitoring.members.account import AccountTerms, completed
+from p2pnode.monitoring.members.words import findings_of, table_of
 from tests.loopback import found_network
 from tests.member_updates import account, book_of, named, scaled
 
@@ -18,7 +19,7 @@ def test_under_masks_the_account_says_that_nobody_can_be_named(tmp_path):
     found = account(book_of(scaled(30)), not_compared=why)
     assert (named(found), found["notes"]) == (
         {},
-        ["The masks hide each member's update, so nobody can be named for a faulty one."],
+        ["The masks hide each member's update and its pull, so nobody can be named for a faulty one."],
     )
 
 
@@ -48,8 +49,24 @@ def test_node_whose_model_differs_from_its_peers_does_not_name_itself():
     assert "responds differently" in named(account(book_of(scaled(-1)), measured_from="node4"))["node4"]
 
 
-@pytest.mark.parametrize(("factor", "expected"), [(0.1, {"node2": ["lowered"]}), (0.8, {})])
-def test_lowered_weight_is_always_noted_and_stands_out_if_little_is_left(factor, expected):
-    found = account(book_of(), [{"member": "node2", "factor": factor, "rounds": 3, "mean": 0.5, "cause": "winning"}])
-    assert named(found) == expected
-    assert found["notes"][0].startswith("node2 kept 50% of its weight in 3 rounds")
+@pytest.mark.parametrize(
+    ("factor", "rounds", "mean", "words"),
+    [
+        (0.1, 3, 0.5, "lowered its standing"),
+        (0.8, 3, 0.5, ""),
+        (0.8, 25, 0.5, "lowered its"),
+        (1, 20, 0, "left it out"),
+    ],
+)
+def test_low_standing_is_always_noted_and_stands_out_if_it_is_deep_or_has_lasted(factor, rounds, mean, words):
+    found = account(book_of(), [{"member": "node2", "factor": factor, "rounds": rounds, "mean": mean, "cause": "work"}])
+    assert named(found) == ({"node2": ["lowered"]} if words else {})
+    assert words in str(found["members"][2]["observation"])
+    assert found["notes"][0].startswith("node2 ")
+    assert "%" not in found["notes"][0]
+
+
+def test_proven_member_stands_out_also_under_masks_and_nothing_says_that_this_proves_no_attack():
+    found = completed(account(book_of(steps=0), not_compared="masks"), ["node1"], [])
+    assert [row[-1] for row in table_of(found)["rows"]] == ["–", "proven", "–", "–", "–"]
+    assert not findings_of(found, None, finished=True)

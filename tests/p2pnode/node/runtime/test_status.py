@@ -10,6 +10,7 @@ import pytest
 from p2pnode.arrays.vectors import digest_of
 from p2pnode.config.recipe import Exchange, Recipe
 from p2pnode.config.site.home import Home
+from p2pnode.monitoring.headlines import Observation, headlines
 from p2pnode.monitoring.situation.state import PeerState
 from p2pnode.network.codec import Done, Have, Want
 from p2pnode.network.peer_scores import PeerScores
@@ -26,6 +27,7 @@ from p2pnode.protocols.header import Slot
 from p2pnode.protocols.steps.sequence import StepProtocol
 from p2pnode.storage.partial_transfers import PartialTransfers
 from p2pnode.storage.vector_store import VectorStore
+from p2pnode.training.evaluation.scoring import Evaluation
 from tests.ideal import certificate, digest, echo, party, signed
 from tests.outputs import mismatches
 
@@ -46,21 +48,22 @@ class Setting:
         self.core = NodeCore(protocol.party, engine, partials, scores, 0.0)
         members = [SimpleNamespace(name=f"node{member}") for member in range(4)]
         network = {"network": b"", "first_step": 0, "f": 1, "resolved_recipe": RECIPE, "committee": Committee(4, 1)}
-        network |= {"leave_one_out": False, "left_out_name": None}
+        network |= {"leave_one_out": False, "left_out_name": None, "previous": None}
         genesis = SimpleNamespace(members=members, training=SimpleNamespace(steps=2), **network)
         links = {name: lambda peer: None for name in ("wire_version", "obstacle", "receiving", "relay")}
         links["peer_state"] = lambda peer: PeerState(f"node{peer}")
         links["traffic"] = lambda peer: Counter()
         mesh = SimpleNamespace(me=0, connected=(), bytes_sent=0, bytes_received=0, **links)
         faults = SimpleNamespace(snapshot=list, evidence=list, proofs={})
-        worker = SimpleNamespace(
+        self.worker = worker = SimpleNamespace(
             evaluation=None,
+            evaluated_step=None,
             scores=None,
             privacy=None,
             account={"members": [], "notes": [], "can_spare_one": True},
             lowered=[],
             tally=SimpleNamespace(totals=SimpleNamespace(miscalculations=0), aggregated={}, included={}),
-            work=SimpleNamespace(missed=(), taken=0),
+            work=SimpleNamespace(missed=(), taken=0, is_ruined=False),
         )
         phases = SimpleNamespace(seconds=dict)
         self.status = NodeStatus(home, "node0", genesis, self.core, mesh, faults, worker, phases)
@@ -190,3 +193,14 @@ def test_disk_that_fails_has_no_room(setting, monkeypatch):
 
     monkeypatch.setattr(status.shutil, "disk_usage", fail)
     assert setting.at(101.0)["disk"]["free"] == 0
+
+
+@pytest.mark.parametrize(
+    ("loss", "metric_only", "is_ruined", "words"),
+    [(1.0, False, False, ""), (np.nan, True, False, ""), (np.inf, False, False, "loss"), (1.0, False, True, "updates")],
+)
+def test_running_node_says_if_its_model_is_not_finite(monkeypatch, tmp_path, loss, metric_only, is_ruined, words):
+    node = Setting(monkeypatch, Home(tmp_path))
+    node.worker.evaluation, node.worker.work.is_ruined = Evaluation(0.5, loss, 1, metric_only=metric_only), is_ruined
+    found = headlines([Observation.of(node.status.snapshot())])
+    assert [(one["kind"], words in one["text"]) for one in found] == [("diverged", True)] * bool(words)

@@ -92,7 +92,7 @@ def test_rounds_without_a_late_nodes_update_count_as_exchanges(tmp_path):
 @pytest.mark.parametrize(
     ("shares", "means", "ending"),
     [
-        ([0.5, None, 0.7], (0.6, 0.3), "2 of 3 steps; the rule cut 60% of each, and 30% of an average vector"),
+        ([0.5, None, 0.7], (0.6, 0.3), "2 of 3 steps; its pull is 90% of an equal one"),
         ([None] * 3, (None, None), "2 of 3 steps"),
     ],
     ids=["examined", "never examined"],
@@ -106,7 +106,9 @@ def test_excluded_share_is_the_mean_over_the_examined_vectors_of_an_attacker(tmp
     node.home.history.write_text(json.dumps(history))
     row = testnet._attacker_row("liar", [node], SimpleNamespace(consensus=None))
     assert (row["excluded"], row["excluded_usual"]) == means
-    assert rendering._attacker(row, {"steps": 3, "exchanges": [{"rule": "trimmed-mean"}]}).endswith(ending)
+    account = {"members": [{"name": "liar", "pull": means[0] and 0.9}], "notes": []}
+    summary = {"steps": 3, "exchanges": [{"rule": "trimmed-mean"}], "account": account}
+    assert rendering._attacker(row, summary).endswith(ending)
 
 
 def test_last_nodes_are_byzantine(tmp_path):

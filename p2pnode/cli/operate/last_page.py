@@ -1,0 +1,55 @@
+"""Serves the dashboard of a node that does not run, from its last status and its stored history."""
+
+import asyncio
+from collections.abc import Mapping
+from contextlib import suppress
+
+from aiohttp import web
+
+from p2pnode import compat
+from p2pnode.cli.console import print_status
+from p2pnode.cli.operate.finished import last_known
+from p2pnode.config.site.home import Home
+from p2pnode.monitoring.server import AdminServer
+from p2pnode.node.endings.last_status import LastStatus
+from p2pnode.outputs.status import StatusJson
+from p2pnode.storage.homes.run_files import about
+
+
+def last_known_server(home: Home) -> AdminServer:
+    """Returns a server on a free port of localhost. It answers 503 while the node runs again.
+
+    It takes neither the node's address nor its file `admin`, so no health check mistakes it for the node.
+    """
+
+    def known() -> tuple[StatusJson, LastStatus]:
+        if (found := last_known(home)) is None:
+            raise web.HTTPServiceUnavailable
+        return found
+
+    def history(since: int) -> Mapping[str, object]:
+        (status, last), stored = known(), about(home.history)
+        stored = compat.upgrade_history(stored) if "steps" in stored else {}
+        members = [one["name"] for one in status["account"]["members"]]
+        # A node that dies early has saved no history. One that dies later has saved it without proofs and scores.
+        none = {"name": status["name"], "members": members, "exchanges": [], "revised": 0}
+        kept = {key: [one for one in stored.get(key, ()) if one["step"] >= since] for key in ("steps", "measured")}
+        return {**none, **stored, **kept, "evidence": status["proofs"], "scores": last.beyond["scores"]}
+
+    return AdminServer("127.0.0.1:0", lambda: known()[0], lambda: "the node does not run", history)
+
+
+def serve_last_known(home: Home) -> None:
+    """Prints the address of the dashboard, and serves it until Ctrl-C."""
+
+    async def serve(server: AdminServer) -> None:
+        try:
+            await server.start()
+            print(f"http://{server.address}/", flush=True)
+            print_status("[yellow]stopped[/]", "the node does not run. This shows its last known state until Ctrl-C")
+            await asyncio.Event().wait()
+        finally:
+            await server.stop()
+
+    with suppress(KeyboardInterrupt):
+        asyncio.run(serve(last_known_server(home)))
