@@ -31,6 +31,8 @@ from p2pnode.errors import ConfigError
 from p2pnode.findings import Finding, FindingJson
 from p2pnode.node.membership.founding.terms import SHORT_DIGITS
 from p2pnode.node.membership.relay_move import genesis_to_move, move_relay, relay_to_replace
+from p2pnode.node.membership.removals import removals
+from p2pnode.outputs.account import RemovalJson
 from p2pnode.storage import proposals as files
 from p2pnode.system.network_name import network_name
 
@@ -329,6 +331,8 @@ class MembersJson(TypedDict):
     steps: int
     f: int
     members: list[MemberJson]
+    removed: list[RemovalJson]
+    """The members that the others have removed during this run."""
     proposals: list[OpenProposalJson]
 
 
@@ -341,6 +345,7 @@ def _summary(network: NetworkView) -> MembersJson:
         "steps": genesis.training.steps,
         "f": genesis.f,
         "members": [{"name": member.name, "address": member.where} for member in genesis.members],
+        "removed": [] if network.run is None else removals(network.run, genesis),
         "proposals": [
             {
                 "proposal": digest,
@@ -361,6 +366,7 @@ def _text(found: MembersJson) -> str:
         f"network  {network_name(found['network'])}",
         f"steps    {found['first_step']} to {found['steps']}, f = {found['f']}",
         f"members  {members}",
+        *(f"removed  {one['name']}, after step {one['step']}" for one in found["removed"]),
     ]
     for one in found["proposals"]:
         lines.append(f"\nproposal {one['proposal'][:SHORT_DIGITS]}")

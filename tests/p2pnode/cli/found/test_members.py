@@ -120,6 +120,14 @@ def test_stopped_site_approves_once_the_node_of_the_proposer_runs(call, rejected
     assert (call(*words)[0], wanted(home)) == (0, [one])
 
 
+def test_removed_member_stays_in_view(call, network, monkeypatch):
+    _, home, _ = network
+    knows(home)
+    removed = [{"name": "x", "step": 7, "observation": None}]
+    monkeypatch.setattr("p2pnode.cli.found.members.removals", lambda *_: removed)
+    assert "removed  x, after step 7" in call("members", "show", home.path)[1]
+
+
 def test_few_digits_approve_only_what_the_owner_has_seen(call, network, monkeypatch):
     genesis, home, _ = network
     knows(home, (one := change(genesis, remove=["b"], f=0), ("c",)))
