@@ -47,9 +47,6 @@ FromKept = Annotated[
     ),
 ]
 
-_CONTINUES = "continues"
-"""In the metadata of initial weights: the network whose model they are."""
-
 _WITHOUT = "leave out --continue"
 
 
@@ -93,7 +90,7 @@ class Certified:
         own = self._own_weights()
         tensors, metadata = weights.read(self.files.model, as_stored=True)
         about = {"task": self.genesis.training.task}
-        about |= {_CONTINUES: self.genesis.network.hex()} if marked else {}
+        about |= {weights.CONTINUES: self.genesis.network.hex()} if marked else {}
         about |= {"data": metadata["data"]} if with_data and "data" in metadata else {}
         has_start = self.genesis.training.model is not None and self.files.start.exists()
         form = weights.read(self.files.start, as_stored=True) if has_start else (tensors, metadata)
@@ -260,10 +257,10 @@ def _without_file(error: ConfigError, file: Path, named: str, without: str) -> C
 
 
 def is_continued(start: Path) -> bool:
-    """Whether `--continue` made these initial weights."""
+    """Whether `--continue` or `--kept` made these initial weights."""
     from p2pnode.training.parameters import weights
 
-    return start.exists() and _CONTINUES in weights.read_metadata(start)
+    return start.exists() and weights.CONTINUES in weights.read_metadata(start)
 
 
 def start_notes(home: Home, terms: Terms) -> list[Finding]:

@@ -15,6 +15,7 @@ from p2pnode.findings import Finding
 from p2pnode.loop.entry_points import EntryPoint
 from p2pnode.loop.site import Position, State
 from p2pnode.training import notices
+from p2pnode.training.parameters import weights
 
 _OF_THE_TRAINER = ("local_batch", "autocast", "micro_batches")
 """The settings in `node.toml` that only the node's built-in trainer reads. A script's own loop ignores them."""
@@ -31,7 +32,7 @@ def about_weights(module: nn.Module, start: Path, *, replaces_trained: bool) -> 
     for message in notices.of_constants(module, start):
         yield Finding.of("attach.constants-differ", "note", message)
     yield from about_precision(module)
-    if replaces_trained:
+    if replaces_trained and weights.CONTINUES not in weights.read_metadata(start):
         yield Finding(
             "attach.weights-replaced",
             "note",

@@ -13,6 +13,7 @@ from p2pnode.node.rounds.masked.member import scheme_of
 from p2pnode.protocols.committee import Committee
 from p2pnode.protocols.rounds.transfers.retention import MASKED_ROUNDS_MIN, Retention
 from p2pnode.storage.cold_vectors import COLD_BYTES_MIN
+from p2pnode.storage.homes.kept_models import KEPT_MAX
 from p2pnode.storage.round_log import LARGE_BYTES
 from p2pnode.testbed.planning.cost_model import CHAIN_VECTORS
 from p2pnode.testbed.planning.masks import fetched_bytes, opening_bytes
@@ -53,6 +54,7 @@ def footprint(
     keep_best: bool = False,
     in_place: bool = True,
     closing: int = 0,
+    evaluations: int = 0,
 ) -> Footprint:
     """The footprint of one node.
 
@@ -64,6 +66,7 @@ def footprint(
         in_place: whether the home's file system `overwrites_in_place`.
         keep_best: whether the common state has the best model, as with `--keep-best` or `--rollback`.
         closing: the members of the round that certifies the model of an asynchronous recipe; 0 without that round.
+        evaluations: how often the site scores the model on the way. The home keeps some of these models.
     """
     model, cold, judged = 4 * parameters, 0, judge_bytes(parameters, nodes) * recipe.judges_work
     if recipe.consensus is None:
@@ -91,7 +94,7 @@ def footprint(
             room = max(room, MASKED_ROUNDS_MIN * updates)
         kept, saving, between = (min(steps, rounds) * updates for rounds in _logged_rounds(steps, updates, room, state))
     checkpoint = state + judged + (trainer_bytes or 0)
-    running = SMALL_FILE_BYTES + 2 * start_bytes + checkpoint
+    running = SMALL_FILE_BYTES + 2 * start_bytes + checkpoint + min(evaluations, KEPT_MAX) * max(start_bytes, model)
     final_bytes = start_bytes if trainer_bytes is None or recipe.consensus is not None or closing else 0
     final = running + kept + final_bytes
     peak = max(final + final_bytes, running + saving + checkpoint, running + between)

@@ -8,7 +8,8 @@ from typing import Any
 from p2pnode.aggregation.limits import limits
 from p2pnode.arrays import scratch
 from p2pnode.config.genesis import RecipeSettings, Training
-from p2pnode.config.recipe import build_recipe
+from p2pnode.config.recipe import Recipe, build_recipe
+from p2pnode.config.scoring import default_interval
 from p2pnode.config.settings import check
 from p2pnode.config.settings.declaration import Facts
 from p2pnode.config.settings.table import choose, require_compatible
@@ -131,6 +132,7 @@ def plan(
         keep_best=keep_best or bool(values.get("rollback")),
         in_place=in_place,
         closing=nodes if closes else 0,
+        evaluations=0 if isinstance(own, Description) and not own.evaluates else _scores(training.steps, recipe),
     )
     return {
         "nodes": nodes,
@@ -170,3 +172,9 @@ def _closing_round(nodes: int, parameters: int, link: float | None) -> ClosingRo
     """Each node sends its whole model to all others as float32, whatever the recipe's wire, slices and circles."""
     nbytes = 4 * parameters * (nodes - 1)
     return {"bytes": nbytes, "seconds": None if link is None else 8 * nbytes / link}
+
+
+def _scores(steps: int, recipe: Recipe) -> int:
+    """Returns how often a site with the default settings scores the model before the end."""
+    every: int = default_interval(steps) if recipe.consensus else NodeConfig.model_fields["evaluate_every"].default
+    return (steps - 1) // every

@@ -93,6 +93,9 @@ It appears in the file's metadata, and among the tensors that `read` returns.
 DRAWN = "drawn from the seed"
 """This metadata key marks initial weights that a plug-in's task has drawn, so the next run draws its own."""
 
+CONTINUES = "continues"
+"""This metadata key marks initial weights that an earlier run has trained, and names that run's network."""
+
 PRESUMED = "frozen base in no known file"
 """Under this metadata key, a file of initial weights has the digest of each such weight, in JSON by `plain_name`.
 
