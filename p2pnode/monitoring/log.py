@@ -32,6 +32,7 @@ from p2pnode.arrays.series import by_rank
 from p2pnode.errors import DiskError, disk_errors
 from p2pnode.findings import Finding
 from p2pnode.monitoring.levels import LEVELS, Console, Level
+from p2pnode.remedies import usual_remedy
 from p2pnode.system.files import replace_file, write_all
 from p2pnode.system.json_text import dump_json
 from p2pnode.system.lan_text import for_machine
@@ -262,9 +263,11 @@ class _Tee:
 
     def _write(self, **event: object) -> None:
         fields = self._exceptions(None, "", dict(event))
-        remedy = {}  # people read it in the reason
+        remedy: dict[str, str] = {}  # people read it in the reason
         if (finding := finding_of(fields)) is not None:
             fields["code"], remedy = finding.code, {"remedy": finding.remedy}
+            if not finding.remedy and event["level"] == "warning":
+                fields["remedy"] = remedy["remedy"] = usual_remedy(finding.code)
         line = str(self._json(None, "", {**fields, **remedy}))
         self._file.write(line)
         if event["level"] in self._hidden:
