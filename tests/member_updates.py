@@ -8,7 +8,7 @@ from p2pnode.monitoring.members.book import MemberBook
 
 def book_of(change=lambda step, updates: None, n=5, steps=30, length=1000, seed=0, unlike=0.3):
     """`change` alters the updates of a step in place. The model follows their median."""
-    random, book = np.random.default_rng(seed), MemberBook([f"node{i}" for i in range(n)], length, seed)
+    random, book = np.random.default_rng(seed), MemberBook([f"node{i}" for i in range(n)], length, seed, steps)
     optima = random.normal(size=length) + unlike * random.normal(size=(n, length))
     model, rates = np.zeros(length), 0.2 * random.uniform(0.7, 1.4, (n, 1))
     for step in range(steps):
@@ -20,9 +20,9 @@ def book_of(change=lambda step, updates: None, n=5, steps=30, length=1000, seed=
     return book
 
 
-def scaled(factor, members=-1, since=0):
+def scaled(factor, members=-1, since=0, until=10**9):
     def change(step, updates):
-        updates[members] *= factor if step >= since else 1
+        updates[members] *= factor if since <= step < until else 1
 
     return change
 

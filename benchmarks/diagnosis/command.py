@@ -8,6 +8,7 @@ import typer
 
 from benchmarks.app import AsJson, app, report, tracked
 from benchmarks.diagnosis.counts import Trial, count
+from benchmarks.diagnosis.long_runs import count_long_runs, long_trial
 from benchmarks.diagnosis.networks import BUILT_IN, TASKS, NetworkPlan, draw_network
 from benchmarks.diagnosis.runs import SiteOutcome, run_network
 from benchmarks.quality.data import LAYOUT
@@ -28,6 +29,19 @@ def diagnosis(
     with warm_starts():
         trials = [_trial(plan, data_dir or Path()) for plan in tracked(plans, lambda plan: f"seed {plan.seed}")]
     report(count(trials), as_json, "Networks, by what their sites were told")
+
+
+@app.command()
+def late_faults(
+    runs: Annotated[
+        int, typer.Option(min=1, help="Each is simulated without a fault, and with one at three times.")
+    ] = 150,
+    seed: Annotated[int, typer.Option(min=0, help="Of the first run.")] = 30_000,
+    as_json: AsJson = False,
+) -> None:
+    """Whether a node's records name a fault late in a long, simulated run as often as one at its start."""
+    trials = [long_trial(one) for one in tracked(range(seed, seed + runs), lambda one: f"seed {one}")]
+    report(count_long_runs(trials), as_json, "Runs of 200 to 100,000 steps, by the time at which a fault begins")
 
 
 def _trial(plan: NetworkPlan, data: Path) -> Trial:

@@ -147,6 +147,7 @@ class History:
         time_share: limit of the time share spent on examining vectors; 0 disables it.
         lap: monotonic seconds.
         left_out: the member whose updates are not meant to count, so that no warning says that they do not.
+        steps: of the whole run, if known.
     """
 
     def __init__(
@@ -161,6 +162,7 @@ class History:
         time_share: float = math.inf,
         lap: Callable[[], float] = time.monotonic,
         left_out: PeerId | None = None,
+        steps: int | None = None,
     ) -> None:
         self._names = list(names)
         self._me = me
@@ -170,7 +172,7 @@ class History:
         self._f = f
         self._exchanging = recipe.exchanging(Committee(len(names), f))
         self.usage = UsageBook(me, len(names), f)
-        self.members = MemberBook(self._names, length, seed)
+        self.members = MemberBook(self._names, length, seed, steps)
         self.usage.is_mostly_empty = self.members.is_mostly_empty
         self._training = {PeerId(member) for member in range(len(names))} - {left_out}
         self.learning = next((i for i, one in enumerate(recipe.exchanges) if one.what != "parameters"), 0)

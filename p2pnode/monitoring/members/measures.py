@@ -74,14 +74,26 @@ def response(updates: Numbers, earlier: Numbers) -> Correlation:
     return _correlation(updates, earlier)
 
 
+def cosines(rows: NDArray[np.float32]) -> Numbers:
+    """Returns the median cosine of each row with the others. Like `agreement`, it compares neighbours' differences."""
+    differences = np.diff(rows).astype(np.float64)
+    products = differences @ differences.T
+    lengths = np.sqrt(products.diagonal()).clip(np.finfo(np.float32).tiny)
+    return _median(_with_others(products / np.outer(lengths, lengths)))
+
+
 def _correlation(rows: Numbers, bases: Numbers) -> Correlation:
     """Returns the correlation of the signs of `rows - bases`."""
     signs = ((rows > bases).view(np.int8) - (rows < bases).view(np.int8)).astype(np.float32)
     present = np.abs(signs)
     common = present @ present.T
     pairs = np.stack([signs @ signs.T / np.maximum(common, 1), common], dtype=np.float64)
-    with_others = pairs[:, ~np.eye(len(rows), dtype=bool)].reshape(2, len(rows), -1)
-    return Correlation(*_median(with_others))
+    return Correlation(*_median(_with_others(pairs)))
+
+
+def _with_others(pairs: Numbers) -> Numbers:
+    """Leaves out the diagonal of the last two axes."""
+    return pairs[..., ~np.eye(pairs.shape[-1], dtype=bool)].reshape(*pairs.shape[:-1], -1)
 
 
 def _median(values: Numbers) -> Numbers:

@@ -8,7 +8,7 @@ seeds below 30,000 of `scripts/bench diagnosis`.
 import math
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import median
 
 from p2pnode.monitoring.members.figures import RECENT_STEPS, Figures, Mean
@@ -21,6 +21,12 @@ _FEW_STEPS = 4
 _INDEPENDENT_STEPS = 40
 """Chance evens out over at most so many steps, because a site's data are the same in all of them."""
 
+PAUSE_MAX = 2 * RECENT_STEPS
+"""A period ends if the member has not stood out for more examinations than these."""
+
+_TREND_MARGIN, _TREND_DEVIATIONS = 0.35, 6
+"""A trend stands out this far below zero, the others' and its own mean, and by so many usual standard deviations."""
+
 
 @dataclass(frozen=True, slots=True)
 class _Limit:
@@ -28,6 +34,7 @@ class _Limit:
 
     Args:
         margin, recent_margin: For the whole run, and for the recent steps. The second reveals a fault that begins late.
+        late_margin: It replaces `recent_margin` after `_INDEPENDENT_STEPS`, when the figures have settled.
         sign: It is −1 if a high figure stands out.
         gap: Two figures that are closer count as equal, also near zero.
         enough: A higher figure never stands out, however alike the others are.
@@ -43,6 +50,7 @@ class _Limit:
     share: float
     margin: float
     recent_margin: float = math.inf
+    late_margin: float | None = None
     sign: int = 1
     gap: float = 0.01
     enough: float = math.inf
@@ -53,10 +61,10 @@ class _Limit:
 
 
 _LIMITS: dict[Trait, _Limit] = {
-    "idle": _Limit("trained", 0.5, 0.05),
+    "idle": _Limit("trained", 0.5, 0.05, late_margin=0.05),
     # With f = 0, one long update can end all training, so a single step must suffice.
-    "long": _Limit("length", 1, math.log(3.5), math.log(10), sign=-1, steps_min=1),
-    "short": _Limit("length", 1, math.log(4.5), signs_min=SIGNS_MIN),
+    "long": _Limit("length", 1, math.log(3.5), math.log(10), math.log(3.5), sign=-1, steps_min=1),
+    "short": _Limit("length", 1, math.log(4.5), late_margin=math.log(4.5), signs_min=SIGNS_MIN),
     # Among unlike sites, all agreements are near zero and a sound one may be negative. The wide gap allows for that.
     "disagrees": _Limit("agreement", 0.8, 0.02, 0.17, gap=0.07, enough=0.2, signs_min=SIGNS_MIN, is_lasting=True),
     # The noise of a small batch can halve a sound site's response.
@@ -72,6 +80,9 @@ class Outlier:
     Args:
         value, usual: Its figure, and the median of the other members'.
         is_recent: Whether only the recent steps show it. The figures are then those of these steps.
+        since: The step from which it has stood out, if that is known and was not at the start.
+        until: The last step in which it stood out, if that has ended. The figures are then the most extreme ones.
+        is_sudden: Whether the figures are those of the members' trends.
     """
 
     member: str
@@ -79,15 +90,62 @@ class Outlier:
     value: float
     usual: float
     is_recent: bool
+    since: int | None = None
+    until: int | None = None
+    is_sudden: bool = False
+
+    @property
+    def when(self) -> str:
+        """Words that follow a description of the figures."""
+        if self.is_sudden:
+            return f", after a sudden change shortly before step {self.since}"
+        if self.until is not None:
+            return f" at worst, from about step {self.since or 0} to {self.until}, but no longer"
+        return "" if self.since is None else f", since about step {self.since}"
 
 
 def outliers(figures: Mapping[str, Figures]) -> Iterator[Outlier]:
-    """Yields each member that stands out, once for each way in which it does."""
+    """Yields each member that stands out, or did so for long, once for each way in which it does."""
+    present = (one for is_recent in (True, False) for one in beyond_limits(figures, is_recent=is_recent))
+    found = {(one.member, one.trait): one for one in present}
+    for member, own in figures.items():
+        for trait, periods in own.periods.items():
+            if periods and (one := _with_periods(found.get((member, trait)), member, trait, own)) is not None:
+                found[member, trait] = one
+    return iter(found.values())
+
+
+def _with_periods(present: Outlier | None, member: str, trait: Trait, own: Figures) -> Outlier | None:
+    """Dates a `present` outlier by the latest period. Without one, returns the gravest period if it still counts."""
+    periods = own.periods[trait]
+    first = max(periods) if present else max(periods, key=lambda step: periods[step].gravity)
+    period = periods[first]
+    since = first if period.is_sudden or period.first_look > 2 * RECENT_STEPS else None
+    if present:
+        return replace(present, since=since) if own.trained.steps - period.last_look <= PAUSE_MAX else None
+    ended = Outlier(member, trait, period.value, period.usual, False, since, period.last_step, period.is_sudden)
+    return ended if period.gravity >= 1 else None
+
+
+def opposed_trends(trends: Mapping[str, float], figures: Mapping[str, Figures]) -> Iterator[Outlier]:
+    """Yields each member whose present trend opposes the others' far more than is usual in this run."""
+    usual = {name: mean for name in trends if (mean := figures[name].trend).steps >= RECENT_STEPS}
+    if len(usual) >= MEMBERS_MIN:
+        margin = max(_TREND_MARGIN, _TREND_DEVIATIONS * math.sqrt(median(mean.variance for mean in usual.values())))
+        reference = min(0, _reference(trends.values()))
+        for name, mean in usual.items():
+            if trends[name] < min(reference, mean.whole) - margin:
+                others = median(value for member, value in trends.items() if member != name)
+                yield Outlier(name, "responds differently", trends[name], others, is_recent=True, is_sudden=True)
+
+
+def beyond_limits(figures: Mapping[str, Figures], *, is_recent: bool) -> Iterator[Outlier]:
+    """Yields each member that stands out by its recent means, or else by those of the whole run."""
     for trait, limit in _LIMITS.items():
         means = {name: getattr(one, limit.measure) for name, one in figures.items()}
         judged = {name: mean for name, mean in means.items() if _can_judge(mean, limit)}
         if len(judged) >= MEMBERS_MIN:
-            yield from (_beyond(trait, judged, is_recent=True) | _beyond(trait, judged, is_recent=False)).values()
+            yield from _beyond(trait, judged, is_recent=is_recent).values()
 
 
 def clearest_minority(found: Sequence[Outlier], members: int) -> list[Outlier]:
@@ -127,6 +185,8 @@ def _bound(reference: float, mean: Mean, limit: _Limit, *, is_recent: bool) -> f
     """Returns the figure below which a member with this mean stands out beside the `reference`."""
     steps = min(mean.steps, RECENT_STEPS if is_recent else _INDEPENDENT_STEPS)
     margin = limit.recent_margin if is_recent or mean.steps < limit.steps_min else limit.margin
+    if is_recent and mean.steps > _INDEPENDENT_STEPS and limit.late_margin is not None:
+        margin = limit.late_margin
     margin *= math.sqrt(max(1, RECENT_STEPS / steps))
     margin += 2 / math.sqrt(mean.signs) if limit.is_lasting else 0
     # The gap decides if all figures are near zero or negative, as among unlike sites whose model has converged.

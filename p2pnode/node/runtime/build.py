@@ -185,7 +185,8 @@ def node_parts(
 def _history(member: AdmittedMember, length: int) -> History:
     genesis, share = member.genesis, member.config.monitoring_time_share
     names, recipe = [one.name for one in genesis.members], genesis.resolved_recipe
-    return History(names, member.me, recipe, genesis.f, length, time_share=share, left_out=genesis.left_out_index)
+    left_out, steps = genesis.left_out_index, genesis.training.steps
+    return History(names, member.me, recipe, genesis.f, length, time_share=share, left_out=left_out, steps=steps)
 
 
 def _resume(prepared: Prepared, context: WorkerContext, stores: Stores, vectors: VectorStore) -> Resumed:

@@ -5,15 +5,16 @@ import json
 import numpy as np
 import pytest
 
-from p2pnode.monitoring.members.book import MemberBook
+from p2pnode.monitoring.members.book import GAP_MAX, STRIDE_MAX, MemberBook
 from tests.member_updates import account, book_of, named, scaled
 
 
-def test_long_run_of_a_large_model_is_examined_at_few_steps_and_coordinates():
-    book = MemberBook("abc", 10**9 + 3, seed=0)
+def test_long_run_of_a_large_model_is_examined_at_both_ends_at_a_bounded_interval_and_at_few_coordinates():
+    book = MemberBook("abc", 10**9 + 3, seed=0, steps=100_000)
     due = [step for step in range(100_000) if book.is_due(step)]
-    assert due[:40] == list(range(40))
-    assert len(due) < 400 < 90_000 < due[-1]
+    assert due[:40] + due[-40:] == [*range(40), *range(99_960, 100_000)]
+    assert np.diff(due).max() == GAP_MAX
+    assert 100_000 / STRIDE_MAX < len(due) < 2800
     assert len(set(book.coordinates)) == 4096
 
 
@@ -44,6 +45,18 @@ def test_figures_follow_the_names_through_a_change_of_the_members():
     later.restore(book_of(scaled(30)).state())
     assert named(account(later)) == {"node4": ["long"]}
     assert account(later)["members"][1]["length"] is None
+
+
+def test_member_that_stands_out_again_and_again_keeps_few_periods_and_the_longest():
+    book, random = MemberBook("abc", 8), np.random.default_rng(0)
+    for look in range(1000):
+        assert book.is_due(step := GAP_MAX * look)
+        is_long = look % 60 < 12 or 660 <= look < 720
+        book.record_updates(range(3), random.normal(size=(3, 8)) * [[30 if is_long else 1], [1], [1]])
+    periods = book.state()["a"].periods["long"]
+    assert 5 <= len(periods) <= 6
+    assert any(first < 68_000 and period.last_step > 72_000 for first, period in periods.items())
+    assert max(periods) > 0.9 * step
 
 
 def test_sample_that_misses_most_changing_weights_names_nobody():

@@ -2,7 +2,9 @@
 
 import numpy as np
 import pytest
+from pydantic import TypeAdapter
 
+from p2pnode.monitoring.members.book import MemberBook
 from p2pnode.monitoring.members.figures import Figures, Mean
 from p2pnode.monitoring.members.outliers import outliers
 from tests.member_updates import account, book_of, named, scaled
@@ -51,6 +53,37 @@ def test_fault_that_begins_late_is_named_as_recent():
     *_, last = account(book_of(scaled(100, since=32), steps=40))["members"]
     assert last["length"] < 3.5
     assert last["observation"].startswith("lately its updates are")
+
+
+@pytest.mark.parametrize(("factor", "trait"), [(6, "long"), (0.1, "short"), (0, "idle")])
+def test_fault_in_the_last_tenth_has_the_limits_of_one_at_the_start(factor, trait):
+    found = [*outliers(book_of(scaled(factor, since=360), steps=400, length=100, unlike=0).state())]
+    assert [(one.member, one.trait) for one in found] == [("node4", trait)]
+    assert 360 < found[0].since < 390
+
+
+@pytest.mark.parametrize(("until", "is_named"), [(130, False), (550, True)])
+def test_fault_that_has_ended_stays_named_only_if_it_has_lasted(until, is_named):
+    found = [*outliers(book_of(scaled(10, since=100, until=until), steps=800, length=9, unlike=0).state())]
+    assert [(one.member, one.trait) for one in found] == [("node4", "long")] * is_named
+    assert all(100 < one.since < 140 and abs(one.until - until) < 100 for one in found)
+
+
+def test_wrong_sign_in_a_settled_run_is_named_by_its_trend_also_after_a_restart():
+    stored = TypeAdapter(dict[str, Figures])
+    figures = stored.validate_json(stored.dump_json(book_of(scaled(-1, since=370), steps=400).state()))
+    sudden = [*outliers({name: Figures(periods=one.periods) for name, one in figures.items()})]
+    assert [(one.member, one.trait, one.is_sudden) for one in sudden] == [("node4", "responds differently", True)]
+    assert 370 < sudden[0].since < 390
+
+
+def test_trends_of_few_independent_weights_name_nobody():
+    for seed in range(2):
+        random, book = np.random.default_rng(seed), MemberBook("abcd", 100)
+        directions = random.normal(size=(4, 100))
+        for _ in range(300):
+            book.record_updates(range(4), random.normal(size=(4, 4)) @ directions)
+        assert not any(one.is_sudden for one in outliers(book.state()))
 
 
 def test_single_step_suffices_only_for_a_huge_update():
