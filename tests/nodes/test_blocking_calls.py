@@ -71,6 +71,7 @@ BLOCKING = {
         (
             "node.runtime.event_loop:NodeRuntime._shut_down",
             "node.runtime.event_loop:NodeRuntime._save_history",
+            "node.endings.last_status:LastStatus.save",
             "node.runtime.fault_log:FaultLog.save_scores_job",
             "node.runtime.tally:RunCounts.save",
             "node.runtime.tally:_write",

@@ -104,7 +104,7 @@ def account_of(figures: Mapping[str, Figures], lowered: Sequence[LoweredJson], t
     if terms.not_compared is None:
         found = [one for one in outliers(figures) if terms.counts(one)]
         for one in found if terms.is_defended else clearest_minority(found, len(figures)):
-            seen[one.member][one.trait] = "lately " * one.is_recent + _describe(one)
+            seen[one.member][one.trait] = "lately " * one.is_recent + _describe(one) + one.when
     for entry in lowered:
         if _has_low_standing(entry, figures[entry["member"]].trained.covered):
             words = "the rule has lowered its standing" if entry["mean"] else "the rule has left it out"
