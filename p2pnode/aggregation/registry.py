@@ -108,7 +108,7 @@ _RULES = (
         inputs_min=MAJORITY,
         bounds=_TRIMMED_MEAN_BOUNDS,
         source="averaging agreement, arXiv 2008.00742, in our own basis and with our own account of work",
-        summary="rotated-trimmed-mean that, in trimmed, leaves out a member which keeps moving the model",
+        summary="rotated-trimmed-mean that, in trimmed, limits growth and leaves out a member that keeps pulling",
         resilience=resilience.TRIMMED_MEAN_LAMBDA,
         kappa=resilience.TRIMMED_MEAN_KAPPA,
     ),

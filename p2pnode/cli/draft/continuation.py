@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import chain, islice
 from pathlib import Path
-from typing import Annotated, ClassVar
+from typing import TYPE_CHECKING, Annotated, ClassVar
 
 import blake3
 import typer
@@ -35,6 +35,9 @@ from p2pnode.storage.homes.kept_models import KeptModels, with_kept_model
 from p2pnode.storage.homes.runs import Run, Runs
 from p2pnode.storage.start_file import StartFile, write_parts
 from p2pnode.training.tasks import registry
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 Continue = Annotated[
     bool, typer.Option("--continue", help="Begin with this home's last certified model, such as after new rows.")
@@ -94,12 +97,10 @@ class Certified:
         about |= {"data": metadata["data"]} if with_data and "data" in metadata else {}
         has_start = self.genesis.training.model is not None and self.files.start.exists()
         form = weights.read(self.files.start, as_stored=True) if has_start else (tensors, metadata)
-        initial = weights.plain_names(form[0])
-        trained = weights.plain_names(tensors) | {name: initial[name] for name in own if name in initial}
-        return weights.in_form_of(*form, trained, about, self.files.model)
+        return weights.in_form_of(*form, weights.plain_names(tensors) | own, about, self.files.model)
 
-    def _own_weights(self) -> Sequence[str]:
-        """Returns the weights that must not leave this site, and so begin anew. A certified model must have none."""
+    def _own_weights(self) -> dict[str, "Tensor"]:
+        """Returns the initial values of the weights that must not leave this site. A certified model must have none."""
         from p2pnode.node.rounds.certified.certificate import NotCertified, verify_model
 
         try:
@@ -117,7 +118,7 @@ class Certified:
                 remedy=_WITHOUT,
                 code="continue.personal-weights",
             )
-        return ()
+        return {}
 
     def difference(self, training: Training) -> Misfit | None:
         """Return why these weights would compute another function under these training settings, or None."""
@@ -154,8 +155,18 @@ class Kept(Certified):
     def name(self) -> str:
         return f"the model after {self.step} steps of run {self.number}"
 
-    def _own_weights(self) -> Sequence[str]:
-        return self.own
+    def _own_weights(self) -> dict[str, "Tensor"]:
+        from p2pnode.training.parameters.start_weights import Start
+
+        initial = Start(self.files)
+        # If the home has all initial weights, a name that they lack is of a frozen base, which is not offered.
+        if (lacking := [name for name in self.own if name not in initial]) and (initial.lacks_public or not initial):
+            raise ConfigError(
+                f"--kept: this site's own {lacking[0]} would leave it, since the home lacks its initial value",
+                remedy="let another member propose",
+                code="continue.personal-weights",
+            )
+        return {name: initial[name] for name in self.own if name in initial}
 
 
 def _last_run(home: Home) -> Run | None:

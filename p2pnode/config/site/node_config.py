@@ -68,7 +68,8 @@ class NodeConfig(Settings):
         autocast: whether gradients are computed in mixed precision (bfloat16).
         micro_batches: parts of a batch that go through the model one after another, to save memory.
         evaluate_every: steps between two evaluations of the model; 0 evaluates it at the end only. Scores of
-            the common model follow the genesis' `score_every` instead, and 0 leaves them out unless it has `keep_best`.
+            the common model follow the genesis' `score_every` instead, and 0 leaves them out unless it has `keep_best`
+            or `rollback`.
         evaluate_samples: test samples of an evaluation; the last one takes all.
         share_scores: whether the members get this site's scores of the common model, if the genesis shares any.
         cell_patients_min: the fewest patients in a category, or in a pair of categories, whose sums this site sends for

@@ -21,13 +21,16 @@ from p2pnode.training.parameters import weights
 class Keeper:
     """Keeps the learner's models. The run does not depend on them, so a full disk only gives a warning.
 
+    Args:
+        on_the_way: False keeps only a last model.
+
     Raises:
         NewerFormat: A later release wrote the index.
     """
 
-    def __init__(self, home: Home, genesis: Genesis, learner: Learner, log: Log) -> None:
+    def __init__(self, home: Home, genesis: Genesis, learner: Learner, log: Log, *, on_the_way: bool) -> None:
         self._home, self._genesis, self._learner, self._log = home, genesis, learner, log
-        self._has_scores = self._has_warned = False
+        self._on_the_way, self._has_scores, self._has_warned = on_the_way, False, False
         try:
             self.index = KeptModels.load(home)
         except NewerFormat:
@@ -47,7 +50,8 @@ class Keeper:
         if step == self._genesis.training.steps:
             is_due = step not in self.index.scores  # After a restart, the learner has another round's personal layers.
         else:
-            is_due = step > 0 and (self._has_scores or step >= (self.index.latest or 0) + INTERVAL_MAX)
+            is_spaced = self._has_scores or step >= (self.index.latest or 0) + INTERVAL_MAX
+            is_due = self._on_the_way and step > 0 and is_spaced
         if is_due:
             try:
                 self._write(step, self.index.with_model(step, _kept(score), networks_best))

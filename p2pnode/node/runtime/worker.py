@@ -137,7 +137,7 @@ class Worker(ABC):
         self._smaller_batches = "use smaller batches in the script" if trainer.scripted else SMALLER_BATCHES
         history.usage.smaller_batches, history.usage.absence = self._smaller_batches, self.work.absence
         self._checkpoint, self._home = home.checkpoint, home.path
-        self._keeper = Keeper(home, genesis, trainer, log)
+        self._keeper = Keeper(home, genesis, trainer, log, on_the_way=bool(config.evaluate_every or genesis.keep_best))
         self._network, self._first_network = genesis.network, genesis.first_network
         self._steps = genesis.training.steps
         self._config = config
@@ -279,6 +279,7 @@ class Worker(ABC):
             self.work.reject(UNTRAINED if entry is None else f"{UNTRAINED}; {entry.count_steps}")
         self._point_to_members()
         self._judge_growth()
+        self._keep_final()
         self._point_to_kept_model()
         for verdict in self.verdicts:
             self._log.warning("verdict", code=code_of("verdict", verdict.kind), reason=verdict.text)
@@ -288,6 +289,13 @@ class Worker(ABC):
         if names := ", ".join(one["name"] for one in standing_out(self.account)):
             self.work.first_remedy = first = f"first find out why the updates of {names} stand out. If they are sound: "
             self.verdicts = [verdict.after(first) for verdict in self.verdicts]
+
+    def _keep_final(self) -> None:
+        """Lets the final model compete with the kept ones. After a choice of an earlier one, it is there."""
+        scores, final = self.scores, self._own_scores_at_end[1]
+        is_last = self.model_step == self._steps and (scores is None or scores.exported_round == self._steps)
+        if is_last and final is not None and self._keeper.index.scores:
+            self._keep(self._steps, final, None if scores is None else scores.best_round)
 
     def _point_to_kept_model(self) -> None:
         """Adds the commands that go back to the best kept model to a failure, or to the verdict on a worse model."""

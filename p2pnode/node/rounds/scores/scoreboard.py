@@ -102,7 +102,7 @@ class Terms:
             genesis.keep_best,
             genesis.stop_after,
             config.share_scores,
-            config.evaluate_every > 0 or genesis.keep_best,
+            config.evaluate_every > 0 or genesis.keep_best or genesis.rollback,
             genesis.revision,
             genesis.training.task not in (TABLE_TASK, *TASKS),
             genesis.training.privacy is not None,
@@ -419,7 +419,11 @@ class Scoreboard:
     def _recall_best(self, model: Vector) -> None:
         """Score the best model if this examiner has not: the site has restarted, joined later, or was away."""
         best, at_best = self.best, self.record.at_best
-        if best is None or best.round is None or (at_best is not None and at_best[0] == best.round):
+        if best is None or best.round is None:
+            return
+        # After a change of the network, the examiner is the same, but a vote for a rollback needs the whole score.
+        lacks_whole = self._own_at_best is None and self._examiner.measures and not self.keeps_best
+        if at_best is not None and at_best[0] == best.round and not lacks_whole:
             return
         with best.loaded(self._learner, model, with_own=self.record.kept == best.round):
             score = self._score(best.round, common=False)

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 import torch
+from torch import nn
 
 from p2pnode.cli.draft.continuation import start_notes
 from p2pnode.cli.found import founding
@@ -147,8 +148,11 @@ def test_owner_learns_whether_the_start_is_its_own_model(tables, propose, call, 
 
 SCRIPT = """
 import torch, p2pnode
+from safetensors.torch import load_model
 from torch import nn
 model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, 1))
+model.name_or_path = "pretrained"
+load_model(model, "pretrained/model.safetensors")
 x, sgd = torch.randn(64, 4), torch.optim.SGD(model.parameters(), 0.05)
 loss = lambda model: (model(x) - x[:, :1]).square().mean()
 with p2pnode.attach(model, sgd, personal="2", evaluate=lambda model: {"loss": loss(model)}) as network:
@@ -157,10 +161,16 @@ with p2pnode.attach(model, sgd, personal="2", evaluate=lambda model: {"loss": lo
 """
 
 
-def test_script_goes_on_from_a_kept_model_whose_own_layers_stay_at_the_site(call, propose, tmp_path, monkeypatch):
+def test_script_goes_on_from_a_kept_model_whose_own_layers_stay_at_the_site(
+    call, propose, rejected, tmp_path, monkeypatch
+):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "train.py").write_text(SCRIPT)
-    assert call("init", "net", *places(), "--recipe=consensus", "--steps=3", "--", sys.executable, "train.py")[0] == 0
+    (tmp_path / "pretrained").mkdir()
+    initial = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, 1)).state_dict()
+    weights.write_tensors(tmp_path / "pretrained/model.safetensors", initial, {})
+    options = "--recipe=consensus", "--steps=3", "--public-weights"
+    assert call("init", "net", *places(), *options, "--", sys.executable, "train.py")[0] == 0
     a, b = homes = homes_in(tmp_path / "net")
     assert Genesis.load(a.genesis).rollback
     nodes = [subprocess.Popen([sys.executable, "train.py"], env=os.environ | {HOME: str(one.path)}) for one in homes]
@@ -168,9 +178,11 @@ def test_script_goes_on_from_a_kept_model_whose_own_layers_stay_at_the_site(call
     terms = propose(a, "--kept=2")
     assert (codes(b, terms), terms.draft.rollback) == (["start.kept"], True)
     [offered] = (file for file in a.founding.rglob("*.safetensors"))
-    start, kept, initial = (weights.read(file)[0] for file in (offered, model_file(a, 2), a.start))
+    start, kept = (weights.read(file)[0] for file in (offered, model_file(a, 2)))
     for name, is_exchanged in ("0.weight", True), ("1.weight", True), ("1.running_mean", False), ("2.weight", False):
         assert (start[name].equal(kept[name]), start[name].equal(initial[name])) == (is_exchanged, not is_exchanged)
+    a.pretrained.unlink()
+    assert "own 2.weight would leave it" in rejected("next", "propose", a.path, "--kept=2")
 
 
 def test_built_in_task_keeps_a_given_start_but_no_continued_one(trained, propose, rejected, call):

@@ -86,6 +86,12 @@ def test_stopped_script_exports_without_its_code(tmp_path, call, recipe, keep_be
 
 
 @long
+@pytest.mark.parametrize("recipe", ["consensus", "trimmed"])
+def test_final_model_of_a_sound_run_is_its_best(tmp_path, recipe):
+    assert KeptModels.load(going_bad(tmp_path, recipe, rounds=6)[0]).best == 6
+
+
+@long
 def test_site_without_scores_seldom_writes_a_model(tmp_path):
     [home] = homes_for(model := a_model(), tmp_path, rounds=210, local_steps=1, scoring={"score_every": 5})
     Loop(model).run(home)

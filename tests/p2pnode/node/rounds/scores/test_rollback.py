@@ -72,6 +72,28 @@ def test_site_that_missed_the_best_round_scores_it_and_votes(tmp_path):
 
 
 @long
+def test_script_still_votes_after_a_change_of_the_network(tmp_path):
+    homes = homes_for(tmp_path, rollback=True)
+    workers = [make(home).worker for home in homes]
+    play(workers, until=8)
+    for worker in workers:
+        worker.save()
+    workers = [make(home).worker for home in homes]
+    for worker in workers:
+        worker._examiner.has_begun = True  # That of a script outlives the worker.
+    play(workers)
+    assert [worker.scores.exported_round for worker in workers] == [6] * 4
+
+
+@long
+def test_site_that_evaluates_only_at_the_end_still_scores_for_the_rollback_and_keeps_only_the_last_model(tmp_path):
+    for home in (homes := homes_for(tmp_path, rollback=True)):
+        home.config.write_text(home.config.read_text().replace("evaluate_every", "# ") + "\nevaluate_every = 0\n")
+    play(workers := [make(home).worker for home in homes])
+    assert (workers[0].scores.exported_round, [*KeptModels.load(homes[0]).scores]) == (6, [9])
+
+
+@long
 def test_run_that_never_learned_does_not_end_as_a_success_with_its_initial_model(tmp_path, monkeypatch):
     def rising(module, true=test_scoreboard.optimizer):
         sgd, schedule = true(module)
