@@ -31,6 +31,7 @@ class Keeper:
     def __init__(self, home: Home, genesis: Genesis, learner: Learner, log: Log, *, on_the_way: bool) -> None:
         self._home, self._genesis, self._learner, self._log = home, genesis, learner, log
         self._on_the_way, self._has_scores, self._has_warned = on_the_way, False, False
+        self._written_step: int | None = None
         try:
             self.index = KeptModels.load(home)
         except NewerFormat:
@@ -61,7 +62,7 @@ class Keeper:
     def note(self, step: int, score: Score) -> None:
         """Adds a score that has come after its model was kept."""
         self._has_scores = True
-        if self.index.scores.get(step) == KeptScore():
+        if step == self._written_step and self.index.scores[step] == KeptScore():
             self.index = self.index.model_copy(update={"scores": self.index.scores | {step: _kept(score)}})
             try:
                 self.index.save(self._home)
@@ -84,7 +85,7 @@ class Keeper:
             description.save(with_kept_model(home, step).description)
         exchanged = set(map(id, self._learner.exchanged))
         own = tuple(name for name, tensor in weights.plain_names(tensors).items() if id(tensor) not in exchanged)
-        self.index = index.model_copy(update={"own": own})
+        self.index, self._written_step = index.model_copy(update={"own": own}), step
         self.index.save(home)
         with disk_errors(home.kept):
             for file in {*home.kept.glob("*.safetensors")} - {model_file(home, at) for at in index.scores}:

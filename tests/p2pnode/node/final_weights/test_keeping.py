@@ -10,7 +10,6 @@ import torch
 from safetensors.torch import load_file
 
 from p2pnode.config.scoring import default_interval, interval_of_script
-from p2pnode.errors import ConfigError
 from p2pnode.monitoring.log import read_log
 from p2pnode.storage.homes.kept_models import KEPT_MAX, KeptModels, index_file
 from tests.loops import Loop, a_model, homes_for
@@ -92,6 +91,17 @@ def test_final_model_of_a_sound_run_is_its_best(tmp_path, recipe):
 
 
 @long
+def test_score_that_a_script_hands_in_belongs_to_its_kept_model(tmp_path, call):
+    [home] = homes_for(model := a_model(), tmp_path, rounds=6, scoring={"score_every": 2})
+    with (loop := Loop(model)).attach(home) as network:
+        while not network.finished:
+            if network.score_due:
+                network.score(**evaluate(loop.model))
+            loop.train()
+    assert exported_loss(call, home, "--kept", "best")[0] == pytest.approx(KeptModels.load(home).scores[4].loss)
+
+
+@long
 def test_site_without_scores_seldom_writes_a_model(tmp_path):
     [home] = homes_for(model := a_model(), tmp_path, rounds=210, local_steps=1, scoring={"score_every": 5})
     Loop(model).run(home)
@@ -110,7 +120,7 @@ def test_full_disk_costs_the_kept_models_and_not_the_run(tmp_path, monkeypatch):
 def test_damaged_index_loses_no_model(tmp_path, call):
     home, _ = going_bad(tmp_path, "consensus", stops=True, rounds=11)
     index_file(home).write_text("{")
-    with pytest.raises(ConfigError, match="whole models"):
-        call("export", home.path, tmp_path / "out", "--kept", "4")
+    code, _, err = call("export", home.path, tmp_path / "out", "--kept", "4")
+    assert (code, "whole models" in " ".join(err.split())) == (2, True)
     Loop(a_model()).run(home, evaluate=evaluate)
     assert 4 in KeptModels.load(home).scores
