@@ -35,7 +35,7 @@ def diagnosis(
 def late_faults(
     runs: Annotated[
         int, typer.Option(min=1, help="Each is simulated without a fault, and with one at three times.")
-    ] = 150,
+    ] = 120,
     seed: Annotated[int, typer.Option(min=0, help="Of the first run.")] = 30_000,
     as_json: AsJson = False,
 ) -> None:

@@ -91,11 +91,16 @@ def with_result(logged: Iterable[RunWarning], result: ResultJson) -> list[RunWar
         one
         for one in logged
         if one.finding.message != result.get("failure")
-        and (one.finding.message in stated or not one.finding.code.startswith(CONCLUSIONS))
+        and (stated.keys() & _wordings(one.finding) or not one.finding.code.startswith(CONCLUSIONS))
     ]
-    known = {one.finding.message for one in found}
+    known = {words for one in found for words in _wordings(one.finding)}
     rest = (one for message, one in stated.items() if message not in known)
     return found + [RunWarning(_event_of(one), one) for one in rest]
+
+
+def _wordings(logged: Finding) -> set[str]:
+    """Returns the messages by which a result may state this finding. The log adds a remedy to one that has none."""
+    return {logged.message, logged.text}
 
 
 def _event_of(finding: Finding) -> str:

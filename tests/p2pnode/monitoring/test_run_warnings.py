@@ -73,7 +73,7 @@ def test_deleted_files_leave_each_code_of_each_run_within_the_allowed_bytes(tmp_
     run = warnings_of(read_log(path), ["a"])
     assert_even_and_of_each_code(run.found, 601)
     assert (run.found[0].times, run.found[-1].finding.text, run.whole) == (3, "last", False)
-    assert warnings_of(read_log(path), ["old"]).found == [odd("of another run")]
+    assert [one.finding.text for one in warnings_of(read_log(path), ["old"]).found] == ["of another run"]
     assert sum(file.stat().st_size for file in tmp_path.iterdir()) <= allowed
 
 
@@ -108,6 +108,11 @@ def test_result_overturns_conclusions_of_the_log_and_outlasts_it():
     assert found[0].step == 4
     saved = result | {"findings": [one.finding.as_json() for one in found]}
     assert [one.finding for one in with_result([], saved)] == [one.finding for one in found]
+
+
+def test_remedy_that_only_the_log_has_does_not_double_a_finding():
+    logged = read([*start("a"), warning("few rows", code="run.data", remedy="add rows")], "a").found
+    assert with_result(logged, {"data_notes": ["few rows"]}) == logged
 
 
 VALUES = st.none() | st.integers() | st.sampled_from(["a", "warning", OPENED]) | st.lists(st.integers(), max_size=1)
