@@ -11,6 +11,7 @@ from p2pnode.findings import Finding
 from p2pnode.monitoring.log import OPENED, STARTED, by_importance, code_of, events_in, finding_of, read_log, times_of
 from p2pnode.monitoring.members.words import account_in, findings_of
 from p2pnode.outputs.result import ResultJson
+from p2pnode.remedies import usual_remedy
 
 _PLACE = re.compile(r", raised in .*?([^/\\]+?, line \d+)")
 """Finds the file's name and the line in the description of an exception; see `describe_error`."""
@@ -86,21 +87,21 @@ def networks_of(home: Home, genesis: Genesis) -> set[str]:
 
 def with_result(logged: Iterable[RunWarning], result: ResultJson) -> list[RunWarning]:
     """All findings of a finished run, each once. Only its failure is bad. The result may be of any release."""
-    stated = {one.message: one for one in _findings_in(result)}
+    stated = {_own_words(one): one for one in _findings_in(result)}
     found = [
         one
         for one in logged
-        if one.finding.message != result.get("failure")
-        and (stated.keys() & _wordings(one.finding) or not one.finding.code.startswith(CONCLUSIONS))
+        if _own_words(one.finding) != result.get("failure")
+        and (_own_words(one.finding) in stated or not one.finding.code.startswith(CONCLUSIONS))
     ]
-    known = {words for one in found for words in _wordings(one.finding)}
+    known = {_own_words(one.finding) for one in found}
     rest = (one for message, one in stated.items() if message not in known)
     return found + [RunWarning(_event_of(one), one) for one in rest]
 
 
-def _wordings(logged: Finding) -> set[str]:
-    """Returns the messages by which a result may state this finding. The log adds a remedy to one that has none."""
-    return {logged.message, logged.text}
+def _own_words(finding: Finding) -> str:
+    """Returns a finding's message without the usual remedy, which only the log adds."""
+    return finding.text if finding.remedy == usual_remedy(finding.code) else finding.message
 
 
 def _event_of(finding: Finding) -> str:

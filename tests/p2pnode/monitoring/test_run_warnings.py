@@ -110,11 +110,6 @@ def test_result_overturns_conclusions_of_the_log_and_outlasts_it():
     assert [one.finding for one in with_result([], saved)] == [one.finding for one in found]
 
 
-def test_remedy_that_only_the_log_has_does_not_double_a_finding():
-    logged = read([*start("a"), warning("few rows", code="run.data", remedy="add rows")], "a").found
-    assert with_result(logged, {"data_notes": ["few rows"]}) == logged
-
-
 VALUES = st.none() | st.integers() | st.sampled_from(["a", "warning", OPENED]) | st.lists(st.integers(), max_size=1)
 EVENTS = st.dictionaries(st.sampled_from(["event", "level", "network", "step", "reason", "logged_times"]), VALUES)
 
