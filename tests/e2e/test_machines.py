@@ -101,7 +101,9 @@ def test_machines_that_follow_the_tutorial_learn(tmp_path, commands, warm):
             nodes.append(machine.start(commands["p2pnode run"]))
             running.callback(nodes[-1].kill)
         code, output = first.run(commands["p2pnode status"])
-        assert code == 0 or any(words in output for words in ("no node runs", "starting or stopping", "has finished"))
+        assert code == 0 or any(
+            words in output for words in ("no node runs", "does not run", "starting or stopping", "has finished")
+        )
         for machine, node in zip(machines, nodes, strict=True):
             output, _ = node.communicate(timeout=PATIENCE_S)
             assert node.returncode == 0, output

@@ -181,7 +181,7 @@ def test_page_shows_the_status_and_follows_it(browser):
         assert len({colour for _, colour in time}) == len(time)
         node.go_on()
         await page.until("document.querySelector('#now').innerText.includes('31 of 100')")
-        await page.until("document.querySelector('#distance').data[1].x.at(-1) === 30")
+        await page.until("document.querySelector('#distance').data[1].x.at(-1) === 30.5")
         # The proof heads the page until the network stalls.
         assert (await page.text("header h2")) == "Proven: node6 equivocated: it signed two vectors for step 7."
         shown = await page.js("[...document.querySelectorAll('#headlines code')].map(one => one.innerText)")
@@ -317,9 +317,9 @@ def test_no_text_is_cut_off_with_64_members_of_which_10_are_proven(browser):
 @pytest.mark.nightly
 def test_controls_change_the_view(browser):
     async def work(page, server, node):
-        assert await page.js("document.querySelector('#distance').data[1].x.length") == 60
+        assert await page.js("document.querySelector('#distance').data[1].z[0].length") == 60
         await page.choose("#span", "0")
-        assert await page.js("document.querySelector('#distance').data[1].x.length") == 80
+        assert await page.js("document.querySelector('#distance').data[1].z[0].length") == 80
         await page.choose("#exchange", "1")
         assert "model" in await page.text("#distance-note")
         await page.choose("#exchange", "0")
@@ -365,7 +365,7 @@ def test_answer_that_arrives_after_a_pause_does_not_hide_it(browser, without_plo
 @pytest.mark.nightly
 def test_unexamined_steps_are_left_out(browser):
     async def work(page, server, node):
-        assert await page.js("document.querySelector('#distance').data[1].x") == list(range(0, 30, 3))
+        assert await page.js("document.querySelector('#distance').data[1].x") == [*np.arange(-0.5, 27, 3), 27.5]
         assert "10 of these 30 steps were examined, to limit this to 2 % of the time" in await page.text(
             "#distance-note"
         )
@@ -433,7 +433,7 @@ def test_lost_connection_is_shown_until_the_node_answers_again(browser):
             await page.until("document.querySelector('#answer').innerText === 'Live.'")
             await page.until("document.querySelector('#now').innerText.includes('12 of 100')")
             # The history before the restart is dropped.
-            await page.until("document.querySelector('#distance').data[1].x.length === 12")
+            await page.until("document.querySelector('#distance').data[1].z[0].length === 12")
         finally:
             await again.stop()
 
@@ -582,7 +582,7 @@ def test_testnet_page_shows_every_node_and_its_view(browser, tmp_path, warm):
             views[1].home.history.write_text(json.dumps(served["node1"].full_history(0)))
             views[1].exit = 0
             await servers[1].stop()
-            await page.until("document.querySelector('#distance').data[1].x.at(-1) === 30")
+            await page.until("document.querySelector('#distance').data[1].x.at(-1) === 30.5")
             await page.until("document.querySelector('#nodes').rows[2].innerText.includes('ended, exit code 0')")
             assert page.errors == []
             await servers[0].stop()
