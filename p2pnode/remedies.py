@@ -71,6 +71,7 @@ _ROWS: tuple[tuple[str, ...], ...] = (
     (
         "run.disk-refuses",
         "run.last-model-not-saved",
+        "run.model-not-kept",
         "run.nothing-more-for-tensorboard",
         "check that the disk has room and can be written",
     ),

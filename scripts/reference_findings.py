@@ -255,6 +255,7 @@ _BLOCKS: list[str | list[Row]] = [
         (
             "run.disk-refuses",
             "run.last-model-not-saved",
+            "run.model-not-kept",
             "run.nothing-more-for-tensorboard",
             "a write failed, or the disk cannot take a temporary file",
         ),
