@@ -49,6 +49,7 @@ nav:
       - operate/relays.md
       - operate/members.md
       - operate/monitor.md
+      - operate/recover.md
       - operate/maintain.md
   - Protect:
       - protect/privacy.md

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+import numpy as np
 from pydantic import TypeAdapter
 
 from benchmarks.diagnosis.counts import HARM
@@ -18,9 +19,10 @@ from p2pnode.monitoring.members.announcer import SETTLED_AFTER_S, Announcer
 from p2pnode.monitoring.members.book import MemberBook
 from p2pnode.monitoring.members.figures import Figures
 from p2pnode.monitoring.run_warnings import warnings_of
-from p2pnode.node.rounds.scores.claims import Score
+from p2pnode.node.rounds.scores.best import BestRound
+from p2pnode.node.rounds.scores.claims import Score, change, is_ruined
 from p2pnode.node.rounds.scores.record import Entry, Record
-from p2pnode.node.rounds.scores.verdicts import of_own_scores
+from p2pnode.node.rounds.scores.verdicts import of_own_scores, wants_back
 from p2pnode.outputs.account import AccountJson
 from p2pnode.protocols.header import PeerId
 
@@ -49,6 +51,7 @@ class LongOutcome:
         record: Its last entry has the scores of the final model.
         named: The members that stand out at the end.
         logged: The warnings that the log still has.
+        rolls_back: Whether a network of `consensus` with these scores would certify an earlier model.
     """
 
     points: list[float]
@@ -56,6 +59,7 @@ class LongOutcome:
     named: set[str]
     has_verdict: bool
     logged: list[Finding]
+    rolls_back: bool
 
 
 class _Node:
@@ -66,6 +70,8 @@ class _Node:
         self._steps = plan.steps
         self.names = [f"node{index}" for index in range(plan.sites)]
         self.book, self.record = MemberBook(self.names, LENGTH), Record()
+        self._f = (plan.sites - 1) // 3
+        self._best = BestRound(1, self._f, None)
         self.start()
 
     def start(self) -> None:
@@ -80,8 +86,20 @@ class _Node:
 
     def score(self, step: int, sites: QuadraticSites) -> Score:
         scores = [Score(loss * self._draw.lognormvariate(0, _SCORE_NOISE), 500) for loss in sites.losses().tolist()]
-        self.record.add(step, Entry(scores[0], dict(zip(self.names, scores, strict=True))), None)
+        self.record.add(step, Entry(scores[0], dict(zip(self.names, scores, strict=True))), self._best.round)
+        if 0 < step < self._steps:
+            pairs = zip(scores, self._scores_of(self._best.round or 0), strict=True)
+            changes = [change(score.loss, best.loss) for score, best in pairs]
+            self._best.challenge(step, np.zeros(1, np.float32), changes, counts=True)
         return scores[0]
+
+    def rolls_back(self) -> bool:
+        """Returns how the sites vote after the last score."""
+        votes = sum(map(wants_back, *map(self._scores_of, (self._steps, self._best.round or 0, 0))))
+        return is_ruined(votes, len(self.names), self._f)
+
+    def _scores_of(self, step: int) -> list[Score]:
+        return [*self.record.rounds[step].sites.values()]
 
     def account(self) -> AccountJson:
         return account_of(self.book.state(), (), self._terms)
@@ -117,6 +135,7 @@ def simulate(plan: QuadraticPlan, begins: int | None, log: Path) -> LongOutcome:
         {one["name"] for one in node.account()["members"] if one["stands_out"]},
         any(of_own_scores(node.record, final, keep_best=False, has_rounds=False)),
         [one.finding for one in warnings_of(read_log(log), ["run"]).found],
+        node.rolls_back(),
     )
 
 
@@ -150,6 +169,7 @@ class LongRow:
     Args:
         named, verdict: Of the harmful ones, those that end with the faulty site's name, and with a verdict.
         warned: Those with a verdict, or with a warning about a member at any time.
+        rolled_back: Those that would end with an earlier model.
         warning_lost: Those whose log has lost the planted warning.
     """
 
@@ -160,6 +180,7 @@ class LongRow:
     verdict: int
     sound_site_named: int
     warned: int
+    rolled_back: int
     warning_lost: int
 
 
@@ -180,5 +201,6 @@ def count_long_runs(trials: Sequence[LongTrial]) -> Iterator[LongRow]:
                 bool(one.named or one.has_verdict or logged - {_PLANTED})
                 for (one, _), logged in zip(runs, codes, strict=True)
             ),
+            rolled_back=sum(one.rolls_back for one, _ in runs),
             warning_lost=sum(_PLANTED not in logged for logged in codes),
         )

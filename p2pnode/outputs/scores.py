@@ -64,7 +64,8 @@ class ScoresJson(TypedDict):
     shared: bool
     """Whether the network shares scores."""
     rounds: list[RoundScoresJson]
-    """Up to 256 scored rounds; a status has only the latest. The built-in trainer scores `evaluate_samples` samples."""
+    """About 256 scored rounds at most, evenly over the run and with its best ones; a status has only the latest. The
+    built-in trainer scores `evaluate_samples` samples."""
     final: RoundScoresJson | None
     """The scores of the exported model, on all held-out data, with pooled BatchNorm statistics. They have no claim of a
     site that the run leaves out."""

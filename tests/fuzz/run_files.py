@@ -3,9 +3,12 @@
 import json
 from functools import partial
 
+from blake3 import blake3
+
 from p2pnode.config.site.home import Home, RunHome
 from p2pnode.errors import ConfigError
 from p2pnode.monitoring.history import History
+from p2pnode.node.endings.last_status import LastStatus
 from p2pnode.node.runtime.tally import RunCounts
 from p2pnode.protocols.header import Slot
 from p2pnode.storage.homes.kept_models import KeptModels, KeptScore, index_file
@@ -17,6 +20,8 @@ NAMES = [member.name for member in GENESIS.members]
 
 INDEX = {"runs": [{"number": 1, "network": "0" * 64, "began": 1}], "present": 1, "strays": {"votes": 1}}
 KEPT = {"version": 1, "scores": {"4": {"loss": 0.5, "accuracy": 0.9, "samples": 7}, "8": {}}, "own": ["a"]}
+_LAST = {"run": GENESIS.first_network.hex(), "at": 1.5, "status": {"step": 3}, "beyond": {}}
+LAST_STATUS = {"version": 1, **_LAST, "checksum": blake3(json.dumps(_LAST).encode()).hexdigest()}
 TALLY = {
     "network": GENESIS.network.hex(),
     "last": [1, 0, 0],
@@ -50,6 +55,11 @@ def read_kept(path):
     index_file(home).write_bytes(path.read_bytes())
     index = KeptModels.load(home)
     index.with_model(5, KeptScore(loss=1.0), None).chosen("best")
+
+
+def read_last_status(path):
+    if LastStatus.load(_home_with(path, Home(path).last_status.name), GENESIS) is None:
+        raise ConfigError("unusable")
 
 
 def _resume(name, path):

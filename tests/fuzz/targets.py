@@ -802,6 +802,7 @@ TARGETS = {
     "cohort": Target(_accepted(cohorts.read_cohort), run_files.samples(cohorts.RECORD), _JSON),
     "runs": Target(_accepted(run_files.read_index), run_files.samples(run_files.INDEX), _JSON),
     "kept": Target(_accepted(run_files.read_kept), run_files.samples(run_files.KEPT), _JSON),
+    "last-status": Target(_accepted(run_files.read_last_status), run_files.samples(run_files.LAST_STATUS), _JSON),
     "tally": Target(_accepted(run_files.read_tally), run_files.samples(run_files.TALLY), _JSON),
     "history": Target(_accepted(run_files.read_history), run_files.samples(run_files.HISTORY), _JSON),
     "base-files": Target(_accepted(BaseFiles.load), lambda: [_BASE_FILES], _JSON),

@@ -22,6 +22,7 @@ from p2pnode.training.parameters import weights
 from tests.consortium import short_names
 from tests.continued import add_rows, homes_in, places, table_of, task_of, train
 from tests.loopback import PATIENCE_S
+from tests.quotations import assert_quoted
 
 pytestmark = pytest.mark.long
 
@@ -177,6 +178,7 @@ def test_script_goes_on_from_a_kept_model_whose_own_layers_stay_at_the_site(
     assert [node.wait(PATIENCE_S) for node in nodes] == [0, 0]
     terms = propose(a, "--kept=2")
     assert (codes(b, terms), terms.draft.rollback) == (["start.kept"], True)
+    assert_quoted("docs/operate/recover.md", "kept too", f"note {start_notes(b, terms)[0].message} [start.kept]")
     [offered] = (file for file in a.founding.rglob("*.safetensors"))
     start, kept = (weights.read(file)[0] for file in (offered, model_file(a, 2)))
     for name, is_exchanged in ("0.weight", True), ("1.weight", True), ("1.running_mean", False), ("2.weight", False):

@@ -11,8 +11,9 @@ from safetensors.torch import load_file
 
 from p2pnode.config.scoring import default_interval, interval_of_script
 from p2pnode.monitoring.log import read_log
-from p2pnode.storage.homes.kept_models import KEPT_MAX, KeptModels, index_file
+from p2pnode.storage.homes.kept_models import KEPT_MAX, KeptModels, KeptScore, index_file
 from tests.loops import Loop, a_model, homes_for
+from tests.quotations import assert_quoted
 
 X = torch.randn(64, 4, generator=torch.Generator().manual_seed(1))
 
@@ -73,6 +74,8 @@ def test_verdict_names_the_command_that_exports_the_best_model(tmp_path, call, r
     assert (last > 2 * best, "--kept best" in told) == (True, True)
     [run] = json.loads(call("runs", home.path, "--json")[1])["runs"]
     assert [one["step"] for one in run["kept"] if one["best"]] == [index.best]
+    KeptModels(scores={step: KeptScore(loss=abs(step - 3), accuracy=1) for step in (2, 3, 5)}).save(home)
+    assert_quoted("docs/operate/recover.md", "run 1 has", call("runs", home.path)[1])
 
 
 @long
