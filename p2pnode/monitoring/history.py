@@ -235,10 +235,10 @@ class History:
         if looks:
             # The same choice as in `aggregate_received`.
             rule = self._exchanges[slot.exchange].rule if self._me in peers else "median"
-            distance[peers], excluded[peers], weights, sample = self._look(rule, rows, aggregate, included, basis)
+            distance[peers], excluded[peers], weights, coordinates = self._look(rule, rows, aggregate, included, basis)
             if slot.exchange == self.learning:
                 members = self._training if eligible is None else eligible
-                self.members.record_pulls(pulls_in_step(peers, sample, weights, included, members))
+                self.members.record_pulls(pulls_in_step(peers, coordinates[:-1], coordinates[-1], included, members))
         if slot.exchange == self.learning:
             by_member = dict(zip(peers, map(finite, weights.tolist()), strict=True))
             self.usage.record(by_member, eligible)
@@ -293,18 +293,21 @@ class History:
         included: Collection[int],
         basis: "Basis | None",
     ) -> tuple[Numbers, Numbers, Numbers, Numbers]:
-        """Distance from the aggregate, excluded share, weight and sampled coordinates of each vector."""
+        """Returns each vector's distance from the aggregate, its excluded share and its weight.
+
+        The last array has sampled coordinates in the rule's basis: a row for each vector, and one for the aggregate.
+        """
         sample = np.stack([from_wire(row, self._sampled) for row in rows]).astype(np.float64)
         outcome = aggregate[self._sampled].astype(np.float64)
         squared = ((sample - outcome) ** 2).sum(axis=1)
         distance = np.sqrt(squared * (self._length / len(self._sampled)))
-        coordinates = sample
+        coordinates = np.vstack([sample, outcome])
         if basis is not None:
             indices, factors = basis.terms(self._sampled[:: math.ceil(len(self._sampled) / ROTATED_MAX)])
-            coordinates = np.stack([(from_wire(row, indices) * factors).sum(axis=1) for row in rows])
-        excluded = contribution.excluded_fraction(rule, coordinates, self._exchanging.f, included)
+            coordinates = np.stack([(from_wire(row, indices) * factors).sum(axis=1) for row in (*rows, aggregate)])
+        excluded = contribution.excluded_fraction(rule, coordinates[:-1], self._exchanging.f, included)
         plain = contribution.is_plain_mean(rule, self._exchanging.f)
-        return distance, excluded, np.ones(len(rows)) if plain else contribution.weights(sample, outcome), sample
+        return distance, excluded, np.ones(len(rows)) if plain else contribution.weights(sample, outcome), coordinates
 
     def record_step(
         self, step: int, spent: Mapping[str, float], received: Callable[[Slot], Collection[PeerId]]

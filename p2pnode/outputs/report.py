@@ -177,6 +177,8 @@ class EarlyEndJson(TypedDict):
     """The number of completed steps in the state that the report shows."""
     at: str | None
     """The time of that state, in UTC."""
+    scored_step: int | None
+    """The number of completed steps of the model that the report's accuracy and loss are of; null if unknown."""
 
 
 class SiteJson(SiteSettingJson, SiteOutcomeJson):

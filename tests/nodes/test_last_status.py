@@ -23,7 +23,7 @@ from p2pnode.node.runtime import event_loop
 from p2pnode.outputs.status import StatusJson
 from p2pnode.storage.proposals import approve
 from p2pnode.system.formats import NewerFormat
-from tests.loopback import PATIENCE_S, found_network
+from tests.loopback import PATIENCE_S, found_network, until
 from tests.loops import Loop, a_model, homes_for, results, started
 from tests.outputs import mismatches
 
@@ -85,7 +85,7 @@ def test_views_show_a_stopped_run_and_a_killed_one_and_no_probe_passes(tmp_path,
 def test_removal_is_no_failure_and_stays_in_the_views(tmp_path, call, recipe):
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(4, 40), nn.Tanh(), nn.Linear(40, 1))
-    homes = homes_for(model, tmp_path, 3, rounds=32, name=recipe)
+    homes = homes_for(model, tmp_path, 3, rounds=40, name=recipe)
     change = ChangeDocument(network=Genesis.load(homes[0].genesis).network.hex(), remove=("node2",))
     loops = [Loop(model, seed) for seed in range(3)]
     loops[2].optimizer.param_groups[0]["lr"] = 1e-5
@@ -93,7 +93,15 @@ def test_removal_is_no_failure_and_stays_in_the_views(tmp_path, call, recipe):
         approve(home, change)
     settings = re.sub("shutdown_grace_s.*", "", homes[2].config.read_text())
     homes[2].config.write_text(f"shutdown_grace_s = 0.5\n{settings}")
-    results(started(loop.run, home) for loop, home in zip(loops, homes, strict=True))
+
+    def train(loop, home):
+        with loop.attach(home) as network:
+            while not network.finished:
+                if recipe == "trimmed" and network.round == 10:  # Its steps could all end before the vote does.
+                    asyncio.run(until(lambda: "network changes" in home.log.read_text(), "the decision"))
+                loop.train()
+
+    results(started(train, loop, home) for loop, home in zip(loops, homes, strict=True))
     told = (
         f"removed node2 after step {Genesis.load(homes[0].genesis).first_step}. Until then, it stood out: its updates"
     )

@@ -7,7 +7,6 @@ site can make the same bytes, and compare their digest with an offer before it d
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from itertools import chain, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, ClassVar
 
@@ -45,9 +44,7 @@ Continue = Annotated[
 
 FromKept = Annotated[
     str | None,
-    typer.Option(
-        "--kept", metavar="STEP|best", help="Begin with a model that this home has kept of its last run; see `runs`."
-    ),
+    typer.Option("--kept", metavar="STEP|best", help="Begin with a kept model; `runs` lists them."),
 ]
 
 _WITHOUT = "leave out --continue"
@@ -149,7 +146,8 @@ class Kept(Certified):
     @classmethod
     def of(cls, run: Run, index: KeptModels, step: int) -> "Kept":
         files = with_kept_model(run.files, step)
-        return cls(run.number, files, Genesis.load(files.genesis), extended=True, step=step, own=index.own)
+        went_on = run.genesis is None or step < run.genesis.training.steps
+        return cls(run.number, files, Genesis.load(files.genesis), extended=went_on, step=step, own=index.own)
 
     @property
     def name(self) -> str:
@@ -308,9 +306,10 @@ def repetition_notes(home: Home, terms: Terms) -> list[Finding]:
     """A note if a masked run begins with a model that was not the last of its run."""
     if terms.draft.training.model is None or not has_only_masks(terms.draft):
         return []
-    models = chain(certified_models(home), _kept_models(home))
-    repeated = (model for model in models if model.began_a_round and _is_offered(model, terms))
-    return [later_round(model.number) for model in islice(repeated, 1)]
+    for models in certified_models(home), _kept_models(home):
+        if offered := [model for model in models if _is_offered(model, terms)]:
+            return [later_round(model.number) for model in offered if model.began_a_round][:1]
+    return []
 
 
 def _is_offered(model: Certified, terms: Terms) -> bool:

@@ -108,7 +108,8 @@ def export(
     if "uncertified" in result:
         text += f"\nunsigned {result['uncertified']}"
     text += _local_statistics(result)
-    text += contribution_words.after_export(result) + set_words.after_export(result.get("set"))
+    text += "" if "kept" in result else contribution_words.after_export(result)  # Nobody counts for a kept model.
+    text += set_words.after_export(result.get("set"))
     text += set_words.failure_lines(result.get("set"))
     print_result(result, lambda _: text, as_json=as_json)
 

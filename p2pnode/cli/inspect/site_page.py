@@ -155,8 +155,10 @@ def _result(site: SiteJson, joining: JoiningJson | None) -> Html:
     if site["metrics"] and "accuracy" not in site["metrics"]:  # it only repeats the first metric, such as a C-index
         del metrics["accuracy"]
     local_steps = f" of {site['local_steps']} local steps" if site["local_steps"] > 1 else ""
+    scored = site["early_end"] and site["early_end"]["scored_step"]
+    when = "" if scored is None else f" after {unit} {scored}"
     facts = {
-        **{f"{metric} here": _figure(metric, value) for metric, value in metrics.items() if value is not None},
+        **{f"{metric} here{when}": _figure(metric, value) for metric, value in metrics.items() if value is not None},
         "samples here": samples and f"{samples['trains_on']} to train, {samples['tests_on']} to test",
         "calibration here": site["calibration"] and _calibration(site["calibration"]),
         "members": f"{sum(bool(one['key']) for one in site['members'])}, of which {site['f']} may be faulty",

@@ -171,9 +171,11 @@ def _outcome(result: ResultJson, plain: Callable[[str], str]) -> SiteOutcomeJson
 def _early_end(home: Home, result: ResultJson, last: LastStatus | None) -> EarlyEndJson | None:
     state = read_record(home).state
     if last is not None:
-        return {"state": state, "step": last.status["step"], "at": _date(last.at)}
+        scored = last.status["evaluated_step"]
+        return {"state": state, "step": last.status["step"], "at": _date(last.at), "scored_step": scored}
     if state == "removed":
-        return {"state": state, "step": step_of(home.checkpoint) or 0, "at": _date(result.get("last_step_at"))}
+        step = step_of(home.checkpoint) or 0
+        return {"state": state, "step": step, "at": _date(result.get("last_step_at")), "scored_step": None}
     return None
 
 

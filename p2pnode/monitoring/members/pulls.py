@@ -29,22 +29,26 @@ def pulls_in_round(used: Mapping[PeerId, Contribution], members: Collection[Peer
 def pulls_in_step(
     gathered: Sequence[PeerId],
     sample: Numbers,
-    weights: Numbers,
+    aggregate: Numbers,
     included: Collection[int],
     members: Collection[PeerId],
 ) -> dict[PeerId, float]:
     """Returns the pulls of these `members` in a step of another recipe, as `_of_equal` does.
 
+    In each coordinate, a member's pull is how far the aggregate has left the others' median towards the member's value.
+    A rule that trims ignores how far out a value lies, so that must not change the pull either.
+
     Args:
-        sample: a row for each of the `gathered` members, with its vector at some coordinates.
-        weights: their estimated weights in the aggregate.
+        sample: a row for each of the `gathered` members, with its vector at some coordinates of the rule's basis.
+        aggregate: their aggregate at these coordinates.
         included: the rows that have a part in it.
     """
     if len(gathered) < 2:
         return {}
-    distances = np.linalg.norm(sample - median_of_others(sample), axis=1)
-    counts = np.isin(np.arange(len(gathered)), [*included]) & (distances > 0)
-    return _of_equal(gathered, np.where(counts, weights.clip(0) * distances, 0), members)
+    others = median_of_others(sample)
+    moves = aggregate.clip(np.minimum(sample, others), np.maximum(sample, others)) - others
+    counts = np.isin(np.arange(len(gathered)), [*included])
+    return _of_equal(gathered, np.where(counts, np.linalg.norm(moves, axis=1), 0), members)
 
 
 def _of_equal(present: Sequence[PeerId], lengths: Numbers, members: Collection[PeerId]) -> dict[PeerId, float]:

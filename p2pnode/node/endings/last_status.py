@@ -57,7 +57,7 @@ class LastStatus:
             NewerFormat: if a later release wrote it.
         """
         content = LAST_STATUS.content(about(files.last_status), files.last_status)
-        if content.pop("checksum", None) != _checksum(content) or content.get("run") != genesis.first_network.hex():
+        if content.get("run") != genesis.first_network.hex() or content.pop("checksum", None) != _checksum(content):
             return None
         return cls(content["at"], as_status(content["status"]), content["beyond"])
 

@@ -5,6 +5,7 @@ import shutil
 import time
 from collections import Counter
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 
 from p2pnode import __version__, compat
@@ -54,6 +55,7 @@ from p2pnode.sitedata.evaluation.measures import Calibration
 from p2pnode.sitedata.evaluation.roc import Roc
 from p2pnode.sitedata.site import Counts
 from p2pnode.system.files import replace_file, write_all
+from p2pnode.system.formats import NewerFormat
 from p2pnode.system.json_text import dump_json, finite
 from p2pnode.system.memory import peak_bytes
 from p2pnode.system.network_name import network_name
@@ -236,6 +238,10 @@ class NodeStatus:
         """The run's record, which the runtime replaces once the run has its result."""
         self._miscalculations = 0
         self._removals = removals(home, genesis)
+        self._earlier: LastStatus | None = None
+        """The last status of an earlier process of this run."""
+        with suppress(NewerFormat):
+            self._earlier = LastStatus.load(home, genesis)
         self.is_removed: Callable[[], bool] = lambda: False
         """Whether the members have decided to remove this node. It is then no fault that they refuse its links."""
 
@@ -373,7 +379,13 @@ class NodeStatus:
 
     def as_last(self, status: StatusJson) -> LastStatus:
         """Returns the present status with what a report needs beyond it."""
-        tally = self._worker.tally
+        tally, earlier = self._worker.tally, self._earlier
+        if self._worker.evaluation is None and earlier is not None:  # A short restart must not erase the last score.
+            status = status | {
+                "accuracy": earlier.status["accuracy"],
+                "loss": earlier.status["loss"],
+                "evaluated_step": earlier.status["evaluated_step"],
+            }
         beyond = {
             "scores": self.scores(),
             "seen": _ranges(tally.seen),

@@ -65,7 +65,7 @@ class KeptModels(BaseModel, frozen=True):
         """
         if not (path := index_file(files)).exists():
             return cls()
-        remedy = f"delete it. The files in {files.kept} are whole models, which you can still copy"
+        remedy = f"the files in {files.kept} are whole models. Copy those that you need before the node runs again"
         try:
             return cls.model_validate(KEPT.content(read_json(path, RESULTS_BYTES_MAX, remedy, remedy), path))
         except ValidationError as error:

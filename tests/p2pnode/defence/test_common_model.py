@@ -1,4 +1,5 @@
 import os
+import re
 import subprocess
 import sys
 import tracemalloc
@@ -34,6 +35,11 @@ def common(length, momentum=0.9, steps=100, average_samples=None, revision=2, **
     return first_model(np.zeros(length, np.float32), recipe, training, 1)
 
 
+def without_priors(used):
+    """Only the views read the priors."""
+    return re.sub(", prior=[^)]*", "", repr(used)).encode()
+
+
 def advance(model, step, numbers, claims=None):
     rows = (np.full(len(model.vector), number, np.float32) for number in numbers)
     return model.advance(step, dict(enumerate(map(model.format.encode, rows, claims or [Claim()] * 5))))
@@ -56,7 +62,7 @@ def digest_of_rounds():
             used = model.advance(step, updates)
             if "trimmed" in options.get("rule", ""):  # its shares are estimates
                 used = {member: one._replace(share=None) for member, one in used.items()}
-            digest.update(repr(used).encode())
+            digest.update(without_priors(used))
             digest.update(model.vector.tobytes() + model.momentum.tobytes())
     groups = map(digest_of_groups, ("group-huber-mean", "narrow-huber-mean"))
     return " ".join([digest.hexdigest(8), *groups, digest_of_accounts(), digest_of_sizes()])
@@ -102,7 +108,7 @@ def digest_of_groups(rule):
         rows = np.frombuffer(digest.digest(200 * n), np.int8).reshape(n, -1).astype(np.float32)
         rows[:f] += rows[-1]
         used = model.advance(0, {i: model.format.encode(row, Claim()) for i, row in enumerate(rows)})
-        digest.update(repr(used).encode() + model.vector.tobytes())
+        digest.update(without_priors(used) + model.vector.tobytes())
     return digest.hexdigest(8)
 
 

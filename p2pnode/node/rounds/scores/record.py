@@ -1,6 +1,7 @@
 """The scores that a node has seen in its run. They are part of its checkpoint, but not of the common state."""
 
 import json
+import math
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
@@ -57,7 +58,7 @@ class Record:
         """Notes the scores of a round. The `best` round stays, and so does each one that a verdict compares with."""
         self.rounds[step] = entry
         if len(self.rounds) > ROUNDS_MAX:
-            keep = step, best, *_best_rounds(self.rounds), *self.comparable()._best_of_each()
+            keep = step, best, *_best_rounds(self.rounds), *self.comparable()._best_of_each(), _worst_round(self.rounds)
             self.rounds = thinned(self.rounds, _SPREAD, latest=_LATEST, keep=keep)
 
     def _best_of_each(self) -> Iterator[int | None]:
@@ -109,3 +110,9 @@ def _best_rounds(rounds: Mapping[int, Entry]) -> Iterator[int | None]:
     yield lowest({step: score.loss for step, score in own.items()})
     yield lowest({step: -score.metrics["accuracy"] for step, score in own.items() if "accuracy" in score.metrics})
     yield lowest({step: score.loss for step, one in rounds.items() if step and (score := over_all(one.sites.values()))})
+
+
+def _worst_round(rounds: Mapping[int, Entry]) -> int | None:
+    """Returns the trained round with the highest own loss, so that a passing ruin stays. NaN is the highest."""
+    losses = {step: one.own.loss for step, one in rounds.items() if step and one.own}
+    return max(losses, key=lambda step: math.inf if math.isnan(losses[step]) else losses[step], default=None)

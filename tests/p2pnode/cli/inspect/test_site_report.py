@@ -57,7 +57,7 @@ def test_every_site_has_the_same_scores_and_certificate(homes):
 def test_report_names_no_folder(homes):
     data = data_of(report.write(homes[0].path).read_text())
     assert data["site"]["warnings"][0]["text"].startswith("a.csv, (b.csv) and c.csv: 1/2 and/or <")
-    assert data["site"]["warnings"][1]["text"] == "file:e.csv, task:f.py, https://a.org:1/b/c.d"
+    assert data["site"]["warnings"][1]["text"].startswith("file:e.csv, task:f.py, https://a.org:1/b/c.d. Remedy")
     assert not any(part in json.dumps(data) for part in ("Secret", "Ward", "ward/", homes[0].path.parents[1].name))
 
 

@@ -291,9 +291,9 @@ def test_column_of_two_values_is_counted_and_a_site_without_figures_has_no_colum
     assert "as claimed" not in text
 
 
-def test_page_defines_the_weight_once(copied):
+def test_page_defines_the_pull_once(copied):
     note = re.search('id="members-note">(.*?)</p>', report.write(copied[2][0].path).read_text())[1]
-    assert (note.count("the rule kept"), "weight by samples" in note) == (1, True)
+    assert (note.count("The pull is"), "weight by samples" in note) == (1, True)
 
 
 def test_page_says_what_the_calibration_is_of(copied):

@@ -37,12 +37,14 @@ def test_pulls_of_a_weighted_mean_are_its_moves_without_each_member():
     assert [*pulls_in_round(contributions(rows, prior, prior), MEMBERS).values()] == pytest.approx(moves / moves.mean())
 
 
-@pytest.mark.parametrize(("included", "least", "most"), [(MEMBERS, 0.7, 1.5), (range(4), 0, 0)])
+@pytest.mark.parametrize(("included", "least", "most"), [(MEMBERS, 1, 2), (range(4), 0, 0)])
 def test_trimmed_huge_vector_has_a_full_pull_unless_it_is_left_out(included, least, most):
     rows = updates(1e6)
-    weights = influence.weights(rows, np.sort(rows[included], axis=0)[1:-1].mean(axis=0))
-    assert abs(weights[4]) < 1e-4
-    assert least <= pulls_in_step(MEMBERS, rows, weights, included, MEMBERS)[4] <= most
+    aggregate = np.sort(rows[included], axis=0)[1:-1].mean(axis=0)
+    assert abs(influence.weights(rows, aggregate)[4]) < 1e-4
+    assert least <= (pull := pulls_in_step(MEMBERS, rows, aggregate, included, MEMBERS)[4]) <= most
+    rows[4, ::100] *= 1e6  # The aggregate stays the same.
+    assert pulls_in_step(MEMBERS, rows, aggregate, included, MEMBERS)[4] == pull
 
 
 def test_absent_member_has_no_pull_and_masks_hide_all():

@@ -22,3 +22,10 @@ def test_long_record_covers_the_run_and_keeps_its_extremes_over_restarts():
     assert restarted == record
     assert {0, 7, 101, 303, 305, 307, 309, 311, 1099} <= record.rounds.keys()
     assert max(later - step for step, later in pairwise(record.rounds)) == 8
+
+
+def test_passing_ruin_stays_in_a_long_record():
+    record = Record()
+    for step in range(900):
+        record.add(step, Entry(Score(50.0 if step == 333 else 1 / (1 + step))), None)
+    assert 333 in record.rounds

@@ -89,7 +89,7 @@ def test_attacker_that_withholds_splits_the_nodes_of_trimmed_and_frames_nobody(m
         views.append({tuple(judge.used(range(5))) for judge in judges})
 
     monkeypatch.setattr(Averaging, "aggregate", watching)
-    work = replace(long_adam(Path(), 0), optimizer=SGD, lr=0.03, steps=3000)
-    attacked_model(work, 0, 1, ["huge", "withhold"], weighs=False, own={}, recipe="trimmed")
+    work = replace(long_adam(Path(), 1), optimizer=SGD, lr=0.03, steps=3000)
+    attacked_model(work, 1, 1, ["huge", "withhold"], weighs=False, own={}, recipe="trimmed")
     assert any(len(view) == 2 for view in views)
     assert set().union(*views) == {(0, 1, 2, 3), (0, 1, 2, 3, 4)}
