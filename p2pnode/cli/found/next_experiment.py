@@ -72,6 +72,7 @@ def propose(
     Options that you leave out stay as they are in the present experiment; --no-OPTION drops one, such as
     --no-secure-aggregation or --no-clip. So does the home's script. If you name a script, or another task, model,
     recipe or --privacy, the steps, batch and rates take their defaults again. With masks, each run gets a new seed.
+    Each home keeps its earlier runs.
 
     --add prints an invitation for `p2pnode join`, also for a member that has lost its home. --leave-one-out alone
     adds its runs to a finished one.
@@ -80,9 +81,7 @@ def propose(
 
       p2pnode next propose a --continue
 
-      p2pnode next propose a --kept best --remove e
-
-      p2pnode next propose a --add e --remove d
+      p2pnode next propose a --kept best --add e --remove d
 
       p2pnode next propose a --steps 100 -- python train.py
     """
