@@ -97,7 +97,7 @@ def test_removal_is_no_failure_and_stays_in_the_views(tmp_path, call, recipe):
     def train(loop, home):
         with loop.attach(home) as network:
             while not network.finished:
-                if recipe == "trimmed" and network.round == 10:  # Its steps could all end before the vote does.
+                if network.round == 10:  # The steps could all end before the vote does.
                     asyncio.run(until(lambda: "network changes" in home.log.read_text(), "the decision"))
                 loop.train()
 

@@ -18,6 +18,12 @@ from tests.p2pnode.node.rounds.scores.test_scoreboard import homes_for, make, pl
 long = pytest.mark.long
 
 
+@pytest.fixture(autouse=True)
+def ascent(monkeypatch):
+    """The loss rises from round 6 on. With a huge descent instead, a processor's rounding could get lucky."""
+    monkeypatch.setattr(test_scoreboard, "EXPLOSION", -10)
+
+
 def test_liars_with_one_honest_site_are_too_few_and_the_honest_sites_alone_are_enough():
     for members, f in itertools.product(range(1, 40), range(13)):
         if members > 3 * f:
@@ -106,8 +112,7 @@ def test_run_that_never_learned_does_not_end_as_a_success_with_its_initial_model
 
 @long
 @pytest.mark.parametrize("masks", [False, True])
-def test_sites_certify_the_earlier_model_say_so_and_keep_the_last(tmp_path, monkeypatch, call, masks):
-    monkeypatch.setattr(test_scoreboard, "EXPLOSION", -10)
+def test_sites_certify_the_earlier_model_say_so_and_keep_the_last(tmp_path, call, masks):
     homes = homes_for(tmp_path / "net", 3, 0, recipe={"secure_aggregation": masks}, rollback=True)
     for home, result in zip(homes, uvloop.run(to_the_end(homes)), strict=True):
         best = result.scores["best"]["round"]

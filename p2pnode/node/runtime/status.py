@@ -379,8 +379,10 @@ class NodeStatus:
 
     def as_last(self, status: StatusJson) -> LastStatus:
         """Returns the present status with what a report needs beyond it."""
-        tally, earlier = self._worker.tally, self._earlier
-        if self._worker.evaluation is None and earlier is not None:  # A short restart must not erase the last score.
+        tally, evaluation, earlier = self._worker.tally, self._worker.evaluation, self._earlier
+        metrics: object = None if evaluation is None else dict(evaluation.metrics)
+        if evaluation is None and earlier is not None:  # A short restart must not erase the last score.
+            metrics = earlier.beyond.get("metrics")
             status = status | {
                 "accuracy": earlier.status["accuracy"],
                 "loss": earlier.status["loss"],
@@ -388,6 +390,7 @@ class NodeStatus:
             }
         beyond = {
             "scores": self.scores(),
+            "metrics": metrics,
             "seen": _ranges(tally.seen),
             "skipped": self._worker.work.skipped,
             **tally.totals.model_dump(),

@@ -357,6 +357,8 @@ class Worker(ABC):
         return self._note_evaluation(steps, seen)
 
     def _note_evaluation(self, steps: int, seen: Evaluation | None) -> Evaluation | None:
+        if self._stopped() and seen is not None and not self.trainer.scripted:
+            return seen  # It may cover only a part of the data, and must not replace the last whole score.
         self.evaluation, self.evaluated_step = seen, steps
         if self.evaluation is None:
             return None
