@@ -213,8 +213,8 @@ def _table(listing: RunsJson) -> Table | str:
         if run["best_round"] is not None:
             notes.append(f"run {run['run']} kept the model of round {run['best_round']}")
         if run["kept"] and (run["present"] or run["state"] != "finished"):
-            command = "p2pnode export" + ("" if run["present"] else f" --run {run['run']}")
-            notes.append(f"run {run['run']} has for `{command} --kept`: {kept_in_words(run['kept'])}")
+            command = "`p2pnode export --kept`" if run["present"] else f"`p2pnode export --run {run['run']} --kept`"
+            notes.append(f"run {run['run']} has for {command}: {kept_in_words(run['kept'])}")
         if run["skipped"]:
             notes.append(f"this site missed {run['skipped']} steps of run {run['run']}")
     if listing["deleted"]:
