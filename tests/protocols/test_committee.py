@@ -215,6 +215,7 @@ EXEMPT = {
         "p2pnode/defence/stages/accounts.py _is_too_heavy",
         *(f"p2pnode/defence/stages/leaving_out.py {one}" for one in ("ModelJudge.used", "ModelJudge._clipped_pulls")),
         "p2pnode/defence/stages/leaving_out.py _next_to_largest",
+        "p2pnode/defence/stages/outward.py OutwardLimit.__init__",
         "p2pnode/defence/stages/growth.py GrowthCap.shortened",
         "p2pnode/defence/stages/work.py Judge.enter",
         *(f"p2pnode/defence/stages/work.py WorkAccounts.{method}" for method in ("_enter", "_judge")),

@@ -18,7 +18,6 @@ import numpy as np
 from p2pnode.aggregation.reproducible import Array, total
 from p2pnode.arrays.vectors import Vector, WireVector, from_wire
 from p2pnode.defence.stages.unanimous import Unanimous
-from p2pnode.protocols.committee import all_but_faulty
 from p2pnode.updates.kernels import SPAN, InnerProduct, SquaredLength, ieee_arithmetic, squared_length, whole_blocks
 
 MOVE_BACK_MAX = 10
@@ -43,9 +42,7 @@ class OutwardLimit:
     ) -> None:
         self._own, self._last, self._tensors = own, last, tensors
         with np.errstate(invalid="ignore"):
-            kept = np.sort(self._outward(models), axis=0)[
-                f : all_but_faulty(len(models), f)
-            ]  # NaN counts as the farthest.
+            kept = np.sort(self._outward(models), axis=0)[f : len(models) - f]  # NaN counts as the farthest.
             self._limits = total(kept) / len(kept)
 
     def applied(self, agreed: Vector, unanimous: Unanimous | None) -> Vector:

@@ -48,7 +48,7 @@ class Setting:
         self.core = NodeCore(protocol.party, engine, partials, scores, 0.0)
         members = [SimpleNamespace(name=f"node{member}") for member in range(4)]
         network = {"network": b"", "first_step": 0, "f": 1, "resolved_recipe": RECIPE, "committee": Committee(4, 1)}
-        network |= {"leave_one_out": False, "left_out_name": None, "previous": None}
+        network |= {"leave_one_out": False, "left_out_name": None, "previous": None, "first_network": b""}
         genesis = SimpleNamespace(members=members, training=SimpleNamespace(steps=2), **network)
         links = {name: lambda peer: None for name in ("wire_version", "obstacle", "receiving", "relay")}
         links["peer_state"] = lambda peer: PeerState(f"node{peer}")
