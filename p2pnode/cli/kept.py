@@ -76,9 +76,9 @@ def kept_as_json(files: Home) -> list[KeptJson]:
 
 
 def kept_in_words(kept: list[KeptJson]) -> str:
-    scores = (KeptScore(loss=one["loss"], accuracy=one["accuracy"]) for one in kept)
     return ", ".join(
-        f"{one['step']} ({score}{', the best' * one['best']})" for one, score in zip(kept, scores, strict=True)
+        KeptScore(loss=one["loss"], accuracy=one["accuracy"]).described(one["step"], is_best=one["best"])
+        for one in kept
     )
 
 

@@ -57,9 +57,9 @@ def whole_blocks(values: Vector) -> Vector:
     return np.concatenate([values, np.zeros(missing, np.float32)]) if missing else values
 
 
-def chunks(length: int, size: int = CHUNK) -> Iterator[slice]:
-    """Returns consecutive slices of `size` coordinates that cover a vector of this length. The last may be shorter."""
-    return (slice(start, min(start + size, length)) for start in range(0, length, size))
+def chunks(length: int, size: int = CHUNK, first: int = 0) -> Iterator[slice]:
+    """Returns consecutive slices of `size` coordinates, from the index `first` to `length`. The last may be shorter."""
+    return (slice(start, min(start + size, length)) for start in range(first, length, size))
 
 
 def spans(length: int) -> list[slice]:

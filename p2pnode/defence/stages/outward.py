@@ -18,7 +18,15 @@ import numpy as np
 from p2pnode.aggregation.reproducible import Array, total
 from p2pnode.arrays.vectors import Vector, WireVector, from_wire
 from p2pnode.defence.stages.unanimous import Unanimous
-from p2pnode.updates.kernels import SPAN, InnerProduct, SquaredLength, ieee_arithmetic, squared_length, whole_blocks
+from p2pnode.updates.kernels import (
+    SPAN,
+    InnerProduct,
+    SquaredLength,
+    chunks,
+    ieee_arithmetic,
+    squared_length,
+    whole_blocks,
+)
 
 MOVE_BACK_MAX = 10
 """A node moves a tensor back by at most so many lengths of its own update of that tensor.
@@ -76,24 +84,22 @@ class OutwardLimit:
     def _distance(self, model: WireVector, place: slice) -> float:
         """Returns the distance of a model's tensor from its last value."""
         squared = SquaredLength()
-        for span in _spans(place):
+        for span in chunks(place.stop, SPAN, place.start):
             squared.add(whole_blocks(from_wire(model, span) - self._last[span]))
         return math.sqrt(squared.total())
 
     def _outward(self, models: Sequence[WireVector]) -> Array:
-        """Returns the inner products with the last model, in a row for each model and a column for each tensor."""
+        """Returns the inner products with the last model, in a row for each model and a column for each tensor.
+
+        A short wire is converted a span at a time.
+        """
         found = np.empty((len(models), len(self._tensors)))
         with ieee_arithmetic():
             for column, place in zip(found.T, self._tensors, strict=True):
                 products = [InnerProduct() for _ in models]
-                for span in _spans(place):
+                for span in chunks(place.stop, SPAN, place.start):
                     last = whole_blocks(self._last[span])
                     for product, model in zip(products, models, strict=True):
                         product.add_products(last, whole_blocks(from_wire(model, span)))
                 column[:] = [product.total() for product in products]
         return found
-
-
-def _spans(place: slice) -> list[slice]:
-    """Cuts a tensor into spans, so that a short wire is converted a span at a time."""
-    return [slice(start, min(start + SPAN, place.stop)) for start in range(place.start, place.stop, SPAN)]

@@ -301,8 +301,7 @@ class Worker(ABC):
         """Adds the commands that go back to the best kept model to a failure, or to the verdict on a worse model."""
         index, work = self._keeper.index, self.work
         best, (record, final) = index.best, self._own_scores_at_end
-        initial = record.rounds[0].own if 0 in record.rounds else None
-        if best is None or any(one and one.loss <= (index.scores[best].loss or 0) for one in (initial, final)):
+        if best is None or any(one and one.loss <= (index.scores[best].loss or 0) for one in (record.initial, final)):
             return
         home, unit = shlex.quote(str(self._home)), "step" if self._recipe.consensus is None else "round"
         text = (

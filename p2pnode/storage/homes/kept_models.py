@@ -44,6 +44,10 @@ class KeptScore(BaseModel, frozen=True, allow_inf_nan=False):
             return "no score" if self.samples is None else "no finite loss"
         return f"loss {self.loss:.4g}" + ("" if self.accuracy is None else f", accuracy {self.accuracy:.3f}")
 
+    def described(self, step: int, *, is_best: bool) -> str:
+        """Returns a model's step with this score, such as "300 (loss 0.41, accuracy 0.912, the best)"."""
+        return f"{step} ({self}{', the best' * is_best})"
+
 
 class KeptModels(BaseModel, frozen=True):
     """The index of a run's kept models.
@@ -94,8 +98,7 @@ class KeptModels(BaseModel, frozen=True):
         return self.model_copy(update={"scores": {at: one for at, one in scores.items() if at}})
 
     def described(self, step: int) -> str:
-        """Returns a model's step with its score, such as "300 (loss 0.41, accuracy 0.912, the best)"."""
-        return f"{step} ({self.scores[step]}{', the best' * (step == self.best)})"
+        return self.scores[step].described(step, is_best=step == self.best)
 
     def chosen(self, choice: str) -> int:
         """Returns the step that the user means by `--kept`.

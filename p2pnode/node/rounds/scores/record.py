@@ -54,6 +54,11 @@ class Record:
     kept: int | None = None
     since: int = 0
 
+    @property
+    def initial(self) -> Score | None:
+        """This site's score of the initial model, if it has one."""
+        return self.rounds.get(0, Entry()).own
+
     def add(self, step: int, entry: Entry, best: int | None) -> None:
         """Notes the scores of a round. The `best` round stays, and so does each one that a verdict compares with."""
         self.rounds[step] = entry

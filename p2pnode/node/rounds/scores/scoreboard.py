@@ -323,8 +323,8 @@ class Scoreboard:
             found.insert(0, verdicts.rolled_back(record, self.exported_round, self._steps))
             if self._learner.personal is not None and self.exported_round != record.kept:
                 found.append(verdicts.lacks_personal_layers(self.exported_round))
-        if self.best is not None and self.keeps_best:
-            step = None if self.best.round is None else self.exported_round
+        if self.keeps_best:
+            step = None if self.best_round is None else self.exported_round
             if step == 0 and not found:
                 found.append(verdicts.INITIAL)
             mixed = self._learner.personal is not None and step not in (None, self._steps, record.kept)
@@ -378,7 +378,7 @@ class Scoreboard:
         return _EARLIER if is_ruined(sum(one.much_worse for one in claims), members, self._terms.f) else _LAST
 
     def _is_much_worse_than_best(self, last: Score) -> bool:
-        initial = self.record.comparable().rounds.get(0, Entry()).own
+        initial = self.record.comparable().initial
         return self._own_at_best is not None and verdicts.wants_back(last, self._own_at_best, initial)
 
     def _score(self, step: int, *, whole: bool = False, common: bool = True) -> Score | None:

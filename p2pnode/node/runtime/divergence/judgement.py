@@ -36,7 +36,7 @@ def judge_divergence(growth: Growth, size: float, record: Record, score: Score |
         record: The site's earlier scores, of the same data as `score`.
         score: The site's score of the final model, if it has one.
     """
-    initial = record.rounds[0].own if 0 in record.rounds else None
+    initial = record.initial
     found = f"the root mean square of the weights grew from {growth.initial:.2g} to {size:.2g}"
     diverged, fails = growth.has_diverged(size), growth.is_absurd(size)
     doubt = "this site lacks the loss of the initial or the final model, which would show whether that did harm"
