@@ -21,6 +21,7 @@ _ROWS: tuple[tuple[str, ...], ...] = (
         "run.aggregate-discarded",
         "run.model-unchanged",
         "run.vector-saturated",
+        "run.state-reset",
         "if this recurs, check the data for extreme values, and lower the learning rate",
     ),
     ("run.small-updates-discarded", "train in float32, or raise the learning rate"),

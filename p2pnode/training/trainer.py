@@ -5,7 +5,7 @@ call the two halves of `step`, which are `direction` and `descend`. Collaborativ
 it agrees on gradients (β = 0), steps along the result, and agrees on models.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from itertools import chain
 from pathlib import Path
@@ -33,6 +33,7 @@ from p2pnode.training.parameters.flat_model import (
     FlatModel,
     copied,
     exchanged_parameters,
+    is_finite,
     require_finite,
     require_like,
     require_scalar,
@@ -72,6 +73,12 @@ WEIGHT_MAX = 2.0
 
 A rule errs by a multiple of the distance between honest vectors (see `aggregation.resilience`). Weights up to c make
 their steps up to c times as long, and with them this distance."""
+
+FAILURES_MAX = 2
+"""After so many steps in a row whose result was not finite, the optimizer's state starts afresh.
+
+A failed step is rolled back. That does not help if an earlier, huge gradient has left a finite state that is the cause.
+"""
 
 LOCAL_SGD = Recipe("local-sgd", ())
 """One gradient a step, with the node's own momentum."""
@@ -127,6 +134,9 @@ class Trainer:
         self._home = home
         self.notices = notices.Notices()
         """What the user set up, and this training does not follow."""
+        self.resets = notices.Notices()
+        """The state that this training has reset or left out, because it was not finite."""
+        self._failures = 0
         average = schedule.average_samples
         self._weight = 1.0 if average is None else min(WEIGHT_MAX, len(indices) / average)
         self.samples = len(indices)
@@ -359,6 +369,7 @@ class Trainer:
                 while taken < self._recipe.local_steps and not (taken and enough(taken)):
                     self._local_step(t, taken, start)
                     taken += 1
+            self._require_sound_state(t)
             self._next_personal, scaling = model.personal.clone(), self._scaling(t)
             if ahead is not None and goes_on:
                 self._optimiser.adopt()  # a checkpoint must hold no gradient that a restart would compute again
@@ -476,7 +487,7 @@ class Trainer:
                 direction = self._gradient(t)
             if self._recipe.momentum_placement == "worker":
                 # A momentum in a row of a batch's gradients would keep all of them alive.
-                direction = self._momentum.advance(direction, overwrite=direction._base is None)
+                direction = self._momentum.advance(direction, t, overwrite=direction._base is None)
             require_finite(direction, t)
         return direction.clone() if copied and not self.on_gpu else to_host(direction)
 
@@ -497,7 +508,7 @@ class Trainer:
             require_finite(vector, t)
             return to_host(vector)
         with self._new_step():
-            vector = self._momentum.descend(self._model.vector, self._momentum.advance(direction), t)
+            vector = self._momentum.descend(self._model.vector, self._momentum.advance(direction, t), t)
             require_finite(vector, t)
         return to_host(vector)
 
@@ -506,7 +517,7 @@ class Trainer:
         model, steps = self._model, self._recipe.local_steps
         is_plain_sgd = self._task.optimiser is None and self._task.steer is None
         if self.built_in and steps == 1 and is_plain_sgd:  # then θ need not move at all
-            vector = self._momentum.descend(model.vector, self._momentum.advance(self._gradient(t)), t)
+            vector = self._momentum.descend(model.vector, self._momentum.advance(self._gradient(t), t), t)
             require_finite(vector, t)
             return vector
         other = model.vector.clone()
@@ -514,6 +525,7 @@ class Trainer:
             with self._watch.steps(t):
                 for number in range(t * steps, (t + 1) * steps):
                     self._advance(number, t, other)
+            self._require_sound_state(t)
         finally:
             model.swap(other)
         return other
@@ -557,7 +569,19 @@ class Trainer:
             yield
         except NonFinite:
             self.abandon_step()
+            self._failures += 1
+            if self._failures == FAILURES_MAX:
+                self._optimiser.forget()
+                self.resets.add(
+                    f"{FAILURES_MAX} updates in a row were not finite, so the optimizer's state starts afresh, in "
+                    "case it is the cause. The learning rate stays as it is"
+                )
             raise
+        self._failures = 0
+
+    def _require_sound_state(self, t: int) -> None:
+        if self._own_optimiser is not None:
+            self._own_optimiser.require_sound_state(t)
 
     def _follow_exchange(self) -> None:
         if self._own_optimiser is not None:
@@ -664,13 +688,21 @@ class Trainer:
         self.take_outcome()
         if not self._model.norm_layers or self._common_statistics:
             return
+        batches = range(CALIBRATION_BATCHES)
+        if not self._calibrate_on(batches) and (sound := [t for t in batches if self._calibrate_on([t])]):
+            self._calibrate_on(sound)
+            self.resets.add("the running statistics of some batches are not finite, so the model's leave these out")
+
+    def _calibrate_on(self, batches: Iterable[int]) -> bool:
+        """Recomputes the running statistics from the batches of these steps, and returns whether they are finite."""
         self._model.train()
         noise = self._seeded(Stream.LAYERS)
         with noise, self._constant(), recomputed_norm_stats(self._model.norm_layers):
-            for t in range(CALIBRATION_BATCHES):
+            for t in batches:
                 features, _ = self.minibatch(t)
                 with self._task.defaults_on(self._device):
                     call(self._model.module, features)
+        return is_finite(running_statistics(self._model.norm_layers))
 
     def state(self, *, copied: bool = True) -> dict[str, Tensor]:
         """All that steps change, on the CPU: `model` is the exchanged part of θ, `personal` the rest, if there is any.

@@ -7,6 +7,7 @@ moves the model to θ − γ_t·m. Here γ_t is lr/(1−β), so that lr means th
 code also adds λ‖θ‖2 to the loss, but without a gradient, so that term is left out.
 """
 
+import math
 from collections.abc import Callable
 from typing import Any, Protocol, TypeAlias
 
@@ -22,6 +23,12 @@ MakeOptimiser: TypeAlias = Callable[[nn.Module], Any]
 """Such a function takes a module, and returns a `torch.optim.Optimizer` of its parameters, possibly with schedules.
 
 `schedules.parse` describes the forms that the result may have.
+"""
+
+_NEGLIGIBLE, _FADING_MAX = 2.0**-80, 2.0**-20
+"""A momentum below the first number is set to zero, each time that it may have faded by the second.
+
+So it never fades to a subnormal number, below 2⁻¹²⁶, on which many CPUs are slow.
 """
 
 
@@ -46,6 +53,12 @@ class LocalOptimiser(Protocol):
 
     def adopt(self) -> None:
         """Commits the optimizer's present state, so that `reset` returns to it and `state` reports it."""
+
+    def forget(self) -> None:
+        """Commits the state of an optimizer that has seen no gradient. A schedule keeps its position.
+
+        The present state must be the committed one.
+        """
 
     def spare_gradient(self) -> None:
         """Prepares the optimizer for a new backward pass, which will overwrite the model's gradient buffer.
@@ -89,18 +102,22 @@ class PolyakMomentum:
         self._gradients = recipe.gradient_steps(schedule.steps) * recipe.local_steps if schedule.lr_cooldown else 0
         self._gradient = gradient
         self._adopted = self._momentum = torch.zeros_like(gradient)
+        fading = -math.log(schedule.momentum) if schedule.momentum else 0.0
+        self._rounds_every = max(1, int(-math.log(_FADING_MAX) / fading)) if fading else 0
         self._spares_device = is_gpu(gradient.device) and recipe.local_steps > 1
 
     def step(self, vector: Tensor, gradient: Tensor, number: int) -> None:
-        self.descend(vector, self.advance(gradient), number, out=vector)
+        self.descend(vector, self.advance(gradient, number), number, out=vector)
 
-    def advance(self, gradient: Tensor, *, overwrite: bool = False) -> Tensor:
-        """Updates the momentum m to βm + (1−β)·gradient, and returns it. It is valid until the next call."""
+    def advance(self, gradient: Tensor, number: int = 1, *, overwrite: bool = False) -> Tensor:
+        """Updates the momentum m to βm + (1−β)·gradient in a local step, and returns it until the next call."""
         out = gradient if overwrite or gradient is self._gradient else None
         # An uncommitted momentum is updated in place, so `spare_gradient` has nothing to copy in later local steps.
         if self._momentum is not self._adopted:
             out = self._momentum
         self._momentum = torch.lerp(self._momentum, gradient, 1 - self._schedule.momentum, out=out)
+        if self._rounds_every and number % self._rounds_every == 0:
+            torch.hardshrink(self._momentum, _NEGLIGIBLE, out=self._momentum)
         return self._momentum
 
     def descend(self, vector: Tensor, direction: Tensor, number: int, out: Tensor | None = None) -> Tensor:
@@ -121,6 +138,9 @@ class PolyakMomentum:
         if self._momentum is self._gradient:
             self._momentum = self._adopted.copy_(self._gradient)
         self._adopted = self._momentum
+
+    def forget(self) -> None:
+        self.restore({})
 
     def spare_gradient(self) -> None:
         if self._momentum is self._gradient:

@@ -1,5 +1,6 @@
 """Takes local steps with a user's own torch optimizer and schedules. Only a task that has one loads this module."""
 
+import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -11,7 +12,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, NonFinite
 from p2pnode.training.devices import CPU
 from p2pnode.training.evaluation.scoring import Evaluation
 from p2pnode.training.gradient_weighting.observer import Observer
@@ -20,17 +21,19 @@ from p2pnode.training.optimizers import memories, schedules
 from p2pnode.training.optimizers.common_epoch import CommonEpoch
 from p2pnode.training.optimizers.descent import MakeOptimiser
 from p2pnode.training.optimizers.rollback import SavedState, State, pack, unpack
+from p2pnode.training.optimizers.soundness import unsound_parameters
+from p2pnode.training.optimizers.timetable import Timetable
 from p2pnode.training.parameters.flat_model import FlatModel, trainable_parameters
 
-_SCHEDULED = ("lr", "momentum", "betas", "weight_decay")
-"""A replay of the schedules resets these entries of a parameter group. Others may be the optimizer's state."""
+_FIRST_RATE = re.compile(r"^ +lr: .*\n", re.MULTILINE)
+"""This line of an optimizer's description has the rate of the first step, which a schedule may have chosen."""
 
 
 class OwnOptimiser:
     """This local optimizer wraps the user's torch optimizer and schedules, so that steps can be undone and saved.
 
-    It computes in float32 for all parameters. The schedules also advance past the steps that the node missed. Between
-    the network's steps, the user's own objects hold the state, so a change of the learning rate takes effect. During a
+    It computes in float32 for all parameters. A `Timetable` keeps the schedules at the network's step. Between the
+    network's steps, the user's own objects hold the state, so a change of the learning rate takes effect. During a
     step there is one saved copy of the state, to which `reset` returns.
 
     Args:
@@ -63,34 +66,32 @@ class OwnOptimiser:
     ) -> None:
         if not callable(make):
             raise schedules.not_a_function(make)
-        self._optimiser, self._schedules = schedules.parse(make(model.module), epoch)
+        self._optimiser, timed = schedules.parse(make(model.module), epoch)
         _require_all_parameters(self._optimiser, model.module)
         self._model, self._folder, self._private, self._warn = model, folder, private, warn
         self._parameters = list(trainable_parameters(model.module).values())
         self._used = set(self._parameters)
         self._watches: list[RemovableHandle] = []
         self._observer: Observer | None = None
-        names = " ".join(type(each.scheduler).__name__ for each in self._schedules)
-        self._settings = f"{self._optimiser!r} {names or 'NoneType'}"
-        self._number = 0
+        self._timetable = Timetable(self._optimiser, timed, steps, epoch, warn, common)
+        self._settings = f"{self._optimiser!r} {self._timetable.names}"
         self._left_at: Tensor | None = None
         """These are the weights that the optimizer's state assumes. They are kept only if that can become false."""
         self._needs_mending = memories.memory_of(self._optimiser).mend is not None
-        self.own_epoch = epoch if any(each.epochs for each in self._schedules) else None
+        self.own_epoch = self._timetable.own_epoch
         """This is the `epoch` of this site's data if a schedule counts epochs, and otherwise None."""
-        self._steps, self._epoch, self._common = steps, epoch, common if self.own_epoch else None
-        self._usable_epochs: dict[int, bool] = {}
-        self._start = self._position(lambda key: key in _SCHEDULED)
         self._fresh = SavedState(self._live(), folder)
         self._adopted: SavedState | None = None
         """This is a copy of the committed state during a step, and None while the live state is committed."""
-        self._evaluate: Callable[[], Evaluation] | None = None
+        self._has_finite_state = True
+        """This is false for an optimizer whose state has NaN or infinity by design, even after a sound step."""
         self._try_out(steps)
-        self._evaluate = evaluate
+        self._timetable.begin_survey()
+        self._timetable.evaluate = evaluate
 
     def step(self, vector: Tensor, gradient: Tensor, number: int) -> None:
         self._save()
-        self._advance_schedules(number)
+        self._timetable.advance_to(number)
         with self._model.parameters_in(vector, gradient):
             self._leave_out_unused()
             if self._observer is not None:
@@ -116,69 +117,16 @@ class OwnOptimiser:
         self._left_at = model.vector.clone()
 
     def follow_common_epoch(self) -> None:
-        """Lets the schedules count by the sites' common epoch, as far as it is known now. It is a part of the step.
+        """Lets the schedules count by the sites' common epoch, as far as it is known now. It is a part of the step."""
+        self._timetable.follow_common_epoch(self._save)
 
-        The schedules are replayed, so that their rate does not depend on when the node heard of a peer. That is not
-        possible if one needs the results of past evaluations. Then only their further speed changes.
+    def require_sound_state(self, t: int) -> None:
+        """Raises `NonFinite` if the steps of round t have left NaN or infinity in the state, if not in the weights.
+
+        Adam would never again move a weight whose second moment has overflowed.
         """
-        if self._common is None or self.own_epoch is None:
-            return
-        epoch = self._common.length(self.own_epoch)
-        if epoch not in self._usable_epochs:
-            self._usable_epochs[epoch] = self._try_epoch(epoch)
-        if epoch == self._epoch or not self._usable_epochs[epoch]:
-            return
-        self._save()
-        advances = [self._number // each.every for each in self._schedules]
-        self._count_by(epoch)
-        is_off = advances != [self._number // each.every for each in self._schedules]
-        if is_off and not any(each.needs_results for each in self._schedules):
-            self._replay(self._schedules, self._number + 1)
-
-    def _count_by(self, epoch: int) -> None:
-        self._epoch, self._schedules = epoch, [each.with_epoch(epoch) for each in self._schedules]
-
-    def _try_epoch(self, epoch: int) -> bool:
-        """Returns whether the schedules last for the run with this epoch, and warns if they do not seem to fit it."""
-        present, timed = self._position(lambda key: key != "params"), [one.with_epoch(epoch) for one in self._schedules]
-        try:
-            rates = self._replay(timed, self._steps)
-        except Exception:  # The user's schedule may raise anything, and a peer's statement must not end the run.
-            self._warn(
-                f"optimizer: its schedule does not last for the run with the sites' common epoch of {epoch} steps, so "
-                f"this site stays with {self._epoch}. {schedules.IN_STEPS}"
-            )
-            return False
-        finally:
-            self._move_to(present)
-        for text in schedules.surprises(timed, rates):
-            self._warn(text)
-        return True
-
-    def _replay(self, timed: Sequence[schedules.Schedule], steps: int) -> list[float]:
-        """Runs the schedules from their start through so many local steps, and returns the learning rate of each."""
-        self._move_to(self._start)
-        rates = [self._rate()]
-        for number in range(1, steps):
-            for schedule in timed:
-                schedule.advance(number - 1, number, None)
-            rates.append(self._rate())
-        return rates
-
-    def _rate(self) -> float:
-        return max(float(group.get("lr") or 0) for group in self._optimiser.param_groups)
-
-    def _position(self, is_kept: Callable[[str], bool]) -> SavedState:
-        """Returns a copy of the schedules' state, and of the chosen entries of the parameter groups."""
-        groups = [{key: group[key] for key in filter(is_kept, group)} for group in self._optimiser.param_groups]
-        return SavedState((groups, [each.scheduler.state_dict() for each in self._schedules]), None)
-
-    def _move_to(self, position: SavedState) -> None:
-        groups, states = position.read()
-        for schedule, state in zip(self._schedules, states, strict=True):
-            schedule.scheduler.load_state_dict(state)
-        for group, entries in zip(self._optimiser.param_groups, groups, strict=True):
-            group.update(entries)
+        if self._has_finite_state and unsound_parameters(self._optimiser):
+            raise NonFinite(f"step {t} leads to NaN or infinity in the optimizer's state; a gradient was too large")
 
     def observed(self, exchanged: Sequence[nn.Parameter]) -> Observer:
         """Returns an observer of the model's exchanged parameters, which is told of every step from now on."""
@@ -233,27 +181,30 @@ class OwnOptimiser:
             parameter.grad = None
         model.watched, model.without_gradient = model.watched | zero, set()
 
+    def forget(self) -> None:
+        state, fresh = self._live(), self._fresh.read()["optimiser"]["state"]
+        state = SavedState(state | {"optimiser": state["optimiser"] | {"state": fresh}}, self._folder)
+        self._load(state.read)
+
     def state(self) -> dict[str, Tensor]:
-        return pack(self._settings, self._live() if self._adopted is None else self._adopted.read_on_host())
+        state = self._live() if self._adopted is None else self._adopted.read_on_host()
+        return pack(self._settings, state | {"plan": self._timetable.plan(state["number"])})
 
     def restore(self, state: dict[str, Tensor]) -> None:
-        settings, saved = unpack(state) if "optimiser" in state else (None, None)
-        if settings not in (None, self._settings):
-            self._warn("optimizer: its settings are not those of the checkpoint, so its state starts afresh")
-        self._load((lambda: saved) if settings == self._settings else self._fresh.read)
-        if self._common is not None and saved is not None:
-            self._common.restore(saved.get("peer_epochs", {}))
-
-    def _advance_schedules(self, number: int) -> None:
-        for schedule in self._schedules:
-            schedule.advance(self._number, number, self._evaluate)
-        self._number = number
+        settings, saved = unpack(state) if "optimiser" in state else (None, {})
+        if settings is not None and _own_settings(settings) == _own_settings(self._settings):
+            self._load(lambda: saved)
+            self._timetable.follow_code(saved.get("plan"))
+        else:
+            if settings is not None:
+                self._warn("optimizer: its settings are not those of the checkpoint, so its state starts afresh")
+            self._load(self._fresh.read)
+        if saved:
+            self._timetable.restore_epochs(saved)
 
     def _live(self) -> State:
         """Returns the uncopied present state of the optimizer and its schedules, with the last step's number."""
-        of_schedules = [each.scheduler.state_dict() for each in self._schedules]
-        epochs = {} if self._common is None else {"epoch": self._epoch, "peer_epochs": self._common.statements}
-        state = {"number": self._number, "optimiser": self._optimiser.state_dict(), "schedules": of_schedules, **epochs}
+        state = {"optimiser": self._optimiser.state_dict(), **self._timetable.state()}
         return state if self._left_at is None else {**state, "left_at": self._left_at}
 
     def _load(self, read: Callable[[], State]) -> None:
@@ -271,18 +222,14 @@ class OwnOptimiser:
             group.clear()
             group.update(loaded)
         self._optimiser.param_groups = groups
-        # Version 1 of the format stored a single schedule.
-        saved = state["schedules"] if "schedules" in state else [state["schedule"]]
-        for schedule, of_schedule in zip(self._schedules, saved, strict=False):
-            schedule.scheduler.load_state_dict(of_schedule)
-        self._count_by(state.get("epoch", self._epoch))
-        self._number, self._left_at, self._adopted = state["number"], state.get("left_at"), None
+        self._timetable.load(state)
+        self._left_at, self._adopted = state.get("left_at"), None
 
     def _try_out(self, steps: int) -> None:
-        """Tests that the optimizer lasts for `steps` local steps and can resume.
+        """Tests that the optimizer can step and resume.
 
-        The trial takes two steps, repeats the second as a restarted node would, and takes the last step of the run. It
-        then resets the optimizer and the parameters, and warns of schedules that do not seem to fit the run.
+        The trial takes two steps, and repeats the second as a restarted node would. It then resets the optimizer and
+        the parameters.
 
         Raises:
             ConfigError: if a step or the saving of the state fails, or the repeated step gives another result.
@@ -298,28 +245,24 @@ class OwnOptimiser:
             finally:
                 vector.copy_(before)
 
-        def rate_in(number: int) -> float:
-            self._advance_schedules(number)
-            return self._rate()
-
         try:
             with _without_hooks(self._optimiser):
                 self._load(self._fresh.read)
-                rates = [rate_in(0)]
                 digest_after(0)
+                self._has_finite_state = not unsound_parameters(self._optimiser)
                 copies = list(memories.unmended_copies(self._optimiser))
                 self.adopt()
                 self._adopted = SavedState(unpack(self.state(), copied=False)[1], self._folder)
                 stepped = digest_after(1)
                 self.reset()
                 repeated = digest_after(1)
-                rates += map(rate_in, range(1, steps) if self._schedules else ())
-                digest_after(steps - 1)
+        except ConfigError:
+            raise
         except Exception as error:  # The user's optimizer may raise anything.
             why = str(error).partition("\n")[0]
             raise ConfigError(
                 f"optimiser: {name} cannot take {steps} gradient steps here, or its state cannot be saved ({why})",
-                remedy="choose an optimiser and a schedule that last for the run, whose step() needs no argument, "
+                remedy="choose an optimiser and a schedule whose step() needs no argument, "
                 "and whose state_dict() holds plain values",
                 code="optimizer.trial-failed",
             ) from error
@@ -331,10 +274,13 @@ class OwnOptimiser:
                 code="optimizer.not-reproducible",
             )
         self._load(self._fresh.read)
-        # Only `_try_epoch` can judge a schedule that will count by the common epoch.
-        surprises = schedules.surprises(self._schedules, rates) if self._common is None else ()
-        for text in (*copies, *surprises):
+        for text in copies:
             self._warn(text)
+
+
+def _own_settings(settings: str) -> str:
+    """Returns the description of an optimizer without the rate that a schedule has derived from its `initial_lr`."""
+    return _FIRST_RATE.sub("", settings) if "initial_lr: " in settings else settings
 
 
 @contextmanager

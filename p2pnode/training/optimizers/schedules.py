@@ -4,16 +4,23 @@ It accepts both p2pnode's own forms and those of Lightning's `configure_optimize
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import CosineAnnealingLR, ReduceLROnPlateau
+from torch.optim.lr_scheduler import (
+    CosineAnnealingLR,
+    CosineAnnealingWarmRestarts,
+    CyclicLR,
+    OneCycleLR,
+    ReduceLROnPlateau,
+)
 
 from p2pnode.errors import ConfigError
 from p2pnode.training.evaluation.scoring import Evaluation
 
-_VANISHED = 1e-3
+VANISHED = 1e-3
 """A learning rate below this fraction of its peak counts as vanished, because it no longer trains the model."""
 
 _LONGER = 1.5
@@ -21,6 +28,9 @@ _LONGER = 1.5
 
 Such a schedule leaves the learning rate high at the end of the run.
 """
+
+_OVERRUN = 1.02
+"""A cosine that runs for this multiple of its `T_max` has risen to a rate that trains again."""
 
 IN_STEPS = 'Remedy: return (optimizer, {"scheduler": schedule, "interval": "step", "frequency": STEPS}) at all sites'
 _TO_THE_RUN = "Remedy: fit it to the length of the run"
@@ -51,6 +61,23 @@ class Schedule:
     def needs_results(self) -> bool:
         """Returns whether the scheduler needs the results of an evaluation to advance, as `ReduceLROnPlateau` does."""
         return isinstance(self.scheduler, ReduceLROnPlateau)
+
+    @property
+    def last_step(self) -> int | None:
+        """Returns the last local step for which the scheduler has a rate, if its settings state an end."""
+        return (self.scheduler.total_steps + 1) * self.every - 1 if isinstance(self.scheduler, OneCycleLR) else None
+
+    def sampled_functions(self, number: int) -> list[float]:
+        """Returns values of the functions of a `LambdaLR` or the like, up to this local step.
+
+        The scheduler's state lacks these functions, so only their values can show that the code has changed them.
+        """
+        values, advances = [], number // self.every
+        for function in (each for part in parts_of(self.scheduler) for each in getattr(part, "lr_lambdas", ())):
+            for place in (*(advances >> shift for shift in range(advances.bit_length())), 0):
+                with suppress(Exception):  # The function of a short phase may have no value so late.
+                    values.append(float(function(place)))
+        return values
 
     def advance(self, done: int, number: int, evaluate: Callable[[], Evaluation] | None) -> None:
         """Advances the scheduler as often as is due between local step `done` and the later local step `number`.
@@ -149,14 +176,62 @@ def _schedule(given: object, optimizer: Optimizer, interval: str, epoch: int) ->
     return Schedule(scheduler, frequency, settings.get("monitor") or "", epochs).with_epoch(epoch)
 
 
-def surprises(schedules: Sequence[Schedule], rates: Sequence[float]) -> Iterator[str]:
-    """Yields a warning for each learning rate schedule that does not seem to fit the run.
+def parts_of(scheduler: Any) -> Iterator[Any]:  # noqa: ANN401
+    """Yields a scheduler, and all that it chains or runs in sequence."""
+    yield scheduler
+    for inner in getattr(scheduler, "_schedulers", ()):
+        yield from parts_of(inner)
+
+
+def due_steps(schedules: Sequence[Schedule], done: int, number: int) -> Iterator[int]:
+    """Yields the local steps after `done`, and up to `number`, in which one of these schedules advances."""
+    while schedules and (done := min((done // each.every + 1) * each.every for each in schedules)) <= number:
+        yield done
+
+
+class Course:
+    """Sums up the learning rates of a run of so many `steps`, in bounded memory. It begins with the `rate` of step 0.
+
+    Attributes:
+        number: the last local step at which the rate was noted. The rate stays the same until the next one.
+    """
+
+    def __init__(self, steps: int, rate: float) -> None:
+        self._steps, self.number = steps, 0
+        self._rate = self._peak = self._lowest = rate
+        self._lowest_at = self._vanished = 0
+        self._is_record = False
+
+    def note(self, number: int, rate: float) -> None:
+        """Takes the rate of a later local step."""
+        self._vanished += (number - self.number) * (self._rate < VANISHED * self._peak)
+        self._is_record = rate > self._peak
+        if self._is_record or rate < self._lowest:
+            self._lowest, self._lowest_at = rate, number
+        self.number, self._rate, self._peak = number, rate, max(rate, self._peak)
+
+    @property
+    def vanished(self) -> int:
+        """Returns the number of steps whose rate is a negligible share of an earlier one."""
+        return self._vanished + (self._steps - self.number) * (self._rate < VANISHED * self._peak)
+
+    @property
+    def still_rises(self) -> bool:
+        """Returns whether the last rate is above all earlier ones."""
+        return self._is_record
+
+    @property
+    def turning_point(self) -> int | None:
+        """Returns the step with the lowest rate since the peak, if the run ends with a clearly higher one."""
+        return self._lowest_at if self._rate > self._lowest + VANISHED * self._peak else None
+
+
+def surprises(schedules: Sequence[Schedule], steps: int, course: Course | None) -> Iterator[str]:
+    """Yields a warning for each learning rate schedule that does not seem to fit a run of so many local steps.
 
     For example, a schedule may have been written for epochs but advance with every step, or be planned for a longer
-    run. `rates` holds the learning rate of each local step of the run.
+    run. Without the `course` of the rates, only the schedulers' settings are judged.
     """
-    steps, least = len(rates), _VANISHED * max(rates)
-    vanished = sum(rate < least for rate in rates)
     for schedule in schedules:
         scheduler, every = schedule.scheduler, schedule.every
         clock = f"optimizer: {type(scheduler).__name__} advances every {every} of {steps} gradient steps"
@@ -169,14 +244,22 @@ def surprises(schedules: Sequence[Schedule], rates: Sequence[float]) -> Iterator
                     f"{clock}, too seldom to lower the lr. Remedy: choose less patience, or return (optimizer, "
                     '{"scheduler": schedule, "interval": "step", "frequency": STEPS})'
                 )
-        elif 2 * vanished > steps:
+        elif course is not None and 2 * course.vanished > steps:
             remedy = _BY_EPOCH if every == 1 else _TO_THE_RUN
-            yield f"{clock}, and the lr vanishes for {vanished} of them. {remedy}"
-        elif isinstance(scheduler, CosineAnnealingLR) and every == 1 and 2 * scheduler.T_max <= steps:
-            yield f"{clock}, so the lr rises again after T_max = {scheduler.T_max}. {_BY_EPOCH}"
+            yield f"{clock}, and the lr vanishes for {course.vanished} of them. {remedy}"
+        elif isinstance(scheduler, CosineAnnealingLR) and (steps - 1) // every > _OVERRUN * scheduler.T_max:
+            remedy = f"{_BY_EPOCH}. Otherwise fit it to the length of the run" if every == 1 else _TO_THE_RUN
+            yield f"{clock}, so the lr rises again after T_max = {scheduler.T_max}. {remedy}"
         elif every >= steps > 1:
             yield f'{clock}, so never. Remedy: take more steps, or give it "interval": "step"'
         elif (planned := getattr(scheduler, "total_steps", getattr(scheduler, "T_max", 0))) * every >= _LONGER * steps:
             yield f"{clock}, but is made for {planned} advances. {_TO_THE_RUN}"
-        elif steps > 1 and rates[-1] > max(rates[:-every]):
+        elif course is not None and course.still_rises:
             yield f"{clock}, and the lr still rises at their end. {_TO_THE_RUN}"
+        elif course is not None and course.turning_point is not None and not _has_cycles(schedules):
+            yield f"{clock}, and the lr rises again after {course.turning_point} of them. {_TO_THE_RUN}"
+
+
+def _has_cycles(schedules: Sequence[Schedule]) -> bool:
+    parts = (part for each in schedules for part in parts_of(each.scheduler))
+    return any(isinstance(part, CosineAnnealingWarmRestarts | CyclicLR) for part in parts)

@@ -191,6 +191,7 @@ def _of_task(
         own.site.calibration = partial(own.calibration, trainer.module)
         own.site.roc = partial(own.roc, trainer.module)
         trainer.notices.send_to(warnings.add)
+        trainer.resets.send_to(lambda text: log.warning("state reset", reason=text))
         trainer.start_workers()
         begins("rehearses a step")
         try:

@@ -192,7 +192,7 @@ class Forgetful(SGD):
         (
             lambda module: (one := SGD(module.parameters()), lr_scheduler.OneCycleLR(one, 1, 48)),
             "optimizer.trial-failed",
-            "SGD .* 48",
+            "OneCycleLR .* 50 .* 48",
         ),
         (lambda module: Forgetful(module.parameters()), "optimizer.not-reproducible", r"Forgetful .*state_dict\(\)"),
     ],

@@ -1,0 +1,52 @@
+"""Finds NaN and infinity in an optimizer's state, which no later gradient removes."""
+
+import math
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from p2pnode.training.host_copies import each_on_host
+from p2pnode.training.parameters.sharded import local
+
+
+def unsound_parameters(optimizer: Optimizer) -> list[Tensor]:
+    """Returns the parameters whose state is not finite, in this process's part of it. It waits once for a GPU.
+
+    A single number in the state of a larger parameter may be infinite, as the lowest loss so far is at first.
+    """
+    states = [(one, state) for one, state in optimizer.state.items() if isinstance(one, Tensor)]
+    entries = [(parameter, entry) for parameter, state in states for entry in _floats_in(state)]
+    sizes = _largest(entry for _, entry in entries)
+    found = (
+        parameter
+        for (parameter, entry), size in zip(entries, sizes, strict=True)
+        if math.isnan(size) or (math.isinf(size) and entry.dim() >= min(1, parameter.dim()))
+    )
+    return list(dict.fromkeys(found))
+
+
+def _largest(tensors: Iterable[Tensor]) -> list[float]:
+    """Returns a number for each tensor that is finite if all its elements are, and NaN if one of them is."""
+    # Unlike a sum, the extremes cannot overflow.
+    extremes = [torch.stack(torch.aminmax(each.detach())) for each in tensors]
+    return [high if math.isinf(high) else low for low, high in map(Tensor.tolist, each_on_host(extremes, copied=False))]
+
+
+def _floats_in(state: object) -> Iterator[Tensor]:
+    """Yields the dense floating-point tensors of a state, also from inside sparse, quantized and sharded ones."""
+    if isinstance(state, Tensor):
+        if hasattr(state := local(state), "__tensor_flatten__"):
+            yield from _floats_in([getattr(state, name) for name in state.__tensor_flatten__()[0]])
+        elif state.is_sparse:
+            yield from _floats_in(state._values())
+        elif state.is_floating_point() and state.element_size() > 1 and state.layout == torch.strided and state.numel():
+            yield state
+    elif isinstance(state, float):
+        yield torch.tensor(state, dtype=torch.float64, device="cpu")
+    elif isinstance(state, Mapping):
+        yield from _floats_in(list(state.values()))
+    elif isinstance(state, Sequence) and not isinstance(state, str | bytes):
+        for each in state:
+            yield from _floats_in(each)
