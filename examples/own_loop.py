@@ -7,6 +7,8 @@ One of the four sites is Byzantine. A site with two processes, as it would have 
     P2PNODE_HOME=HOME torchrun --standalone --nproc-per-node 2 examples/own_loop.py
 """
 
+from itertools import islice
+
 import torch
 from sklearn.datasets import load_digits
 from torch import distributed, nn
@@ -39,7 +41,11 @@ def evaluate(model: nn.Module) -> dict[str, torch.Tensor]:
 
 with p2pnode.attach(model, optimizer, evaluate=evaluate) as network:
     while not network.finished:
-        for x, y in loader:
+        epoch, done = divmod(network.global_step, len(loader))  # after a restart, the site goes on with its next batch
+        torch.manual_seed(epoch)
+        if sampler is not None:
+            sampler.set_epoch(epoch)
+        for x, y in islice(loader, done, None):
             nn.functional.cross_entropy(model(x), y).backward()
             optimizer.step()
             optimizer.zero_grad()

@@ -160,6 +160,7 @@ def messages():
         "Pull": codec.Pull(SLOT, digest, 4),
         "Gone": codec.Gone(digest),
         "Entered": codec.Entered(5),
+        "Rate": codec.Rate(5, codec.RATE_UNIT // 2),
         "HeaderEcho": HeaderEcho(signed()),
         "Ready": Ready(SLOT, PeerId(0), digest),
         "WitnessReport": WitnessReport(SLOT, (PeerId(0), PeerId(1))),

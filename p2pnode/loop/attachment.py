@@ -200,8 +200,18 @@ class Network:
 
     @property
     def round(self) -> int:
-        """Returns the number of completed rounds. A restarted script can use it to find its place in a schedule."""
+        """Returns the number of completed rounds."""
         return (self._evaluated or self._position).round
+
+    @property
+    def global_step(self) -> int:
+        """Returns the number of optimizer steps that lie behind the network, including those that this site has missed.
+
+        It rises with each step, and jumps after a restart or a missed round. Advance your schedule and your data to it.
+        With `steps=`, it counts in the steps of your own loop.
+        """
+        self._exchange.backend.global_step_read = True
+        return self._position.global_step
 
     @property
     def rounds(self) -> int:

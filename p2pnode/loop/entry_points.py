@@ -28,6 +28,7 @@ class EntryPoint:
         stay_inside: This remedy is for training while the node does not run.
         group_ranks: This remedy is for a script that runs as several ranks without a process group.
         score: This remedy is for a site that has no score of the model.
+        resume: This remedy is for a schedule or data that are behind the network.
     """
 
     name: str
@@ -43,6 +44,7 @@ class EntryPoint:
     stay_inside: str
     group_ranks: str
     score: str
+    resume: str
 
 
 ATTACH = EntryPoint(
@@ -64,6 +66,7 @@ ATTACH = EntryPoint(
     stay_inside="train inside `with p2pnode.attach(…)`, and let errors and Ctrl-C leave that block",
     group_ranks="call torch.distributed.init_process_group before, and attach the DistributedDataParallel model",
     score='give attach(…, evaluate=function), where function(model) returns {"loss": …} on held-out data',
+    resume="advance the schedule and the loader to network.global_step, also during the loop",
 )
 
 TRANSFORMERS = EntryPoint(
@@ -83,6 +86,7 @@ TRANSFORMERS = EntryPoint(
     stay_inside="let errors and Ctrl-C end the training, and start it again",
     group_ranks="let the trainer use all ranks, or start the script without torchrun",
     score="give the trainer an eval_dataset",
+    resume="resume the trainer from its latest checkpoint, and advance its schedule to callback.network.global_step",
 )
 
 LIGHTNING = replace(

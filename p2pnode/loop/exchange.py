@@ -19,12 +19,14 @@ from p2pnode.errors import EXIT_GOOD, ConfigError, P2PNodeError
 from p2pnode.extensions.user_code import script_line
 from p2pnode.findings import Finding
 from p2pnode.loop import balancing, hooks
+from p2pnode.loop.background.resumption import not_resumed
 from p2pnode.loop.checks import CHECKS, repeats
 from p2pnode.loop.distributed.ranks import RankEnded, Ranks
 from p2pnode.loop.evaluation import Evaluate, Evaluator, downloaded
 from p2pnode.loop.guesses import copies
 from p2pnode.loop.guesses.unfreezing import Unfreeze, thawed
 from p2pnode.loop.guesses.validation import ValidationDetector
+from p2pnode.loop.healing import Healer
 from p2pnode.loop.left_out import end_script_if_repeated
 from p2pnode.loop.signals import Termination
 from p2pnode.loop.site import Backend, Position, State
@@ -108,7 +110,8 @@ class AttachSession:
                 self.evaluator = Evaluator(options.evaluate, model, ranks, backend.warn)
                 with copies.following(model.module, options.copied, home, backend, ranks, model.entry):
                     self._advance(partial(backend.start, self.evaluator.lead if options.evaluate else None), whole=True)
-            self._resumed = self.position.round > 0 and not restored_steps
+            self._first_round = self.position.round
+            self._resumed = self._first_round > 0 and not restored_steps
             end_script_if_repeated(has_trained=self.position.state != State.FINISHED)
             self.changes, self._validation = (
                 ChangeDetector(model),
@@ -127,7 +130,8 @@ class AttachSession:
                 self._observer = Observer(model.exchanged, own_box=model.shards.own_box)
             listeners = self.swapper.hide, self.step, self._other, self._validation.averaging, self._observer
             self._memories = Memories(replaced=brought != self.changes.outcome)
-            steps = Steps(model.module, self.attached, *listeners, self._memories)
+            self._healer = Healer(model, self.changes, ranks, backend.warn)
+            steps = Steps(model.module, self.attached, *listeners, self._memories, self._healer)
             for following in (balancing.attached(), self._validation.following(), hooks.on_optimizers(steps)):
                 cleanup.enter_context(following)
             self._cleanup, self.inside, self.evaluator.entered = cleanup.pop_all(), True, True
@@ -145,14 +149,20 @@ class AttachSession:
         self.model.require_even_ranks()
         if self._first_step:
             self._refusing(partial(self._take_first_step, optimizers))
-        due, ends_round = self._ranks.numbers(self.backend.count_step(), self.backend.ends_round)
-        self._stepped = True
+        backend = self.backend
+        due, ends_round, taken = self._ranks.numbers(backend.count_step(), backend.ends_round, backend.global_step)
+        self._stepped, self.position = True, self.position._replace(global_step=taken)
         if due:
             # The optimizers are checked again, since the script may have added parameter groups.
             plain = [self.checked(each) for each in optimizers]
             with self.model.settled():
                 for check in self._checks:
                     check.before_round(plain)
+                if self._resumed and self.position.round == self._first_round:
+                    self._say_what_was_not_resumed()
+                self._healer.heal()
+                if ends_round:
+                    backend.take_rates(plain)
                 with self._observed(ends_round=bool(ends_round)), self._memories.moving():
                     self._advance(partial(self.backend.exchange, trains=True))
             if self.position.stepped:
@@ -160,6 +170,12 @@ class AttachSession:
             else:
                 self._take_outcome()
         return None
+
+    def _say_what_was_not_resumed(self) -> None:
+        """Warns at the end of a restarted script's first round, by which a `GradScaler` has let its optimizer step."""
+        afresh, unread = self._memories.began_afresh, not self.backend.global_step_read
+        if afresh or unread:
+            self.backend.warn(not_resumed(self._first_round, self.model.entry, optimizer=afresh, position=unread))
 
     @contextmanager
     def _observed(self, *, ends_round: bool) -> Iterator[None]:

@@ -9,7 +9,7 @@
 | the called layer, for one pass of the common model | hook after `forward` | noticing a pass that writes weights |
 | the model, for its final evaluation | hook after `forward` | noticing outputs that never vary |
 | parameters, for some steps of another optimizer | hook after a gradient | noticing that they train outside the model |
-| `GradScaler.step` | replaced method | counting the steps that it skips |
+| `GradScaler.step` | replaced method | counting the steps that it skips, and finding the scaler |
 | `AveragedModel.update_parameters` | replaced method | averaging the common model |
 
 With `show_common=False`, the hooks for validation exist only inside `common_model()`. They do nothing in
@@ -177,16 +177,17 @@ def _surrounded(owner: type, name: str, first: str, event: str) -> Iterator[None
     listener.
 
     Args:
-        first: This is the name of the method's first argument, which the listeners get.
+        first: This is the name of the method's first argument, which the listeners get after the instance.
         event: The listeners' method of this name returns their context.
     """
     method = getattr(owner, name)
 
     @wraps(method)
     def patched(instance: object, *arguments: object, **options: object) -> object:
+        argument = arguments[0] if arguments else options.get(first)
         with ExitStack() as contexts:
             for listener in tuple(_listeners):
-                contexts.enter_context(getattr(listener, event)(arguments[0] if arguments else options.get(first)))
+                contexts.enter_context(getattr(listener, event)(instance, argument))
             return method(instance, *arguments, **options)
 
     setattr(owner, name, patched)

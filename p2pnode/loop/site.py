@@ -3,11 +3,12 @@
 A rank is one of the processes that `torchrun` starts for a script. Only rank 0 has a real backend.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from enum import IntEnum
 from typing import TYPE_CHECKING, NamedTuple
 
 from torch import Tensor
+from torch.optim import Optimizer
 
 from p2pnode.findings import Finding
 from p2pnode.node.rounds.scores.claims import Score
@@ -60,6 +61,7 @@ class Position(NamedTuple):
         stops_early: This is 1 if the network ends when its scores stop improving.
         weighs: This is 1 if the network needs the sites' gradient sizes.
         final: In the state `SCORES`, this is 1 if the model to be scored is the exported one.
+        global_step: This many optimizer steps of the script's plan lie before the next one, missed ones included.
     """
 
     state: int
@@ -76,6 +78,7 @@ class Position(NamedTuple):
     stops_early: int = 0
     weighs: int = 0
     final: int = 0
+    global_step: int = 0
 
 
 class Backend:
@@ -90,6 +93,8 @@ class Backend:
     """The result of the run. It is None until the network has finished."""
     keeps_common = False
     """This is True if the vector that `common` returns stays available and unchanged until the next `exchange`."""
+    global_step_read = False
+    """This is True once the script has read `network.global_step`, by which it can keep its schedule in step."""
 
     def start(self, evaluate: Callable[[int, bool, bool], Score | None] | None) -> Position:
         """Starts the backend, gives the model the network's weights, and returns the position at which the loop begins.
@@ -118,6 +123,14 @@ class Backend:
     def ends_round(self) -> bool:
         """Returns True if the step that was counted last completes the update of a round."""
         return False
+
+    @property
+    def global_step(self) -> int:
+        """Returns the `Position.global_step` after the step that was counted last."""
+        return 0
+
+    def take_rates(self, optimizers: Sequence[Optimizer]) -> None:
+        """Reads the learning rates of the optimizers whose step has just ended a round, before `exchange`."""
 
     def take_reading(self, reading: "Reading") -> None:
         """Takes the gradient sizes and the written tensors of the round that has just ended, before `exchange`.

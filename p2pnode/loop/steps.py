@@ -8,11 +8,13 @@ from typing import TypeAlias
 from weakref import WeakKeyDictionary, WeakSet
 
 from torch import Tensor, nn
+from torch.amp import GradScaler
 from torch.optim import Optimizer
 
 from p2pnode.errors import ConfigError
 from p2pnode.loop import hooks
 from p2pnode.loop.entry_points import ATTACH, EntryPoint
+from p2pnode.loop.healing import Healer
 from p2pnode.training.gradient_weighting.observer import Observer
 from p2pnode.training.optimizers.memories import Memories
 
@@ -78,6 +80,7 @@ class Steps:
         averaging: It returns the context in which torch's `AveragedModel` reads a module.
         observer: It is told of every step of an optimizer of the module, whether that step counts or not.
         memories: It is told before each such step.
+        healer: It is told before each such step, and of the scalers of these steps.
     """
 
     def __init__(
@@ -90,10 +93,11 @@ class Steps:
         averaging: Callable[[nn.Module], AbstractContextManager[None]],
         observer: Observer | None = None,
         memories: Memories | None = None,
+        healer: Healer | None = None,
     ) -> None:
         self._parameters, self._thread = set(nn.Module.parameters(module)), threading.current_thread()
         self._attached, self._before, self._count, self._other = attached, before, count, other
-        self.around_averaging, self._observer, self._memories = averaging, observer, memories
+        self._averaging, self._observer, self._memories, self._healer = averaging, observer, memories, healer
         self._counting: Optimizer | None = None
         self._first = set(held(first)) if attached and (first := attached()) else set()
         self._nested: list[Optimizer] = []
@@ -115,6 +119,8 @@ class Steps:
         self._before()
         if self._memories is not None:
             self._memories.before_step(optimizer)
+        if self._healer is not None:
+            self._healer.follow(optimizer)
         if self._observer is not None:
             self._observer.before_step(optimizer)
         # An optimizer that is listed already has raised an exception in its last step, or calls super().step().
@@ -131,12 +137,20 @@ class Steps:
                 optimizer = next((each for each in nested if each in known), nested[-1])
             self._stepped(optimizer)
 
+    def around_averaging(self, _average: nn.Module, module: nn.Module) -> AbstractContextManager[None]:
+        return self._averaging(module)
+
     @contextmanager
-    def around_scaled_step(self, optimizer: Optimizer) -> Iterator[None]:
+    def around_scaled_step(self, scaler: GradScaler, optimizer: Optimizer) -> Iterator[None]:
         """Surrounds `GradScaler.step`, and counts a step of the module's optimizer even if the scaler skips it."""
-        ended = self._ended
+        ended, plain = self._ended, _unwrapped(optimizer)
+        if not (isinstance(plain, Optimizer) and self._trains(plain)):
+            yield
+            return
+        if self._healer is not None:
+            self._healer.follow_scaler(scaler)
         yield
-        if ended == self._ended and isinstance(plain := _unwrapped(optimizer), Optimizer) and self._trains(plain):
+        if ended == self._ended:
             self._before()
             self._stepped(plain)
 

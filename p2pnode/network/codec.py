@@ -105,6 +105,9 @@ An older release refuses a genesis with secure aggregation, and so never receive
 BEGIN_WIRE_VERSION = 7
 """The version of the wire protocol that added the round message `Begin`."""
 
+RATE_UNIT, RATE_MAX = 2**40, 2**62
+"""A `Rate` states a share of 1 as the first number, and no share as more than the second."""
+
 EVIDENCE_MAGIC = b"p2pnode evidence 1\n"
 
 
@@ -197,11 +200,19 @@ class Described:
     document: bytes
 
 
+@dataclass(frozen=True, slots=True)
+class Rate:
+    """The message that its sender's script has ended this step with this `share` of its initial learning rate."""
+
+    step: int
+    share: int
+
+
 Notice: TypeAlias = Want | Have | Done | Entered | Available | Pull | Gone
 """The messages that the node's core and engines exchange beside those of the protocols."""
 
 WireMessage: TypeAlias = (
-    Message | Hello | Notice | Evidence | ChangeMessage | Heartbeat | Usage | Described | RoundMessage
+    Message | Hello | Notice | Evidence | ChangeMessage | Heartbeat | Usage | Described | Rate | RoundMessage
 )
 
 _Reader: TypeAlias = Callable[[Any], Any]
@@ -529,6 +540,7 @@ _KINDS = {
     26: _Kind(Available, "available", (_slot, _digest, _digest, _digest, _nbytes)),
     27: _Kind(Pull, "pull", (_slot, _digest, _nbytes)),
     28: _Kind(Gone, "gone", (_digest,)),
+    29: _Kind(Rate, "rate", (_step, partial(_integer, most=RATE_MAX))),
 }
 """The table of all kinds of messages, by the tag that begins their encoding.
 
@@ -565,7 +577,10 @@ KINDS = {kind.make: kind.name for kind in _KINDS.values()}
 BODY_KINDS = {kind.make: kind.name for kind in _BODIES.values()}
 """The name that the node's `/status` shows for each class of body that a `RoundMessage` can carry."""
 
-ADDED_IN = {kind.make: 1 if tag <= 12 else 2 if tag <= 20 else 3 if tag <= 24 else 8 for tag, kind in _KINDS.items()}
+_LAST_TAGS = {1: 12, 2: 20, 3: 24, 8: 28, 9: 29}
+"""The highest tag of each version of the wire protocol that added some."""
+
+ADDED_IN = {kind.make: min(one for one, last in _LAST_TAGS.items() if tag <= last) for tag, kind in _KINDS.items()}
 """The version of the wire protocol that introduced each class of message."""
 
 

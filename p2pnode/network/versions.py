@@ -47,7 +47,7 @@ class WireVersions:
         return str(self.refusal(theirs))
 
 
-WIRE_VERSIONS = WireVersions(1, 8)
+WIRE_VERSIONS = WireVersions(1, 9)
 """The versions that this release has. `p2pnode.network.codec.ADDED_IN` tells which messages came with each."""
 
 

@@ -153,6 +153,8 @@ def _of_updates(genesis: Genesis) -> Iterator[tuple[str, str]]:
             "In each round, whether this site finds that a member moves the model too far. That follows from the "
             "updates, which all members see.",
         )
+    if training.has_coded_model and training.privacy is None and not t:
+        yield "schedule", "If a script trains here: its learning rate in each round, as a share of the initial one."
     if t or training.newton:
         yield "counts", "Whether this site trained in each round."
     elif recipe.consensus is not None:

@@ -8,7 +8,7 @@ import os
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 
 import uvloop
 from torch import Tensor
+from torch.optim import Optimizer
 
 from p2pnode.config.identity.passphrase import passphrase_prompt
 from p2pnode.config.settings import split_address
@@ -29,9 +30,10 @@ from p2pnode.loop import balancing, environment
 from p2pnode.loop.background import start_warnings
 from p2pnode.loop.background.forks import kept_from_children
 from p2pnode.loop.background.learner import LoopLearner
-from p2pnode.loop.background.pace import StepsPerRound, steps_left
+from p2pnode.loop.background.pace import StepsPerRound, steps_before, steps_left
 from p2pnode.loop.background.progress import Progress
 from p2pnode.loop.background.reports import with_earlier_report, with_report
+from p2pnode.loop.background.resumption import RateWatch
 from p2pnode.loop.evaluation import InitialWeights, LoopExaminer
 from p2pnode.loop.host_output import decoupled_output
 from p2pnode.loop.left_out import require_started_by_command, unattended_runs
@@ -47,6 +49,7 @@ from p2pnode.network.buffer_pool import BUFFERS
 from p2pnode.node.assembly import ByzantineWrapper
 from p2pnode.node.endings.attempt import Attempt, is_failure
 from p2pnode.node.final_weights.saving import save_final
+from p2pnode.node.peer_rates import PeerRates
 from p2pnode.node.rounds.scores.claims import Score
 from p2pnode.node.rounds.scores.scoreboard import Scoreboard
 from p2pnode.node.runtime.build import build_node, open_run
@@ -123,6 +126,8 @@ class NodeThread(Backend):
         self._completed = self._counted = self._expected = self._at_start = 0
         self._warned: set[str] = set()
         self._steps_per_round: StepsPerRound | None = None
+        self._steps_before: Callable[[int], int] = lambda _: 0
+        self._rates = RateWatch(model.entry, self.warn)
 
     def start(self, evaluate: Callable[[int, bool, bool], Score | None] | None) -> Position:
         self._examiner = LoopExaminer(self._in_the_loop, evaluate)
@@ -165,11 +170,11 @@ class NodeThread(Backend):
         position = self.exchange(trains=True)
         progress.starting, self._at_start = False, checksum(self._model.exchanged)
         left = steps_left(position, self._steps_per_round)
-        self._expected = min(self._steps or 0, left)
+        self._expected = min(self._steps or 0, left, self._steps_before(position.rounds) - position.global_step)
+        # A script that plans the whole run skips the completed rounds' steps, or hears of them at its first step.
+        fits_run = not self._restored_steps and (self._steps or 0) <= position.global_step + left
         for warning in (
-            *start_warnings.about_schedule(
-                position, self._steps, left, self._model.entry, restored=bool(self._restored_steps)
-            ),
+            *start_warnings.about_schedule(position, None if fits_run else self._steps, left),
             *start_warnings.about_settings(self._genesis, config, home.config, self._samples),
             *unattended_runs(home, self._genesis),
         ):
@@ -189,7 +194,7 @@ class NodeThread(Backend):
     def count_step(self) -> bool:
         self._counted += 1
         learner, usual = self._learner, self._learner.local_steps
-        if self._counted != self._steps:
+        if self._counted != self._steps and not self._is_at_last_step:
             return learner.count_step()
         if learner.round + 1 == self._genesis.training.steps:
             # The script's last step ends the run, so that its last validation has the final model.
@@ -200,8 +205,23 @@ class NodeThread(Backend):
             learner.local_steps = usual
 
     @property
+    def _is_at_last_step(self) -> bool:
+        """Returns True if a script that has missed steps, and does not catch up, now takes the last one of its plan."""
+        return self._steps_per_round is None and not self._restored_steps and self.global_step + 1 == self._steps
+
+    @property
     def ends_round(self) -> bool:
         return self._learner.ends_round
+
+    @property
+    def global_step(self) -> int:
+        step = self._learner.round + self._learner.ahead
+        first, following = self._steps_before(step), self._steps_before(step + 1)
+        # A site that catches up takes more steps than the round's share.
+        return max(first, min(first + self._learner.taken, following - 1))
+
+    def take_rates(self, optimizers: Sequence[Optimizer]) -> None:
+        self._rates.end_round(self._learner.round, optimizers)
 
     def take_reading(self, reading: "Reading") -> None:
         self._learner.reading = reading
@@ -225,6 +245,7 @@ class NodeThread(Backend):
         if learner.serve(trains=trains and not self._ends_ahead):
             if learner.stepped:
                 return self._position(State.TRAINS, learner.round)._replace(stepped=True, written=learner.written)
+            self._rates.begin_round(learner.round)
             if self._steps_per_round is not None:
                 before = self._counted - learner.taken
                 learner.local_steps = self._steps_per_round.local_steps(learner.round, before)
@@ -232,7 +253,8 @@ class NodeThread(Backend):
             return self._position(State.TRAINS, learner.round)
         self._thread.join()
         self._conclude()
-        if trains and self._counted < _MOST * self._expected and not (self.stopped_early or self._is_removed):
+        is_short = self._counted < _MOST * self._expected and not self.global_step_read
+        if trains and is_short and not (self.stopped_early or self._is_removed):
             text = (
                 f"the network finished after {self._counted} of the script's {self._steps} optimizer steps, so its "
                 "schedules are cut short"
@@ -263,7 +285,7 @@ class NodeThread(Backend):
         named = {name: value for name, value in metrics.items() if name != "loss"}
         if self.result is None:
             accuracy, loss = metrics.get("accuracy", math.nan), metrics.get("loss", math.nan)
-            self._learner.reported = Evaluation(accuracy, loss, 1, metrics=named)
+            self._learner.reported = Evaluation(accuracy, loss, 1, metrics=named, metric_only="loss" not in metrics)
             self._examiner.reports.update(metrics)
             return
         before, self.result = self.result, with_report(self.result, metrics)
@@ -300,7 +322,9 @@ class NodeThread(Backend):
         scoring.
         """
         weighs = bool(self._genesis.recipe.gradient_weighting or self._genesis.recipe.tensor_sizes)
-        position = Position(state, step, self._genesis.training.steps, self._learner.local_steps, weighs=weighs)
+        taken = self.global_step if state == State.TRAINS else self._steps_before(step)
+        rounds, local_steps = self._genesis.training.steps, self._learner.local_steps
+        position = Position(state, step, rounds, local_steps, weighs=weighs, global_step=taken)
         if (scores := self._scores) is None:
             return position
         return position._replace(
@@ -388,6 +412,10 @@ class NodeThread(Backend):
             StepsPerRound.of(self._genesis, self._config, self._steps, self._restored_steps),
             None,
         )
+        planned = self._steps and self._restored_steps + self._steps
+        self._steps_before = steps_before(self._genesis, self._config, planned)
+        if not self._genesis.recipe.secure_aggregation:  # A schedule by epochs shows the size of a site's data.
+            node.rates = self._rates.peers = PeerRates(self._genesis.f)
         loop = asyncio.get_running_loop()
         self._stop_node = lambda: loop.call_soon_threadsafe(node.stop)
         if self._stopping:

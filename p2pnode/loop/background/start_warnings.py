@@ -47,17 +47,13 @@ def about_precision(module: nn.Module) -> Iterator[Finding]:
         yield Finding.of("attach.rounded-to-float32", "note", message)
 
 
-def about_schedule(
-    position: Position, planned: int | None, left: int, entry: EntryPoint, *, restored: bool = False
-) -> Iterator[Finding]:
-    """Yields a warning if the network has finished, will end before the script does, or resumes in a later round.
+def about_schedule(position: Position, planned: int | None, left: int) -> Iterator[Finding]:
+    """Yields a warning if the network has finished, or will end before the script does.
 
     Args:
         position: The script begins to train at this position of the network.
         planned: The script plans this many optimizer steps. It is None if the script has not stated them.
-        left: The network's remaining rounds have room for this many optimizer steps.
-        entry: The remedy takes its words from this entry point.
-        restored: This is True if a trainer has restored its optimizer and schedule from a checkpoint.
+        left: The network's rounds have room for this many of these steps.
     """
     if position.state == State.FINISHED:
         yield Finding("attach.already-finished", "note", notices.FINISHED)
@@ -71,13 +67,6 @@ def about_schedule(
             remedy="resume the script from its own checkpoint, unless it does so already"
             if position.round
             else f"plan as many, or create the network with --steps {math.ceil(planned / position.local_steps)}",
-        )
-    elif position.round and not restored:
-        yield Finding(
-            "attach.optimizer-not-resumed",
-            "note",
-            f"the model continues after round {position.round}, but optimizer and schedule are as the script made them",
-            remedy=f"restore them from its own checkpoint, or advance the schedule by {entry.network}.round",
         )
 
 

@@ -57,7 +57,7 @@ def _about_length(script: Description, genesis: Genesis, config: NodeConfig) -> 
     local_steps = config.local_steps or genesis.resolved_recipe.local_steps
     start = Position(State.TRAINS, 0, genesis.training.steps, local_steps)
     spread = StepsPerRound.of(genesis, config, script.steps)
-    yield from start_warnings.about_schedule(start, script.steps, steps_left(start, spread), entry)
+    yield from start_warnings.about_schedule(start, script.steps, steps_left(start, spread))
     # A script whose steps are spread takes at least one in each round.
     filled = math.ceil(script.steps / local_steps) if spread is None else script.steps
     ending = f"the script plans {script.steps} optimizer steps, so its loop ends"

@@ -31,7 +31,7 @@ from p2pnode.monitoring.situation.advice import exclusion, known_cause, why_unco
 from p2pnode.monitoring.situation.state import RunState
 from p2pnode.monitoring.usage_message import Usage
 from p2pnode.monitoring.usage_reports import UsageReporter
-from p2pnode.network.codec import Described, Have, Heartbeat, Notice, WireMessage, encode
+from p2pnode.network.codec import Described, Have, Heartbeat, Notice, Rate, WireMessage, encode
 from p2pnode.network.mesh import Mesh
 from p2pnode.node.core import NodeCore
 from p2pnode.node.events import (
@@ -86,6 +86,7 @@ from p2pnode.system.outlet import DRAIN_S
 
 if TYPE_CHECKING:
     from p2pnode.node.membership.set_driver import SetDriver
+    from p2pnode.node.peer_rates import PeerRates
 
 _LOG_PROGRESS_EVERY_S = 5.0
 
@@ -155,6 +156,8 @@ class NodeRuntime:
         self.mesh = Mesh(core.party.me, home, genesis, config, self, log, parts.member.key, core.partials)
         self.faults = parts.faults
         self.site = parts.site
+        self.rates: PeerRates | None = None
+        """A script sets this before `run`, so that the node passes its learning rate and the peers'."""
         self._complete_result = parts.complete_result
         self._finish = partial(worker.finish, parts.signed)
         self._final_state = partial(worker.final_state, parts.signed)
@@ -336,6 +339,8 @@ class NodeRuntime:
             await driver.prepare(events)
         with self._phases.during("messages"), user_code_errors():  # a Byzantine node may run the user's attack
             actions = self.core.handle(events, time.monotonic())
+        if self.rates is not None:  # The statement goes before the update, so that the peers have it in time.
+            self.rates.send_news(self.mesh.broadcast)
         await self._drivers.run_batch(actions, partial(self._perform_all, actions, full))
         self._usage.update(time.monotonic())
 
@@ -368,6 +373,8 @@ class NodeRuntime:
                 if isinstance(message, Have):
                     self._new_links[to] -= 1
                     asyncio.get_running_loop().call_soon(self._usage.report_to, to)
+                    if self.rates is not None and self.rates.own is not None:
+                        asyncio.get_running_loop().call_soon(self.mesh.send, to, self.rates.own)
                 if not self._new_links[to]:
                     self.mesh.send(to, message)
             case SendTransfer(_, message):
@@ -492,6 +499,10 @@ class NodeRuntime:
             return
         if isinstance(message, Usage):
             self._history.usage.receive(peer, message)
+            return
+        if isinstance(message, Rate):
+            if self.rates is not None:
+                self.rates.hear(peer, message)
             return
         self._status.record_message(peer, message)
         if isinstance(message, RoundMessage):

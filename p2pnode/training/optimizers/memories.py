@@ -181,14 +181,22 @@ class Memories:
 
     def __init__(self, *, replaced: bool) -> None:
         self._replaced = replaced
-        self._followed = WeakSet[Optimizer]()
+        self._followed, self._fresh = WeakSet[Optimizer](), WeakSet[Optimizer]()
 
     def before_step(self, optimizer: Optimizer) -> None:
         """Follows an optimizer of the model from now on. One that is new may bring a state, as from a checkpoint."""
         if optimizer not in self._followed:
             self._followed.add(optimizer)
+            # Adagrad has a state before its first step.
+            if not any(isinstance(each, Mapping) and each and each.get("step", 1) for each in optimizer.state.values()):
+                self._fresh.add(optimizer)
             if self._replaced:
                 mend(optimizer, None)
+
+    @property
+    def began_afresh(self) -> bool:
+        """Returns whether an optimizer that keeps a state has brought none to its first step here."""
+        return any(any(optimizer.state.values()) for optimizer in self._fresh)
 
     @contextmanager
     def moving(self) -> Iterator[None]:

@@ -290,7 +290,7 @@ def test_peer_with_another_genesis_of_the_same_members_is_reported(network):
 
 def test_peer_without_a_common_wire_version_is_reported(network, monkeypatch):
     genesis, homes = network
-    monkeypatch.setattr(mesh, "WIRE_VERSIONS", WireVersions(9, 9))
+    monkeypatch.setattr(mesh, "WIRE_VERSIONS", WireVersions(10, 10))
 
     async def work():
         async with running(genesis, homes[1]):
@@ -298,7 +298,7 @@ def test_peer_without_a_common_wire_version_is_reported(network, monkeypatch):
 
     found = bad(asyncio.run(work()))
     assert set(found) == {"peer node1"}
-    assert "the peer has wire version 9, this node 1 to 8" in found["peer node1"]
+    assert "the peer has wire version 10, this node 1 to 9" in found["peer node1"]
     assert found["peer node1"].endswith("Remedy: upgrade p2pnode on this node")
 
 

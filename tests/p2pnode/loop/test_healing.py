@@ -1,0 +1,118 @@
+import math
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.utils.parametrizations import spectral_norm
+
+from p2pnode.errors import RunFailed
+from tests.loops import EXACT, Loop, codes_of, homes_for, warnings_of
+from tests.raising import raises
+
+pytestmark = pytest.mark.long
+
+RECIPES = {"consensus": EXACT, "trimmed": {"name": "trimmed"}, "overlap": EXACT | {"overlap": True}}
+
+
+class Centred(nn.Module):
+    """Subtracts a running mean of its own, and has buffers that are infinite by design."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("mean", torch.zeros(8))
+        self.register_buffer("mask", torch.tensor([0, -math.inf]))
+
+    def forward(self, x):
+        self.mean = self.mean.lerp(x.detach().mean(0), 0.1)
+        return x - self.mean
+
+
+LAYERS = {
+    "batch norm": lambda: nn.BatchNorm1d(8),
+    "own buffer": Centred,
+    "spectral norm": lambda: spectral_norm(nn.Linear(8, 8)),
+    "personal": lambda: nn.Linear(8, 8),
+}
+
+
+class Unlucky(Loop):
+    """Multiplies the inputs of some steps, counted from 0, by a factor."""
+
+    def __init__(self, layer=nn.Identity, bad=(), factor=math.nan, optimizer=torch.optim.Adam):
+        super().__init__(nn.Sequential(nn.Linear(4, 8), layer(), nn.Linear(8, 1)))
+        self.optimizer, self._bad, self._factor, self._taken = optimizer(self.model.parameters()), bad, factor, 0
+
+    def loss(self):
+        x = torch.randn(16, 4, generator=self._generator) * (self._factor if self._taken in self._bad else 1)
+        self._taken += 1
+        return (self.model(x) - x.sum(1, keepdim=True)).square().mean()
+
+    @property
+    def is_sound(self):
+        moments = [each for state in self.optimizer.state.values() for each in state.values()]
+        weights = [each for name, each in self.model.state_dict().items() if "mask" not in name]
+        return all(each.isfinite().all() for each in (*moments, *weights))
+
+
+@pytest.mark.parametrize("recipe", RECIPES)
+@pytest.mark.parametrize(("layer", "bad"), [*zip(LAYERS, (11, 0, 9, 8), strict=True)])
+def test_one_bad_batch_costs_one_round(tmp_path, recipe, layer, bad):
+    loop, personal = Unlucky(LAYERS[layer], [bad]), "1" if layer == "personal" else None
+    [home] = homes_for(loop.model, tmp_path, rounds=8, personal=personal, **RECIPES[recipe])
+    assert loop.run(home, personal=personal).result.discarded == 1
+    assert loop.is_sound
+    assert any("Adam" in text and text.startswith("1.") for text in warnings_of(home))
+
+
+@pytest.mark.parametrize("name", ["Adam", "Adagrad", "RMSprop", "NAdam", "Adadelta"])
+def test_overflow_of_a_second_moment_freezes_no_weight(tmp_path, name):
+    loop = Unlucky(optimizer=getattr(torch.optim, name))
+    calls = iter(range(100))
+    loop.model[0].weight.register_hook(lambda gradient: gradient * (1e25 if next(calls) == 5 else 1))
+    [home] = homes_for(loop.model, tmp_path, rounds=4, **EXACT)
+    with loop.attach(home):
+        before = loop.train(12).model[0].weight.clone()
+        loop.train(4)
+    assert (before != loop.model[0].weight).all()
+    assert loop.is_sound
+    assert [int(loop.optimizer.state[each]["step"]) for each in loop.model.parameters()] == [8, 16, 16, 16]
+
+
+def test_sound_script_is_left_alone(tmp_path):
+    loop = Unlucky(Centred)
+    loop.optimizer.param_groups[0]["limit"] = math.inf
+    [home] = homes_for(loop.model, tmp_path, **EXACT)
+    loop.run(home)
+    assert "run.state-reset" not in codes_of(home)
+    assert loop.model[1].mask.tolist() == [0, -math.inf]
+
+
+def test_estimate_in_a_group_gets_its_last_value(tmp_path):
+    loop = Unlucky()
+    [home], group = homes_for(loop.model, tmp_path, **EXACT), loop.optimizer.param_groups[0]
+    with loop.attach(home):
+        for estimate in (0.5, math.nan, None):
+            group["d"] = group["d"] if estimate is None else estimate
+            loop.train(4)
+    assert group["d"] == 0.5
+
+
+def test_collapsed_scale_is_put_back(tmp_path):
+    loop, scaler = Unlucky(bad=range(8, 30)), torch.amp.GradScaler("cpu", init_scale=64.0)
+    [home] = homes_for(loop.model, tmp_path, rounds=12, **EXACT)
+    with loop.attach(home) as network:
+        while not network.finished:
+            scaler.scale(loop.loss()).backward()
+            scaler.step(loop.optimizer)
+            scaler.update()
+            loop.optimizer.zero_grad()
+    assert scaler.get_scale() == 64
+    assert any("GradScaler" in text for text in warnings_of(home))
+
+
+@pytest.mark.parametrize("recipe", ["consensus", "trimmed"])
+def test_script_that_is_broken_in_every_step_still_fails(tmp_path, recipe):
+    loop = Unlucky(LAYERS["batch norm"], range(100))
+    [home] = homes_for(loop.model, tmp_path, rounds=6, **RECIPES[recipe])
+    with raises("run.failed", RunFailed, match="discarded 6 of 6 .* NaN"):
+        loop.run(home)
