@@ -87,15 +87,15 @@ def by_quarters(samples: Sequence[Sample], rounds: int) -> list[Quarter]:
     return quarters
 
 
-def growth(name: str, quarters: Sequence[Quarter], *, restarted: bool) -> list[str]:
+def growth(name: str, quarters: Sequence[Quarter], *, forked: bool) -> list[str]:
     """Returns a sentence for each figure of a node that has not levelled off, or was not measured.
 
-    The memory of a restarted node follows the age of its process, and is not judged.
+    The memory of a fork is not judged. A restart resets it, and it jumps when the fork first uses a preloaded library.
     """
     found, second, last = [], quarters[1], quarters[-1]
     for figure, (factor, margin) in BOUNDS.items():
         if figure not in second or figure not in last:
             found.append(f"{name}: too few samples of {figure}")
-        elif last[figure] > factor * second[figure] + margin and not (restarted and figure == "memory MiB"):
+        elif last[figure] > factor * second[figure] + margin and not (forked and figure == "memory MiB"):
             found.append(f"{name}: {figure} grew from {second[figure]:.2f} to {last[figure]:.2f}")
     return found

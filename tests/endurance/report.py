@@ -11,7 +11,7 @@ from rich.console import Console
 from rich.table import Table
 
 from p2pnode.monitoring.log import events_in, finding_of, read_log
-from tests.endurance.accidents import ATTACKER, HONEST, KINDS, NAMES, draw
+from tests.endurance.accidents import ATTACKER, HONEST, KINDS, NAMES, WITNESS, draw
 from tests.endurance.growth import BOUNDS, QUARTERS, Quarter, by_quarters, growth
 from tests.endurance.network import ATTACK, Network, RunBroken
 from tests.startup.warm_server import serving
@@ -68,7 +68,7 @@ class Report:
         for name, codes in self.warnings.items():
             print(f"{name} has logged:", ", ".join(f"{count} {code}" for code, count in codes.items()) or "no finding")
         bounds = "; ".join(f"{figure} × {factor:g} + {margin:g}" for figure, (factor, margin) in BOUNDS.items())
-        print(f"bounds of the last quarter, by the second: {bounds}. Memory counts only without a restart.")
+        print(f"bounds of the last quarter, by the second: {bounds}. Memory is judged at {WITNESS}.")
         print("\n".join(self.growth) or "all figures level off")
         print("\n".join(f"FAILED: {failure}" for failure in self.failures) or "the run has ended well")
 
@@ -98,7 +98,6 @@ def _sum_up(network: Network, broken: Sequence[str]) -> Report:
     rounds, honest = network.rounds, [network.nodes[name] for name in HONEST]
     samples = {name: [one for one in network.samples if one.node == name] for name in HONEST}
     quarters = {name: by_quarters(own, rounds) for name, own in samples.items()}
-    restarted = {name for name, own in samples.items() if len({one.pid for one in own}) > 1}
     attacked = [_share(network.attacked, quarter, rounds) for quarter in range(QUARTERS)]
     return Report(
         quarters,
@@ -107,7 +106,7 @@ def _sum_up(network: Network, broken: Sequence[str]) -> Report:
         network.exits,
         {node.name: {key: dict(node.result)[key] for key in _RESULT} for node in honest if node.result},
         {node.name: _findings(node.home.log) for node in honest},
-        [line for name in HONEST for line in growth(name, quarters[name], restarted=name in restarted)],
+        [line for name in HONEST for line in growth(name, quarters[name], forked=name != WITNESS)],
         list(broken) or _failures(network, attacked),
     )
 

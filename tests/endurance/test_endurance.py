@@ -48,12 +48,12 @@ def samples(memory=0.0, files=0.0, home=0.0, cpu=0.0):
     ],
 )
 def test_slow_leak_is_named(leak, figures):
-    found = growth("a", by_quarters(samples(**leak), ROUNDS), restarted=False)
+    found = growth("a", by_quarters(samples(**leak), ROUNDS), forked=False)
     assert [line.removeprefix("a: ").partition(" grew")[0] for line in found] == figures
 
 
 def test_run_without_late_samples_has_not_levelled_off():
-    assert "a: too few samples of files" in growth("a", by_quarters(samples()[:100], ROUNDS), restarted=False)
+    assert "a: too few samples of files" in growth("a", by_quarters(samples()[:100], ROUNDS), forked=False)
 
 
 def test_attacked_network_survives_each_accident(tmp_path):
