@@ -90,7 +90,7 @@ def by_quarters(samples: Sequence[Sample], rounds: int) -> list[Quarter]:
 def growth(name: str, quarters: Sequence[Quarter], *, forked: bool) -> list[str]:
     """Returns a sentence for each figure of a node that has not levelled off, or was not measured.
 
-    The memory of a fork is not judged. A restart resets it, and it jumps when the fork first uses a preloaded library.
+    The memory of a fork is not judged. A restart resets it, and it can jump once without any leak.
     """
     found, second, last = [], quarters[1], quarters[-1]
     for figure, (factor, margin) in BOUNDS.items():

@@ -1,7 +1,6 @@
 """Runs five scripts on loopback, lets accidents strike them one at a time, and writes down what they use."""
 
 import json
-import math
 import os
 import select
 import signal
@@ -105,7 +104,7 @@ class Network:
         self._began = self._told_at = time.monotonic()
 
     def run(self, recipe: str, first_length: int, accidents: Sequence[Accident]) -> None:
-        """Founds the network, and runs it to its end. No process outlives this call.
+        """Founds the network, and runs it to its end. No node outlives this call.
 
         Raises:
             RunBroken: if the network stalls, a process fails, or a node does not recover.
@@ -260,7 +259,8 @@ class Network:
                 self._write("samples.jsonl", asdict(sample))
         if now - self._told_at > PROGRESS_S:
             self._told_at = now
-            self._tell(f"round {step} of {self._status['steps']}, accuracy {self._status['accuracy'] or math.nan:.4f}")
+            score = "" if (accuracy := self._status["accuracy"]) is None else f", accuracy {accuracy:.4f}"
+            self._tell(f"round {step} of {self._status['steps']}{score}")
 
     def _write(self, name: str, record: Mapping[str, object]) -> None:
         with (self.out / name).open("a", encoding="utf-8") as file:
