@@ -49,6 +49,8 @@ class Threads:
     def in_worker(self, job: Callable[[], Outcome], then: Callable[[Outcome], object] = lambda _: None) -> None:
         """Compute a job; `then` takes its outcome on the loop. Whatever the user's code raises ends the run."""
         future = self.compute(job)
+        # A stop may cancel the task before it awaits the future. asyncio would then log the job's `Interrupted`.
+        future.add_done_callback(lambda done: done.cancelled() or done.exception())
 
         async def finish() -> None:
             with suppress(Interrupted):
