@@ -62,6 +62,7 @@ def genesis_values(chosen: Choices, facts: Facts, schedule: Schedule) -> tuple[d
         chosen |= {"lr_cooldown": 0.0}
     chosen |= schedule(chosen.template, {name: chosen[name] for name in SCHEDULE})
     chosen |= {"average_samples": chosen.average_samples or None, "lr_cooldown": chosen.lr_cooldown or 0.0}
+    chosen |= {"proximal": chosen.proximal or None}
     if chosen.rule is not None and is_code_reference(chosen.rule):
         chosen |= {"rule": rules.find(chosen.rule).name}
 

@@ -50,6 +50,8 @@ def asks_for_descent(c: Choices, name: str) -> bool:
     value = c[name]
     if name == "average_samples":
         return bool(value == 0)
+    if name == "proximal":
+        return bool(value)
     return value is not None and value is not False and value != "float32"
 
 

@@ -364,6 +364,7 @@ class TrainingFields(Growing):
             "FedProx's μ: how strongly local steps draw the model back to where they began; default: 0.",
             Panel.TRAINING,
             example=0.5,
+            idle=0,
             needs=(
                 gradients("add a term to gradients"),
                 Need(

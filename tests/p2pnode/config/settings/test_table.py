@@ -1,5 +1,8 @@
+import re
+
 import pytest
 
+from p2pnode.config.genesis import Genesis
 from p2pnode.config.recipe_templates import RECIPES
 from p2pnode.config.settings.declaration import Facts
 from p2pnode.config.settings.network import TASKS_WITHOUT_FILES
@@ -101,3 +104,41 @@ def test_needs_know_the_built_in_tasks():
 def test_notes_follow_the_needs_that_refuse():
     verdicts = {name: [need.verdict for need in entry.setting.needs] for name, entry in OPTIONS.items()}
     assert verdicts == {name: sorted(own) for name, own in verdicts.items()}
+
+
+def named_values(entry):
+    """Returns the field's own default, and the values that its help calls a default or explains, as in "0: never"."""
+    _, _, defaults = entry.setting.help.lower().partition("default")
+    value = r"\d[\d.]*(?:e-\d+)?(?<!\.)|float\d+|int\d|trimmed|consensus"
+    named = re.findall(rf"(?:[:;] |else |mostly |it is )({value})\b", defaults)
+    named += re.findall(r"(?:^|[;.] )(\d+)(?::| counts)", entry.setting.help)
+    return {*named, *([str(entry.open)] if type(entry.open) in (int, float, str) else [])}
+
+
+SITES = [f"--address=site{at}=10.0.0.1:{7000 + at}" for at in range(5)]
+
+COMPANIONS = [(), ("--recipe=consensus",), ("--privacy=8",), ("--secure-aggregation",)]
+"""A setting may need one of these."""
+
+
+def test_each_option_accepts_the_values_that_its_help_names(call, tmp_path):
+    named = [(entry.flag, value) for entry in OPTIONS.values() for value in sorted(named_values(entry))]
+    assert {("--proximal", "0"), ("--delta", "1e-5"), ("--score-every", "0"), ("--codec", "int4")} < set(named)
+    folders = (tmp_path / str(at) for at in range(1000))
+    refused = [
+        (flag, value)
+        for flag, value in named
+        if all(call("init", next(folders), *SITES, *others, flag, value)[0] for others in COMPANIONS)
+    ]
+    assert refused == []
+
+
+@pytest.mark.parametrize("others", [(), ("--recipe=consensus",), ("--table=rows.csv", "--target=y")])
+def test_proximal_zero_makes_the_same_genesis_as_none(call, tmp_path, monkeypatch, others):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "rows.csv").write_text("x,y\n" + "".join(f"{at % 17 / 3},{at % 2}\n" for at in range(200)))
+    stated = []
+    for folder, option in (("without", ()), ("zero", ("--proximal=0",))):
+        assert call("init", folder, *SITES, *others, *option)[0] == 0
+        stated.append(Genesis.load(tmp_path / folder / "genesis.json").model_dump(exclude={"members"}))
+    assert stated[0] == stated[1]
