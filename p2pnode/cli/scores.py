@@ -20,7 +20,8 @@ def lines(scores: ScoresJson | None) -> dict[str, str]:
         figures = ", ".join(f"{name} {'–' if value is None else format(value, '.4f')}" for name, value in named.items())
         when = "" if entry is scores["final"] else f" in round {entry['round']}"
         data = "" if together["held_out"] else ", also on training data"
-        found["all sites"] = f"{figures}{when}, as reported by {counted(len(entry['sites']), 'site')}{data}"
+        sites = sum(one["loss"] is not None for one in entry["sites"].values()) or len(entry["sites"])
+        found["all sites"] = f"{figures}{when}, as reported by {counted(sites, 'site')}{data}"
     if best := scores["best"]:
         found["best round"] = f"{best['round']}. {best['note']}"
     if scores["stopped_after"] is not None:

@@ -25,7 +25,7 @@ from pydantic import (
 from p2pnode.aggregation.registry import JUDGED_ROTATED, ROTATED
 from p2pnode.config import class_shares as shares
 from p2pnode.config import genesis_versions as versions
-from p2pnode.config.consensus import DESCENT_REVISION, NEWTON_REVISION, REVISION, ROTATED_REVISION
+from p2pnode.config.consensus import DESCENT_REVISION, MASKED_REVISION, NEWTON_REVISION, REVISION, ROTATED_REVISION
 from p2pnode.config.data_schema import DataSchema, Scaling, is_of_tables
 from p2pnode.config.identity.keys import certificate_der, certified_key
 from p2pnode.config.newton import too_wide_for_estimates
@@ -161,18 +161,23 @@ class RecipeSettings(RecipeFields):
         has_changed = self.name in RECIPES and RECIPES[self.name].unstated_rule is not None
         return has_changed and self.rule is None and not self.secure_aggregation
 
-    def for_new_network(self, *, certify: bool = False, newton: bool = False) -> Self:
-        """These settings, stating each default that differs from what its absence means in a genesis."""
+    def for_new_network(self, *, certify: bool = False, newton: bool = False, follows_best: bool = False) -> Self:
+        """These settings, stating each default that differs from what its absence means in a genesis.
+
+        `follows_best` says whether the genesis has `keep_best` or `rollback`.
+        """
         stated: dict[str, object] = {}
         if self._leaves_patience_open:
             most = default_patience_max(self.name, self.patience, self.redundancy, self.circle)
             stated["patience_max"] = most if self.name == "consensus" else most or None
         if self._leaves_rule_open:
             stated["rule"] = default_rule(self.name, self.slices, self.circle, self.gather, self.redundancy)
-        if self.revision is None and str(stated.get("rule", self.rule)).endswith((ROTATED, JUDGED_ROTATED)):
+        if self.revision is None and follows_best:
+            stated["revision"] = REVISION
+        elif self.revision is None and str(stated.get("rule", self.rule)).endswith((ROTATED, JUDGED_ROTATED)):
             stated["revision"] = ROTATED_REVISION
         elif self.revision is None and (certify or self.name == "consensus"):
-            of_descent = REVISION if self.secure_aggregation and not self.shared_noise else DESCENT_REVISION
+            of_descent = MASKED_REVISION if self.secure_aggregation and not self.shared_noise else DESCENT_REVISION
             stated["revision"] = NEWTON_REVISION if newton else of_descent
         return self.model_copy(update=stated)
 

@@ -3,12 +3,15 @@
 from dataclasses import dataclass
 from typing import NamedTuple
 
-REVISION = 8
+REVISION = 9
 """The newest revision of the arithmetic that all members compute in a round or a step.
 
 A new genesis states the newest revision that concerns it, and a genesis that states none has revision 1. A network
 keeps its revision, so its results do not change with a new release.
 """
+
+MASKED_REVISION = 8
+"""The newest revision that concerns a network with a masked mean, unless it follows its best round."""
 
 ROTATED_REVISION = 7
 """The newest revision that concerns a network whose rule rotates."""
@@ -17,7 +20,7 @@ NEWTON_REVISION = 6
 """The newest revision that concerns a network with Newton's method."""
 
 DESCENT_REVISION = 5
-"""The newest revision that concerns a network which has neither that method, nor a masked mean, nor a rotation."""
+"""The newest revision that concerns a network without that method, a masked mean, a rotation and a best round."""
 
 
 class Features(NamedTuple):
@@ -33,6 +36,7 @@ class Features(NamedTuple):
         cuts_spikes: the spikes of a masked mean are cut.
         keeps_unanimous: a rule that rotates keeps the weights on which all models agree.
         caps_masked_growth: the length of masked updates cannot grow with the weights.
+        ignores_lone_failures: a loss that is not finite counts against a model only if other sites confirm it.
     """
 
     tolerates_abstention: bool
@@ -44,6 +48,7 @@ class Features(NamedTuple):
     cuts_spikes: bool
     keeps_unanimous: bool
     caps_masked_growth: bool
+    ignores_lone_failures: bool
 
 
 def features_of(revision: int) -> Features:
@@ -57,6 +62,7 @@ def features_of(revision: int) -> Features:
         cuts_spikes=revision >= 7,
         keeps_unanimous=revision >= 7,
         caps_masked_growth=revision >= 8,
+        ignores_lone_failures=revision >= 9,
     )
 
 

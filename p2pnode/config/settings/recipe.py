@@ -675,7 +675,8 @@ class RecipeFields(Growing):
         Annotated[int, Field(ge=1, le=consensus.REVISION)] | None,
         Setting(
             f"Of the common computation; by default 1. A new genesis with rounds has {consensus.DESCENT_REVISION}, "
-            f"or {consensus.NEWTON_REVISION} with Newton's method, or else {consensus.REVISION} with masks and no "
-            f"shared noise. One whose rule rotates has {consensus.ROTATED_REVISION}."
+            f"or {consensus.NEWTON_REVISION} with Newton's method, or else {consensus.MASKED_REVISION} with masks and "
+            f"no shared noise. One whose rule rotates has {consensus.ROTATED_REVISION}, and any with keep_best or "
+            f"rollback has {consensus.REVISION}."
         ),
     ] = Field(None, description="upgrade p2pnode")

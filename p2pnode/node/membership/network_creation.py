@@ -148,7 +148,10 @@ def genesis_of(values: Mapping[str, object], members: Sequence[Mapping[str, obje
     deal = None if genesis.resolved_recipe.circle is None else genesis.deal
     recipe, training = genesis.recipe, genesis.training
     if genesis.version > 1:
-        recipe = recipe.for_new_network(certify=genesis.certify, newton=bool(training.newton))
+        follows_best = genesis.keep_best or genesis.rollback
+        recipe = recipe.for_new_network(
+            certify=genesis.certify, newton=bool(training.newton), follows_best=follows_best
+        )
     recipe = recipe.with_stated_collusion(genesis.committee)
     return genesis.model_copy(
         update={"deal": deal, "recipe": recipe, "training": training.for_new_network(recipe.name, genesis.f)}

@@ -127,7 +127,10 @@ def test_only_a_new_genesis_with_rounds_states_the_revision(tmp_path):
     assert "revision" not in plain.text
     assert plain.recipe.for_new_network(certify=True).revision == 5
     assert plain.recipe.for_new_network(certify=True, newton=True).revision == 6
-    values["recipe"]["revision"] = 9
+    for name in ("keep_best", "rollback"):
+        scoring = {"score_every": 1, name: True}
+        assert found_network(tmp_path / name, 1, recipe={"name": "consensus"}, scoring=scoring)[0].revision == 9
+    values["recipe"]["revision"] = 10
     with raises("settings.invalid", match="upgrade p2pnode"):
         Genesis.checked(values, "genesis")
 

@@ -81,8 +81,10 @@ class BestRound:
                 self._counts[_STOPPED], self._counts[_WITHOUT_GAIN] = step, 0
         return bool(beaten)
 
-    def keep_own(self, learner: Learner) -> None:
+    def keep_own(self, learner: Learner) -> bool:
+        """Keeps the learner's own part. Returns False if that has NaN, so that it must never be loaded again."""
         self.own = {f"best_{name}": array for name, array in own_part(learner).items()}
+        return not any(np.isnan(array).any() for array in self.own.values())
 
     def restore_own(self, tensors: Mapping[str, NDArray[Any]]) -> None:
         self.own = {key: tensors[key].copy() for name in _OWN if (key := f"best_{name}") in tensors}

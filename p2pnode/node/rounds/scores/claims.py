@@ -48,6 +48,11 @@ class Score:
     held_out: bool = True
     like_constant: str = field(default="", compare=False)
 
+    @property
+    def is_valid(self) -> bool:
+        """Whether the loss is finite, so that it can be compared with another."""
+        return math.isfinite(self.loss)
+
     def shown(self) -> ScoreJson:
         """As JSON."""
         metrics = {name: finite(value) for name, value in self.metrics.items()}
@@ -60,6 +65,8 @@ class Score:
 
 class Claim(NamedTuple):
     """What a site states about a model. `change` is that of its loss since the best round, if it knows both.
+
+    With an invalid score, a `change` of `WORST` states that the site has had valid scores of earlier models.
 
     Only the site that a run leaves out states its `data`, and only for the exported model. Only under `rollback`
     does a site state that a model is `much_worse` than the best round's, and only of the last model.
@@ -110,13 +117,15 @@ def over_all(scores: Collection[Score]) -> Score | None:
     """The mean by samples, or the plain mean if a site states none; of each metric that most sites have.
 
     For a mean over samples, such as loss or accuracy, it is the score on all sites' data together. One false claim can
-    move it anywhere, so nothing is decided by it.
+    move it anywhere, so nothing is decided by it. Losses and metrics that are not finite are left out, unless all are.
     """
     if not scores:
         return None
+    scores = [score for score in scores if score.is_valid] or scores
     counted = all(score.samples for score in scores)
 
     def mean(values: list[tuple[float, Score]]) -> float:
+        values = [pair for pair in values if math.isfinite(pair[0])] or values
         weights = [score.samples or 1 if counted else 1 for _, score in values]
         return sum(value * weight for (value, _), weight in zip(values, weights, strict=True)) / sum(weights)
 
@@ -144,6 +153,37 @@ def is_ruined(votes: int, members: int, f: int) -> bool:
     They must be most members, and include two honest ones. So f liars and one site with unusual data are too few.
     """
     return 2 * votes > members and votes > one_honest_quorum(f)
+
+
+def has_diverged(claims: Collection[Claim], members: int, f: int) -> bool:
+    """Returns whether the invalid scores among these claims are the model's fault, and not a single site's.
+
+    Sites that had valid scores must now have invalid ones. They must outnumber the sites with valid scores, and include
+    two honest ones, unless they are all members. A site that never had a valid score says nothing about the model.
+    """
+    failures, valid = sum(map(_is_failure, claims)), sum(claim.score.is_valid for claim in claims)
+    return failures == members or is_ruined(failures, failures + valid, f)
+
+
+def compared_changes(claims: Collection[Claim], members: int, f: int) -> list[int | None]:
+    """Returns the changes by which the members judge a model. An invalid score counts only if it `has_diverged`."""
+    diverged = has_diverged(claims, members, f)
+    return [claim.change for claim in claims if claim.score.is_valid or (diverged and _is_failure(claim))]
+
+
+def votes_for_rollback(claims: Collection[Claim], members: int, f: int) -> int:
+    """Returns how many of these claims find the last model much worse than the best one.
+
+    A single invalid score is no vote, unless all but f members vote. These may be all the honest ones, whom the liars
+    must not overrule.
+    """
+    votes = [claim for claim in claims if claim.much_worse]
+    is_lone = sum(not claim.score.is_valid for claim in votes) == 1
+    return len(votes) - (is_lone and members - len(votes) >= one_honest_quorum(f))
+
+
+def _is_failure(claim: Claim) -> bool:
+    return not claim.score.is_valid and claim.change == WORST
 
 
 def is_better(changes: Collection[int], f: int, revision: int = REVISION) -> bool | None:

@@ -17,6 +17,9 @@ ones, so it is kept apart from them, from the mean of all sites, and from every 
 A site compares only scores of the same data. Data and code may change between two `Examiner`s, as at any restart. So
 a new one scores the best model again. Verdicts leave out earlier scores if that model, or the final one, gets another
 score than it had, or if the number of samples has changed.
+
+From revision 9 on, the members decide as if a site with an invalid score had not scored, unless the model
+`has_diverged`. Such a score is shared and shown all the same. It is no baseline: the site scores the best model again.
 """
 
 import math
@@ -32,11 +35,24 @@ from p2pnode.arrays.vectors import Vector
 from p2pnode.config.consensus import REVISION
 from p2pnode.config.data_schema import TABLE_TASK
 from p2pnode.config.genesis import Genesis
+from p2pnode.config.round_settings import features_of
 from p2pnode.config.scoring import EARLY_ROUNDS, default_interval
 from p2pnode.config.site.node_config import NodeConfig
 from p2pnode.node.rounds.scores import verdicts
 from p2pnode.node.rounds.scores.best import BestRound
-from p2pnode.node.rounds.scores.claims import TRAILER_BYTES, Claim, Score, change, decode, encode, is_ruined
+from p2pnode.node.rounds.scores.claims import (
+    TRAILER_BYTES,
+    WORST,
+    Claim,
+    Score,
+    change,
+    compared_changes,
+    decode,
+    encode,
+    has_diverged,
+    is_ruined,
+    votes_for_rollback,
+)
 from p2pnode.node.rounds.scores.examiner import Examiner, TrainerExaminer
 from p2pnode.node.rounds.scores.record import Entry, Record
 from p2pnode.node.rounds.scores.verdicts import ModelVerdict
@@ -147,6 +163,8 @@ class Scoreboard:
         self._terms, self._learner, self._examiner = terms, learner, examiner
         self._measured, self._timed, self._keep = measured, timed, keep
         self._names, self._steps, self._shared = terms.names, terms.steps, terms.score_every > 0
+        self._voters = len(terms.names) - (terms.left_out is not None)
+        self._ignores_lone_failures = features_of(terms.revision).ignores_lone_failures
         self.every = terms.score_every or default_interval(terms.steps)
         self.best: BestRound | None = None
         chooses = terms.keep_best or terms.rollback
@@ -247,6 +265,8 @@ class Scoreboard:
         if self._own is not None and self._terms.shares:
             compared = self.best is not None and at_best is not None and at_best[0] == self.best.round
             claim = Claim(self._own, change(self._own.loss, at_best[1]) if at_best and compared else None)
+            if self._ignores_lone_failures and not self._own.is_valid and self._had_valid_score():
+                claim = claim._replace(change=WORST)
             if slot.exchange == self._choosing and compared and not self.keeps_best:
                 claim = claim._replace(much_worse=self._is_much_worse_than_best(self._own))
         return encode(claim)
@@ -261,15 +281,14 @@ class Scoreboard:
         claims = {self._names[member]: claim for member, one in trailers.items() if (claim := decode(one)) is not None}
         own = self._record(step, {name: claim.score for name, claim in claims.items()})
         counted = [claim for name, claim in claims.items() if name != self._terms.left_out]
-        changes, is_best = [claim.change for claim in counted], False
+        is_best = False
         if best is not None and slot.exchange == self._choosing and best.round is not None:
             self._closed[0] = self._choice(best, counted)
         elif best is not None and slot.exchange == TRAINING and self.stop_at is None and (step or self.keeps_best):
-            is_best = best.challenge(step, model, changes, counts=step % self.every == 0)
+            is_best = best.challenge(step, model, self._changes(counted), counts=step % self.every == 0)
         if best is not None and is_best:
-            best.keep_own(self._learner)
-            self.record.kept, self.record.at_best = step, None if own is None else (step, own.loss)
-            self._own_at_best = own
+            self.record.kept = step if best.keep_own(self._learner) else None
+            self._set_baseline(step, own)
         if claims:
             self._publish(slot)
         return is_best and best is not None and bool(best.own)  # no peer can supply these after a crash
@@ -373,9 +392,29 @@ class Scoreboard:
     def _choice(self, best: BestRound, claims: Sequence[Claim]) -> int:
         """Returns which model the network exports, by the agreed claims on the last one."""
         if self.keeps_best:
-            return {True: _LAST, False: _EARLIER, None: _UNOPPOSED}[best.is_beaten([one.change for one in claims])]
-        members = len(self._names) - (self._terms.left_out is not None)
-        return _EARLIER if is_ruined(sum(one.much_worse for one in claims), members, self._terms.f) else _LAST
+            return {True: _LAST, False: _EARLIER, None: _UNOPPOSED}[best.is_beaten(self._changes(claims))]
+        votes = sum(one.much_worse for one in claims)
+        if self._ignores_lone_failures:
+            votes = votes_for_rollback(claims, self._voters, self._terms.f)
+        return _EARLIER if is_ruined(votes, self._voters, self._terms.f) else _LAST
+
+    def _changes(self, claims: Sequence[Claim]) -> list[int | None]:
+        """Returns the changes that decide whether the model of these claims is the new best."""
+        if not self._ignores_lone_failures:
+            return [claim.change for claim in claims]
+        if self.best_round is None and has_diverged(claims, self._voters, self._terms.f):
+            return []  # Any model with enough scores would become the first best one.
+        return compared_changes(claims, self._voters, self._terms.f)
+
+    def _had_valid_score(self) -> bool:
+        earlier = (entry.own for entry in self.record.rounds.values())
+        return self.record.at_best is not None or any(score is not None and score.is_valid for score in earlier)
+
+    def _set_baseline(self, step: int, score: Score | None) -> None:
+        """Notes this site's score of the best round's model, with which it compares later models."""
+        if self._ignores_lone_failures and score is not None and not score.is_valid:
+            score = None
+        self.record.at_best, self._own_at_best = None if score is None else (step, score.loss), score
 
     def _is_much_worse_than_best(self, last: Score) -> bool:
         initial = self.record.comparable().initial
@@ -417,7 +456,7 @@ class Scoreboard:
             self._publish(Slot(step))
 
     def _recall_best(self, model: Vector) -> None:
-        """Score the best model if this examiner has not: the site has restarted, joined later, or was away."""
+        """Score the best model if this examiner has not: the site has restarted, was away, or had no valid score."""
         best, at_best = self.best, self.record.at_best
         if best is None or best.round is None:
             return
@@ -427,10 +466,11 @@ class Scoreboard:
             return
         with best.loaded(self._learner, model, with_own=self.record.kept == best.round):
             score = self._score(best.round, common=False)
-        self.record.at_best = None if score is None else (best.round, score.loss)
-        self._own_at_best = score
+        self._set_baseline(best.round, score)
         step, earlier = self._began
-        if score is not None and earlier is not None and earlier[0] == best.round and _differs(score.loss, earlier[1]):
+        if score is None or not score.is_valid or earlier is None:
+            return
+        if earlier[0] == best.round and _differs(score.loss, earlier[1]):
             self.record.begin_anew(step)
 
     def _publish(self, position: Slot, *, final: bool = False) -> None:

@@ -72,7 +72,7 @@ INITIAL = ModelVerdict(
 
 _NO_LOSS = ModelVerdict(
     "not chosen",
-    "keep-best: it compares losses, and this site's is NaN, so the site found no round better than the initial model. "
+    "keep-best: it compares losses, and this site's is NaN, so the site could not tell which round was best. "
     "Remedy: give a loss for held-out data, or create the network without --keep-best",
 )
 
@@ -218,7 +218,7 @@ def of_the_choice(
         mixed: this site lacks its personal layers of that round.
         entry: as in `of_own_scores`.
     """
-    most = max((len(one.sites) for one in record.rounds.values()), default=0)
+    most = max((sum(score.is_valid for score in one.sites.values()) for one in record.rounds.values()), default=0)
     remedy = f"Remedy: let at least {honest_majority_quorum(f)} sites score the model, and share their scores"
     if step is None:
         yield ModelVerdict(

@@ -1,6 +1,7 @@
 """Sites whose data change at a restart. A model is one number, and its loss is the distance from a site's data."""
 
 import copy
+import math
 import random
 
 import numpy as np
@@ -10,7 +11,7 @@ import torch
 from p2pnode.loop.entry_points import ATTACH
 from p2pnode.loop.evaluation import LoopExaminer
 from p2pnode.node.rounds.scores.best import BestRound
-from p2pnode.node.rounds.scores.claims import Score, change, decode
+from p2pnode.node.rounds.scores.claims import WORST, Claim, Score, change, decode, encode
 from p2pnode.node.rounds.scores.scoreboard import Scoreboard, Terms
 from p2pnode.node.rounds.scores.verdicts import other_data
 from p2pnode.protocols.header import Slot
@@ -25,7 +26,7 @@ class Site:
     def __init__(self, me, data, steps, saved=None, *, measures=True, keep_best=True, samples=10, n=4, f=1, **terms):
         self.data, self.model, self.own, self.measures, self.samples = data, 0.0, 0.0, measures, samples
         self.examiner = LoopExaminer(lambda work: work(), (lambda *_: self.score()) if measures else None)
-        terms = Terms(list("abcd"[:n]), "abcd"[me], f, 0, steps, 1, keep_best=keep_best, **terms)
+        terms = Terms(list("abcdefg"[:n]), "abcdefg"[me], f, 0, steps, 1, keep_best=keep_best, **terms)
         self.board = Scoreboard(terms, self, self.examiner, pools=False)
         if saved is not None:
             self.board.restore(dict(saved), same_network=True)
@@ -187,3 +188,120 @@ def test_site_that_keeps_its_scores_sends_none_in_any_round(shares):
     site = Site(0, 0, 2, shares=shares)
     slots = Slot(0, TRAINING), Slot(1, TRAINING), Slot(2, CLOSING), Slot(2, CLOSING + 1)
     assert [decode(site.propose(slot, np.float32([1]))) is not None for slot in slots] == [shares] * 4
+
+
+class FaultySite(Site):
+    """In the `bad` rounds, each of its losses is `fault`. With None, it has no score then."""
+
+    bad, fault, step = (), math.nan, 0
+
+    def score(self):
+        if self.step not in self.bad:
+            return super().score()
+        return None if self.fault is None else Score(self.fault, self.samples)
+
+
+def decisions(models, data, f, bad, fault=math.nan, lies=None, **terms):
+    """Returns the best round and the stop after each round, and then the exported round.
+
+    `bad` has the rounds of each faulty site. `lies` has the trailers of the last sites in each round.
+    """
+    steps, found = len(models) - 1, []
+    sites = [FaultySite(me, own, steps, n=len(data), f=f, **terms) for me, own in enumerate(data)]
+    for step, value in enumerate(models):
+        slot, model = Slot(step, TRAINING if step < steps else CLOSING), np.float32([value])
+        for me, site in enumerate(sites):
+            site.bad, site.fault, site.step = bad.get(me, ()), fault, step
+        trailers = [site.propose(slot, model) for site in sites]
+        for liar, lie in enumerate(lies[step] if lies else (), 1):
+            trailers[-liar] = lie
+        for site in sites:
+            site.board.apply(slot, dict(enumerate(trailers)), model)
+        found.append((sites[0].board.best_round, sites[0].board.stop_at))
+    [exported] = {site.board.exported_round for site in sites}
+    return found, exported
+
+
+def drawn_lies(chance, f, rounds):
+    def lie():
+        loss, changed = chance.choice([1.0, math.nan, math.inf]), chance.choice([None, -WORST, 0, WORST])
+        return encode(chance.choice([None, *[Claim(Score(loss), changed, much_worse=chance.random() < 0.5)] * 4]))
+
+    return [[lie() for _ in range(f)] for _ in range(rounds)]
+
+
+@pytest.mark.parametrize(
+    ("n", "f"),
+    [(3, 0), (4, 1), *(pytest.param(*size, marks=pytest.mark.long) for size in ((2, 0), (5, 0), (5, 1), (7, 2)))],
+)
+def test_members_decide_as_if_a_site_with_invalid_scores_had_none_whatever_the_liars_claim(n, f):
+    for seed in range(40):
+        chance = random.Random(seed)
+        models, data = [chance.randint(-9, 9) for _ in range(9)], [chance.randint(-3, 3) for _ in range(n)]
+        cut = chance.randrange(9)
+        bad = {0: chance.choice([range(9), range(cut), range(cut, 9), [cut], chance.sample(range(9), 4)])}
+        terms = {"measures": chance.random() < 0.7, "lies": drawn_lies(chance, chance.randint(0, f), 9)}
+        terms |= chance.choice([{"stop_after": 2}, {}, {"keep_best": False, "rollback": True}])
+        (on_the_way, exported), (expected, silent) = (
+            decisions(models, data, f, bad, fault, **terms)
+            for fault in (chance.choice([math.nan, math.inf, -math.inf]), None)
+        )
+        assert on_the_way == expected, seed
+        if exported != silent:  # The one exception: the site confirms a rollback for which all but f others vote.
+            assert terms.get("rollback"), seed
+            assert sum(abs(models[-1] - own) > abs(models[exported] - own) for own in data[1:]) >= n - 2 * f - 1, seed
+
+
+@pytest.mark.parametrize(("n", "f"), [(3, 0), (5, 1)])
+def test_one_invalid_score_completes_no_majority_for_a_rollback(n, f):
+    data, terms = [0] * (1 + n // 2) + [9] * (n // 2), {"keep_best": False, "rollback": True}
+    assert decisions([-30, 0, 9], data, f, {}, **terms)[1] == 1
+    assert decisions([-30, 0, 9], data, f, {0: [2]}, **terms)[1] == 2
+
+
+def test_liar_cannot_prevent_a_rollback_because_one_honest_loss_has_overflowed():
+    lies = [[encode(Claim(Score(1.0), -WORST))]] * 3
+    assert decisions([30, 0, 99], [0] * 4, 1, {0: [2]}, lies=lies, keep_best=False, rollback=True)[1] == 1
+
+
+@pytest.mark.parametrize(("n", "f"), [(1, 0), (2, 0), (3, 0), (5, 0), (4, 1), (5, 1), (7, 2)])
+def test_model_that_most_sites_cannot_score_is_never_the_best_stops_the_run_and_is_rolled_back(n, f):
+    """The other sites find each model better than the last."""
+    for seed in range(10):
+        chance, models = random.Random(seed), [9, 8, 7, 6, 5, 4, 3]
+        bad = dict.fromkeys(range(chance.randint(n // 2 + 1, n - f)), range(3, 7))
+        how = {"fault": chance.choice([math.nan, math.inf]), "lies": drawn_lies(chance, f, 7)}
+        on_the_way, exported = decisions(models, [0] * n, f, bad, **how, stop_after=2)
+        assert exported == 2, seed
+        if len(bad) > 2 * f:  # With fewer, liars can delay a stop by their silence, as with any scores.
+            assert on_the_way[-1] == (2, 5), seed
+        assert decisions(models, [0] * n, f, bad, **how, keep_best=False, rollback=True)[1] == (2 if n > 1 else 6), seed
+
+
+def test_diverged_model_is_not_the_first_best_one():
+    found, _ = decisions([9, 8, 7, 6], [0] * 3, 0, {0: [1], 1: [1]}, keep_best=False, rollback=True)
+    assert [best for best, _ in found[:3]] == [None, None, 2]
+
+
+@pytest.mark.parametrize("measures", [True, False])
+def test_site_without_a_valid_baseline_votes_no_worse_model_in(measures):
+    assert decisions([9, 0, 5, 6], [0] * 3, 0, {0: [1]}, measures=measures)[0][2] == (1, None)
+
+
+def test_sites_that_never_had_a_valid_score_leave_the_choice_to_the_others():
+    assert decisions([9, 5, 0, 6], [0] * 3, 0, dict.fromkeys((0, 1), range(4)), stop_after=1)[1] == 2
+
+
+def test_earlier_revision_keeps_its_decisions():
+    run = [9, 8, 7, 6, 5], [0] * 3, 0, {0: range(1, 5)}
+    assert decisions(*run, stop_after=2, revision=8)[0][-1] == (0, 3)
+    assert decisions(*run, stop_after=2)[0][-1] == (3, None)
+
+
+def test_own_part_with_nan_is_not_loaded_with_the_best_model():
+    sites = [Site(me, 0, 2, n=3, f=0) for me in range(3)]
+    play(sites, 0, 9)
+    sites[0].own = math.nan
+    play(sites, 1, 0)
+    sites[0].own = 0.0
+    assert (finish(sites, 2, 5)[0], sites[0].own) == (1, 0.0)

@@ -45,6 +45,14 @@ def test_figure_over_all_weights_by_samples_only_if_all_state_them():
     assert over_all([one, Score(3.0)]).loss == 2.0
 
 
+@pytest.mark.parametrize("bad", [math.nan, math.inf, -math.inf])
+def test_figure_over_all_leaves_out_what_is_not_finite_unless_all_is(bad):
+    sound = [Score(1.0, 30, {"accuracy": 0.5}), Score(3.0, 10, {"accuracy": bad})]
+    assert over_all([*sound, Score(bad, None, {"accuracy": 0.0})]) == Score(1.5, 40, {"accuracy": 0.5})
+    without_loss = over_all([Score(bad, 5, {"map": 0.5})] * 2)
+    assert (without_loss.is_valid, without_loss.metrics) == (False, {"map": 0.5})
+
+
 @pytest.mark.long
 @given(st.floats(), st.floats())
 def test_change_is_bounded_and_has_the_sign_of_the_difference(loss, earlier):
