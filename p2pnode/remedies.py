@@ -26,6 +26,7 @@ _ROWS: tuple[tuple[str, ...], ...] = (
     ),
     ("run.small-updates-discarded", "train in float32, or raise the learning rate"),
     ("run.result", "run.not-measured", "check the model on held-out data before you use it"),
+    ("run.loss-not-finite", "run.no-test-data", "check this site's held-out data"),
     ("run.model-not-certified", "take the export of a member whose model is certified"),
     (
         "run.no-progress",

@@ -226,7 +226,7 @@ def _interval(trainer: Trainer) -> int:
 
 def _measured(trainer: Trainer) -> dict[str, Any]:
     metrics, data = _named(_validated(trainer), "val"), getattr(trainer.val_dataloaders, "dataset", None)
-    return {**metrics, "samples": len(data) if isinstance(data, Sized) else 0}
+    return {**metrics, "samples": len(data)} if isinstance(data, Sized) else metrics
 
 
 def _validated(trainer: Any) -> dict[str, Any]:

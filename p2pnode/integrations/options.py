@@ -212,6 +212,8 @@ class Run:
             text = f"the evaluation for a score of the network failed: {error!r}"
             self.network.warn(Finding("attach.evaluation-failed", "note", text, remedy="let it run at any time"))
             metrics = {}
+        if metrics.get("samples") == 0:
+            return metrics
         judges = (BestModelOption("", "loss", higher=False), *self._criteria)
         self._judge = judge = next((each for each in judges if each.metric in metrics), None)
         self._scores = judge is not None

@@ -217,7 +217,8 @@ def _evaluated(trainer: Trainer) -> dict[str, float]:
     data = trainer.eval_dataset
     if isinstance(data, dict) and (losses := [metrics[key] for name in data if (key := f"{name}_loss") in metrics]):
         return {"loss": statistics.fmean(losses), **metrics}
-    return {**metrics, "samples": _length(data) or 0} if "loss" in metrics else metrics
+    samples = _length(data)
+    return {**metrics, "samples": samples} if samples == 0 or (samples and "loss" in metrics) else metrics
 
 
 def _named(given: Mapping[str, object], model: object, args: TrainingArguments) -> dict[str, float]:

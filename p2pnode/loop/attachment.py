@@ -86,10 +86,11 @@ def attach(
             names.
         evaluate: This function scores the network's model on this site's held-out data.
             It takes the model, and returns numbers by name. One must be "loss", and "samples" may give the number of
-            samples. All ranks call it, in evaluation mode and without gradients. In `consensus`, they do so at the
-            start, every `Network.score_every` rounds and a few times at the end, and the members get the scores. The
-            other recipes call it about ten times on the way, at most every `evaluate_every` steps and at least every
-            1,000 optimizer steps. At the end they score the initial and the final model. Their scores stay here.
+            samples; 0 means no score. All ranks call it, in evaluation mode and without gradients. In `consensus`,
+            they do so at the start, every `Network.score_every` rounds and a few times at the end, and the members get
+            the scores. The other recipes call it about ten times on the way, at most every `evaluate_every` steps and
+            at least every 1,000 optimizer steps. At the end they score the initial and the final model. Their scores
+            stay here.
         keep_best: If this is true, a new network gets `--keep-best`, and ends with its best model. That needs scores.
         patience: A new network stops after this many optimizer steps without a better score, and keeps its best model.
         unfreeze: Name the frozen layers that the loop will unfreeze, or give True for all. A new network exchanges them
@@ -321,11 +322,13 @@ class Network:
         """Shows your own metrics, such as `accuracy=` and `loss=`, in the node's status. They stay at this site.
 
         Once the network has finished, the metrics go into the result, also after the block. They must then be those of
-        the final model.
+        the final model. With `samples=0`, they count as not measured, as does a NaN loss after a score of 0 samples.
 
         Raises:
             RunFailed: The final model's `loss` is not finite.
         """
+        if self._exchange.evaluator.is_of_no_data(metrics):
+            return
         if self._position.state == State.FINISHED and self._exchange.changes.changed:
             text = "the model is no longer the network's final one, so its metrics are not in the result"
             remedy = "report before you load other weights, cast them, or train on"
@@ -343,11 +346,14 @@ class Network:
         Raises:
             ConfigError: The metrics have no `loss`.
         """
-        score, common = score_of(metrics, "network.score"), self.common
-        if common and self._position.state == State.TRAINS and self._evaluated is None:
+        common = self.common
+        is_shared = common and self._position.state == State.TRAINS and self._evaluated is None
+        score = self._exchange.evaluator.accepted(score_of(metrics, "network.score"), self.round, on_the_way=is_shared)
+        if is_shared:
             self._exchange.position = self._position._replace(score_due=False)
+        if is_shared and score is not None:
             self._exchange.backend.hand_in(self.round, score)
-        if self._evaluated is None:
+        if self._evaluated is None and score is not None:
             self.report(loss=score.loss, **score.metrics)
         return common
 

@@ -7,7 +7,7 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, SupportsFloat, TypeAlias
 
 import numpy as np
 import torch
@@ -23,6 +23,7 @@ from p2pnode.loop.site import Position, State
 from p2pnode.loop.weights.live_model import LiveModel, marks_of
 from p2pnode.loop.weights.snapshot import Snapshot
 from p2pnode.node.rounds.scores.claims import Score
+from p2pnode.node.runtime.model_checks import NO_TEST_DATA, invalid_loss
 from p2pnode.storage.cold_vectors import cold_vector
 from p2pnode.training.datasets.randomness import restored_generators
 from p2pnode.training.devices import started_gpus
@@ -85,7 +86,8 @@ def measure_final(evaluate: Evaluate, module: nn.Module) -> Score | None:
 def score_of(found: object, source: str) -> Score:
     """Converts the metrics that a script has returned by name into a `Score`.
 
-    Entries that are not single numbers are left out. The entry "samples" gives the number of evaluated samples.
+    Entries that are not single numbers are left out. The entry "samples" gives the number of evaluated samples. If
+    that is 0, the other entries mean nothing, and `Evaluator.accepted` drops the score.
 
     Raises:
         ConfigError: `found` is no mapping, or has no single number named "loss". The message begins with `source`.
@@ -93,6 +95,8 @@ def score_of(found: object, source: str) -> Score:
     if not isinstance(found, Mapping):
         raise ConfigError(f"{source}: it returns a {type(found).__name__}", remedy=_FORM, code="evaluate.no-loss")
     numbers = {str(name): number for name, value in downloaded(found).items() if (number := _number(value)) is not None}
+    if numbers.get("samples") == 0:
+        return Score(math.nan, 0)
     if "loss" not in numbers:
         raise ConfigError(
             f'{source}: no single number is named "loss" among {list(found)}', remedy=_FORM, code="evaluate.no-loss"
@@ -167,6 +171,7 @@ class Evaluator:
     Attributes:
         running: During a call, this holds the model's round and whether it is the common model. Otherwise it is None.
         latest: This holds the score that the latest call returned.
+        lacks_data: This is True while the script's latest score was of 0 samples.
         entered: This becomes True when the with block has begun.
     """
 
@@ -176,8 +181,8 @@ class Evaluator:
         self._evaluate, self._model, self._ranks, self._warn = evaluate, model, ranks, warn
         self.running: Position | None = None
         self.latest: Score | None = None
-        self.entered = False
-        self._may_write = True
+        self.entered = self.lacks_data = False
+        self._may_write, self._has_told = True, False
         self._postponed: tuple[Position, Snapshot] | None = None
 
     def lead(self, step: int, common: bool, final: bool) -> Score | None:
@@ -226,6 +231,32 @@ class Evaluator:
             self._warn(_lost_score(error))
         return None if score is None else (position.round, score)
 
+    def accepted(self, score: Score | None, step: int, *, on_the_way: bool) -> Score | None:
+        """Returns the script's score of the model after `step` rounds, or None if it is of 0 samples.
+
+        It warns of the first such score, or of the first invalid one of a common model `on_the_way`. An invalid score
+        is returned, since only the members together can tell whether the model is to blame.
+        """
+        if score is None:
+            return None
+        self.lacks_data = score.samples == 0
+        if self.lacks_data and not self._has_told:
+            self._has_told = True
+            self._warn(Finding("attach.no-test-data", "note", *NO_TEST_DATA))
+        elif on_the_way and not (score.is_valid or self._has_told):
+            self._has_told = True
+            words = invalid_loss(score.loss, step)
+            later = Finding("attach.loss-not-finite", "note", *words)
+            self._warn(later if step else Finding("attach.initial-loss-not-finite", "note", *words))
+        return None if self.lacks_data else score
+
+    def is_of_no_data(self, report: Mapping[str, SupportsFloat]) -> bool:
+        """Returns True if the script's report states 0 samples, or has a NaN loss while the script `lacks_data`."""
+        if "samples" in report and float(report["samples"]) == 0:
+            self.accepted(Score(math.nan, 0), 0, on_the_way=False)
+            return True
+        return "samples" not in report and self.lacks_data and math.isnan(report.get("loss", 0.0))
+
     def _call(self, position: Position) -> tuple[Score | None, ConfigError | None]:
         """Calls the script's `evaluate` once, undoes its writes to the weights, and returns its score and its error.
 
@@ -240,6 +271,7 @@ class Evaluator:
         before, marks = self._model.snapshot(exchanged if self._may_write else []), marks_of(exchanged)
         try:
             score = (measure_final if position.final else measure)(self._evaluate, self._model.module)
+            score = self.accepted(score, position.round, on_the_way=bool(position.common and not position.final))
         except ConfigError as failure:
             error = failure
         finally:
@@ -248,10 +280,6 @@ class Evaluator:
             # A constraint in `forward` writes weights. The next call copies them only if this one wrote or failed.
             self._may_write = error is not None or marks != marks_of(exchanged)
             before.restore()
-        if score is not None and position.common and not position.round and not math.isfinite(score.loss):
-            text = f"evaluate: the loss of the initial model is {score.loss}, and such a final one fails the run"
-            remedy = "check that this site has held-out data, and that they have no NaN"
-            self._warn(Finding("attach.initial-loss-not-finite", "note", text, remedy))
         with saying_if_late(f"{_ALONE}: {error}") if error and self._model.shards else nullcontext():
             [failed] = self._ranks.numbers(error is not None)
         return score, (

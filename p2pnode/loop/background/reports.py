@@ -23,13 +23,15 @@ def with_report(result: Result, metrics: Mapping[str, float]) -> Result:
 
     A loss that is not finite makes the result a failure. Any metric removes the verdict that the model was not checked.
     """
+    if failure := loss_failure(metrics.get("loss", 0.0)):
+        failure += ". A site without test data reports samples=0"
     known = result.metrics | {name: finite(value) for name, value in metrics.items() if name != "loss"}
     return replace(
         result,
         accuracy=known.get("accuracy"),
         loss=finite(metrics["loss"]) if "loss" in metrics else result.loss,
         metrics=known,
-        failure=result.failure or loss_failure(metrics.get("loss", 0.0)),
+        failure=result.failure or failure,
         verdicts=tuple(verdict for verdict in result.verdicts if verdict.kind != "not checked" or not metrics),
     )
 

@@ -346,7 +346,9 @@ class RoundWorker(Worker):
 
     def _measured(self, step: int, score: Score) -> None:
         """The trainer has a curve of its own, by `evaluate_every`."""
-        if not isinstance(self._examiner, TrainerExaminer):
+        if isinstance(self._examiner, TrainerExaminer):
+            self._tell_invalid_loss(step, self._examiner.latest)
+        else:
             self._note_evaluation(step, score.as_evaluation())
             self._keeper.note(step, score)
 

@@ -73,6 +73,25 @@ def weights_failure(learner: Learner) -> str | None:
     return None
 
 
-def loss_failure(loss: float) -> str | None:
-    """Cause and remedy, if the final model's loss is not finite."""
-    return None if math.isfinite(loss) else f"the final model's test loss is {loss}. Remedy: {AGAINST_DIVERGENCE}"
+def loss_failure(loss: float, initial: float = 0.0) -> str | None:
+    """Cause and remedy, if the final model's loss is not finite. The training is not to blame if `initial` is not."""
+    if math.isfinite(loss):
+        return None
+    if math.isfinite(initial):
+        return f"the final model's test loss is {loss}. Remedy: {AGAINST_DIVERGENCE}"
+    return (
+        f"the final model's test loss is {loss}, and the initial model's was {initial}. Remedy: check this site's "
+        'held-out data for NaN. A script without such data says so by "samples": 0'
+    )
+
+
+def invalid_loss(loss: float, step: int) -> tuple[str, str]:
+    """Returns the text and the remedy of the note on a site's first test loss that is not finite."""
+    model = f"the model after step {step} of the network" if step else "the initial model"
+    text = f"this site's test loss of {model} is {loss}, and such a final one fails the run"
+    remedy = "check this site's held-out data for NaN and huge values"
+    return text, remedy + ". If most sites have this note, the model has diverged: lower the learning rate" * bool(step)
+
+
+NO_TEST_DATA = "this site's test data have 0 samples, so it scores no model", "give it held-out data, if it has any"
+"""The text and the remedy of the note for such a site. It trains like any other."""

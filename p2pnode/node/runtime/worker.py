@@ -1,5 +1,6 @@
 """What the worker of every recipe does after a step: checkpoints, evaluations and the user's callback."""
 
+import math
 import shlex
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
@@ -29,9 +30,11 @@ from p2pnode.node.rounds.scores.verdicts import ModelVerdict
 from p2pnode.node.runtime.divergence.watch import DivergenceWatch
 from p2pnode.node.runtime.lost_steps import WorkRecord
 from p2pnode.node.runtime.model_checks import (
+    NO_TEST_DATA,
     UNTRAINED,
     InitialModel,
     has_exploded,
+    invalid_loss,
     loss_failure,
     weights_failure,
 )
@@ -160,6 +163,10 @@ class Worker(ABC):
         self._log = log
         self._on_step = context.on_step
         self._stopped = context.stopped
+        self._has_told_invalid_loss = False
+        self._lacks_test_data = isinstance(trainer, Trainer) and trainer.task.has_empty_test
+        if self._lacks_test_data:
+            log.warning("no test data", reason=NO_TEST_DATA[0], remedy=NO_TEST_DATA[1])
 
     def _note_start(self, vector: Vector) -> None:
         """Take the learner's θ before any checkpoint. In `consensus`, the replica's θ spares a loop a second copy."""
@@ -273,7 +280,9 @@ class Worker(ABC):
                 self.work.vouch()
         evaluation = self._evaluate_final()
         self.work.reject(weights_failure(self.trainer))
-        self.work.reject(None if evaluation is None or evaluation.metric_only else loss_failure(evaluation.loss))
+        if evaluation is not None and not evaluation.metric_only:
+            initial = self._own_scores_at_end[0].initial
+            self.work.reject(loss_failure(evaluation.loss, 0.0 if initial is None else initial.loss))
         if self.model_step and _INITIAL_MODELS[self.trainer].matches(self.exchanged_model):
             entry = self.trainer.entry
             self.work.reject(UNTRAINED if entry is None else f"{UNTRAINED}; {entry.count_steps}")
@@ -349,11 +358,24 @@ class Worker(ABC):
         return self._evaluate(self._steps, None)
 
     def _evaluate(self, steps: int, samples: int | None) -> Evaluation | None:
+        if self._lacks_test_data:
+            return None
         with self._phases.during("evaluation"):
             seen = self.trainer.evaluate(samples, abort=self._stopped)
         if seen is None and samples is not None:  # the status keeps a loop's last report
             return None
+        if samples is not None:
+            self._tell_invalid_loss(steps, seen)
         return self._note_evaluation(steps, seen)
+
+    def _tell_invalid_loss(self, steps: int, seen: Evaluation | None) -> None:
+        """Warns of a task's first test loss on the way that is not finite. A script's `Evaluator` does that itself."""
+        if seen is None or seen.metric_only or math.isfinite(seen.loss) or self.trainer.scripted:
+            return
+        if not self._has_told_invalid_loss:
+            self._has_told_invalid_loss = True
+            reason, remedy = invalid_loss(seen.loss, steps)
+            self._log.warning("loss not finite", step=steps, reason=reason, remedy=remedy)
 
     def _note_evaluation(self, steps: int, seen: Evaluation | None) -> Evaluation | None:
         if self._stopped() and seen is not None and not self.trainer.scripted:

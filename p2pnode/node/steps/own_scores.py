@@ -72,7 +72,7 @@ def scores_of_script(examiner: Examiner, steps: int, earlier: OwnScores | None =
     initial, again = examiner.initial_score(), examiner.score(steps)
     if initial is None or again is None or initial.samples != final.samples:
         return Record(), final
-    if not math.isclose(final.loss, again.loss, rel_tol=_REPEATED):
+    if (initial.is_valid or final.is_valid) and not math.isclose(final.loss, again.loss, rel_tol=_REPEATED):
         return Record(), final
     return Record({0: Entry(initial), **({} if earlier is None else earlier.of_samples(final.samples))}), final
 

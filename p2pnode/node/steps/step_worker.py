@@ -118,7 +118,8 @@ class ComputeWorker(Worker):
         self._examiner, self._terms = examiner, Terms.of(genesis, member.config)
         self._own_scores: OwnScores | None = None
         every = member.config.evaluate_every
-        if every and (isinstance(trainer, Trainer) or (examiner is not None and examiner.measures)):
+        can_score = isinstance(trainer, Trainer) or (examiner is not None and examiner.measures)
+        if every and can_score and not self._lacks_test_data:
             self._own_scores = OwnScores(self._measure, checkpoint)
         self._script_every = interval_of_script(self._steps, recipe.local_steps, every) if trainer.scripted else 0
         self._untrained_steps = 0

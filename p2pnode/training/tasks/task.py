@@ -62,6 +62,8 @@ class Task:
         may_balance: False for a Byzantine node that ignores the genesis' setting `balance`.
         adds_noise: False for a Byzantine node that omits the noise which the genesis' setting `privacy` requires.
         default_gpu: True if the user had made a GPU torch's default device when the task was made; see `defaults_on`.
+        has_empty_test: True if the user's test data have no samples. The node then scores no model, and `test` is
+            `train`.
     """
 
     name: str
@@ -83,6 +85,7 @@ class Task:
     default_gpu: bool = False
     draws_from: Tensor | None = None
     steer: Callable[[Tensor, Tensor], None] | None = None
+    has_empty_test: bool = False
 
     def defaults_on(self, device: torch.device) -> AbstractContextManager[object]:
         """Returns the context in which the model and the loss run if the model is on this device.

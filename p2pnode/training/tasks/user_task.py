@@ -111,10 +111,15 @@ def make_task(
     if isinstance(loss, type):
         raise ConfigError("loss: a class, not a function", remedy=f"write {loss.__name__}()", code="loss.is-a-class")
     train = Samples(data)
-    tested = train if test is None else Samples(test, "test")
+    try:
+        tested, is_empty = train if test is None else Samples(test, "test"), False
+    except ConfigError as error:
+        if error.code != "data.empty":
+            raise
+        tested, is_empty = train, True
     kept = personal_part(personal)
     made = Task(name, factory, loss, metric, train, tested, shared=shared, optimiser=optimiser, personal=kept)
-    return replace(made, default_gpu=has_default_gpu())
+    return replace(made, default_gpu=has_default_gpu(), has_empty_test=is_empty)
 
 
 def task(

@@ -64,7 +64,7 @@ def a_module():
     return Module()
 
 
-def fit(folder, module, *callbacks, **options):
+def fit(folder, module, *callbacks, held_out=40, **options):
     """It takes 10 steps, and validates after every 5."""
     import lightning
 
@@ -72,7 +72,7 @@ def fit(folder, module, *callbacks, **options):
     options = {"max_epochs": 2, "logger": False, "enable_progress_bar": False, "enable_model_summary": False, **options}
     trainer = lightning.Trainer(callbacks=list(callbacks), default_root_dir=folder, accelerator="cpu", **options)
     data = torch.randn(40, 4)
-    trainer.fit(module := copy.deepcopy(module), DataLoader(data, 8, shuffle=True), DataLoader(data, 40))
+    trainer.fit(module := copy.deepcopy(module), DataLoader(data, 8, shuffle=True), DataLoader(data[:held_out], 40))
     return module
 
 
@@ -200,3 +200,28 @@ STOPS = BestModelOption("early stopping", "loss", higher=False, patience=30)
 )
 def test_new_network_is_asked_to_follow_the_criteria(criteria, given, keep_best, patience):
     assert Run(criteria, None, given).options == {"evaluate": None, "keep_best": keep_best, "patience": patience}
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("name", ["consensus", "trimmed"])
+def test_trainer_with_an_empty_evaluation_set_succeeds_with_a_note(tmp_path, name):
+    from p2pnode.integrations.transformers import P2PNodeCallback
+
+    [home] = homes_for(model := Regression(), tmp_path, name=name)
+    trainer = a_trainer(tmp_path, model, callback := P2PNodeCallback(home.path))
+    trainer.eval_dataset = []
+    trainer.train()
+    assert callback.network.result.failure is None
+    assert "attach.no-test-data" in codes_of(home)
+
+
+@pytest.mark.nightly
+@pytest.mark.filterwarnings("ignore:Total length of")
+@pytest.mark.parametrize("name", ["consensus", "trimmed"])
+def test_lightning_with_an_empty_validation_set_succeeds_with_a_note(tmp_path, name):
+    from p2pnode.integrations.lightning import P2PNodeCallback
+
+    [home] = homes_for(module := a_module(), tmp_path, name=name)
+    fit(tmp_path, module, callback := P2PNodeCallback(home.path), held_out=0)
+    assert callback.network.result.failure is None
+    assert "attach.no-test-data" in codes_of(home)

@@ -10,6 +10,7 @@ from torch import nn
 
 from p2pnode.errors import RunFailed
 from p2pnode.loop.evaluation import measure
+from p2pnode.storage.homes.kept_models import KeptModels
 from tests.loops import EXACT, Loop, a_model, codes_of, homes_for, results, started, vector, warnings_of
 from tests.raising import raises
 
@@ -98,8 +99,8 @@ def test_function_may_need_the_block_and_may_fail_later_without_changing_the_tra
     losses = [entry["own"]["loss"] for entry in network.result.scores["rounds"]]
     assert losses == [error(model)["loss"].item(), None]
     assert network.result.loss == error(loop.model)["loss"].item()
-    assert codes_of(scored) == ["attach.evaluation-failed"]
-    assert ["IndexError" in text for text in warnings_of(scored)] == [True]
+    assert codes_of(scored) == ["attach.loss-not-finite", "attach.evaluation-failed"]
+    assert ["IndexError" in text for text in warnings_of(scored)] == [False, True]
 
 
 def test_handed_in_score_is_shared_only_if_it_is_of_the_common_model(tmp_path):
@@ -170,9 +171,46 @@ def test_keep_best_by_handed_in_scores_says_that_the_last_model_had_none(tmp_pat
 
 def test_loss_that_is_never_finite_is_named_before_the_training_and_fails_the_run(tmp_path):
     [home], loop = homes_for(model := a_model(), tmp_path), Loop(model)
-    with raises("run.failed", RunFailed, match="loss is nan"):
-        loop.run(home, evaluate=lambda module: error(module, HELD_OUT[:0]))
+    with raises("run.failed", RunFailed, match="loss is nan, and the initial model's was nan. Remedy: check this"):
+        loop.run(home, evaluate=lambda module: error(module, HELD_OUT * math.nan))
     assert codes_of(home)[0] == "attach.initial-loss-not-finite"
+
+
+def test_loss_that_was_never_finite_is_not_blamed_on_the_training_of_an_asynchronous_recipe(tmp_path):
+    [home] = homes_for(model := a_model(), tmp_path, name="trimmed")
+    with raises("run.failed", RunFailed, match="the initial model's was nan"):
+        Loop(model).run(home, evaluate=lambda module: error(module, HELD_OUT * math.nan))
+
+
+@pytest.mark.parametrize("name", ["consensus", "trimmed"])
+@pytest.mark.parametrize("way", ["evaluate", "zero loss", "score", "report"])
+def test_site_without_test_data_succeeds_with_one_note(tmp_path, name, way):
+    def nothing(module):
+        return {"loss": 0.0, "samples": 0} if way == "zero loss" else error(module, HELD_OUT[:0])
+
+    [home], loop = homes_for(model := a_model(), tmp_path, name=name), Loop(model)
+    with loop.attach(home, evaluate=None if way in ("score", "report") else nothing) as network:
+        while not network.finished:
+            if way == "score":
+                network.score(**nothing(loop.model))
+            loop.train()
+    network.report(**nothing(loop.model) if way == "report" else {"loss": math.nan})
+    assert (network.result.failure, network.result.loss) == (None, None)
+    assert codes_of(home).count("attach.no-test-data") == 1
+    assert "learning rate" not in " ".join(warnings_of(home))
+
+
+@pytest.mark.parametrize("name", ["consensus", "trimmed"])
+def test_loss_that_is_not_finite_in_later_rounds_is_named_once_and_is_never_the_kept_best(tmp_path, name):
+    scoring = {"score_every": 1, "keep_best": True} if name == "consensus" else None
+    [home] = homes_for(model := a_model(), tmp_path, name=name, rounds=20, scoring=scoring)
+    with home.config.open("a") as file:
+        file.write("evaluate_every = 1\n")
+    spoiled = iter([1, 1, -math.inf, 1, math.nan])
+    network = Loop(model).run(home, evaluate=lambda module: {"loss": error(module)["loss"] * next(spoiled, 1)})
+    assert network.result.failure is None
+    assert [code for code in codes_of(home) if "finite" in code] == ["attach.loss-not-finite"]
+    assert KeptModels.load(home).best > 10
 
 
 def test_with_overlap_a_score_is_due_only_while_it_can_travel_and_a_late_one_is_named(tmp_path):

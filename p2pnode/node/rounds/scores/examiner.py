@@ -48,20 +48,23 @@ class TrainerExaminer:
 
     Attributes:
         whole: the last evaluation on all of them.
+        latest: the last evaluation on any of them.
     """
 
     def __init__(self, trainer: Learner, limit: int, stopped: Callable[[], bool]) -> None:
         self._trainer, self._limit, self._stopped = trainer, limit, stopped
         self.whole: Evaluation | None = None
+        self.latest: Evaluation | None = None
         self.measures, self.has_begun = isinstance(trainer, Trainer), False
 
     def score(self, step: int, *, whole: bool = False, common: bool = True) -> Score | None:
-        if not isinstance(self._trainer, Trainer):
+        if not isinstance(self._trainer, Trainer) or self._trainer.task.has_empty_test:
             return None
         limit = None if whole else self._limit
         seen, task = self._trainer.evaluate(limit, self._stopped), self._trainer.task
         if self._stopped():  # it covers only part of the data
             raise Interrupted("the node stops")
+        self.latest = seen
         if whole:
             self.whole = seen
         scores = None

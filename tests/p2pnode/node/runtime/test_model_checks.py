@@ -97,6 +97,34 @@ def test_fit_fails_with_finite_weights_whose_test_loss_is_not(tmp_path, name):
         p2pnode.fit(model, (x, y), nn.MSELoss(), home.path, test=(1e30 * x, y), metric=lambda *_: 0.0)
 
 
+@RECIPES
+def test_fit_with_empty_test_data_succeeds_with_a_note_and_scores_nothing(tmp_path, name, caplog):
+    (home,) = homes_for(model := nn.Linear(4, 1), tmp_path, name=name, training={"lr": 0.01})
+    x = torch.randn(64, 4, generator=torch.Generator().manual_seed(0))
+    y = x.sum(1, keepdim=True)
+    fitted = p2pnode.fit(model, (x, y), nn.MSELoss(), home.path, test=(x[:0], y[:0]), metric=lambda *_: 0.0)
+    result = json.loads(home.result.read_text())
+    assert (fitted.loss, result["failure"]) == (None, None)
+    assert "run.no-test-data" in [one["code"] for one in result["findings"]]
+    assert not (result["scores"] or {}).get("rounds")
+
+
+@RECIPES
+def test_task_is_told_once_of_test_losses_on_the_way_that_are_not_finite(tmp_path, name):
+    (home,) = homes_for(model := nn.Linear(4, 1), tmp_path, name=name, rounds=6, training={"lr": 0.01})
+    with home.config.open("a") as file:
+        file.write("evaluate_every = 1\n")
+    x = torch.randn(64, 4, generator=torch.Generator().manual_seed(0))
+    y, steps = x.sum(1, keepdim=True), [0]
+
+    def loss(outputs, labels):
+        is_spoiled = not outputs.requires_grad and steps[-1] in (2, 3)
+        return (outputs - labels).square().mean() / (not is_spoiled)
+
+    p2pnode.fit(model, (x, y), loss, home.path, metric=lambda *_: 0.0, on_step=lambda step: steps.append(step.step))
+    assert [one["code"] for one in json.loads(home.result.read_text())["findings"]].count("run.loss-not-finite") == 1
+
+
 class Detector(nn.Linear):
     def forward(self, x):
         return super().forward(x) if self.training else [{"boxes": super().forward(x)}]
