@@ -313,6 +313,8 @@ class OpenProposalJson(TypedDict):
     """What it would do, in words."""
     weakens: list[FindingJson]
     """How the next network would protect this site less."""
+    notes: list[FindingJson]
+    """What another number of steps would do to the learning rates."""
     approved: list[str]
     """The members that have approved it."""
     missing: int
@@ -351,6 +353,7 @@ def _summary(network: NetworkView) -> MembersJson:
                 "proposal": digest,
                 "changes": describe(genesis, one.change),
                 "weakens": [note.as_json() for note in network.weakened_by(one.change)],
+                "notes": [note.as_json() for note in network.rate_notes(one.change)],
                 "approved": list(one.approved),
                 "missing": network.missing_approvals(one.approved),
                 "waits_for_node": one.change.digest in network.wanted and network.name not in one.approved,
@@ -374,6 +377,7 @@ def _text(found: MembersJson) -> str:
         for note in one["weakens"]:
             label = "this node would refuse the next network, and exit" if note["verdict"] == "bad" else "note"
             lines.append(f"  {label}: {note['text']}")
+        lines += [f"  note: {note['message']}" for note in one["notes"]]
         lines.append(f"  approved by {', '.join(one['approved']) or 'nobody yet'}; {still_missing(one['missing'])}")
         if one["waits_for_node"]:
             lines.append("  this node has not sent its approval yet")

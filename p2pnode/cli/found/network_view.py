@@ -10,6 +10,7 @@ from typing import Annotated, Self
 import typer
 
 from p2pnode.cli.console import print_findings, print_result, print_status
+from p2pnode.cli.found.rate_change import rate_change
 from p2pnode.config.changes import (
     ChangeDocument,
     describe,
@@ -107,6 +108,20 @@ class NetworkView:
                 return [*weakened_by_change(run, self.config, self.genesis, following, accused), *refusals]
         return []
 
+    def rate_notes(self, change: ChangeDocument) -> list[Finding]:
+        """Returns what a proposal of another length would do to the learning rates. An impossible one does nothing."""
+        if change.steps is not None and self.name not in change.remove:
+            with suppress(ConfigError):
+                following = next_genesis(self.genesis, change, self.genesis.first_step)
+                step = self.genesis.training.steps if self.has_finished else self._taken
+                return list(filter(None, [rate_change(self.genesis, following, step, self.config)]))
+        return []
+
+    @property
+    def _taken(self) -> int:
+        """The steps that the network has taken, as far as the node has recorded them."""
+        return max(self.genesis.first_step, 0 if self.state is None else self.state.step)
+
     def missing_approvals(self, approved: Iterable[str]) -> int:
         """The number of members that must approve a change, besides these."""
         return max(0, self.genesis.committee.echo_quorum - len(set(approved)))
@@ -122,10 +137,9 @@ class NetworkView:
                 code="option.invalid-steps",
             )
         total = int(steps) + (self.genesis.training.steps if steps.startswith("+") else 0)
-        taken = max(self.genesis.first_step, 0 if self.state is None else self.state.step)
-        if total <= taken:
+        if total <= self._taken:
             raise ConfigError(
-                f"--steps {steps}: the network has taken {taken}",
+                f"--steps {steps}: the network has taken {self._taken}",
                 remedy="choose more, or +N for N more",
                 code="genesis.steps-already-taken",
             )
@@ -167,7 +181,7 @@ class NetworkView:
     def approve(self, change: ChangeDocument, if_finished: str, confirm: Callable[[], None] = lambda: None) -> None:
         """Let the node approve a change, after its notes. If `following` or `confirm` raises, nothing is written."""
         following, notes = self.following(change, if_finished)
-        print_findings(notes)
+        print_findings([*notes, *self.rate_notes(change)])
         if risk := handover_risk(self.genesis, following):
             print_status("[yellow]note[/]", risk)
         confirm()

@@ -74,6 +74,12 @@ The outer step makes such a weight exactly zero. The tolerance allows for roundi
 """
 
 
+def outer_rate(settings: Consensus, step: int, steps: int) -> float:
+    """Returns the rate of an outer step with momentum in round `step` of a run with so many `steps`."""
+    left = min(1.0, 2 * (steps - step) / steps)
+    return settings.outer_lr * (LAST_RATE + (1 - LAST_RATE) * left)
+
+
 class Products(NamedTuple):
     """The inner products ⟨g, g⟩, ⟨g, m⟩ and ⟨m, m⟩ of a round's aggregated update g and the outer momentum m."""
 
@@ -186,8 +192,7 @@ class OuterStep:
         # The momentum is shortened, because it would otherwise multiply the learning rate where sites agree.
         if length > (reach := self._reach * usual_length):
             inherited *= reach / length
-        left = min(1.0, 2 * (self._steps - step) / self._steps)
-        return inherited, beta, self._settings.outer_lr * (LAST_RATE + (1 - LAST_RATE) * left)
+        return inherited, beta, outer_rate(self._settings, step, self._steps)
 
     def _nesterov(self, inherited: float, beta: float, rate: float) -> kernels.Nesterov:
         # The sparse codec sends a zero for most weights that changed, so there a zero does not show that the sites left

@@ -199,3 +199,12 @@ def test_owner_learns_that_too_few_members_stay_for_a_sure_handover(call, founde
     create_network(tmp_path, specs, {"f": 1, "recipe": {"name": recipe}, "training": TRAINING})
     code, _, err = call("members", "propose", tmp_path / "a", "--add", founded[2], *options)
     assert (code, "only 3 members stay" in err, "stall" in err) == (0, warns, warns)
+
+
+def test_proposer_and_approver_read_what_more_steps_do_to_the_rate(call, network):
+    genesis, home, _ = network
+    words = "with 600 steps, the learning rate stays 0.1"
+    knows(home, (more := change(genesis, steps=600), ("b",)))
+    assert f"note: {words}" in call("members", "show", home.path)[1]
+    assert words in call("members", "approve", home.path, more.digest.hex()[:32])[2]
+    assert words in call("members", "propose", home.path, "--steps", "600")[2]
