@@ -16,7 +16,6 @@ from urllib.request import ProxyHandler, build_opener
 
 from p2pnode.config.genesis import Genesis
 from p2pnode.config.site.home import Home
-from p2pnode.config.site.threads import THREADS
 from p2pnode.loop import environment
 from p2pnode.outputs.status import StatusJson, as_status
 from p2pnode.testbed.testnet.provider import NodeView, StartOrder, free_ports
@@ -48,7 +47,7 @@ class Process:
     """Runs `python WORDS`, as a fork of the warm server if one is given, and appends all that it prints to a file."""
 
     def __init__(self, words: Sequence[str], variables: Mapping[str, str], output: Path, server: str | None) -> None:
-        variables = {name: value for name, value in os.environ.items() if name != WANTED} | {**variables, THREADS: "1"}
+        variables = {name: value for name, value in os.environ.items() if name != WANTED} | dict(variables)
         self._code: int | None = None
         self._process: Fork | subprocess.Popen[bytes]
         with output.open("ab") as file, Path(os.devnull).open("rb") as nothing:

@@ -1,15 +1,18 @@
 """Runs a network with its accidents, and sums up what has followed from them."""
 
 import json
+import os
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
+from unittest.mock import patch
 
 from rich import box
 from rich.console import Console
 from rich.table import Table
 
+from p2pnode.config.site.threads import THREADS
 from p2pnode.monitoring.log import events_in, finding_of, read_log
 from tests.endurance.accidents import ATTACKER, HONEST, KINDS, NAMES, WITNESS, draw
 from tests.endurance.growth import BOUNDS, QUARTERS, Quarter, by_quarters, growth
@@ -81,7 +84,8 @@ def endure(out: Path, recipe: str, rounds: int, seed: int, each: int, stall_s: f
     """Runs `rounds` rounds with `each` accidents of each kind, and writes the report to `out` even if they break."""
     first_length, accidents = draw(seed, rounds, each)
     failures = []
-    with serving("torch._dynamo", tables_and_scripts=False) as server:
+    # A fork keeps the server's number of threads, and five nodes with several each would slow one another down.
+    with patch.dict(os.environ, {THREADS: "1"}), serving("torch._dynamo", tables_and_scripts=False) as server:
         network = Network(out, seed, rounds, server, stall_s)
         try:
             network.run(recipe, first_length, accidents)
