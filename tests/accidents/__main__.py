@@ -18,7 +18,7 @@ from tempfile import TemporaryDirectory
 
 import torch
 
-from tests.accidents.draws import KINDS, draw
+from tests.accidents.draws import ENTRIES, KINDS, RECIPES, draw
 from tests.accidents.networks import run
 from tests.accidents.verdicts import FAILURES, VERDICTS, judge
 
@@ -40,7 +40,7 @@ def main():
             repeat = f"scripts/soak accidents --draws 1 --seed {seed}"
             print(f"draw {seed} FAILED, {verdict.name}: {repeat}", drawn, *verdict.reasons, sep="\n  ", flush=True)
     print(f"{'':18}", *(f"{name:>15}" for name in VERDICTS))
-    for row in (*KINDS, *sorted({row for row, _ in counts} - {*KINDS, "all"}, key=str.lower), "all"):
+    for row in (*KINDS, *ENTRIES, *RECIPES, "all"):
         print(f"{row:18}", *(f"{counts[row, name]:15}" for name in VERDICTS))
     failed = sum(counts["all", name] for name in FAILURES)
     print(f"{options.draws - failed} of {options.draws} draws are right or told")

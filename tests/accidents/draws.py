@@ -15,6 +15,7 @@ LENGTHS = ("longer, corrected", "longer, uncorrected")
 KINDS = {"not finite": NOT_FINITE, "restart": RESTARTS, "absence": (ABSENCE,), "length": LENGTHS}
 
 TASKS, CALLBACKS = ("task, built-in SGD", "task"), ("Lightning", "Transformers")
+ENTRIES, RECIPES = (*TASKS, "script", *CALLBACKS), ("consensus", "trimmed")
 SQUARING = ("Adam", "AdamW with groups", "RMSprop", "Adagrad", "NAdam")
 OPTIMIZERS = ("SGD", "SGD with groups", *SQUARING)
 SCHEDULERS = (None, "cosine", "one-cycle", "step", "lambda", "warm-up", "by epochs", "plateau")
@@ -30,7 +31,7 @@ class Draw:
     """Describes the code that all sites run, and the accident that strikes site 0.
 
     Attributes:
-        entry: One of `TASKS` or `CALLBACKS`, or "script". The peers of a callback run the script.
+        entry: One of `ENTRIES`. The peers of a callback run the script.
         round, step: The accident strikes in this local step of this round. Both count from 0.
         resume: A script finds its place by its own checkpoint, by `network.global_step`, by both, or not at all.
         states_steps: If this is true, a script gives `attach` its `steps=`.
@@ -77,11 +78,11 @@ class Draw:
 
 def draw(seed):
     random = Random(seed)
-    (entry,) = random.choices([*TASKS, "script", *CALLBACKS], [10, 30, 50, 5, 5])
+    (entry,) = random.choices(ENTRIES, [10, 30, 50, 5, 5])
     (kind,) = random.choices(list(KINDS), [42, 25, 15, 18])
     drawn = Draw(
         entry,
-        random.choice(["consensus", "trimmed"]),
+        random.choice(RECIPES),
         random.choice(KINDS[kind]),
         round=random.choice(_ROUNDS_OF.get(kind, range(1, 6))),
         step=random.randrange(LOCAL_STEPS),
