@@ -160,7 +160,8 @@ class AttachSession:
                     check.before_round(plain)
                 if self._resumed and self.position.round == self._first_round:
                     self._say_what_was_not_resumed()
-                self._healer.heal()
+                self._healer.heal(ends_round=bool(ends_round))
+                backend.flaw = self._healer.failure
                 if ends_round:
                     backend.take_rates(plain)
                 with self._observed(ends_round=bool(ends_round)), self._memories.moving():

@@ -24,6 +24,7 @@ from torch import Tensor
 from torch.amp import GradScaler
 from torch.optim import Optimizer
 
+from p2pnode.errors import with_remedy
 from p2pnode.findings import Finding
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.weights.changes import ChangeDetector
@@ -41,9 +42,10 @@ SMALL_BUFFER = 2**16
 COLLAPSE = 2**10
 """A scale has collapsed if it is this many times smaller than when it was last stable."""
 
+_AGAINST_RESETS = "check the data for NaN and extreme values, and lower the learning rate"
 _REMEDY = (
-    "if this recurs, check the data for NaN and extreme values, and lower the learning rate. Restore any other state "
-    "that the bad step has reached, such as your own moving average of the weights"
+    f"if this recurs, {_AGAINST_RESETS}. Restore any other state that the bad step has reached, such as your own "
+    "moving average of the weights"
 )
 
 
@@ -63,6 +65,10 @@ class Healer:
     Args:
         changes: knows which further buffers and frozen parameters the training changes.
         warn: is told what was reset.
+
+    Attributes:
+        failure: the cause and the remedy while most rounds have needed a reset, and otherwise None. Statistics that
+            are put back in each round would never learn anything.
     """
 
     def __init__(
@@ -72,6 +78,9 @@ class Healer:
         self._groups = WeakKeyDictionary[Optimizer, list[dict[str, float]]]()
         self._scales = WeakKeyDictionary[GradScaler, _Scale]()
         self._small = {name for name, each in model.module.named_buffers() if each.numel() <= SMALL_BUFFER}
+        self.failure: str | None = None
+        self._rounds = self._unsound_rounds = 0
+        self._last_reset, self._was_reset = "", False
         self._sound: dict[str, Snapshot] = {}
         """The last finite values of each tensor, by its name."""
         if not is_finite(running_statistics(model.norm_layers)):  # An earlier release may have saved them so.
@@ -91,8 +100,8 @@ class Healer:
         if scaler not in self._scales and scaler.is_enabled():
             self._scales[scaler] = _Scale()
 
-    def heal(self) -> None:
-        """Resets all that is not finite, and says so. Call it before the node reads the model after a round's steps."""
+    def heal(self, *, ends_round: bool) -> None:
+        """Resets all that is not finite, and says so. Call it whenever the node is about to read or write the model."""
         tensors = self._heal_tensors()
         resets = [f"{_listed(tensors)} had NaN or infinity, and got the values of the last round"] if tensors else []
         for optimizer in list(self._groups):
@@ -101,8 +110,14 @@ class Healer:
             resets += _heal_scale(scaler, scale, cause_is_gone=bool(tensors))
         # Only rank 0 has a log, and another rank's shard may be the only one that was reset.
         if not self._ranks.all(not resets):
-            text = "; ".join(resets) or "another rank's part of the state had NaN or infinity, and was reset"
-            self._warn(Finding("run.state-reset", "note", text, _REMEDY))
+            self._last_reset = "; ".join(resets) or "another rank's part of the state had NaN or infinity"
+            self._was_reset = True
+            self._warn(Finding("run.state-reset", "note", self._last_reset, _REMEDY))
+        if ends_round:
+            self._rounds, self._unsound_rounds = self._rounds + 1, self._unsound_rounds + self._was_reset
+            text = f"this site's state was reset in {self._unsound_rounds} of {self._rounds} rounds: {self._last_reset}"
+            is_broken = self._unsound_rounds > max(1, self._rounds / 2)
+            self.failure, self._was_reset = with_remedy(text, _AGAINST_RESETS) if is_broken else None, False
 
     def _heal_optimizer(self, optimizer: Optimizer) -> Iterator[str]:
         name = type(optimizer).__name__

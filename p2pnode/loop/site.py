@@ -93,6 +93,8 @@ class Backend:
     """The result of the run. It is None until the network has finished."""
     keeps_common = False
     """This is True if the vector that `common` returns stays available and unchanged until the next `exchange`."""
+    flaw: str | None = None
+    """The run fails with this cause and remedy if the loop has left one here when the network finishes."""
     global_step_read = False
     """This is True once the script has read `network.global_step`, by which it can keep its schedule in step."""
 

@@ -121,7 +121,7 @@ class NodeThread(Backend):
         self._held = ExitStack()
         self._thread = threading.Thread(target=self._run, name="p2pnode", daemon=True)
         self._stop_node: Callable[[], object] = lambda: None
-        self._stopping = self._uncounted = self._is_removed = False
+        self._stopping = self._is_removed = False
         self._failure: BaseException | None = None
         self._completed = self._counted = self._expected = self._at_start = 0
         self._warned: set[str] = set()
@@ -206,8 +206,9 @@ class NodeThread(Backend):
 
     @property
     def _is_at_last_step(self) -> bool:
-        """Returns True if a script that has missed steps, and does not catch up, now takes the last one of its plan."""
-        return self._steps_per_round is None and not self._restored_steps and self.global_step + 1 == self._steps
+        """Returns True if a script that skips missed steps by `global_step` now takes the last one of its plan."""
+        skips = self.global_step_read and self._steps_per_round is None and not self._restored_steps
+        return skips and self.global_step + 1 == self._steps
 
     @property
     def ends_round(self) -> bool:
@@ -238,7 +239,7 @@ class NodeThread(Backend):
     def exchange(self, *, trains: bool) -> Position:
         learner, entry = self._learner, self._model.entry
         if not trains and not self._counted and checksum(self._model.exchanged) != self._at_start:
-            self._uncounted = True
+            self.flaw = with_remedy(UNCOUNTED, entry.count_steps)
         left = 0 if trains else self._genesis.training.steps - learner.round - learner.ahead - 1
         for warning in start_warnings.about_empty_rounds("the loop has ended", left, entry):
             self.warn(warning)
@@ -351,8 +352,8 @@ class NodeThread(Backend):
         if self._completed < self._genesis.training.steps:
             text = f"the members removed this site after round {self._completed}. The model is that round's"
             self.warn(Finding("attach.site-removed", "note", text))
-        if self._uncounted and self.result.failure is None:
-            self.result = replace(self.result, failure=with_remedy(UNCOUNTED, self._model.entry.count_steps))
+        if self.flaw is not None and self.result.failure is None:
+            self.result = replace(self.result, failure=self.flaw)
             self.result.record(self._home, self._genesis, removed=self._is_removed)
         self.result.require_success()
         if self._examiner.final_reports:
