@@ -108,7 +108,8 @@ def _stop_round(draw):
 
 def _of_resets(trace):
     """A state may go back by the rounds that the accident may cost, but not further."""
-    taken = [step for step in trace.steps if not step.skipped]
+    unfinished = trace.round if trace.error else None  # The steps of a round that an error ends train nothing.
+    taken = [step for step in trace.steps if not step.skipped and step.round != unfinished]
     unused = {BUFFERS} if trace.draw.is_task else set()  # `fit` refuses a buffer that training depends on.
     for step in taken:
         for part in step.fresh - unused if step.round else ():

@@ -90,7 +90,8 @@ def run_script(trace):
                     scaler.step(optimizer)
                     scaler.update()
                     taken += 1
-                    if schedule is not None and not replays and position() // every > before // every:
+                    # A restart repeats the steps of an unfinished round, which must not advance the schedule again.
+                    if schedule and not replays and position() // every > max(before // every, schedule.last_epoch):
                         parts.advance(draw, schedule)
                     if not goes_on():
                         break

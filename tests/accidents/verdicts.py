@@ -98,7 +98,7 @@ def _named(patterns, text):
 
 
 def _has_true_rates(text, trace, run):
-    """Returns whether the site and one of its peers had the note's two rates in the note's round."""
+    """Returns whether the site and a peer had the note's two rates in its round, and differed at that round's end."""
     if not (figures := re.search(rf"round (\d+),.* rate of {_NUMBER}, and it has {_NUMBER}", text)):
         return False
     round_, usual, own = int(figures[1]) - 1, float(figures[2]), float(figures[3])
@@ -107,7 +107,11 @@ def _has_true_rates(text, trace, run):
         steps = [one for one in site.steps if one.round == round_ or (one.round, one.index) == (round_ + 1, 0)]
         return any(_is_printed_as(max(step.rates), rate) for step in steps if step.rates)
 
-    return own != usual and had(trace, own) and any(had(peer, usual) for peer in run.traces if peer is not trace)
+    def last_rates(site):
+        return [step.rates for step in site.steps if step.round == round_ and step.rates][-1:]
+
+    others = [peer for peer in run.traces if last_rates(peer) != last_rates(trace)]
+    return had(trace, own) and any(had(peer, usual) for peer in others)
 
 
 def _read_proposal(text, trace):
