@@ -35,7 +35,7 @@ def _tenfold(note):
 @pytest.mark.parametrize(
     ("draw", "fault", "expected", "reason"),
     [
-        (BAD_INPUT, (Healer, "heal", lambda _: None), COSTLY, "loses 7 rounds"),
+        (BAD_INPUT, (Healer, "heal", lambda *_, **__: None), COSTLY, "loses 7 rounds"),
         (OVERFLOW, (Timetable, "advance_to", lambda *_: None), SILENT, "has the rate"),
         (RESTART, (resumption, "_rate_differs", _tenfold(resumption._rate_differs)), UNTRUE, "learning rate"),
     ],
